@@ -11,6 +11,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::Span;
 
+use crate::broker::erased::{AnyBroker, AnyReceipt};
 use crate::broker::{Broker, Committed};
 use crate::counts::LiveCounts;
 use crate::receipts::{DeliveryNumber, Receipts};
@@ -42,10 +43,10 @@ pub(crate) enum Reply {
     None,
 }
 
-pub(crate) struct Acknowledger<B: Broker> {
-    broker: Arc<B>,
+pub(crate) struct Acknowledger {
+    broker: Arc<AnyBroker>,
     counts: LiveCounts,
-    state: Mutex<State<B::Receipt>>,
+    state: Mutex<State>,
     has_replies: Notify,
     is_urgent: Notify,
     backlog_drained: Notify,
@@ -53,15 +54,15 @@ pub(crate) struct Acknowledger<B: Broker> {
     sending: tokio::sync::Mutex<()>,
 }
 
-struct State<R> {
-    open: Receipts<Open<R>>,
-    acks: Vec<(Committed<R>, Span)>,
-    nacks: Vec<(R, Duration, Span)>,
+struct State {
+    open: Receipts<Open>,
+    acks: Vec<(Committed<AnyReceipt>, Span)>,
+    nacks: Vec<(AnyReceipt, Duration, Span)>,
     observers: Vec<Weak<Sightings>>,
 }
 
-impl<R: Clone> State<R> {
-    fn open_up_to(&self, newest: DeliveryNumber) -> Vec<R> {
+impl State {
+    fn open_up_to(&self, newest: DeliveryNumber) -> Vec<AnyReceipt> {
         let receipts = self.open.up_to(newest).filter_map(|open| match open {
             Open::Broker(receipt, _) => Some(receipt.clone()),
             Open::Reread(_) => None,
@@ -70,7 +71,7 @@ impl<R: Clone> State<R> {
     }
 
     /// Ends all deliveries in one step, so that none also gets the reply of a worker that is being cancelled.
-    fn take_open(&mut self) -> Vec<R> {
+    fn take_open(&mut self) -> Vec<AnyReceipt> {
         let receipts = self.open_up_to(self.open.newest());
         let sightings = self.open.up_to(self.open.newest()).filter_map(|open| match open {
             Open::Broker(_, sighting) => sighting.clone(),
@@ -89,14 +90,14 @@ impl<R: Clone> State<R> {
 }
 
 /// Who waits for the reply to a delivery.
-enum Open<R> {
-    Broker(R, Option<Sighting>),
+enum Open {
+    Broker(AnyReceipt, Option<Sighting>),
     /// The message was read again. The broker has its ack already, so this one goes to whoever has read it.
     Reread(oneshot::Sender<()>),
 }
 
-impl<B: Broker> Acknowledger<B> {
-    pub(crate) fn new(broker: Arc<B>, counts: LiveCounts) -> Self {
+impl Acknowledger {
+    pub(crate) fn new(broker: Arc<AnyBroker>, counts: LiveCounts) -> Self {
         let state = State {
             open: Receipts::new(),
             acks: Vec::new(),
@@ -122,7 +123,7 @@ impl<B: Broker> Acknowledger<B> {
     }
 
     /// Keeps the receipt of a delivery until its reply.
-    pub(crate) fn open(&self, receipt: B::Receipt, sighting: Option<Sighting>) -> DeliveryNumber {
+    pub(crate) fn open(&self, receipt: AnyReceipt, sighting: Option<Sighting>) -> DeliveryNumber {
         self.state.lock().open.insert(Open::Broker(receipt, sighting))
     }
 

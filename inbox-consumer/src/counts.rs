@@ -56,18 +56,18 @@ impl LiveCounts {
         meter::processed(group, messages);
     }
 
-    pub(crate) fn postponed<T>(&self, job: &Job<T>, delay: Duration) {
+    pub(crate) fn postponed(&self, job: &Job, delay: Duration) {
         self.add(|counts| counts.postponed += 1);
         meter::postponed(&job.pending.group);
         tracing::info!(parent: &job.span, reason = job.pending.error, ?delay, "the handler has postponed the message");
     }
 
-    pub(crate) fn duplicate<T>(&self, job: &Job<T>) {
+    pub(crate) fn duplicate(&self, job: &Job) {
         self.add(|counts| counts.duplicates += 1);
         meter::message::<()>(&job.pending.group, Ok(&Outcome::Duplicate(Processed::new(None, None))));
     }
 
-    pub(crate) fn skipped<T>(&self, job: &Job<T>) {
+    pub(crate) fn skipped(&self, job: &Job) {
         self.add(|counts| counts.skipped += 1);
         meter::skipped(&job.pending.group, 1);
         self.duplicate(job);
@@ -83,36 +83,36 @@ impl LiveCounts {
         meter::unchecked(group, positions);
     }
 
-    pub(crate) fn in_flight<T>(&self, job: &Job<T>) {
+    pub(crate) fn in_flight(&self, job: &Job) {
         self.add(|counts| counts.in_flight += 1);
         meter::message::<()>(&job.pending.group, Ok(&Outcome::InFlight(InFlight::new())));
     }
 
-    pub(crate) fn failed<T>(&self, job: &Job<T>, error: &Error) {
+    pub(crate) fn failed(&self, job: &Job, error: &Error) {
         self.add(|counts| counts.failed += 1);
         meter::message::<()>(&job.pending.group, Err(error));
         tracing::warn!(parent: &job.span, error = error.details(), "the message failed");
     }
 
-    pub(crate) fn dead<T>(&self, job: &Job<T>) {
+    pub(crate) fn dead(&self, job: &Job) {
         self.add(|counts| counts.dead += 1);
         meter::dead_letter(&job.pending.group);
         tracing::error!(parent: &job.span, error = job.pending.error, "the message became a dead letter");
     }
 
-    pub(crate) fn lost_lease<T>(&self, job: &Job<T>) {
+    pub(crate) fn lost_lease(&self, job: &Job) {
         self.add(|counts| counts.lost_leases += 1);
         meter::lost_leases(&job.pending.group, 1);
         tracing::warn!(parent: &job.span, "the lease is lost; cancelling the work");
     }
 
-    pub(crate) fn out_of_order<T>(&self, job: &Job<T>, reason: &str) {
+    pub(crate) fn out_of_order(&self, job: &Job, reason: &str) {
         self.add(|counts| counts.out_of_order += 1);
         meter::out_of_order(&job.pending.group);
         tracing::warn!(parent: &job.span, reason, "the message may be processed out of order");
     }
 
-    pub(crate) fn not_stored<T>(&self, job: &Job<T>, error: &Error) {
+    pub(crate) fn not_stored(&self, job: &Job, error: &Error) {
         self.add(|counts| counts.not_stored += 1);
         meter::not_stored(&job.pending.group);
         tracing::error!(parent: &job.span, error = error.details(), "cannot store the message; the broker keeps it");

@@ -123,7 +123,7 @@ pub(crate) enum Again {
     AfterRefusal(Duration, usize),
 }
 
-pub(crate) fn decide<T>(job: &Job<T>, context: &Context) -> Decision {
+pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
     use Ending::{Busy, Committed, Conflict, Failed, Locked, Outage, Refused, Stopped};
 
     match (&job.progress, &context.ending) {
@@ -157,12 +157,12 @@ pub(crate) fn decide<T>(job: &Job<T>, context: &Context) -> Decision {
 }
 
 /// Returns whether the store has worked on the message itself, and not only on its id.
-pub(crate) fn is_involved<T>(job: &Job<T>) -> bool {
+pub(crate) fn is_involved(job: &Job) -> bool {
     job.progress.has_run() || matches!(job.progress, Progress::Parked(_))
 }
 
 /// Decides for a message that a conflict may be about.
-fn conflict<T>(job: &Job<T>, error: &Error, context: &Context) -> Decision {
+fn conflict(job: &Job, error: &Error, context: &Context) -> Decision {
     if job.conflicts.allow_rerun_after(error) {
         return Decision::Again(Again::AfterConflict(usize::MAX));
     }
@@ -177,7 +177,7 @@ fn conflict<T>(job: &Job<T>, error: &Error, context: &Context) -> Decision {
     Decision::Again(Again::Aside(context.took))
 }
 
-fn wait<T>(job: &Job<T>, delay: Duration) -> Decision {
+fn wait(job: &Job, delay: Duration) -> Decision {
     if job.can_return() {
         Decision::Return(delay)
     } else {
@@ -190,7 +190,7 @@ const fn split(context: &Context) -> Decision {
     Decision::Again(Again::AtMost(context.size.div_ceil(2)))
 }
 
-fn fail<T>(job: &Job<T>, error: &Error, usual: RetryPolicy) -> Decision {
+fn fail(job: &Job, error: &Error, usual: RetryPolicy) -> Decision {
     let (attempt, retry) = (job.message().attempt, job.retry(usual));
     let error = error.clone();
     match error.delay() {
@@ -214,7 +214,7 @@ mod tests {
     use crate::receipts::DeliveryNumber;
 
     /// Describes the decision for a new message from the broker, in a batch of `size`.
-    fn decision(progress: &Progress, ending: Ending, size: usize, change: impl FnOnce(&mut Job<()>)) -> String {
+    fn decision(progress: &Progress, ending: Ending, size: usize, change: impl FnOnce(&mut Job)) -> String {
         let mut message = Message::new(MessageId::new("order-17").unwrap(), "");
         message.attempt = 1;
         let pending = PendingMessage::new(ConsumerGroup::new("billing").unwrap(), message, PendingState::Waiting);
@@ -305,8 +305,8 @@ mod tests {
 
     #[test]
     fn lasting_conflicts_split_the_batch_and_set_the_message_aside_before_they_fail() {
-        let third: fn(&mut Job<()>) = |job| (0..2).for_each(|_| job.conflicts.count_one());
-        let late: fn(&mut Job<()>) = |job| {
+        let third: fn(&mut Job) = |job| (0..2).for_each(|_| job.conflicts.count_one());
+        let late: fn(&mut Job) = |job| {
             for _ in 0..2 {
                 job.conflicts.set_aside(conflicts::PATIENCE);
             }
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn last_chances_end_the_attempt() {
-        let alone = |progress, ending, change: fn(&mut Job<()>)| decision(&progress, ending, 1, change);
+        let alone = |progress, ending, change: fn(&mut Job)| decision(&progress, ending, 1, change);
         let failed = |error| Progress::Failed(error);
         assert_eq!(alone(Progress::Handled, Ending::Failed(error()), |_| {}), "retry");
         assert_eq!(

@@ -4,12 +4,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use inbox_core::{Error, Result, Transactions};
+use inbox_core::{Error, Result};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::broker::Broker;
 use crate::options::Sources;
 use crate::parts::Parts;
 use crate::scheduler::{Batch, Scheduler};
@@ -22,22 +22,23 @@ use crate::worker::Worked;
 /// How often the loop looks at conditions that do not wake it, such as the end of an outage.
 const TICK: Duration = Duration::from_millis(100);
 
-pub(crate) struct Dispatcher<'p, B: Broker, S: Transactions, T> {
-    parts: &'p Parts<B, S>,
+/// The work on one batch.
+pub(crate) type Work = BoxFuture<'static, Result<Worked>>;
+
+pub(crate) type StartWorker = Box<dyn Fn(Batch) -> Work + Send + Sync>;
+
+pub(crate) struct Dispatcher<'p> {
+    parts: &'p Parts,
     role: watch::Receiver<Result<Role>>,
-    broker: BrokerSource<'p, B, S, T>,
-    store: StoreSource<'p, B, S>,
-    scheduler: Scheduler<T>,
+    broker: BrokerSource<'p>,
+    store: StoreSource<'p>,
+    scheduler: Scheduler,
     /// A consumer that stands by or is paused has started, although it has not fetched yet.
     has_been_ready: bool,
 }
 
-impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
-    pub(crate) fn new(
-        parts: &'p Parts<B, S>,
-        role: watch::Receiver<Result<Role>>,
-        broker: BrokerSource<'p, B, S, T>,
-    ) -> Self {
+impl<'p> Dispatcher<'p> {
+    pub(crate) fn new(parts: &'p Parts, role: watch::Receiver<Result<Role>>, broker: BrokerSource<'p>) -> Self {
         let mut scheduler = Scheduler::new(&parts.options);
         scheduler.caps.has_store = parts.keeps_pending();
         Self {
@@ -51,10 +52,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
     }
 
     /// Runs until the shutdown has begun and all workers and requests have finished. Passes errors to `stop`.
-    pub(crate) async fn run<W>(mut self, start_worker: impl Fn(Batch<T>) -> W, stop: impl Fn(Error))
-    where
-        W: Future<Output = Result<Worked<T>>>,
-    {
+    pub(crate) async fn run(mut self, start_worker: StartWorker, stop: impl Fn(Error)) {
         let parts = self.parts;
         let mut workers = FuturesUnordered::new();
         let mut shutdown = pin!(parts.shutdown.cancelled());
@@ -91,7 +89,7 @@ impl<'p, B: Broker, S: Transactions, T> Dispatcher<'p, B, S, T> {
     }
 
     /// Starts the requests and batches for which there is room. Returns when to do so again at the latest.
-    fn move_on(&mut self, now: Instant, has_workers: bool, mut start: impl FnMut(Batch<T>)) -> Instant {
+    fn move_on(&mut self, now: Instant, has_workers: bool, mut start: impl FnMut(Batch)) -> Instant {
         let parts = self.parts;
         let activity = self.activity();
         let is_idle = self.scheduler.is_empty() && self.store.is_drained(now);

@@ -9,9 +9,9 @@
 //! | switching | ends the switch | begins it again if its first number differs | starts after a retention, with the same one |
 //! | ordered | is refused | starts with the same first number | starts with the same numbers, or notes a later end |
 
+use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::for_consumers::ordered::{IdOrder, IdOrderRow};
-use inbox_core::for_consumers::{CheckpointTable, answer};
-use inbox_core::{CheckpointRows, Error, ErrorKind, Inbox, Result, Transactions};
+use inbox_core::{CheckpointRows, Error, ErrorKind, InboxStore, Result, Transactions};
 
 use crate::broker::Broker;
 use crate::ids::OrderedIds;
@@ -19,6 +19,7 @@ use crate::options::Sources;
 use crate::parts::Parts;
 use crate::retention::Retention;
 use crate::rows;
+use crate::store::{AnyInbox, with_store_timeout};
 
 const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.switched_during(..)` one retention later. If \
                              the group has had ordered ids and has lost its checkpoints, use its former first number, or \
@@ -35,7 +36,7 @@ pub(crate) enum Ids {
 
 impl Ids {
     /// Returns `None` for a consumer without a broker.
-    pub(crate) fn of<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<Option<Self>> {
+    pub(crate) fn of(parts: &Parts) -> Result<Option<Self>> {
         if parts.options.sources == Sources::Store {
             return Ok(None);
         }
@@ -50,18 +51,14 @@ impl Ids {
 /// Refuses a consumer whose ids do not fit those of its group, and otherwise notes them.
 ///
 /// Returns [`ErrorKind::Conflict`] if another process has changed the row meanwhile.
-pub(crate) async fn check_consumer<S: Transactions>(
-    inbox: &Inbox<S>,
-    ids: &Ids,
-    retention: Option<&Retention<S>>,
-) -> Result<()> {
+pub(crate) async fn check_consumer(inbox: &AnyInbox, ids: &Ids, retention: Option<&Retention<'_>>) -> Result<()> {
     match ids {
         Ids::Unordered => check_unordered(inbox).await,
         Ids::Ordered(ids) => check_ordered(inbox, ids, retention).await,
     }
 }
 
-async fn check_unordered<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
+async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
     let group = inbox.group();
     let read = match rows::read(inbox, IdOrderRow::NAME).await {
         Err(error) if error.kind() == ErrorKind::Denied => {
@@ -87,11 +84,7 @@ async fn check_unordered<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
     }
 }
 
-async fn check_ordered<S: Transactions>(
-    inbox: &Inbox<S>,
-    ids: &OrderedIds,
-    retention: Option<&Retention<S>>,
-) -> Result<()> {
+async fn check_ordered(inbox: &AnyInbox, ids: &OrderedIds, retention: Option<&Retention<'_>>) -> Result<()> {
     let read = match rows::read(inbox, IdOrderRow::NAME).await {
         Err(error) if rows::is_refusal(&error) => {
             let text = format!("ordered ids need the table of checkpoints: {error}");
@@ -126,7 +119,7 @@ async fn check_ordered<S: Transactions>(
 }
 
 /// Warns if the ids of an outbox's follow-ups have changed. A refusal would not help, because consumers create them.
-pub(crate) async fn check_relay<S: Transactions>(inbox: &Inbox<S>, own: IdOrder) -> Result<()> {
+pub(crate) async fn check_relay(inbox: &AnyInbox, own: IdOrder) -> Result<()> {
     let group = inbox.group();
     let read = match rows::read(inbox, IdOrderRow::NAME).await {
         Err(error) if rows::is_refusal(&error) => {
@@ -156,11 +149,7 @@ pub(crate) async fn check_relay<S: Transactions>(inbox: &Inbox<S>, own: IdOrder)
     }
 }
 
-async fn check_that_it_is_new<S: Transactions>(
-    inbox: &Inbox<S>,
-    own: IdOrder,
-    retention: Option<&Retention<S>>,
-) -> Result<()> {
+async fn check_that_it_is_new(inbox: &AnyInbox, own: IdOrder, retention: Option<&Retention<'_>>) -> Result<()> {
     let group = inbox.group();
     let has_records = match retention {
         Some(retention) => retention.finds_records(inbox).await?,
@@ -188,15 +177,15 @@ async fn check_that_it_is_new<S: Transactions>(
     Ok(())
 }
 
-async fn has_had_consumers<S: Transactions>(inbox: &Inbox<S>) -> Result<bool> {
+async fn has_had_consumers(inbox: &AnyInbox) -> Result<bool> {
     let Some(store) = inbox.store().checkpoints() else {
         return Ok(false);
     };
-    let table = answer(inbox, CheckpointTable::read(store, inbox.group())).await?;
+    let table = with_store_timeout(inbox, CheckpointTable::read(store, inbox.group())).await?;
     Ok(!table.checkpoints()?.is_empty() || !table.notes()?.sources.is_empty())
 }
 
-fn check_numbers<S: Transactions>(inbox: &Inbox<S>, first: u64, own: IdOrder) -> Result<()> {
+fn check_numbers(inbox: &AnyInbox, first: u64, own: IdOrder) -> Result<()> {
     if own.first() == Some(first) && own.records_twice(first) {
         return Ok(());
     }
@@ -208,11 +197,11 @@ fn check_numbers<S: Transactions>(inbox: &Inbox<S>, first: u64, own: IdOrder) ->
 }
 
 /// A message from before the switch has only an unordered record, even if its number is far ahead of the others.
-fn check_age_of_switch<S: Transactions>(
-    inbox: &Inbox<S>,
+fn check_age_of_switch(
+    inbox: &AnyInbox,
     read: &CheckpointRows,
     first: u64,
-    retention: Option<&Retention<S>>,
+    retention: Option<&Retention<'_>>,
 ) -> Result<()> {
     let since = IdOrderRow::among(read)?.since;
     let age = read.now.duration_since(since).unwrap_or_default();
@@ -237,7 +226,7 @@ fn check_age_of_switch<S: Transactions>(
     }
 }
 
-async fn end_switch<S: Transactions>(inbox: &Inbox<S>, ids: &OrderedIds, end: u64) -> Result<()> {
+async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> {
     check_pending_messages(inbox, ids, end).await?;
     // A released version leaves no trace in the row.
     tracing::warn!(
@@ -249,14 +238,14 @@ async fn end_switch<S: Transactions>(inbox: &Inbox<S>, ids: &OrderedIds, end: u6
 }
 
 /// The record of a pending message outlasts the retention. Its copy would not see it, and so run beside its retry.
-async fn check_pending_messages<S: Transactions>(inbox: &Inbox<S>, ids: &OrderedIds, end: u64) -> Result<()> {
+async fn check_pending_messages(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> {
     let group = inbox.group();
     let Some(store) = inbox.store().pending() else {
         return Ok(());
     };
     let mut last = None;
     loop {
-        let mut page = answer(inbox, store.list_pending(group, None, last.as_ref(), PAGE)).await?;
+        let mut page = with_store_timeout(inbox, store.list_pending(group, None, last.as_ref(), PAGE)).await?;
         for message in page.iter().map(|pending| &pending.message) {
             if let Some(number) = ids.number_of_unordered(message).filter(|number| *number >= end) {
                 return Err(refusal(format!(
@@ -273,13 +262,13 @@ async fn check_pending_messages<S: Transactions>(inbox: &Inbox<S>, ids: &Ordered
     }
 }
 
-async fn note<S: Transactions>(inbox: &Inbox<S>, read: &CheckpointRows, order: IdOrder) -> Result<()> {
+async fn note(inbox: &AnyInbox, read: &CheckpointRows, order: IdOrder) -> Result<()> {
     let text = IdOrderRow { order, since: read.now }.text();
     let is_written = rows::swap(inbox, read, IdOrderRow::NAME, text.as_deref()).await?;
     if is_written { Ok(()) } else { Err(changed()) }
 }
 
-fn other_ids<S: Transactions>(inbox: &Inbox<S>, first: u64, end: u64) -> Error {
+fn other_ids(inbox: &AnyInbox, first: u64, end: u64) -> Error {
     let setting = match (first, end) {
         (0, 0) => ".ordered()".to_owned(),
         _ => format!(".ordered().switched_during({first}..{end})"),

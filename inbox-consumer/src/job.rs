@@ -1,5 +1,6 @@
 //! [`Job`]: a message that the consumer works on.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,12 +15,12 @@ use crate::outage::Outage;
 use crate::policy::Policy;
 use crate::receipts::DeliveryNumber;
 
-/// A message that the consumer works on. `T` is the result of the step before the transaction.
+/// A message that the consumer works on.
 ///
 /// It is boxed, because it moves through several queues.
-pub(crate) type Job<T> = Box<JobState<T>>;
+pub(crate) type Job = Box<JobState>;
 
-pub(crate) struct JobState<T> {
+pub(crate) struct JobState {
     /// The message, as the store keeps it or would keep it.
     pub(crate) pending: PendingMessage,
     /// The [size](Message::size) of the message.
@@ -41,7 +42,7 @@ pub(crate) struct JobState<T> {
     /// `None` if its route is like the consumer.
     pub(crate) policy: Option<Arc<Policy>>,
     /// Kept if the transaction has to run again, because the step can be slow or have effects.
-    pub(crate) prepared: Option<T>,
+    pub(crate) prepared: Option<Stepped>,
     pub(crate) progress: Progress,
     /// Whether a worker has had the job. A shutdown finishes such jobs, and returns the others.
     pub(crate) is_begun: bool,
@@ -54,14 +55,9 @@ pub(crate) struct JobState<T> {
     pub(crate) span: Span,
 }
 
-/// What a rate limit needs to know of a job.
-#[derive(Clone, Copy)]
-pub(crate) struct Applicant<'j> {
-    pub(crate) policy: Option<&'j Policy>,
-    pub(crate) error: &'j str,
-    pub(crate) has_waited: bool,
-    pub(crate) is_prepared: bool,
-}
+/// The result of a message's step, if it has one.
+#[derive(Debug, Default)]
+pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
 
 /// Where a message is from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -152,8 +148,8 @@ impl Progress {
     }
 }
 
-impl<T> JobState<T> {
-    pub(crate) fn new(pending: PendingMessage, origin: Origin, batch: usize) -> Job<T> {
+impl JobState {
+    pub(crate) fn new(pending: PendingMessage, origin: Origin, batch: usize) -> Job {
         Box::new(Self {
             span: pending.message.span(&pending.group),
             bytes: pending.message.size(),
@@ -201,15 +197,6 @@ impl<T> JobState<T> {
     /// Returns the cap under which it needs a place for its task.
     pub(crate) fn cap(&self) -> Option<usize> {
         self.policy.as_ref()?.cap.filter(|_| matches!(self.task, Task::Handle))
-    }
-
-    pub(crate) fn applicant(&self) -> Applicant<'_> {
-        Applicant {
-            policy: self.policy.as_deref(),
-            error: &self.pending.error,
-            has_waited: self.is_in_line,
-            is_prepared: self.prepared.is_some(),
-        }
     }
 
     pub(crate) fn delivery(&self, compares_payloads: bool) -> Delivery {

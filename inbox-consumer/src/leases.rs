@@ -6,14 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::HashMap;
-use inbox_core::{Inbox, Lease, MessageId, Result, Transactions, for_consumers};
+use inbox_core::{Lease, MessageId, Result, Transactions, for_consumers};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) struct Leases<S> {
-    inbox: Inbox<S>,
+use crate::store::AnyInbox;
+
+pub(crate) struct Leases {
+    inbox: AnyInbox,
     duration: Duration,
     held: Mutex<HashMap<MessageId, Held>>,
     /// Wakes those that wait for the loss of a lease.
@@ -25,8 +27,8 @@ struct Held {
     ends: Instant,
 }
 
-impl<S: Transactions> Leases<S> {
-    pub(crate) fn new(inbox: Inbox<S>, duration: Duration) -> Self {
+impl Leases {
+    pub(crate) fn new(inbox: AnyInbox, duration: Duration) -> Self {
         Self {
             inbox,
             duration,

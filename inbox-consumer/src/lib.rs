@@ -76,6 +76,7 @@ mod source;
 mod standby;
 mod start;
 mod status;
+mod store;
 mod test_kit;
 mod timers;
 mod worker;

@@ -6,9 +6,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::for_consumers::answer;
-use inbox_core::{Inbox, Result, Transactions};
+use inbox_core::{Result, Transactions};
 use tokio::time::Instant;
+
+use crate::store::{AnyInbox, with_store_timeout};
 
 /// The pause after a search that has found too little grows between these limits, because it has passed over all other messages
 /// that are due later. For the same reason, it is so many times as long as that search.
@@ -16,8 +17,8 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 const PAUSE_PER_SEARCH: u32 = 20;
 
-pub(crate) struct Line<'a, S> {
-    shard: &'a Inbox<S>,
+pub(crate) struct Line<'a> {
+    shard: &'a AnyInbox,
     reason: &'a str,
     /// Where the search continues, so that it does not pass over the same messages again.
     from: Option<SystemTime>,
@@ -26,8 +27,8 @@ pub(crate) struct Line<'a, S> {
     backoff: Duration,
 }
 
-impl<'a, S: Transactions> Line<'a, S> {
-    pub(crate) const fn new(shard: &'a Inbox<S>, reason: &'a str) -> Self {
+impl<'a> Line<'a> {
+    pub(crate) const fn new(shard: &'a AnyInbox, reason: &'a str) -> Self {
         Self {
             shard,
             reason,
@@ -82,7 +83,7 @@ impl<'a, S: Transactions> Line<'a, S> {
             return Ok(0);
         };
         let from = self.from.unwrap_or(SystemTime::UNIX_EPOCH);
-        let times = answer(
+        let times = with_store_timeout(
             self.shard,
             store.bring_forward(self.shard.group(), self.reason, from, limit),
         )

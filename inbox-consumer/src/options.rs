@@ -47,7 +47,7 @@ pub(crate) struct Options {
     pub(crate) poll_interval: Duration,
     /// The duration of the leases on messages from the store.
     pub(crate) lease: Duration,
-    pub(crate) step: Step,
+    pub(crate) step: StepMode,
     pub(crate) compares_payloads: bool,
     pub(crate) checkpointing: Checkpointing,
     /// How long this consumer's purge keeps records.
@@ -80,7 +80,7 @@ pub(crate) enum Sources {
 
 /// What runs before the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum StepMode {
     None,
     Plain,
     /// A step that runs only under a lease.
@@ -140,7 +140,7 @@ impl Default for Options {
             shutdown_timeout: Duration::from_secs(30),
             poll_interval: Duration::from_millis(500),
             lease: Duration::from_secs(30),
-            step: Step::None,
+            step: StepMode::None,
             compares_payloads: false,
             checkpointing: Checkpointing::On,
             retention: None,
@@ -168,7 +168,7 @@ impl Options {
     }
 
     pub(crate) const fn is_leased(&self) -> bool {
-        matches!(self.step, Step::Leased)
+        matches!(self.step, StepMode::Leased)
     }
 
     /// Returns how many messages from the broker may wait for a worker.
@@ -192,12 +192,12 @@ impl Options {
 
     /// Lets the step before each transaction run under a lease.
     pub(crate) fn lease_steps(&mut self, lease: Duration) {
-        (self.step, self.lease) = (Step::Leased, lease.min(YEAR));
+        (self.step, self.lease) = (StepMode::Leased, lease.min(YEAR));
     }
 
     /// Returns the batch size for messages from the store. A step can be slow, and must not delay other retries.
     pub(crate) fn store_batch(&self) -> usize {
-        if self.step == Step::None { self.batch } else { 1 }
+        if self.step == StepMode::None { self.batch } else { 1 }
     }
 
     /// Returns the most messages in one request to the store, unless the workers are idle or turn out to be fast.
@@ -212,6 +212,10 @@ impl Options {
 
     /// Returns how many messages from the store may wait for a worker. Another consumer could start a slow step sooner.
     pub(crate) fn store_prefetch(&self) -> usize {
-        if self.step == Step::None { self.take_size() } else { 0 }
+        if self.step == StepMode::None {
+            self.take_size()
+        } else {
+            0
+        }
     }
 }

@@ -3,12 +3,12 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use inbox_core::store::internal::fitting;
+use inbox_core::store::internal::{AnyUpkeep, fitting};
 use inbox_core::{Error, ErrorKind, Inbox, Result, Transactions};
 use tokio_util::sync::CancellationToken;
 
 use crate::acks::Acknowledger;
-use crate::broker::Broker;
+use crate::broker::erased::AnyBroker;
 use crate::commits::Commits;
 use crate::counts::LiveCounts;
 use crate::home::Home;
@@ -19,34 +19,43 @@ use crate::outage::{BrokerHealth, StoreHealth};
 use crate::pause::Pause;
 use crate::source::store::Ceiling;
 use crate::status::LiveStatus;
+use crate::store::AnyInbox;
 use crate::worker::Throttle;
 
-pub(crate) struct Parts<B: Broker, S: Transactions> {
+pub(crate) struct Parts {
     pub(crate) options: Options,
-    pub(crate) broker: Arc<B>,
-    pub(crate) acks: Arc<Acknowledger<B>>,
+    pub(crate) broker: Arc<AnyBroker>,
+    pub(crate) acks: Arc<Acknowledger>,
     /// At least one.
-    pub(crate) shards: Vec<Shard<S>>,
-    pub(crate) commits: Commits<S::Tx>,
+    pub(crate) shards: Vec<Shard>,
+    pub(crate) commits: Commits,
     pub(crate) broker_health: Arc<BrokerHealth>,
     /// `None` if nothing is limited.
-    pub(crate) limits: Option<Arc<Limits<S>>>,
-    pub(crate) home: Arc<Home<S>>,
+    pub(crate) limits: Option<Arc<Limits>>,
+    pub(crate) home: Arc<Home>,
     pub(crate) counts: LiveCounts,
     pub(crate) status: LiveStatus,
     /// Cancelled when the shutdown begins.
     pub(crate) shutdown: CancellationToken,
 }
 
-pub(crate) struct Shard<S> {
-    pub(crate) inbox: Inbox<S>,
-    pub(crate) leases: Arc<Leases<S>>,
+pub(crate) struct Shard {
+    pub(crate) inbox: AnyInbox,
+    /// Only a consumer with a retention has this, because no other requires it of its store.
+    pub(crate) upkeep: Option<Inbox<AnyUpkeep>>,
+    pub(crate) leases: Arc<Leases>,
     pub(crate) ceiling: Ceiling,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) throttle: Throttle,
     /// Not a `watch`, which wakes its receivers in a random order that no simulation could repeat.
     start: Arc<(OnceLock<Start>, CancellationToken)>,
+}
+
+/// See the same fields of [`Shard`].
+pub(crate) struct ShardStore {
+    pub(crate) inbox: AnyInbox,
+    pub(crate) upkeep: Option<Inbox<AnyUpkeep>>,
 }
 
 /// What a shard was like before the consumer used it.
@@ -56,7 +65,7 @@ pub(crate) struct Start {
     pub(crate) idle: Option<Duration>,
 }
 
-impl<S> Shard<S> {
+impl Shard {
     /// Makes the shard available.
     pub(crate) fn set_started(&self, start: Start) {
         self.health.started();
@@ -65,7 +74,7 @@ impl<S> Shard<S> {
     }
 
     /// Waits until the store has passed the checks at the start.
-    pub(crate) fn started(&self) -> impl Future<Output = Start> + use<S> {
+    pub(crate) fn started(&self) -> impl Future<Output = Start> + use<> {
         let start = Arc::clone(&self.start);
         async move {
             start.1.cancelled().await;
@@ -74,14 +83,15 @@ impl<S> Shard<S> {
     }
 }
 
-impl<B: Broker, S: Transactions> Parts<B, S> {
+impl Parts {
     pub(crate) fn new(
-        broker: B,
-        inboxes: Vec<Inbox<S>>,
+        broker: Arc<AnyBroker>,
+        stores: Vec<ShardStore>,
         mut options: Options,
         counts: LiveCounts,
         status: LiveStatus,
     ) -> Result<Self> {
+        let inboxes: Vec<AnyInbox> = stores.iter().map(|store| store.inbox.clone()).collect();
         let Some(group) = inboxes.first().map(|inbox| inbox.group().clone()) else {
             return Err(Error::new(
                 ErrorKind::InvalidInput,
@@ -91,9 +101,8 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
         for inbox in &inboxes {
             options.batch = fitting(inbox.store(), options.batch);
         }
-        let broker = Arc::new(broker);
         let shutdown = CancellationToken::new();
-        let shard = |inbox: Inbox<S>| Shard {
+        let shard = |ShardStore { inbox, upkeep }| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             ceiling: Ceiling::new(&options),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
@@ -101,13 +110,14 @@ impl<B: Broker, S: Transactions> Parts<B, S> {
             throttle: Throttle::new(&options),
             start: Arc::default(),
             inbox,
+            upkeep,
         };
-        let home = Arc::new(Home::new(inboxes.clone()));
+        let home = Arc::new(Home::new(inboxes));
         Ok(Self {
             limits: Limits::new(&home, &options)?.map(Arc::new),
             home,
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
-            shards: inboxes.into_iter().map(shard).collect(),
+            shards: stores.into_iter().map(shard).collect(),
             commits: Commits::new(),
             broker_health: Arc::new(BrokerHealth::new(group)),
             options,

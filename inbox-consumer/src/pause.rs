@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_core::for_consumers::{self, meter};
-use inbox_core::{Inbox, Transactions};
 use tokio::time::sleep;
 
 use crate::outage::StoreHealth;
 use crate::rows::INTERVAL_AFTER_REFUSAL;
+use crate::store::AnyInbox;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -24,7 +24,7 @@ impl Pause {
     }
 
     /// Asks the store, and returns when to do so again. Without an answer, everything stays as it is.
-    pub(crate) async fn look<S: Transactions>(&self, inbox: &Inbox<S>, health: &StoreHealth) -> Duration {
+    pub(crate) async fn look(&self, inbox: &AnyInbox, health: &StoreHealth) -> Duration {
         let is_on = match for_consumers::is_paused(inbox).await {
             Ok(is_on) => is_on,
             Err(error) if error.is_retryable() => return INTERVAL,
@@ -41,7 +41,7 @@ impl Pause {
     }
 
     /// Looks regularly, in an endless loop.
-    pub(crate) async fn keep_looking<S: Transactions>(self: Arc<Self>, inbox: Inbox<S>, health: Arc<StoreHealth>) {
+    pub(crate) async fn keep_looking(self: Arc<Self>, inbox: AnyInbox, health: Arc<StoreHealth>) {
         let mut interval = INTERVAL;
         loop {
             let _gauge = self.is_on().then(|| meter::paused(inbox.group()));

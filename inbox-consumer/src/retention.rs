@@ -4,11 +4,14 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use inbox_core::for_consumers::{CheckpointTable, answer, purge_from_start};
-use inbox_core::{Inbox, Message, Purge, RecordAges, Result, Transactions, Upkeep};
+use inbox_core::for_consumers::{CheckpointTable, purge_from_start};
+use inbox_core::store::internal::AnyUpkeep;
+use inbox_core::{Inbox, InboxStore, Message, Purge, RecordAges, Result, Transactions, Upkeep};
 
+use crate::options::Options;
 use crate::parts::Shard;
 use crate::rows;
+use crate::store::{AnyInbox, with_store_timeout};
 
 /// The longest time between two purges.
 const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -16,34 +19,19 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// The processes of a group that return from a pause begin within this time of each other.
 const START: Duration = Duration::from_secs(10 * 60);
 
-/// Calls [`Upkeep::record_ages`].
-pub(crate) type Ages<S> = fn(&Inbox<S>) -> BoxFuture<'_, Result<RecordAges>>;
-
-/// Holds functions, because only a consumer with a retention requires that its store implements [`Upkeep`].
-pub(crate) struct Retention<S> {
+/// The retention of one shard.
+pub(crate) struct Retention<'s> {
     duration: Duration,
-    keep: fn(&Inbox<S>, Duration) -> BoxFuture<'_, Result<()>>,
-    pub(crate) ages: Ages<S>,
-    newest_age: fn(&Inbox<S>) -> BoxFuture<'_, Result<Duration>>,
-    purge: fn(&Shard<S>, Duration) -> Result<BoxFuture<'static, ()>>,
+    upkeep: &'s Inbox<AnyUpkeep>,
 }
 
-impl<S> Retention<S> {
-    pub(crate) fn new(duration: Duration) -> Self
-    where
-        S: Upkeep,
-    {
-        Self {
-            duration,
-            keep: |inbox, duration| inbox.store().keep_records_for(inbox.group(), duration),
-            ages: |inbox| inbox.store().record_ages(inbox.group()),
-            newest_age: |inbox| inbox.store().newest_record_age(inbox.group()),
-            purge: |shard, duration| {
-                let (interval, purge) = (PURGE_INTERVAL.min(duration / 4), Purge::older_than(duration));
-                let idle = shard.started().map(|start| start.idle);
-                Ok(Box::pin(purge_from_start(&shard.inbox, interval, purge, idle)?))
-            },
-        }
+impl<'s> Retention<'s> {
+    /// Returns `None` if the consumer does not purge.
+    pub(crate) fn of(options: &Options, shard: &'s Shard) -> Option<Self> {
+        Some(Self {
+            duration: options.retention?,
+            upkeep: shard.upkeep.as_ref()?,
+        })
     }
 
     pub(crate) const fn duration(&self) -> Duration {
@@ -51,31 +39,21 @@ impl<S> Retention<S> {
     }
 
     /// Returns whether the group has records, if the store tells that.
-    pub(crate) async fn finds_records(&self, inbox: &Inbox<S>) -> Result<Option<bool>>
-    where
-        S: Transactions,
-    {
-        match answer(inbox, (self.ages)(inbox)).await {
+    pub(crate) async fn finds_records(&self, inbox: &AnyInbox) -> Result<Option<bool>> {
+        match with_store_timeout(inbox, self.upkeep.store().record_ages(inbox.group())).await {
             Err(error) if rows::is_refusal(&error) => Ok(None),
             ages => Ok(Some(ages? != RecordAges::default())),
         }
     }
 
-    pub(crate) const fn age_check(&self) -> AgeCheck {
-        AgeCheck(Some(self.duration))
-    }
-
     /// Stops the store from deleting records earlier by itself.
-    pub(crate) async fn keep_records(&self, inbox: &Inbox<S>) -> Result<()> {
-        (self.keep)(inbox, self.duration).await
+    pub(crate) async fn keep_records(&self, inbox: &AnyInbox) -> Result<()> {
+        self.upkeep.store().keep_records_for(inbox.group(), self.duration).await
     }
 
     /// Returns for how long the group has not worked. Purges count back from then until this process has caught up.
-    pub(crate) async fn idle(&self, inbox: &Inbox<S>, has_log: bool) -> Result<Duration>
-    where
-        S: Transactions,
-    {
-        let newest = (self.newest_age)(inbox).await?;
+    pub(crate) async fn idle(&self, inbox: &AnyInbox, has_log: bool) -> Result<Duration> {
+        let newest = self.upkeep.store().newest_record_age(inbox.group()).await?;
         let Some(store) = inbox.store().checkpoints().filter(|_| has_log) else {
             return Ok(newest);
         };
@@ -90,8 +68,15 @@ impl<S> Retention<S> {
     }
 
     /// Returns a future that deletes old records until it is dropped, or an error if the retention is zero.
-    pub(crate) fn purging(&self, shard: &Shard<S>) -> Result<BoxFuture<'static, ()>> {
-        (self.purge)(shard, self.duration)
+    pub(crate) fn purging(&self, shard: &Shard) -> Result<BoxFuture<'static, ()>> {
+        let interval = PURGE_INTERVAL.min(self.duration / 4);
+        let idle = shard.started().map(|start| start.idle);
+        Ok(Box::pin(purge_from_start(
+            self.upkeep,
+            interval,
+            Purge::older_than(self.duration),
+            idle,
+        )?))
     }
 }
 
@@ -113,10 +98,13 @@ fn rest(table: &CheckpointTable<'_>) -> Result<Duration> {
 
 /// Warns once of a message that no checkpoint covers, and that is older than the records. Such a message
 /// still runs, because it looks the same as one from a long backlog.
-#[derive(Default)]
 pub(crate) struct AgeCheck(Option<Duration>);
 
 impl AgeCheck {
+    pub(crate) const fn new(retention: Option<Duration>) -> Self {
+        Self(retention)
+    }
+
     pub(crate) fn look_at(&mut self, message: &Message) {
         let age = || SystemTime::now().duration_since(message.published_at?).ok();
         if let Some(retention) = self.0.take_if(|retention| age() > Some(*retention)) {

@@ -2,27 +2,23 @@
 
 use std::time::Duration;
 
-use inbox_core::for_consumers::answer;
-use inbox_core::{CheckpointRows, Error, ErrorKind, Inbox, Result, Transactions};
+use inbox_core::{CheckpointRows, Error, ErrorKind, InboxStore, Result};
+
+use crate::store::{AnyInbox, with_store_timeout};
 
 /// Without the table or the privilege, each look leaves an error in the server's log.
 pub(crate) const INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(60);
 
 /// Reads the rows whose names begin with `prefix`.
-pub(crate) async fn read<S: Transactions>(inbox: &Inbox<S>, prefix: &str) -> Result<CheckpointRows> {
+pub(crate) async fn read(inbox: &AnyInbox, prefix: &str) -> Result<CheckpointRows> {
     let store = inbox.store().checkpoints().ok_or_else(unsupported)?;
-    answer(inbox, store.read_checkpoints(inbox.group(), prefix)).await
+    with_store_timeout(inbox, store.read_checkpoints(inbox.group(), prefix)).await
 }
 
 /// Returns `false` if the row has changed since it was `read`.
-pub(crate) async fn swap<S: Transactions>(
-    inbox: &Inbox<S>,
-    read: &CheckpointRows,
-    name: &str,
-    new: Option<&str>,
-) -> Result<bool> {
+pub(crate) async fn swap(inbox: &AnyInbox, read: &CheckpointRows, name: &str, new: Option<&str>) -> Result<bool> {
     let store = inbox.store().checkpoints().ok_or_else(unsupported)?;
-    answer(inbox, store.swap_checkpoint(inbox.group(), read.swap(name, new))).await
+    with_store_timeout(inbox, store.swap_checkpoint(inbox.group(), read.swap(name, new))).await
 }
 
 /// Returns whether an error says that the store has no such rows, or none for this user.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use inbox_core::for_consumers::meter;
-use inbox_core::{Result, Transactions};
+use inbox_core::for_consumers::{Reading, meter};
+use inbox_core::{Error, Result, Transactions};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -19,62 +19,38 @@ use crate::broker::{Broker, DeliveryOrder};
 use crate::checkpointing::Checkpointing;
 use crate::checkpoints::Keepers;
 use crate::counts::ConsumerCounts;
-use crate::dispatch::Dispatcher;
-use crate::handler::application::{Application, Parallel, Threaded};
+use crate::dispatch::{Dispatcher, StartWorker, Work};
 use crate::id_guard::Ids;
-use crate::options::{Clock, Sources, Step};
+use crate::options::{Clock, Sources, StepMode};
 use crate::parts::Parts;
-use crate::retention::Retention;
-use crate::scheduler::Batch;
+use crate::retention::{AgeCheck, Retention};
 use crate::source::broker::BrokerSource;
 use crate::source::store::keep_listening;
 use crate::standby::{Election, Role};
+use crate::status::Running;
 use crate::timers::Timers;
-use crate::worker::{self, Worked};
 use crate::{limits, start};
 
 /// A consumer that is about to run.
-pub(crate) struct Run<B: Broker, S: Transactions> {
-    pub(crate) parts: Arc<Parts<B, S>>,
-    pub(crate) retention: Option<Retention<S>>,
+pub(crate) struct Run {
+    pub(crate) parts: Arc<Parts>,
     pub(crate) until: BoxFuture<'static, ()>,
 }
 
-impl<B: Broker, S: Transactions> Run<B, S> {
-    /// Runs all workers in the caller's task.
-    pub(crate) async fn in_this_task<T, A: Application<S::Tx, Prepared = T>>(
-        self,
-        application: A,
-    ) -> Result<ConsumerCounts> {
-        let parts = Arc::clone(&self.parts);
-        // Boxed, because it would add kilobytes to the caller's future.
-        Box::pin(self.run(|batch| worker::process(&parts, &application, batch))).await
-    }
-
-    /// Runs each worker in a task of its own.
-    pub(crate) async fn in_parallel<H: Threaded<S::Tx>>(self, application: Parallel<H>) -> Result<ConsumerCounts> {
-        let shared = Arc::new((Arc::clone(&self.parts), application));
-        let spawn = |batch| {
-            let shared = Arc::clone(&shared);
-            in_own_task(async move { worker::process(&shared.0, &shared.1, batch).await })
-        };
-        Box::pin(self.run(spawn)).await
-    }
-
+impl Run {
     /// Runs the consumer with a worker for each batch.
-    pub(crate) async fn run<T, W>(self, start_worker: impl Fn(Batch<T>) -> W) -> Result<ConsumerCounts>
-    where
-        W: Future<Output = Result<Worked<T>>>,
-    {
-        let Self {
-            parts,
-            retention,
-            until,
-        } = self;
-        let _running = parts.status.run(&parts.options);
-        let _reading = start::check(&parts)?;
+    pub(crate) async fn run(self, start_worker: StartWorker) -> Result<ConsumerCounts> {
+        let stopping = self.serve(start_worker).await?;
+        stopping.close().await
+    }
+
+    /// Runs until the shutdown has begun, and the workers have finished or their time is up.
+    pub(crate) async fn serve(self, start_worker: StartWorker) -> Result<Stopping> {
+        let Self { parts, until } = self;
+        let running = parts.status.run(&parts.options);
+        let reading = start::check(&parts)?;
         let ids = Ids::of(&parts)?;
-        let mut background = Background::start(&parts, retention.as_ref())?;
+        let mut background = Background::start(&parts)?;
         let mut keepers = Keepers::default();
         let error = OnceLock::new();
         let stop = |cause| {
@@ -96,7 +72,7 @@ impl<B: Broker, S: Transactions> Run<B, S> {
                     parts.options.group,
                     ids.as_ref(),
                     has_log,
-                    retention.as_ref(),
+                    Retention::of(&parts.options, shard).as_ref(),
                     limits,
                 )
                 .await
@@ -113,10 +89,10 @@ impl<B: Broker, S: Transactions> Run<B, S> {
                 None => DeliveryOrder::Unknown,
             };
             let role = background.elect(&parts, &order)?;
-            let gate = keepers.start(&parts, retention.as_ref(), &role);
+            let gate = keepers.start(&parts, &role);
             // Let the tasks start, because other threads cannot take over the one that was spawned last.
             tokio::task::yield_now().await;
-            let age_check = retention.as_ref().map(Retention::age_check).unwrap_or_default();
+            let age_check = AgeCheck::new(parts.options.retention);
             let dispatcher = Dispatcher::new(&parts, role, BrokerSource::new(&parts, order, age_check, gate));
             join(other_shards, dispatcher.run(start_worker, &stop)).await;
             parts.acks.flush().await;
@@ -137,32 +113,60 @@ impl<B: Broker, S: Transactions> Run<B, S> {
             () = time_is_up => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
         }
 
-        // All handlers are dropped now. Return the unfinished messages to the broker and the store.
         let spent = shutdown_began.get().map_or(Duration::ZERO, Instant::elapsed);
+        Ok(Stopping {
+            time_left: parts.options.shutdown_timeout.saturating_sub(spent),
+            error: error.into_inner(),
+            parts,
+            keepers,
+            background,
+            _reading: reading,
+            _running: running,
+        })
+    }
+}
+
+/// A consumer whose loop has ended.
+pub(crate) struct Stopping {
+    parts: Arc<Parts>,
+    error: Option<Error>,
+    time_left: Duration,
+    keepers: Keepers,
+    background: Background,
+    _reading: Option<Reading>,
+    _running: Running,
+}
+
+impl Stopping {
+    /// Returns the unfinished messages to the broker and the store. Drop all workers first.
+    pub(crate) fn close(self) -> BoxFuture<'static, Result<ConsumerCounts>> {
+        Box::pin(self.return_messages())
+    }
+
+    async fn return_messages(mut self) -> Result<ConsumerCounts> {
+        let tenth = self.parts.options.shutdown_timeout / 10;
         let close = async {
-            if timeout(tenth, parts.acks.close()).await.is_ok() {
+            if timeout(tenth, self.parts.acks.close()).await.is_ok() {
                 // Hundreds of checkpoints may use the time that the handlers have left.
-                keepers.close().await;
+                self.keepers.close().await;
             }
         };
-        let close = timeout(tenth.max(parts.options.shutdown_timeout.saturating_sub(spent)), close);
-        let _ = join(close, timeout(tenth, background.release_leases())).await;
-        error.into_inner().map_or_else(|| Ok(parts.counts.get()), Err)
+        let close = timeout(tenth.max(self.time_left), close);
+        let _ = join(close, timeout(tenth, self.background.release_leases())).await;
+        self.error.map_or_else(|| Ok(self.parts.counts.get()), Err)
     }
 }
 
 /// Spawns `work`. Dropping the returned future cancels it.
-pub(crate) fn in_own_task<T: Send + 'static>(
-    work: impl Future<Output = T> + Send + 'static,
-) -> impl Future<Output = T> {
+pub(crate) fn in_own_task(work: Work) -> Work {
     let mut task = JoinSet::new();
     task.spawn(work);
-    async { task.join_all().await.remove(0) }
+    Box::pin(async { task.join_all().await.remove(0) })
 }
 
 /// With shards, it is unknown whose transaction is next. With a step, the transaction would wait for it.
-fn begins_early<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> bool {
-    parts.options.step == Step::None && matches!(&parts.shards[..], [only] if only.inbox.store().can_begin_early())
+fn begins_early(parts: &Parts) -> bool {
+    parts.options.step == StepMode::None && matches!(&parts.shards[..], [only] if only.inbox.store().can_begin_early())
 }
 
 /// Work in separate tasks, so that it continues while a handler blocks its thread. It ends with this value.
@@ -177,7 +181,7 @@ struct Background {
 }
 
 impl Background {
-    fn start<B: Broker, S: Transactions>(parts: &Arc<Parts<B, S>>, retention: Option<&Retention<S>>) -> Result<Self> {
+    fn start(parts: &Arc<Parts>) -> Result<Self> {
         let mut this = Self {
             tasks: JoinSet::new(),
             lease_holders: Vec::new(),
@@ -194,7 +198,7 @@ impl Background {
         let inboxes = parts.shards.iter().map(|shard| shard.inbox.clone());
         this.tasks.spawn(meter::keep_recording_shards(inboxes.collect()));
         for shard in &parts.shards {
-            if let Some(retention) = retention {
+            if let Some(retention) = Retention::of(&parts.options, shard) {
                 this.tasks.spawn(retention.purging(shard)?);
             }
             let (pause, started) = (Arc::clone(&shard.pause), shard.started());
@@ -217,7 +221,7 @@ impl Background {
     }
 
     /// Starts the tasks for timers, schedules and rate limits.
-    fn keep_time<B: Broker, S: Transactions>(&mut self, parts: &Arc<Parts<B, S>>) {
+    fn keep_time(&mut self, parts: &Arc<Parts>) {
         let (timers, stop) = (Timers::new(parts), parts.shutdown.child_token());
         for position in 0..parts.shards.len() {
             let firing = Arc::clone(&timers).keep_firing(position, stop.clone());
@@ -246,11 +250,7 @@ impl Background {
     }
 
     /// Returns the consumer's role, which changes only if the broker needs a single active consumer.
-    fn elect<B: Broker, S: Transactions>(
-        &mut self,
-        parts: &Parts<B, S>,
-        order: &DeliveryOrder,
-    ) -> Result<watch::Receiver<Result<Role>>> {
+    fn elect(&mut self, parts: &Parts, order: &DeliveryOrder) -> Result<watch::Receiver<Result<Role>>> {
         let DeliveryOrder::KeptForOneClient { subscription } = order else {
             return Ok(watch::channel(Ok(Role::Active)).1);
         };

@@ -6,15 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{
-    Acquired, ConsumerGroup, ErrorKind, Inbox, Key, MessageId, Pending, Result, Transactions, for_consumers,
-};
+use inbox_core::{Acquired, ConsumerGroup, ErrorKind, Key, MessageId, Pending, Result, Transactions};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::outage::{BrokerHealth, StoreHealth, ends_run};
 use crate::parts::Shard;
+use crate::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// How often a consumer that stands by asks for the lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -30,8 +29,8 @@ pub(crate) enum Role {
     StandingBy,
 }
 
-pub(crate) struct Election<S> {
-    inbox: Inbox<S>,
+pub(crate) struct Election {
+    inbox: AnyInbox,
     health: Arc<StoreHealth>,
     key: Key,
     lease: Duration,
@@ -39,8 +38,8 @@ pub(crate) struct Election<S> {
     token: Option<i64>,
 }
 
-impl<S: Transactions> Election<S> {
-    pub(crate) fn new(shard: &Shard<S>, subscription: &str, ack_deadline: Option<Duration>) -> Result<Self> {
+impl Election {
+    pub(crate) fn new(shard: &Shard, subscription: &str, ack_deadline: Option<Duration>) -> Result<Self> {
         let inbox = shard.inbox.clone();
         let id = MessageId::from_parts([inbox.group().as_str(), subscription])?;
         Ok(Self {
@@ -73,7 +72,7 @@ impl<S: Transactions> Election<S> {
                 stop.run_until_cancelled(sleep(3 * POLL_INTERVAL)).await;
                 continue;
             }
-            let request = Box::pin(for_consumers::answer(&inbox, self.acquire_or_renew(store)));
+            let request = Box::pin(with_store_timeout(&inbox, self.acquire_or_renew(store)));
             let answer = self.health.watch(request, &mut outage).await;
             match answer {
                 Ok(token) => {
@@ -106,7 +105,7 @@ impl<S: Transactions> Election<S> {
         self.resign(store).await;
     }
 
-    async fn acquire_or_renew(&self, store: &dyn Pending<Tx = S::Tx>) -> Result<Option<i64>> {
+    async fn acquire_or_renew(&self, store: &dyn Pending<Tx = AnyTx>) -> Result<Option<i64>> {
         if let Some(token) = self.token {
             return Ok(store.renew(&self.key, token, self.lease).await?.then_some(token));
         }
@@ -116,14 +115,14 @@ impl<S: Transactions> Election<S> {
         })
     }
 
-    async fn resign(&mut self, store: &dyn Pending<Tx = S::Tx>) {
+    async fn resign(&mut self, store: &dyn Pending<Tx = AnyTx>) {
         let Some(token) = self.token.take() else { return };
         let delete = async {
             let mut tx = self.inbox.store().begin().await?;
             store.settle(&mut tx, &self.key, token).await?;
             self.inbox.store().commit(tx).await
         };
-        if let Err(error) = for_consumers::answer(&self.inbox, delete).await {
+        if let Err(error) = with_store_timeout(&self.inbox, delete).await {
             tracing::debug!(%error, "cannot end the lease of the active consumer; it will expire");
         }
     }

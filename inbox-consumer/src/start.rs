@@ -3,7 +3,7 @@
 use inbox_core::for_consumers::timers::Slot;
 use inbox_core::for_consumers::{self, Reading};
 use inbox_core::store::try_rollback;
-use inbox_core::{Error, ErrorKind, Inbox, Pending, Result, Transactions};
+use inbox_core::{Error, ErrorKind, Pending, Result, Transactions};
 
 use crate::broker::Broker;
 use crate::id_guard::{self, Ids};
@@ -12,10 +12,11 @@ use crate::options::{GroupUse, Sources};
 use crate::outbox::mark;
 use crate::parts::{Parts, Shard, Start};
 use crate::retention::Retention;
+use crate::store::{AnyInbox, with_store_timeout};
 use crate::timers::{Schedule, Slots};
 
 /// Refuses settings that cannot work, and warns of doubtful ones. Keep the result while the consumer runs.
-pub(crate) fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<Option<Reading>> {
+pub(crate) fn check(parts: &Parts) -> Result<Option<Reading>> {
     let options = &parts.options;
     let needs_pending = options.ordering_key.is_some()
         || options.is_leased()
@@ -26,7 +27,7 @@ pub(crate) fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<O
                        messages";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
-    let can_block = |shard: &Shard<S>| shard.inbox.store().pending().is_some_and(Pending::can_block_keys);
+    let can_block = |shard: &Shard| shard.inbox.store().pending().is_some_and(Pending::can_block_keys);
     if options.blocks_keys && !parts.shards.iter().all(can_block) {
         let message = "the dead letters of this store cannot block their key; remove `dead_letters_block_keys`";
         return Err(Error::new(ErrorKind::Unsupported, message));
@@ -48,7 +49,7 @@ pub(crate) fn check<B: Broker, S: Transactions>(parts: &Parts<B, S>) -> Result<O
         .map(|source| for_consumers::reading(inbox, &source)))
 }
 
-fn check_schedules<S: Transactions>(inbox: &Inbox<S>, schedules: &[Schedule]) -> Result<()> {
+fn check_schedules(inbox: &AnyInbox, schedules: &[Schedule]) -> Result<()> {
     for (place, schedule) in schedules.iter().enumerate() {
         Slot::group(inbox.group())?;
         if Slots::of(inbox, schedules).is_none() {
@@ -67,17 +68,17 @@ fn check_schedules<S: Transactions>(inbox: &Inbox<S>, schedules: &[Schedule]) ->
 }
 
 /// Waits until the store of a shard answers, and makes it available. `limits` are those that it must be able to keep.
-pub(crate) async fn shard<S: Transactions>(
-    shard: &Shard<S>,
+pub(crate) async fn shard(
+    shard: &Shard,
     group: GroupUse,
     ids: Option<&Ids>,
     has_log: bool,
-    retention: Option<&Retention<S>>,
-    limits: Option<&Limits<S>>,
+    retention: Option<&Retention<'_>>,
+    limits: Option<&Limits>,
 ) -> Result<()> {
     let Shard { inbox, health, .. } = shard;
     health.wait_for(inbox).await?;
-    let proof = || for_consumers::answer(inbox, try_rollback(inbox.store(), inbox.group()));
+    let proof = || with_store_timeout(inbox, try_rollback(inbox.store(), inbox.group()));
     health.ask(proof).await?;
     if let Some(retention) = retention {
         health.ask(|| retention.keep_records(inbox)).await?;
@@ -97,7 +98,7 @@ pub(crate) async fn shard<S: Transactions>(
     }
     shard.pause.look(inbox, health).await;
     let idle = match retention {
-        Some(retention) => for_consumers::answer(inbox, retention.idle(inbox, has_log)).await.ok(),
+        Some(retention) => with_store_timeout(inbox, retention.idle(inbox, has_log)).await.ok(),
         None => None,
     };
     shard.set_started(Start { idle });

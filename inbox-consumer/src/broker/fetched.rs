@@ -52,4 +52,19 @@ impl<R> Fetched<R> {
             is_switching: false,
         }
     }
+
+    pub(super) fn map_receipt<T>(self, map: impl FnOnce(R) -> T) -> Fetched<T> {
+        Fetched {
+            receipt: map(self.receipt),
+            message: self.message,
+            deliveries: self.deliveries,
+            invalid: self.invalid,
+            is_suspect: self.is_suspect,
+            is_out_of_order: self.is_out_of_order,
+            position: self.position,
+            number: self.number,
+            aliases: self.aliases,
+            is_switching: self.is_switching,
+        }
+    }
 }

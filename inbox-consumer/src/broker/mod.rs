@@ -10,6 +10,7 @@
 //! | **operators** | [`source`](Broker::source), [`ping`](Broker::ping) |
 //! | **only speed and memory** | [`ack_batch`](Broker::ack_batch), [`fetch_within`](Broker::fetch_within) |
 
+pub(crate) mod erased;
 mod fetched;
 mod log;
 
@@ -216,6 +217,10 @@ impl<R> Committed<R> {
     #[cfg(feature = "test-util")]
     pub const fn for_tests(receipt: R) -> Self {
         Self(receipt)
+    }
+
+    fn into_receipt(self) -> R {
+        self.0
     }
 
     /// Returns the receipt of the delivery.

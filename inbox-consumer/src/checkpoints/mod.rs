@@ -22,7 +22,7 @@ mod shards;
 
 use std::sync::Arc;
 
-use inbox_core::{Result, Transactions};
+use inbox_core::Result;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -34,7 +34,6 @@ use self::shards::Shards;
 use crate::broker::Broker;
 use crate::checkpointing::Checkpointing;
 use crate::parts::Parts;
-use crate::retention::Retention;
 use crate::standby::Role;
 
 /// The tasks of the keepers, which end with this value.
@@ -46,15 +45,10 @@ pub(crate) struct Keepers {
 
 impl Keepers {
     /// Starts a keeper for each shard that can have one, and returns their gate.
-    pub(crate) fn start<B: Broker, S: Transactions, T>(
-        &mut self,
-        parts: &Parts<B, S>,
-        retention: Option<&Retention<S>>,
-        role: &watch::Receiver<Result<Role>>,
-    ) -> Gate<T> {
+    pub(crate) fn start(&mut self, parts: &Parts, role: &watch::Receiver<Result<Role>>) -> Gate {
         let is_on = parts.options.checkpointing != Checkpointing::Off;
         let log = is_on.then(|| parts.broker.log()).flatten();
-        let site = |shard| Arc::new(Site::new(parts, shard, retention, log.clone()));
+        let site = |shard| Arc::new(Site::new(parts, shard, log.clone()));
         let sites: Vec<_> = (0..parts.shards.len()).map(site).collect();
         let shards = Arc::new(Shards::new(sites.clone(), &parts.options));
         let (news, received) = mpsc::unbounded_channel();

@@ -6,26 +6,28 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use inbox_core::for_consumers::{answer, roll_back};
-use inbox_core::{Inbox, Result, Transactions};
+use inbox_core::for_consumers::roll_back;
+use inbox_core::{Result, Transactions};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
+
+use crate::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// A transaction that no worker takes in this time is rolled back, because others may need its connection.
 const LIFETIME: Duration = Duration::from_millis(50);
 
 /// Where a worker waits for the transaction.
-type Taker<Tx> = oneshot::Sender<Result<Tx>>;
+type Taker = oneshot::Sender<Result<AnyTx>>;
 
-pub(crate) struct HeadStart<Tx> {
+pub(crate) struct HeadStart {
     is_wanted: AtomicBool,
     commits: Notify,
     /// Set from the moment that a transaction begins. At most one worker can accept it.
-    offer: Mutex<Option<oneshot::Sender<Taker<Tx>>>>,
+    offer: Mutex<Option<oneshot::Sender<Taker>>>,
 }
 
-impl<Tx> HeadStart<Tx> {
+impl HeadStart {
     pub(super) fn new() -> Self {
         Self {
             is_wanted: AtomicBool::new(false),
@@ -47,7 +49,7 @@ impl<Tx> HeadStart<Tx> {
     }
 
     /// Returns the transaction that has begun early, if there is one.
-    pub(crate) async fn take(&self) -> Option<Result<Tx>> {
+    pub(crate) async fn take(&self) -> Option<Result<AnyTx>> {
         let offer = self.offer.lock().take()?;
         let (taker, tx) = oneshot::channel();
         offer.send(taker).ok()?;
@@ -55,12 +57,12 @@ impl<Tx> HeadStart<Tx> {
     }
 
     /// Begins and offers transactions, in an endless loop.
-    pub(crate) async fn keep_offering<S: Transactions<Tx = Tx>>(&self, inbox: &Inbox<S>) {
+    pub(crate) async fn keep_offering(&self, inbox: &AnyInbox) {
         loop {
             self.commits.notified().await;
             let (offer, taker) = oneshot::channel();
             *self.offer.lock() = Some(offer);
-            let tx = answer(inbox, inbox.store().begin()).await;
+            let tx = with_store_timeout(inbox, inbox.store().begin()).await;
             let taker = timeout(LIFETIME, taker).await;
             let unused = match taker {
                 Ok(Ok(taker)) => taker.send(tx).err(),

@@ -11,13 +11,13 @@ use tokio::sync::Notify;
 
 pub(crate) use self::head_start::HeadStart;
 
-pub(crate) struct Commits<Tx> {
+pub(crate) struct Commits {
     messages: AtomicUsize,
     begun: Notify,
-    pub(crate) head_start: HeadStart<Tx>,
+    pub(crate) head_start: HeadStart,
 }
 
-impl<Tx> Commits<Tx> {
+impl Commits {
     pub(crate) fn new() -> Self {
         Self {
             messages: AtomicUsize::new(0),

@@ -8,23 +8,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::{BoxError, Error, Inbox, Message, Result, Transactions, Upkeep};
+use inbox_core::store::internal::AnyUpkeep;
+use inbox_core::{BoxError, Inbox, Message, Result, Transactions, Upkeep, for_consumers};
 
 pub use self::prepared::{Prepared, Routed};
 use crate::broker::Broker;
+use crate::broker::erased::erase;
 use crate::checkpointing::Checkpointing;
 use crate::counts::{ConsumerCounts, LiveCounts};
-use crate::handler::application::{AnyError, BatchClosure, Batches, Parallel, Single};
+use crate::handler::closures::{self, AnyError, Closure};
+use crate::handler::erased::{self, Workers};
 use crate::handler::{BatchHandler, Handler};
 use crate::no_broker::NoBroker;
-use crate::options::{Options, Selector, Sources, Step, YEAR};
-use crate::parts::Parts;
+use crate::options::{Options, Selector, Sources, StepMode, YEAR};
+use crate::parts::{Parts, ShardStore};
 use crate::rate::Rate;
-use crate::retention::Retention;
 use crate::routes::Routes;
 use crate::run::Run;
 use crate::schedule::Schedule;
 use crate::status::LiveStatus;
+use crate::store::AnyTx;
+
+type EraseUpkeep<S> = fn(&Inbox<S>) -> Inbox<AnyUpkeep>;
 
 /// Fetches messages from a [`Broker`], processes each in a transaction of the store, and acknowledges it after the
 /// commit.
@@ -87,7 +92,8 @@ pub struct Consumer<B, S> {
     pub(crate) inboxes: Vec<Inbox<S>>,
     pub(crate) options: Options,
     pub(crate) shutdown: BoxFuture<'static, ()>,
-    retention: Option<Retention<S>>,
+    /// Set with the retention, because only that requires [`Upkeep`] of the store.
+    erase_upkeep: Option<EraseUpkeep<S>>,
     counts: LiveCounts,
     status: LiveStatus,
 }
@@ -115,7 +121,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
             inboxes: vec![inbox],
             options: Options::default(),
             shutdown: Box::pin(std::future::pending()),
-            retention: None,
+            erase_upkeep: None,
             counts: LiveCounts::default(),
             status: LiveStatus::default(),
         }
@@ -320,7 +326,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         S: Upkeep,
     {
         self.options.retention = Some(retention);
-        self.retention = Some(Retention::new(retention));
+        self.erase_upkeep = Some(for_consumers::erase_upkeep);
         self
     }
 
@@ -385,7 +391,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         P: AsyncFnOnce(&Message) -> Result<T, E> + Clone,
         E: Into<BoxError> + 'static,
     {
-        self.options.step = Step::Plain;
+        self.options.step = StepMode::Plain;
         Prepared { consumer: self, step }
     }
 
@@ -417,9 +423,14 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         H: AsyncFnOnce(&mut S::Tx, &Message) -> Result<(), E> + Clone,
         E: Into<BoxError> + 'static,
     {
-        let step = async |_: &Message| Ok::<_, Error>(());
-        let handler = async |tx: &mut S::Tx, message: &Message, (): &()| handler.clone()(tx, message).await;
-        Prepared { consumer: self, step }.run(handler).await
+        let handler = async |tx: &mut AnyTx, messages: &[&Message]| {
+            handler.clone()(tx.get(), messages[0]).await.map_err(AnyError::new)
+        };
+        let application = Closure {
+            handler,
+            messages_per_call: 1,
+        };
+        closures::run(self.start()?, &application).await
     }
 
     /// Runs the consumer like [`run`](Self::run), with a handler `async |tx, messages| { .. }` that gets all new messages
@@ -459,9 +470,14 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         H: AsyncFnOnce(&mut S::Tx, &[&Message]) -> Result<(), E> + Clone,
         E: Into<BoxError> + 'static,
     {
-        let handler =
-            async |tx: &mut S::Tx, messages: &[&Message]| handler.clone()(tx, messages).await.map_err(AnyError::new);
-        self.start()?.in_this_task(BatchClosure(handler)).await
+        let handler = async |tx: &mut AnyTx, messages: &[&Message]| {
+            handler.clone()(tx.get(), messages).await.map_err(AnyError::new)
+        };
+        let application = Closure {
+            handler,
+            messages_per_call: usize::MAX,
+        };
+        closures::run(self.start()?, &application).await
     }
 
     /// Runs the consumer like [`run`](Self::run), but each [transaction](Self::concurrency) in a task of its own. On a
@@ -473,7 +489,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Returns the same errors as [`run`](Self::run), and is as cancel safe. A mistake in [`Routes`] is
     /// [`InvalidInput`](inbox_core::ErrorKind::InvalidInput).
     pub async fn run_parallel(self, handler: impl Handler<S::Tx>) -> Result<ConsumerCounts> {
-        self.start_for(&handler)?.in_parallel(Parallel(Single(handler))).await
+        let engine = self.start_for(&handler)?;
+        erased::run(engine, erased::single(Arc::new(handler)), Workers::InOwnTasks).await
     }
 
     /// Combines [`run_batches`](Self::run_batches) and [`run_parallel`](Self::run_parallel).
@@ -482,24 +499,30 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// Returns the same errors as [`run`](Self::run), and is as cancel safe.
     pub async fn run_batches_parallel(self, handler: impl BatchHandler<S::Tx>) -> Result<ConsumerCounts> {
-        self.start()?.in_parallel(Parallel(Batches(handler))).await
+        erased::run(self.start()?, erased::batches(handler), Workers::InOwnTasks).await
     }
 
-    pub(crate) fn start_for(mut self, handler: &impl Handler<S::Tx>) -> Result<Run<B, S>> {
+    pub(crate) fn start_for(mut self, handler: &impl Handler<S::Tx>) -> Result<Run> {
         handler.route_plan()?.apply_to(&mut self.options);
         self.start()
     }
 
-    pub(crate) fn start(self) -> Result<Run<B, S>> {
+    pub(crate) fn start(self) -> Result<Run> {
+        let mut stores = Vec::new();
+        for inbox in &self.inboxes {
+            stores.push(ShardStore {
+                inbox: for_consumers::erase(inbox),
+                upkeep: self.erase_upkeep.map(|erase| erase(inbox)),
+            });
+        }
         Ok(Run {
             parts: Arc::new(Parts::new(
-                self.broker,
-                self.inboxes,
+                erase(self.broker),
+                stores,
                 self.options,
                 self.counts,
                 self.status,
             )?),
-            retention: self.retention,
             until: self.shutdown,
         })
     }

@@ -1,6 +1,7 @@
 //! [`Prepared`] and [`Routed`]: consumers that only wait for their `run`.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{BoxError, Message, Result, Transactions};
@@ -8,8 +9,11 @@ use inbox_core::{BoxError, Message, Result, Transactions};
 use super::Consumer;
 use crate::broker::Broker;
 use crate::counts::ConsumerCounts;
-use crate::handler::application::{AnyError, Closures, Parallel, Single};
+use crate::handler::closures::{self, AnyError, ClosureWithStep};
+use crate::handler::erased::{self, Workers};
+use crate::handler::step_results::StepResults;
 use crate::routes::Routes;
+use crate::store::AnyTx;
 
 /// A [`Consumer`] with a step before the transaction.
 #[derive(Debug)]
@@ -54,10 +58,22 @@ impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
     {
         let Self { consumer, step } = self;
         let step = async |message: &Message| step.clone()(message).await.map_err(AnyError::new);
-        let handler = async |tx: &mut S::Tx, message: &Message, prepared: &T| {
-            handler.clone()(tx, message, prepared).await.map_err(AnyError::new)
+        let handler = async |tx: &mut AnyTx, message: &Message, prepared: &T| {
+            handler.clone()(tx.get(), message, prepared)
+                .await
+                .map_err(AnyError::new)
         };
-        consumer.start()?.in_this_task(Closures { step, handler }).await
+        let application = ClosureWithStep {
+            step,
+            handler,
+            results: StepResults::new(),
+        };
+        let engine = consumer.start()?;
+        tokio::select! {
+            biased;
+            never = application.results.keep_dropping() => match never {},
+            ended = closures::run(engine, &application) => ended,
+        }
     }
 }
 
@@ -75,8 +91,8 @@ impl<B: Broker, S: Transactions, State: Send + Sync + 'static> Routed<B, S, Stat
     ///
     /// Returns the same errors as [`Consumer::run_parallel`].
     pub async fn run(self) -> Result<ConsumerCounts> {
-        let run = self.consumer.start_for(&self.routes)?;
-        run.in_this_task(Parallel(Single(self.routes))).await
+        let engine = self.consumer.start_for(&self.routes)?;
+        erased::run(engine, erased::single(Arc::new(self.routes)), Workers::InTheCallersTask).await
     }
 }
 

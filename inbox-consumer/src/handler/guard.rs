@@ -5,11 +5,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use inbox_core::{BoxError, Error, ErrorKind, Inbox, Result, Transactions};
+use inbox_core::{BoxError, Error, ErrorKind, Result};
 use tokio::time::timeout;
 use tracing::{Instrument, Span};
 
 use crate::conflicts::is_caused_by_a_rival;
+use crate::store::AnyInbox;
 
 /// Runs a step or a handler in `span`.
 pub(crate) async fn guarded<R>(
@@ -45,7 +46,7 @@ fn panicked(panic: &(dyn Any + Send)) -> Error {
 
 /// Converts the error of a step or a handler. A temporary error becomes the cause of the result, because it may be from
 /// another service than the store. Only a conflict or a lock timeout stays retryable.
-pub(crate) fn classify<S: Transactions>(inbox: &Inbox<S>, error: BoxError) -> Error {
+pub(crate) fn classify(inbox: &AnyInbox, error: BoxError) -> Error {
     let error = inbox.handler_error(error);
     if error.is_retryable() && !is_caused_by_a_rival(&error) {
         return Error::of_handler(ErrorKind::Handler, error);

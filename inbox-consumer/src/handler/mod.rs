@@ -1,16 +1,19 @@
 //! [`Handler`] and [`BatchHandler`], for handlers that run on all cores.
 
-pub(crate) mod application;
+pub(crate) mod closures;
+pub(crate) mod erased;
 mod function;
 pub(crate) mod guard;
 pub(crate) mod plan;
+pub(crate) mod step_results;
 
 use std::future::ready;
 
 use inbox_core::{BoxError, Message};
 
 pub use self::function::{HandlerFn, handler_fn};
-use self::plan::{Plan, Stepped};
+use self::plan::Plan;
+use crate::job::Stepped;
 
 /// A handler that can run on any thread. See [`Consumer::run_parallel`](crate::Consumer::run_parallel).
 ///

@@ -1,12 +1,11 @@
 //! What a [`Handler`](super::Handler) that consists of routes tells its consumer.
 
-use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::Message;
 
-use crate::options::{Options, Policies, Selector, Step};
+use crate::options::{Options, Policies, Selector, StepMode};
 use crate::schedule::Schedule;
 
 /// What routes need of their consumer.
@@ -31,10 +30,6 @@ pub(crate) enum Order {
     Key(String),
 }
 
-/// The result of a route's step, if it has one.
-#[derive(Debug, Default)]
-pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
-
 impl Plan {
     pub(crate) fn apply_to(self, options: &mut Options) {
         (options.unknown_type, options.policies) = (self.unknown_type, self.policies);
@@ -42,7 +37,7 @@ impl Plan {
         if let Some(lease) = self.lease {
             options.lease_steps(lease);
         } else if self.has_steps {
-            options.step = Step::Plain;
+            options.step = StepMode::Plain;
         }
         let Some(order) = self.order.filter(|_| self.has_keys || options.ordering_key.is_some()) else {
             return;

@@ -11,13 +11,14 @@
 mod marks;
 
 use futures_util::future::{join_all, try_join_all};
-use inbox_core::{CheckpointRows, Error, Inbox, Result, Transactions};
+use inbox_core::{CheckpointRows, Error, Result};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::marks::Place;
 use self::marks::{Mark, Step};
 use crate::rows::{self, INTERVAL_AFTER_REFUSAL};
+use crate::store::AnyInbox;
 
 const ROW: &str = "home";
 
@@ -29,9 +30,9 @@ const FIRST: Place = Place {
     since: None,
 };
 
-pub(crate) struct Home<S> {
+pub(crate) struct Home {
     /// At least one.
-    pub(crate) shards: Vec<Inbox<S>>,
+    pub(crate) shards: Vec<AnyInbox>,
     known: Mutex<Option<Place>>,
     /// When a shard has last refused the row. It is locked during a search, so that no older result replaces a newer one.
     refused_at: tokio::sync::Mutex<Option<Instant>>,
@@ -46,8 +47,8 @@ pub(crate) enum Found {
     Unsettled,
 }
 
-impl<S: Transactions> Home<S> {
-    pub(crate) fn new(shards: Vec<Inbox<S>>) -> Self {
+impl Home {
+    pub(crate) fn new(shards: Vec<AnyInbox>) -> Self {
         Self {
             known: Mutex::new((shards.len() == 1).then_some(FIRST)),
             shards,

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use inbox_core::{Inbox, Result, Transactions};
+use inbox_core::{Result, Transactions};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::row::{Draw, Row};
 use crate::durations::YEAR;
 use crate::rate::Rate;
+use crate::store::AnyInbox;
 
 /// Runs that have not begun this long after their draw are lost. This, the largest share and the row's credit are the burst.
 const VALIDITY: Duration = Duration::from_millis(150);
@@ -110,7 +111,7 @@ impl Limit {
     }
 
     /// Uses up a run of a route's limit, or says how the message waits. A new one does not overtake the line.
-    pub(super) async fn ask<S: Transactions>(&self, home: Option<&Inbox<S>>, standing: Standing) -> Option<Wait> {
+    pub(super) async fn ask(&self, home: Option<&AnyInbox>, standing: Standing) -> Option<Wait> {
         let mut state = self.state.lock().await;
         state.has_seen_line |= standing == Standing::Called;
         let is_behind_the_line = standing == Standing::New && state.has_line;
@@ -139,7 +140,7 @@ impl Limit {
     }
 
     /// Like [`ask`](Self::ask), for a message that must stay in this process. Returns when it asks again.
-    pub(super) async fn ask_here<S: Transactions>(&self, home: Option<&Inbox<S>>) -> Option<Instant> {
+    pub(super) async fn ask_here(&self, home: Option<&AnyInbox>) -> Option<Instant> {
         let mut state = self.state.lock().await;
         if self.try_run(&mut state, home).await {
             return None;
@@ -161,7 +162,7 @@ impl Limit {
     }
 
     /// Lets no process run anything for this long. The caller sends its message to the line.
-    pub(super) async fn hold<S: Transactions>(&self, home: &Inbox<S>, delay: Duration, reason: &str) {
+    pub(super) async fn hold(&self, home: &AnyInbox, delay: Duration, reason: &str) {
         let mut state = self.state.lock().await;
         let (now, delay) = (Instant::now(), delay.min(YEAR));
         state.valid_until = now;
@@ -206,7 +207,7 @@ impl Limit {
     }
 
     /// Uses up one run if there is one. Without an answer of the store, there is none.
-    async fn try_run<S: Transactions>(&self, state: &mut State, home: Option<&Inbox<S>>) -> bool {
+    async fn try_run(&self, state: &mut State, home: Option<&AnyInbox>) -> bool {
         let now = Instant::now();
         if state.left > 0 && now < state.valid_until {
             state.left -= 1;

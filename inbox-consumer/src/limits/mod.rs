@@ -10,27 +10,28 @@ mod tending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Error, ErrorKind, Inbox, Result, Transactions};
+use inbox_core::{Error, ErrorKind, InboxStore, Result, Transactions};
 use tokio::time::Instant;
 
 use self::limit::{FORMER_REASON, LONGEST_HOLD_HINT, Limit, Standing, Wait};
 pub(crate) use self::tending::keep_tending;
 use crate::decision::{Again, Decision};
 use crate::home::Home;
-use crate::job::Applicant;
-use crate::options::{Clock, Options, Step};
+use crate::job::Job;
+use crate::options::{Clock, Options, StepMode};
 use crate::policy::Policy;
+use crate::store::AnyInbox;
 
-pub(crate) struct Limits<S> {
-    home: Arc<Home<S>>,
+pub(crate) struct Limits {
+    home: Arc<Home>,
     of_consumer: Option<Limit>,
     of_routes: Vec<Limit>,
     has_steps: bool,
 }
 
-impl<S: Transactions> Limits<S> {
+impl Limits {
     /// Returns `None` if nothing is limited.
-    pub(crate) fn new(home: &Arc<Home<S>>, options: &Options) -> Result<Option<Self>> {
+    pub(crate) fn new(home: &Arc<Home>, options: &Options) -> Result<Option<Self>> {
         let of_consumer = options
             .rate
             .map(|rate| Limit::new("the consumer".into(), rate))
@@ -48,7 +49,7 @@ impl<S: Transactions> Limits<S> {
             home: Arc::clone(home),
             of_consumer,
             of_routes,
-            has_steps: options.step != Step::None,
+            has_steps: options.step != StepMode::None,
         }))
     }
 
@@ -64,17 +65,16 @@ impl<S: Transactions> Limits<S> {
     }
 
     /// Returns `None` if the message may run now.
-    pub(crate) async fn decide(&self, message: Applicant<'_>) -> Option<Decision> {
-        let of_route = self.of_route(
-            message
-                .policy
-                .filter(|policy| !(policy.has_step && message.is_prepared)),
-        );
+    pub(crate) async fn decide(&self, job: &Job) -> Option<Decision> {
+        let has_used_its_run = |policy: &Policy| policy.has_step && job.prepared.is_some();
+        let of_route = self.of_route(job.policy.as_deref().filter(|policy| !has_used_its_run(policy)));
         if let Some(limit) = of_route {
-            let standing = match message.has_waited {
-                _ if message.error == limit.reason || message.error == FORMER_REASON => Standing::Called,
-                true => Standing::Waiting,
-                false => Standing::New,
+            let standing = if job.pending.error == limit.reason || job.pending.error == FORMER_REASON {
+                Standing::Called
+            } else if job.is_in_line {
+                Standing::Waiting
+            } else {
+                Standing::New
             };
             let wait = match self.home.shards[0].store().pending() {
                 Some(_) => limit.ask(self.inbox(), standing).await,
@@ -122,7 +122,7 @@ impl<S: Transactions> Limits<S> {
     }
 
     /// Returns the shard that has the rows, once that is known.
-    fn inbox(&self) -> Option<&Inbox<S>> {
+    fn inbox(&self) -> Option<&AnyInbox> {
         self.home.known().map(|position| &self.home.shards[position])
     }
 }

@@ -6,9 +6,10 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::limits::{LimitRow, PREFIX};
-use inbox_core::{CheckpointRows, Error, ErrorKind, Inbox, Result, Transactions, duration_to_micros, to_ticks};
+use inbox_core::{CheckpointRows, Error, ErrorKind, Result, duration_to_micros, to_ticks};
 
 use crate::rows;
+use crate::store::AnyInbox;
 
 /// A process draws at most the runs of this time, but at least one.
 const LARGEST_SHARE: Duration = Duration::from_millis(100);
@@ -62,7 +63,7 @@ impl Row {
         self.runs_in(LARGEST_SHARE)
     }
 
-    pub(super) async fn draw<S: Transactions>(&self, inbox: &Inbox<S>, runs: u32) -> Result<Draw> {
+    pub(super) async fn draw(&self, inbox: &AnyInbox, runs: u32) -> Result<Draw> {
         let read = rows::read(inbox, &self.name).await?;
         let (mut state, now) = (self.state(&read), micros(read.now));
         let free_at = self.free_at(&state, now);
@@ -80,7 +81,7 @@ impl Row {
     }
 
     /// Lets no process draw for this long.
-    pub(super) async fn hold<S: Transactions>(&self, inbox: &Inbox<S>, delay: Duration, reason: &str) -> Result<()> {
+    pub(super) async fn hold(&self, inbox: &AnyInbox, delay: Duration, reason: &str) -> Result<()> {
         for _ in 0..ATTEMPTS {
             let read = rows::read(inbox, &self.name).await?;
             let mut state = self.state(&read);
@@ -101,7 +102,7 @@ impl Row {
     }
 
     /// Shows the other processes that this one declares the limit, unless the row says that already.
-    pub(super) async fn declare<S: Transactions>(&self, inbox: &Inbox<S>, read: &CheckpointRows) -> Result<()> {
+    pub(super) async fn declare(&self, inbox: &AnyInbox, read: &CheckpointRows) -> Result<()> {
         let state = self.state(read);
         if micros(read.now).abs_diff(state.declared_at) < duration_to_micros(SIGN_OF_LIFE).unsigned_abs() {
             return Ok(());
@@ -132,12 +133,7 @@ impl Row {
     }
 
     /// Returns `false` if the row has changed since it was `read`.
-    async fn write<S: Transactions>(
-        &self,
-        inbox: &Inbox<S>,
-        read: &CheckpointRows,
-        mut state: LimitRow,
-    ) -> Result<bool> {
+    async fn write(&self, inbox: &AnyInbox, read: &CheckpointRows, mut state: LimitRow) -> Result<bool> {
         state.scope.clone_from(&self.scope);
         state.declared_at = micros(read.now);
         rows::swap(inbox, read, &self.name, Some(&state.text())).await
@@ -145,7 +141,7 @@ impl Row {
 }
 
 /// Fails unless rows can be read and changed. It changes none.
-pub(super) async fn check<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
+pub(super) async fn check(inbox: &AnyInbox) -> Result<()> {
     let name = format!("{PREFIX}check");
     let mut read = rows::read(inbox, &name).await?;
     read.rows.insert(name.clone(), "0".into());

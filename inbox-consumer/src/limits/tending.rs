@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use inbox_core::Result;
 use inbox_core::for_consumers::limits::{LimitRow, PREFIX};
 use inbox_core::for_consumers::meter;
-use inbox_core::{Inbox, Result, Transactions};
 use tokio::time::sleep;
 
 use super::Limits;
@@ -16,6 +16,7 @@ use super::row::SIGN_OF_LIFE;
 use crate::home::Home;
 use crate::line::Line;
 use crate::rows;
+use crate::store::AnyInbox;
 
 /// How soon a process notices that a hold has begun or ended elsewhere.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,9 +33,9 @@ const SILENCE: Duration = SIGN_OF_LIFE.saturating_mul(3);
 const PAGE: u32 = 500;
 
 /// Works in an endless loop. The functions take the position of a shard.
-pub(crate) async fn keep_tending<S: Transactions>(
-    home: Arc<Home<S>>,
-    limits: Option<Arc<Limits<S>>>,
+pub(crate) async fn keep_tending(
+    home: Arc<Home>,
+    limits: Option<Arc<Limits>>,
     is_available: impl Fn(usize) -> bool + Send + Sync,
     is_paused: impl Fn(usize) -> bool + Send + Sync,
 ) {
@@ -56,11 +57,7 @@ pub(crate) async fn keep_tending<S: Transactions>(
 }
 
 /// Reads the rows of the limits that this consumer declares.
-async fn keep_following<S: Transactions>(
-    home: &Home<S>,
-    limits: &[&Limit],
-    is_working: &(impl Fn(usize) -> bool + Sync),
-) {
+async fn keep_following(home: &Home, limits: &[&Limit], is_working: &(impl Fn(usize) -> bool + Sync)) {
     // The end of the last long hold of each limit.
     let mut reported = vec![None; limits.len()];
     while !limits.is_empty() {
@@ -97,7 +94,7 @@ async fn keep_following<S: Transactions>(
 }
 
 /// Calls a page of messages whenever the limit has room for them.
-async fn keep_calling<S: Transactions>(home: &Home<S>, limit: &Limit, is_working: &(impl Fn(usize) -> bool + Sync)) {
+async fn keep_calling(home: &Home, limit: &Limit, is_working: &(impl Fn(usize) -> bool + Sync)) {
     let mut lines = Vec::new();
     for (position, shard) in home.shards.iter().enumerate() {
         lines.extend([&limit.reason, FORMER_REASON].map(|reason| (position, Line::new(shard, reason))));
@@ -122,8 +119,8 @@ async fn keep_calling<S: Transactions>(home: &Home<S>, limit: &Limit, is_working
 
 /// Frees the messages of limits that a deployment has removed. Every consumer does this, because none may have a limit anymore.
 /// It goes on in a pause, as do the signs of life of the limits that remain.
-async fn keep_sweeping<S: Transactions>(
-    home: &Home<S>,
+async fn keep_sweeping(
+    home: &Home,
     position: usize,
     declared: &[&Limit],
     is_available: &(impl Fn(usize) -> bool + Sync),
@@ -157,7 +154,7 @@ async fn keep_sweeping<S: Transactions>(
     }
 }
 
-async fn free<S: Transactions>(shards: &[Inbox<S>], row: &LimitRow) -> Result<()> {
+async fn free(shards: &[AnyInbox], row: &LimitRow) -> Result<()> {
     let reason = if row.scope.is_empty() {
         FORMER_REASON.into()
     } else {

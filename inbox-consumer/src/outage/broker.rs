@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{OVERDUE, Outage, Outages, Throttle, ends_run, with_alarm};
 use crate::broker::Broker;
+use crate::broker::erased::AnyBroker;
 
 /// A relay can fail with each batch, if one of its destinations is full.
 const WARNINGS: Duration = Duration::from_millis(900);
@@ -129,7 +130,7 @@ impl BrokerHealth {
     }
 
     /// Pings the broker, in an endless loop.
-    pub(crate) async fn keep_pinging<B: Broker>(self: Arc<Self>, broker: Arc<B>) {
+    pub(crate) async fn keep_pinging(self: Arc<Self>, broker: Arc<AnyBroker>) {
         // Its own, because a fetch can work with messages that the client already has.
         let mut outage = None;
         loop {

@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
-use inbox_core::{ConsumerGroup, Error, ErrorKind, Inbox, Key, MessageId, Result, Transactions, for_consumers};
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, Transactions};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{OVERDUE, Outage, Outages, Throttle, ends_run, with_alarm};
+use crate::store::{AnyInbox, with_store_timeout};
 
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
@@ -150,13 +151,13 @@ impl StoreHealth {
     }
 
     /// Pings the store whenever no other request shows that it works, in an endless loop.
-    pub(crate) async fn keep_pinging<S: Transactions>(self: Arc<Self>, inbox: Inbox<S>) {
+    pub(crate) async fn keep_pinging(self: Arc<Self>, inbox: AnyInbox) {
         loop {
             self.silence(QUIET).await;
             let (began, mut outage) = (Instant::now(), None);
             let is_silent = || *self.answered_at.lock() < began;
             while is_silent() {
-                let request = Box::pin(for_consumers::answer(&inbox, ping(&inbox)));
+                let request = Box::pin(with_store_timeout(&inbox, ping(&inbox)));
                 match self.watch(request, &mut outage).await {
                     Err(error) if is_silent() => {
                         outage = Some(self.failed(&error));
@@ -170,8 +171,8 @@ impl StoreHealth {
     }
 
     /// Waits until the store can process messages.
-    pub(crate) async fn wait_for<S: Transactions>(&self, inbox: &Inbox<S>) -> Result<()> {
-        self.ask(|| for_consumers::answer(inbox, inbox.probe())).await
+    pub(crate) async fn wait_for(&self, inbox: &AnyInbox) -> Result<()> {
+        self.ask(|| with_store_timeout(inbox, inbox.probe())).await
     }
 
     /// Repeats a request until the store answers, the error [ends the consumer](ends_run), or the shutdown begins.
@@ -219,7 +220,7 @@ impl StoreHealth {
 }
 
 /// Makes the cheapest request that is sure to reach the server. Beginning a transaction may not.
-async fn ping<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
+async fn ping(inbox: &AnyInbox) -> Result<()> {
     let Some(store) = inbox.store().pending() else {
         return inbox.probe().await;
     };

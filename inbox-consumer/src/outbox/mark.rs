@@ -4,10 +4,12 @@
 //! Each message has a header, and a relay leaves a record for the times when there is no message. Both are part of the
 //! stored format.
 
-use inbox_core::for_consumers::{self, answer};
+use inbox_core::for_consumers::{self};
 use inbox_core::{
-    Claim, ConsumerGroup, Error, ErrorKind, Inbox, Message, MessageId, PendingMessage, Result, Transactions,
+    Claim, ConsumerGroup, Error, ErrorKind, InboxStore, Message, MessageId, PendingMessage, Result, Transactions,
 };
+
+use crate::store::{AnyInbox, with_store_timeout};
 
 /// The end of the name of an outbox's group.
 pub(super) const SUFFIX: &str = "-outbox";
@@ -32,17 +34,17 @@ pub(super) fn remove(message: &mut Message) {
 }
 
 /// Records that the inbox's group is that of an outbox.
-pub(crate) async fn group<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
-    let mut tx = answer(inbox, inbox.store().begin()).await?;
+pub(crate) async fn group(inbox: &AnyInbox) -> Result<()> {
+    let mut tx = with_store_timeout(inbox, inbox.store().begin()).await?;
     // Not through the inbox, which would count it as a message.
-    match answer(inbox, inbox.store().try_claim(&mut tx, inbox.group(), record()?.into())).await? {
+    match with_store_timeout(inbox, inbox.store().try_claim(&mut tx, inbox.group(), record()?.into())).await? {
         Claim::New => for_consumers::commit(inbox, tx).await,
         Claim::Duplicate(_) | Claim::InFlight(_) => for_consumers::roll_back(inbox, tx).await,
     }
 }
 
 /// Fails if an outbox has used the inbox's group, and warns if one could.
-pub(crate) async fn refuse_group<S: Transactions>(inbox: &Inbox<S>) -> Result<()> {
+pub(crate) async fn refuse_group(inbox: &AnyInbox) -> Result<()> {
     let group = inbox.group();
     let Some(store) = inbox.store().pending().filter(|_| group.as_str().ends_with(SUFFIX)) else {
         return Ok(());
@@ -50,8 +52,8 @@ pub(crate) async fn refuse_group<S: Transactions>(inbox: &Inbox<S>) -> Result<()
     if for_consumers::find_processed(inbox, record()?.into()).await?.is_some() {
         return Err(taken(group));
     }
-    for listed in answer(inbox, store.list_pending(group, None, None, SAMPLE)).await? {
-        answer(inbox, store.find_pending(&listed.key()))
+    for listed in with_store_timeout(inbox, store.list_pending(group, None, None, SAMPLE)).await? {
+        with_store_timeout(inbox, store.find_pending(&listed.key()))
             .await?
             .iter()
             .try_for_each(refuse)?;

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 
 pub use self::relay::Relay;
 use crate::publisher::{FOLLOW_UP_ORIGIN, Publisher};
+use crate::store::{AnyInbox, with_store_timeout};
 
 /// The longest id that all brokers can carry, in bytes. A longer one is sent as its UUID.
 const LONGEST_ID: usize = 255;
@@ -317,19 +318,19 @@ impl<S: Transactions> Outbox<S> {
     ///
     /// Returns errors of the store that are not [retryable](Error::is_retryable).
     pub async fn drained(&self) -> Result<PendingCounts> {
-        drained(&self.inbox).await
+        drained(&for_consumers::erase(&self.inbox)).await
     }
 }
 
 /// See [`Outbox::drained`].
-pub(crate) async fn drained<S: Transactions>(inbox: &Inbox<S>) -> Result<PendingCounts> {
+pub(crate) async fn drained(inbox: &AnyInbox) -> Result<PendingCounts> {
     // Nothing can be sent through a store without pending messages.
     let Some(store) = inbox.store().pending() else {
         return Ok(PendingCounts::default());
     };
     loop {
         let started = Instant::now();
-        match for_consumers::answer(inbox, store.count_pending(inbox.group())).await {
+        match with_store_timeout(inbox, store.count_pending(inbox.group())).await {
             Ok(counts) if counts.waiting + counts.running == 0 => return Ok(counts),
             Err(error) if !error.is_retryable() => return Err(error),
             // Counting a large backlog is slow, and should leave the store to the relay.

@@ -24,7 +24,6 @@ use super::mark;
 use super::settle::Answers;
 use crate::handler::guard::guarded;
 use crate::job::Job;
-use crate::no_broker::NoBroker;
 use crate::parts::Parts;
 use crate::publisher::Publisher;
 use crate::scheduler::{Batch, Finished, Place};
@@ -36,9 +35,9 @@ const LATE_BATCHES: usize = 4;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct Sender<P, S: Transactions> {
-    parts: Arc<Parts<NoBroker, S>>,
-    publisher: P,
+pub(super) struct Sender {
+    parts: Arc<Parts>,
+    publisher: Box<dyn Publisher>,
     destinations: Mutex<Destinations>,
     late_batches: Arc<Semaphore>,
 }
@@ -46,7 +45,7 @@ pub(super) struct Sender<P, S: Transactions> {
 /// The answer to one call.
 struct Reply {
     subject: String,
-    results: Vec<(Job<()>, Result<()>)>,
+    results: Vec<(Job, Result<()>)>,
 }
 
 /// What has become of the messages of a batch so far.
@@ -61,7 +60,7 @@ struct Sending {
 }
 
 impl Sending {
-    fn stop_key_of(&mut self, job: &Job<()>) {
+    fn stop_key_of(&mut self, job: &Job) {
         self.stop_key(Place::of(job));
     }
 
@@ -87,8 +86,8 @@ impl Sending {
     }
 }
 
-impl<P: Publisher, S: Transactions> Sender<P, S> {
-    pub(super) fn new(parts: Arc<Parts<NoBroker, S>>, publisher: P) -> Self {
+impl Sender {
+    pub(super) fn new(parts: Arc<Parts>, publisher: Box<dyn Publisher>) -> Self {
         Self {
             parts,
             publisher,
@@ -109,7 +108,7 @@ impl<P: Publisher, S: Transactions> Sender<P, S> {
 
     /// Publishes outside any transaction, in rounds with one message per ordering key, so that none can overtake one that
     /// fails. Then settles the batch.
-    pub(super) async fn send(self: Arc<Self>, Batch { jobs, turn }: Batch<()>) -> Result<Worked<()>> {
+    pub(super) async fn send(self: Arc<Self>, Batch { jobs, turn }: Batch) -> Result<Worked> {
         let (started, mut sending) = (Instant::now(), Sending::default());
         for round in rounds(jobs) {
             let subjects = self.by_subject(round, &mut sending);
@@ -134,8 +133,8 @@ impl<P: Publisher, S: Transactions> Sender<P, S> {
     }
 
     /// Returns the jobs that may be published, as the broker gets them.
-    fn by_subject(&self, round: Vec<Job<()>>, sending: &mut Sending) -> BTreeMap<String, Vec<Job<()>>> {
-        let mut subjects: BTreeMap<String, Vec<Job<()>>> = BTreeMap::new();
+    fn by_subject(&self, round: Vec<Job>, sending: &mut Sending) -> BTreeMap<String, Vec<Job>> {
+        let mut subjects: BTreeMap<String, Vec<Job>> = BTreeMap::new();
         let (now, is_running) = (Instant::now(), !self.parts.shutdown.is_cancelled());
         for mut job in round {
             // After a lost lease, another relay may be publishing the same key.
@@ -156,7 +155,7 @@ impl<P: Publisher, S: Transactions> Sender<P, S> {
         subjects
     }
 
-    async fn publish_round(self: &Arc<Self>, subjects: BTreeMap<String, Vec<Job<()>>>, sending: &mut Sending) {
+    async fn publish_round(self: &Arc<Self>, subjects: BTreeMap<String, Vec<Job>>, sending: &mut Sending) {
         let now = Instant::now();
         let mut calls = FuturesUnordered::new();
         let mut unanswered: BTreeMap<String, Vec<Place>> = BTreeMap::new();
@@ -195,7 +194,7 @@ impl<P: Publisher, S: Transactions> Sender<P, S> {
     }
 
     /// Publishes the messages of one subject, and notes how its destination has done.
-    fn call(self: &Arc<Self>, subject: String, jobs: Vec<Job<()>>) -> BoxFuture<'static, Reply> {
+    fn call(self: &Arc<Self>, subject: String, jobs: Vec<Job>) -> BoxFuture<'static, Reply> {
         let this = Arc::clone(self);
         Box::pin(async move {
             let started = Instant::now();
@@ -259,7 +258,7 @@ fn is_rejection(error: &Error) -> bool {
 }
 
 /// The first round has the first job of each key and those without a key, the next one the second jobs, and so on.
-fn rounds(jobs: Vec<Job<()>>) -> Vec<Vec<Job<()>>> {
+fn rounds(jobs: Vec<Job>) -> Vec<Vec<Job>> {
     let mut rounds = Vec::new();
     let mut last_rounds = HashMap::new();
     for job in jobs {

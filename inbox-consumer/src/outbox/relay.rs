@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use inbox_core::for_consumers::meter;
 use inbox_core::for_consumers::ordered::IdOrder;
 use inbox_core::{Inbox, Result, Transactions, Upkeep};
@@ -15,7 +16,7 @@ use crate::counts::{ConsumerCounts, LiveCounts};
 use crate::no_broker::NoBroker;
 use crate::options::{GroupUse, YEAR};
 use crate::publisher::Publisher;
-use crate::run::in_own_task;
+use crate::run::{Run, in_own_task};
 use crate::status::LiveStatus;
 
 /// Publishes the messages of an [`Outbox`](crate::Outbox). Create it with [`Outbox::relay`](crate::Outbox::relay).
@@ -124,17 +125,23 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
     ///
     /// Returns the errors of the store that [end a consumer](Consumer::run). No error of the broker ends a relay.
     pub async fn run(self) -> Result<ConsumerCounts> {
-        let run = self.consumer.start()?;
-        let _running = meter::relay(run.parts.shards[0].inbox.group());
-        let sender = Arc::new(Sender::new(Arc::clone(&run.parts), self.publisher));
+        run(self.consumer.start()?, Box::new(self.publisher)).await
+    }
+}
+
+fn run(engine: Run, publisher: Box<dyn Publisher>) -> BoxFuture<'static, Result<ConsumerCounts>> {
+    Box::pin(async move {
+        let _running = meter::relay(engine.parts.shards[0].inbox.group());
+        let sender = Arc::new(Sender::new(Arc::clone(&engine.parts), publisher));
+        let reporter = Arc::clone(&sender);
         // In tasks, so that the round trips of the next take do not wait while a batch is encoded.
-        let send = |batch| in_own_task(Arc::clone(&sender).send(batch).in_current_span());
+        let send = move |batch| in_own_task(Box::pin(Arc::clone(&sender).send(batch).in_current_span()));
         tokio::select! {
             biased;
-            ended = Box::pin(run.run(send)) => ended,
-            never = sender.keep_reporting() => match never {},
+            ended = engine.run(Box::new(send)) => ended,
+            never = reporter.keep_reporting() => match never {},
         }
-    }
+    })
 }
 
 impl<P, S> fmt::Debug for Relay<P, S> {

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Error, Lease, Result, Transactions, for_consumers};
+use inbox_core::{Error, Lease, Result, for_consumers};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::destinations::Destinations;
 use crate::decision::{Decision, Done};
 use crate::job::Job;
-use crate::no_broker::NoBroker;
 use crate::parts::Parts;
 use crate::source::store::{self, Outlook};
 use crate::worker::Results;
@@ -24,18 +23,18 @@ const MOST_REASONS: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Answers {
-    pub(super) confirmed: Vec<Job<()>>,
-    pub(super) rejected: Vec<(Job<()>, Error)>,
+    pub(super) confirmed: Vec<Job>,
+    pub(super) rejected: Vec<(Job, Error)>,
     /// These were not published, because an earlier message was not, or because the relay stops.
-    pub(super) unsent: Vec<Job<()>>,
+    pub(super) unsent: Vec<Job>,
     /// These have no confirmation, or their destination is failing.
-    postponed: Vec<(Arc<str>, Vec<Job<()>>)>,
+    postponed: Vec<(Arc<str>, Vec<Job>)>,
     /// The last reason for a missing confirmation.
     pub(super) outage: Option<Error>,
 }
 
 impl Answers {
-    pub(super) fn postpone(&mut self, job: Job<()>, reason: &Arc<str>) {
+    pub(super) fn postpone(&mut self, job: Job, reason: &Arc<str>) {
         if let Some((_, jobs)) = self.postponed.iter_mut().find(|(known, _)| known == reason) {
             jobs.push(job);
         } else if let Some((_, jobs)) = self.postponed.get_mut(MOST_REASONS) {
@@ -49,11 +48,7 @@ impl Answers {
     }
 
     /// Deletes what the broker has confirmed, makes dead letters of what it has rejected, and returns the rest to the store.
-    pub(super) async fn settle<S: Transactions>(
-        self,
-        parts: &Parts<NoBroker, S>,
-        destinations: &Mutex<Destinations>,
-    ) -> Result<Outlook> {
+    pub(super) async fn settle(self, parts: &Parts, destinations: &Mutex<Destinations>) -> Result<Outlook> {
         let (shard, mut outlook) = (&parts.shards[0], Outlook::now());
         let has_answer = !self.confirmed.is_empty() || !self.rejected.is_empty();
         destinations.lock().report(&parts.broker_health, Instant::now());
@@ -95,6 +90,6 @@ impl Answers {
     }
 }
 
-fn leases(jobs: &[Job<()>]) -> Vec<Lease> {
+fn leases(jobs: &[Job]) -> Vec<Lease> {
     jobs.iter().map(|job| job.message().lease()).collect()
 }

@@ -8,7 +8,7 @@ use inbox_core::{BoxError, Message};
 
 use super::functions::{Call, RouteFn, StepFn, WrapperFn};
 use super::payload::{Payload, decode};
-use crate::handler::plan::Stepped;
+use crate::job::Stepped;
 
 pub(super) trait Endpoint<Tx>: Send + Sync {
     fn step<'a>(&'a self, _: &'a Message) -> Option<Call<'a, Stepped>> {

@@ -28,7 +28,8 @@ pub use self::payload::Payload;
 pub use self::route::Route;
 use self::route::{KeyFn, key_fn};
 use crate::handler::Handler;
-use crate::handler::plan::{Plan, Stepped};
+use crate::handler::plan::Plan;
+use crate::job::Stepped;
 use crate::options::Selector;
 use crate::schedule::Schedule;
 

@@ -70,7 +70,7 @@ impl Caps {
         }
     }
 
-    pub(super) fn arrive<T>(&mut self, job: &Job<T>) {
+    pub(super) fn arrive(&mut self, job: &Job) {
         let Some(cap) = job.cap() else { return };
         let route = &mut self.routes[cap];
         if job.pending.error == route.reason {
@@ -80,13 +80,13 @@ impl Caps {
     }
 
     /// A job that runs alone waits for all others anyway, and would lose that mark in the line.
-    pub(super) fn is_full<T>(&self, job: &Job<T>) -> bool {
+    pub(super) fn is_full(&self, job: &Job) -> bool {
         let cap = job.cap().filter(|_| job.company != Company::Alone);
         cap.is_some_and(|cap| self.routes[cap].running() >= self.routes[cap].most)
     }
 
     /// Decides for a job whose route is full. Returns the end of its seat, or else gives it the task to join the line.
-    pub(super) fn turn_away<T>(&mut self, job: &mut Job<T>, now: Instant) -> Option<Instant> {
+    pub(super) fn turn_away(&mut self, job: &mut Job, now: Instant) -> Option<Instant> {
         let cap = job.cap()?;
         let route = &mut self.routes[cap];
         route.seats.remove(&job.arrival);
@@ -103,7 +103,7 @@ impl Caps {
     }
 
     /// Gives a job a place, if it needs one.
-    pub(super) fn start<T>(&mut self, job: &mut Job<T>) -> Option<Permit> {
+    pub(super) fn start(&mut self, job: &mut Job) -> Option<Permit> {
         let cap = job.cap()?;
         job.is_seated = false;
         self.routes[cap].seats.remove(&job.arrival);
@@ -163,7 +163,7 @@ impl Route {
     }
 
     /// Returns how many seats may be taken before this job gets none. A new one does not overtake the line.
-    fn seats_for<T>(&self, job: &Job<T>) -> usize {
+    fn seats_for(&self, job: &Job) -> usize {
         if job.pending.error == self.reason || job.is_in_line {
             MOST_SEATS
         } else if self.has_line {

@@ -8,13 +8,13 @@ use inbox_core::MessageId;
 
 use crate::job::{Job, Origin};
 
-pub(super) struct Copies<T> {
+pub(super) struct Copies {
     is_needed: bool,
     running: HashSet<MessageId>,
-    waiting: Vec<Job<T>>,
+    waiting: Vec<Job>,
 }
 
-impl<T> Copies<T> {
+impl Copies {
     pub(super) fn new(batch: usize, workers: usize) -> Self {
         Self {
             is_needed: batch > 1 && workers > 1,
@@ -24,7 +24,7 @@ impl<T> Copies<T> {
     }
 
     /// Returns the job, unless it has to wait.
-    pub(super) fn admit(&mut self, job: Job<T>) -> Option<Job<T>> {
+    pub(super) fn admit(&mut self, job: Job) -> Option<Job> {
         if self.running.contains(&job.message().id) {
             self.waiting.push(job);
             return None;
@@ -33,7 +33,7 @@ impl<T> Copies<T> {
     }
 
     /// Returns the ids for [`finish`](Self::finish). The store has no copies, and those with a key wait for that.
-    pub(super) fn start(&mut self, jobs: &[Job<T>]) -> Vec<MessageId> {
+    pub(super) fn start(&mut self, jobs: &[Job]) -> Vec<MessageId> {
         if !self.is_needed {
             return Vec::new();
         }
@@ -46,7 +46,7 @@ impl<T> Copies<T> {
     }
 
     /// Returns the jobs that have waited for these ids.
-    pub(super) fn finish(&mut self, ids: &[MessageId]) -> Vec<Job<T>> {
+    pub(super) fn finish(&mut self, ids: &[MessageId]) -> Vec<Job> {
         for id in ids {
             self.running.remove(id);
         }

@@ -9,8 +9,9 @@ use crate::job::Job;
 /// store's backlog shrinks, and the new messages do not fill the prefetch for long.
 const STORE_TURNS: u32 = 4;
 
-pub(super) struct KeyQueue<T> {
-    jobs: BySource<VecDeque<Job<T>>>,
+#[derive(Default)]
+pub(super) struct KeyQueue {
+    jobs: BySource<VecDeque<Job>>,
     load: BySource<Load>,
     /// The number of batches from the store since the last one from the broker.
     store_turns: u32,
@@ -18,51 +19,40 @@ pub(super) struct KeyQueue<T> {
     pub(super) returned: u64,
 }
 
-impl<T> Default for KeyQueue<T> {
-    fn default() -> Self {
-        Self {
-            jobs: BySource::default(),
-            load: BySource::default(),
-            store_turns: 0,
-            returned: 0,
-        }
-    }
-}
-
-impl<T> KeyQueue<T> {
+impl KeyQueue {
     /// Adds a job in the order of arrival.
-    pub(super) fn insert(&mut self, job: Job<T>) {
+    pub(super) fn insert(&mut self, job: Job) {
         self.load[Source::of(&job)] += Load::of(&job);
         let jobs = &mut self.jobs[Source::of(&job)];
         jobs.insert(jobs.partition_point(|other| other.arrival < job.arrival), job);
     }
 
     /// Returns the job that runs next. Jobs from the store are older than those from the broker.
-    pub(super) fn next(&self) -> Option<&Job<T>> {
+    pub(super) fn next(&self) -> Option<&Job> {
         self.first(Source::Store).or_else(|| self.first(Source::Broker))
     }
 
-    pub(super) fn next_mut(&mut self) -> Option<&mut Job<T>> {
+    pub(super) fn next_mut(&mut self) -> Option<&mut Job> {
         let source = Source::of(self.next()?);
         self.first_mut(source)
     }
 
-    pub(super) fn first(&self, source: Source) -> Option<&Job<T>> {
+    pub(super) fn first(&self, source: Source) -> Option<&Job> {
         self.jobs[source].front()
     }
 
-    pub(super) fn first_mut(&mut self, source: Source) -> Option<&mut Job<T>> {
+    pub(super) fn first_mut(&mut self, source: Source) -> Option<&mut Job> {
         self.jobs[source].front_mut()
     }
 
-    pub(super) fn pop(&mut self, source: Source) -> Option<Job<T>> {
+    pub(super) fn pop(&mut self, source: Source) -> Option<Job> {
         let job = self.jobs[source].pop_front()?;
         self.load[source] -= Load::of(&job);
         Some(job)
     }
 
     /// Removes the jobs from the store that arrived after `arrival`.
-    pub(super) fn remove_after(&mut self, arrival: u64) -> VecDeque<Job<T>> {
+    pub(super) fn remove_after(&mut self, arrival: u64) -> VecDeque<Job> {
         let jobs = &mut self.jobs[Source::Store];
         let later = jobs.split_off(jobs.partition_point(|job| job.arrival <= arrival));
         self.load[Source::Store] -= later.iter().map(Load::of).sum();

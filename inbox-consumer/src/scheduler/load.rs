@@ -12,7 +12,7 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    pub(crate) const fn of<T>(job: &Job<T>) -> Self {
+    pub(crate) const fn of(job: &Job) -> Self {
         match job.origin {
             Origin::Broker(_) => Self::Broker,
             Origin::Store => Self::Store,
@@ -53,7 +53,7 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    pub(crate) fn of<T>(job: &Job<T>) -> Self {
+    pub(crate) fn of(job: &Job) -> Self {
         Self {
             messages: 1,
             bytes: job.bytes,

@@ -48,7 +48,7 @@ const DELAYED_ALLOWANCE: Load = Load {
 const DELAYED_FROM_THE_STORE: usize = 1_000;
 
 /// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Turn`], or a [`Draining`].
-pub(crate) struct Scheduler<T> {
+pub(crate) struct Scheduler {
     workers: usize,
     batch: usize,
     capacity: BySource<Load>,
@@ -56,27 +56,27 @@ pub(crate) struct Scheduler<T> {
     held: BySource<Load>,
     /// Counts the arrivals of jobs, and the returns of keys from their turns.
     arrivals: u64,
-    keys: HashMap<Key, KeyQueue<T>>,
+    keys: HashMap<Key, KeyQueue>,
     /// For each shard that has any.
-    ready: BySource<BTreeMap<usize, Ready<T>>>,
-    delayed: BTreeMap<(Instant, u64), Entry<Job<T>>>,
+    ready: BySource<BTreeMap<usize, Ready>>,
+    delayed: BTreeMap<(Instant, u64), Entry<Job>>,
     /// No job that is set aside starts before this time.
     aside_until: Option<Instant>,
     draining: Draining,
     running: Running,
-    copies: Copies<T>,
+    copies: Copies,
     pub(crate) caps: Caps,
     /// How long each source has used workers while the other one waited.
     worked: BySource<Duration>,
-    solo: Solo<T>,
+    solo: Solo,
     holds_deliveries: bool,
 }
 
 /// The state of a batch that runs alone.
-enum Solo<T> {
+enum Solo {
     None,
     /// It waits until the running batches have finished.
-    Waiting(Batch<T>),
+    Waiting(Batch),
     /// It runs in this shard.
     Running(usize),
 }
@@ -88,8 +88,8 @@ enum Solo<T> {
 pub(crate) struct Draining(Vec<Key>);
 
 /// The jobs of one transaction. There is at least one, and all have the same source and shard.
-pub(crate) struct Batch<T> {
-    pub(crate) jobs: Vec<Job<T>>,
+pub(crate) struct Batch {
+    pub(crate) jobs: Vec<Job>,
     pub(crate) turn: Turn,
 }
 
@@ -108,11 +108,11 @@ pub(crate) struct Turn {
 }
 
 /// The result of a batch. Jobs that are in neither list have left the consumer.
-pub(crate) struct Finished<T> {
+pub(crate) struct Finished {
     pub(crate) turn: Turn,
     pub(crate) took: Duration,
     /// Jobs that need another transaction.
-    pub(crate) again: Vec<Job<T>>,
+    pub(crate) again: Vec<Job>,
     /// Jobs from the store that are not processed. Later jobs with their keys must go back there.
     pub(crate) unsettled: Vec<Place>,
     /// Set if a job was set aside. Others have waited for its transaction, so they get the workers until this time.
@@ -131,7 +131,7 @@ impl Place {
     }
 
     /// Returns `None` for a job without a key.
-    pub(crate) fn of<T>(job: &Job<T>) -> Option<Self> {
+    pub(crate) fn of(job: &Job) -> Option<Self> {
         job.key().map(|key| Self {
             key: key.into(),
             arrival: job.arrival,
@@ -139,7 +139,7 @@ impl Place {
     }
 }
 
-impl<T> Finished<T> {
+impl Finished {
     pub(crate) const fn new(turn: Turn, took: Duration) -> Self {
         Self {
             turn,
@@ -151,7 +151,7 @@ impl<T> Finished<T> {
     }
 }
 
-impl<T> Scheduler<T> {
+impl Scheduler {
     pub(crate) fn new(options: &Options) -> Self {
         let capacity_for = |batch: usize, prefetch| Load {
             messages: batch.saturating_mul(options.concurrency).saturating_add(prefetch),
@@ -191,9 +191,8 @@ impl<T> Scheduler<T> {
 
     /// Returns the delayed jobs of a source that do not count as prefetched.
     fn allowance(&self, source: Source) -> Load {
-        let is_aside = |job: &Job<T>| {
-            (job.conflicts.is_set_aside() || job.is_in_line || job.is_seated) && Source::of(job) == source
-        };
+        let is_aside =
+            |job: &Job| (job.conflicts.is_set_aside() || job.is_in_line || job.is_seated) && Source::of(job) == source;
         let loads = self.delayed.values().filter_map(|entry| match entry {
             Entry::Job(job) => is_aside(job).then(|| Load::of(job)),
             Entry::Key(key) => {
@@ -260,7 +259,7 @@ impl<T> Scheduler<T> {
     }
 
     /// Adds a job after all others.
-    pub(crate) fn add(&mut self, mut job: Job<T>) {
+    pub(crate) fn add(&mut self, mut job: Job) {
         self.arrivals += 1;
         job.arrival = self.arrivals;
         self.caps.arrive(&job);
@@ -268,7 +267,7 @@ impl<T> Scheduler<T> {
     }
 
     /// Returns a batch if a worker can start one.
-    pub(crate) fn next_batch(&mut self, now: Instant) -> Option<Batch<T>> {
+    pub(crate) fn next_batch(&mut self, now: Instant) -> Option<Batch> {
         self.wake(now);
         let batch = match mem::replace(&mut self.solo, Solo::None) {
             Solo::None if self.idle_workers() > 0 => self.collect(self.next_source()?, now)?,
@@ -290,7 +289,7 @@ impl<T> Scheduler<T> {
     }
 
     /// Like [`next_batch`](Self::next_batch), but drops the jobs that no worker has begun. They are the last of their keys.
-    pub(crate) fn next_begun_batch(&mut self, now: Instant) -> Option<Batch<T>> {
+    pub(crate) fn next_begun_batch(&mut self, now: Instant) -> Option<Batch> {
         loop {
             let mut batch = self.next_batch(now)?;
             batch.jobs.retain(|job| job.is_begun);
@@ -302,7 +301,7 @@ impl<T> Scheduler<T> {
     }
 
     /// Frees the worker and the keys of a batch. Returns jobs that must go back to the store, to keep their order.
-    pub(crate) fn finish(&mut self, finished: Finished<T>) -> Vec<Job<T>> {
+    pub(crate) fn finish(&mut self, finished: Finished) -> Vec<Job> {
         let Turn {
             source,
             keys,
@@ -378,7 +377,7 @@ impl<T> Scheduler<T> {
         self.resume(Draining(supplied));
     }
 
-    fn insert(&mut self, job: Job<T>) {
+    fn insert(&mut self, job: Job) {
         self.held[Source::of(&job)] += Load::of(&job);
         let Some(key) = job.key() else {
             return self.offer(Entry::Job(job));
@@ -422,12 +421,12 @@ impl<T> Scheduler<T> {
         self.offer(Entry::Key(key));
     }
 
-    fn offer(&mut self, entry: Entry<Job<T>>) {
+    fn offer(&mut self, entry: Entry<Job>) {
         self.offer_at(entry, None);
     }
 
     /// Makes an entry ready, or delays it if its next job is not known to be due. Forgets a key without jobs.
-    fn offer_at(&mut self, entry: Entry<Job<T>>, now: Option<Instant>) {
+    fn offer_at(&mut self, entry: Entry<Job>, now: Option<Instant>) {
         let (job, rank) = match &entry {
             Entry::Job(job) => (job, job.arrival),
             Entry::Key(key) => {
@@ -468,7 +467,7 @@ impl<T> Scheduler<T> {
     }
 
     /// Builds a batch that begins with the first ready job of `source`.
-    fn collect(&mut self, source: Source, now: Instant) -> Option<Batch<T>> {
+    fn collect(&mut self, source: Source, now: Instant) -> Option<Batch> {
         let idle_workers = self.idle_workers();
         let shards = self.ready[source]
             .iter_mut()
@@ -521,7 +520,7 @@ impl<T> Scheduler<T> {
     }
 }
 
-impl<T> Batch<T> {
+impl Batch {
     fn new(source: Source, shard: usize) -> Self {
         let turn = Turn {
             source,
@@ -536,9 +535,9 @@ impl<T> Batch<T> {
         Self { jobs: Vec::new(), turn }
     }
 
-    fn accepts(&self, job: &Job<T>, now: Instant) -> bool {
+    fn accepts(&self, job: &Job, now: Instant) -> bool {
         // A failed message is parked in a transaction of its own, so the next one finds its key blocked.
-        let parks = |job: &Job<T>| matches!(job.task, Task::Park(_));
+        let parks = |job: &Job| matches!(job.task, Task::Park(_));
         self.jobs.first().is_none_or(|first| {
             self.turn.company.min(job.company) > Company::AtMost(self.jobs.len())
                 && job.shard == first.shard
@@ -549,7 +548,7 @@ impl<T> Batch<T> {
         })
     }
 
-    fn push(&mut self, job: Job<T>) {
+    fn push(&mut self, job: Job) {
         self.turn.company = self.turn.company.min(job.company);
         self.turn.load += Load::of(&job);
         self.jobs.push(job);

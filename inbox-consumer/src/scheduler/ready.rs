@@ -14,28 +14,20 @@ pub(super) enum Entry<J, K = Key> {
 }
 
 /// Entries in the order of their *rank*. That is the arrival of a job, or the return of its key from a turn if that is later.
-pub(super) struct Ready<T> {
+#[derive(Default)]
+pub(super) struct Ready {
     /// New jobs belong at the end, and those that run again near the start. Both are cheap in this queue.
-    jobs: VecDeque<Job<T>>,
+    jobs: VecDeque<Job>,
     /// By their rank, which can be anywhere.
     keys: BTreeMap<u64, Key>,
 }
 
-impl<T> Default for Ready<T> {
-    fn default() -> Self {
-        Self {
-            jobs: VecDeque::new(),
-            keys: BTreeMap::new(),
-        }
-    }
-}
-
-impl<T> Ready<T> {
+impl Ready {
     pub(super) fn len(&self) -> usize {
         self.jobs.len() + self.keys.len()
     }
 
-    pub(super) fn insert(&mut self, rank: u64, entry: Entry<Job<T>>) {
+    pub(super) fn insert(&mut self, rank: u64, entry: Entry<Job>) {
         match entry {
             Entry::Job(job) if self.jobs.back().is_none_or(|last| last.arrival < rank) => self.jobs.push_back(job),
             Entry::Job(job) => self
@@ -46,13 +38,13 @@ impl<T> Ready<T> {
     }
 
     /// Returns the first entry, and its rank.
-    pub(super) fn first(&self) -> Option<(u64, Entry<&Job<T>, &Key>)> {
+    pub(super) fn first(&self) -> Option<(u64, Entry<&Job, &Key>)> {
         let job = self.jobs.front().map(|job| (job.arrival, Entry::Job(job)));
         let key = self.keys.first_key_value().map(|(rank, key)| (*rank, Entry::Key(key)));
         job.into_iter().chain(key).min_by_key(|(rank, _)| *rank)
     }
 
-    pub(super) fn first_mut(&mut self) -> Option<Entry<&mut Job<T>, &Key>> {
+    pub(super) fn first_mut(&mut self) -> Option<Entry<&mut Job, &Key>> {
         match self.first()?.1 {
             Entry::Job(_) => self.jobs.front_mut().map(Entry::Job),
             Entry::Key(_) => self.keys.values().next().map(Entry::Key),
@@ -60,7 +52,7 @@ impl<T> Ready<T> {
     }
 
     /// Removes the first entry.
-    pub(super) fn pop(&mut self) -> Option<Entry<Job<T>>> {
+    pub(super) fn pop(&mut self) -> Option<Entry<Job>> {
         match self.first()?.1 {
             Entry::Job(_) => self.jobs.pop_front().map(Entry::Job),
             Entry::Key(_) => self.keys.pop_first().map(|(_, key)| Entry::Key(key)),

@@ -12,7 +12,7 @@ use crate::receipts::DeliveryNumber;
 
 const LARGEST: usize = 40;
 
-fn job(source: Source, key: Option<usize>, bytes: usize, batch: usize) -> Job<()> {
+fn job(source: Source, key: Option<usize>, bytes: usize, batch: usize) -> Job {
     // Messages of the same size are copies.
     let id = MessageId::new(format!("{key:?} {bytes}")).unwrap();
     let message = Message::new(id, vec![0; bytes]);
@@ -68,7 +68,7 @@ struct Model {
     scheduler: Scheduler<()>,
     options: Options,
     now: Instant,
-    running: Vec<Batch<()>>,
+    running: Vec<Batch>,
     /// The jobs that have not left, by their arrival.
     inside: BTreeMap<u64, (Source, Option<String>, Load)>,
 }
@@ -137,7 +137,7 @@ impl Model {
         }
         self.running.push(batch);
         assert!(self.running.len() <= self.options.concurrency);
-        let all: Vec<&Job<()>> = self.running.iter().flat_map(|batch| &batch.jobs).collect();
+        let all: Vec<&Job> = self.running.iter().flat_map(|batch| &batch.jobs).collect();
         assert!(all.len() == 1 || all.iter().all(|job| job.company != Company::Alone));
     }
 

@@ -5,15 +5,14 @@ mod signals;
 mod stopping;
 mod watchdog;
 
-use std::fmt;
-use std::mem;
 use std::panic::Location;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, mem};
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select};
-use inbox_core::{BoxError, Error, ErrorKind, Result, Transactions};
+use inbox_core::{BoxError, Error, ErrorKind, Result, Transactions, for_consumers};
 use tokio::time::sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
@@ -27,6 +26,7 @@ use crate::counts::ConsumerCounts;
 use crate::handler::Handler;
 use crate::outbox::{self, Relay};
 use crate::publisher::Publisher;
+use crate::store::AnyInbox;
 
 /// Kubernetes usually needs a second or two to stop sending requests to a pod.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
@@ -127,15 +127,20 @@ impl Service {
 
     /// Adds a relay.
     pub fn relay<P: Publisher, S: Transactions>(mut self, mut relay: Relay<P, S>) -> Self {
-        let (if_idle, stop) = (self.stops.idle_relays.clone(), self.stops.relays.clone());
-        let inbox = relay.consumer.inboxes[0].clone();
-        let stop = async move {
-            if_idle.cancelled().await;
-            let _ = stop.run_until_cancelled(outbox::drained(&inbox)).await;
-        };
+        let stop = self.stop_of_relay(for_consumers::erase(&relay.consumer.inboxes[0]));
         let name = self.watch("relay", &mut relay.consumer, stop);
         self.add(name, Kind::Relay, |_| relay.run().map(|ended| ended.map(drop)).boxed());
         self
+    }
+
+    /// Completes in the shutdown, when the outbox is empty or the relay's time is up.
+    fn stop_of_relay(&self, outbox: AnyInbox) -> BoxFuture<'static, ()> {
+        let if_idle = self.stops.idle_relays.clone();
+        let stop = self.stops.relays.clone();
+        Box::pin(async move {
+            if_idle.cancelled().await;
+            let _ = stop.run_until_cancelled(outbox::drained(&outbox)).await;
+        })
     }
 
     /// Adds a server, or any other part that shuts down gracefully when its [`Stop`] completes. Logs name it by the
@@ -208,6 +213,15 @@ impl Service {
     /// [`ErrorKind::Handler`]. Returns [`ErrorKind::InvalidInput`] if there is no part, or if the
     /// [drain time](Self::drain_time) is too long.
     pub async fn run(self) -> Result<()> {
+        self.run_boxed().await
+    }
+
+    /// The caller of an `async fn` would compile its body again.
+    fn run_boxed(self) -> BoxFuture<'static, Result<()>> {
+        Box::pin(self.run_parts())
+    }
+
+    async fn run_parts(self) -> Result<()> {
         if self.parts.is_empty() {
             return Err(Error::new(
                 ErrorKind::InvalidInput,

@@ -5,10 +5,11 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use inbox_core::{Error, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::{Error, PendingMessage, PendingState, Result};
 use tokio::time::{Instant, sleep_until};
 
 use crate::acks::Reply;
+use crate::broker::erased::AnyReceipt;
 use crate::broker::{Broker, DeliveryOrder, FetchLimit, Fetched};
 use crate::checkpoints::{Gate, News};
 use crate::handler::guard::without_panic;
@@ -33,27 +34,27 @@ const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 /// A look ahead is filled in about this many requests.
 const LOOK_AHEAD_FETCHES: usize = 16;
 
-type Deliveries<B> = Vec<Fetched<<B as Broker>::Receipt>>;
+type Deliveries = Vec<Fetched<AnyReceipt>>;
 
-pub(crate) struct BrokerSource<'p, B: Broker, S: Transactions, T> {
-    parts: &'p Parts<B, S>,
+pub(crate) struct BrokerSource<'p> {
+    parts: &'p Parts,
     order: DeliveryOrder,
     age_check: AgeCheck,
-    gate: Gate<T>,
+    gate: Gate,
     /// At most one.
-    fetch: FuturesUnordered<BoxFuture<'p, Result<Deliveries<B>>>>,
+    fetch: FuturesUnordered<BoxFuture<'p, Result<Deliveries>>>,
 }
 
-pub(crate) enum Event<B: Broker> {
-    Fetched(Deliveries<B>),
+pub(crate) enum Event {
+    Fetched(Deliveries),
     /// From the checkpoints of a shard.
     News(usize, News),
     /// There may be room for another fetch.
     Room,
 }
 
-impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
-    pub(crate) fn new(parts: &'p Parts<B, S>, order: DeliveryOrder, age_check: AgeCheck, gate: Gate<T>) -> Self {
+impl<'p> BrokerSource<'p> {
+    pub(crate) fn new(parts: &'p Parts, order: DeliveryOrder, age_check: AgeCheck, gate: Gate) -> Self {
         Self {
             parts,
             order,
@@ -64,7 +65,7 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
     }
 
     /// Asks the broker for messages if there is room.
-    pub(crate) fn ask(&mut self, scheduler: &Scheduler<T>, is_active: bool) {
+    pub(crate) fn ask(&mut self, scheduler: &Scheduler, is_active: bool) {
         if self.parts.options.sources == Sources::Store || !self.fetch.is_empty() {
             return;
         }
@@ -75,7 +76,7 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
     }
 
     /// Waits for the next event. After the shutdown has begun, that is only the answer to an open fetch. Cancel safe.
-    pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event<B>>> {
+    pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event>> {
         tokio::select! {
             biased;
             Some(fetched) = self.fetch.next() => Some(fetched.map(Event::Fetched)),
@@ -87,7 +88,7 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
     }
 
     /// Gives new jobs to the scheduler. An error stops the consumer.
-    pub(crate) fn receive(&mut self, event: Event<B>, scheduler: &mut Scheduler<T>) -> Result<()> {
+    pub(crate) fn receive(&mut self, event: Event, scheduler: &mut Scheduler) -> Result<()> {
         match event {
             Event::Fetched(deliveries) => {
                 let checked = deliveries.iter().try_for_each(|fetched| self.check(fetched));
@@ -119,7 +120,7 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
         check_switch(self.parts.options.shard.as_ref(), self.parts.shards.len(), fetched)
     }
 
-    fn admit(&mut self, deliveries: Deliveries<B>, scheduler: &mut Scheduler<T>) {
+    fn admit(&mut self, deliveries: Deliveries, scheduler: &mut Scheduler) {
         let parts = self.parts;
         let arrived_at = self.gate.has_keepers().then(Instant::now);
         let jobs = deliveries.into_iter().map(|mut fetched| {
@@ -136,7 +137,7 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
     }
 
     /// Acknowledges the messages of a replay.
-    fn skip(&self, jobs: Vec<Job<T>>) {
+    fn skip(&self, jobs: Vec<Job>) {
         let acks = jobs.into_iter().filter_map(|job| {
             self.parts.counts.skipped(&job);
             let Origin::Broker(delivery) = job.origin else {
@@ -148,7 +149,7 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
     }
 
     /// Returns how much to fetch now, or `None` if a request is not worth its round trip yet.
-    fn limit(&self, scheduler: &Scheduler<T>) -> Option<FetchLimit> {
+    fn limit(&self, scheduler: &Scheduler) -> Option<FetchLimit> {
         let Parts {
             options,
             shards,
@@ -185,13 +186,13 @@ impl<'p, B: Broker, S: Transactions, T> BrokerSource<'p, B, S, T> {
 }
 
 /// Schedules a delivery that no checkpoint covers. So only its record could keep it from running twice.
-fn pass<T>(job: Job<T>, age_check: &mut AgeCheck, scheduler: &mut Scheduler<T>) {
+fn pass(job: Job, age_check: &mut AgeCheck, scheduler: &mut Scheduler) {
     age_check.look_at(job.message());
     scheduler.add(job);
 }
 
 /// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.
-async fn fetch<B: Broker, S: Transactions>(parts: &Parts<B, S>, limit: FetchLimit) -> Result<Deliveries<B>> {
+async fn fetch(parts: &Parts, limit: FetchLimit) -> Result<Deliveries> {
     let started = Instant::now();
     let pause = match parts
         .broker_health
@@ -207,12 +208,7 @@ async fn fetch<B: Broker, S: Transactions>(parts: &Parts<B, S>, limit: FetchLimi
 }
 
 /// Turns a message into a job. `open` gives its receipt to the acknowledger.
-fn job<B: Broker, S: Transactions, T, R>(
-    parts: &Parts<B, S>,
-    order: &DeliveryOrder,
-    fetched: Fetched<R>,
-    open: impl FnOnce(R) -> DeliveryNumber,
-) -> Job<T> {
+fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl FnOnce(R) -> DeliveryNumber) -> Job {
     let options = &parts.options;
     let mut message = fetched.message;
     // A store that keeps pending messages counts the attempts. With any other store, use the broker's count.

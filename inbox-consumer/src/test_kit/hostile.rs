@@ -4,14 +4,14 @@ use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
 
-use futures_util::TryFutureExt;
-use inbox_core::{BoxError, Error, ErrorKind, Message, MessageId, boxed};
+use async_trait::async_trait;
+use inbox_core::{BoxError, Error, ErrorKind, Message, MessageId};
 use parking_lot::Mutex;
 
 use super::LIMIT;
-use crate::handler::Handler;
-use crate::handler::application::Threaded;
-use crate::handler::plan::Stepped;
+use crate::handler::erased::AnyHandler;
+use crate::job::Stepped;
+use crate::store::AnyTx;
 
 /// The runs of each message in one delivery.
 pub(super) struct Runs {
@@ -21,7 +21,8 @@ pub(super) struct Runs {
 
 #[derive(Default)]
 struct Seen {
-    runs: usize,
+    steps: usize,
+    calls: usize,
     has_succeeded: bool,
 }
 
@@ -34,7 +35,10 @@ impl Runs {
     }
 
     pub(super) fn never_end(&self) -> bool {
-        self.messages.lock().values().any(|seen| seen.runs > LIMIT)
+        self.messages
+            .lock()
+            .values()
+            .any(|seen| seen.steps.max(seen.calls) > LIMIT)
     }
 
     fn is_rolled_back(&self, id: MessageId) -> bool {
@@ -42,19 +46,22 @@ impl Runs {
     }
 }
 
-pub(super) struct Hostile<H>(pub(super) Arc<H>, pub(super) Arc<Runs>);
+pub(super) struct Hostile {
+    pub(super) handler: Arc<dyn AnyHandler>,
+    pub(super) runs: Arc<Runs>,
+}
 
-impl<Tx: Send, H: Handler<Tx>> Threaded<Tx> for Hostile<H> {
-    const MESSAGES_PER_CALL: usize = 1;
-
-    fn prepare(&self, message: &Message) -> impl Future<Output = Result<Stepped, BoxError>> + Send {
-        self.1.messages.lock().entry(message.id).or_default().runs += 1;
-        self.0.route_step(message)
+#[async_trait]
+impl AnyHandler for Hostile {
+    async fn step(&self, message: &Message) -> Result<Stepped, BoxError> {
+        self.runs.messages.lock().entry(message.id).or_default().steps += 1;
+        self.handler.step(message).await
     }
 
-    async fn handle(&self, tx: &mut Tx, messages: &[&Message], prepared: &[&Stepped]) -> Result<(), BoxError> {
-        self.0.route_handle(tx, messages[0], prepared[0]).map_err(boxed).await?;
-        if self.1.is_rolled_back(messages[0].id) {
+    async fn call(&self, tx: &mut AnyTx, messages: &[&Message], stepped: &Stepped) -> Result<(), BoxError> {
+        self.runs.messages.lock().entry(messages[0].id).or_default().calls += 1;
+        self.handler.call(tx, messages, stepped).await?;
+        if self.runs.is_rolled_back(messages[0].id) {
             // A conflict runs again at once, and is no attempt.
             return Err(Error::new(
                 ErrorKind::Conflict,

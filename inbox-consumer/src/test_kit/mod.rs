@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use inbox_core::{Error, ErrorKind, Inbox, Message, NewMessage, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::{
+    Error, ErrorKind, Inbox, Message, NewMessage, PendingMessage, PendingState, Result, Transactions, for_consumers,
+};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -17,7 +19,7 @@ use self::timeline::{Horizon, Timeline, scan};
 use crate::consumer::Consumer;
 use crate::counts::ConsumerCounts;
 use crate::handler::Handler;
-use crate::handler::application::Parallel;
+use crate::handler::erased::{self, Workers};
 use crate::memory_broker::MemoryBroker;
 use crate::options::{Clock, Patience, YEAR};
 use crate::outbox::Outbox;
@@ -178,7 +180,10 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
                 "a broker's message has no delay; enqueue it in the inbox, and deliver no message",
             ));
         }
-        let (runs, outbox) = (Arc::new(Runs::new(self.is_hostile)), Outbox::new(&self.inbox)?);
+        let runs = Arc::new(Runs::new(self.is_hostile));
+        let inbox = for_consumers::erase(&self.inbox);
+        let outbox = Outbox::new(&self.inbox)?;
+        let unsent = for_consumers::erase(outbox.inbox());
         let (mut delivered, mut timeline) = (Delivered::default(), self.timeline.lock().await);
         let (started, schedules) = (timeline.now(), self.schedules()?);
         let horizon = time.map_or(Horizon::Rest, |time| Horizon::Until(started + time));
@@ -190,10 +195,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
             delivered.sent.extend(relay(&outbox).await?);
             arriving = &[];
             let before = timeline.now();
-            if !timeline
-                .skip(&[&self.inbox, outbox.inbox()], &schedules, horizon)
-                .await?
-            {
+            if !timeline.skip(&[&inbox, &unsent], &schedules, horizon).await? {
                 break;
             }
             skips = if time.is_some() && before < timeline.now() {
@@ -211,7 +213,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
             self.consume(&messages, &runs).await?;
         }
         delivered.skipped = timeline.now().saturating_sub(started);
-        for dead in scan(&self.inbox, self.inbox.group(), PendingState::Dead).await? {
+        for dead in scan(&inbox, inbox.group(), PendingState::Dead).await? {
             if let Some(store) = self.inbox.store().pending() {
                 delivered
                     .dead_letters
@@ -249,9 +251,11 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         let until = until(consumer.status(), is_over);
         let run = consumer.until(until).start_for(&*self.handler)?;
         let pause = Arc::clone(&run.parts.shards[0].pause);
-        let counts = run
-            .in_parallel(Parallel(Hostile(Arc::clone(&self.handler), Arc::clone(runs))))
-            .await?;
+        let hostile = Hostile {
+            handler: erased::single(Arc::clone(&self.handler)),
+            runs: Arc::clone(runs),
+        };
+        let counts = erased::run(run, Arc::new(hostile), Workers::InOwnTasks).await?;
         if pause.is_on() {
             return Err(invalid("the group is paused; resume it first"));
         }
@@ -274,10 +278,8 @@ impl<S, H> fmt::Debug for TestKit<S, H> {
 
 /// Runs a relay until nothing is due, and returns what it has published.
 async fn relay<S: Transactions>(outbox: &Outbox<S>) -> Result<Vec<Message>> {
-    if scan(outbox.inbox(), outbox.inbox().group(), PendingState::Waiting)
-        .await?
-        .is_empty()
-    {
+    let unsent = for_consumers::erase(outbox.inbox());
+    if scan(&unsent, unsent.group(), PendingState::Waiting).await?.is_empty() {
         return Ok(Vec::new());
     }
     let recorder = Arc::new(Recorder::default());

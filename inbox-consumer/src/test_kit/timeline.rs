@@ -3,10 +3,12 @@
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::BoxFuture;
 use inbox_core::for_consumers::timers::{Content, Slot};
-use inbox_core::{ConsumerGroup, Inbox, Key, PendingMessage, PendingState, Result, ScanPage, Scanned, Transactions};
+use inbox_core::{ConsumerGroup, Key, PendingMessage, PendingState, Result, ScanPage, Scanned, Transactions};
 
 use crate::schedule::Schedule;
+use crate::store::AnyInbox;
 use crate::timers::{Moment, Request, Slots};
 
 const PAGE: u32 = 1_000;
@@ -57,14 +59,20 @@ impl Timeline {
 
     /// Skips to the next message or timer. Returns `false` if there is none before the horizon. No consumer may be running.
     /// The schedules belong to the first inbox.
-    pub(super) async fn skip<S: Transactions>(
-        &mut self,
-        inboxes: &[&Inbox<S>],
-        schedules: &[Schedule],
+    ///
+    /// It is boxed, because each application's tests would compile an `async fn` again.
+    pub(super) fn skip<'a>(
+        &'a mut self,
+        inboxes: &'a [&AnyInbox],
+        schedules: &'a [Schedule],
         horizon: Horizon,
-    ) -> Result<bool> {
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(self.skip_to_next(inboxes, schedules, horizon))
+    }
+
+    async fn skip_to_next(&mut self, inboxes: &[&AnyInbox], schedules: &[Schedule], horizon: Horizon) -> Result<bool> {
         let of = |(position, inbox)| Slots::of(inbox, if position == 0 { schedules } else { &[] });
-        let slots: Vec<Option<Slots<S>>> = inboxes.iter().copied().enumerate().map(of).collect();
+        let slots: Vec<Option<Slots>> = inboxes.iter().copied().enumerate().map(of).collect();
         let mut waiting = Vec::new();
         if let Some(slots) = &slots[0] {
             waiting.extend(self.schedules(slots, schedules, horizon).await?);
@@ -114,9 +122,9 @@ impl Timeline {
     }
 
     /// Declares the schedules, and returns when they are due.
-    async fn schedules<S: Transactions>(
+    async fn schedules(
         &self,
-        slots: &Slots<'_, S>,
+        slots: &Slots<'_>,
         schedules: &[Schedule],
         horizon: Horizon,
     ) -> Result<Vec<(Duration, Waiting)>> {
@@ -144,7 +152,7 @@ impl Timeline {
     }
 
     /// Returns the waiting messages that are the first of their ordering keys, and when they are due.
-    async fn messages<S: Transactions>(&mut self, inbox: &Inbox<S>) -> Result<Vec<(Duration, Waiting)>> {
+    async fn messages(&mut self, inbox: &AnyInbox) -> Result<Vec<(Duration, Waiting)>> {
         let mut queued = scan(inbox, inbox.group(), PendingState::Waiting).await?;
         let dead = scan(inbox, inbox.group(), PendingState::Dead).await?;
         queued.extend(dead.into_iter().filter(|dead| dead.pending.blocks_key));
@@ -162,11 +170,7 @@ impl Timeline {
     }
 
     /// Returns the slots of timers, and when they are due. Removes those that point to processed messages.
-    async fn timers<S: Transactions>(
-        &mut self,
-        inbox: &Inbox<S>,
-        slots: &Slots<'_, S>,
-    ) -> Result<Vec<(Duration, PendingMessage)>> {
+    async fn timers(&mut self, inbox: &AnyInbox, slots: &Slots<'_>) -> Result<Vec<(Duration, PendingMessage)>> {
         let mut timers = Vec::new();
         let Some(store) = inbox.store().pending() else {
             return Ok(timers);
@@ -194,7 +198,7 @@ impl Timeline {
     }
 
     /// Gathers requests as if they had been made on this timeline.
-    async fn gather_requests<S: Transactions>(&self, inbox: &Inbox<S>, slots: &Slots<'_, S>) -> Result<()> {
+    async fn gather_requests(&self, inbox: &AnyInbox, slots: &Slots<'_>) -> Result<()> {
         let Some(store) = inbox.store().pending() else {
             return Ok(());
         };
@@ -211,7 +215,7 @@ impl Timeline {
     }
 
     /// Fires a slot as if it had been written on this timeline.
-    async fn fire<S: Transactions>(&self, slots: &Slots<'_, S>, mut row: PendingMessage) -> Result<()> {
+    async fn fire(&self, slots: &Slots<'_>, mut row: PendingMessage) -> Result<()> {
         let (now, slot) = (self.time(), Slot::read(&row)?);
         row.created_at = match &slot.content {
             Content::Timer { message, .. } => now - message.delay,
@@ -230,11 +234,7 @@ fn between(start: SystemTime, end: SystemTime) -> Duration {
 }
 
 /// Returns the messages of a group in one state, without their content.
-pub(super) async fn scan<S: Transactions>(
-    inbox: &Inbox<S>,
-    group: &ConsumerGroup,
-    state: PendingState,
-) -> Result<Vec<Scanned>> {
+pub(super) async fn scan(inbox: &AnyInbox, group: &ConsumerGroup, state: PendingState) -> Result<Vec<Scanned>> {
     let mut all = Vec::new();
     let Some(store) = inbox.store().pending() else {
         return Ok(all);

@@ -2,15 +2,15 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::for_consumers::answer;
 use inbox_core::for_consumers::timers::TIMERS_PAUSED;
 use inbox_core::uuid::Uuid;
-use inbox_core::{Acquired, ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, Transactions};
+use inbox_core::{Acquired, ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
 use tokio::time::Instant;
 
 use super::slots::Slots;
 use super::visit::Moment;
 use crate::rows::{self, INTERVAL_AFTER_REFUSAL};
+use crate::store::with_store_timeout;
 
 const LEASE: Duration = Duration::from_secs(10);
 
@@ -20,11 +20,11 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    pub(super) async fn is_paused<S: Transactions>(&mut self, slots: &Slots<'_, S>) -> Result<bool> {
+    pub(super) async fn is_paused(&mut self, slots: &Slots<'_>) -> Result<bool> {
         Ok(self.read(slots).await?.is_some_and(|moment| moment.is_paused))
     }
 
-    pub(super) async fn moment<S: Transactions>(&mut self, slots: &Slots<'_, S>) -> Result<Moment> {
+    pub(super) async fn moment(&mut self, slots: &Slots<'_>) -> Result<Moment> {
         match self.read(slots).await? {
             Some(moment) => Ok(moment),
             None => Ok(Moment::new(time_of_a_lease(slots).await?, false)),
@@ -32,7 +32,7 @@ impl Clock {
     }
 
     /// Returns `None` if the store has no checkpoints. Timers and schedules work without them.
-    async fn read<S: Transactions>(&mut self, Slots { inbox, .. }: &Slots<'_, S>) -> Result<Option<Moment>> {
+    async fn read(&mut self, Slots { inbox, .. }: &Slots<'_>) -> Result<Option<Moment>> {
         let is_refused = self
             .refused_at
             .is_some_and(|time| time.elapsed() < INTERVAL_AFTER_REFUSAL);
@@ -51,7 +51,7 @@ impl Clock {
 }
 
 /// The end of a new lease also tells the time.
-async fn time_of_a_lease<S: Transactions>(slots: &Slots<'_, S>) -> Result<SystemTime> {
+async fn time_of_a_lease(slots: &Slots<'_>) -> Result<SystemTime> {
     let failed = || {
         Error::new(
             ErrorKind::Conflict,
@@ -59,10 +59,10 @@ async fn time_of_a_lease<S: Transactions>(slots: &Slots<'_, S>) -> Result<System
         )
     };
     let key = Key::new(ConsumerGroup::internal(), MessageId::from_uuid(Uuid::new_v4())?);
-    let Acquired::Leased(lease) = answer(slots.inbox, slots.store.acquire(&key, LEASE)).await? else {
+    let Acquired::Leased(lease) = with_store_timeout(slots.inbox, slots.store.acquire(&key, LEASE)).await? else {
         return Err(failed());
     };
-    let leased = answer(slots.inbox, slots.store.find_pending(&key)).await?;
+    let leased = with_store_timeout(slots.inbox, slots.store.find_pending(&key)).await?;
     slots.end_lease(&key, lease.token).await?;
     let end = leased.and_then(|leased| leased.available_at).ok_or_else(failed)?;
     Ok(end - LEASE)

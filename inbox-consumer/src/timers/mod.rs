@@ -16,8 +16,8 @@ mod visit;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use inbox_core::for_consumers::{self, answer, meter};
-use inbox_core::{ConsumerGroup, Error, Result, RetryPolicy, Transactions};
+use inbox_core::for_consumers::{self, meter};
+use inbox_core::{ConsumerGroup, Error, Result, RetryPolicy};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -30,10 +30,10 @@ use self::round::{PAUSE_AFTER_REFUSAL, Visits};
 pub(crate) use self::slots::Slots;
 use self::turn::Turn;
 pub(crate) use self::visit::Moment;
-use crate::broker::Broker;
 use crate::home::{Found, Place};
 use crate::parts::Parts;
 pub(crate) use crate::schedule::Schedule;
+use crate::store::with_store_timeout;
 
 /// Most groups have no timers, so a consumer asks this rarely until it has seen one.
 const POLL_WITHOUT_TIMERS: Duration = Duration::from_secs(2);
@@ -55,8 +55,8 @@ const VISIT_PAUSE: RetryPolicy =
 const PATIENCE_WITH_A_SHARD: Duration = Duration::from_secs(10);
 
 /// The timers and schedules of a running consumer.
-pub(crate) struct Timers<B: Broker, S: Transactions> {
-    parts: Arc<Parts<B, S>>,
+pub(crate) struct Timers {
+    parts: Arc<Parts>,
     lateness: Lateness,
     visit_is_wanted: Notify,
     /// Held while a visit can commit.
@@ -73,8 +73,8 @@ enum Silence {
 }
 
 /// What a process knows of the timers of one shard.
-struct Firer<'a, S: Transactions> {
-    turn: Turn<'a, S>,
+struct Firer<'a> {
+    turn: Turn<'a>,
     clock: Clock,
     has_timers: bool,
     /// Reports an operator's pause for as long as it is kept.
@@ -95,8 +95,8 @@ enum NextVisit {
     Elsewhere,
 }
 
-impl<B: Broker, S: Transactions> Timers<B, S> {
-    pub(crate) fn new(parts: &Arc<Parts<B, S>>) -> Arc<Self> {
+impl Timers {
+    pub(crate) fn new(parts: &Arc<Parts>) -> Arc<Self> {
         Arc::new(Self {
             parts: Arc::clone(parts),
             lateness: Lateness::default(),
@@ -152,13 +152,13 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
         firer.turn.resign().await;
     }
 
-    async fn may_fire(&self, position: usize, slots: &Slots<'_, S>, firer: &mut Firer<'_, S>) -> Result<bool> {
+    async fn may_fire(&self, position: usize, slots: &Slots<'_>, firer: &mut Firer<'_>) -> Result<bool> {
         let (shard, group) = (&self.parts.shards[position], slots.inbox.group());
         if !shard.health.is_available() || shard.pause.is_on() {
             return Ok(false);
         }
         if !firer.has_timers {
-            let first = answer(slots.inbox, slots.store.list_pending(&slots.group, None, None, 1)).await?;
+            let first = with_store_timeout(slots.inbox, slots.store.list_pending(&slots.group, None, None, 1)).await?;
             firer.has_timers = !first.is_empty();
         }
         if !firer.has_timers || !firer.turn.claim().await? {
@@ -176,7 +176,7 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
     }
 
     /// Fires some due timers, and returns the pause until the next round.
-    async fn fire(&self, position: usize, slots: &Slots<'_, S>) -> Result<Duration> {
+    async fn fire(&self, position: usize, slots: &Slots<'_>) -> Result<Duration> {
         let Parts {
             options, home, shards, ..
         } = &*self.parts;
@@ -274,7 +274,7 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
     }
 
     /// Visits the schedules in a shard, until another one keeps them.
-    async fn visit_while_home(&self, position: usize, slots: &Slots<'_, S>, visitors: &mut [Visitor<'_>]) {
+    async fn visit_while_home(&self, position: usize, slots: &Slots<'_>, visitors: &mut [Visitor<'_>]) {
         let (shard, group) = (&self.parts.shards[position], slots.inbox.group());
         let mut clock = Clock::default();
         while let Some(visitor) = visitors.iter_mut().min_by_key(|visitor| visitor.next_visit) {
@@ -304,7 +304,7 @@ impl<B: Broker, S: Transactions> Timers<B, S> {
     async fn visit(
         &self,
         position: usize,
-        slots: &Slots<'_, S>,
+        slots: &Slots<'_>,
         visitor: &mut Visitor<'_>,
         clock: &mut Clock,
     ) -> Result<NextVisit> {

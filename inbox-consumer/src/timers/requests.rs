@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use inbox_core::for_consumers::timers::{Content, Slot};
-use inbox_core::for_consumers::{self, answer};
+use inbox_core::for_consumers::{self};
 use inbox_core::operators::TimerRequest;
 use inbox_core::{Key, NewMessage, PendingMessage, PendingState, Result, Transactions};
 
 use super::slots::Slots;
+use crate::store::{AnyTx, with_store_timeout};
 
 pub(crate) struct Request {
     pub(super) seen: PendingMessage,
@@ -47,7 +48,7 @@ impl Request {
     }
 }
 
-impl<S: Transactions> Slots<'_, S> {
+impl Slots<'_> {
     /// Gathers requests in one transaction. It does nothing if one of the slots has changed meanwhile.
     pub(crate) async fn gather(&self, requests: &[Request]) -> Result<()> {
         let mut earliest: BTreeMap<&str, &Request> = BTreeMap::new();
@@ -61,7 +62,7 @@ impl<S: Transactions> Slots<'_, S> {
         for request in earliest.into_values() {
             settings.extend(self.setting_for(request).await?);
         }
-        let mut tx = answer(self.inbox, self.inbox.store().begin()).await?;
+        let mut tx = with_store_timeout(self.inbox, self.inbox.store().begin()).await?;
         let written = self.write_gathered(&mut tx, requests, settings).await;
         if !matches!(written, Ok(true)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;
@@ -73,7 +74,7 @@ impl<S: Transactions> Slots<'_, S> {
     /// Returns `None` if a run that has not started serves the request.
     async fn setting_for(&self, request: &Request) -> Result<Option<Setting>> {
         let key = Slot::of_job(self.inbox.group(), request.name())?;
-        let seen = answer(self.inbox, self.store.find_pending(&key)).await?;
+        let seen = with_store_timeout(self.inbox, self.store.find_pending(&key)).await?;
         let present = seen.as_ref().map(Slot::read).transpose()?;
         let is_served = match present.map(|slot| (slot.content, slot.request)) {
             Some((Content::Timer { .. }, Some(TimerRequest::Cancel)) | (Content::Schedule(_), _)) | None => false,
@@ -90,7 +91,7 @@ impl<S: Transactions> Slots<'_, S> {
     }
 
     /// Returns `false` if a slot has changed.
-    async fn write_gathered(&self, tx: &mut S::Tx, requests: &[Request], settings: Vec<Setting>) -> Result<bool> {
+    async fn write_gathered(&self, tx: &mut AnyTx, requests: &[Request], settings: Vec<Setting>) -> Result<bool> {
         for Request { seen, .. } in requests {
             let previous = self.replace(tx, &seen.key(), None).await?;
             if !has_same_content(previous.as_ref(), Some(seen)) {

@@ -4,8 +4,8 @@ use std::slice;
 use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, stream};
+use inbox_core::for_consumers::meter;
 use inbox_core::for_consumers::timers::{Content, Slot};
-use inbox_core::for_consumers::{answer, meter};
 use inbox_core::store::internal::fitting;
 use inbox_core::{Error, PendingMessage, Result, RetryPolicy, Take, Transactions};
 
@@ -13,6 +13,7 @@ use super::firing::Firing;
 use super::requests::Request;
 use super::slots::{Committed, Slots};
 use crate::schedule::Times;
+use crate::store::with_store_timeout;
 
 /// It is shorter than the turn's, so after a crash, the next process finds these slots again before it goes on.
 const LEASE: Duration = Duration::from_secs(3);
@@ -47,11 +48,11 @@ pub(super) enum Visits {
     Nowhere,
 }
 
-impl<S: Transactions> Slots<'_, S> {
+impl Slots<'_> {
     pub(super) async fn fire_due(&self, visits: Visits) -> Result<Round> {
         let slots = u32::try_from(fitting(self.inbox.store(), BATCH as usize)).unwrap_or(BATCH);
         let take = Take::new(slots, LEASE).bytes(4 << 20).isolates_interrupted(false);
-        let taken = answer(self.inbox, self.store.take_batch(&self.group, take)).await?;
+        let taken = with_store_timeout(self.inbox, self.store.take_batch(&self.group, take)).await?;
         let mut round = Round {
             taken: taken.len(),
             ..Round::default()
@@ -122,7 +123,7 @@ impl<S: Transactions> Slots<'_, S> {
         let postpone = self
             .store
             .postpone_batch(&self.group, &lease, why, PASS_PAUSE.pause_after(1));
-        answer(self.inbox, postpone).await.map(drop)
+        with_store_timeout(self.inbox, postpone).await.map(drop)
     }
 
     /// Operators would otherwise see a schedule here that is always late.
@@ -175,7 +176,7 @@ impl<S: Transactions> Slots<'_, S> {
 
     async fn give_back(&self, row: &PendingMessage, why: &str, pause: Duration) -> Result<()> {
         let key = row.key();
-        answer(self.inbox, self.store.fail(&key, row.message.token, why, Some(pause)))
+        with_store_timeout(self.inbox, self.store.fail(&key, row.message.token, why, Some(pause)))
             .await
             .map(drop)
     }

@@ -3,19 +3,20 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::timers::{Content, Slot};
-use inbox_core::for_consumers::{self, answer, meter};
+use inbox_core::for_consumers::{self, meter};
 use inbox_core::store::Due;
 use inbox_core::{
-    ConsumerGroup, Enqueued, Error, ErrorKind, Inbox, Key, MessageId, NewMessage, Pending, PendingMessage,
+    ConsumerGroup, Enqueued, Error, ErrorKind, InboxStore, Key, MessageId, NewMessage, Pending, PendingMessage,
     PendingState, Result, Transactions,
 };
 
 use super::firing::{FIRST_LOOK, Firing, pointer};
 use crate::schedule::Schedule;
+use crate::store::{AnyInbox, AnyTx, with_store_timeout};
 
-pub(crate) struct Slots<'a, S: Transactions> {
-    pub(super) inbox: &'a Inbox<S>,
-    pub(super) store: &'a dyn Pending<Tx = S::Tx>,
+pub(crate) struct Slots<'a> {
+    pub(super) inbox: &'a AnyInbox,
+    pub(super) store: &'a dyn Pending<Tx = AnyTx>,
     /// The group that has the slots.
     pub(crate) group: ConsumerGroup,
     /// The schedules that this consumer declares.
@@ -30,9 +31,9 @@ pub(super) enum Committed {
     NoneBecauseOf(usize),
 }
 
-impl<'a, S: Transactions> Slots<'a, S> {
+impl<'a> Slots<'a> {
     /// Returns `None` if the group cannot have timers.
-    pub(crate) fn of(inbox: &'a Inbox<S>, schedules: &'a [Schedule]) -> Option<Self> {
+    pub(crate) fn of(inbox: &'a AnyInbox, schedules: &'a [Schedule]) -> Option<Self> {
         Some(Self {
             inbox,
             store: inbox.store().pending().filter(|store| store.can_replace())?,
@@ -53,7 +54,7 @@ impl<'a, S: Transactions> Slots<'a, S> {
 
     /// Returns the state of a message of the group, if that is pending.
     pub(super) async fn state_of(&self, id: MessageId) -> Result<Option<PendingState>> {
-        let pending = answer(self.inbox, self.store.find_pending(&self.inbox.key(id))).await?;
+        let pending = with_store_timeout(self.inbox, self.store.find_pending(&self.inbox.key(id))).await?;
         Ok(pending.map(|pending| pending.state))
     }
 
@@ -65,7 +66,7 @@ impl<'a, S: Transactions> Slots<'a, S> {
 
     /// Carries the firings out in one transaction, in this order.
     pub(super) async fn commit(&self, firings: &[Firing]) -> Result<Committed> {
-        let mut tx = answer(self.inbox, self.inbox.store().begin()).await?;
+        let mut tx = with_store_timeout(self.inbox, self.inbox.store().begin()).await?;
         let mut dead_letters = Vec::new();
         let written = self.write(&mut tx, firings, &mut dead_letters).await;
         if !matches!(written, Ok(Committed::All)) {
@@ -86,7 +87,7 @@ impl<'a, S: Transactions> Slots<'a, S> {
 
     async fn write(
         &self,
-        tx: &mut S::Tx,
+        tx: &mut AnyTx,
         firings: &[Firing],
         dead_letters: &mut Vec<PendingMessage>,
     ) -> Result<Committed> {
@@ -114,7 +115,7 @@ impl<'a, S: Transactions> Slots<'a, S> {
     /// Enqueues messages for the group. Returns each with its answer.
     pub(super) async fn enqueue(
         &self,
-        tx: &mut S::Tx,
+        tx: &mut AnyTx,
         messages: Vec<NewMessage>,
     ) -> Result<Vec<(PendingMessage, Enqueued)>> {
         if messages.is_empty() {
@@ -123,14 +124,14 @@ impl<'a, S: Transactions> Slots<'a, S> {
         let into_pending = |message: NewMessage| message.into_pending(self.inbox.group().clone()).0;
         let messages: Vec<PendingMessage> = messages.into_iter().map(into_pending).collect();
         let batch: Vec<_> = messages.iter().map(|pending| (pending, Duration::ZERO)).collect();
-        let answers = answer(self.inbox, self.inbox.store().enqueue_batch(tx, &batch)).await?;
+        let answers = with_store_timeout(self.inbox, self.inbox.store().enqueue_batch(tx, &batch)).await?;
         let answers: Vec<Enqueued> = answers.into_iter().collect::<Result<_>>()?;
         Ok(messages.into_iter().zip(answers).collect())
     }
 
     /// Keeps the message of a timer whose id is taken, as a dead letter with another id. Only a person can tell whether it is a
     /// copy.
-    async fn give_up(&self, tx: &mut S::Tx, slot: &PendingMessage, mut dead: PendingMessage) -> Result<PendingMessage> {
+    async fn give_up(&self, tx: &mut AnyTx, slot: &PendingMessage, mut dead: PendingMessage) -> Result<PendingMessage> {
         let (name, message) = (&slot.message.original_id, &mut dead.message);
         message.id = MessageId::from_parts([message.id.to_string(), slot.message.token.to_string()])?;
         let (id, due) = (message.id, message.due_at().unwrap_or(slot.created_at));
@@ -142,7 +143,7 @@ impl<'a, S: Transactions> Slots<'a, S> {
             let claim = self.inbox.store().try_claim(tx, &dead.group, id.into()).await?;
             Ok(claim.is_new() && self.store.park(tx, &dead, Duration::ZERO).await?)
         };
-        if !answer(self.inbox, park).await? {
+        if !with_store_timeout(self.inbox, park).await? {
             return Err(Error::new(ErrorKind::Conflict, "another consumer is firing the timer"));
         }
         let pointer = (pointer(name, id, due), Due::After(FIRST_LOOK));
@@ -151,12 +152,12 @@ impl<'a, S: Transactions> Slots<'a, S> {
 
     pub(super) async fn replace(
         &self,
-        tx: &mut S::Tx,
+        tx: &mut AnyTx,
         key: &Key,
         new: Option<(Slot, Due)>,
     ) -> Result<Option<PendingMessage>> {
         let new = new.map(|(slot, due)| (slot.into_row(key), due));
         let new = new.as_ref().map(|(row, due)| (row, *due));
-        answer(self.inbox, self.store.replace(tx, key, new)).await
+        with_store_timeout(self.inbox, self.store.replace(tx, key, new)).await
     }
 }

@@ -5,25 +5,26 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use inbox_core::for_consumers::{self, answer};
+use inbox_core::for_consumers::{self};
 use inbox_core::{Acquired, ConsumerGroup, Key, MessageId, Result, Transactions};
 use tokio::time::{Instant, sleep};
 
 use super::slots::Slots;
+use crate::store::with_store_timeout;
 
 /// If its process crashes, timers wait this long.
 const LEASE: Duration = Duration::from_secs(6);
 const RENEWAL: Duration = Duration::from_secs(2);
 
-pub(super) struct Turn<'a, S: Transactions> {
-    slots: &'a Slots<'a, S>,
+pub(super) struct Turn<'a> {
+    slots: &'a Slots<'a>,
     key: Key,
     /// The fencing token, and when the lease was last renewed.
     held: Option<(i64, Instant)>,
 }
 
-impl<'a, S: Transactions> Turn<'a, S> {
-    pub(super) fn new(slots: &'a Slots<'a, S>) -> Result<Self> {
+impl<'a> Turn<'a> {
+    pub(super) fn new(slots: &'a Slots<'a>) -> Result<Self> {
         let id = MessageId::from_parts(["Inbox-Timers", slots.inbox.group().as_str()])?;
         let key = Key::new(ConsumerGroup::internal(), id);
         Ok(Self { slots, key, held: None })
@@ -34,10 +35,10 @@ impl<'a, S: Transactions> Turn<'a, S> {
         let (Slots { inbox, store, .. }, asked) = (self.slots, Instant::now());
         let token = match self.held {
             Some((_, renewed)) if asked < renewed + RENEWAL => return Ok(true),
-            Some((token, _)) => answer(inbox, store.renew(&self.key, token, LEASE))
+            Some((token, _)) => with_store_timeout(inbox, store.renew(&self.key, token, LEASE))
                 .await?
                 .then_some(token),
-            None => match answer(inbox, store.acquire(&self.key, LEASE)).await? {
+            None => match with_store_timeout(inbox, store.acquire(&self.key, LEASE)).await? {
                 Acquired::Leased(lease) => Some(lease.token),
                 Acquired::InFlight(_) | Acquired::Duplicate(_) => None,
             },
@@ -64,11 +65,11 @@ impl<'a, S: Transactions> Turn<'a, S> {
     }
 }
 
-impl<S: Transactions> Slots<'_, S> {
+impl Slots<'_> {
     /// Deletes a lease that stands for no message.
     pub(super) async fn end_lease(&self, key: &Key, token: i64) -> Result<()> {
-        let mut tx = answer(self.inbox, self.inbox.store().begin()).await?;
-        answer(self.inbox, self.store.settle(&mut tx, key, token)).await?;
+        let mut tx = with_store_timeout(self.inbox, self.inbox.store().begin()).await?;
+        with_store_timeout(self.inbox, self.store.settle(&mut tx, key, token)).await?;
         for_consumers::commit(self.inbox, tx).await
     }
 }

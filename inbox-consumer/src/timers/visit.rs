@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::timers::{Content, Recurrence, Slot};
-use inbox_core::for_consumers::{self, answer, meter};
+use inbox_core::for_consumers::{self, meter};
 use inbox_core::operators::TimerRequest;
 use inbox_core::store::Due;
 use inbox_core::store::internal::fitting;
@@ -12,6 +12,7 @@ use inbox_core::{Key, MessageId, NewMessage, PendingMessage, PendingState, Resul
 use super::firing::{FIRST_LOOK, pointer, since, with_due_time};
 use super::slots::Slots;
 use crate::schedule::{Circumstances, Plan, Schedule, Skip};
+use crate::store::{AnyTx, with_store_timeout};
 
 /// A take finds the slot this long after its time, and so only if no visit has come. Version 0.1.4 fires it then.
 const HEAD_START: Duration = Duration::from_secs(3);
@@ -52,7 +53,7 @@ pub(crate) struct Visited {
     pub(super) lateness: Duration,
 }
 
-impl<S: Transactions> Slots<'_, S> {
+impl Slots<'_> {
     /// Returns `None` if the slot has changed meanwhile.
     pub(crate) async fn visit(
         &self,
@@ -65,7 +66,7 @@ impl<S: Transactions> Slots<'_, S> {
         last_visit: Option<SystemTime>,
     ) -> Result<Option<Visited>> {
         let key = Slot::of_schedule(self.inbox.group(), schedule.name())?;
-        let seen = answer(self.inbox, self.store.find_pending(&key)).await?;
+        let seen = with_store_timeout(self.inbox, self.store.find_pending(&key)).await?;
         let (stored, request) = match seen.as_ref().map(Slot::read).transpose()? {
             Some(Slot {
                 content: Content::Schedule(stored),
@@ -110,7 +111,7 @@ impl<S: Transactions> Slots<'_, S> {
             _ => {}
         }
         let next = (slot, Due::At(plan.recurrence.next.unwrap_or(now) + HEAD_START));
-        let mut tx = answer(self.inbox, self.inbox.store().begin()).await?;
+        let mut tx = with_store_timeout(self.inbox, self.inbox.store().begin()).await?;
         let written = self.write_runs(&mut tx, (&key, seen.as_ref()), next, runs).await;
         if !matches!(written, Ok(true)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;
@@ -133,7 +134,7 @@ impl<S: Transactions> Slots<'_, S> {
     /// Returns `false` if the slot has changed. A take is no change.
     async fn write_runs(
         &self,
-        tx: &mut S::Tx,
+        tx: &mut AnyTx,
         (key, seen): (&Key, Option<&PendingMessage>),
         next: (Slot, Due),
         runs: Vec<NewMessage>,

@@ -3,14 +3,15 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use inbox_core::for_consumers::{self, answer};
-use inbox_core::{Inbox, Result, Transactions};
+use inbox_core::for_consumers::{self};
+use inbox_core::{InboxStore, Result, Transactions};
 use tokio::time::Instant;
 
 use crate::decision::{Again, Decision};
 use crate::job::{Job, Origin, Task};
 use crate::limits::Limits;
 use crate::parts::Shard;
+use crate::store::{AnyInbox, with_store_timeout};
 
 /// A message in the line of a cap is due after this time if nobody calls it, as after a deployment has removed the cap.
 const HINT: Duration = Duration::from_secs(10 * 60);
@@ -20,11 +21,7 @@ const HINT_OF_A_RETRY: Duration = Duration::from_secs(60);
 const HINT_WITHOUT_CALLS: Duration = Duration::from_secs(5);
 
 /// Removes the jobs of a shard's batch that have to wait, and returns what happens to them.
-pub(super) async fn admit<S: Transactions, T>(
-    limits: Option<&Limits<S>>,
-    shard: &Shard<S>,
-    jobs: &mut Vec<Job<T>>,
-) -> Vec<(Job<T>, Decision)> {
+pub(super) async fn admit(limits: Option<&Limits>, shard: &Shard, jobs: &mut Vec<Job>) -> Vec<(Job, Decision)> {
     let keys = keys_to_check(jobs);
     let blocked = blocked_keys(&shard.inbox, &keys).await.unwrap_or(keys);
     let (mut waiting, mut waiting_keys) = (Vec::new(), HashSet::new());
@@ -34,7 +31,7 @@ pub(super) async fn admit<S: Transactions, T>(
             (Task::JoinLine(reason), _) => Some(Decision::Defer(reason.clone(), hint(&shard.inbox, &job))),
             (Task::Handle, _) if blocked.iter().any(|key| job.key() == Some(key)) => Some(Decision::Queue),
             (Task::Handle, Some(_)) if cannot_begin_its_step(shard, &job) => Some(Decision::Abandon),
-            (Task::Handle, Some(limits)) => limits.decide(job.applicant()).await,
+            (Task::Handle, Some(limits)) => limits.decide(&job).await,
             _ => None,
         };
         if let Some(decision) = decision {
@@ -48,12 +45,12 @@ pub(super) async fn admit<S: Transactions, T>(
 }
 
 /// A message can lose its lease while it waits for its turn. It must not use up a run, because none of a step is given back.
-fn cannot_begin_its_step<S: Transactions, T>(shard: &Shard<S>, job: &Job<T>) -> bool {
+fn cannot_begin_its_step(shard: &Shard, job: &Job) -> bool {
     let needs_step = job.prepared.is_none() && job.policy.as_ref().is_some_and(|policy| policy.has_step);
     needs_step && job.origin == Origin::Store && shard.leases.ends(job.message().lease(), Instant::now()).is_none()
 }
 
-fn hint<S: Transactions, T>(shard: &Inbox<S>, job: &Job<T>) -> Duration {
+fn hint(shard: &AnyInbox, job: &Job) -> Duration {
     if shard.store().checkpoints().is_none() {
         HINT_WITHOUT_CALLS
     } else if job.message().attempt > 1 {
@@ -64,10 +61,9 @@ fn hint<S: Transactions, T>(shard: &Inbox<S>, job: &Job<T>) -> Duration {
 }
 
 /// Returns the keys of deliveries whose route has a line. One that has to wait for its key must use no run, and no step.
-fn keys_to_check<T>(jobs: &[Job<T>]) -> Vec<String> {
-    let is_new =
-        |job: &&Job<T>| job.origin != Origin::Store && matches!(job.task, Task::Handle) && job.prepared.is_none();
-    let has_line = |job: &&Job<T>| {
+fn keys_to_check(jobs: &[Job]) -> Vec<String> {
+    let is_new = |job: &&Job| job.origin != Origin::Store && matches!(job.task, Task::Handle) && job.prepared.is_none();
+    let has_line = |job: &&Job| {
         let policy = job.policy.as_ref();
         policy.is_some_and(|policy| policy.limit.is_some() || (policy.cap.is_some() && policy.has_step))
     };
@@ -78,12 +74,12 @@ fn keys_to_check<T>(jobs: &[Job<T>]) -> Vec<String> {
     keys
 }
 
-async fn blocked_keys<S: Transactions>(shard: &Inbox<S>, keys: &[String]) -> Result<Vec<String>> {
+async fn blocked_keys(shard: &AnyInbox, keys: &[String]) -> Result<Vec<String>> {
     let Some(store) = shard.store().pending().filter(|_| !keys.is_empty()) else {
         return Ok(Vec::new());
     };
-    let mut tx = answer(shard, shard.store().begin()).await?;
-    let blocked = answer(shard, store.blocked_keys(&mut tx, shard.group(), keys)).await;
+    let mut tx = with_store_timeout(shard, shard.store().begin()).await?;
+    let blocked = with_store_timeout(shard, store.blocked_keys(&mut tx, shard.group(), keys)).await;
     let _ = for_consumers::roll_back(shard, tx).await;
     blocked
 }

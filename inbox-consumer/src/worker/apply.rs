@@ -3,12 +3,13 @@
 use std::mem;
 use std::time::Duration;
 
-use inbox_core::for_consumers::{self, answer};
+use futures_util::future::BoxFuture;
+use inbox_core::for_consumers::{self};
 use inbox_core::{Delay, Error, Result, Transactions};
 use tokio::time::Instant;
 use tracing::Span;
 
-use super::{Worked, early_end};
+use super::early_end;
 use crate::acks::Reply;
 use crate::broker::Broker;
 use crate::conflicts::Conflicts;
@@ -19,21 +20,30 @@ use crate::parts::{Parts, Shard};
 use crate::receipts::DeliveryNumber;
 use crate::scheduler::{Finished, Place, Turn};
 use crate::source::store::Outlook;
+use crate::store::with_store_timeout;
+
+/// What a worker returns to the consumer's loop.
+pub(crate) struct Worked {
+    pub(crate) finished: Finished,
+    pub(crate) outlook: Outlook,
+    /// Work on unsettled messages that continues without a worker.
+    pub(crate) rest: Option<BoxFuture<'static, Result<Outlook>>>,
+}
 
 /// Collects what the broker and the scheduler learn about a batch.
-pub(crate) struct Results<'p, B: Broker, S: Transactions, T> {
-    parts: &'p Parts<B, S>,
-    shard: &'p Shard<S>,
+pub(crate) struct Results<'p> {
+    parts: &'p Parts,
+    shard: &'p Shard,
     replies: Vec<(DeliveryNumber, Reply, Span)>,
     processed: u64,
-    again: Vec<Job<T>>,
+    again: Vec<Job>,
     unsettled: Vec<Place>,
     aside_until: Option<Instant>,
     outlook: Outlook,
 }
 
-impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
-    pub(crate) fn new(parts: &'p Parts<B, S>, shard: &'p Shard<S>) -> Self {
+impl<'p> Results<'p> {
+    pub(crate) fn new(parts: &'p Parts, shard: &'p Shard) -> Self {
         Self {
             parts,
             shard,
@@ -54,7 +64,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         self.parts.acks.reply(mem::take(&mut self.replies));
     }
 
-    pub(super) fn into_worked(self, turn: Turn, took: Duration) -> Worked<T> {
+    pub(super) fn into_worked(self, turn: Turn, took: Duration) -> Worked {
         let mut finished = Finished::new(turn, took);
         (finished.again, finished.unsettled) = (self.again, self.unsettled);
         finished.aside_until = self.aside_until;
@@ -65,7 +75,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         }
     }
 
-    pub(crate) async fn apply(&mut self, job: Job<T>, decision: Decision) -> Result<()> {
+    pub(crate) async fn apply(&mut self, job: Job, decision: Decision) -> Result<()> {
         // The rare cases are boxed, so that the future of each message stays small.
         match decision {
             Decision::Done(done @ Done::Parked(Parking::Dead)) => {
@@ -99,7 +109,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     }
 
     /// Ends the consumer's work on a message.
-    fn leave(&mut self, job: Job<T>, reply: Reply) {
+    fn leave(&mut self, job: Job, reply: Reply) {
         match job.origin {
             Origin::Broker(delivery) => self.replies.push((delivery, reply, job.span)),
             Origin::Store => {
@@ -111,7 +121,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         }
     }
 
-    fn done(&mut self, job: Job<T>, done: Done) {
+    fn done(&mut self, job: Job, done: Done) {
         match done {
             Done::Processed => self.processed += 1,
             Done::Duplicate => self.parts.counts.duplicate(&job),
@@ -122,7 +132,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         self.leave(job, Reply::Ack);
     }
 
-    fn run_again(&mut self, mut job: Job<T>, again: Again) {
+    fn run_again(&mut self, mut job: Job, again: Again) {
         job.is_in_line = matches!(again, Again::InLine(_));
         match again {
             Again::Unchanged => {}
@@ -151,7 +161,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     }
 
     /// Lets other messages run before the job's next transaction, and keeps it from rolling their work back again.
-    fn set_aside(&mut self, job: &mut Job<T>, took: Duration) {
+    fn set_aside(&mut self, job: &mut Job, took: Duration) {
         let (now, has_warned) = (Instant::now(), job.conflicts.are_worth_a_warning());
         job.not_before = Some(now + job.conflicts.set_aside(took));
         job.company = job.company.min(Company::AtMost(1));
@@ -162,7 +172,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     }
 
     /// Ends a failed attempt. Without `retry_after`, the message becomes a dead letter.
-    async fn fail(&mut self, mut job: Job<T>, error: &Error, retry_after: Option<Duration>) -> Result<()> {
+    async fn fail(&mut self, mut job: Job, error: &Error, retry_after: Option<Duration>) -> Result<()> {
         let inbox = &self.shard.inbox;
         self.parts.counts.failed(&job, error);
         job.pending.error = error.stored_text();
@@ -181,7 +191,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
                     } else {
                         store.fail(&key, token, error, retry_after)
                     };
-                    answer(inbox, request)
+                    with_store_timeout(inbox, request)
                 };
                 match (self.shard.health.ask(fail).await?, retry_after) {
                     (true, Some(delay)) => self.outlook.due.push(delay),
@@ -195,7 +205,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     }
 
     /// Ends a run that does not count as an attempt.
-    async fn postpone(&mut self, mut job: Job<T>, reason: &Error, delay: Duration) -> Result<()> {
+    async fn postpone(&mut self, mut job: Job, reason: &Error, delay: Duration) -> Result<()> {
         job.pending.error = reason.stored_text();
         self.parts.counts.postponed(&job, delay);
         if let Some(Delay::HoldBack(_)) = reason.delay() {
@@ -213,7 +223,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     }
 
     /// Lets a message wait outside the consumer, without using an attempt.
-    async fn defer(&mut self, mut job: Job<T>, reason: String, delay: Duration) -> Result<()> {
+    async fn defer(&mut self, mut job: Job, reason: String, delay: Duration) -> Result<()> {
         let inbox = &self.shard.inbox;
         job.pending.error = reason;
         match (inbox.store().pending(), job.origin) {
@@ -235,14 +245,14 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
     }
 
     /// Lets the job's next transaction take it over from the broker.
-    fn park(&mut self, mut job: Job<T>, why: Parking) {
+    fn park(&mut self, mut job: Job, why: Parking) {
         (job.task, job.prepared, job.interruptions) = (Task::Park(why), None, 0);
         job.conflicts = Conflicts::default();
         self.run_again(job, Again::Unchanged);
     }
 
     /// Retries a message without the store. If it has an ordering key, it stays in the consumer and blocks that key.
-    fn not_stored(&mut self, mut job: Job<T>, error: &Error) {
+    fn not_stored(&mut self, mut job: Job, error: &Error) {
         self.parts.counts.not_stored(&job, error);
         let options = &self.parts.options;
         let longest_pause = job.retry(options.retry).pause_after(u32::MAX);
@@ -271,7 +281,7 @@ impl<'p, B: Broker, S: Transactions, T> Results<'p, B, S, T> {
         self.run_again(job, Again::After(delay));
     }
 
-    async fn rescue(&mut self, mut job: Job<T>, error: Error) -> Result<()> {
+    async fn rescue(&mut self, mut job: Job, error: Error) -> Result<()> {
         let Some(store) = self.shard.inbox.store().pending() else {
             return self.fail(job, &error, None).await;
         };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::for_consumers::{self, Remains, answer};
+use inbox_core::for_consumers::{self, Remains};
 use inbox_core::{
     Claim, Delivery, EarlyEnd, Error, ErrorKind, Pending, PendingMessage, PendingState, Result, Transactions,
 };
@@ -13,9 +13,10 @@ use crate::counts::LiveCounts;
 use crate::decision::Ending;
 use crate::job::{Job, Origin, Parking, Progress};
 use crate::parts::Shard;
+use crate::store::{AnyTx, with_store_timeout};
 
 /// Notes in each job what the transaction has left of it.
-pub(super) async fn read<S: Transactions, T>(shard: &Shard<S>, jobs: &mut [Job<T>], error: Error) -> Result<Ending> {
+pub(super) async fn read(shard: &Shard, jobs: &mut [Job], error: Error) -> Result<Ending> {
     let (end, keeps_pending) = (error.early_end(), shard.inbox.store().pending().is_some());
     let mut processed = Vec::new();
     for job in &mut *jobs {
@@ -53,17 +54,17 @@ pub(super) async fn read<S: Transactions, T>(shard: &Shard<S>, jobs: &mut [Job<T
 }
 
 /// Once a message is a dead letter, the records of its other ids are no longer unfinished. They would make a second one.
-pub(super) async fn account_for<S: Transactions>(shard: &Shard<S>, aliases: Aliases) -> Result<()> {
+pub(super) async fn account_for(shard: &Shard, aliases: Aliases) -> Result<()> {
     let deliveries: Vec<_> = aliases.deliveries(None).collect();
     mark_processed(shard, &deliveries).await
 }
 
-async fn mark_processed<S: Transactions>(shard: &Shard<S>, deliveries: &[Delivery]) -> Result<()> {
+async fn mark_processed(shard: &Shard, deliveries: &[Delivery]) -> Result<()> {
     if deliveries.is_empty() {
         return Ok(());
     }
     let inbox = &shard.inbox;
-    let mark = || answer(inbox, inbox.store().mark_processed(inbox.group(), deliveries));
+    let mark = || with_store_timeout(inbox, inbox.store().mark_processed(inbox.group(), deliveries));
     shard.health.insist(mark).await
 }
 
@@ -74,11 +75,11 @@ fn not_run() -> Error {
 }
 
 /// Stores a [stranded](Progress::Stranded) message: as a dead letter if it may have effects, and otherwise to run next.
-pub(super) async fn rescue<S: Transactions, T>(
-    shard: &Shard<S>,
-    store: &dyn Pending<Tx = S::Tx>,
+pub(super) async fn rescue(
+    shard: &Shard,
+    store: &dyn Pending<Tx = AnyTx>,
     counts: &LiveCounts,
-    job: &mut Job<T>,
+    job: &mut Job,
     mut error: Error,
 ) -> Result<Parking> {
     // It is parked as a dead letter, because that can be repeated if the commit has no answer. Another consumer could
@@ -104,7 +105,10 @@ pub(super) async fn rescue<S: Transactions, T>(
         return Ok(Parking::Dead);
     }
     let key = job.pending.key();
-    shard.health.insist(|| answer(&shard.inbox, store.retry(&key))).await?;
+    shard
+        .health
+        .insist(|| with_store_timeout(&shard.inbox, store.retry(&key)))
+        .await?;
     if job.origin == Origin::Store && job.key().is_some() {
         counts.out_of_order(job, "a handler's commit has moved it to the end of its key");
     }
@@ -113,9 +117,9 @@ pub(super) async fn rescue<S: Transactions, T>(
 
 /// Parks a message whether it has a record or not. The broker cannot help it any more, so this outlasts the shutdown.
 /// The inner error says that the store works, but refuses this message.
-async fn park<S: Transactions>(
-    shard: &Shard<S>,
-    store: &dyn Pending<Tx = S::Tx>,
+async fn park(
+    shard: &Shard,
+    store: &dyn Pending<Tx = AnyTx>,
     pending: &PendingMessage,
     aliases: Aliases,
 ) -> Result<Result<()>> {
@@ -131,12 +135,12 @@ async fn park<S: Transactions>(
             ));
         }
         let stored = async {
-            answer(inbox, store.park(&mut tx, pending, Duration::ZERO)).await?;
+            with_store_timeout(inbox, store.park(&mut tx, pending, Duration::ZERO)).await?;
             for_consumers::commit(inbox, tx).await
         };
         match stored.await {
             Err(error) if error.is_retryable() || error.kind() == ErrorKind::Denied => Err(error),
-            Err(refusal) => answer(inbox, inbox.probe()).await.map(|()| Err(refusal)),
+            Err(refusal) => with_store_timeout(inbox, inbox.probe()).await.map(|()| Err(refusal)),
             Ok(()) => Ok(Ok(())),
         }
     };

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_core::for_consumers::{self, answer, is_early_end, meter};
-use inbox_core::{Error, ErrorKind, Result, RetryPolicy, Transactions};
+use inbox_core::for_consumers::{self, is_early_end, meter};
+use inbox_core::{Error, ErrorKind, Result, RetryPolicy};
 use tokio::time::sleep;
 
 use super::early_end;
@@ -13,6 +13,7 @@ use crate::decision::{Ending, is_involved};
 use crate::job::{Job, Progress};
 use crate::outage::Outage;
 use crate::parts::Shard;
+use crate::store::with_store_timeout;
 
 /// The pause after a conflict. Its jitter separates the transactions.
 const CONFLICT_PAUSE: RetryPolicy =
@@ -22,11 +23,7 @@ const CONFLICT_PAUSE: RetryPolicy =
 const OUTAGE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Returns an error if the consumer has to stop.
-pub(super) async fn diagnose<S: Transactions, T>(
-    shard: &Shard<S>,
-    jobs: &mut [Job<T>],
-    abort: Abort,
-) -> Result<Ending> {
+pub(super) async fn diagnose(shard: &Shard, jobs: &mut [Job], abort: Abort) -> Result<Ending> {
     let Shard { inbox, health, .. } = shard;
     let is_conflict = abort.conflict().is_some();
     let ending = match abort {
@@ -35,7 +32,7 @@ pub(super) async fn diagnose<S: Transactions, T>(
         Abort::Application(error) | Abort::Store(error) if is_conflict => Ending::Conflict(error),
         Abort::Application(error) if !has_temporary_cause(&error) => failed(jobs, error),
         // The application's error is the store's only if the store does not answer now.
-        Abort::Application(error) | Abort::Unanswered(error) => match answer(inbox, inbox.probe()).await {
+        Abort::Application(error) | Abort::Unanswered(error) => match with_store_timeout(inbox, inbox.probe()).await {
             Ok(()) => failed(jobs, error),
             Err(_) => Ending::Outage(error),
         },
@@ -74,14 +71,14 @@ pub(super) async fn diagnose<S: Transactions, T>(
 }
 
 /// Finds out whether an error of the store is about the store, or may be about a message.
-async fn of_the_store<S: Transactions, T>(shard: &Shard<S>, jobs: &[Job<T>], error: Error) -> Result<Ending> {
+async fn of_the_store(shard: &Shard, jobs: &[Job], error: Error) -> Result<Ending> {
     let has_run = jobs.iter().any(|job| job.progress.has_run());
     let is_untouched = jobs.iter().all(|job| matches!(job.progress, Progress::Untouched));
     Ok(match error.kind() {
         ErrorKind::Busy | ErrorKind::InFlight => busy(shard, error).await?,
         kind if kind.is_retryable() => Ending::Outage(error),
         _ if !has_run && shard.health.ends_run(&error) => return Err(error),
-        _ if answer(&shard.inbox, shard.inbox.probe()).await.is_err() => Ending::Outage(error),
+        _ if with_store_timeout(&shard.inbox, shard.inbox.probe()).await.is_err() => Ending::Outage(error),
         // Nothing that a message contains can have caused these.
         ErrorKind::Denied if !has_run => Ending::Refused(error),
         ErrorKind::Store if is_untouched => Ending::Refused(error),
@@ -92,12 +89,12 @@ async fn of_the_store<S: Transactions, T>(shard: &Shard<S>, jobs: &[Job<T>], err
 }
 
 /// Finds out whether the whole store is locked or out of connections, and waits for it as in an outage.
-async fn busy<S: Transactions>(Shard { inbox, health, .. }: &Shard<S>, error: Error) -> Result<Ending> {
+async fn busy(Shard { inbox, health, .. }: &Shard, error: Error) -> Result<Ending> {
     meter::retry(inbox.group(), error.kind());
     let probes = AtomicUsize::new(0);
     let probe = || {
         probes.fetch_add(1, Ordering::Relaxed);
-        answer(inbox, inbox.probe())
+        with_store_timeout(inbox, inbox.probe())
     };
     match health.ask_until_shutdown(probe).await? {
         // Each further transaction could make the shutdown wait for the lock again.
@@ -107,7 +104,7 @@ async fn busy<S: Transactions>(Shard { inbox, health, .. }: &Shard<S>, error: Er
     }
 }
 
-pub(super) fn failed<T>(jobs: &[Job<T>], error: Error) -> Ending {
+pub(super) fn failed(jobs: &[Job], error: Error) -> Ending {
     let knows_the_cause = jobs.iter().any(|job| matches!(job.progress, Progress::Failed(_)));
     if knows_the_cause {
         Ending::Stopped
@@ -116,7 +113,7 @@ pub(super) fn failed<T>(jobs: &[Job<T>], error: Error) -> Ending {
     }
 }
 
-pub(super) async fn is_processed<S: Transactions, T>(shard: &Shard<S>, job: &Job<T>) -> Result<bool> {
+pub(super) async fn is_processed(shard: &Shard, job: &Job) -> Result<bool> {
     let find = || for_consumers::find_processed(&shard.inbox, job.message().id.into());
     Ok(shard.health.ask(find).await?.is_some())
 }

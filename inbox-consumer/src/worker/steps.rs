@@ -3,23 +3,16 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use inbox_core::for_consumers::{self, Cancels, answer, is_early_end, meter};
-use inbox_core::{
-    Claim, Delivery, Error, ErrorKind, FailedAt, Fingerprint, Inbox, Message, PendingMessage, PendingState,
-    Transactions,
-};
-use tokio::time::Instant;
+use inbox_core::for_consumers::{self, is_early_end};
+use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, PendingMessage, PendingState, Transactions};
 
 use crate::aliases;
 use crate::broker::Broker;
 use crate::commits::HeadStart;
 use crate::conflicts::is_caused_by_a_rival;
-use crate::handler::application::Application;
-use crate::handler::guard::{classify, guarded};
 use crate::job::{Company, Job, Origin, Parking, Progress, Task, separate_id};
-use crate::options::{Options, Step};
-use crate::parts::{Parts, Shard};
+use crate::options::Options;
+use crate::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// Why a transaction was not committed.
 pub(super) enum Abort {
@@ -49,69 +42,13 @@ impl From<Error> for Abort {
     }
 }
 
-/// Runs the step before the transaction, for all messages at the same time.
-pub(super) async fn prepare<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
-    parts: &Parts<B, S>,
-    shard: &Shard<S>,
-    application: &A,
-    jobs: &mut [Job<T>],
-) -> Result<(), Abort> {
-    let mut steps = Vec::new();
-    for job in &mut *jobs {
-        job.progress = Progress::Untouched;
-        match (&job.task, job.origin) {
-            (_, Origin::Broker(delivery)) if !parts.acks.is_current(delivery) => job.progress = Progress::Revoked,
-            (Task::Fail(error) | Task::PassOn(error), _) => job.progress = Progress::Failed(error.clone()),
-            // Without a step, no code of the application runs, so it needs no guards.
-            (Task::Handle, _) if parts.options.step == Step::None => {
-                job.prepared = application.prepare(job.message()).await.ok();
-            }
-            (Task::Handle, _) if job.prepared.is_none() => {
-                steps.push(run_step(parts, shard, application, job));
-            }
-            _ => {}
-        }
-    }
-    join_all(steps).await;
-    jobs.iter().try_for_each(|job| match &job.progress {
-        Progress::Untouched => Ok(()),
-        Progress::Failed(error) => Err(Abort::Application(error.clone())),
-        _ => Err(Abort::Messages),
-    })
-}
-
-/// Runs the step for one message. For a message from the store, it runs only as long as the lease is valid.
-async fn run_step<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
-    parts: &Parts<B, S>,
-    shard: &Shard<S>,
-    application: &A,
-    job: &mut Job<T>,
-) {
-    let lease = job.message().lease();
-    let is_leased = job.origin == Origin::Store;
-    if is_leased && shard.leases.ends(lease, Instant::now()).is_none() {
-        job.progress = Progress::LeaseLost;
-        return;
-    }
-    let (_time, _call) = (meter::time(shard.inbox.group(), "prepare"), parts.status.call());
-    let timeout = job.timeout(parts.options.handler_timeout);
-    tokio::select! {
-        biased;
-        result = guarded(timeout, job.span.clone(), application.prepare(job.message())) => match result {
-            Ok(prepared) => job.prepared = Some(prepared),
-            Err(error) => job.progress = Progress::Failed(classify(&shard.inbox, error)),
-        },
-        () = shard.leases.lost(lease), if is_leased => job.progress = Progress::LeaseLost,
-    }
-}
-
 /// Claims messages from the broker, and settles messages from the store. From then on, the transaction guards them.
-pub(super) async fn begin_and_claim<S: Transactions, T>(
-    inbox: &Inbox<S>,
+pub(super) async fn begin_and_claim(
+    inbox: &AnyInbox,
     options: &Options,
-    head_start: &HeadStart<S::Tx>,
-    jobs: &mut [Job<T>],
-) -> Result<S::Tx, Abort> {
+    head_start: &HeadStart,
+    jobs: &mut [Job],
+) -> Result<AnyTx, Abort> {
     let mut deliveries: Vec<Delivery> = jobs.iter().map(|job| job.delivery(options.compares_payloads)).collect();
     for (position, job) in jobs.iter().enumerate() {
         let fingerprint = deliveries[position].fingerprint();
@@ -152,7 +89,7 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
             Err(error) => Progress::Failed(error),
         };
     }
-    let lets_others_run = |job: &Job<T>| match job.progress {
+    let lets_others_run = |job: &Job| match job.progress {
         Progress::Claimed | Progress::Duplicate => true,
         // The commit would store the claims of its other ids.
         Progress::InFlight(_) => job.can_return() && job.aliases.count() == 0,
@@ -167,7 +104,7 @@ pub(super) async fn begin_and_claim<S: Transactions, T>(
 
 /// Gives a message whose id is taken an id of its own, which is the same for all its deliveries. This is part of the stored
 /// format.
-fn separate<T>(job: &mut Job<T>) -> Result<(), Error> {
+fn separate(job: &mut Job) -> Result<(), Error> {
     let message = &mut job.pending.message;
     let fingerprint = Fingerprint::of(&message.payload);
     message.id = separate_id(message.id, fingerprint)?;
@@ -178,18 +115,14 @@ fn separate<T>(job: &mut Job<T>) -> Result<(), Error> {
 }
 
 /// Lets the store take over the messages whose task that is, and those that have to wait for an earlier one.
-pub(super) async fn park<S: Transactions, T>(
-    inbox: &Inbox<S>,
-    tx: &mut S::Tx,
-    jobs: &mut [Job<T>],
-) -> Result<(), Abort> {
+pub(super) async fn park(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> Result<(), Abort> {
     let Some(store) = inbox.store().pending() else {
         return Ok(());
     };
     let keys = keys_to_check(jobs);
     let mut blocked = HashSet::new();
     if !keys.is_empty() {
-        blocked.extend(answer(inbox, store.blocked_keys(tx, inbox.group(), &keys)).await?);
+        blocked.extend(with_store_timeout(inbox, store.blocked_keys(tx, inbox.group(), &keys)).await?);
     }
 
     let mut parked = Vec::new();
@@ -208,7 +141,7 @@ pub(super) async fn park<S: Transactions, T>(
         return Ok(());
     }
     let rows: Vec<(&PendingMessage, Duration)> = rows.iter().map(|(row, delay)| (row, *delay)).collect();
-    let stored = answer(inbox, store.park_batch(tx, &rows)).await?;
+    let stored = with_store_timeout(inbox, store.park_batch(tx, &rows)).await?;
     let mut result = Ok(());
     for (job, _) in parked.into_iter().zip(stored).filter(|(_, is_stored)| !is_stored) {
         // Another consumer holds a lease on the message, so the claim must not be committed.
@@ -219,8 +152,8 @@ pub(super) async fn park<S: Transactions, T>(
 }
 
 /// Returns the ordering keys of messages from the broker that are about to run.
-fn keys_to_check<T>(jobs: &[Job<T>]) -> Vec<String> {
-    let is_new = |job: &&Job<T>| {
+fn keys_to_check(jobs: &[Job]) -> Vec<String> {
+    let is_new = |job: &&Job| {
         matches!(
             (job.origin, &job.task, &job.progress),
             (Origin::Broker(_), Task::Handle, Progress::Claimed)
@@ -246,62 +179,13 @@ fn row(message: &PendingMessage, why: Parking) -> (PendingMessage, Duration) {
     (row, delay)
 }
 
-/// Runs the handler for the claimed messages. It stops at its first error, and before a message that an earlier one has cancelled.
-pub(super) async fn handle<B: Broker, S: Transactions, T, A: Application<S::Tx, Prepared = T>>(
-    Parts { options, status, .. }: &Parts<B, S>,
-    inbox: &Inbox<S>,
-    application: &A,
-    tx: &mut S::Tx,
-    jobs: &mut [Job<T>],
-) -> Result<(), Abort> {
-    let cancels = Cancels::default();
-    for call in claimed(jobs).chunks_mut(A::MESSAGES_PER_CALL) {
-        if cancels.any(|key| call.iter().any(|job| job.pending.key() == *key)) {
-            // Skipping it would lose it if a savepoint has undone the cancel. In separate transactions, the store decides.
-            return Err(Abort::Messages);
-        }
-        let span = if let [job] = call {
-            job.span.clone()
-        } else {
-            tracing::info_span!("batch", group = %inbox.group(), messages = call.len())
-        };
-        let messages: Vec<&Message> = call.iter().map(|job| job.message()).collect();
-        let prepared: Vec<&T> = call.iter().filter_map(|job| job.prepared.as_ref()).collect();
-        // Only a call for a single message can be that of a route.
-        let timeout = call[0].timeout(options.handler_timeout);
-        inbox.store().limit_statements(tx, timeout);
-        let (_time, _call) = (meter::time(inbox.group(), "handle"), status.call());
-        let ids = messages.iter().map(|message| message.id).collect();
-        let handler = cancels.watch(application.handle(tx, &messages, &prepared));
-        let handler = for_consumers::handling(inbox.group(), ids, handler);
-        if let Err(error) = guarded(timeout, span, handler).await {
-            let (positions, cause) = FailedAt::split(error);
-            let error = classify(inbox, cause);
-            let is_single = call.len() == 1;
-            for (position, job) in call.iter_mut().enumerate() {
-                let has_failed = is_single || positions.contains(&position);
-                job.progress = if has_failed {
-                    Progress::Failed(error.clone())
-                } else {
-                    Progress::Started
-                };
-            }
-            return Err(Abort::Application(error));
-        }
-        for job in call {
-            job.progress = Progress::Handled;
-        }
-    }
-    Ok(())
-}
-
-fn claimed<T>(jobs: &mut [Job<T>]) -> Vec<&mut Job<T>> {
+pub(super) fn claimed(jobs: &mut [Job]) -> Vec<&mut Job> {
     jobs.iter_mut()
         .filter(|job| matches!(job.progress, Progress::Claimed))
         .collect()
 }
 
-pub(super) async fn commit<S: Transactions, T>(inbox: &Inbox<S>, tx: S::Tx, jobs: &[Job<T>]) -> Result<(), Abort> {
+pub(super) async fn commit(inbox: &AnyInbox, tx: AnyTx, jobs: &[Job]) -> Result<(), Abort> {
     if jobs
         .iter()
         .any(|job| matches!(job.progress, Progress::Handled | Progress::Parked(_)))
@@ -314,7 +198,7 @@ pub(super) async fn commit<S: Transactions, T>(inbox: &Inbox<S>, tx: S::Tx, jobs
 }
 
 /// Rolls back. Returns `abort`, unless the rollback shows a deeper cause.
-pub(super) async fn roll_back<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx, abort: Abort) -> Abort {
+pub(super) async fn roll_back(inbox: &AnyInbox, tx: AnyTx, abort: Abort) -> Abort {
     match (for_consumers::roll_back(inbox, tx).await, abort) {
         (Err(ended), Abort::Application(cause))
             if matches!(ended.kind(), ErrorKind::TransactionEnded | ErrorKind::Conflict) =>

@@ -172,15 +172,15 @@ pub fn reading<S: Transactions>(inbox: &Inbox<S>, source: &str) -> Reading {
 /// Returns the same inbox without the type of its store.
 #[doc(hidden)]
 pub fn erase<S: Transactions>(inbox: &Inbox<S>) -> Inbox<AnyStore> {
-    let store = Arc::new(Erased(Arc::clone(&inbox.store)));
-    inbox.with_store::<AnyStore>(Erased(store))
+    let store = Box::new(Erased(Arc::clone(&inbox.store)));
+    inbox.with_store(AnyStore(store))
 }
 
 /// Like [`erase`], for purges.
 #[doc(hidden)]
 pub fn erase_upkeep<S: Upkeep>(inbox: &Inbox<S>) -> Inbox<AnyUpkeep> {
-    let store = Arc::new(Erased(Arc::clone(&inbox.store)));
-    inbox.with_store::<AnyUpkeep>(Erased(store))
+    let store = Box::new(Erased(Arc::clone(&inbox.store)));
+    inbox.with_store(AnyUpkeep(store))
 }
 
 fn deadline<S: Transactions>(inbox: &Inbox<S>) -> Deadline {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::CheckpointTable;
-use inbox_core::{Checkpoint, Claim, Error, ErrorKind, Key, Processed, Result, from_ticks, to_ticks};
+use inbox_core::{Checkpoint, Checkpoints, Claim, Error, ErrorKind, Key, Processed, Result, from_ticks, to_ticks};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 

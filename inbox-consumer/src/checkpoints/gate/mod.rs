@@ -23,31 +23,31 @@ use crate::scheduler::Load;
 /// The most messages in one fetch of a replay. Each fetch costs a look at the log and the database.
 const REPLAY_FETCH: usize = 5_000;
 
-pub(crate) struct Gate<T> {
+pub(crate) struct Gate {
     /// `None` for a shard without a keeper.
-    shards: Vec<Option<Shard<T>>>,
+    shards: Vec<Option<Shard>>,
     news: mpsc::UnboundedReceiver<(usize, News)>,
     /// The deliveries in all queues.
     held: Load,
 }
 
-struct Shard<T> {
+struct Shard {
     lanes: Arc<Mutex<Lanes>>,
     questions: mpsc::UnboundedSender<Questions>,
     is_ready: bool,
     /// Only for the partitions that have waiting deliveries.
-    queues: BTreeMap<Arc<str>, Queue<T>>,
+    queues: BTreeMap<Arc<str>, Queue>,
     /// For the partitions in a replay, how many of their next deliveries are expected to be skipped.
     replays: BTreeMap<Arc<str>, usize>,
 }
 
-struct Queue<T> {
+struct Queue {
     /// The keeper was asked about so many of the first deliveries.
     asked: usize,
-    deliveries: VecDeque<(LogPosition, Job<T>)>,
+    deliveries: VecDeque<(LogPosition, Job)>,
 }
 
-impl<T> Gate<T> {
+impl Gate {
     pub(super) fn new(news: mpsc::UnboundedReceiver<(usize, News)>) -> Self {
         Self {
             shards: Vec::new(),
@@ -94,7 +94,7 @@ impl<T> Gate<T> {
 
     /// Returns what the waiting deliveries take of the prefetch. Up to a limit, they leave it to the partitions that go on.
     pub(crate) fn load(&self) -> Load {
-        let goes_on = |shard: &Shard<T>| shard.lanes.lock().has_open(|name| !self.is_waiting(name));
+        let goes_on = |shard: &Shard| shard.lanes.lock().has_open(|name| !self.is_waiting(name));
         if (1..REPLAY_FETCH).contains(&self.held.messages) && self.shards.iter().flatten().any(goes_on) {
             return Load {
                 messages: 0,
@@ -133,8 +133,8 @@ impl<T> Gate<T> {
     /// Takes the deliveries of a fetch, and gives those to `pass` that need not wait.
     pub(crate) fn admit(
         &mut self,
-        deliveries: impl Iterator<Item = (Option<LogPosition>, Job<T>)>,
-        mut pass: impl FnMut(Job<T>),
+        deliveries: impl Iterator<Item = (Option<LogPosition>, Job)>,
+        mut pass: impl FnMut(Job),
     ) {
         for (position, job) in deliveries {
             let Some(position) = position else {
@@ -149,7 +149,7 @@ impl<T> Gate<T> {
         self.ask();
     }
 
-    fn pass_or_hold(&mut self, position: LogPosition, job: Job<T>, pass: &mut impl FnMut(Job<T>)) {
+    fn pass_or_hold(&mut self, position: LogPosition, job: Job, pass: &mut impl FnMut(Job)) {
         match &mut self.shards[job.shard] {
             Some(shard) if !shard.try_pass(&position, &job) => {
                 self.held += Load::of(&job);
@@ -171,8 +171,8 @@ impl<T> Gate<T> {
         shard: usize,
         partition: Arc<str>,
         answers: &Answers,
-        mut pass: impl FnMut(Job<T>),
-    ) -> Vec<Job<T>> {
+        mut pass: impl FnMut(Job),
+    ) -> Vec<Job> {
         let mut skipped = Vec::new();
         let Some(shard) = &mut self.shards[shard] else {
             return skipped;
@@ -201,12 +201,12 @@ impl<T> Gate<T> {
     }
 }
 
-impl<T> Shard<T> {
-    fn try_pass(&self, position: &LogPosition, job: &Job<T>) -> bool {
+impl Shard {
+    fn try_pass(&self, position: &LogPosition, job: &Job) -> bool {
         !self.queues.contains_key(&position.partition) && self.lanes.lock().try_pass(position, job.message())
     }
 
-    fn hold(&mut self, position: LogPosition, job: Job<T>) {
+    fn hold(&mut self, position: LogPosition, job: Job) {
         let queue = self.queues.entry(Arc::clone(&position.partition)).or_insert(Queue {
             asked: 0,
             deliveries: VecDeque::new(),
@@ -223,13 +223,13 @@ impl<T> Shard<T> {
     }
 }
 
-impl<T> Queue<T> {
+impl Queue {
     /// Asks the keeper about all deliveries, unless an answer is still to come.
     fn ask(&mut self, keeper: &mpsc::UnboundedSender<Questions>) {
         let Some((LogPosition { partition, .. }, _)) = self.deliveries.front().filter(|_| self.asked == 0) else {
             return;
         };
-        let question = |(place, job): &(LogPosition, Job<T>)| Question {
+        let question = |(place, job): &(LogPosition, Job)| Question {
             anchor: Anchor::new(place.position, job.message()),
             subject: job.message().subject.clone(),
         };

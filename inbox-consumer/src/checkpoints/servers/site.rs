@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_core::for_consumers::CheckpointTable;
-use inbox_core::{Checkpoint, Delivery, Message, MessageId, Result, Transactions};
+use inbox_core::{Checkpoint, Checkpoints, Delivery, InboxStore, Message, MessageId, Result, Transactions};
 use tokio::sync::Mutex;
 
 use super::reader::Reader;
-use super::store::{Records, Store};
+use super::store::Records;
 use crate::broker::{Broker, Log};
 use crate::checkpointing::Checkpointing;
 use crate::checkpoints::ledger::{Change, Report, Unchecked};
@@ -19,10 +19,9 @@ use crate::job::delivery_from_broker;
 use crate::outage::StoreHealth;
 use crate::parts::Parts;
 use crate::pause::Pause;
-use crate::retention::Retention;
 
 pub(crate) struct Site {
-    pub(crate) store: Box<dyn Records>,
+    pub(crate) store: Records,
     /// Its position among the consumer's shards.
     pub(crate) shard: usize,
     /// Without a log, the keeper only notes the source.
@@ -42,18 +41,13 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    pub(crate) fn new<B: Broker, S: Transactions>(
-        parts: &Parts<B, S>,
-        shard: usize,
-        retention: Option<&Retention<S>>,
-        log: Option<Arc<dyn Log>>,
-    ) -> Self {
+    pub(crate) fn new(parts: &Parts, shard: usize, log: Option<Arc<dyn Log>>) -> Self {
         let (own, options) = (&parts.shards[shard], &parts.options);
         let (expiry, source) = (own.inbox.store().retention(), parts.broker.source());
         let is_on = options.checkpointing != Checkpointing::Off && own.inbox.store().checkpoints().is_some();
         Self {
             has_keeper: AtomicBool::new(is_on && (log.is_some() || source.is_some())),
-            store: Box::new(Store::new(own.inbox.clone(), retention.map(|retention| retention.ages))),
+            store: Records::new(own.inbox.clone(), own.upkeep.clone()),
             shard,
             log: log.map(Reader::new),
             source,

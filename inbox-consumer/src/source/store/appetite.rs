@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::options::{Options, Step};
+use crate::options::{Options, StepMode};
 
 /// A take for handlers lasts them about this long.
 const SUPPLY: Duration = Duration::from_millis(40);
@@ -42,7 +42,7 @@ impl Appetite {
         Self {
             at_once: options.batch.saturating_mul(options.concurrency),
             smallest: options.take_size(),
-            largest: if options.step == Step::None {
+            largest: if options.step == StepMode::None {
                 largest.min(allowed)
             } else {
                 0

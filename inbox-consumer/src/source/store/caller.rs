@@ -1,25 +1,23 @@
 //! [`Caller`]: brings messages forward from the line of a route, when its cap has room for them.
 
-use inbox_core::Transactions;
 use tokio::time::Instant;
 
-use crate::broker::Broker;
 use crate::line::Line;
 use crate::parts::{Parts, Shard};
 use crate::scheduler::Room;
 
-pub(crate) struct Caller<'p, S> {
+pub(crate) struct Caller<'p> {
     /// The position of its cap.
     pub(super) cap: usize,
-    lines: Vec<(&'p Shard<S>, Line<'p, S>)>,
+    lines: Vec<(&'p Shard, Line<'p>)>,
 }
 
-impl<'p, S: Transactions> Caller<'p, S> {
+impl<'p> Caller<'p> {
     /// Returns one for each cap.
-    pub(super) fn all<B: Broker>(parts: &'p Parts<B, S>) -> Vec<Self> {
+    pub(super) fn all(parts: &'p Parts) -> Vec<Self> {
         let mut callers = Vec::new();
         for (position, cap) in parts.options.policies.caps.iter().enumerate() {
-            let line = |shard: &'p Shard<S>| (shard, Line::new(&shard.inbox, &cap.reason));
+            let line = |shard: &'p Shard| (shard, Line::new(&shard.inbox, &cap.reason));
             callers.push(Self {
                 cap: position,
                 lines: parts.shards.iter().map(line).collect(),

@@ -38,13 +38,13 @@ use crate::worker::Worked;
 /// One take gets at most this share of the bytes, so that the next can run while its messages do.
 const TAKES_PER_BYTE_LIMIT: usize = 4;
 
-pub(crate) struct StoreSource<'p, B: Broker, S: Transactions> {
-    parts: &'p Parts<B, S>,
+pub(crate) struct StoreSource<'p> {
+    parts: &'p Parts,
     schedule: Schedule,
     appetite: Appetite,
-    requests: FuturesUnordered<BoxFuture<'p, Result<Event<'p, S>>>>,
+    requests: FuturesUnordered<BoxFuture<'p, Result<Event<'p>>>>,
     /// Those that are not in a request.
-    callers: Vec<Caller<'p, S>>,
+    callers: Vec<Caller<'p>>,
     wakeups: SelectAll<BoxStream<'static, Wakeup>>,
     /// There is one take at a time, because its answer can be a message that has to run alone.
     is_taking: bool,
@@ -54,7 +54,7 @@ pub(crate) struct StoreSource<'p, B: Broker, S: Transactions> {
     stalled: BTreeSet<usize>,
 }
 
-pub(crate) enum Event<'p, S> {
+pub(crate) enum Event<'p> {
     Taken(Take, Cause, Taken, Draining),
     /// A stalled shard has answered.
     Recovered(Taken),
@@ -62,11 +62,11 @@ pub(crate) enum Event<'p, S> {
     Returned(Outlook),
     Woken(Wakeup),
     /// With how many fewer messages it has found than it wanted.
-    Called(Caller<'p, S>, usize),
+    Called(Caller<'p>, usize),
 }
 
-impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
-    pub(crate) fn new(parts: &'p Parts<B, S>) -> Self {
+impl<'p> StoreSource<'p> {
+    pub(crate) fn new(parts: &'p Parts) -> Self {
         let next = |mut shard: watch::Receiver<Wakeup>| async {
             shard.changed().await.ok()?;
             let wakeup = *shard.borrow_and_update();
@@ -92,7 +92,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
     }
 
     /// Asks the store for messages if there is room. If it is too early for that, returns the right time.
-    pub(crate) fn ask<T>(&mut self, scheduler: &mut Scheduler<T>, is_active: bool, now: Instant) -> Option<Instant> {
+    pub(crate) fn ask(&mut self, scheduler: &mut Scheduler, is_active: bool, now: Instant) -> Option<Instant> {
         if self.is_taking {
             return None;
         }
@@ -128,7 +128,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
     }
 
     /// Waits for the next event. After the shutdown has begun, that is only the end of an open request. Cancel safe.
-    pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event<'p, S>>> {
+    pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event<'p>>> {
         tokio::select! {
             biased;
             Some(event) = self.requests.next() => Some(event),
@@ -138,7 +138,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
     }
 
     /// Gives new jobs to the scheduler.
-    pub(crate) fn receive<T>(&mut self, event: Event<'p, S>, scheduler: &mut Scheduler<T>) {
+    pub(crate) fn receive(&mut self, event: Event<'p>, scheduler: &mut Scheduler) {
         let (parts, now) = (self.parts, Instant::now());
         match event {
             Event::Taken(take, cause, mut taken, draining) => {
@@ -167,7 +167,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
     }
 
     /// Ends a batch of either source, because any can leave messages in the store.
-    pub(crate) fn finish<T>(&mut self, worked: Worked<T>, scheduler: &mut Scheduler<T>) {
+    pub(crate) fn finish(&mut self, worked: Worked, scheduler: &mut Scheduler) {
         let Worked {
             finished,
             mut outlook,
@@ -189,14 +189,14 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
     }
 
     /// Returns a batch to the store instead of running it, with the later messages of its keys. That is no attempt.
-    pub(crate) fn give_back<T>(&mut self, Batch { jobs, turn }: Batch<T>, scheduler: &mut Scheduler<T>) {
+    pub(crate) fn give_back(&mut self, Batch { jobs, turn }: Batch, scheduler: &mut Scheduler) {
         let mut finished = Finished::new(turn, Duration::ZERO);
         finished.unsettled = jobs.iter().filter_map(Place::of).collect();
         let followers = scheduler.finish(finished);
         self.release_all(jobs.into_iter().chain(followers));
     }
 
-    fn release_all<T>(&mut self, jobs: impl IntoIterator<Item = Job<T>>) {
+    fn release_all(&mut self, jobs: impl IntoIterator<Item = Job>) {
         let mut by_shard: BTreeMap<usize, Vec<Lease>> = BTreeMap::new();
         for job in jobs {
             by_shard.entry(job.shard).or_default().push(job.message().lease());
@@ -209,7 +209,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
     }
 
     /// Returns how much to take now, or `None` if a request is not worth its round trips yet.
-    fn limit<T>(&self, scheduler: &Scheduler<T>) -> Option<Take> {
+    fn limit(&self, scheduler: &Scheduler) -> Option<Take> {
         let options = &self.parts.options;
         let more = self.appetite.more();
         let room = scheduler.room_with(Source::Store, 2 * more);
@@ -241,7 +241,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
         ));
     }
 
-    fn add<T>(&mut self, taken: Taken, scheduler: &mut Scheduler<T>) {
+    fn add(&mut self, taken: Taken, scheduler: &mut Scheduler) {
         for pending in taken.messages {
             let job = job(self.parts, taken.shard, pending);
             if job.company == Company::Alone {
@@ -253,7 +253,7 @@ impl<'p, B: Broker, S: Transactions> StoreSource<'p, B, S> {
     }
 }
 
-fn job<B: Broker, S: Transactions, T>(parts: &Parts<B, S>, shard: usize, mut pending: PendingMessage) -> Job<T> {
+fn job(parts: &Parts, shard: usize, mut pending: PendingMessage) -> Job {
     let options = &parts.options;
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_run(&pending);
     let mut job = JobState::new(pending, Origin::Store, options.store_batch());

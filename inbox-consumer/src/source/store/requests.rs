@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use inbox_core::{Inbox, Lease, PendingMessage, Result, Take, Transactions, for_consumers};
+use inbox_core::{Lease, PendingMessage, Result, Take, Transactions, for_consumers};
 use tokio::time::{Instant, sleep};
 
-use crate::broker::Broker;
 use crate::options::GroupUse;
 use crate::outbox::mark;
 use crate::parts::{Parts, Shard};
+use crate::store::{AnyInbox, with_store_timeout};
 
 /// The pause before listening again grows between these limits.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(500);
@@ -24,11 +24,7 @@ pub(crate) struct Taken {
 }
 
 /// Asks one shard after another until one has due messages.
-pub(super) async fn take<B: Broker, S: Transactions>(
-    parts: &Parts<B, S>,
-    shards: Vec<usize>,
-    take: Take,
-) -> Result<Taken> {
+pub(super) async fn take(parts: &Parts, shards: Vec<usize>, take: Take) -> Result<Taken> {
     let mut taken = Taken::default();
     for shard in shards {
         match request(&parts.shards[shard], take).await {
@@ -44,11 +40,7 @@ pub(super) async fn take<B: Broker, S: Transactions>(
 }
 
 /// Asks one shard until it answers.
-pub(super) async fn take_after_outage<B: Broker, S: Transactions>(
-    parts: &Parts<B, S>,
-    shard: usize,
-    take: Take,
-) -> Result<Taken> {
+pub(super) async fn take_after_outage(parts: &Parts, shard: usize, take: Take) -> Result<Taken> {
     let store = &parts.shards[shard];
     // A pause can begin during the outage.
     let request = || async move {
@@ -66,7 +58,7 @@ pub(super) async fn take_after_outage<B: Broker, S: Transactions>(
     })
 }
 
-async fn request<S: Transactions>(shard: &Shard<S>, mut take: Take) -> Result<Vec<PendingMessage>> {
+async fn request(shard: &Shard, mut take: Take) -> Result<Vec<PendingMessage>> {
     let inbox = &shard.inbox;
     let Some(store) = inbox.store().pending() else {
         return Ok(Vec::new());
@@ -77,7 +69,7 @@ async fn request<S: Transactions>(shard: &Shard<S>, mut take: Take) -> Result<Ve
         store.take_batch(inbox.group(), take).await
     };
     let began = Instant::now();
-    let answer = for_consumers::answer(inbox, request).await;
+    let answer = with_store_timeout(inbox, request).await;
     match &answer {
         Ok(messages) => shard.ceiling.answered(messages.len(), began.elapsed()),
         Err(_) => shard.ceiling.failed(take.limit, began.elapsed()),
@@ -86,11 +78,7 @@ async fn request<S: Transactions>(shard: &Shard<S>, mut take: Take) -> Result<Ve
 }
 
 /// Keeps the leases of taken messages. If they belong to a relay, the error stops the consumer, which releases them.
-fn hold<B: Broker, S: Transactions>(
-    parts: &Parts<B, S>,
-    shard: usize,
-    messages: Vec<PendingMessage>,
-) -> Result<Vec<PendingMessage>> {
+fn hold(parts: &Parts, shard: usize, messages: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
     let leases = messages.iter().map(|pending| pending.message.lease());
     parts.shards[shard].leases.hold(leases);
     if parts.options.group == GroupUse::Handlers {
@@ -100,7 +88,7 @@ fn hold<B: Broker, S: Transactions>(
 }
 
 /// Returns messages to the store without counting their attempts.
-pub(crate) async fn release<S: Transactions>(shard: &Shard<S>, leases: Vec<Lease>) -> Result<()> {
+pub(crate) async fn release(shard: &Shard, leases: Vec<Lease>) -> Result<()> {
     shard
         .health
         .ask(|| for_consumers::release(&shard.inbox, &leases))
@@ -112,7 +100,7 @@ pub(crate) async fn release<S: Transactions>(shard: &Shard<S>, leases: Vec<Lease
 }
 
 /// Turns the store's hints of other processes' messages into wake-ups, for as long as it can listen.
-pub(crate) async fn keep_listening<S: Transactions>(inbox: Inbox<S>) {
+pub(crate) async fn keep_listening(inbox: AnyInbox) {
     let Some(store) = inbox.store().pending() else { return };
     let mut pause = SHORTEST_PAUSE;
     loop {

@@ -1,12 +1,12 @@
 //! [`Erased`]: a store whose transactions have no type, so that the consumer and the conformance suite are compiled once.
 
+#![allow(missing_debug_implementations, reason = "stores need not implement it")]
 #![deny(
     clippy::missing_trait_methods,
     reason = "a default would silently replace what the store does"
 )]
 
 use std::error::Error as StdError;
-use std::fmt;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -23,50 +23,74 @@ use crate::{
 };
 
 /// Forwards each method to the store `S`, but has [`AnyTx`] as its transaction. So all such stores fit one trait object.
-pub struct Erased<S: ?Sized>(pub Arc<S>);
+pub struct Erased<S>(pub Arc<S>);
 
-/// Any store with transactions. The trait object is wrapped again, because an inbox needs a sized store.
-pub type AnyStore = Erased<dyn Transactions<Tx = AnyTx>>;
+/// Any store with transactions. An inbox needs a sized store, so it cannot have the trait object itself.
+pub struct AnyStore(pub(crate) Box<dyn Transactions<Tx = AnyTx>>);
 
 /// The same for [`Upkeep`], which not every store has.
-pub type AnyUpkeep = Erased<dyn Upkeep<Tx = AnyTx>>;
+pub struct AnyUpkeep(pub(crate) Box<dyn Upkeep<Tx = AnyTx>>);
 
-/// Implements a trait by calling the listed methods on `$inner`. An argument `tx.get` is passed on as `tx.get()`.
+/// Implements a trait for [`Erased`] and for the `$wrapper`s, by calling the same method of their store.
+///
+/// The first list has the async methods. `Erased` passes `tx.get` on as `tx.get()`, and applies a function after `=>` to the
+/// result. The items of the second block are the same for all types.
 macro_rules! forward {
+    (impl $trait:ident for Erased<S: $bound:ident> $(, $wrapper:ident)*; |$this:ident| $inner:expr; $methods:tt $items:tt) => {
+        forward!(@erased $trait, $bound, $this, $inner, $methods $items);
+        $(forward!(@wrapper $trait, $wrapper, $methods $items);)*
+    };
     (
-        impl $trait:ident where S: $bound:ident, |$this:ident| $inner:expr;
-        { $($name:ident($($argument:ident $(.$convert:ident)?: $type:ty),*) -> $result:ty;)* }
-        $($items:tt)*
+        @erased $trait:ident, $bound:ident, $this:ident, $inner:expr,
+        { $($name:ident($($argument:ident $(.$unwrap:ident)?: $type:ty),*) -> $result:ty $(=> $wrap:expr)?;)* }
+        { $($items:tt)* }
     ) => {
         #[async_trait]
-        impl<S: $bound + ?Sized> $trait for Erased<S> {
+        impl<S: $bound> $trait for Erased<S> {
             $($items)*
 
             $(async fn $name(&self, $($argument: $type),*) -> Result<$result> {
                 let $this = self;
-                $inner.$name($($argument $(.$convert())?),*).await
+                $inner.$name($($argument $(.$unwrap())?),*).await $(.map($wrap))?
+            })*
+        }
+    };
+    (
+        @wrapper $trait:ident, $wrapper:ident,
+        { $($name:ident($($argument:ident $(.$unwrap:ident)?: $type:ty),*) -> $result:ty $(=> $wrap:expr)?;)* }
+        { $($items:tt)* }
+    ) => {
+        #[async_trait]
+        impl $trait for $wrapper {
+            $($items)*
+
+            $(async fn $name(&self, $($argument: $type),*) -> Result<$result> {
+                self.0.$name($($argument),*).await
             })*
         }
     };
 }
 
 forward! {
-    impl InboxStore where S: InboxStore, |this| this.0; {
+    impl InboxStore for Erased<S: InboxStore>, AnyStore, AnyUpkeep; |this| this.0; {
         try_claim(tx.get: &mut AnyTx, group: &ConsumerGroup, delivery: Delivery) -> Claim;
         try_claim_batch(tx.get: &mut AnyTx, group: &ConsumerGroup, deliveries: &[Delivery]) -> Vec<Claim>;
         write_answer(tx.get: &mut AnyTx, key: &Key, answer: &[u8]) -> ();
         find_answer(key: &Key) -> Option<Vec<u8>>;
-    }
+    } {
+        type Tx = AnyTx;
 
-    type Tx = AnyTx;
-
-    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
-        self.0.checkpoints()
+        fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+            self.0.checkpoints()
+        }
     }
 }
 
 forward! {
-    impl Transactions where S: Transactions, |this| this.0; {
+    impl Transactions for Erased<S: Transactions>, AnyStore; |this| this.0; {
+        begin() -> AnyTx => AnyTx::new;
+        begin_with_claim(group: &ConsumerGroup, delivery: Delivery) -> (AnyTx, bool)
+            => |(tx, is_new)| (AnyTx::new(tx), is_new);
         ready() -> ();
         enqueue(tx.get: &mut AnyTx, message: &PendingMessage, delay: Duration) -> Enqueued;
         enqueue_batch(tx.get: &mut AnyTx, messages: &[(&PendingMessage, Duration)]) -> Vec<Result<Enqueued>>;
@@ -74,62 +98,52 @@ forward! {
         commit(tx.take: AnyTx) -> ();
         mark_processed(group: &ConsumerGroup, deliveries: &[Delivery]) -> ();
         finish_batch(group: &ConsumerGroup, leases: &[Lease]) -> ();
-    }
+    } {
+        fn unfinished_enqueues<'t>(&self, tx: &'t mut AnyTx) -> Option<&'t mut UnfinishedEnqueues> {
+            self.0.unfinished_enqueues(Self::inner_tx(tx))
+        }
 
-    async fn begin(&self) -> Result<AnyTx> {
-        self.0.begin().await.map(AnyTx::new)
-    }
+        fn limit_statements(&self, tx: &mut AnyTx, limit: Duration) {
+            self.0.limit_statements(Self::inner_tx(tx), limit);
+        }
 
-    async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(AnyTx, bool)> {
-        let (tx, is_new) = self.0.begin_with_claim(group, delivery).await?;
-        Ok((AnyTx::new(tx), is_new))
-    }
+        fn can_begin_early(&self) -> bool {
+            self.0.can_begin_early()
+        }
 
-    fn unfinished_enqueues<'t>(&self, tx: &'t mut AnyTx) -> Option<&'t mut UnfinishedEnqueues> {
-        self.0.unfinished_enqueues(tx.get())
-    }
+        fn largest_batch(&self) -> Option<NonZeroUsize> {
+            self.0.largest_batch()
+        }
 
-    fn limit_statements(&self, tx: &mut AnyTx, limit: Duration) {
-        self.0.limit_statements(tx.get(), limit);
-    }
+        fn pool_size(&self) -> Option<usize> {
+            self.0.pool_size()
+        }
 
-    fn can_begin_early(&self) -> bool {
-        self.0.can_begin_early()
-    }
+        #[allow(deprecated, reason = "every method is forwarded")]
+        fn max_transactions(&self) -> Option<NonZeroUsize> {
+            self.0.max_transactions()
+        }
 
-    fn largest_batch(&self) -> Option<NonZeroUsize> {
-        self.0.largest_batch()
-    }
+        fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+            self.0.classify(error)
+        }
 
-    fn pool_size(&self) -> Option<usize> {
-        self.0.pool_size()
-    }
+        fn longest_wait(&self) -> Duration {
+            self.0.longest_wait()
+        }
 
-    #[allow(deprecated, reason = "every method is forwarded")]
-    fn max_transactions(&self) -> Option<NonZeroUsize> {
-        self.0.max_transactions()
-    }
+        fn retention(&self) -> Option<Duration> {
+            self.0.retention()
+        }
 
-    fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
-        self.0.classify(error)
-    }
-
-    fn longest_wait(&self) -> Duration {
-        self.0.longest_wait()
-    }
-
-    fn retention(&self) -> Option<Duration> {
-        self.0.retention()
-    }
-
-    fn pending(&self) -> Option<&dyn Pending<Tx = AnyTx>> {
-        self.0.pending()?;
-        Some(self)
+        fn pending(&self) -> Option<&dyn Pending<Tx = AnyTx>> {
+            self.erased_pending()
+        }
     }
 }
 
 forward! {
-    impl Upkeep where S: Upkeep, |this| this.0; {
+    impl Upkeep for Erased<S: Upkeep>, AnyUpkeep; |this| this.0; {
         schema_version() -> Option<SchemaVersion>;
         check() -> Health;
         find(key: &Key) -> Option<Record>;
@@ -143,11 +157,11 @@ forward! {
         purge(purge: &Purge) -> Purged;
         setup() -> ();
         setup_with_progress(progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> ();
-    }
+    } {}
 }
 
 forward! {
-    impl Pending where S: Transactions, |this| this.inner_pending()?; {
+    impl Pending for Erased<S: Transactions>; |this| this.inner_pending()?; {
         park(tx.get: &mut AnyTx, message: &PendingMessage, delay: Duration) -> bool;
         park_batch(tx.get: &mut AnyTx, messages: &[(&PendingMessage, Duration)]) -> Vec<bool>;
         settle(tx.get: &mut AnyTx, key: &Key, token: i64) -> Option<PendingState>;
@@ -180,26 +194,39 @@ forward! {
         bring_forward(group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Vec<SystemTime>;
         block(key: &Key, token: i64, error: &str) -> bool;
         listen(group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> ();
-    }
+    } {
+        fn can_replace(&self) -> bool {
+            self.0.pending().is_some_and(Pending::can_replace)
+        }
 
-    fn can_replace(&self) -> bool {
-        self.0.pending().is_some_and(Pending::can_replace)
-    }
-
-    fn can_block_keys(&self) -> bool {
-        self.0.pending().is_some_and(Pending::can_block_keys)
+        fn can_block_keys(&self) -> bool {
+            self.0.pending().is_some_and(Pending::can_block_keys)
+        }
     }
 }
 
-impl<S: Transactions + ?Sized> Erased<S> {
+impl<S: Transactions> Erased<S> {
+    fn inner_tx(tx: &mut AnyTx) -> &mut S::Tx {
+        tx.get()
+    }
+
+    fn erased_pending(&self) -> Option<&dyn Pending<Tx = AnyTx>> {
+        self.0.pending()?;
+        Some(self)
+    }
+
     fn inner_pending(&self) -> Result<&dyn Pending<Tx = S::Tx>> {
         let unsupported = || Error::new(ErrorKind::Unsupported, "the store keeps no pending messages");
         self.0.pending().ok_or_else(unsupported)
     }
 }
 
-impl<S: ?Sized> fmt::Debug for Erased<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Erased").finish_non_exhaustive()
+impl AnyStore {
+    const fn inner_tx(tx: &mut AnyTx) -> &mut AnyTx {
+        tx
+    }
+
+    fn erased_pending(&self) -> Option<&dyn Pending<Tx = AnyTx>> {
+        self.0.pending()
     }
 }

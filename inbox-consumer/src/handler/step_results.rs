@@ -1,0 +1,70 @@
+//! [`StepResults`]: keeps the results of a closure's steps, which may borrow and need not be `Send`. Jobs only get a handle.
+
+use std::convert::Infallible;
+use std::mem;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use slab::Slab;
+use tokio::sync::Notify;
+
+use crate::job::Stepped;
+
+pub(crate) struct StepResults<T> {
+    values: Mutex<Slab<Arc<T>>>,
+    unused: Arc<Unused>,
+}
+
+/// The results whose handles are dropped.
+#[derive(Default)]
+struct Unused {
+    indexes: Mutex<Vec<usize>>,
+    has_grown: Notify,
+}
+
+struct Handle {
+    index: usize,
+    unused: Arc<Unused>,
+}
+
+impl<T> StepResults<T> {
+    pub(crate) fn new() -> Self {
+        Self {
+            values: Mutex::default(),
+            unused: Arc::default(),
+        }
+    }
+
+    pub(super) fn insert(&self, value: T) -> Stepped {
+        let index = self.values.lock().insert(Arc::new(value));
+        let unused = Arc::clone(&self.unused);
+        Stepped(Some(Box::new(Handle { index, unused })))
+    }
+
+    pub(super) fn get(&self, stepped: &Stepped) -> Option<Arc<T>> {
+        let handle: &Handle = stepped.0.as_ref()?.downcast_ref()?;
+        self.values.lock().get(handle.index).cloned()
+    }
+
+    pub(super) fn drop_unused(&self) {
+        let unused = mem::take(&mut *self.unused.indexes.lock());
+        for index in unused {
+            self.values.lock().remove(index);
+        }
+    }
+
+    /// Drops each result as soon as its job no longer needs it.
+    pub(crate) async fn keep_dropping(&self) -> Infallible {
+        loop {
+            self.unused.has_grown.notified().await;
+            self.drop_unused();
+        }
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.unused.indexes.lock().push(self.index);
+        self.unused.has_grown.notify_one();
+    }
+}
