@@ -29,74 +29,38 @@
 //! | tests | [`TestKit`], [`MemoryBroker`] |
 //! | authors of broker crates | [`broker`], [`IdSource`], [`Publisher`] |
 
-// Messages move one way: `source` → the gate of `checkpoints` → `scheduler` → `worker` → `acks`. `run` connects
-// these parts.
-mod acks;
-mod aliases;
+// `INTERNALS.md` has the plan of these modules.
 pub mod broker;
-mod checkpointing;
 mod checkpoints;
-mod commits;
-mod conflicts;
 mod consumer;
-mod counts;
-mod decision;
-mod dispatch;
-mod durations;
+mod engine;
+mod group;
 mod handler;
-mod home;
-mod id_guard;
-mod ids;
-mod job;
-mod leases;
 mod limits;
-mod line;
-mod memory_broker;
-mod no_broker;
-mod options;
-mod outage;
 mod outbox;
-mod parts;
-mod pause;
-mod policy;
-mod publisher;
-mod rate;
-mod receipts;
-mod retention;
-mod routes;
-mod rows;
-mod run;
-mod schedule;
-mod scheduler;
+mod panics;
 #[cfg(feature = "service")]
 mod service;
-mod shard;
-mod sightings;
-mod source;
-mod standby;
-mod start;
-mod status;
-mod store;
+mod stored_texts;
 mod test_kit;
 mod timers;
-mod worker;
 
+pub use broker::ids::{IdSource, OrderedIds};
+pub use broker::memory::{BrokerEvent, MemoryBroker};
+pub use broker::none::NoBroker;
+pub use broker::publisher::Publisher;
 #[doc(no_inline)]
 pub use broker::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched};
-pub use checkpointing::Checkpointing;
 pub use consumer::{Consumer, Prepared, Routed};
-pub use counts::{ConsumerCounts, LiveCounts};
-pub use handler::{BatchHandler, Handler, HandlerFn, handler_fn};
-pub use ids::{IdSource, OrderedIds};
-pub use memory_broker::{BrokerEvent, MemoryBroker};
-pub use no_broker::NoBroker;
-pub use outbox::{Outbox, Relay};
-pub use publisher::Publisher;
+pub use engine::counts::{ConsumerCounts, LiveCounts};
+pub use engine::options::Checkpointing;
+pub use engine::status::{LiveStatus, Status};
 #[cfg(feature = "json")]
-pub use routes::Json;
-pub use routes::{Next, Payload, Route, RouteFn, Routes, StepFn, WrapperFn};
-pub use schedule::{Missed, Schedule};
+pub use handler::routes::Json;
+pub use handler::routes::{Next, Payload, Route, RouteFn, Routes, StepFn, WrapperFn};
+pub use handler::{BatchHandler, Handler, HandlerFn, handler_fn};
+pub use outbox::{Outbox, Relay};
 #[cfg(feature = "service")]
 pub use service::{Probes, Service, Stop};
-pub use status::{LiveStatus, Status};
 pub use test_kit::{Delivered, TestKit};
+pub use timers::schedule::{Missed, Schedule};

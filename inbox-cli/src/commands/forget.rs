@@ -1,6 +1,7 @@
 //! `inbox forget`
 
-use inbox::for_consumers::ordered::{IdOrder, IdOrderRow, number_of};
+use inbox::for_consumers::ordered::{IdOrder, number_of};
+use inbox::for_consumers::state::GroupState;
 use inbox::{ErrorKind, Inbox, MessageId};
 use serde_json::json;
 
@@ -110,8 +111,8 @@ async fn order_of_ids<S: Store>(inbox: &Inbox<S>) -> IdOrder {
     let Some(store) = inbox.store().checkpoints() else {
         return IdOrder::Unordered;
     };
-    let read = store.read_checkpoints(inbox.group(), IdOrderRow::NAME).await;
-    let row = read.and_then(|read| IdOrderRow::among(&read));
+    let read = GroupState::in_table(store, inbox.group()).ids().await;
+    let row = read.and_then(|read| read.get());
     row.map_or(IdOrder::Unordered, |row| row.order)
 }
 

@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use inbox_core::Result;
 
 use super::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, Log};
-use crate::ids::IdSource;
+use crate::broker::ids::IdSource;
 
 const ONE_BROKER: &str = "a receipt only returns to the broker that has created it";
 

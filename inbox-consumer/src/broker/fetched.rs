@@ -1,11 +1,12 @@
-//! [`Fetched`]: one delivery of a message.
+//! [`Fetched`]: one delivery of a message, and the other types of a fetch.
+
+use std::sync::Arc;
 
 use inbox_core::{Error, Message};
 
-use super::log::LogPosition;
 #[cfg(doc)]
-use super::{Broker, Log};
-use crate::aliases::Aliases;
+use super::{Broker, Log, LogProgress};
+use crate::broker::aliases::Aliases;
 
 /// One delivery of a message. Create it with [`new`](Self::new), and then set the other fields.
 #[derive(Debug, Clone)]
@@ -66,5 +67,32 @@ impl<R> Fetched<R> {
             aliases: self.aliases,
             is_switching: self.is_switching,
         }
+    }
+}
+
+/// Where a delivery is in a [`Log`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogPosition {
+    /// The [name](LogProgress::partition) of its partition.
+    pub partition: Arc<str>,
+    /// Its position there.
+    pub position: u64,
+}
+
+/// How much one [fetch](Broker::fetch_within) may return.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FetchLimit {
+    /// The maximum number of messages.
+    pub messages: usize,
+    /// The maximum size of their payloads and headers. The first message may be larger, so that it does not block the
+    /// others.
+    pub bytes: usize,
+}
+
+impl FetchLimit {
+    /// Creates a limit.
+    pub const fn new(messages: usize, bytes: usize) -> Self {
+        Self { messages, bytes }
     }
 }

@@ -88,15 +88,6 @@ pub trait Log: Send + Sync + 'static {
     fn work_for(&self, _database: Option<&str>) {}
 }
 
-/// Where a delivery is in a [`Log`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogPosition {
-    /// The [name](LogProgress::partition) of its partition.
-    pub partition: Arc<str>,
-    /// Its position there.
-    pub position: u64,
-}
-
 /// How far a subscription is in one partition. Create it with [`new`](Self::new), and then set the other fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]

@@ -10,9 +10,14 @@
 //! | **operators** | [`source`](Broker::source), [`ping`](Broker::ping) |
 //! | **only speed and memory** | [`ack_batch`](Broker::ack_batch), [`fetch_within`](Broker::fetch_within) |
 
+pub(crate) mod aliases;
 pub(crate) mod erased;
 mod fetched;
+pub(crate) mod ids;
 mod log;
+pub(crate) mod memory;
+pub(crate) mod none;
+pub(crate) mod publisher;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +28,10 @@ use inbox_core::Result;
 #[cfg(doc)]
 use inbox_core::{Error, ErrorKind};
 
-pub use self::fetched::Fetched;
-pub use self::log::{Excerpt, Log, LogPosition, LogProgress};
-use crate::ids::IdSource;
-pub use crate::publisher::is_named_follow_up;
+pub use self::fetched::{FetchLimit, Fetched, LogPosition};
+pub use self::log::{Excerpt, Log, LogProgress};
+use crate::broker::ids::IdSource;
+pub use crate::broker::publisher::is_named_follow_up;
 
 /// A message broker that delivers each message at least once.
 ///
@@ -153,24 +158,6 @@ pub trait Broker: Send + Sync + 'static {
     /// Implementations return an error if the broker did not answer. The consumer logs it.
     async fn close(&self) -> Result<()> {
         Ok(())
-    }
-}
-
-/// How much one [fetch](Broker::fetch_within) may return.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct FetchLimit {
-    /// The maximum number of messages.
-    pub messages: usize,
-    /// The maximum size of their payloads and headers. The first message may be larger, so that it does not block the
-    /// others.
-    pub bytes: usize,
-}
-
-impl FetchLimit {
-    /// Creates a limit.
-    pub const fn new(messages: usize, bytes: usize) -> Self {
-        Self { messages, bytes }
     }
 }
 

@@ -1,5 +1,6 @@
 //! [`Consumer`] and its options.
 
+mod assembly;
 mod prepared;
 
 use std::fmt;
@@ -14,20 +15,20 @@ use inbox_core::{BoxError, Inbox, Message, Result, Transactions, Upkeep, for_con
 pub use self::prepared::{Prepared, Routed};
 use crate::broker::Broker;
 use crate::broker::erased::erase;
-use crate::checkpointing::Checkpointing;
-use crate::counts::{ConsumerCounts, LiveCounts};
+use crate::broker::none::NoBroker;
+use crate::engine::counts::{ConsumerCounts, LiveCounts};
+use crate::engine::options::rate::Rate;
+use crate::engine::options::{Checkpointing, Options, Selector, Sources, YEAR};
+use crate::engine::run::Engine;
+use crate::engine::shared::{Parts, ShardStore};
+use crate::engine::status::LiveStatus;
+use crate::engine::store::AnyTx;
 use crate::handler::closures::{self, AnyError, Closure};
 use crate::handler::erased::{self, Workers};
+#[cfg(doc)]
+use crate::handler::routes::Routes;
 use crate::handler::{BatchHandler, Handler};
-use crate::no_broker::NoBroker;
-use crate::options::{Options, Selector, Sources, StepMode, YEAR};
-use crate::parts::{Parts, ShardStore};
-use crate::rate::Rate;
-use crate::routes::Routes;
-use crate::run::Run;
-use crate::schedule::Schedule;
-use crate::status::LiveStatus;
-use crate::store::AnyTx;
+use crate::timers::schedule::Schedule;
 
 type EraseUpkeep<S> = fn(&Inbox<S>) -> Inbox<AnyUpkeep>;
 
@@ -91,6 +92,7 @@ pub struct Consumer<B, S> {
     /// One per shard.
     pub(crate) inboxes: Vec<Inbox<S>>,
     pub(crate) options: Options,
+    pub(crate) schedules: Vec<Schedule>,
     pub(crate) shutdown: BoxFuture<'static, ()>,
     /// Set with the retention, because only that requires [`Upkeep`] of the store.
     erase_upkeep: Option<EraseUpkeep<S>>,
@@ -120,6 +122,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
             broker,
             inboxes: vec![inbox],
             options: Options::default(),
+            schedules: Vec::new(),
             shutdown: Box::pin(std::future::pending()),
             erase_upkeep: None,
             counts: LiveCounts::default(),
@@ -343,7 +346,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// This requires a store that [has timers](inbox_core::Pending::can_replace). With shards, one of them keeps the schedule:
     /// the one that was first in the list when the group began to have schedules.
     pub fn schedule(mut self, schedule: Schedule) -> Self {
-        self.options.schedules.push(schedule);
+        self.schedules.push(schedule);
         self
     }
 
@@ -355,44 +358,6 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Returns a handle that reads this consumer's [status](crate::Status) while it runs, for readiness and liveness probes.
     pub fn status(&self) -> LiveStatus {
         self.status.clone()
-    }
-
-    /// Sets the routes, to run them in the consumer's own task. To use all cores, pass them to
-    /// [`run_parallel`](Self::run_parallel) instead.
-    pub fn routes<State>(self, routes: Routes<S::Tx, State>) -> Routed<B, S, State> {
-        Routed { consumer: self, routes }
-    }
-
-    /// Adds a step that runs before the transaction. Use it for slow work, such as computations or calls to other
-    /// services.
-    ///
-    /// The handler receives the step's result. The step runs again in each attempt, and also for duplicates.
-    ///
-    /// ```
-    /// # use inbox_consumer::{Consumer, MemoryBroker};
-    /// # use inbox_core::{BoxError, Inbox, MemoryInbox};
-    /// # async fn price(item: &[u8]) -> Result<u64, BoxError> { Ok(250) }
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
-    /// # let (broker, inbox) = (MemoryBroker::new(), Inbox::new(MemoryInbox::with_state(0), "billing")?);
-    /// # broker.publish("orders", "order-17", "pen");
-    /// # let drained = broker.clone();
-    /// Consumer::new(broker, inbox)
-    /// #   .until(async move { drained.drained().await })
-    ///     .prepare(async |message| price(&message.payload).await)
-    ///     .run(async |tx, _message, &cents| {
-    ///         tx.apply(move |total| *total += cents);
-    ///         Ok::<_, BoxError>(())
-    ///     })
-    ///     .await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn prepare<P, T, E>(mut self, step: P) -> Prepared<B, S, P>
-    where
-        P: AsyncFnOnce(&Message) -> Result<T, E> + Clone,
-        E: Into<BoxError> + 'static,
-    {
-        self.options.step = StepMode::Plain;
-        Prepared { consumer: self, step }
     }
 
     /// Runs the consumer until its [shutdown](Self::until).
@@ -502,12 +467,12 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         erased::run(self.start()?, erased::batches(handler), Workers::InOwnTasks).await
     }
 
-    pub(crate) fn start_for(mut self, handler: &impl Handler<S::Tx>) -> Result<Run> {
-        handler.route_plan()?.apply_to(&mut self.options);
+    pub(crate) fn start_for(mut self, handler: &impl Handler<S::Tx>) -> Result<Engine> {
+        handler.route_plan()?.apply_to(&mut self.options, &mut self.schedules);
         self.start()
     }
 
-    pub(crate) fn start(self) -> Result<Run> {
+    pub(crate) fn start(self) -> Result<Engine> {
         let mut stores = Vec::new();
         for inbox in &self.inboxes {
             stores.push(ShardStore {
@@ -515,16 +480,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
                 upkeep: self.erase_upkeep.map(|erase| erase(inbox)),
             });
         }
-        Ok(Run {
-            parts: Arc::new(Parts::new(
-                erase(self.broker),
-                stores,
-                self.options,
-                self.counts,
-                self.status,
-            )?),
-            until: self.shutdown,
-        })
+        let parts = Parts::new(erase(self.broker), stores, self.options, self.counts, self.status)?;
+        assembly::engine(parts, self.schedules, self.shutdown)
     }
 }
 
@@ -534,6 +491,7 @@ impl<B, S> fmt::Debug for Consumer<B, S> {
             .field("broker", &std::any::type_name::<B>())
             .field("inboxes", &self.inboxes)
             .field("options", &self.options)
+            .field("schedules", &self.schedules)
             .finish_non_exhaustive()
     }
 }

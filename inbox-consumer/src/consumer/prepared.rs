@@ -8,19 +8,60 @@ use inbox_core::{BoxError, Message, Result, Transactions};
 
 use super::Consumer;
 use crate::broker::Broker;
-use crate::counts::ConsumerCounts;
+use crate::engine::counts::ConsumerCounts;
+use crate::engine::options::StepMode;
+use crate::engine::store::AnyTx;
 use crate::handler::closures::{self, AnyError, ClosureWithStep};
 use crate::handler::erased::{self, Workers};
+use crate::handler::routes::Routes;
 use crate::handler::step_results::StepResults;
-use crate::routes::Routes;
-use crate::store::AnyTx;
+
+impl<B: Broker, S: Transactions> Consumer<B, S> {
+    /// Sets the routes, to run them in the consumer's own task. To use all cores, pass them to
+    /// [`run_parallel`](Self::run_parallel) instead.
+    pub fn routes<State>(self, routes: Routes<S::Tx, State>) -> Routed<B, S, State> {
+        Routed { consumer: self, routes }
+    }
+
+    /// Adds a step that runs before the transaction. Use it for slow work, such as computations or calls to other
+    /// services.
+    ///
+    /// The handler receives the step's result. The step runs again in each attempt, and also for duplicates.
+    ///
+    /// ```
+    /// # use inbox_consumer::{Consumer, MemoryBroker};
+    /// # use inbox_core::{BoxError, Inbox, MemoryInbox};
+    /// # async fn price(item: &[u8]) -> Result<u64, BoxError> { Ok(250) }
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// # let (broker, inbox) = (MemoryBroker::new(), Inbox::new(MemoryInbox::with_state(0), "billing")?);
+    /// # broker.publish("orders", "order-17", "pen");
+    /// # let drained = broker.clone();
+    /// Consumer::new(broker, inbox)
+    /// #   .until(async move { drained.drained().await })
+    ///     .prepare(async |message| price(&message.payload).await)
+    ///     .run(async |tx, _message, &cents| {
+    ///         tx.apply(move |total| *total += cents);
+    ///         Ok::<_, BoxError>(())
+    ///     })
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn prepare<P, T, E>(mut self, step: P) -> Prepared<B, S, P>
+    where
+        P: AsyncFnOnce(&Message) -> Result<T, E> + Clone,
+        E: Into<BoxError> + 'static,
+    {
+        self.options.step = StepMode::Plain;
+        Prepared { consumer: self, step }
+    }
+}
 
 /// A [`Consumer`] with a step before the transaction.
 #[derive(Debug)]
 #[must_use = "a consumer does nothing until it runs"]
 pub struct Prepared<B, S, P> {
-    pub(super) consumer: Consumer<B, S>,
-    pub(super) step: P,
+    consumer: Consumer<B, S>,
+    step: P,
 }
 
 impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
@@ -80,8 +121,8 @@ impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
 /// A [`Consumer`] with its [routes](Consumer::routes).
 #[must_use = "a consumer does nothing until it runs"]
 pub struct Routed<B, S: Transactions, State> {
-    pub(super) consumer: Consumer<B, S>,
-    pub(super) routes: Routes<S::Tx, State>,
+    consumer: Consumer<B, S>,
+    routes: Routes<S::Tx, State>,
 }
 
 impl<B: Broker, S: Transactions, State: Send + Sync + 'static> Routed<B, S, State> {

@@ -11,19 +11,19 @@ use inbox_core::{BoxError, Message, Result, boxed};
 use tokio::sync::{mpsc, oneshot};
 
 use super::step_results::StepResults;
-use crate::counts::ConsumerCounts;
-use crate::job::Stepped;
-use crate::run::{Run, Stopping};
-use crate::scheduler::Batch;
-use crate::store::AnyTx;
-use crate::worker::calls::{Application, Step, StepCall, run_steps};
-use crate::worker::{Worked, process};
+use crate::engine::counts::ConsumerCounts;
+use crate::engine::job::Stepped;
+use crate::engine::run::{Engine, Stopping};
+use crate::engine::scheduler::Batch;
+use crate::engine::store::AnyTx;
+use crate::engine::worker::calls::{Application, Step, StepCall, run_steps};
+use crate::engine::worker::{Worked, process};
 
 /// A batch, and where the engine waits for its result.
 type Assignment = (Batch, oneshot::Sender<Result<Worked>>);
 
 /// Runs the engine and all its workers in the caller's task.
-pub(crate) async fn run(engine: Run, application: &impl Application) -> Result<ConsumerCounts> {
+pub(crate) async fn run(engine: Engine, application: &impl Application) -> Result<ConsumerCounts> {
     let parts = Arc::clone(&engine.parts);
     let parts = &*parts;
     let (mut serving, mut assignments) = serve(engine);
@@ -44,7 +44,7 @@ pub(crate) async fn run(engine: Run, application: &impl Application) -> Result<C
 }
 
 fn serve(
-    engine: Run,
+    engine: Engine,
 ) -> (
     BoxFuture<'static, Result<Stopping>>,
     mpsc::UnboundedReceiver<Assignment>,

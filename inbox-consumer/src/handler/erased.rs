@@ -9,12 +9,12 @@ use futures_util::{FutureExt, TryFutureExt};
 use inbox_core::{BoxError, Message, Result, boxed};
 
 use super::{BatchHandler, Handler};
-use crate::counts::ConsumerCounts;
-use crate::job::Stepped;
-use crate::run::{Run, in_own_task};
-use crate::store::AnyTx;
-use crate::worker::calls::{Application, Step, StepCall, run_steps};
-use crate::worker::process;
+use crate::engine::counts::ConsumerCounts;
+use crate::engine::job::Stepped;
+use crate::engine::run::{Engine, in_own_task};
+use crate::engine::store::AnyTx;
+use crate::engine::worker::calls::{Application, Step, StepCall, run_steps};
+use crate::engine::worker::process;
 
 /// Like [`Application`], but its futures are known to be `Send`.
 #[async_trait]
@@ -38,7 +38,7 @@ pub(crate) enum Workers {
 }
 
 pub(crate) fn run(
-    engine: Run,
+    engine: Engine,
     handler: Arc<dyn AnyHandler>,
     workers: Workers,
 ) -> BoxFuture<'static, Result<ConsumerCounts>> {

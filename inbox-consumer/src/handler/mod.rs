@@ -3,8 +3,8 @@
 pub(crate) mod closures;
 pub(crate) mod erased;
 mod function;
-pub(crate) mod guard;
 pub(crate) mod plan;
+pub(crate) mod routes;
 pub(crate) mod step_results;
 
 use std::future::ready;
@@ -13,7 +13,7 @@ use inbox_core::{BoxError, Message};
 
 pub use self::function::{HandlerFn, handler_fn};
 use self::plan::Plan;
-use crate::job::Stepped;
+use crate::engine::job::Stepped;
 
 /// A handler that can run on any thread. See [`Consumer::run_parallel`](crate::Consumer::run_parallel).
 ///

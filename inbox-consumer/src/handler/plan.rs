@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use inbox_core::Message;
 
-use crate::options::{Options, Policies, Selector, StepMode};
-use crate::schedule::Schedule;
+use crate::engine::options::{Options, Policies, Selector, StepMode};
+use crate::timers::schedule::Schedule;
 
 /// What routes need of their consumer.
 #[derive(Debug, Default)]
@@ -31,9 +31,10 @@ pub(crate) enum Order {
 }
 
 impl Plan {
-    pub(crate) fn apply_to(self, options: &mut Options) {
-        (options.unknown_type, options.policies) = (self.unknown_type, self.policies);
-        options.schedules.extend(self.schedules);
+    pub(crate) fn apply_to(self, options: &mut Options, schedules: &mut Vec<Schedule>) {
+        options.unknown_type = self.unknown_type;
+        options.policies = self.policies;
+        schedules.extend(self.schedules);
         if let Some(lease) = self.lease {
             options.lease_steps(lease);
         } else if self.has_steps {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use slab::Slab;
 use tokio::sync::Notify;
 
-use crate::job::Stepped;
+use crate::engine::job::Stepped;
 
 pub(crate) struct StepResults<T> {
     values: Mutex<Slab<Arc<T>>>,

@@ -7,9 +7,10 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::row::{Draw, Row};
-use crate::durations::YEAR;
-use crate::rate::Rate;
-use crate::store::AnyInbox;
+use crate::engine::options::YEAR;
+use crate::engine::options::rate::Rate;
+use crate::engine::store::AnyInbox;
+use crate::stored_texts::limit_reason;
 
 /// Runs that have not begun this long after their draw are lost. This, the largest share and the row's credit are the burst.
 const VALIDITY: Duration = Duration::from_millis(150);
@@ -29,14 +30,6 @@ const LONGEST_OWN_HOLD: Duration = Duration::from_secs(60);
 
 /// The pause after a draw has failed.
 pub(super) const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
-
-/// Version 0.1.4 gives this reason for all routes. A consumer that takes such a message finds out its route.
-pub(super) const FORMER_REASON: &str = "it waits for the rate limit of its route";
-
-/// Returns the reason of the messages that wait for a limit. It is part of the stored format.
-pub(super) fn reason(scope: &str) -> String {
-    format!("it waits for the rate limit of {scope}")
-}
 
 /// Where a message is in the order of those under a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +52,7 @@ pub(super) enum Wait {
 
 pub(super) struct Limit {
     pub(super) row: Row,
-    /// The reason of its [line](crate::line).
+    /// The reason of its [line](crate::engine::backlog).
     pub(super) reason: String,
     state: Mutex<State>,
 }
@@ -93,7 +86,7 @@ impl Limit {
     pub(super) fn new(scope: String, rate: Rate) -> Result<Self> {
         let (interval, now) = (rate.interval(&scope)?, Instant::now());
         Ok(Self {
-            reason: reason(&scope),
+            reason: limit_reason(&scope),
             row: Row::new(scope, interval)?,
             state: Mutex::new(State {
                 drawn: 1,

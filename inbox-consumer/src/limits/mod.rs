@@ -1,26 +1,30 @@
 //! [`Limits`]: the rate limits of a consumer and its routes.
 //!
 //! A message under the consumer's limit waits in the process, so that the consumer stops fetching. One under the limit of a
-//! route must let other routes pass: it waits here briefly, and otherwise in the store's [line](crate::line).
+//! route must let other routes pass: it waits here briefly, and otherwise in the store's [line](crate::engine::backlog).
 
+mod background;
 mod limit;
 mod row;
-mod tending;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use inbox_core::for_consumers::state::GroupState;
 use inbox_core::{Error, ErrorKind, InboxStore, Result, Transactions};
 use tokio::time::Instant;
 
-use self::limit::{FORMER_REASON, LONGEST_HOLD_HINT, Limit, Standing, Wait};
-pub(crate) use self::tending::keep_tending;
-use crate::decision::{Again, Decision};
-use crate::home::Home;
-use crate::job::Job;
-use crate::options::{Clock, Options, StepMode};
-use crate::policy::Policy;
-use crate::store::AnyInbox;
+pub(crate) use self::background::LimitTasks;
+use self::limit::{LONGEST_HOLD_HINT, Limit, Standing, Wait};
+use crate::engine::job::Job;
+use crate::engine::job::decision::{Again, Decision};
+use crate::engine::options::policy::Policy;
+use crate::engine::options::{Options, StepMode, TimeSource};
+use crate::engine::shared::limiter::Limiter;
+use crate::engine::store::AnyInbox;
+use crate::group::home::Home;
+use crate::stored_texts::{CONSUMER_SCOPE, FORMER_REASON};
 
 pub(crate) struct Limits {
     home: Arc<Home>,
@@ -34,11 +38,11 @@ impl Limits {
     pub(crate) fn new(home: &Arc<Home>, options: &Options) -> Result<Option<Self>> {
         let of_consumer = options
             .rate
-            .map(|rate| Limit::new("the consumer".into(), rate))
+            .map(|rate| Limit::new(CONSUMER_SCOPE.into(), rate))
             .transpose()?;
         let of_route = |(scope, rate): &(String, _)| Limit::new(scope.clone(), *rate);
         let of_routes: Vec<Limit> = options.policies.limits.iter().map(of_route).collect::<Result<_>>()?;
-        if (of_consumer.is_none() && of_routes.is_empty()) || options.clock == Clock::OfATest {
+        if (of_consumer.is_none() && of_routes.is_empty()) || options.time == TimeSource::Manual {
             return Ok(None);
         }
         if home.shards[0].store().checkpoints().is_none() {
@@ -55,7 +59,7 @@ impl Limits {
 
     /// Fails if the first shard cannot keep the rows of limits, so that nothing under them would ever run.
     pub(crate) async fn check(&self) -> Result<()> {
-        match row::check(&self.home.shards[0]).await {
+        match GroupState::of(&self.home.shards[0]).check_limits().await {
             Err(error) if !error.is_retryable() => {
                 let text = format!("rate limits need the table of checkpoints: {error}");
                 Err(Error::new(error.kind(), text).with_source(error))
@@ -64,8 +68,23 @@ impl Limits {
         }
     }
 
-    /// Returns `None` if the message may run now.
-    pub(crate) async fn decide(&self, job: &Job) -> Option<Decision> {
+    fn all(&self) -> impl Iterator<Item = &Limit> {
+        self.of_routes.iter().chain(&self.of_consumer)
+    }
+
+    fn of_route(&self, policy: Option<&Policy>) -> Option<&Limit> {
+        self.of_routes.get(policy?.limit?)
+    }
+
+    /// Returns the shard that has the rows, once that is known.
+    fn inbox(&self) -> Option<&AnyInbox> {
+        self.home.known().map(|position| &self.home.shards[position])
+    }
+}
+
+#[async_trait]
+impl Limiter for Limits {
+    async fn decide(&self, job: &Job) -> Option<Decision> {
         let has_used_its_run = |policy: &Policy| policy.has_step && job.prepared.is_some();
         let of_route = self.of_route(job.policy.as_deref().filter(|policy| !has_used_its_run(policy)));
         if let Some(limit) = of_route {
@@ -95,8 +114,7 @@ impl Limits {
         )))
     }
 
-    /// Takes back the runs of a message whose handler has not run, such as a duplicate, unless a step can have used them.
-    pub(crate) async fn give_back(&self, policy: Option<&Policy>) {
+    async fn give_back(&self, policy: Option<&Policy>) {
         let of_route = self.of_route(policy.filter(|policy| !policy.has_step));
         for limit in of_route
             .into_iter()
@@ -106,23 +124,9 @@ impl Limits {
         }
     }
 
-    /// Holds back all messages under the limit of one with this policy, if it has one. Returns the reason and the hint with which it then waits.
-    pub(crate) async fn hold(&self, policy: Option<&Policy>, delay: Duration, why: &str) -> Option<(String, Duration)> {
+    async fn hold(&self, policy: Option<&Policy>, delay: Duration, why: &str) -> Option<(String, Duration)> {
         let limit = self.of_route(policy).or(self.of_consumer.as_ref())?;
         limit.hold(self.inbox()?, delay, why).await;
         Some((limit.reason.clone(), delay.min(LONGEST_HOLD_HINT)))
-    }
-
-    fn all(&self) -> impl Iterator<Item = &Limit> {
-        self.of_routes.iter().chain(&self.of_consumer)
-    }
-
-    fn of_route(&self, policy: Option<&Policy>) -> Option<&Limit> {
-        self.of_routes.get(policy?.limit?)
-    }
-
-    /// Returns the shard that has the rows, once that is known.
-    fn inbox(&self) -> Option<&AnyInbox> {
-        self.home.known().map(|position| &self.home.shards[position])
     }
 }

@@ -5,11 +5,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::for_consumers::limits::{LimitRow, PREFIX};
-use inbox_core::{CheckpointRows, Error, ErrorKind, Result, duration_to_micros, to_ticks};
+use inbox_core::for_consumers::state::{GroupState, LimitRow, Rows};
+use inbox_core::{Error, ErrorKind, Result, duration_to_micros, to_ticks};
 
-use crate::rows;
-use crate::store::AnyInbox;
+use crate::engine::store::AnyInbox;
 
 /// A process draws at most the runs of this time, but at least one.
 const LARGEST_SHARE: Duration = Duration::from_millis(100);
@@ -30,7 +29,7 @@ const ATTEMPTS: usize = 10;
 const LONGEST_REASON: usize = 500;
 
 pub(super) struct Row {
-    pub(super) name: String,
+    pub(super) id: String,
     /// What is limited, in the same words in all processes.
     pub(super) scope: String,
     /// The time that one run uses up.
@@ -48,7 +47,7 @@ pub(super) enum Draw {
 impl Row {
     pub(super) fn new(scope: String, interval: Duration) -> Result<Self> {
         Ok(Self {
-            name: LimitRow::name(&scope)?,
+            id: LimitRow::id(&scope)?,
             scope,
             interval,
         })
@@ -64,8 +63,8 @@ impl Row {
     }
 
     pub(super) async fn draw(&self, inbox: &AnyInbox, runs: u32) -> Result<Draw> {
-        let read = rows::read(inbox, &self.name).await?;
-        let (mut state, now) = (self.state(&read), micros(read.now));
+        let read = GroupState::of(inbox).limit(&self.id).await?;
+        let (mut state, now) = (self.state(&read), micros(read.now()));
         let free_at = self.free_at(&state, now);
         if now < free_at {
             return Ok(Draw::Refused(between(now, free_at)));
@@ -83,9 +82,9 @@ impl Row {
     /// Lets no process draw for this long.
     pub(super) async fn hold(&self, inbox: &AnyInbox, delay: Duration, reason: &str) -> Result<()> {
         for _ in 0..ATTEMPTS {
-            let read = rows::read(inbox, &self.name).await?;
+            let read = GroupState::of(inbox).limit(&self.id).await?;
             let mut state = self.state(&read);
-            let until = micros(read.now).saturating_add(duration_to_micros(delay));
+            let until = micros(read.now()).saturating_add(duration_to_micros(delay));
             if until <= state.held_until {
                 return Ok(());
             }
@@ -102,22 +101,22 @@ impl Row {
     }
 
     /// Shows the other processes that this one declares the limit, unless the row says that already.
-    pub(super) async fn declare(&self, inbox: &AnyInbox, read: &CheckpointRows) -> Result<()> {
+    pub(super) async fn declare(&self, inbox: &AnyInbox, read: &Rows<LimitRow>) -> Result<()> {
         let state = self.state(read);
-        if micros(read.now).abs_diff(state.declared_at) < duration_to_micros(SIGN_OF_LIFE).unsigned_abs() {
+        if micros(read.now()).abs_diff(state.declared_at) < duration_to_micros(SIGN_OF_LIFE).unsigned_abs() {
             return Ok(());
         }
         self.write(inbox, read, state).await.map(drop)
     }
 
     /// Returns the time until the next draw is possible.
-    pub(super) fn pause(&self, read: &CheckpointRows) -> Duration {
-        let now = micros(read.now);
+    pub(super) fn pause(&self, read: &Rows<LimitRow>) -> Duration {
+        let now = micros(read.now());
         between(now, self.free_at(&self.state(read), now))
     }
 
-    pub(super) fn state(&self, read: &CheckpointRows) -> LimitRow {
-        LimitRow::read(read.rows.get(&self.name))
+    pub(super) fn state(&self, read: &Rows<LimitRow>) -> LimitRow {
+        read.get(&self.id)
     }
 
     fn free_at(&self, state: &LimitRow, now: i64) -> i64 {
@@ -133,19 +132,11 @@ impl Row {
     }
 
     /// Returns `false` if the row has changed since it was `read`.
-    async fn write(&self, inbox: &AnyInbox, read: &CheckpointRows, mut state: LimitRow) -> Result<bool> {
+    async fn write(&self, inbox: &AnyInbox, read: &Rows<LimitRow>, mut state: LimitRow) -> Result<bool> {
         state.scope.clone_from(&self.scope);
-        state.declared_at = micros(read.now);
-        rows::swap(inbox, read, &self.name, Some(&state.text())).await
+        state.declared_at = micros(read.now());
+        GroupState::of(inbox).set_limit(read, &self.id, Some(&state)).await
     }
-}
-
-/// Fails unless rows can be read and changed. It changes none.
-pub(super) async fn check(inbox: &AnyInbox) -> Result<()> {
-    let name = format!("{PREFIX}check");
-    let mut read = rows::read(inbox, &name).await?;
-    read.rows.insert(name.clone(), "0".into());
-    rows::swap(inbox, &read, &name, Some("1")).await.map(drop)
 }
 
 fn micros(time: SystemTime) -> i64 {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::outage::{BrokerHealth, OVERDUE, Outage};
+use crate::engine::outage::{BrokerHealth, OVERDUE, Outage};
 
 /// The pause between two probes grows between these limits.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);

@@ -3,7 +3,6 @@
 //! A message to send is a pending message, and the [`Relay`] is a consumer whose only source is the store.
 
 mod destinations;
-pub(crate) mod mark;
 mod publish;
 mod relay;
 mod settle;
@@ -19,8 +18,10 @@ use inbox_core::{
 use tokio::time::{Instant, sleep};
 
 pub use self::relay::Relay;
-use crate::publisher::{FOLLOW_UP_ORIGIN, Publisher};
-use crate::store::{AnyInbox, with_store_timeout};
+use crate::broker::publisher::Publisher;
+use crate::engine::store::{AnyInbox, with_store_timeout};
+use crate::group::outbox_mark;
+use crate::stored_texts::FOLLOW_UP_ORIGIN;
 
 /// The longest id that all brokers can carry, in bytes. A longer one is sent as its UUID.
 const LONGEST_ID: usize = 255;
@@ -71,7 +72,7 @@ impl<S: Transactions> Outbox<S> {
     ///
     /// Returns [`ErrorKind::InvalidInput`] if the group's name would be too long.
     pub fn new(inbox: &Inbox<S>) -> Result<Self> {
-        let inbox = inbox.for_group(format!("{}{}", inbox.group().as_str(), mark::SUFFIX))?;
+        let inbox = inbox.for_group(format!("{}{}", inbox.group().as_str(), outbox_mark::SUFFIX))?;
         for_consumers::meter::record_in_background(&inbox);
         Ok(Self {
             inbox,
@@ -302,7 +303,7 @@ impl<S: Transactions> Outbox<S> {
         }
         message.headers.remove(Message::REREAD_HEADER);
         message.continue_trace(None);
-        mark::add(message, self.inbox.group());
+        outbox_mark::add(message, self.inbox.group());
         Ok(outgoing)
     }
 

@@ -20,15 +20,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Span;
 
 use super::destinations::{Admission, Destinations};
-use super::mark;
 use super::settle::Answers;
-use crate::handler::guard::guarded;
-use crate::job::Job;
-use crate::parts::Parts;
-use crate::publisher::Publisher;
-use crate::scheduler::{Batch, Finished, Place};
-use crate::source::store::Outlook;
-use crate::worker::Worked;
+use crate::broker::publisher::Publisher;
+use crate::engine::job::Job;
+use crate::engine::scheduler::{Batch, Finished, Place};
+use crate::engine::shared::Parts;
+use crate::engine::worker::guard::guarded;
+use crate::engine::worker::{Outlook, Worked};
+use crate::group::outbox_mark;
 
 /// This many batches can have calls without a worker. That limits the memory.
 const LATE_BATCHES: usize = 4;
@@ -146,7 +145,7 @@ impl Sender {
             }
             let message = &mut job.pending.message;
             message.headers.remove(PendingMessage::ORIGINAL_PAYLOAD_HEADER);
-            mark::remove(message);
+            outbox_mark::remove(message);
             match subjects.get_mut(&message.subject) {
                 Some(jobs) => jobs.push(job),
                 None => drop(subjects.insert(message.subject.clone(), vec![job])),

@@ -11,13 +11,13 @@ use inbox_core::{Inbox, Result, Transactions, Upkeep};
 use tracing::Instrument;
 
 use super::publish::Sender;
+use crate::broker::none::NoBroker;
+use crate::broker::publisher::Publisher;
 use crate::consumer::Consumer;
-use crate::counts::{ConsumerCounts, LiveCounts};
-use crate::no_broker::NoBroker;
-use crate::options::{GroupUse, YEAR};
-use crate::publisher::Publisher;
-use crate::run::{Run, in_own_task};
-use crate::status::LiveStatus;
+use crate::engine::counts::{ConsumerCounts, LiveCounts};
+use crate::engine::options::{GroupUse, YEAR};
+use crate::engine::run::{Engine, in_own_task};
+use crate::engine::status::LiveStatus;
 
 /// Publishes the messages of an [`Outbox`](crate::Outbox). Create it with [`Outbox::relay`](crate::Outbox::relay).
 ///
@@ -129,7 +129,7 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
     }
 }
 
-fn run(engine: Run, publisher: Box<dyn Publisher>) -> BoxFuture<'static, Result<ConsumerCounts>> {
+fn run(engine: Engine, publisher: Box<dyn Publisher>) -> BoxFuture<'static, Result<ConsumerCounts>> {
     Box::pin(async move {
         let _running = meter::relay(engine.parts.shards[0].inbox.group());
         let sender = Arc::new(Sender::new(Arc::clone(&engine.parts), publisher));

@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::destinations::Destinations;
-use crate::decision::{Decision, Done};
-use crate::job::Job;
-use crate::parts::Parts;
-use crate::source::store::{self, Outlook};
-use crate::worker::Results;
+use crate::engine::job::Job;
+use crate::engine::job::decision::{Decision, Done};
+use crate::engine::shared::Parts;
+use crate::engine::source::store;
+use crate::engine::worker::{Outlook, Results};
 
 /// A relay that has published nothing leaves postponed messages to the others for this long, which is enough for one of
 /// their polls. They may be able to reach the broker.

@@ -21,12 +21,12 @@ use self::signals::{Signal, Signals};
 use self::stopping::{Kind, Running, Stops, failure, time_limit};
 use self::watchdog::Watchdog;
 use crate::broker::Broker;
+use crate::broker::publisher::Publisher;
 use crate::consumer::Consumer;
-use crate::counts::ConsumerCounts;
+use crate::engine::counts::ConsumerCounts;
+use crate::engine::store::AnyInbox;
 use crate::handler::Handler;
 use crate::outbox::{self, Relay};
-use crate::publisher::Publisher;
-use crate::store::AnyInbox;
 
 /// Kubernetes usually needs a second or two to stop sending requests to a pod.
 const DRAIN_TIME: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::status::{LiveStatus, Status};
+use crate::engine::status::{LiveStatus, Status};
 
 /// Says whether a part with this name and status leaves the service ready.
 type Rule = dyn Fn(&str, Status) -> bool + Send + Sync;

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::probes::Probes;
-use crate::options::YEAR;
+use crate::engine::options::YEAR;
 
 /// How long relays may publish what the last requests and messages have sent. The next process publishes the rest.
 const LAST_MESSAGES: Duration = Duration::from_secs(2);

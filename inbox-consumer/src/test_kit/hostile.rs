@@ -8,10 +8,12 @@ use async_trait::async_trait;
 use inbox_core::{BoxError, Error, ErrorKind, Message, MessageId};
 use parking_lot::Mutex;
 
-use super::LIMIT;
+use crate::engine::job::Stepped;
+use crate::engine::store::AnyTx;
 use crate::handler::erased::AnyHandler;
-use crate::job::Stepped;
-use crate::store::AnyTx;
+
+/// A delivery ends with an error after this many skipped delays, or runs of one message.
+pub(super) const LIMIT: usize = 1_000;
 
 /// The runs of each message in one delivery.
 pub(super) struct Runs {

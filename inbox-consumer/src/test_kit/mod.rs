@@ -14,21 +14,18 @@ use inbox_core::{
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use self::hostile::{Hostile, Runs};
+use self::hostile::{Hostile, LIMIT, Runs};
 use self::timeline::{Horizon, Timeline, scan};
+use crate::broker::memory::MemoryBroker;
+use crate::broker::publisher::Publisher;
 use crate::consumer::Consumer;
-use crate::counts::ConsumerCounts;
+use crate::engine::counts::ConsumerCounts;
+use crate::engine::options::{Patience, TimeSource, YEAR};
+use crate::engine::status::{LiveStatus, Status};
 use crate::handler::Handler;
 use crate::handler::erased::{self, Workers};
-use crate::memory_broker::MemoryBroker;
-use crate::options::{Clock, Patience, YEAR};
 use crate::outbox::Outbox;
-use crate::publisher::Publisher;
-use crate::schedule::Schedule;
-use crate::status::{LiveStatus, Status};
-
-/// A delivery ends with an error after this many skipped delays, or runs of one message.
-const LIMIT: usize = 1_000;
+use crate::timers::schedule::Schedule;
 
 type Configure<S> = dyn Fn(Consumer<MemoryBroker, S>) -> Consumer<MemoryBroker, S> + Send + Sync;
 
@@ -225,7 +222,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
 
     fn schedules(&self) -> Result<Vec<Schedule>> {
         let consumer = (self.configure)(Consumer::new(MemoryBroker::new(), self.inbox.clone()));
-        Ok([consumer.options.schedules, self.handler.route_plan()?.schedules].concat())
+        Ok([consumer.schedules, self.handler.route_plan()?.schedules].concat())
     }
 
     /// Runs a consumer until nothing is due.
@@ -245,7 +242,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         let mut consumer = (self.configure)(Consumer::new(broker.clone(), self.inbox.clone()));
         consumer = consumer.batch(1).concurrency(1).backoff(Duration::ZERO, Duration::ZERO);
         consumer.options.longest_retry_delay = Duration::ZERO;
-        (consumer.options.patience, consumer.options.clock) = (Patience::None, Clock::OfATest);
+        (consumer.options.patience, consumer.options.time) = (Patience::None, TimeSource::Manual);
         let (status, observed) = (consumer.status(), Arc::clone(runs));
         let is_over = move || observed.never_end() || (broker.unacknowledged() == 0 && status.is_idle());
         let until = until(consumer.status(), is_over);
@@ -285,7 +282,7 @@ async fn relay<S: Transactions>(outbox: &Outbox<S>) -> Result<Vec<Message>> {
     let recorder = Arc::new(Recorder::default());
     // One at a time, so that the order is that of the store.
     let mut relay = outbox.relay(Arc::clone(&recorder)).batch(1).concurrency(1);
-    relay.consumer.options.clock = Clock::OfATest;
+    relay.consumer.options.time = TimeSource::Manual;
     let status = relay.status();
     let until = until(relay.status(), move || status.is_idle());
     relay.until(until).run().await?;

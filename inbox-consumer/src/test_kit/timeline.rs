@@ -7,8 +7,8 @@ use futures_util::future::BoxFuture;
 use inbox_core::for_consumers::timers::{Content, Slot};
 use inbox_core::{ConsumerGroup, Key, PendingMessage, PendingState, Result, ScanPage, Scanned, Transactions};
 
-use crate::schedule::Schedule;
-use crate::store::AnyInbox;
+use crate::engine::store::AnyInbox;
+use crate::timers::schedule::Schedule;
 use crate::timers::{Moment, Request, Slots};
 
 const PAGE: u32 = 1_000;

@@ -2,15 +2,14 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::for_consumers::timers::TIMERS_PAUSED;
+use inbox_core::for_consumers::state::{GroupState, INTERVAL_AFTER_REFUSAL, Pause, is_refusal};
 use inbox_core::uuid::Uuid;
 use inbox_core::{Acquired, ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
 use tokio::time::Instant;
 
 use super::slots::Slots;
 use super::visit::Moment;
-use crate::rows::{self, INTERVAL_AFTER_REFUSAL};
-use crate::store::with_store_timeout;
+use crate::engine::store::with_store_timeout;
 
 const LEASE: Duration = Duration::from_secs(10);
 
@@ -39,9 +38,9 @@ impl Clock {
         if is_refused {
             return Ok(None);
         }
-        match rows::read(inbox, TIMERS_PAUSED).await {
-            Ok(read) => Ok(Some(Moment::new(read.now, !read.rows.is_empty()))),
-            Err(error) if rows::is_refusal(&error) => {
+        match GroupState::of(inbox).pause(Pause::OfTimers).await {
+            Ok(read) => Ok(Some(Moment::new(read.now(), read.since().is_some()))),
+            Err(error) if is_refusal(&error) => {
                 self.refused_at = Some(Instant::now());
                 Ok(None)
             }

@@ -9,6 +9,7 @@ mod firing;
 mod lateness;
 mod requests;
 mod round;
+pub(crate) mod schedule;
 mod slots;
 mod turn;
 mod visit;
@@ -16,8 +17,9 @@ mod visit;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use inbox_core::for_consumers::timers::Slot;
 use inbox_core::for_consumers::{self, meter};
-use inbox_core::{ConsumerGroup, Error, Result, RetryPolicy};
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Result, RetryPolicy};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -27,13 +29,15 @@ use self::firing::since;
 use self::lateness::Lateness;
 pub(crate) use self::requests::Request;
 use self::round::{PAUSE_AFTER_REFUSAL, Visits};
+use self::schedule::Schedule;
 pub(crate) use self::slots::Slots;
 use self::turn::Turn;
 pub(crate) use self::visit::Moment;
-use crate::home::{Found, Place};
-use crate::parts::Parts;
-pub(crate) use crate::schedule::Schedule;
-use crate::store::with_store_timeout;
+use crate::engine::extension::{Background, Extension};
+use crate::engine::options::TimeSource;
+use crate::engine::shared::Parts;
+use crate::engine::store::with_store_timeout;
+use crate::group::home::{Found, Home, Place};
 
 /// Most groups have no timers, so a consumer asks this rarely until it has seen one.
 const POLL_WITHOUT_TIMERS: Duration = Duration::from_secs(2);
@@ -54,8 +58,64 @@ const VISIT_PAUSE: RetryPolicy =
 /// A warning says that schedules wait for a shard after this time. Shards also need some to start.
 const PATIENCE_WITH_A_SHARD: Duration = Duration::from_secs(10);
 
+/// Fires the group's timers, and the schedules that this consumer declares.
+pub(crate) struct TimerTasks {
+    pub(crate) home: Arc<Home>,
+    pub(crate) schedules: Vec<Schedule>,
+}
+
+impl Extension for TimerTasks {
+    fn check_settings(&self, parts: &Parts) -> Result<()> {
+        let inbox = &parts.shards[0].inbox;
+        for (position, schedule) in self.schedules.iter().enumerate() {
+            Slot::group(inbox.group())?;
+            if Slots::of(inbox, &self.schedules).is_none() {
+                let message = "this store has no schedules; ask its author to implement `Pending::replace`";
+                return Err(Error::new(ErrorKind::Unsupported, message));
+            }
+            if self.schedules[..position]
+                .iter()
+                .any(|other| other.name() == schedule.name())
+            {
+                return Err(Error::invalid(
+                    "schedule",
+                    schedule.name(),
+                    "it is declared twice; rename one",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
+        if parts.options.time == TimeSource::Manual {
+            return Ok(());
+        }
+        let timers = Arc::new(Timers {
+            home: Arc::clone(&self.home),
+            schedules: self.schedules.clone(),
+            parts: Arc::clone(parts),
+            lateness: Lateness::default(),
+            visit_is_wanted: Notify::new(),
+            visit: Mutex::new(()),
+            silence: parking_lot::Mutex::new(Silence::None),
+        });
+        for position in 0..parts.shards.len() {
+            let firing = Arc::clone(&timers).keep_firing(position, background.shutdown.clone());
+            background.spawn_lease_holder(Box::pin(firing));
+        }
+        if !self.schedules.is_empty() {
+            let visiting = timers.keep_visiting(background.shutdown.clone());
+            background.spawn_lease_holder(Box::pin(visiting));
+        }
+        Ok(())
+    }
+}
+
 /// The timers and schedules of a running consumer.
-pub(crate) struct Timers {
+struct Timers {
+    home: Arc<Home>,
+    schedules: Vec<Schedule>,
     parts: Arc<Parts>,
     lateness: Lateness,
     visit_is_wanted: Notify,
@@ -96,20 +156,10 @@ enum NextVisit {
 }
 
 impl Timers {
-    pub(crate) fn new(parts: &Arc<Parts>) -> Arc<Self> {
-        Arc::new(Self {
-            parts: Arc::clone(parts),
-            lateness: Lateness::default(),
-            visit_is_wanted: Notify::new(),
-            visit: Mutex::new(()),
-            silence: parking_lot::Mutex::new(Silence::None),
-        })
-    }
-
     /// Fires the timers of one shard until `stop`. It finishes its round first, or the next process would overtake those timers.
-    pub(crate) async fn keep_firing(self: Arc<Self>, position: usize, stop: CancellationToken) {
+    async fn keep_firing(self: Arc<Self>, position: usize, stop: CancellationToken) {
         let (shard, poll_interval) = (&self.parts.shards[position], self.parts.options.poll_interval);
-        let Some(slots) = Slots::of(&shard.inbox, &self.parts.options.schedules) else {
+        let Some(slots) = Slots::of(&shard.inbox, &self.schedules) else {
             return;
         };
         let (Ok(of_slots), Ok(turn)) = (shard.inbox.for_group(slots.group.clone()), Turn::new(&slots)) else {
@@ -177,10 +227,8 @@ impl Timers {
 
     /// Fires some due timers, and returns the pause until the next round.
     async fn fire(&self, position: usize, slots: &Slots<'_>) -> Result<Duration> {
-        let Parts {
-            options, home, shards, ..
-        } = &*self.parts;
-        let visits = match home.known() {
+        let Parts { options, shards, .. } = &*self.parts;
+        let visits = match self.home.known() {
             _ if shards.iter().any(|shard| !shard.health.is_available()) => Visits::Nowhere,
             Some(home) if home != position => Visits::InAnotherShard,
             Some(_) | None => Visits::Here,
@@ -199,7 +247,7 @@ impl Timers {
 
     /// Visits the schedules that the consumer declares until `stop`. It finishes its visit first, or nobody would report the runs
     /// that this has skipped.
-    pub(crate) async fn keep_visiting(self: Arc<Self>, stop: CancellationToken) {
+    async fn keep_visiting(self: Arc<Self>, stop: CancellationToken) {
         let stopped = async {
             stop.cancelled().await;
             self.visit.lock().await
@@ -212,9 +260,9 @@ impl Timers {
     }
 
     async fn visit_each_home(&self) {
-        let Parts { shards, options, .. } = &*self.parts;
+        let Parts { shards, .. } = &*self.parts;
         let group = shards[0].inbox.group();
-        for schedule in &options.schedules {
+        for schedule in &self.schedules {
             if let Some(reason) = schedule.times().doubt() {
                 let schedule = schedule.name();
                 tracing::warn!(%group, schedule, reason, "the cron expression may not mean what it seems to");
@@ -225,7 +273,7 @@ impl Timers {
             next_visit: Instant::now(),
             last_visit: None,
         };
-        let mut visitors: Vec<Visitor<'_>> = options.schedules.iter().map(visitor).collect();
+        let mut visitors: Vec<Visitor<'_>> = self.schedules.iter().map(visitor).collect();
         loop {
             let position = match self.find_home().await {
                 Ok(Some(home)) => home.position,
@@ -239,7 +287,7 @@ impl Timers {
                 }
             };
             shards[position].started().await;
-            let Some(slots) = Slots::of(&shards[position].inbox, &options.schedules) else {
+            let Some(slots) = Slots::of(&shards[position].inbox, &self.schedules) else {
                 return;
             };
             self.visit_while_home(position, &slots, &mut visitors).await;
@@ -248,8 +296,12 @@ impl Timers {
 
     /// Returns `None` unless all shards agree on the home.
     async fn find_home(&self) -> Result<Option<Place>> {
-        let Parts { shards, home, .. } = &*self.parts;
-        match home.find(|position| shards[position].health.is_available()).await? {
+        let Parts { shards, .. } = &*self.parts;
+        match self
+            .home
+            .find(|position| shards[position].health.is_available())
+            .await?
+        {
             Found::Home(place) => {
                 *self.silence.lock() = Silence::None;
                 return Ok(Some(place));

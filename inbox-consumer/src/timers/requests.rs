@@ -13,7 +13,7 @@ use inbox_core::operators::TimerRequest;
 use inbox_core::{Key, NewMessage, PendingMessage, PendingState, Result, Transactions};
 
 use super::slots::Slots;
-use crate::store::{AnyTx, with_store_timeout};
+use crate::engine::store::{AnyTx, with_store_timeout};
 
 pub(crate) struct Request {
     pub(super) seen: PendingMessage,

@@ -12,8 +12,8 @@ use inbox_core::{Error, PendingMessage, Result, RetryPolicy, Take, Transactions}
 use super::firing::Firing;
 use super::requests::Request;
 use super::slots::{Committed, Slots};
-use crate::schedule::Times;
-use crate::store::with_store_timeout;
+use crate::engine::store::with_store_timeout;
+use crate::timers::schedule::Times;
 
 /// It is shorter than the turn's, so after a crash, the next process finds these slots again before it goes on.
 const LEASE: Duration = Duration::from_secs(3);

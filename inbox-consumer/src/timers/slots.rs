@@ -11,8 +11,8 @@ use inbox_core::{
 };
 
 use super::firing::{FIRST_LOOK, Firing, pointer};
-use crate::schedule::Schedule;
-use crate::store::{AnyInbox, AnyTx, with_store_timeout};
+use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
+use crate::timers::schedule::Schedule;
 
 pub(crate) struct Slots<'a> {
     pub(super) inbox: &'a AnyInbox,

@@ -10,7 +10,7 @@ use inbox_core::{Acquired, ConsumerGroup, Key, MessageId, Result, Transactions};
 use tokio::time::{Instant, sleep};
 
 use super::slots::Slots;
-use crate::store::with_store_timeout;
+use crate::engine::store::with_store_timeout;
 
 /// If its process crashes, timers wait this long.
 const LEASE: Duration = Duration::from_secs(6);

@@ -10,9 +10,10 @@ use inbox_core::store::internal::fitting;
 use inbox_core::{Key, MessageId, NewMessage, PendingMessage, PendingState, Result, Transactions};
 
 use super::firing::{FIRST_LOOK, pointer, since, with_due_time};
+use super::schedule::Schedule;
+use super::schedule::plan::{Circumstances, Plan, Skip};
 use super::slots::Slots;
-use crate::schedule::{Circumstances, Plan, Schedule, Skip};
-use crate::store::{AnyTx, with_store_timeout};
+use crate::engine::store::{AnyTx, with_store_timeout};
 
 /// A take finds the slot this long after its time, and so only if no visit has come. Version 0.1.4 fires it then.
 const HEAD_START: Duration = Duration::from_secs(3);

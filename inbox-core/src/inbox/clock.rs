@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use super::checkpoints::Shards;
+use crate::group_state::CLOCK;
 use crate::{Checkpoints, ConsumerGroup, Health, Inbox, InboxStore};
 
 /// Clocks that are synchronized differ by far less.
@@ -57,7 +58,7 @@ struct Reading<'s> {
 impl<'s> Reading<'s> {
     async fn of(shard: &'s dyn Checkpoints, group: &ConsumerGroup) -> Option<Self> {
         let (asked, before) = (Instant::now(), SystemTime::now());
-        let rows = shard.read_checkpoints(group, "clock").await.ok()?;
+        let rows = shard.read_checkpoints(group, CLOCK).await.ok()?;
         if rows.simulated_time == Some(rows.now) {
             return None;
         }

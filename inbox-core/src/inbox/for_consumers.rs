@@ -27,7 +27,6 @@ use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transac
 /// How timers and schedules are stored. Only for the crates of this project.
 #[doc(hidden)]
 pub mod timers {
-    pub use crate::inbox::pause::TIMERS_PAUSED;
     pub use crate::timer::change::{Rest, TimerChange};
     pub use crate::timer::check_timer_name;
     pub use crate::timer::slot::{Content, Recurrence, Slot, TICK, Version, whole};
@@ -36,14 +35,16 @@ pub mod timers {
 /// How ordered ids are derived and noted. Only for the crates of this project.
 #[doc(hidden)]
 pub mod ordered {
-    pub use crate::id_order::{IdOrder, IdOrderRow};
+    pub use crate::group_state::IdOrder;
     pub use crate::message::ordered::{number_in, number_of, with_number};
 }
 
-/// How rate limits are stored. Only for the crates of this project.
+/// The rows of a group that are no checkpoints. Only for the crates of this project.
 #[doc(hidden)]
-pub mod limits {
-    pub use crate::limit::{LimitRow, PREFIX};
+pub mod state {
+    pub use crate::group_state::{
+        GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, LimitRow, Pause, Rows, Term, is_refusal,
+    };
 }
 
 /// Begins a transaction, and claims messages in it. Returns one answer per delivery, in the same order.
@@ -155,7 +156,7 @@ pub async fn finish<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Resu
 ///
 /// Returns the same errors as [`Inbox::pause`], also if the table is missing.
 pub async fn is_paused<S: Transactions>(inbox: &Inbox<S>) -> Result<bool> {
-    Ok(answer(inbox, inbox.read_pause(super::pause::PAUSED)).await?.is_some())
+    Ok(answer(inbox, inbox.read_pause(state::Pause::OfGroup)).await?.is_some())
 }
 
 /// Subscribes to hints that this process has enqueued messages for the inbox's group.

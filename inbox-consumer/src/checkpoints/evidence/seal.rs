@@ -12,9 +12,9 @@ use inbox_core::{Checkpoint, Checkpoints, Claim, Error, ErrorKind, Key, Processe
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-use crate::checkpointing::Checkpointing;
 use crate::checkpoints::ledger::Ledger;
 use crate::checkpoints::servers::{Failure, Site};
+use crate::engine::options::Checkpointing;
 
 /// The precision of a seal's time.
 const TICK: Duration = Duration::from_millis(1);

@@ -1,4 +1,4 @@
-//! May this delivery pass? The [`Gate`] holds it back if it may be a replay, or if lost messages have to come first.
+//! May this delivery pass? The [`ReplayGate`] holds it back if it may be a replay, or if lost messages have to come first.
 //!
 //! It then waits until the keeper has looked at the log and the database **after** its arrival. Only later deliveries of the
 //! same partition wait with it.
@@ -8,7 +8,9 @@ mod replay;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
+use inbox_core::Result;
 use inbox_core::operators::Anchor;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -17,21 +19,22 @@ pub(crate) use self::lanes::News;
 pub(super) use self::lanes::{Answers, Lanes, Question, Questions};
 pub(super) use self::replay::{Replay, Waiting};
 use crate::broker::{Log, LogPosition};
-use crate::job::Job;
-use crate::scheduler::Load;
+use crate::engine::job::Job;
+use crate::engine::scheduler::Load;
+use crate::engine::source::gate::{Gate, GateEvent};
 
 /// The most messages in one fetch of a replay. Each fetch costs a look at the log and the database.
 const REPLAY_FETCH: usize = 5_000;
 
-pub(crate) struct Gate {
+pub(crate) struct ReplayGate {
     /// `None` for a shard without a keeper.
-    shards: Vec<Option<Shard>>,
+    shards: Vec<Option<ShardGate>>,
     news: mpsc::UnboundedReceiver<(usize, News)>,
     /// The deliveries in all queues.
     held: Load,
 }
 
-struct Shard {
+struct ShardGate {
     lanes: Arc<Mutex<Lanes>>,
     questions: mpsc::UnboundedSender<Questions>,
     is_ready: bool,
@@ -47,7 +50,7 @@ struct Queue {
     deliveries: VecDeque<(LogPosition, Job)>,
 }
 
-impl Gate {
+impl ReplayGate {
     pub(super) fn new(news: mpsc::UnboundedReceiver<(usize, News)>) -> Self {
         Self {
             shards: Vec::new(),
@@ -67,7 +70,7 @@ impl Gate {
     ) -> (Arc<Mutex<Lanes>>, mpsc::UnboundedReceiver<Questions>) {
         let lanes = Arc::new(Mutex::new(Lanes::new(log)));
         let (questions, received) = mpsc::unbounded_channel();
-        self.shards.push(Some(Shard {
+        self.shards.push(Some(ShardGate {
             lanes: Arc::clone(&lanes),
             questions,
             is_ready: false,
@@ -77,31 +80,26 @@ impl Gate {
         (lanes, received)
     }
 
-    /// Returns whether the consumer may fetch, as far as one shard is concerned.
-    pub(crate) fn is_ready(&self, shard: usize) -> bool {
-        self.shards[shard].as_ref().is_none_or(|shard| shard.is_ready)
+    fn receive(&mut self, shard: usize, news: News) -> Result<GateEvent> {
+        match news {
+            News::Ready => {
+                self.set_ready(shard);
+                Ok(GateEvent::Ready)
+            }
+            News::Answers(partition, answers) => {
+                let mut passed = Vec::new();
+                let skipped = self.answer(shard, partition, &answers, &mut passed);
+                Ok(GateEvent::Released { passed, skipped })
+            }
+            News::Lost(messages) => Ok(GateEvent::Lost(messages)),
+            News::Stop(error) => Err(error),
+        }
     }
 
-    pub(crate) fn set_ready(&mut self, shard: usize) {
+    fn set_ready(&mut self, shard: usize) {
         if let Some(shard) = &mut self.shards[shard] {
             shard.is_ready = true;
         }
-    }
-
-    pub(crate) fn has_keepers(&self) -> bool {
-        self.shards.iter().flatten().any(|shard| shard.lanes.lock().is_on())
-    }
-
-    /// Returns what the waiting deliveries take of the prefetch. Up to a limit, they leave it to the partitions that go on.
-    pub(crate) fn load(&self) -> Load {
-        let goes_on = |shard: &Shard| shard.lanes.lock().has_open(|name| !self.is_waiting(name));
-        if (1..REPLAY_FETCH).contains(&self.held.messages) && self.shards.iter().flatten().any(goes_on) {
-            return Load {
-                messages: 0,
-                ..self.held
-            };
-        }
-        self.held
     }
 
     fn is_waiting(&self, partition: &str) -> bool {
@@ -111,51 +109,13 @@ impl Gate {
             .any(|shard| shard.queues.contains_key(partition))
     }
 
-    /// Returns how many messages the next fetch may get whatever the prefetch, because they will be skipped. It can run while
-    /// the keeper looks at the one before.
-    pub(crate) fn room_for_replay(&self) -> usize {
-        if self.held.messages > REPLAY_FETCH {
-            return 0;
-        }
-        let expected = self
-            .shards
-            .iter()
-            .flatten()
-            .map(|shard| shard.replays.values().sum::<usize>());
-        expected.max().unwrap_or(0).min(REPLAY_FETCH)
-    }
-
-    /// Waits for news of a shard. Returns `None` if there are no keepers. Cancel safe.
-    pub(crate) async fn news(&mut self) -> Option<(usize, News)> {
-        self.news.recv().await
-    }
-
-    /// Takes the deliveries of a fetch, and gives those to `pass` that need not wait.
-    pub(crate) fn admit(
-        &mut self,
-        deliveries: impl Iterator<Item = (Option<LogPosition>, Job)>,
-        mut pass: impl FnMut(Job),
-    ) {
-        for (position, job) in deliveries {
-            let Some(position) = position else {
-                pass(job);
-                continue;
-            };
-            for shard in self.shards.iter_mut().flatten() {
-                shard.count_replayed(&position);
-            }
-            self.pass_or_hold(position, job, &mut pass);
-        }
-        self.ask();
-    }
-
-    fn pass_or_hold(&mut self, position: LogPosition, job: Job, pass: &mut impl FnMut(Job)) {
+    fn pass_or_hold(&mut self, position: LogPosition, job: Job, passed: &mut Vec<Job>) {
         match &mut self.shards[job.shard] {
             Some(shard) if !shard.try_pass(&position, &job) => {
                 self.held += Load::of(&job);
                 shard.hold(position, job);
             }
-            _ => pass(job),
+            _ => passed.push(job),
         }
     }
 
@@ -165,14 +125,8 @@ impl Gate {
         }
     }
 
-    /// Gives the deliveries that a shard has answered to `pass`, except those that are skipped, which it returns.
-    pub(crate) fn answer(
-        &mut self,
-        shard: usize,
-        partition: Arc<str>,
-        answers: &Answers,
-        mut pass: impl FnMut(Job),
-    ) -> Vec<Job> {
+    /// Adds the deliveries that a shard has answered to `passed`, except those that are skipped, which it returns.
+    fn answer(&mut self, shard: usize, partition: Arc<str>, answers: &Answers, passed: &mut Vec<Job>) -> Vec<Job> {
         let mut skipped = Vec::new();
         let Some(shard) = &mut self.shards[shard] else {
             return skipped;
@@ -186,7 +140,7 @@ impl Gate {
                 skipped.push(job);
             } else {
                 shard.lanes.lock().note_passed(&partition, position.position);
-                pass(job);
+                passed.push(job);
             }
         }
         let following = usize::try_from(answers.following).unwrap_or(usize::MAX);
@@ -194,14 +148,70 @@ impl Gate {
         shard.replays.insert(partition, following);
         shard.replays.retain(|_, following| *following > 0);
         for (position, job) in deliveries {
-            self.pass_or_hold(position, job, &mut pass);
+            self.pass_or_hold(position, job, passed);
         }
         self.ask();
         skipped
     }
 }
 
-impl Shard {
+impl Gate for ReplayGate {
+    fn is_ready(&self, shard: usize) -> bool {
+        self.shards[shard].as_ref().is_none_or(|shard| shard.is_ready)
+    }
+
+    fn wants_sightings(&self) -> bool {
+        self.shards.iter().flatten().any(|shard| shard.lanes.lock().is_on())
+    }
+
+    /// Up to a limit, the waiting deliveries leave the prefetch to the partitions that go on.
+    fn load(&self) -> Load {
+        let goes_on = |shard: &ShardGate| shard.lanes.lock().has_open(|name| !self.is_waiting(name));
+        if (1..REPLAY_FETCH).contains(&self.held.messages) && self.shards.iter().flatten().any(goes_on) {
+            return Load {
+                messages: 0,
+                ..self.held
+            };
+        }
+        self.held
+    }
+
+    /// That fetch can run while the keeper looks at the one before.
+    fn room_for_replay(&self) -> usize {
+        if self.held.messages > REPLAY_FETCH {
+            return 0;
+        }
+        let expected = self
+            .shards
+            .iter()
+            .flatten()
+            .map(|shard| shard.replays.values().sum::<usize>());
+        expected.max().unwrap_or(0).min(REPLAY_FETCH)
+    }
+
+    fn admit(&mut self, deliveries: Vec<(Option<LogPosition>, Job)>) -> Vec<Job> {
+        let mut passed = Vec::with_capacity(deliveries.len());
+        for (position, job) in deliveries {
+            let Some(position) = position else {
+                passed.push(job);
+                continue;
+            };
+            for shard in self.shards.iter_mut().flatten() {
+                shard.count_replayed(&position);
+            }
+            self.pass_or_hold(position, job, &mut passed);
+        }
+        self.ask();
+        passed
+    }
+
+    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<GateEvent>>> {
+        let news = ready!(self.news.poll_recv(context));
+        Poll::Ready(news.map(|(shard, news)| self.receive(shard, news)))
+    }
+}
+
+impl ShardGate {
     fn try_pass(&self, position: &LogPosition, job: &Job) -> bool {
         !self.queues.contains_key(&position.partition) && self.lanes.lock().try_pass(position, job.message())
     }

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use inbox_core::{Checkpoint, Delivery, Error, ErrorKind};
 
 use super::lanes::{Answers, Question};
-use crate::checkpointing::Checkpointing;
 use crate::checkpoints::ledger::{Ledger, Past, doubtful_until};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader, Site};
 use crate::checkpoints::shards::{Confirmation, Shards, disagreement};
+use crate::engine::options::Checkpointing;
 
 /// What a keeper has said about the current replay of a partition.
 #[derive(Default)]

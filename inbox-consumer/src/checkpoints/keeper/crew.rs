@@ -15,8 +15,8 @@ use crate::checkpoints::evidence::Seal;
 use crate::checkpoints::gate::{Lanes, News};
 use crate::checkpoints::servers::{Failure, Site};
 use crate::checkpoints::shards::Shards;
-use crate::outage::{Outage, ends_run};
-use crate::standby::Role;
+use crate::engine::outage::{Outage, ends_run};
+use crate::engine::source::standby::Role;
 
 /// The keeper's ends of its gate.
 pub(crate) struct Post {

@@ -31,7 +31,7 @@ use super::gate::{Answers, News, Questions};
 use super::ledger::Ledger;
 use super::servers::{Failure, Site};
 use super::shards::Shards;
-use crate::sightings::Sightings;
+use crate::engine::acks::sightings::Sightings;
 
 /// The time between two rounds. With hundreds of partitions, it grows, because each may need a write.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use crate::checkpoints::ledger::PAUSE;
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader, Site};
 use crate::checkpoints::shards::Shards;
-use crate::sightings::{Sighting, Sightings};
+use crate::engine::acks::sightings::{Sighting, Sightings};
 
 /// How often the notes are tried beside other consumers. The first canary must be older than the first checkpoint.
 const NOTE_ATTEMPTS: usize = 5;

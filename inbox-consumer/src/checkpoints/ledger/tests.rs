@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::broker::LogProgress;
-use crate::sightings::Sighting;
+use crate::engine::acks::sightings::Sighting;
 
 const START: Start = Start {
     log_end: Some(1_000),

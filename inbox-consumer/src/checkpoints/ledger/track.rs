@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::anchors::thin;
 use super::look::{Kind, Look};
-use crate::sightings::Sighting;
+use crate::engine::acks::sightings::Sighting;
 
 /// Each running consumer writes what it knows within this time.
 pub(crate) const LIVE: Duration = Duration::from_secs(3);

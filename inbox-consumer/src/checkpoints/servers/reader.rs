@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::failure::Failure;
 use crate::broker::{Excerpt, FetchLimit, Fetched, Log, LogProgress};
-use crate::outage::ends_run;
+use crate::engine::outage::ends_run;
 
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 

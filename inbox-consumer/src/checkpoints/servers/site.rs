@@ -12,13 +12,12 @@ use tokio::sync::Mutex;
 use super::reader::Reader;
 use super::store::Records;
 use crate::broker::{Broker, Log};
-use crate::checkpointing::Checkpointing;
 use crate::checkpoints::ledger::{Change, Report, Unchecked};
-use crate::counts::LiveCounts;
-use crate::job::delivery_from_broker;
-use crate::outage::StoreHealth;
-use crate::parts::Parts;
-use crate::pause::Pause;
+use crate::engine::counts::LiveCounts;
+use crate::engine::job::delivery_from_broker;
+use crate::engine::options::Checkpointing;
+use crate::engine::outage::StoreHealth;
+use crate::engine::shared::{Parts, Pause};
 
 pub(crate) struct Site {
     pub(crate) store: Records,

@@ -12,8 +12,8 @@ use inbox_core::{
 };
 use parking_lot::Mutex;
 
-use crate::job::separate_id;
-use crate::store::{AnyInbox, AnyTx, with_store_timeout};
+use crate::engine::job::separate_id;
+use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// How many records are looked up at a time.
 const CHUNK: usize = 500;

@@ -29,7 +29,7 @@ use self::witnesses::{GapExcerpt, Witnesses};
 use crate::broker::Fetched;
 use crate::checkpoints::ledger::Look;
 use crate::checkpoints::servers::{Failure, Reader, Site};
-use crate::options::Options;
+use crate::engine::options::Options;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {

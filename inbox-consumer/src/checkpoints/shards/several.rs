@@ -9,8 +9,8 @@ use inbox_core::{Delivery, Error, ErrorKind, Message, Result};
 
 use super::placed::{Placed, Sorted};
 use crate::checkpoints::servers::{Failure, Site};
-use crate::options::{Options, Selector};
-use crate::shard::shard_of;
+use crate::engine::options::{Options, Selector};
+use crate::engine::source::sharding::shard_of;
 
 pub(super) struct Several {
     all: Vec<Arc<Site>>,

@@ -8,10 +8,10 @@ use inbox_core::{Checkpoint, Delivery, Result};
 
 use super::placed::Placed;
 use super::several::{Several, ask, has_failed, unless_without_checkpoints};
-use crate::checkpointing::Checkpointing;
 use crate::checkpoints::evidence::notes;
 use crate::checkpoints::ledger::{Look, is_finished, records_needed_since};
 use crate::checkpoints::servers::{Failure, Reader, Site};
+use crate::engine::options::Checkpointing;
 
 /// Lasts for one round, and reads each table at most once.
 pub(super) struct Witnesses<'s> {

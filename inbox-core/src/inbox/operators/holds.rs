@@ -2,9 +2,11 @@
 
 use std::time::SystemTime;
 
+#[cfg(doc)]
+use crate::Checkpoints;
+use crate::group_state::GroupState;
 use crate::inbox::checkpoints::Shards;
-use crate::limit::{LimitRow, PREFIX};
-use crate::{Checkpoints, ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, Result};
+use crate::{Error, ErrorKind, Health, Inbox, InboxStore, Result};
 
 /// How often a change is tried beside the consumers.
 const ATTEMPTS: usize = 10;
@@ -32,15 +34,14 @@ impl<S: InboxStore> Inbox<S> {
     pub async fn holds(&self) -> Result<Vec<Hold>> {
         let (shards, mut holds) = (Shards::of(self.store()), Vec::new());
         for shard in shards.each() {
-            let read = match shard.read_checkpoints(self.group(), PREFIX).await {
+            let read = match GroupState::in_table(shard, self.group()).limits().await {
                 Err(error) if error.kind() == ErrorKind::Schema => continue,
                 read => read?,
             };
-            for (name, text) in &read.rows {
-                let row = LimitRow::read(Some(text));
-                let Some(until) = row.hold(read.now) else { continue };
+            for (id, row) in read.all() {
+                let Some(until) = row.hold(read.now()) else { continue };
                 holds.push(Hold {
-                    id: name.trim_start_matches(PREFIX).into(),
+                    id,
                     scope: if row.scope.is_empty() {
                         "a rate limit".into()
                     } else {
@@ -61,10 +62,10 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// Returns the errors of [`Checkpoints`].
     pub async fn end_hold(&self, id: &str) -> Result<bool> {
-        let (shards, name) = (Shards::of(self.store()), format!("{PREFIX}{id}"));
+        let shards = Shards::of(self.store());
         let mut has_ended = false;
         for shard in shards.each() {
-            has_ended |= match end_hold(shard, self.group(), &name).await {
+            has_ended |= match end_hold(GroupState::in_table(shard, self.group()), id).await {
                 Err(error) if error.kind() == ErrorKind::Schema => continue,
                 ended => ended?,
             };
@@ -92,15 +93,15 @@ impl<S: InboxStore> Inbox<S> {
     }
 }
 
-async fn end_hold(shard: &dyn Checkpoints, group: &ConsumerGroup, name: &str) -> Result<bool> {
+async fn end_hold(state: GroupState<'_>, id: &str) -> Result<bool> {
     for _ in 0..ATTEMPTS {
-        let read = shard.read_checkpoints(group, PREFIX).await?;
-        let mut row = LimitRow::read(read.rows.get(name));
-        if row.hold(read.now).is_none() {
+        let read = state.limits().await?;
+        let mut row = read.get(id);
+        if row.hold(read.now()).is_none() {
             return Ok(false);
         }
         row.held_until = 0;
-        if shard.swap_checkpoint(group, read.swap(name, Some(&row.text()))).await? {
+        if state.set_limit(&read, id, Some(&row)).await? {
             return Ok(true);
         }
     }

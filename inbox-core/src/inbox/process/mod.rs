@@ -1,6 +1,6 @@
 //! [`Inbox::process`]: begin, claim, run the handler, commit.
 
-pub(super) mod attempts;
+pub(crate) mod attempts;
 pub(crate) mod batch;
 pub(super) mod failure;
 pub(crate) mod handler_error;

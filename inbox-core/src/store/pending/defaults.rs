@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::SystemTime;
 
+use crate::group_state::CLOCK;
 use crate::{
     ConsumerGroup, Error, ErrorKind, Key, KeyQueue, Pending, PendingChange, PendingState, Result, Revision, ScanPage,
     Scanned, stored_ordering_key,
@@ -65,7 +66,7 @@ pub(super) async fn bring_forward(
     let Some(checkpoints) = store.checkpoints() else {
         return Ok(Vec::new());
     };
-    let now = checkpoints.read_checkpoints(group, "clock").await?.now;
+    let now = checkpoints.read_checkpoints(group, CLOCK).await?.now;
     let (mut chosen, mut times) = (Vec::new(), Vec::new());
     let mut last = None;
     while chosen.len() < limit as usize {

@@ -25,7 +25,7 @@ use crate::checkpoints::ledger::{Findings, Kind, Ledger, Look, Past, Recognition
 use crate::checkpoints::round::Round;
 use crate::checkpoints::scan::{Step, Survey};
 use crate::checkpoints::servers::{Failure, Reader};
-use crate::sightings::Sighting;
+use crate::engine::acks::sightings::Sighting;
 
 /// A member that was expelled from its group learns of that within this time.
 const DISPLACEMENT: Duration = Duration::from_secs(60);

@@ -8,11 +8,11 @@ use inbox_core::{Checkpoint, Error, ErrorKind, Message};
 use tokio::sync::oneshot;
 
 use super::{Partition, Rest, Visit};
-use crate::checkpointing::Checkpointing;
 use crate::checkpoints::gate::News;
 use crate::checkpoints::ledger::Ledger;
 use crate::checkpoints::scan::{Gap, Lost, Step};
 use crate::checkpoints::servers::Failure;
+use crate::engine::options::Checkpointing;
 
 impl<'s> Partition<'_, 's> {
     pub(super) async fn check_gap(

@@ -1,0 +1,301 @@
+//! [`IdSource`]: where a broker finds the id of a message.
+
+mod cloud_events;
+mod header;
+mod ordered;
+
+use std::fmt;
+use std::sync::{Arc, LazyLock, Once};
+use std::time::{Duration, SystemTime};
+
+use inbox_core::for_consumers::ordered::IdOrder;
+use inbox_core::uuid::Uuid;
+use inbox_core::{BoxError, Message, MessageId, Result};
+
+use self::header::{NoId, header, invalid};
+use crate::broker::Fetched;
+use crate::broker::aliases::Aliases;
+use crate::panics::without_panic;
+
+/// Says where a broker finds the id of a message. A message without a usable id becomes a dead letter that says why.
+///
+/// **Do not change the source of a group that has records.** Redelivered messages would get other ids, and be processed
+/// again. You can only add a [fallback](Self::or), or switch to [ordered ids](OrderedIds).
+#[derive(Clone)]
+pub struct IdSource(Place);
+
+/// An [`IdSource`] whose ids [sort by a number](inbox_core::MessageId::ordered), so that a large table of records stays fast.
+/// Create it with [`IdSource::ordered`], and pass it to the broker's `ids`.
+///
+/// A new group can use it as it is. A group that has run before needs two deployments:
+///
+/// ```
+/// use inbox_consumer::{IdSource, MemoryBroker};
+///
+/// /// A time after the first deployment, in milliseconds since 1970.
+/// const FIRST: u64 = 1_830_000_000_000;
+/// let today = MemoryBroker::new().ids(IdSource::position().ordered().switching_at(FIRST));
+///
+/// /// A time after the second one.
+/// const END: u64 = 1_831_000_000_000;
+/// let one_retention_later = MemoryBroker::new().ids(IdSource::position().ordered().switched_during(FIRST..END));
+/// ```
+///
+/// The group's consumers note their setting in the table of checkpoints, and do not start without it. One that would not
+/// recognize the group's records refuses to start. If it cannot tell, it warns.
+#[derive(Clone)]
+#[must_use = "pass it to the broker's `ids`"]
+pub struct OrderedIds {
+    source: IdSource,
+    order: IdOrder,
+    /// Completed by the start of a consumer, or else by a warning.
+    guard: Arc<Once>,
+}
+
+#[derive(Clone)]
+enum Place {
+    Header(String),
+    CloudEvents,
+    Position,
+    Function(Arc<Derive>),
+    TextFunction(Arc<Derive>),
+    Either {
+        sources: Arc<[IdSource; 2]>,
+        has_position: bool,
+    },
+    Ordered {
+        ids: Arc<OrderedIds>,
+        has_position: bool,
+    },
+}
+
+type Derive = dyn Fn(&Message) -> Result<(MessageId, String), BoxError> + Send + Sync;
+
+impl IdSource {
+    /// Reads the id from a header. The name is not case-sensitive. If the header occurs several times, all values must
+    /// be the same.
+    pub fn header(name: impl Into<String>) -> Self {
+        Self(Place::Header(name.into()))
+    }
+
+    /// Reads the attributes `source` and `id` of a CloudEvent. The id is `MessageId::from_parts([source, id])`.
+    ///
+    /// In binary mode, they are headers with the prefix `ce_`, `ce-`, `cloudEvents_` or `cloudEvents:`. Otherwise, the
+    /// payload must be one event in JSON, in UTF-8 without a byte order mark.
+    pub const fn cloud_events() -> Self {
+        Self(Place::CloudEvents)
+    }
+
+    /// Derives the id from the message's [position](Message::origin) and [time](Message::published_at) at the broker.
+    ///
+    /// This detects redeliveries, but **not a message that the producer publishes twice**. Use it only if the producer
+    /// sets no id. RabbitMQ has no positions.
+    pub const fn position() -> Self {
+        Self(Place::Position)
+    }
+
+    /// Returns `true` for [`position`](Self::position), also as a [fallback](Self::or). A broker without positions must refuse
+    /// it.
+    pub const fn is_position(&self) -> bool {
+        matches!(
+            self.0,
+            Place::Position | Place::Either { has_position: true, .. } | Place::Ordered { has_position: true, .. }
+        )
+    }
+
+    /// Derives the id with a function, for example from the payload. The function must not read the message's own `id`
+    /// and `original_id`, which are not set yet. A panic counts as an error.
+    ///
+    /// Logs and the page then show only a UUID. If the producer's id is a text, prefer [`from_text_fn`](Self::from_text_fn).
+    ///
+    /// For ordered ids, use that with [`ordered`](Self::ordered). If this function returns a UUIDv8, as
+    /// [`MessageId::ordered`] does, the source warns once, because no start can check it against the group's records.
+    pub fn from_fn<E: Into<BoxError>>(read: impl Fn(&Message) -> Result<MessageId, E> + Send + Sync + 'static) -> Self {
+        let warning = Once::new();
+        Self(Place::Function(Arc::new(move |message| {
+            let id = read(message).map_err(Into::into)?;
+            if id.as_uuid().get_version_num() == 8 {
+                warning.call_once(warn_of_unchecked_order);
+            }
+            Ok(without_text(id))
+        })))
+    }
+
+    /// Like [`from_fn`](Self::from_fn), with a function that returns the id as the producer wrote it. This text becomes the
+    /// [`original_id`](Message::original_id), which logs and the page show.
+    ///
+    /// The id is `MessageId::new(text)`. So this can replace a `from_fn` that calls that function, and the ids stay the same.
+    pub fn from_text_fn<E: Into<BoxError>>(
+        read: impl Fn(&Message) -> Result<String, E> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Place::TextFunction(Arc::new(move |message| {
+            let text = read(message).map_err(Into::into)?;
+            Ok((MessageId::new(&text)?, text))
+        })))
+    }
+
+    /// Reads the id from `fallback` if this source finds none. Use it if the producers of a topic put their ids in different
+    /// places. Messages for which this source finds an id keep it.
+    ///
+    /// A source finds none if its header is missing or blank, or if the message is no CloudEvent. A malformed id still makes a
+    /// dead letter, such as a header with several values or an incomplete CloudEvent. So does the error of a function, because
+    /// it may work for the next delivery, which would then get another id. Put a function last.
+    ///
+    /// Before you added the fallback, its messages became dead letters with an id from their position. So the consumer also
+    /// records that id, and skips a redelivery of such a dead letter.
+    ///
+    /// ```
+    /// use inbox_consumer::IdSource;
+    ///
+    /// let ids = IdSource::cloud_events().or(IdSource::header("Event-Id"));
+    /// ```
+    #[must_use]
+    pub fn or(self, fallback: Self) -> Self {
+        Self(Place::Either {
+            has_position: self.is_position() || fallback.is_position(),
+            sources: Arc::new([self, fallback]),
+        })
+    }
+
+    /// Creates a message without an id. For brokers, which set its other fields and then call
+    /// [`identify`](Self::identify).
+    pub fn unidentified(payload: impl Into<Vec<u8>>) -> Message {
+        // A clone of this allocates nothing, whereas `Message::new` formats the id.
+        static EMPTY: LazyLock<Message> = LazyLock::new(|| {
+            let id = MessageId::from_uuid(Uuid::max()).unwrap_or_else(|_| unreachable!("only zero is invalid"));
+            let mut message = Message::new(id, []);
+            message.original_id.clear();
+            message
+        });
+        let mut message = EMPTY.clone();
+        message.payload = payload.into();
+        message
+    }
+
+    /// Sets the id of a message, and returns its first delivery. For brokers.
+    ///
+    /// Without a usable id, the delivery is [invalid](Fetched::invalid), and gets an id from its
+    /// [`origin`](Message::origin) and [`published_at`](Message::published_at). Together, these must be unique.
+    pub fn identify<R>(&self, message: Message, receipt: R) -> Fetched<R> {
+        let mut fetched = Fetched::new(message, receipt);
+        let message = &mut fetched.message;
+        let found = self.read(message).unwrap_or_else(|why| {
+            fetched.invalid = Some(why.into_warning());
+            without_text(position(message)).into()
+        });
+        // Without a time, a position may repeat, or differ in each delivery.
+        let has_position = message.published_at.is_some() && !message.origin.is_empty();
+        let position = (found.is_fallback && has_position).then(|| position(message));
+        fetched.aliases = Aliases {
+            position: position.filter(|id| *id != found.id && Some(*id) != found.other_form),
+            other_form: found.other_form,
+        };
+        fetched.is_switching = found.is_switching;
+        message.id = found.id;
+        message.original_id = found.text;
+        fetched
+    }
+
+    fn read(&self, message: &Message) -> Result<Found, NoId> {
+        match &self.0 {
+            Place::Header(name) => {
+                let value = header(&message.headers, name)?;
+                let id = MessageId::from_bytes(value).map_err(NoId::Absent)?;
+                Ok((id, String::from_utf8_lossy(value).into_owned()).into())
+            }
+            Place::CloudEvents => cloud_events::read(message).map(Found::from),
+            Place::Position if message.published_at.is_none() => {
+                let text = "the message has no timestamp, so its position may repeat; read the id from a header";
+                Err(NoId::Absent(invalid(text.into())))
+            }
+            Place::Position => Ok(Found {
+                position_millis: millis(message),
+                ..without_text(position(message)).into()
+            }),
+            Place::Ordered { ids, .. } => ids.read(message),
+            Place::Function(derive) | Place::TextFunction(derive) => {
+                let failed = |error| invalid("cannot derive the id of the message".into()).with_source(error);
+                let derived = without_panic(|| derive(message)).and_then(|derived| derived.map_err(failed));
+                derived.map(Found::from).map_err(NoId::Malformed)
+            }
+            Place::Either { sources, .. } => {
+                let first = match sources[0].read(message) {
+                    Err(NoId::Absent(error)) => error,
+                    read => return read,
+                };
+                match sources[1].read(message) {
+                    Ok(found) => Ok(Found {
+                        is_fallback: true,
+                        ..found
+                    }),
+                    Err(NoId::Absent(second)) => Err(NoId::Absent(invalid(format!(
+                        "{}; or: {}",
+                        first.details(),
+                        second.details()
+                    )))),
+                    malformed => malformed,
+                }
+            }
+        }
+    }
+}
+
+struct Found {
+    id: MessageId,
+    /// As the producer wrote it.
+    text: String,
+    is_fallback: bool,
+    /// The time that is part of an id by position.
+    position_millis: Option<u64>,
+    /// See [`Aliases::other_form`].
+    other_form: Option<MessageId>,
+    is_switching: bool,
+}
+
+impl From<(MessageId, String)> for Found {
+    fn from((id, text): (MessageId, String)) -> Self {
+        Self {
+            id,
+            text,
+            is_fallback: false,
+            position_millis: None,
+            other_form: None,
+            is_switching: false,
+        }
+    }
+}
+
+fn without_text(id: MessageId) -> (MessageId, String) {
+    (id, id.to_string())
+}
+
+fn warn_of_unchecked_order() {
+    tracing::warn!(
+        "the function of `from_fn` returns a UUIDv8. If it calls `MessageId::ordered`, messages that the group has recorded \
+         under unordered ids are processed again; use `from_text_fn(..).ordered()` instead. If the producer has made this id, \
+         return its text from `from_text_fn`"
+    );
+}
+
+impl fmt::Debug for IdSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IdSource").finish_non_exhaustive()
+    }
+}
+
+/// The id includes the time, because a stream that is created again repeats its positions.
+fn position(message: &Message) -> MessageId {
+    let nanos = since_1970(message).as_nanos().to_string();
+    let id = MessageId::from_parts([&message.origin, &nanos]).or_else(|_| MessageId::new(&nanos));
+    id.unwrap_or_else(|_| unreachable!("a number is not blank"))
+}
+
+/// Returns the message's time in milliseconds since 1970.
+fn millis(message: &Message) -> Option<u64> {
+    u64::try_from(since_1970(message).as_millis()).ok()
+}
+
+fn since_1970(message: &Message) -> Duration {
+    let published = message.published_at.unwrap_or(SystemTime::UNIX_EPOCH);
+    published.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}

@@ -1,0 +1,163 @@
+//! [`OrderedIds`]: a source whose ids sort by a number.
+//!
+//! Anchors of checkpoints, follow-ups and keys for other services all derive from a message's id. So a group that switches
+//! changes no message's id: the message's own number decides which kind it gets, and whether it has a second record.
+//!
+//! Only this library finds that number. A start could not notice that a function of the application finds another one.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::{Arc, Once};
+
+use inbox_core::for_consumers::ordered::{IdOrder, number_in, with_number};
+use inbox_core::{Message, Result};
+
+use super::header::{NoId, invalid};
+use super::{Found, IdSource, OrderedIds, Place, millis};
+
+impl IdSource {
+    /// Makes the ids sort by the number that they contain. See [`OrderedIds`] for a group that has run before.
+    ///
+    /// | the id | its number |
+    /// | --- | --- |
+    /// | is a [position](Self::position) | the message's time, in milliseconds since 1970 |
+    /// | ends in a decimal number of up to 64 bits, as `order-17` and Snowflake ids do | that number |
+    /// | ends in a ULID | its time, in milliseconds since 1970 |
+    /// | is a UUID, or any other text | none, so the id stays as it is |
+    ///
+    /// No ASCII letter or digit may stand directly before the number or the ULID.
+    ///
+    /// Call it once, after the last [`or`](Self::or). Use [`from_text_fn`](Self::from_text_fn) instead of
+    /// [`from_fn`](Self::from_fn), which gives no text. Otherwise, the consumer refuses to start.
+    pub fn ordered(self) -> OrderedIds {
+        OrderedIds {
+            source: self,
+            order: IdOrder::Ordered { first: 0, end: 0 },
+            guard: Arc::new(Once::new()),
+        }
+    }
+
+    /// Returns the ordered source that this is, for a consumer that is about to check it against its group.
+    ///
+    /// Refuses a source whose ids could later change although its [`IdOrder`] stays.
+    pub(crate) fn ordered_to_check(&self) -> Result<Option<OrderedIds>> {
+        let is_ordered = |place: &Place| matches!(place, Place::Ordered { .. });
+        let misplaced = || {
+            invalid("the source of ids is ordered in part or twice; call `ordered` once, after the last `or`".into())
+        };
+        let Place::Ordered { ids, .. } = &self.0 else {
+            return if self.has(is_ordered) {
+                Err(misplaced())
+            } else {
+                Ok(None)
+            };
+        };
+        if ids.source.has(is_ordered) {
+            return Err(misplaced());
+        }
+        if ids.source.has(|place| matches!(place, Place::Function(_))) {
+            return Err(invalid(
+                "`from_fn` gives no text in which `ordered` could find a number; use `from_text_fn`".into(),
+            ));
+        }
+        ids.guard.call_once(|| ());
+        Ok(Some(OrderedIds::clone(ids)))
+    }
+
+    fn has(&self, is_wanted: fn(&Place) -> bool) -> bool {
+        match &self.0 {
+            Place::Either { sources, .. } => sources.iter().any(|source| source.has(is_wanted)),
+            place => is_wanted(place),
+        }
+    }
+}
+
+impl OrderedIds {
+    /// The first of two deployments. Messages whose number is below `first` keep their ids. The others get ordered ids. All
+    /// are recorded under both kinds of id, so this consumer agrees with a process that has any other setting.
+    ///
+    /// **Choose a constant that messages reach only after the deployment.** Otherwise, the second record still prevents a
+    /// second effect. But checkpoints no longer recognize their log, and after a restore, follow-ups get other ids.
+    pub const fn switching_at(mut self, first: u64) -> Self {
+        self.order = IdOrder::Switching { first };
+        self
+    }
+
+    /// The second deployment, after which only the messages with these `numbers` have a second record. It replaces
+    /// [`switching_at`](Self::switching_at) once all processes have had that for one [retention](crate::Consumer::retention).
+    ///
+    /// The range begins at the same number. **Let it end at a constant that messages reach only after this deployment.** Then
+    /// it includes whatever a process without ordered ids has recorded, for example during a rollback.
+    ///
+    /// Keep this setting for good. The group cannot return to unordered ids.
+    pub const fn switched_during(mut self, numbers: Range<u64>) -> Self {
+        self.order = IdOrder::Ordered {
+            first: numbers.start,
+            end: numbers.end,
+        };
+        self
+    }
+
+    pub(crate) const fn order(&self) -> IdOrder {
+        self.order
+    }
+
+    /// Returns the number of a message that a broker has delivered, if the store keeps it under an unordered id. It needs no
+    /// headers or payload.
+    pub(crate) fn number_of_unordered(&self, stored: &Message) -> Option<u64> {
+        let is_hashed = stored.id.as_uuid().get_version_num() == 5;
+        let is_from_a_broker = !stored.origin.is_empty() || stored.published_at.is_some();
+        if !is_hashed || !is_from_a_broker {
+            return None;
+        }
+        let is_position = self.source.is_position() && stored.original_id == stored.id.to_string();
+        if is_position {
+            millis(stored)
+        } else {
+            number_in(&stored.original_id)
+        }
+    }
+
+    pub(super) fn read(&self, message: &Message) -> Result<Found, NoId> {
+        self.guard.call_once(warn_of_missing_check);
+        let mut found = self.source.read(message)?;
+        let Some(number) = found.position_millis.or_else(|| number_in(&found.text)) else {
+            return Ok(found);
+        };
+        let unordered = found.id;
+        let records_twice = self.order.records_twice(number);
+        found.is_switching = matches!(self.order, IdOrder::Switching { .. });
+        if !self.order.applies_to(number) {
+            found.other_form = records_twice.then(|| with_number(unordered, number));
+            return Ok(found);
+        }
+        found.id = with_number(unordered, number);
+        found.other_form = records_twice.then_some(unordered);
+        if found.position_millis.is_some() {
+            found.text = found.id.to_string();
+        }
+        Ok(found)
+    }
+}
+
+fn warn_of_missing_check() {
+    tracing::warn!(
+        "nothing has checked that these ordered ids fit the group's records, so messages that were recorded under unordered \
+         ids can be processed again; use them in a `Consumer`, with a broker that implements `Broker::id_source`"
+    );
+}
+
+impl From<OrderedIds> for IdSource {
+    fn from(ids: OrderedIds) -> Self {
+        Self(Place::Ordered {
+            has_position: ids.source.is_position(),
+            ids: Arc::new(ids),
+        })
+    }
+}
+
+impl fmt::Debug for OrderedIds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("OrderedIds").field(&self.order).finish()
+    }
+}

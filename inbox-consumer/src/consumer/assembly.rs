@@ -1,0 +1,51 @@
+//! The one place that knows all features, and plugs them into the engine.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use inbox_core::Result;
+
+use crate::checkpoints;
+use crate::engine::extension::Extension;
+use crate::engine::options::GroupUse;
+use crate::engine::run::Engine;
+use crate::engine::shared::Parts;
+use crate::group::home::Home;
+use crate::group::id_guard::IdGuard;
+use crate::group::outbox_mark::{self, OutboxGuard};
+use crate::group::pause::FollowPauses;
+use crate::group::retention::{KeepRecords, Purges};
+use crate::limits::{LimitTasks, Limits};
+use crate::timers::TimerTasks;
+use crate::timers::schedule::Schedule;
+
+pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFuture<'static, ()>) -> Result<Engine> {
+    let home = Arc::new(Home::new(parts.inboxes()));
+    let limits = Limits::new(&home, &parts.options)?.map(Arc::new);
+    if let Some(limits) = limits.clone() {
+        parts.limits = Some(limits);
+    }
+    if parts.options.group == GroupUse::Handlers {
+        parts.check_taken = outbox_mark::refuse;
+    }
+    // They check each shard in this order. The retention must hold before a relay writes its mark, and the idle time from which
+    // purges count must be read last.
+    let extensions: Vec<Box<dyn Extension>> = vec![
+        Box::new(KeepRecords),
+        Box::new(TimerTasks {
+            home: Arc::clone(&home),
+            schedules,
+        }),
+        Box::new(LimitTasks { home, limits }),
+        Box::new(OutboxGuard),
+        Box::new(IdGuard),
+        Box::new(FollowPauses),
+        Box::new(Purges::new(&parts)),
+    ];
+    Ok(Engine {
+        parts: Arc::new(parts),
+        extensions,
+        start_gate: checkpoints::start,
+        until,
+    })
+}

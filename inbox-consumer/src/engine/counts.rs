@@ -1,0 +1,129 @@
+//! [`ConsumerCounts`], and [`LiveCounts`], which counts and logs what happens to messages.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use inbox_core::for_consumers::meter;
+use inbox_core::{ConsumerGroup, Error, InFlight, Outcome, Processed};
+use tracing::Span;
+
+use crate::engine::job::Job;
+
+/// The messages that a [`Consumer`](crate::Consumer) has handled so far, by result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct ConsumerCounts {
+    /// Messages whose effects were committed.
+    pub processed: u64,
+    /// Deliveries of messages that were already processed.
+    pub duplicates: u64,
+    /// Deliveries that were returned to the broker because another consumer is processing the message.
+    pub in_flight: u64,
+    /// Failed attempts.
+    pub failed: u64,
+    /// Messages that became dead letters.
+    pub dead: u64,
+    /// Acknowledgements that the broker did not confirm. It may redeliver these messages.
+    pub unconfirmed: u64,
+    /// Messages from the store that another consumer may have taken while this one worked on them.
+    pub lost_leases: u64,
+    /// Times that the [order](crate::Consumer::in_order_of) of messages could not be kept.
+    pub out_of_order: u64,
+    /// Times that the store refused to take a message over, for example because of its size. The broker keeps it.
+    pub not_stored: u64,
+    /// Those of the `duplicates` that a [checkpoint](crate::Consumer::checkpoints) has skipped in a replay.
+    pub skipped: u64,
+    /// Messages that were read again, because the database had lost their commits.
+    pub reread: u64,
+    /// Acknowledged positions of a log whose commits may be lost, and that could not be read again.
+    pub unchecked: u64,
+    /// Times that a handler has [postponed](Error::postpone) a message.
+    pub postponed: u64,
+}
+
+/// Reads the counts of a [`Consumer`](crate::Consumer) while it runs.
+#[derive(Debug, Clone, Default)]
+pub struct LiveCounts(Arc<Mutex<ConsumerCounts>>);
+
+impl LiveCounts {
+    /// Returns the current counts.
+    pub fn get(&self) -> ConsumerCounts {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn processed(&self, group: &ConsumerGroup, messages: u64) {
+        self.add(|counts| counts.processed += messages);
+        meter::processed(group, messages);
+    }
+
+    pub(crate) fn postponed(&self, job: &Job, delay: Duration) {
+        self.add(|counts| counts.postponed += 1);
+        meter::postponed(&job.pending.group);
+        tracing::info!(parent: &job.span, reason = job.pending.error, ?delay, "the handler has postponed the message");
+    }
+
+    pub(crate) fn duplicate(&self, job: &Job) {
+        self.add(|counts| counts.duplicates += 1);
+        meter::message::<()>(&job.pending.group, Ok(&Outcome::Duplicate(Processed::new(None, None))));
+    }
+
+    pub(crate) fn skipped(&self, job: &Job) {
+        self.add(|counts| counts.skipped += 1);
+        meter::skipped(&job.pending.group, 1);
+        self.duplicate(job);
+    }
+
+    pub(crate) fn reread(&self, group: &ConsumerGroup, messages: u64) {
+        self.add(|counts| counts.reread += messages);
+        meter::reread(group, messages);
+    }
+
+    pub(crate) fn unchecked(&self, group: &ConsumerGroup, positions: u64) {
+        self.add(|counts| counts.unchecked += positions);
+        meter::unchecked(group, positions);
+    }
+
+    pub(crate) fn in_flight(&self, job: &Job) {
+        self.add(|counts| counts.in_flight += 1);
+        meter::message::<()>(&job.pending.group, Ok(&Outcome::InFlight(InFlight::new())));
+    }
+
+    pub(crate) fn failed(&self, job: &Job, error: &Error) {
+        self.add(|counts| counts.failed += 1);
+        meter::message::<()>(&job.pending.group, Err(error));
+        tracing::warn!(parent: &job.span, error = error.details(), "the message failed");
+    }
+
+    pub(crate) fn dead(&self, job: &Job) {
+        self.add(|counts| counts.dead += 1);
+        meter::dead_letter(&job.pending.group);
+        tracing::error!(parent: &job.span, error = job.pending.error, "the message became a dead letter");
+    }
+
+    pub(crate) fn lost_lease(&self, job: &Job) {
+        self.add(|counts| counts.lost_leases += 1);
+        meter::lost_leases(&job.pending.group, 1);
+        tracing::warn!(parent: &job.span, "the lease is lost; cancelling the work");
+    }
+
+    pub(crate) fn out_of_order(&self, job: &Job, reason: &str) {
+        self.add(|counts| counts.out_of_order += 1);
+        meter::out_of_order(&job.pending.group);
+        tracing::warn!(parent: &job.span, reason, "the message may be processed out of order");
+    }
+
+    pub(crate) fn not_stored(&self, job: &Job, error: &Error) {
+        self.add(|counts| counts.not_stored += 1);
+        meter::not_stored(&job.pending.group);
+        tracing::error!(parent: &job.span, error = error.details(), "cannot store the message; the broker keeps it");
+    }
+
+    pub(crate) fn unconfirmed(&self, span: &Span, error: &Error) {
+        self.add(|counts| counts.unconfirmed += 1);
+        tracing::warn!(parent: span, %error, "no confirmation from the broker; it may redeliver the message");
+    }
+
+    fn add(&self, add: impl FnOnce(&mut ConsumerCounts)) {
+        add(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+}

@@ -1,0 +1,160 @@
+//! The consumer's loop: it moves jobs from the sources to the scheduler, and batches from there to the workers.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use inbox_core::{Error, Result};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::engine::options::Sources;
+use crate::engine::scheduler::{Batch, Scheduler};
+use crate::engine::shared::Parts;
+use crate::engine::source::broker::BrokerSource;
+use crate::engine::source::standby::Role;
+use crate::engine::source::store::StoreSource;
+use crate::engine::status::Status;
+use crate::engine::worker::Worked;
+
+/// How often the loop looks at conditions that do not wake it, such as the end of an outage.
+const TICK: Duration = Duration::from_millis(100);
+
+/// The work on one batch.
+pub(crate) type Work = BoxFuture<'static, Result<Worked>>;
+
+pub(crate) type StartWorker = Box<dyn Fn(Batch) -> Work + Send + Sync>;
+
+pub(crate) struct Dispatcher<'p> {
+    parts: &'p Parts,
+    role: watch::Receiver<Result<Role>>,
+    broker: BrokerSource<'p>,
+    store: StoreSource<'p>,
+    scheduler: Scheduler,
+    /// A consumer that stands by or is paused has started, although it has not fetched yet.
+    has_been_ready: bool,
+}
+
+impl<'p> Dispatcher<'p> {
+    pub(crate) fn new(parts: &'p Parts, role: watch::Receiver<Result<Role>>, broker: BrokerSource<'p>) -> Self {
+        let mut scheduler = Scheduler::new(&parts.options);
+        scheduler.caps.has_store = parts.keeps_pending();
+        Self {
+            parts,
+            role,
+            broker,
+            store: StoreSource::new(parts),
+            scheduler,
+            has_been_ready: false,
+        }
+    }
+
+    /// Runs until the shutdown has begun and all workers and requests have finished. Passes errors to `stop`.
+    pub(crate) async fn run(mut self, start_worker: StartWorker, stop: impl Fn(Error)) {
+        let parts = self.parts;
+        let mut workers = FuturesUnordered::new();
+        let mut shutdown = pin!(parts.shutdown.cancelled());
+        let mut timer = pin!(sleep(TICK));
+        loop {
+            let (now, is_running) = (Instant::now(), !parts.shutdown.is_cancelled());
+            if is_running {
+                let wake = self.move_on(now, !workers.is_empty(), |batch| workers.push(start_worker(batch)));
+                if timer.is_elapsed() || wake < timer.deadline() {
+                    timer.as_mut().reset(wake);
+                }
+            } else {
+                parts.status.report(Status::Stopping, false, now);
+                parts.commits.head_start.set_wanted(false);
+                while let Some(batch) = self.scheduler.next_begun_batch(now) {
+                    workers.push(start_worker(batch));
+                }
+            }
+            let scheduler = &mut self.scheduler;
+            let result = tokio::select! {
+                biased;
+                Some(event) = self.broker.next(is_running) => event.and_then(|event| self.broker.receive(event, scheduler)),
+                Some(event) = self.store.next(is_running) => event.map(|event| self.store.receive(event, scheduler)),
+                Some(worked) = workers.next() => worked.map(|worked| self.store.finish(worked, scheduler)),
+                () = &mut shutdown, if is_running => Ok(()),
+                () = &mut timer, if is_running => Ok(()),
+                Ok(()) = self.role.changed(), if is_running => self.role.borrow().clone().map(drop),
+                else => return,
+            };
+            result.unwrap_or_else(&stop);
+            // A store and a handler that never wait would otherwise keep the shutdown from being noticed.
+            tokio::task::consume_budget().await;
+        }
+    }
+
+    /// Starts the requests and batches for which there is room. Returns when to do so again at the latest.
+    fn move_on(&mut self, now: Instant, has_workers: bool, mut start: impl FnMut(Batch)) -> Instant {
+        let parts = self.parts;
+        let activity = self.activity();
+        let is_idle = self.scheduler.is_empty() && self.store.is_drained(now);
+        let status = self.status(activity, has_workers);
+        self.has_been_ready |= status.is_ready();
+        parts.status.report(status, is_idle, now);
+        // Keep the workers for the shards that work. With only one, they wait for it.
+        if parts.shards.len() > 1 {
+            for (position, shard) in parts.shards.iter().enumerate() {
+                self.scheduler.set_available(position, shard.health.is_available());
+            }
+        }
+
+        let is_active = activity == Status::Working;
+        let next_take = self.store.ask(&mut self.scheduler, is_active, now);
+        // During a pause, deliveries wait here, because returning them would raise their count and could break their order.
+        // Messages from the store go back, where operators can change them.
+        let is_paused = activity == Status::Paused;
+        self.scheduler.hold_deliveries(is_paused);
+        while let Some(batch) = self.scheduler.next_batch(now) {
+            if is_paused {
+                self.store.give_back(batch, &mut self.scheduler);
+            } else {
+                start(batch);
+            }
+        }
+        if is_active {
+            self.store.call(&mut self.scheduler.caps, now);
+        }
+        let has_ready_jobs = self.scheduler.has_ready_jobs();
+        parts.commits.head_start.set_wanted(has_ready_jobs);
+        if !has_ready_jobs {
+            parts.acks.hurry();
+        }
+        self.broker.ask(&self.scheduler, is_active);
+        let times = next_take.into_iter().chain(self.scheduler.next_wake());
+        times.fold(now + TICK, Instant::min)
+    }
+
+    /// Returns [`Status::Working`] if the consumer may ask for messages, and otherwise why not.
+    fn activity(&self) -> Status {
+        match *self.role.borrow() {
+            _ if self.parts.shards.iter().any(|shard| shard.pause.is_on()) => Status::Paused,
+            Ok(Role::Active) => Status::Working,
+            Ok(Role::StandingBy) => Status::StandingBy,
+            Ok(Role::Undecided) | Err(_) => Status::Starting,
+        }
+    }
+
+    fn status(&self, activity: Status, has_workers: bool) -> Status {
+        let Parts {
+            shards,
+            broker_health,
+            options,
+            ..
+        } = self.parts;
+        let is_paused = activity == Status::Paused;
+        match activity {
+            _ if shards.iter().any(|shard| shard.health.is_down(is_paused)) => Status::StoreUnavailable,
+            _ if broker_health.is_down() => Status::BrokerUnavailable,
+            // A running batch can still start handlers.
+            Status::Paused if has_workers => Status::Working,
+            Status::Working | Status::Starting if self.has_been_ready => Status::Working,
+            Status::Working if options.sources != Sources::Store && !broker_health.has_worked() => Status::Starting,
+            activity => activity,
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! [`Job`]: a message that the consumer works on.
+
+pub(crate) mod conflicts;
+pub(crate) mod decision;
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::for_consumers::HandlerProgress;
+use inbox_core::{Delivery, Error, Fingerprint, Message, MessageId, PendingMessage, RetryPolicy};
+use tokio::time::Instant;
+use tracing::Span;
+
+use crate::broker::aliases::Aliases;
+use crate::engine::job::conflicts::Conflicts;
+use crate::engine::options::policy::Policy;
+use crate::engine::outage::Outage;
+
+/// A message that the consumer works on.
+///
+/// It is boxed, because it moves through several queues.
+pub(crate) type Job = Box<JobState>;
+
+pub(crate) struct JobState {
+    /// The message, as the store keeps it or would keep it.
+    pub(crate) pending: PendingMessage,
+    /// The [size](Message::size) of the message.
+    pub(crate) bytes: usize,
+    pub(crate) origin: Origin,
+    pub(crate) aliases: Aliases,
+    /// The position of the message's inbox among those of the consumer.
+    pub(crate) shard: usize,
+    /// The position in the order of arrival. The scheduler sets it.
+    pub(crate) arrival: u64,
+    pub(crate) task: Task,
+    pub(crate) company: Company,
+    /// The job, and later ones with its ordering key, wait until this time.
+    pub(crate) not_before: Option<Instant>,
+    /// Whether it waits until then for the rate limit of its route.
+    pub(crate) is_in_line: bool,
+    /// Whether it waits until then, or has waited in vain, for a place under the cap of its route.
+    pub(crate) is_seated: bool,
+    /// `None` if its route is like the consumer.
+    pub(crate) policy: Option<Arc<Policy>>,
+    /// Kept if the transaction has to run again, because the step can be slow or have effects.
+    pub(crate) prepared: Option<Stepped>,
+    pub(crate) progress: Progress,
+    /// Whether a worker has had the job. A shutdown finishes such jobs, and returns the others.
+    pub(crate) is_begun: bool,
+    pub(crate) conflicts: Conflicts,
+    /// How often the store failed in this attempt while it worked on the message.
+    pub(crate) interruptions: u32,
+    /// Lasts from a transaction that the store has failed to the next that it has not.
+    pub(crate) outage: Option<Outage>,
+    /// The span for all log events about the message.
+    pub(crate) span: Span,
+}
+
+/// The result of a message's step, if it has one.
+#[derive(Debug, Default)]
+pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
+
+/// Where a message is from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The broker waits for an ack of this delivery.
+    Broker(DeliveryNumber),
+    /// The consumer has the [lease](Message::lease) of a pending message.
+    Store,
+}
+
+/// Identifies an unacknowledged delivery within this consumer. Later deliveries have greater numbers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DeliveryNumber {
+    /// Never repeats, so a late reply cannot reach the next delivery in the same slot.
+    pub(super) serial: u64,
+    pub(super) slot: usize,
+}
+
+/// What a worker has to do with a message.
+#[derive(Debug)]
+pub(crate) enum Task {
+    /// Run the handler, unless the message has to wait in the store for an earlier one.
+    Handle,
+    /// Fail the attempt without running the handler.
+    Fail(Error),
+    /// Postpone the message without running the handler, so that another consumer takes it.
+    PassOn(Error),
+    /// Let the message wait in the store for this reason, because its route is full.
+    JoinLine(String),
+    /// Let the store take the message over from the broker.
+    Park(Parking),
+}
+
+/// Why the store takes a message over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Parking {
+    /// It failed, and is due again after this time.
+    Retry(Duration),
+    /// Its handler wants it after this time, and the attempt does not count.
+    Postponed(Duration),
+    Dead,
+    /// It may crash its process, so the store has to count its attempts.
+    Suspect,
+    /// It runs from the store, because it needs a lease or has to wait for an earlier message.
+    Unattempted,
+}
+
+/// Which other messages may be processed together with a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Company {
+    /// Nothing else runs in this consumer, because the message may crash its process or the store.
+    Alone,
+    /// Its batch has at most this many messages.
+    AtMost(usize),
+}
+
+/// How far a message has come in its current transaction.
+#[derive(Debug, Clone)]
+pub(crate) enum Progress {
+    Untouched,
+    /// The claim found a record, which may be one of this transaction.
+    Duplicate,
+    /// Another consumer is processing the message, perhaps for this long.
+    InFlight(Option<Duration>),
+    Claimed,
+    /// The store was asked to take the message over.
+    Parked(Parking),
+    /// A handler for whole batches has started, and has not succeeded.
+    Started,
+    Handled,
+    Failed(Error),
+    LeaseLost,
+    /// The lease has ended because the message is processed, for example by a commit whose answer was lost.
+    AlreadySettled,
+    /// A transaction has ended early, so that a redelivery would lose the message or repeat its effects.
+    Stranded(Error),
+    /// The id belongs to a message with another payload.
+    Mismatch(Error),
+    /// The broker has taken the delivery back.
+    Revoked,
+}
+
+impl Progress {
+    pub(crate) const fn has_run(&self) -> bool {
+        matches!(self, Self::Started | Self::Handled | Self::Failed(_))
+    }
+
+    /// Returns `None` unless the message was claimed for its handler.
+    pub(crate) const fn of_handler(&self) -> Option<HandlerProgress> {
+        match self {
+            Self::Claimed => Some(HandlerProgress::NotStarted),
+            Self::Started | Self::Failed(_) => Some(HandlerProgress::Started),
+            Self::Handled => Some(HandlerProgress::Succeeded),
+            _ => None,
+        }
+    }
+}
+
+impl JobState {
+    pub(crate) fn new(pending: PendingMessage, origin: Origin, batch: usize) -> Job {
+        Box::new(Self {
+            span: pending.message.span(&pending.group),
+            bytes: pending.message.size(),
+            pending,
+            origin,
+            aliases: Aliases::NONE,
+            shard: 0,
+            arrival: 0,
+            task: Task::Handle,
+            company: Company::AtMost(batch),
+            not_before: None,
+            is_in_line: false,
+            is_seated: false,
+            policy: None,
+            prepared: None,
+            progress: Progress::Untouched,
+            is_begun: false,
+            conflicts: Conflicts::default(),
+            interruptions: 0,
+            outage: None,
+        })
+    }
+
+    pub(crate) const fn message(&self) -> &Message {
+        &self.pending.message
+    }
+
+    pub(crate) fn key(&self) -> Option<&str> {
+        self.pending.ordering_key.as_deref()
+    }
+
+    /// Returns the retry policy of its route, given the consumer's.
+    pub(crate) fn retry(&self, usual: RetryPolicy) -> RetryPolicy {
+        self.policy
+            .as_ref()
+            .map_or(usual, |policy| policy.overrides.retry(usual))
+    }
+
+    /// Returns the time limit of its route, given the consumer's.
+    pub(crate) fn timeout(&self, usual: Duration) -> Duration {
+        let own = self.policy.as_ref().and_then(|policy| policy.overrides.handler_timeout);
+        own.unwrap_or(usual)
+    }
+
+    /// Returns the cap under which it needs a place for its task.
+    pub(crate) fn cap(&self) -> Option<usize> {
+        self.policy.as_ref()?.cap.filter(|_| matches!(self.task, Task::Handle))
+    }
+
+    pub(crate) fn delivery(&self, compares_payloads: bool) -> Delivery {
+        let message = self.message();
+        match self.origin {
+            Origin::Broker(_) => delivery_from_broker(message, compares_payloads),
+            Origin::Store => Delivery::new(message.id).with_lease(message.token),
+        }
+    }
+
+    /// Returns whether the broker may redeliver the message later. With an ordering key, others would overtake it.
+    pub(crate) fn can_return(&self) -> bool {
+        self.origin != Origin::Store && self.key().is_none()
+    }
+}
+
+pub(crate) fn delivery_from_broker(message: &Message, compares_payloads: bool) -> Delivery {
+    if compares_payloads {
+        message.id.with_payload(&message.payload)
+    } else {
+        Delivery::new(message.id)
+    }
+}
+
+/// Returns the id under which a message becomes a dead letter if its own has a record with another payload.
+pub(crate) fn separate_id(id: MessageId, fingerprint: Fingerprint) -> Result<MessageId, Error> {
+    MessageId::from_parts([id.to_string(), fingerprint.to_string()])
+}

@@ -1,0 +1,56 @@
+//! [`Copies`]: keeps a second copy of a message out of other batches while the first one runs.
+//!
+//! Its claim would wait for the first one's commit, and so would its whole batch. With a few copies in each batch, the
+//! workers would run one after another.
+
+use foldhash::HashSet;
+use inbox_core::MessageId;
+
+use crate::engine::job::{Job, Origin};
+
+pub(super) struct Copies {
+    is_needed: bool,
+    running: HashSet<MessageId>,
+    waiting: Vec<Job>,
+}
+
+impl Copies {
+    pub(super) fn new(batch: usize, workers: usize) -> Self {
+        Self {
+            is_needed: batch > 1 && workers > 1,
+            running: HashSet::default(),
+            waiting: Vec::new(),
+        }
+    }
+
+    /// Returns the job, unless it has to wait.
+    pub(super) fn admit(&mut self, job: Job) -> Option<Job> {
+        if self.running.contains(&job.message().id) {
+            self.waiting.push(job);
+            return None;
+        }
+        Some(job)
+    }
+
+    /// Returns the ids for [`finish`](Self::finish). The store has no copies, and those with a key wait for that.
+    pub(super) fn start(&mut self, jobs: &[Job]) -> Vec<MessageId> {
+        if !self.is_needed {
+            return Vec::new();
+        }
+        let exposed = jobs
+            .iter()
+            .filter(|job| job.origin != Origin::Store && job.key().is_none());
+        let ids: Vec<MessageId> = exposed.map(|job| job.message().id).collect();
+        self.running.extend(&ids);
+        ids
+    }
+
+    /// Returns the jobs that have waited for these ids.
+    pub(super) fn finish(&mut self, ids: &[MessageId]) -> Vec<Job> {
+        for id in ids {
+            self.running.remove(id);
+        }
+        let all = std::mem::take(&mut self.waiting).into_iter();
+        all.filter_map(|job| self.admit(job)).collect()
+    }
+}

@@ -1,0 +1,74 @@
+//! [`KeyQueue`]: the jobs of one ordering key.
+
+use std::collections::VecDeque;
+
+use super::load::{BySource, Load, Source};
+use crate::engine::job::Job;
+
+/// How many batches of a key come from the store before its new messages get a turn, in which they are parked. So the
+/// store's backlog shrinks, and the new messages do not fill the prefetch for long.
+const STORE_TURNS: u32 = 4;
+
+#[derive(Default)]
+pub(super) struct KeyQueue {
+    jobs: BySource<VecDeque<Job>>,
+    load: BySource<Load>,
+    /// The number of batches from the store since the last one from the broker.
+    store_turns: u32,
+    /// When it has returned from its last turn, in the order of arrivals.
+    pub(super) returned: u64,
+}
+
+impl KeyQueue {
+    /// Adds a job in the order of arrival.
+    pub(super) fn insert(&mut self, job: Job) {
+        self.load[Source::of(&job)] += Load::of(&job);
+        let jobs = &mut self.jobs[Source::of(&job)];
+        jobs.insert(jobs.partition_point(|other| other.arrival < job.arrival), job);
+    }
+
+    /// Returns the job that runs next. Jobs from the store are older than those from the broker.
+    pub(super) fn next(&self) -> Option<&Job> {
+        self.first(Source::Store).or_else(|| self.first(Source::Broker))
+    }
+
+    pub(super) fn next_mut(&mut self) -> Option<&mut Job> {
+        let source = Source::of(self.next()?);
+        self.first_mut(source)
+    }
+
+    pub(super) fn first(&self, source: Source) -> Option<&Job> {
+        self.jobs[source].front()
+    }
+
+    pub(super) fn first_mut(&mut self, source: Source) -> Option<&mut Job> {
+        self.jobs[source].front_mut()
+    }
+
+    pub(super) fn pop(&mut self, source: Source) -> Option<Job> {
+        let job = self.jobs[source].pop_front()?;
+        self.load[source] -= Load::of(&job);
+        Some(job)
+    }
+
+    /// Removes the jobs from the store that arrived after `arrival`.
+    pub(super) fn remove_after(&mut self, arrival: u64) -> VecDeque<Job> {
+        let jobs = &mut self.jobs[Source::Store];
+        let later = jobs.split_off(jobs.partition_point(|job| job.arrival <= arrival));
+        self.load[Source::Store] -= later.iter().map(Load::of).sum();
+        later
+    }
+
+    /// Counts a finished batch. Returns whether the key should wait for more jobs from the store.
+    pub(super) fn finish_turn(&mut self, source: Source) -> bool {
+        self.store_turns = match source {
+            Source::Store if self.first(Source::Broker).is_some() => self.store_turns.saturating_add(1),
+            _ => 0,
+        };
+        source == Source::Store && self.first(Source::Store).is_none() && self.store_turns < STORE_TURNS
+    }
+
+    pub(super) fn load(&self, source: Source) -> Load {
+        self.load[source]
+    }
+}

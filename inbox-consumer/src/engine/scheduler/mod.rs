@@ -1,0 +1,556 @@
+//! [`Scheduler`]: owns the queue, and chooses the next batch. It does no I/O and reads no clock.
+//!
+//! It promises that:
+//!
+//! - the jobs of an ordering key and source start in the order of their arrival;
+//! - a key is in at most one running batch, and then goes behind the other keys and jobs that wait;
+//! - no more jobs of a route run than its [cap](caps) allows, and the others hold up only their keys;
+//! - no batch has to wait for the claim of a [copy](copies) in another one;
+//! - a job that must run [alone](Company::Alone) does so;
+//! - the broker and the store share the workers evenly while both have jobs;
+//! - jobs that are [set aside](crate::engine::job::conflicts) leave half of the time to the others;
+//! - a shard that is unavailable gets no new batch, and its running ones hold no other shard up;
+//! - the number and size of its jobs are limited, if the sources respect [`Scheduler::room_with`].
+
+mod caps;
+mod copies;
+mod key_queue;
+mod load;
+mod ready;
+mod running;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
+use std::mem;
+use std::time::Duration;
+
+use inbox_core::MessageId;
+use tokio::time::Instant;
+
+pub(crate) use self::caps::{Caps, Permit, Room};
+use self::copies::Copies;
+use self::key_queue::KeyQueue;
+use self::load::BySource;
+pub(crate) use self::load::{Load, Source};
+use self::ready::{Entry, Key, Ready};
+use self::running::Running;
+use crate::engine::job::{Company, Job, Task};
+use crate::engine::options::Options;
+
+/// Up to this many delayed jobs do not count as prefetched, so that other keys continue.
+const DELAYED_ALLOWANCE: Load = Load {
+    messages: 10_000,
+    bytes: 256 << 20,
+};
+
+/// Fewer messages from the store, because a crash costs each of them an attempt.
+const DELAYED_FROM_THE_STORE: usize = 1_000;
+
+/// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Turn`], or a [`Draining`].
+pub(crate) struct Scheduler {
+    workers: usize,
+    batch: usize,
+    capacity: BySource<Load>,
+    /// The jobs that wait or run.
+    held: BySource<Load>,
+    /// Counts the arrivals of jobs, and the returns of keys from their turns.
+    arrivals: u64,
+    keys: HashMap<Key, KeyQueue>,
+    /// For each shard that has any.
+    ready: BySource<BTreeMap<usize, Ready>>,
+    delayed: BTreeMap<(Instant, u64), Entry<Job>>,
+    /// No job that is set aside starts before this time.
+    aside_until: Option<Instant>,
+    draining: Draining,
+    running: Running,
+    copies: Copies,
+    pub(crate) caps: Caps,
+    /// How long each source has used workers while the other one waited.
+    worked: BySource<Duration>,
+    solo: Solo,
+    holds_deliveries: bool,
+}
+
+/// The state of a batch that runs alone.
+enum Solo {
+    None,
+    /// It waits until the running batches have finished.
+    Waiting(Batch),
+    /// It runs in this shard.
+    Running(usize),
+}
+
+/// Keys that just had a batch from the store, and wait until the store says whether it has more. Otherwise, a busy key
+/// would park new messages as fast as it processes old ones, and never return to the direct path.
+#[derive(Default)]
+#[must_use = "pass it to `Scheduler::resume`"]
+pub(crate) struct Draining(Vec<Key>);
+
+/// The jobs of one transaction. There is at least one, and all have the same source and shard.
+pub(crate) struct Batch {
+    pub(crate) jobs: Vec<Job>,
+    pub(crate) turn: Turn,
+}
+
+/// What a running batch occupies.
+pub(crate) struct Turn {
+    pub(crate) source: Source,
+    pub(crate) shard: usize,
+    keys: Vec<Key>,
+    ids: Vec<MessageId>,
+    load: Load,
+    company: Company,
+    /// The cap under which its only job has a place.
+    cap: Option<usize>,
+    /// The worker drops it before it waits for a shard, so that the route goes on in the others.
+    pub(crate) permit: Option<Permit>,
+}
+
+/// The result of a batch. Jobs that are in neither list have left the consumer.
+pub(crate) struct Finished {
+    pub(crate) turn: Turn,
+    pub(crate) took: Duration,
+    /// Jobs that need another transaction.
+    pub(crate) again: Vec<Job>,
+    /// Jobs from the store that are not processed. Later jobs with their keys must go back there.
+    pub(crate) unsettled: Vec<Place>,
+    /// Set if a job was set aside. Others have waited for its transaction, so they get the workers until this time.
+    pub(crate) aside_until: Option<Instant>,
+}
+
+/// Where a job was among those of its ordering key.
+pub(crate) struct Place {
+    key: Key,
+    arrival: u64,
+}
+
+impl Place {
+    pub(crate) fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Returns `None` for a job without a key.
+    pub(crate) fn of(job: &Job) -> Option<Self> {
+        job.key().map(|key| Self {
+            key: key.into(),
+            arrival: job.arrival,
+        })
+    }
+}
+
+impl Finished {
+    pub(crate) const fn new(turn: Turn, took: Duration) -> Self {
+        Self {
+            turn,
+            took,
+            again: Vec::new(),
+            unsettled: Vec::new(),
+            aside_until: None,
+        }
+    }
+}
+
+impl Scheduler {
+    pub(crate) fn new(options: &Options) -> Self {
+        let capacity_for = |batch: usize, prefetch| Load {
+            messages: batch.saturating_mul(options.concurrency).saturating_add(prefetch),
+            bytes: options.prefetch_bytes,
+        };
+        let mut capacity = BySource::default();
+        capacity[Source::Broker] = capacity_for(options.batch, options.prefetch());
+        capacity[Source::Store] = capacity_for(options.store_batch(), options.store_prefetch());
+        Self {
+            workers: options.concurrency,
+            batch: options.batch,
+            capacity,
+            held: BySource::default(),
+            arrivals: 0,
+            keys: HashMap::new(),
+            ready: BySource::default(),
+            delayed: BTreeMap::new(),
+            aside_until: None,
+            draining: Draining::default(),
+            running: Running::default(),
+            copies: Copies::new(options.batch, options.concurrency),
+            caps: Caps::new(&options.policies.caps),
+            worked: BySource::default(),
+            solo: Solo::None,
+            holds_deliveries: false,
+        }
+    }
+
+    /// Returns how much a source may add, if it may have this many messages `more` than usual. The limit of bytes stays.
+    pub(crate) fn room_with(&self, source: Source, more: usize) -> Load {
+        let mut room = self.capacity[source];
+        room.messages = room.messages.saturating_add(more);
+        room += self.allowance(source);
+        room -= self.held[source];
+        room
+    }
+
+    /// Returns the delayed jobs of a source that do not count as prefetched.
+    fn allowance(&self, source: Source) -> Load {
+        let is_aside =
+            |job: &Job| (job.conflicts.is_set_aside() || job.is_in_line || job.is_seated) && Source::of(job) == source;
+        let loads = self.delayed.values().filter_map(|entry| match entry {
+            Entry::Job(job) => is_aside(job).then(|| Load::of(job)),
+            Entry::Key(key) => {
+                let queue = &self.keys[key];
+                (source == Source::Broker || queue.next().is_some_and(is_aside)).then(|| queue.load(source))
+            }
+        });
+        let delayed: Load = loads.sum();
+        let most = match source {
+            Source::Broker => DELAYED_ALLOWANCE.messages,
+            Source::Store => DELAYED_FROM_THE_STORE,
+        };
+        Load {
+            messages: delayed.messages.min(most),
+            bytes: delayed.bytes.min(DELAYED_ALLOWANCE.bytes),
+        }
+    }
+
+    /// Returns the jobs of a source that wait or run.
+    pub(crate) fn held(&self, source: Source) -> Load {
+        self.held[source]
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.held[Source::Broker].messages + self.held[Source::Store].messages == 0
+    }
+
+    /// Returns whether jobs of a source wait for a worker, or for their shard.
+    pub(crate) fn has_ready_jobs_of(&self, source: Source) -> bool {
+        !self.ready[source].is_empty()
+    }
+
+    /// Returns the number of workers without a batch.
+    pub(crate) fn idle_workers(&self) -> usize {
+        self.workers
+            .saturating_sub(self.running.of(Source::Broker) + self.running.of(Source::Store))
+    }
+
+    /// Says whether the store of a shard works.
+    pub(crate) fn set_available(&mut self, shard: usize, is_available: bool) {
+        self.running.set_available(shard, is_available);
+        if !is_available && matches!(self.solo, Solo::Running(own) if own == shard) {
+            self.solo = Solo::None;
+        }
+    }
+
+    /// Says whether the jobs from the broker have to wait.
+    pub(crate) const fn hold_deliveries(&mut self, holds: bool) {
+        self.holds_deliveries = holds;
+    }
+
+    const fn is_held(&self, source: Source) -> bool {
+        self.holds_deliveries && matches!(source, Source::Broker)
+    }
+
+    /// Returns whether jobs wait only for a worker.
+    pub(crate) fn has_ready_jobs(&self) -> bool {
+        self.next_source().is_some()
+    }
+
+    /// Returns when the next delayed job can run.
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.delayed.first_key_value().map(|((time, _), _)| *time)
+    }
+
+    /// Adds a job after all others.
+    pub(crate) fn add(&mut self, mut job: Job) {
+        self.arrivals += 1;
+        job.arrival = self.arrivals;
+        self.caps.arrive(&job);
+        self.insert(job);
+    }
+
+    /// Returns a batch if a worker can start one.
+    pub(crate) fn next_batch(&mut self, now: Instant) -> Option<Batch> {
+        self.wake(now);
+        let batch = match mem::replace(&mut self.solo, Solo::None) {
+            Solo::None if self.idle_workers() > 0 => self.collect(self.next_source()?, now)?,
+            Solo::Waiting(batch) if !self.is_held(batch.turn.source) => batch,
+            solo => {
+                self.solo = solo;
+                return None;
+            }
+        };
+        if batch.turn.company == Company::Alone {
+            if self.idle_workers() < self.workers {
+                self.solo = Solo::Waiting(batch);
+                return None;
+            }
+            self.solo = Solo::Running(batch.turn.shard);
+        }
+        self.running.start(batch.turn.source, batch.turn.shard);
+        Some(batch)
+    }
+
+    /// Like [`next_batch`](Self::next_batch), but drops the jobs that no worker has begun. They are the last of their keys.
+    pub(crate) fn next_begun_batch(&mut self, now: Instant) -> Option<Batch> {
+        loop {
+            let mut batch = self.next_batch(now)?;
+            batch.jobs.retain(|job| job.is_begun);
+            if !batch.jobs.is_empty() {
+                return Some(batch);
+            }
+            self.finish(Finished::new(batch.turn, Duration::ZERO));
+        }
+    }
+
+    /// Frees the worker and the keys of a batch. Returns jobs that must go back to the store, to keep their order.
+    pub(crate) fn finish(&mut self, finished: Finished) -> Vec<Job> {
+        let Turn {
+            source,
+            keys,
+            ids,
+            load,
+            company,
+            shard,
+            cap,
+            permit,
+        } = finished.turn;
+        drop(permit);
+        self.running.finish(source, shard);
+        self.held[source] -= load;
+        self.aside_until = self.aside_until.max(finished.aside_until);
+        if company == Company::Alone && matches!(self.solo, Solo::Running(own) if own == shard) {
+            self.solo = Solo::None;
+        }
+        if self.ready[source.other()].is_empty() {
+            self.worked = BySource::default();
+        } else {
+            self.worked[source] += finished.took.max(Duration::from_micros(1));
+        }
+
+        for mut job in finished.again {
+            // It goes behind the others, as a key does. Otherwise, it would take each turn of the jobs that are set aside.
+            if job.conflicts.is_set_aside() && job.key().is_none() {
+                self.arrivals += 1;
+                job.arrival = self.arrivals;
+            }
+            self.insert(job);
+        }
+        if let Some(cap) = cap {
+            self.caps.finish(cap, finished.took);
+            self.end_a_seat(cap);
+        }
+        for copy in self.copies.finish(&ids) {
+            self.offer(Entry::Job(copy));
+        }
+        let mut followers = Vec::new();
+        for place in &finished.unsettled {
+            if let Some(queue) = self.keys.get_mut(&place.key) {
+                followers.extend(queue.remove_after(place.arrival));
+            }
+        }
+        self.held[Source::Store] -= followers.iter().map(Load::of).sum();
+        for key in keys {
+            if self.keys.get_mut(&key).is_some_and(|queue| queue.finish_turn(source)) {
+                self.draining.0.push(key);
+            } else {
+                self.offer_after_turn(key);
+            }
+        }
+        followers
+    }
+
+    /// Returns the keys that wait for the answer to the next request to the store.
+    pub(crate) fn draining(&mut self) -> Draining {
+        mem::take(&mut self.draining)
+    }
+
+    /// Lets keys run again, after the jobs of the store's answer were added.
+    pub(crate) fn resume(&mut self, keys: Draining) {
+        for key in keys.0 {
+            self.offer_after_turn(key);
+        }
+    }
+
+    /// Lets the keys run that began to wait during a request, and have got jobs from it. The store has no more for them.
+    pub(crate) fn resume_supplied(&mut self) {
+        let is_supplied = |key: &Key| self.keys[key].first(Source::Store).is_some();
+        let (supplied, waiting) = mem::take(&mut self.draining.0).into_iter().partition(is_supplied);
+        self.draining.0 = waiting;
+        self.resume(Draining(supplied));
+    }
+
+    fn insert(&mut self, job: Job) {
+        self.held[Source::of(&job)] += Load::of(&job);
+        let Some(key) = job.key() else {
+            return self.offer(Entry::Job(job));
+        };
+        if let Some(queue) = self.keys.get_mut(key) {
+            let delay = queue.next().and_then(|next| Some((next.not_before?, next.arrival)));
+            queue.insert(job);
+            // A job from the store does not wait for a delayed one from the broker, which may be waiting for it.
+            if let Some(entry) = delay.and_then(|delay| self.delayed.remove(&delay)) {
+                self.offer(entry);
+            }
+            return;
+        }
+        let key = Key::from(key);
+        self.keys.entry(Key::clone(&key)).or_default().insert(job);
+        self.offer(Entry::Key(key));
+    }
+
+    /// Lets the job that has waited longest have the place that has become free.
+    fn end_a_seat(&mut self, cap: usize) {
+        while let Some(seat) = self.caps.next_seat(cap) {
+            let Some(mut entry) = self.delayed.remove(&seat) else {
+                continue;
+            };
+            let job = match &mut entry {
+                Entry::Job(job) => Some(job),
+                Entry::Key(key) => self.keys.get_mut(key).and_then(KeyQueue::next_mut),
+            };
+            if let Some(job) = job {
+                (job.not_before, job.is_seated) = (None, false);
+            }
+            return self.offer(entry);
+        }
+    }
+
+    fn offer_after_turn(&mut self, key: Key) {
+        self.arrivals += 1;
+        if let Some(queue) = self.keys.get_mut(&key) {
+            queue.returned = self.arrivals;
+        }
+        self.offer(Entry::Key(key));
+    }
+
+    fn offer(&mut self, entry: Entry<Job>) {
+        self.offer_at(entry, None);
+    }
+
+    /// Makes an entry ready, or delays it if its next job is not known to be due. Forgets a key without jobs.
+    fn offer_at(&mut self, entry: Entry<Job>, now: Option<Instant>) {
+        let (job, rank) = match &entry {
+            Entry::Job(job) => (job, job.arrival),
+            Entry::Key(key) => {
+                let queue = &self.keys[key];
+                match queue.next() {
+                    Some(job) => (job, job.arrival.max(queue.returned)),
+                    None => return drop(self.keys.remove(key)),
+                }
+            }
+        };
+        match job.not_before {
+            Some(time) if now.is_none_or(|now| now < time) => drop(self.delayed.insert((time, job.arrival), entry)),
+            _ => self.ready[Source::of(job)]
+                .entry(job.shard)
+                .or_default()
+                .insert(rank, entry),
+        }
+    }
+
+    fn wake(&mut self, now: Instant) {
+        while let Some(due) = self.delayed.first_entry().filter(|first| first.key().0 <= now) {
+            let entry = due.remove();
+            self.offer_at(entry, Some(now));
+        }
+    }
+
+    /// Returns the source that has fewer workers, or that has had them for less time.
+    fn next_source(&self) -> Option<Source> {
+        let sources = [Source::Store, Source::Broker]
+            .into_iter()
+            .filter(|source| !self.is_held(*source));
+        let ready = sources.filter(|source| {
+            self.ready[*source]
+                .keys()
+                .any(|shard| self.running.is_available(*shard))
+        });
+        ready.min_by_key(|source| (self.running.of(*source), self.worked[*source]))
+    }
+
+    /// Builds a batch that begins with the first ready job of `source`.
+    fn collect(&mut self, source: Source, now: Instant) -> Option<Batch> {
+        let idle_workers = self.idle_workers();
+        let shards = self.ready[source]
+            .iter_mut()
+            .filter(|(shard, _)| self.running.is_available(**shard));
+        let (&shard, ready) = shards.min_by_key(|(_, ready)| ready.first().map(|(rank, _)| rank))?;
+        // A batch blocks its keys, so it leaves some to the other workers.
+        let most_keys = ready.len().div_ceil(idle_workers);
+        let mut batch = Batch::new(source, shard);
+        batch.jobs.reserve(ready.len().min(self.batch));
+        let aside_until = self.aside_until.filter(|time| now < *time);
+        while let Some(first) = ready.first_mut() {
+            let job = match first {
+                Entry::Job(job) => job,
+                Entry::Key(key) => self.keys.get_mut(key)?.first_mut(source)?,
+            };
+            let delay = match aside_until {
+                Some(time) if job.conflicts.is_set_aside() => Some(time),
+                _ if self.caps.is_full(job) => self.caps.turn_away(job, now),
+                _ => None,
+            };
+            if let Some(time) = delay {
+                job.not_before = Some(time);
+                self.delayed.insert((time, job.arrival), ready.pop()?);
+                continue;
+            }
+            if batch.turn.keys.len() == most_keys || !batch.accepts(job, now) {
+                break;
+            }
+            match ready.pop()? {
+                Entry::Job(job) => self.copies.admit(job).into_iter().for_each(|job| batch.push(job)),
+                Entry::Key(key) => {
+                    let queue = self.keys.get_mut(&key)?;
+                    while queue.first(source).is_some_and(|job| batch.accepts(job, now)) {
+                        batch.push(queue.pop(source)?);
+                    }
+                    batch.turn.keys.push(key);
+                }
+            }
+        }
+        if ready.first().is_none() {
+            self.ready[source].remove(&shard);
+        }
+        if batch.jobs.is_empty() {
+            return self.collect(self.next_source()?, now);
+        }
+        batch.turn.cap = batch.jobs[0].cap();
+        batch.turn.permit = self.caps.start(&mut batch.jobs[0]);
+        batch.turn.ids = self.copies.start(&batch.jobs);
+        Some(batch)
+    }
+}
+
+impl Batch {
+    fn new(source: Source, shard: usize) -> Self {
+        let turn = Turn {
+            source,
+            shard,
+            keys: Vec::new(),
+            ids: Vec::new(),
+            load: Load::default(),
+            company: Company::AtMost(usize::MAX),
+            cap: None,
+            permit: None,
+        };
+        Self { jobs: Vec::new(), turn }
+    }
+
+    fn accepts(&self, job: &Job, now: Instant) -> bool {
+        // A failed message is parked in a transaction of its own, so the next one finds its key blocked.
+        let parks = |job: &Job| matches!(job.task, Task::Park(_));
+        self.jobs.first().is_none_or(|first| {
+            self.turn.company.min(job.company) > Company::AtMost(self.jobs.len())
+                && job.shard == first.shard
+                && parks(job) == parks(first)
+                // A route has a cap because it is slow, so no other message waits for it in a batch.
+                && job.cap().or(first.cap()).is_none()
+                && job.not_before.is_none_or(|time| time <= now)
+        })
+    }
+
+    fn push(&mut self, job: Job) {
+        self.turn.company = self.turn.company.min(job.company);
+        self.turn.load += Load::of(&job);
+        self.jobs.push(job);
+    }
+}

@@ -1,0 +1,274 @@
+//! Runs the scheduler with random jobs and results, and checks its promises after each step.
+
+use std::collections::{BTreeSet, HashSet};
+
+use inbox_core::{Message, MessageId, PendingMessage, PendingState};
+use proptest::prelude::*;
+use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+
+use super::*;
+use crate::engine::job::{DeliveryNumber, JobState, Origin, Parking};
+
+const LARGEST: usize = 40;
+
+fn job(source: Source, key: Option<usize>, bytes: usize, batch: usize) -> Job {
+    // Messages of the same size are copies.
+    let id = MessageId::new(format!("{key:?} {bytes}")).unwrap();
+    let message = Message::new(id, vec![0; bytes]);
+    let mut pending = PendingMessage::new("billing".try_into().unwrap(), message, PendingState::Waiting);
+    pending.ordering_key = key.map(|key| key.to_string());
+    let origin = match source {
+        Source::Broker => Origin::Broker(DeliveryNumber::default()),
+        Source::Store => Origin::Store,
+    };
+    JobState::new(pending, origin, batch)
+}
+
+fn options(batch: usize, concurrency: usize) -> Options {
+    Options {
+        batch,
+        concurrency,
+        prefetch_bytes: 200,
+        ..Options::default()
+    }
+}
+
+#[derive(Debug, Clone)]
+enum Action {
+    Add(Source, Option<usize>, usize),
+    Start,
+    /// Ends a running batch. The second number chooses the job to which the result applies.
+    Finish(usize, usize, Ending),
+    Wait,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Ending {
+    Done,
+    Split,
+    Alone,
+    Delay,
+    Fail,
+}
+
+fn action() -> impl Strategy<Value = Action> {
+    use Ending::{Alone, Delay, Done, Fail, Split};
+    let source = prop::sample::select(&[Source::Broker, Source::Store][..]);
+    let ending = prop::sample::select(&[Done, Done, Done, Split, Alone, Delay, Fail][..]);
+    prop_oneof![
+        6 => (source, prop::option::weighted(0.8, 0..5_usize), 0..LARGEST).prop_map(|(source, key, bytes)| Action::Add(source, key, bytes)),
+        3 => Just(Action::Start),
+        3 => (0..9_usize, 0..9_usize, ending).prop_map(|(batch, job, ending)| Action::Finish(batch, job, ending)),
+        1 => Just(Action::Wait),
+    ]
+}
+
+struct Model {
+    scheduler: Scheduler<()>,
+    options: Options,
+    now: Instant,
+    running: Vec<Batch>,
+    /// The jobs that have not left, by their arrival.
+    inside: BTreeMap<u64, (Source, Option<String>, Load)>,
+}
+
+impl Model {
+    fn add(&mut self, source: Source, key: Option<usize>, bytes: usize) {
+        let room = self.scheduler.room_with(source, 0);
+        if room.messages == 0 || room.bytes == 0 {
+            return;
+        }
+        let has_no_allowance = self.scheduler.delayed.is_empty();
+        let mut job = job(source, key, bytes, self.options.batch);
+        job.shard = key.unwrap_or(bytes) % 2;
+        let facts = (source, job.pending.ordering_key.clone(), Load::of(&job));
+        self.scheduler.add(job);
+        self.inside.insert(self.scheduler.arrivals, facts);
+
+        let held: Load = self
+            .inside
+            .values()
+            .filter(|job| job.0 == source)
+            .map(|job| job.2)
+            .sum();
+        assert_eq!(held, self.scheduler.held(source));
+        if has_no_allowance {
+            assert!(
+                held.messages <= self.scheduler.capacity[source].messages,
+                "memory is bounded"
+            );
+            assert!(held.bytes < self.options.prefetch_bytes + LARGEST, "memory is bounded");
+        }
+    }
+
+    fn start(&mut self) {
+        let Some(batch) = self.scheduler.next_batch(self.now) else {
+            return;
+        };
+        assert!((1..=self.options.batch).contains(&batch.jobs.len()));
+        let busy: HashSet<&str> = self
+            .running
+            .iter()
+            .flat_map(|batch| &batch.jobs)
+            .filter_map(|job| job.key())
+            .collect();
+        let claimed = self.running.iter().filter(|batch| batch.turn.source == Source::Broker);
+        let claimed: HashSet<_> = claimed
+            .flat_map(|batch| &batch.jobs)
+            .map(|job| job.message().id)
+            .collect();
+        let mut before = BTreeSet::new();
+        for job in &batch.jobs {
+            assert!(
+                self.options.batch == 1 || !claimed.contains(&job.message().id),
+                "a copy waits"
+            );
+            assert_eq!((Source::of(job), job.shard), (batch.turn.source, batch.turn.shard));
+            assert!(job.not_before.is_none_or(|time| time <= self.now));
+            if let Some(key) = job.key() {
+                assert!(!busy.contains(key), "no key is in two batches");
+                for (earlier, (source, other, _)) in self.inside.range(..job.arrival) {
+                    let is_related = *source == batch.turn.source && other.as_deref() == Some(key);
+                    assert!(!is_related || before.contains(earlier), "the order of a key is kept");
+                }
+            }
+            before.insert(job.arrival);
+        }
+        self.running.push(batch);
+        assert!(self.running.len() <= self.options.concurrency);
+        let all: Vec<&Job> = self.running.iter().flat_map(|batch| &batch.jobs).collect();
+        assert!(all.len() == 1 || all.iter().all(|job| job.company != Company::Alone));
+    }
+
+    fn finish(&mut self, batch: usize, job: usize, ending: Ending) {
+        if self.running.is_empty() {
+            return;
+        }
+        let Batch { mut jobs, turn } = self.running.remove(batch % self.running.len());
+        let chosen = job % jobs.len();
+        let mut finished = Finished::new(turn, Duration::from_millis(job as u64));
+        let mut left: Vec<u64> = Vec::new();
+        let mut blocked = None;
+        match (ending, finished.turn.source) {
+            (Ending::Done, _) => left.extend(jobs.drain(..).map(|job| job.arrival)),
+            (Ending::Split, _) => jobs[chosen].company = Company::AtMost(1),
+            (Ending::Alone, _) => jobs[chosen].company = Company::Alone,
+            (Ending::Delay, _) => jobs[chosen].not_before = Some(self.now + Duration::from_secs(1)),
+            (Ending::Fail, Source::Broker) => jobs[chosen].task = Task::Park(Parking::Dead),
+            (Ending::Fail, Source::Store) => {
+                let failed = jobs.remove(chosen);
+                left.push(failed.arrival);
+                blocked = failed.pending.ordering_key.clone().zip(Some(failed.arrival));
+                finished.unsettled.extend(Place::of(&failed));
+            }
+        }
+        finished.again = jobs;
+        left.extend(self.scheduler.finish(finished).iter().map(|job| job.arrival));
+        for arrival in left {
+            assert!(self.inside.remove(&arrival).is_some(), "a job leaves once");
+        }
+        if let Some((key, arrival)) = blocked {
+            let mut later = self.inside.range(arrival..);
+            assert!(!later.any(|(_, job)| job.0 == Source::Store && job.1.as_ref() == Some(&key)));
+        }
+    }
+
+    fn wait(&mut self) {
+        self.now += Duration::from_secs(1);
+        let draining = self.scheduler.draining();
+        self.scheduler.resume(draining);
+    }
+}
+
+#[test]
+fn promises_hold_for_random_jobs_and_results() {
+    let config = Config {
+        failure_persistence: None,
+        ..Config::default()
+    };
+    let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+    let cases = (1..6_usize, 1..5_usize, prop::collection::vec(action(), 0..300));
+    let result = runner.run(&cases, |(batch, concurrency, actions)| {
+        let options = options(batch, concurrency);
+        let mut model = Model {
+            scheduler: Scheduler::new(&options),
+            options,
+            now: Instant::now(),
+            running: Vec::new(),
+            inside: BTreeMap::new(),
+        };
+        for action in actions {
+            match action {
+                Action::Add(source, key, bytes) => model.add(source, key, bytes),
+                Action::Start => model.start(),
+                Action::Finish(batch, job, ending) => model.finish(batch, job, ending),
+                Action::Wait => model.wait(),
+            }
+        }
+        // The remaining jobs leave although new ones keep coming from both sources.
+        let last = model.scheduler.arrivals;
+        for round in 0..20 * model.inside.len() + 100 {
+            model.add(Source::Broker, Some(round % 5), 0);
+            model.add(Source::Store, None, 0);
+            model.wait();
+            model.start();
+            model.finish(0, 8, Ending::Done);
+        }
+        assert_eq!(model.inside.range(..=last).count(), 0, "nothing starves");
+        for _ in 0..=model.inside.len() {
+            model.start();
+            model.finish(0, 1, Ending::Done);
+            model.wait();
+        }
+        assert!(
+            model.inside.is_empty() && model.scheduler.keys.is_empty(),
+            "every job and key leaves"
+        );
+        Ok(())
+    });
+    result.unwrap();
+}
+
+#[test]
+fn slow_retries_get_half_of_the_time() {
+    let mut scheduler = Scheduler::new(&options(1, 1));
+    let mut time = BySource::<u64>::default();
+    for _ in 0..1_010 {
+        for source in [Source::Broker, Source::Store] {
+            scheduler.add(job(source, None, 0, 1));
+        }
+        let turn = scheduler.next_batch(Instant::now()).unwrap().turn;
+        let seconds = if turn.source == Source::Store { 100 } else { 1 };
+        time[turn.source] += seconds;
+        scheduler.finish(Finished::new(turn, Duration::from_secs(seconds)));
+    }
+    assert_eq!((time[Source::Broker], time[Source::Store]), (1_000, 1_000));
+}
+
+#[test]
+fn jobs_behind_a_delayed_one_are_limited() {
+    let mut scheduler = Scheduler::new(&options(1, 1));
+    let mut delayed = job(Source::Broker, Some(0), 0, 1);
+    delayed.not_before = Some(Instant::now() + Duration::from_secs(1));
+    scheduler.add(delayed);
+    for _ in 0..2 * DELAYED_ALLOWANCE.messages {
+        if scheduler.room_with(Source::Broker, 0).messages > 0 {
+            scheduler.add(job(Source::Broker, Some(0), 0, 1));
+        }
+    }
+    assert_eq!(scheduler.held(Source::Broker).messages, DELAYED_ALLOWANCE.messages + 2);
+}
+
+#[test]
+fn key_that_has_finished_during_a_take_runs_what_that_take_brings() {
+    let (mut scheduler, now) = (Scheduler::new(&options(1, 1)), Instant::now());
+    scheduler.add(job(Source::Store, Some(1), 1, 1));
+    let first = scheduler.next_batch(now).unwrap();
+    let before_take = scheduler.draining();
+    scheduler.finish(Finished::new(first.turn, Duration::ZERO));
+    scheduler.add(job(Source::Store, Some(1), 2, 1));
+    scheduler.resume(before_take);
+    assert!(scheduler.next_batch(now).is_none());
+    scheduler.resume_supplied();
+    assert!(scheduler.next_batch(now).is_some());
+}

@@ -1,0 +1,76 @@
+//! [`HeadStart`]: opens the next transaction of a busy consumer while the previous one commits.
+//!
+//! Getting a connection and beginning take two of a message's five round trips, and a commit mostly waits for the disk.
+//! Nothing is claimed early, so handlers still see all earlier commits.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use inbox_core::for_consumers::roll_back;
+use inbox_core::{Result, Transactions};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
+
+use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
+
+/// A transaction that no worker takes in this time is rolled back, because others may need its connection.
+const LIFETIME: Duration = Duration::from_millis(50);
+
+/// Where a worker waits for the transaction.
+type Taker = oneshot::Sender<Result<AnyTx>>;
+
+pub(crate) struct HeadStart {
+    is_wanted: AtomicBool,
+    commits: Notify,
+    /// Set from the moment that a transaction begins. At most one worker can accept it.
+    offer: Mutex<Option<oneshot::Sender<Taker>>>,
+}
+
+impl HeadStart {
+    pub(super) fn new() -> Self {
+        Self {
+            is_wanted: AtomicBool::new(false),
+            commits: Notify::new(),
+            offer: Mutex::new(None),
+        }
+    }
+
+    /// Says whether a batch starts as soon as a worker has finished.
+    pub(crate) fn set_wanted(&self, is_wanted: bool) {
+        self.is_wanted.store(is_wanted, Ordering::Relaxed);
+    }
+
+    /// Says that a worker is about to commit.
+    pub(super) fn committing(&self) {
+        if self.is_wanted.load(Ordering::Relaxed) {
+            self.commits.notify_waiters();
+        }
+    }
+
+    /// Returns the transaction that has begun early, if there is one.
+    pub(crate) async fn take(&self) -> Option<Result<AnyTx>> {
+        let offer = self.offer.lock().take()?;
+        let (taker, tx) = oneshot::channel();
+        offer.send(taker).ok()?;
+        tx.await.ok()
+    }
+
+    /// Begins and offers transactions, in an endless loop.
+    pub(crate) async fn keep_offering(&self, inbox: &AnyInbox) {
+        loop {
+            self.commits.notified().await;
+            let (offer, taker) = oneshot::channel();
+            *self.offer.lock() = Some(offer);
+            let tx = with_store_timeout(inbox, inbox.store().begin()).await;
+            let taker = timeout(LIFETIME, taker).await;
+            let unused = match taker {
+                Ok(Ok(taker)) => taker.send(tx).err(),
+                _ => Some(tx),
+            };
+            if let Some(Ok(tx)) = unused {
+                let _ = roll_back(inbox, tx).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! [`Leases`]: renews the leases on the messages that the consumer has taken from one store.
+
+use std::collections::hash_map::Entry;
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use foldhash::HashMap;
+use inbox_core::{Lease, MessageId, Result, Transactions, for_consumers};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use crate::engine::store::AnyInbox;
+
+pub(crate) struct Leases {
+    inbox: AnyInbox,
+    duration: Duration,
+    held: Mutex<HashMap<MessageId, Held>>,
+    /// Wakes those that wait for the loss of a lease.
+    changed: Notify,
+}
+
+struct Held {
+    lease: Lease,
+    ends: Instant,
+}
+
+impl Leases {
+    pub(crate) fn new(inbox: AnyInbox, duration: Duration) -> Self {
+        Self {
+            inbox,
+            duration,
+            held: Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Renews leases from now on, instead of earlier ones on the same messages.
+    pub(crate) fn hold(&self, leases: impl Iterator<Item = Lease>) {
+        let (ends, mut held) = (Instant::now() + self.duration, self.held.lock());
+        for lease in leases {
+            if held.insert(lease.id, Held { lease, ends }).is_some() {
+                self.changed.notify_waiters();
+            }
+        }
+    }
+
+    /// Stops renewing a lease.
+    pub(crate) fn forget(&self, lease: Lease) {
+        match self.held.lock().entry(lease.id) {
+            Entry::Occupied(held) if held.get().lease == lease => drop(held.remove()),
+            _ => {}
+        }
+    }
+
+    /// Returns when a lease ends, or `None` if another consumer may have the message already.
+    pub(crate) fn ends(&self, lease: Lease, now: Instant) -> Option<Instant> {
+        let held = self.held.lock();
+        let held = held.get(&lease.id)?;
+        (held.lease == lease && now < held.ends).then_some(held.ends)
+    }
+
+    /// Waits until another consumer may have the message.
+    pub(crate) async fn lost(&self, lease: Lease) {
+        loop {
+            let changed = self.changed.notified();
+            let Some(ends) = self.ends(lease, Instant::now()) else {
+                return;
+            };
+            let _ = timeout_at(ends, changed).await;
+        }
+    }
+
+    /// Renews the leases until `stop`, and then releases them.
+    pub(crate) async fn keep_renewing(self: Arc<Self>, stop: CancellationToken) {
+        stop.run_until_cancelled(async {
+            loop {
+                sleep((self.duration / 3).max(Duration::from_millis(1))).await;
+                if let Ok(Err(error)) = timeout(self.duration, self.renew()).await {
+                    tracing::debug!(%error, "cannot renew leases; trying again");
+                }
+            }
+        })
+        .await;
+        let leases: Vec<Lease> = mem::take(&mut *self.held.lock())
+            .values()
+            .map(|held| held.lease)
+            .collect();
+        if !leases.is_empty() {
+            if let Err(error) = for_consumers::release(&self.inbox, &leases).await {
+                tracing::debug!(%error, "cannot release leases; they will expire");
+            }
+        }
+    }
+
+    /// Renews the leases if one has expired, as after an outage. Otherwise, the consumer would take its own messages again,
+    /// which costs them an attempt.
+    pub(crate) async fn renew_if_expired(&self) -> Result<()> {
+        let now = Instant::now();
+        let has_expired = self.held.lock().values().any(|held| held.ends <= now);
+        if has_expired { self.renew().await } else { Ok(()) }
+    }
+
+    async fn renew(&self) -> Result<()> {
+        let mut leases: Vec<Lease> = self.held.lock().values().map(|held| held.lease).collect();
+        // Stores lock the messages in this order.
+        leases.sort_unstable_by_key(|lease| lease.id);
+        let Some(store) = self.inbox.store().pending().filter(|_| !leases.is_empty()) else {
+            return Ok(());
+        };
+        let asked = Instant::now();
+        let valid = store.renew_batch(self.inbox.group(), &leases, self.duration).await?;
+        for (lease, is_valid) in leases.into_iter().zip(valid) {
+            if !is_valid {
+                self.forget(lease);
+            } else if let Some(held) = self.held.lock().get_mut(&lease.id).filter(|held| held.lease == lease) {
+                held.ends = asked + self.duration;
+            }
+        }
+        self.changed.notify_waiters();
+        Ok(())
+    }
+}

@@ -1,0 +1,157 @@
+//! [`Parts`]: what the sources and the workers of a running consumer share.
+
+pub(crate) mod commits;
+mod leases;
+pub(crate) mod limiter;
+mod take_limit;
+pub(crate) mod throttle;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use inbox_core::store::internal::{AnyUpkeep, fitting};
+use inbox_core::{Error, ErrorKind, Inbox, PendingMessage, Result, Transactions};
+use tokio_util::sync::CancellationToken;
+
+use self::take_limit::Ceiling;
+use self::throttle::Throttle;
+use crate::broker::erased::AnyBroker;
+use crate::engine::acks::Acknowledger;
+use crate::engine::counts::LiveCounts;
+use crate::engine::options::Options;
+use crate::engine::outage::{BrokerHealth, StoreHealth};
+use crate::engine::shared::commits::Commits;
+use crate::engine::shared::leases::Leases;
+use crate::engine::shared::limiter::Limiter;
+use crate::engine::status::LiveStatus;
+use crate::engine::store::AnyInbox;
+
+pub(crate) struct Parts {
+    pub(crate) options: Options,
+    pub(crate) broker: Arc<AnyBroker>,
+    pub(crate) acks: Arc<Acknowledger>,
+    /// At least one.
+    pub(crate) shards: Vec<Shard>,
+    pub(crate) commits: Commits,
+    pub(crate) broker_health: Arc<BrokerHealth>,
+    /// `None` if nothing is limited.
+    pub(crate) limits: Option<Arc<dyn Limiter>>,
+    /// Fails if a message from the store is not meant for this consumer, which then stops.
+    pub(crate) check_taken: fn(&PendingMessage) -> Result<()>,
+    pub(crate) counts: LiveCounts,
+    pub(crate) status: LiveStatus,
+    /// Cancelled when the shutdown begins.
+    pub(crate) shutdown: CancellationToken,
+}
+
+pub(crate) struct Shard {
+    pub(crate) inbox: AnyInbox,
+    /// Only a consumer with a retention has this, because no other requires it of its store.
+    pub(crate) upkeep: Option<Inbox<AnyUpkeep>>,
+    pub(crate) leases: Arc<Leases>,
+    pub(crate) ceiling: Ceiling,
+    pub(crate) health: Arc<StoreHealth>,
+    pub(crate) pause: Arc<Pause>,
+    pub(crate) throttle: Throttle,
+    start: Latch,
+}
+
+/// Whether an operator has paused the group in a shard.
+#[derive(Default)]
+pub(crate) struct Pause(AtomicBool);
+
+impl Pause {
+    pub(crate) fn is_on(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set(&self, is_on: bool) -> bool {
+        self.0.swap(is_on, Ordering::Relaxed)
+    }
+}
+
+/// See the same fields of [`Shard`].
+pub(crate) struct ShardStore {
+    pub(crate) inbox: AnyInbox,
+    pub(crate) upkeep: Option<Inbox<AnyUpkeep>>,
+}
+
+impl Shard {
+    /// Makes the shard available.
+    pub(crate) fn set_started(&self) {
+        self.health.started();
+        self.start.open();
+    }
+
+    /// Waits until the store has passed the checks at the start.
+    pub(crate) fn started(&self) -> impl Future<Output = ()> + use<> {
+        self.start.opened()
+    }
+}
+
+/// Lets tasks wait for something that happens once. A `watch` would wake them in a random order that no simulation could repeat.
+#[derive(Default)]
+struct Latch(CancellationToken);
+
+impl Latch {
+    fn open(&self) {
+        self.0.cancel();
+    }
+
+    fn opened(&self) -> impl Future<Output = ()> + use<> {
+        self.0.clone().cancelled_owned()
+    }
+}
+
+impl Parts {
+    pub(crate) fn new(
+        broker: Arc<AnyBroker>,
+        stores: Vec<ShardStore>,
+        mut options: Options,
+        counts: LiveCounts,
+        status: LiveStatus,
+    ) -> Result<Self> {
+        let Some(group) = stores.first().map(|store| store.inbox.group().clone()) else {
+            return Err(Error::new(
+                ErrorKind::InvalidInput,
+                "the consumer has no inbox; pass at least one to `sharded`",
+            ));
+        };
+        for ShardStore { inbox, .. } in &stores {
+            options.batch = fitting(inbox.store(), options.batch);
+        }
+        let shutdown = CancellationToken::new();
+        let shard = |ShardStore { inbox, upkeep }| Shard {
+            leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
+            ceiling: Ceiling::new(&options),
+            health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
+            pause: Arc::default(),
+            throttle: Throttle::new(&options),
+            start: Latch::default(),
+            inbox,
+            upkeep,
+        };
+        Ok(Self {
+            limits: None,
+            check_taken: |_| Ok(()),
+            acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
+            shards: stores.into_iter().map(shard).collect(),
+            commits: Commits::new(),
+            broker_health: Arc::new(BrokerHealth::new(group)),
+            options,
+            broker,
+            counts,
+            status,
+            shutdown,
+        })
+    }
+
+    pub(crate) fn inboxes(&self) -> Vec<AnyInbox> {
+        self.shards.iter().map(|shard| shard.inbox.clone()).collect()
+    }
+
+    pub(crate) fn keeps_pending(&self) -> bool {
+        self.shards.iter().all(|shard| shard.inbox.store().pending().is_some())
+    }
+}

@@ -1,0 +1,29 @@
+//! [`AgeCheck`]: notices deliveries whose records may have been purged.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::Message;
+
+/// Warns once of a message that no checkpoint covers, and that is older than the records. Such a message
+/// still runs, because it looks the same as one from a long backlog.
+pub(crate) struct AgeCheck(Option<Duration>);
+
+impl AgeCheck {
+    pub(crate) const fn new(retention: Option<Duration>) -> Self {
+        Self(retention)
+    }
+
+    pub(crate) fn look_at(&mut self, message: &Message) {
+        let age = || SystemTime::now().duration_since(message.published_at?).ok();
+        if let Some(retention) = self.0.take_if(|retention| age() > Some(*retention)) {
+            tracing::warn!(
+                message_id = message.original_id,
+                origin = message.origin,
+                ?retention,
+                "the broker delivers messages that are older than the retention, so their effects can be repeated; unless \
+                 this is a backlog that the group has never had, stop the consumer and move the subscription forward, and keep \
+                 records for longer than the broker keeps messages"
+            );
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! [`BrokerSource`]: fetches deliveries from the broker, and turns them into jobs.
+
+use std::future::poll_fn;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use inbox_core::{Error, PendingMessage, PendingState, Result};
+use tokio::time::{Instant, sleep_until};
+
+use super::age_check::AgeCheck;
+use super::gate::{Gate, GateEvent};
+use crate::broker::erased::AnyReceipt;
+use crate::broker::{Broker, DeliveryOrder, FetchLimit, Fetched};
+use crate::engine::acks::Reply;
+use crate::engine::acks::sightings::Sighting;
+use crate::engine::job::{Company, DeliveryNumber, Job, JobState, Origin, Parking, Task};
+use crate::engine::options::Sources;
+use crate::engine::scheduler::{Scheduler, Source};
+use crate::engine::shared::Parts;
+use crate::engine::source::sharding::{check_switch, shard_of};
+use crate::panics::without_panic;
+
+/// A message with more deliveries than this may have crashed its process each time.
+const TRUSTED_DELIVERIES: u32 = 2;
+
+/// The shortest time between two fetches if the broker has no messages.
+const IDLE_PAUSE: Duration = Duration::from_millis(50);
+
+/// The time between two fetches if the broker is unavailable.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+
+/// A look ahead is filled in about this many requests.
+const LOOK_AHEAD_FETCHES: usize = 16;
+
+type Deliveries = Vec<Fetched<AnyReceipt>>;
+
+pub(crate) struct BrokerSource<'p> {
+    parts: &'p Parts,
+    order: DeliveryOrder,
+    age_check: AgeCheck,
+    gate: Box<dyn Gate>,
+    /// At most one.
+    fetch: FuturesUnordered<BoxFuture<'p, Result<Deliveries>>>,
+}
+
+pub(crate) enum Event {
+    Fetched(Deliveries),
+    Gate(GateEvent),
+    /// There may be room for another fetch.
+    Room,
+}
+
+impl<'p> BrokerSource<'p> {
+    pub(crate) fn new(parts: &'p Parts, order: DeliveryOrder, gate: Box<dyn Gate>) -> Self {
+        Self {
+            parts,
+            order,
+            age_check: AgeCheck::new(parts.options.retention),
+            gate,
+            fetch: FuturesUnordered::new(),
+        }
+    }
+
+    /// Asks the broker for messages if there is room.
+    pub(crate) fn ask(&mut self, scheduler: &Scheduler, is_active: bool) {
+        if self.parts.options.sources == Sources::Store || !self.fetch.is_empty() {
+            return;
+        }
+        match self.limit(scheduler).filter(|_| is_active) {
+            Some(limit) => self.fetch.push(Box::pin(fetch(self.parts, limit))),
+            None => self.parts.broker_health.is_not_fetching(),
+        }
+    }
+
+    /// Waits for the next event. After the shutdown has begun, that is only the answer to an open fetch. Cancel safe.
+    pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event>> {
+        tokio::select! {
+            biased;
+            Some(fetched) = self.fetch.next() => Some(fetched.map(Event::Fetched)),
+            Some(event) = poll_fn(|context| self.gate.poll_event(context)), if is_running => Some(event.map(Event::Gate)),
+            () = self.parts.acks.drained(), if is_running => Some(Ok(Event::Room)),
+            () = self.parts.commits.begun(), if is_running => Some(Ok(Event::Room)),
+            else => None,
+        }
+    }
+
+    /// Gives new jobs to the scheduler. An error stops the consumer.
+    pub(crate) fn receive(&mut self, event: Event, scheduler: &mut Scheduler) -> Result<()> {
+        match event {
+            Event::Fetched(deliveries) => {
+                let checked = deliveries.iter().try_for_each(|fetched| self.check(fetched));
+                // After an error, the shutdown returns them to the broker.
+                self.admit(deliveries, scheduler);
+                checked?;
+            }
+            Event::Gate(GateEvent::Released { passed, skipped }) => {
+                self.pass(passed, scheduler);
+                self.skip(skipped);
+            }
+            Event::Gate(GateEvent::Lost(messages)) => {
+                let parts = self.parts;
+                for (mut fetched, acked) in messages {
+                    self.check(&fetched)?;
+                    fetched.is_out_of_order &= parts.options.ordering_key.is_some();
+                    scheduler.add(job(parts, &self.order, fetched, |_| parts.acks.open_reread(acked)));
+                }
+            }
+            Event::Gate(GateEvent::Ready) | Event::Room => {}
+        }
+        Ok(())
+    }
+
+    fn check<R>(&self, fetched: &Fetched<R>) -> Result<()> {
+        check_switch(self.parts.options.shard.as_ref(), self.parts.shards.len(), fetched)
+    }
+
+    fn admit(&mut self, deliveries: Deliveries, scheduler: &mut Scheduler) {
+        let parts = self.parts;
+        let arrived_at = self.gate.wants_sightings().then(Instant::now);
+        let jobs = deliveries.into_iter().map(|mut fetched| {
+            let sighting = arrived_at.and_then(|time| Sighting::of(&fetched, time));
+            let position = fetched.position.take();
+            (
+                position,
+                job(parts, &self.order, fetched, |receipt| {
+                    parts.acks.open(receipt, sighting)
+                }),
+            )
+        });
+        let passed = self.gate.admit(jobs.collect());
+        self.pass(passed, scheduler);
+    }
+
+    /// Schedules deliveries that no checkpoint covers. So only their records could keep them from running twice.
+    fn pass(&mut self, jobs: Vec<Job>, scheduler: &mut Scheduler) {
+        for job in jobs {
+            self.age_check.look_at(job.message());
+            scheduler.add(job);
+        }
+    }
+
+    /// Acknowledges the messages of a replay.
+    fn skip(&self, jobs: Vec<Job>) {
+        let acks = jobs.into_iter().filter_map(|job| {
+            self.parts.counts.skipped(&job);
+            let Origin::Broker(delivery) = job.origin else {
+                return None;
+            };
+            Some((delivery, Reply::Ack, job.span))
+        });
+        self.parts.acks.reply(acks.collect());
+    }
+
+    /// Returns how much to fetch now, or `None` if a request is not worth its round trip yet.
+    fn limit(&self, scheduler: &Scheduler) -> Option<FetchLimit> {
+        let Parts {
+            options,
+            shards,
+            commits,
+            acks,
+            ..
+        } = self.parts;
+        let held = self.gate.load();
+        let room_with = |more| {
+            let mut room = scheduler.room_with(Source::Broker, more);
+            room -= held;
+            room
+        };
+        let room = room_with(commits.messages().min(options.early_fetch()));
+        let (enough, look_ahead) = match scheduler.idle_workers() {
+            0 => (
+                options.batch.max(options.prefetch() / 2).min(options.prefetch()).max(1),
+                0,
+            ),
+            _ => (1, options.look_ahead()),
+        };
+        let wanted = if room.messages >= enough {
+            room.messages.min(options.batch.max(options.prefetch()))
+        } else {
+            // Only messages with other keys can give the idle workers something to do.
+            room_with(look_ahead).messages.min(look_ahead / LOOK_AHEAD_FETCHES)
+        };
+        let messages = wanted.max(self.gate.room_for_replay());
+        let available = || (0..shards.len()).filter(|shard| shards[*shard].health.is_available());
+        let has_store = || available().next().is_some() && available().all(|shard| self.gate.is_ready(shard));
+        let is_wanted = messages > 0 && room.bytes > options.prefetch_bytes / 8;
+        (is_wanted && has_store() && acks.has_room()).then(|| FetchLimit::new(messages, room.bytes))
+    }
+}
+
+/// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.
+async fn fetch(parts: &Parts, limit: FetchLimit) -> Result<Deliveries> {
+    let started = Instant::now();
+    let pause = match parts
+        .broker_health
+        .watch_fetch(parts.broker.fetch_within(limit))
+        .await?
+    {
+        Some(fetched) if fetched.is_empty() => IDLE_PAUSE,
+        Some(fetched) => return Ok(fetched),
+        None => OUTAGE_PAUSE,
+    };
+    parts.shutdown.run_until_cancelled(sleep_until(started + pause)).await;
+    Ok(Vec::new())
+}
+
+/// Turns a message into a job. `open` gives its receipt to the acknowledger.
+fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl FnOnce(R) -> DeliveryNumber) -> Job {
+    let options = &parts.options;
+    let mut message = fetched.message;
+    // A store that keeps pending messages counts the attempts. With any other store, use the broker's count.
+    message.attempt = if parts.keeps_pending() { 1 } else { fetched.deliveries };
+    let key = options
+        .ordering_key
+        .as_ref()
+        .map(|key| without_panic(|| key.0(&message)))
+        .transpose();
+    let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);
+    let invalid = key.as_ref().err().or(shard.as_ref().err()).cloned().or(fetched.invalid);
+
+    let shard = shard.unwrap_or_default();
+    let mut pending = PendingMessage::new(
+        parts.shards[shard].inbox.group().clone(),
+        message,
+        PendingState::Waiting,
+    );
+    pending.ordering_key = key.unwrap_or_default().flatten();
+    pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
+    let mut job = JobState::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
+    job.shard = shard;
+    job.aliases = fetched.aliases;
+    job.policy = options.policy_of(job.message());
+
+    let is_suspect = fetched.is_suspect || fetched.deliveries > TRUSTED_DELIVERIES;
+    match invalid {
+        Some(error) => job.task = Task::Fail(Error::poison(error)),
+        None if is_suspect && parts.keeps_pending() => job.task = Task::Park(Parking::Suspect),
+        None if is_suspect => job.company = Company::Alone,
+        None if options.is_leased() => job.task = Task::Park(Parking::Unattempted),
+        None => {}
+    }
+    if fetched.is_out_of_order {
+        parts.counts.out_of_order(
+            &job,
+            "the broker did not deliver an earlier message, or the database has lost this one",
+        );
+    } else if job.key().is_some() && *order == DeliveryOrder::Unknown && (is_suspect || fetched.deliveries > 1) {
+        parts.counts.out_of_order(
+            &job,
+            "it is a redelivery, and this broker does not hold later messages back",
+        );
+    }
+    job
+}

@@ -1,0 +1,138 @@
+//! [`Election`]: of the ordered consumers that share a subscription, one is active, and the others stand by.
+//!
+//! The order does not depend on this lease, so a consumer that loses it can finish the messages that it has. The lease
+//! only stops consumers from waiting for each other's deliveries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Acquired, ConsumerGroup, ErrorKind, Key, MessageId, Pending, Result, Transactions};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::engine::outage::{BrokerHealth, StoreHealth, ends_run};
+use crate::engine::shared::Shard;
+use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
+
+/// How often a consumer that stands by asks for the lease.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+const SHORTEST_LEASE: Duration = Duration::from_secs(1);
+const LONGEST_LEASE: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// The store has not answered yet.
+    Undecided,
+    Active,
+    StandingBy,
+}
+
+pub(crate) struct Election {
+    inbox: AnyInbox,
+    health: Arc<StoreHealth>,
+    key: Key,
+    lease: Duration,
+    /// The fencing token, while this consumer is active.
+    token: Option<i64>,
+}
+
+impl Election {
+    pub(crate) fn new(shard: &Shard, subscription: &str, ack_deadline: Option<Duration>) -> Result<Self> {
+        let inbox = shard.inbox.clone();
+        let id = MessageId::from_parts([inbox.group().as_str(), subscription])?;
+        Ok(Self {
+            inbox,
+            health: Arc::clone(&shard.health),
+            key: Key::new(ConsumerGroup::internal(), id),
+            lease: ack_deadline
+                .unwrap_or(LONGEST_LEASE)
+                .clamp(SHORTEST_LEASE, LONGEST_LEASE),
+            token: None,
+        })
+    }
+
+    /// Keeps `role` up to date until `stop` or a permanent error, and then makes way for another consumer.
+    pub(crate) async fn run(
+        mut self,
+        role: watch::Sender<Result<Role>>,
+        broker: Arc<BrokerHealth>,
+        stop: CancellationToken,
+    ) {
+        let inbox = self.inbox.clone();
+        let Some(store) = inbox.store().pending() else { return };
+        let (mut has_worked, mut outage) = (false, None);
+        let mut active_since = Instant::now();
+        while !stop.is_cancelled() {
+            if self.token.is_some() && broker.fetch_outage().min(active_since.elapsed()) > self.lease {
+                tracing::warn!(group = %inbox.group(), "the broker does not answer; making way for another consumer");
+                drop(role.send_replace(Ok(Role::StandingBy)));
+                self.resign(store).await;
+                stop.run_until_cancelled(sleep(3 * POLL_INTERVAL)).await;
+                continue;
+            }
+            let request = Box::pin(with_store_timeout(&inbox, self.acquire_or_renew(store)));
+            let answer = self.health.watch(request, &mut outage).await;
+            match answer {
+                Ok(token) => {
+                    has_worked = true;
+                    if self.token.is_none() {
+                        active_since = Instant::now();
+                    }
+                    self.token = token;
+                    let now = if token.is_some() {
+                        Role::Active
+                    } else {
+                        Role::StandingBy
+                    };
+                    log_change(inbox.group(), role.send_replace(Ok(now)).unwrap_or(now), now);
+                }
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                Err(error) if !ends_run(&error, has_worked) => outage = Some(self.health.failed(&error)),
+                Err(error) => {
+                    drop(role.send_replace(Err(error)));
+                    break;
+                }
+            }
+            let pause = if self.token.is_some() {
+                self.lease / 3
+            } else {
+                POLL_INTERVAL
+            };
+            stop.run_until_cancelled(sleep(pause)).await;
+        }
+        self.resign(store).await;
+    }
+
+    async fn acquire_or_renew(&self, store: &dyn Pending<Tx = AnyTx>) -> Result<Option<i64>> {
+        if let Some(token) = self.token {
+            return Ok(store.renew(&self.key, token, self.lease).await?.then_some(token));
+        }
+        Ok(match store.acquire(&self.key, self.lease).await? {
+            Acquired::Leased(lease) => Some(lease.token),
+            Acquired::InFlight(_) | Acquired::Duplicate(_) => None,
+        })
+    }
+
+    async fn resign(&mut self, store: &dyn Pending<Tx = AnyTx>) {
+        let Some(token) = self.token.take() else { return };
+        let delete = async {
+            let mut tx = self.inbox.store().begin().await?;
+            store.settle(&mut tx, &self.key, token).await?;
+            self.inbox.store().commit(tx).await
+        };
+        if let Err(error) = with_store_timeout(&self.inbox, delete).await {
+            tracing::debug!(%error, "cannot end the lease of the active consumer; it will expire");
+        }
+    }
+}
+
+fn log_change(group: &ConsumerGroup, before: Role, now: Role) {
+    match (before, now) {
+        (Role::Undecided, Role::StandingBy) => tracing::info!(%group, "another consumer is active; standing by"),
+        (Role::Active, Role::StandingBy) => tracing::warn!(%group, "another consumer has taken over; standing by"),
+        (Role::StandingBy, Role::Active) => tracing::info!(%group, "this consumer is active now"),
+        _ => {}
+    }
+}

@@ -1,0 +1,115 @@
+//! The requests of a [`StoreSource`](super::StoreSource).
+
+use std::time::Duration;
+
+use inbox_core::{Lease, PendingMessage, Result, Take, Transactions, for_consumers};
+use tokio::time::{Instant, sleep};
+
+use crate::engine::shared::{Parts, Shard};
+use crate::engine::store::{AnyInbox, with_store_timeout};
+
+/// The pause before listening again grows between these limits.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(500);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+/// Due messages of one shard.
+#[derive(Default)]
+pub(crate) struct Taken {
+    pub(super) shard: usize,
+    pub(super) messages: Vec<PendingMessage>,
+    /// The shards that have failed. Nobody waits for them yet.
+    pub(super) failed: Vec<usize>,
+}
+
+/// Asks one shard after another until one has due messages.
+pub(super) async fn take(parts: &Parts, shards: Vec<usize>, take: Take) -> Result<Taken> {
+    let mut taken = Taken::default();
+    for shard in shards {
+        match request(&parts.shards[shard], take).await {
+            Ok(messages) if messages.is_empty() => {}
+            Ok(messages) => {
+                (taken.shard, taken.messages) = (shard, hold(parts, shard, messages)?);
+                break;
+            }
+            Err(_) => taken.failed.push(shard),
+        }
+    }
+    Ok(taken)
+}
+
+/// Asks one shard until it answers.
+pub(super) async fn take_after_outage(parts: &Parts, shard: usize, take: Take) -> Result<Taken> {
+    let store = &parts.shards[shard];
+    // A pause can begin during the outage.
+    let request = || async move {
+        if store.pause.is_on() {
+            Ok(Vec::new())
+        } else {
+            request(store, take).await
+        }
+    };
+    let messages = store.health.ask(request).await?;
+    Ok(Taken {
+        shard,
+        messages: hold(parts, shard, messages)?,
+        failed: Vec::new(),
+    })
+}
+
+async fn request(shard: &Shard, mut take: Take) -> Result<Vec<PendingMessage>> {
+    let inbox = &shard.inbox;
+    let Some(store) = inbox.store().pending() else {
+        return Ok(Vec::new());
+    };
+    take.limit = shard.ceiling.limit(take.limit);
+    let request = async {
+        shard.leases.renew_if_expired().await?;
+        store.take_batch(inbox.group(), take).await
+    };
+    let began = Instant::now();
+    let answer = with_store_timeout(inbox, request).await;
+    match &answer {
+        Ok(messages) => shard.ceiling.answered(messages.len(), began.elapsed()),
+        Err(_) => shard.ceiling.failed(take.limit, began.elapsed()),
+    }
+    answer
+}
+
+/// Keeps the leases of taken messages. If they belong to a relay, the error stops the consumer, which releases them.
+fn hold(parts: &Parts, shard: usize, messages: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
+    let leases = messages.iter().map(|pending| pending.message.lease());
+    parts.shards[shard].leases.hold(leases);
+    messages.iter().try_for_each(parts.check_taken)?;
+    Ok(messages)
+}
+
+/// Returns messages to the store without counting their attempts.
+pub(crate) async fn release(shard: &Shard, leases: Vec<Lease>) -> Result<()> {
+    shard
+        .health
+        .ask(|| for_consumers::release(&shard.inbox, &leases))
+        .await?;
+    for lease in leases {
+        shard.leases.forget(lease);
+    }
+    Ok(())
+}
+
+/// Turns the store's hints of other processes' messages into wake-ups, for as long as it can listen.
+pub(crate) async fn keep_listening(inbox: AnyInbox) {
+    let Some(store) = inbox.store().pending() else { return };
+    let mut pause = SHORTEST_PAUSE;
+    loop {
+        let began = Instant::now();
+        let Err(error) = store.listen(inbox.group(), &|| inbox.wake_consumers()).await else {
+            return;
+        };
+        tracing::debug!(%error, "cannot listen for new messages; polling meanwhile");
+        pause = if began.elapsed() > LONGEST_PAUSE {
+            SHORTEST_PAUSE
+        } else {
+            LONGEST_PAUSE.min(2 * pause)
+        };
+        sleep(pause).await;
+    }
+}

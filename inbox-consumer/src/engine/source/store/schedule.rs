@@ -1,0 +1,145 @@
+//! [`Schedule`]: when it is worth asking the store for messages. It does no I/O and reads no clock.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use inbox_core::for_consumers::Wakeup;
+use tokio::time::Instant;
+
+use crate::engine::options::YEAR;
+use crate::engine::worker::Outlook;
+
+/// About the time from an enqueued message to its commit, if nothing else happens in between.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(3);
+
+/// If only polls find the messages, there are this many between two finds. So they cost nothing when nothing comes.
+const POLLS_PER_FIND: u32 = 10;
+
+const MOST_DUE_TIMES: usize = 256;
+
+/// Why the store is asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    Poll,
+    Hint,
+}
+
+/// What follows from the last take.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Next {
+    /// It was empty. The next is at this time, or earlier after a hint.
+    Poll(Instant),
+    /// It had one message, after an empty take. Most likely there is no other, and a take beside it would delay its
+    /// handler. So the next is at this time, or earlier after a hint.
+    AfterLoneMessage(Instant),
+    /// It had some messages, so there may be more.
+    Now,
+    /// It had a suspect. If that crashes the process, other taken messages would lose an attempt.
+    AfterSuspect,
+}
+
+pub(super) struct Schedule {
+    interval: Duration,
+    next: Next,
+    due: BTreeSet<Instant>,
+    quiet_until: Option<Instant>,
+    /// The take that the last wake-up has asked for.
+    woken_for: Option<Instant>,
+    last_wakeup: Option<Instant>,
+    /// When a poll has last found messages, and how long after the find before it.
+    last_find: Option<(Instant, Duration)>,
+}
+
+impl Schedule {
+    pub(super) const fn new(interval: Duration) -> Self {
+        Self {
+            interval,
+            next: Next::Now,
+            due: BTreeSet::new(),
+            quiet_until: None,
+            woken_for: None,
+            last_wakeup: None,
+            last_find: None,
+        }
+    }
+
+    /// Returns whether nothing says that a message is due.
+    pub(super) fn only_polls(&self, now: Instant) -> bool {
+        matches!(self.next, Next::Poll(_)) && self.woken_for.is_none() && self.due.first().is_none_or(|due| now < *due)
+    }
+
+    /// Returns the time of the next take, or `None` if that waits until the consumer has no messages from the store.
+    pub(super) fn next_take(&self, has_messages: bool, now: Instant) -> Option<(Instant, Cause)> {
+        let after_quiet = |time: Instant| self.quiet_until.map_or(time, |end| end.max(time));
+        let (latest, cause) = match self.next {
+            Next::AfterSuspect if has_messages => return None,
+            Next::AfterSuspect | Next::Now => return Some((now, Cause::Hint)),
+            Next::AfterLoneMessage(time) => (time, Cause::Hint),
+            Next::Poll(poll) => (after_quiet(poll), Cause::Poll),
+        };
+        let hint = self
+            .due
+            .first()
+            .copied()
+            .map(after_quiet)
+            .into_iter()
+            .chain(self.woken_for)
+            .min();
+        Some(match hint {
+            Some(hint) if hint <= latest.max(now) => (hint, Cause::Hint),
+            _ => (latest, cause),
+        })
+    }
+
+    /// Notes that a take begins.
+    pub(super) fn taking(&mut self, now: Instant) {
+        self.due.retain(|time| now < *time);
+        self.woken_for.take_if(|time| *time <= now);
+    }
+
+    /// Notes the number of messages in an answer.
+    pub(super) fn answered(&mut self, cause: Cause, messages: usize, now: Instant) {
+        if cause == Cause::Poll && messages > 0 {
+            self.last_find = Some((now, self.last_find.map_or(YEAR, |(last, _)| now - last)));
+        }
+        self.next = match (messages, self.next) {
+            (0, _) => Next::Poll(now + self.pause(now)),
+            (1, Next::Poll(_)) => Next::AfterLoneMessage(now + SHORTEST_PAUSE),
+            _ => Next::Now,
+        };
+    }
+
+    pub(super) const fn wait_for_suspect(&mut self) {
+        self.next = Next::AfterSuspect;
+    }
+
+    pub(super) fn learn(&mut self, outlook: Outlook, now: Instant) {
+        for delay in outlook.due {
+            self.due.insert(now + delay.min(YEAR));
+            if self.due.len() > MOST_DUE_TIMES {
+                self.due.pop_last();
+            }
+        }
+        if let Some(quiet) = outlook.quiet {
+            self.quiet_until = Some(now + quiet);
+        }
+    }
+
+    pub(super) fn wake(&mut self, wakeup: Wakeup, now: Instant) {
+        let time = match wakeup {
+            Wakeup::Enqueued => now + SHORTEST_PAUSE,
+            Wakeup::Committed => now,
+        };
+        self.woken_for = Some(self.woken_for.map_or(time, |earlier| earlier.min(time)));
+        self.last_wakeup = Some(now);
+    }
+
+    /// Returns the pause after the store had nothing. It is short after a wake-up, because the commit may still follow, and
+    /// while messages keep arriving without one.
+    fn pause(&self, now: Instant) -> Duration {
+        let after_wakeup = self.last_wakeup.map(|wakeup| 3 * (now - wakeup));
+        let after_find = self.last_find.map(|(last, gap)| gap.max(now - last) / POLLS_PER_FIND);
+        let shortest = after_wakeup.into_iter().chain(after_find).min();
+        shortest.map_or(self.interval, |pause| pause.max(SHORTEST_PAUSE).min(self.interval))
+    }
+}

@@ -1,0 +1,113 @@
+//! What the engine checks and spawns before its first message.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use inbox_core::for_consumers::{self, Reading, meter};
+use inbox_core::store::try_rollback;
+use inbox_core::{Error, ErrorKind, Pending, Result, Transactions};
+use tokio::sync::watch;
+
+use crate::broker::{Broker, DeliveryOrder};
+use crate::engine::extension::{Background, Extension};
+use crate::engine::options::Sources;
+use crate::engine::shared::{Parts, Shard};
+use crate::engine::source::standby::{Election, Role};
+use crate::engine::source::store::keep_listening;
+use crate::engine::store::with_store_timeout;
+
+/// Refuses settings that cannot work, and warns of doubtful ones. Keep the result while the consumer runs.
+pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<Option<Reading>> {
+    let options = &parts.options;
+    let needs_pending = options.ordering_key.is_some()
+        || options.is_leased()
+        || options.compares_payloads
+        || options.sources == Sources::Store;
+    if needs_pending && !parts.keeps_pending() {
+        let message = "enqueued messages, ordering keys, leases and comparing payloads require a store that keeps pending \
+                       messages";
+        return Err(Error::new(ErrorKind::Unsupported, message));
+    }
+    let can_block = |shard: &Shard| shard.inbox.store().pending().is_some_and(Pending::can_block_keys);
+    if options.blocks_keys && !parts.shards.iter().all(can_block) {
+        let message = "the dead letters of this store cannot block their key; remove `dead_letters_block_keys`";
+        return Err(Error::new(ErrorKind::Unsupported, message));
+    }
+    let inbox = &parts.shards[0].inbox;
+    for extension in extensions {
+        extension.check_settings(parts)?;
+    }
+    let connections: Option<usize> = parts.shards.iter().map(|shard| shard.inbox.store().pool_size()).sum();
+    if let Some(connections) = connections.filter(|connections| *connections < options.concurrency) {
+        tracing::warn!(
+            group = %inbox.group(),
+            connections,
+            concurrency = options.concurrency,
+            "the pool is smaller than the concurrency, so workers wait for connections; give it one more than that"
+        );
+    }
+    Ok(parts
+        .broker
+        .source()
+        .map(|source| for_consumers::reading(inbox, &source)))
+}
+
+/// Spawns the tasks of the engine and its extensions.
+pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) -> Result<Background> {
+    let mut background = Background::new(parts);
+    background.spawn(Arc::clone(&parts.acks).keep_sending().boxed());
+    background.spawn(Arc::clone(&parts.acks).keep_extending().boxed());
+    if parts.options.sources != Sources::Store {
+        let pinging = Arc::clone(&parts.broker_health).keep_pinging(Arc::clone(&parts.broker));
+        background.spawn_until_shutdown(pinging.boxed());
+    }
+    background.spawn(meter::keep_recording_shards(parts.inboxes()).boxed());
+    for shard in &parts.shards {
+        let pinging = Arc::clone(&shard.health).keep_pinging(shard.inbox.clone());
+        background.spawn_until_shutdown(shard.started().then(|()| pinging).boxed());
+        // With a broker, nearly all messages come from there, so a connection for listening is not worth it.
+        if parts.options.sources == Sources::Store {
+            let listening = keep_listening(shard.inbox.clone());
+            background.spawn(shard.started().then(|()| listening).boxed());
+        }
+        let renewing = Arc::clone(&shard.leases).keep_renewing(background.workers_ended.clone());
+        background.spawn_lease_holder(renewing.boxed());
+    }
+    for extension in extensions {
+        extension.start(parts, &mut background)?;
+    }
+    Ok(background)
+}
+
+/// Waits until the store of a shard answers and passes all checks, and makes it available.
+pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], position: usize) -> Result<()> {
+    let shard @ Shard { inbox, health, .. } = &parts.shards[position];
+    health.wait_for(inbox).await?;
+    let proof = || with_store_timeout(inbox, try_rollback(inbox.store(), inbox.group()));
+    health.ask(proof).await?;
+    for extension in extensions {
+        extension.check_shard(parts, position).await?;
+    }
+    shard.set_started();
+    Ok(())
+}
+
+/// Returns the consumer's role, which changes only if the broker needs a single active consumer.
+pub(crate) fn election(
+    parts: &Parts,
+    order: &DeliveryOrder,
+    background: &mut Background,
+) -> Result<watch::Receiver<Result<Role>>> {
+    let DeliveryOrder::KeptForOneClient { subscription } = order else {
+        return Ok(watch::channel(Ok(Role::Active)).1);
+    };
+    let election = Election::new(&parts.shards[0], subscription, parts.broker.ack_deadline())?;
+    let (sender, role) = watch::channel(Ok(Role::Undecided));
+    let running = election.run(
+        sender,
+        Arc::clone(&parts.broker_health),
+        background.workers_ended.clone(),
+    );
+    background.spawn_lease_holder(running.boxed());
+    Ok(role)
+}

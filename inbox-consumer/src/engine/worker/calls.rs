@@ -1,0 +1,149 @@
+//! Calls the application's steps and handlers, with their time limits. Each closure compiles the generic functions here again.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use inbox_core::for_consumers::{self, Cancels, meter};
+use inbox_core::{BoxError, FailedAt, Message, MessageId, Transactions};
+use tokio::time::Instant;
+use tracing::Span;
+
+use super::transaction::{Abort, claimed};
+use crate::engine::job::{Job, Origin, Progress, Stepped};
+use crate::engine::shared::{Parts, Shard};
+use crate::engine::store::{AnyInbox, AnyTx};
+use crate::engine::worker::guard::{classify, guarded};
+
+/// The application's code. Its futures are `Send` if those of the application are, which a trait object could not express.
+pub(crate) trait Application {
+    /// Returns the maximum number of messages in one call of [`handle`](Self::handle).
+    fn messages_per_call(&self) -> usize;
+
+    /// An application with steps passes them to [`run_steps`].
+    async fn prepare(&self, _: Vec<StepCall<'_>>) {}
+
+    /// There is at least one message, and `stepped` belongs to the first.
+    async fn handle(&self, tx: &mut AnyTx, messages: &[&Message], stepped: &Stepped) -> Result<(), BoxError>;
+}
+
+/// The application's step before the transaction.
+pub(crate) trait Step {
+    async fn run(&self, message: &Message) -> Result<Stepped, BoxError>;
+}
+
+/// A message that waits for its step.
+pub(crate) struct StepCall<'w> {
+    pub(super) parts: &'w Parts,
+    pub(super) job: &'w mut Job,
+}
+
+/// Runs the step for all messages at the same time.
+pub(crate) async fn run_steps(step: &impl Step, calls: Vec<StepCall<'_>>) {
+    let mut running = Vec::with_capacity(calls.len());
+    for call in calls {
+        running.push(run_step(step, call));
+    }
+    join_all(running).await;
+}
+
+/// Runs the step for one message. For a message from the store, it runs only as long as the lease is valid.
+async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
+    let shard = &parts.shards[job.shard];
+    let lease = job.message().lease();
+    let is_leased = job.origin == Origin::Store;
+    if is_leased && shard.leases.ends(lease, Instant::now()).is_none() {
+        job.progress = Progress::LeaseLost;
+        return;
+    }
+    let _time = meter::time(shard.inbox.group(), "prepare");
+    let _running = parts.status.call();
+    let timeout = job.timeout(parts.options.handler_timeout);
+    tokio::select! {
+        biased;
+        result = guarded(timeout, job.span.clone(), step.run(job.message())) => match result {
+            Ok(prepared) => job.prepared = Some(prepared),
+            Err(error) => job.progress = Progress::Failed(classify(&shard.inbox, error)),
+        },
+        () = shard.leases.lost(lease), if is_leased => job.progress = Progress::LeaseLost,
+    }
+}
+
+/// Runs the handler for the claimed messages. It stops at its first error, and before a message that an earlier one has cancelled.
+pub(super) async fn run_handlers(
+    application: &impl Application,
+    parts: &Parts,
+    Shard { inbox, .. }: &Shard,
+    tx: &mut AnyTx,
+    jobs: &mut [Job],
+) -> Result<(), Abort> {
+    let cancels = Cancels::default();
+    for jobs in claimed(jobs).chunks_mut(application.messages_per_call()) {
+        let call = HandlerCall::new(parts, inbox, &cancels, tx, jobs)?;
+        let _time = meter::time(inbox.group(), "handle");
+        let _running = parts.status.call();
+        let handler = application.handle(tx, &call.messages, call.stepped);
+        let handler = for_consumers::handling(inbox.group(), call.ids, cancels.watch(handler));
+        let result = guarded(call.timeout, call.span, handler).await;
+        note_result(inbox, jobs, result)?;
+    }
+    Ok(())
+}
+
+struct HandlerCall<'j> {
+    messages: Vec<&'j Message>,
+    ids: Vec<MessageId>,
+    stepped: &'j Stepped,
+    timeout: Duration,
+    span: Span,
+}
+
+impl<'j> HandlerCall<'j> {
+    /// Also gives the call's time limit to the statements of `tx`.
+    fn new(
+        parts: &Parts,
+        inbox: &AnyInbox,
+        cancels: &Cancels,
+        tx: &mut AnyTx,
+        jobs: &'j [&mut Job],
+    ) -> Result<Self, Abort> {
+        if cancels.any(|key| jobs.iter().any(|job| job.pending.key() == *key)) {
+            // Skipping it would lose it if a savepoint has undone the cancel. In separate transactions, the store decides.
+            return Err(Abort::Messages);
+        }
+        let span = if let [job] = jobs {
+            job.span.clone()
+        } else {
+            tracing::info_span!("batch", group = %inbox.group(), messages = jobs.len())
+        };
+        // Only a call for a single message can have a route or a step.
+        let timeout = jobs[0].timeout(parts.options.handler_timeout);
+        inbox.store().limit_statements(tx, timeout);
+        Ok(Self {
+            messages: jobs.iter().map(|job| job.message()).collect(),
+            ids: jobs.iter().map(|job| job.message().id).collect(),
+            stepped: jobs[0].prepared.as_ref().unwrap_or(&Stepped(None)),
+            timeout,
+            span,
+        })
+    }
+}
+
+fn note_result(inbox: &AnyInbox, jobs: &mut [&mut Job], result: Result<(), BoxError>) -> Result<(), Abort> {
+    let Err(error) = result else {
+        for job in jobs {
+            job.progress = Progress::Handled;
+        }
+        return Ok(());
+    };
+    let (positions, cause) = FailedAt::split(error);
+    let error = classify(inbox, cause);
+    let is_single = jobs.len() == 1;
+    for (position, job) in jobs.iter_mut().enumerate() {
+        job.progress = if is_single || positions.contains(&position) {
+            Progress::Failed(error.clone())
+        } else {
+            Progress::Started
+        };
+    }
+    Err(Abort::Application(error))
+}

@@ -1,0 +1,105 @@
+//! Finds out why a transaction was not committed, and waits until another one can succeed.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use inbox_core::for_consumers::{is_early_end, meter};
+use inbox_core::{Error, ErrorKind, Result, RetryPolicy};
+use tokio::time::sleep;
+
+use super::early_end;
+use super::transaction::{Abort, failed, has_temporary_cause, is_processed};
+use crate::engine::job::decision::{Ending, is_involved};
+use crate::engine::job::{Job, Progress};
+use crate::engine::outage::Outage;
+use crate::engine::shared::Shard;
+use crate::engine::store::with_store_timeout;
+
+/// The pause after a conflict. Its jitter separates the transactions.
+const CONFLICT_PAUSE: RetryPolicy =
+    RetryPolicy::never().with_pauses(Duration::from_millis(1), Duration::from_millis(1));
+
+/// The pause after an outage, in case the store answers probes but fails transactions.
+const OUTAGE_PAUSE: Duration = Duration::from_millis(50);
+
+/// Returns an error if the consumer has to stop.
+pub(super) async fn diagnose(shard: &Shard, jobs: &mut [Job], abort: Abort) -> Result<Ending> {
+    let Shard { inbox, health, .. } = shard;
+    let is_conflict = abort.conflict().is_some();
+    let ending = match abort {
+        Abort::Messages => Ending::Stopped,
+        Abort::Store(error) if is_early_end(&error) => early_end::read(shard, jobs, error).await?,
+        Abort::Application(error) | Abort::Store(error) if is_conflict => Ending::Conflict(error),
+        Abort::Application(error) if !has_temporary_cause(&error) => failed(jobs, error),
+        // The application's error is the store's only if the store does not answer now.
+        Abort::Application(error) | Abort::Unanswered(error) => match with_store_timeout(inbox, inbox.probe()).await {
+            Ok(()) => failed(jobs, error),
+            Err(_) => Ending::Outage(error),
+        },
+        Abort::Store(error) => of_the_store(shard, jobs, error).await?,
+    };
+    for job in &mut *jobs {
+        job.outage = match &ending {
+            Ending::Refused(error) => Some(health.report(error)),
+            // After the claim, it is not another consumer with the same message that is in the way.
+            Ending::Busy(error) if is_involved(job) && job.conflicts.is_set_aside() => Some(health.report(error)),
+            // A single lost connection is no outage, and a probe finds most others.
+            Ending::Outage(error) if job.outage.is_some() => Some(health.report(error)),
+            Ending::Outage(_) => Some(Outage::only_in(meter::store_outage(inbox.group()))),
+            _ => None,
+        };
+    }
+    match &ending {
+        Ending::Conflict(error) => {
+            meter::retry(inbox.group(), error.kind());
+            sleep(CONFLICT_PAUSE.pause_after(1)).await;
+        }
+        Ending::Outage(error) => {
+            meter::retry(inbox.group(), error.kind());
+            tracing::debug!(error = format!("{error:#}"), "running the transaction again");
+            sleep(OUTAGE_PAUSE).await;
+            health.wait_for(inbox).await?;
+        }
+        _ => {}
+    }
+    for job in jobs {
+        if matches!(job.progress, Progress::LeaseLost) && is_processed(shard, job).await? {
+            job.progress = Progress::AlreadySettled;
+        }
+    }
+    Ok(ending)
+}
+
+/// Finds out whether an error of the store is about the store, or may be about a message.
+async fn of_the_store(shard: &Shard, jobs: &[Job], error: Error) -> Result<Ending> {
+    let has_run = jobs.iter().any(|job| job.progress.has_run());
+    let is_untouched = jobs.iter().all(|job| matches!(job.progress, Progress::Untouched));
+    Ok(match error.kind() {
+        ErrorKind::Busy | ErrorKind::InFlight => busy(shard, error).await?,
+        kind if kind.is_retryable() => Ending::Outage(error),
+        _ if !has_run && shard.health.ends_run(&error) => return Err(error),
+        _ if with_store_timeout(&shard.inbox, shard.inbox.probe()).await.is_err() => Ending::Outage(error),
+        // Nothing that a message contains can have caused these.
+        ErrorKind::Denied if !has_run => Ending::Refused(error),
+        ErrorKind::Store if is_untouched => Ending::Refused(error),
+        // The privilege may be back already. If the message is the cause, its interruptions add up.
+        ErrorKind::Denied => Ending::Outage(error),
+        _ => Ending::Failed(error),
+    })
+}
+
+/// Finds out whether the whole store is locked or out of connections, and waits for it as in an outage.
+async fn busy(Shard { inbox, health, .. }: &Shard, error: Error) -> Result<Ending> {
+    meter::retry(inbox.group(), error.kind());
+    let probes = AtomicUsize::new(0);
+    let probe = || {
+        probes.fetch_add(1, Ordering::Relaxed);
+        with_store_timeout(inbox, inbox.probe())
+    };
+    match health.ask_until_shutdown(probe).await? {
+        // Each further transaction could make the shutdown wait for the lock again.
+        None => Err(error),
+        Some(()) if probes.into_inner() > 1 => Ok(Ending::Locked),
+        Some(()) => Ok(Ending::Busy(error)),
+    }
+}

@@ -1,0 +1,41 @@
+//! Runs the application's code with a time limit, and turns its panics into errors.
+
+use std::panic::AssertUnwindSafe;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use inbox_core::{BoxError, Error, ErrorKind, Result};
+use tokio::time::timeout;
+use tracing::{Instrument, Span};
+
+use crate::engine::job::conflicts::is_caused_by_a_rival;
+use crate::engine::store::AnyInbox;
+use crate::panics::panicked;
+
+/// Runs a step or a handler in `span`.
+pub(crate) async fn guarded<R>(
+    limit: Duration,
+    span: Span,
+    call: impl Future<Output = Result<R, BoxError>>,
+) -> Result<R, BoxError> {
+    // The call is dropped inside this block, so that a panic during the drop is caught too.
+    let call = async { timeout(limit, call).await }.instrument(span);
+    match AssertUnwindSafe(call).catch_unwind().await {
+        Ok(Ok(result)) => result,
+        Ok(Err(_elapsed)) => {
+            let text = format!("the handler was cancelled because it took longer than {limit:?}");
+            Err(Error::new(ErrorKind::Handler, text).into())
+        }
+        Err(panic) => Err(panicked(&*panic).into()),
+    }
+}
+
+/// Converts the error of a step or a handler. A temporary error becomes the cause of the result, because it may be from
+/// another service than the store. Only a conflict or a lock timeout stays retryable.
+pub(crate) fn classify(inbox: &AnyInbox, error: BoxError) -> Error {
+    let error = inbox.handler_error(error);
+    if error.is_retryable() && !is_caused_by_a_rival(&error) {
+        return Error::of_handler(ErrorKind::Handler, error);
+    }
+    error
+}

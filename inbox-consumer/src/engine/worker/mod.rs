@@ -1,0 +1,32 @@
+//! [`process`]: the path of a batch from its claims to its acks.
+
+mod admission;
+mod apply;
+pub(crate) mod calls;
+mod early_end;
+mod ending;
+pub(crate) mod guard;
+mod phases;
+mod transaction;
+
+use inbox_core::Result;
+
+pub(crate) use self::apply::{Outlook, Results, Worked};
+use self::calls::{Application, run_handlers};
+use self::phases::Worker;
+use crate::engine::scheduler::Batch;
+use crate::engine::shared::Parts;
+
+/// Runs one transaction for a batch, and carries out the decision for each message. An error stops the consumer.
+pub(crate) async fn process(parts: &Parts, application: &impl Application, batch: Batch) -> Result<Worked> {
+    let mut worker = Worker::admit(parts, batch).await;
+    application.prepare(worker.step_calls()).await;
+    let outcome = match worker.begin().await {
+        Ok(mut tx) => {
+            let handled = run_handlers(application, parts, worker.shard, &mut tx, &mut worker.jobs).await;
+            worker.end(tx, handled).await
+        }
+        Err(abort) => Err(abort),
+    };
+    worker.finish(outcome).await
+}

@@ -1,0 +1,239 @@
+//! The inbox's statements in a batch's transaction. Each notes in the jobs how far they have come.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use inbox_core::for_consumers::{self, is_early_end};
+use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, PendingMessage, PendingState, Result, Transactions};
+
+use crate::broker::{Broker, aliases};
+use crate::engine::job::conflicts::is_caused_by_a_rival;
+use crate::engine::job::decision::Ending;
+use crate::engine::job::{Company, Job, Origin, Parking, Progress, Task, separate_id};
+use crate::engine::options::Options;
+use crate::engine::shared::Shard;
+use crate::engine::shared::commits::HeadStart;
+use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
+
+/// Why a transaction was not committed.
+pub(super) enum Abort {
+    /// Some messages cannot run in this transaction. Their [`Progress`] says why, unless a handler has cancelled them.
+    Messages,
+    /// A step or a handler failed.
+    Application(Error),
+    /// A handler failed, for example at its time limit, and the store did not confirm the rollback.
+    Unanswered(Error),
+    Store(Error),
+}
+
+impl Abort {
+    /// Returns the error if another transaction was in the way of this one, which can simply run again.
+    pub(super) fn conflict(&self) -> Option<&Error> {
+        match self {
+            Self::Application(error) if is_caused_by_a_rival(error) && !error.may_have_effects() => Some(error),
+            Self::Store(error) if error.kind() == ErrorKind::Conflict && !is_early_end(error) => Some(error),
+            _ => None,
+        }
+    }
+}
+
+impl From<Error> for Abort {
+    fn from(error: Error) -> Self {
+        Self::Store(error)
+    }
+}
+
+/// Claims messages from the broker, and settles messages from the store. From then on, the transaction guards them.
+pub(super) async fn begin_and_claim(
+    inbox: &AnyInbox,
+    options: &Options,
+    head_start: &HeadStart,
+    jobs: &mut [Job],
+) -> Result<AnyTx, Abort> {
+    let mut deliveries: Vec<Delivery> = jobs.iter().map(|job| job.delivery(options.compares_payloads)).collect();
+    for (position, job) in jobs.iter().enumerate() {
+        let fingerprint = deliveries[position].fingerprint();
+        deliveries.extend(job.aliases.deliveries(fingerprint));
+    }
+    let (tx, mut claims) = match head_start.take().await {
+        Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
+        None => for_consumers::begin(inbox, &deliveries).await?,
+    };
+    let mut claims_of_aliases = claims.split_off(jobs.len()).into_iter();
+    for (position, (job, claim)) in jobs.iter_mut().zip(claims).enumerate() {
+        let repeats_an_id = || {
+            deliveries[..position]
+                .iter()
+                .any(|earlier| earlier.id() == job.message().id)
+        };
+        let others = claims_of_aliases.by_ref().take(job.aliases.count());
+        let claim = others.fold(claim, aliases::combine);
+        job.progress = match claim {
+            Ok(Claim::New) => Progress::Claimed,
+            Ok(Claim::Duplicate(_)) => Progress::Duplicate,
+            Ok(Claim::InFlight(_)) if job.origin == Origin::Store => Progress::LeaseLost,
+            Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
+            // Its record is unfinished, so this transaction makes it a dead letter.
+            Err(error) if error.may_have_effects() => {
+                (job.task, job.pending.error) = (Task::Park(Parking::Dead), error.stored_text());
+                Progress::Claimed
+            }
+            // The other payload may be that of a claim which is about to be undone. A copy of this message could then get the id.
+            Err(error) if error.kind() == ErrorKind::PayloadMismatch && repeats_an_id() => {
+                job.company = job.company.min(Company::AtMost(1));
+                Progress::Untouched
+            }
+            Err(error) if error.kind() == ErrorKind::PayloadMismatch => {
+                separate(job)?;
+                Progress::Mismatch(error)
+            }
+            Err(error) => Progress::Failed(error),
+        };
+    }
+    let lets_others_run = |job: &Job| match job.progress {
+        Progress::Claimed | Progress::Duplicate => true,
+        // The commit would store the claims of its other ids.
+        Progress::InFlight(_) => job.can_return() && job.aliases.count() == 0,
+        _ => false,
+    };
+    if jobs.iter().all(lets_others_run) {
+        Ok(tx)
+    } else {
+        Err(roll_back(inbox, tx, Abort::Messages).await)
+    }
+}
+
+/// Gives a message whose id is taken an id of its own, which is the same for all its deliveries. This is part of the stored
+/// format.
+fn separate(job: &mut Job) -> Result<(), Error> {
+    let message = &mut job.pending.message;
+    let fingerprint = Fingerprint::of(&message.payload);
+    message.id = separate_id(message.id, fingerprint)?;
+    if let Some(id) = &mut job.aliases.other_form {
+        *id = separate_id(*id, fingerprint)?;
+    }
+    Ok(())
+}
+
+/// Lets the store take over the messages whose task that is, and those that have to wait for an earlier one.
+pub(super) async fn park(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> Result<(), Abort> {
+    let Some(store) = inbox.store().pending() else {
+        return Ok(());
+    };
+    let keys = keys_to_check(jobs);
+    let mut blocked = HashSet::new();
+    if !keys.is_empty() {
+        blocked.extend(with_store_timeout(inbox, store.blocked_keys(tx, inbox.group(), &keys)).await?);
+    }
+
+    let mut parked = Vec::new();
+    let mut rows = Vec::new();
+    for job in claimed(jobs) {
+        let why = match job.task {
+            Task::Park(why) => why,
+            _ if job.key().is_some_and(|key| blocked.contains(key)) => Parking::Unattempted,
+            _ => continue,
+        };
+        job.progress = Progress::Parked(why);
+        rows.push(row(&job.pending, why));
+        parked.push(job);
+    }
+    if rows.is_empty() {
+        return Ok(());
+    }
+    let rows: Vec<(&PendingMessage, Duration)> = rows.iter().map(|(row, delay)| (row, *delay)).collect();
+    let stored = with_store_timeout(inbox, store.park_batch(tx, &rows)).await?;
+    let mut result = Ok(());
+    for (job, _) in parked.into_iter().zip(stored).filter(|(_, is_stored)| !is_stored) {
+        // Another consumer holds a lease on the message, so the claim must not be committed.
+        job.progress = Progress::InFlight(None);
+        result = Err(Abort::Messages);
+    }
+    result
+}
+
+/// Returns the ordering keys of messages from the broker that are about to run.
+fn keys_to_check(jobs: &[Job]) -> Vec<String> {
+    let is_new = |job: &&Job| {
+        matches!(
+            (job.origin, &job.task, &job.progress),
+            (Origin::Broker(_), Task::Handle, Progress::Claimed)
+        )
+    };
+    let keys: HashSet<&str> = jobs.iter().filter(is_new).filter_map(|job| job.key()).collect();
+    keys.into_iter().map(str::to_owned).collect()
+}
+
+/// Returns a message as the store keeps it, and the time until it is due.
+fn row(message: &PendingMessage, why: Parking) -> (PendingMessage, Duration) {
+    let attempts = message.message.attempt;
+    let (state, attempts, delay) = match why {
+        Parking::Retry(delay) => (PendingState::Waiting, attempts, delay),
+        Parking::Postponed(delay) => (PendingState::Waiting, attempts.saturating_sub(1), delay),
+        Parking::Dead => (PendingState::Dead, attempts, Duration::ZERO),
+        Parking::Suspect => (PendingState::Running, 0, Duration::ZERO),
+        Parking::Unattempted => (PendingState::Waiting, 0, Duration::ZERO),
+    };
+    let mut row = message.clone();
+    row.state = state;
+    row.message.attempt = attempts;
+    (row, delay)
+}
+
+pub(super) fn claimed(jobs: &mut [Job]) -> Vec<&mut Job> {
+    jobs.iter_mut()
+        .filter(|job| matches!(job.progress, Progress::Claimed))
+        .collect()
+}
+
+pub(super) async fn commit(inbox: &AnyInbox, tx: AnyTx, jobs: &[Job]) -> Result<(), Abort> {
+    if jobs
+        .iter()
+        .any(|job| matches!(job.progress, Progress::Handled | Progress::Parked(_)))
+    {
+        return Ok(for_consumers::commit(inbox, tx).await?);
+    }
+    // Nothing was written, so the records of the duplicates were committed before.
+    let _ = for_consumers::roll_back(inbox, tx).await;
+    Ok(())
+}
+
+/// Rolls back. Returns `abort`, unless the rollback shows a deeper cause.
+pub(super) async fn roll_back(inbox: &AnyInbox, tx: AnyTx, abort: Abort) -> Abort {
+    match (for_consumers::roll_back(inbox, tx).await, abort) {
+        (Err(ended), Abort::Application(cause))
+            if matches!(ended.kind(), ErrorKind::TransactionEnded | ErrorKind::Conflict) =>
+        {
+            Abort::Store(ended.with_source(cause))
+        }
+        // The handler failed because the transaction's own connection broke.
+        (Err(broken), Abort::Application(cause)) if broken.is_retryable() && may_hide_outage(&cause) => {
+            Abort::Store(broken.with_source(cause))
+        }
+        (Err(_), Abort::Application(cause)) if cause.kind() == ErrorKind::Handler => Abort::Unanswered(cause),
+        (_, abort) => abort,
+    }
+}
+
+/// An error type of the application can hide the driver's. Timeouts and panics have no source.
+fn may_hide_outage(error: &Error) -> bool {
+    error.kind() == ErrorKind::Handler && std::error::Error::source(error).is_some()
+}
+
+pub(super) fn has_temporary_cause(error: &Error) -> bool {
+    error.downcast_ref().is_some_and(Error::is_retryable)
+}
+
+pub(super) fn failed(jobs: &[Job], error: Error) -> Ending {
+    let knows_the_cause = jobs.iter().any(|job| matches!(job.progress, Progress::Failed(_)));
+    if knows_the_cause {
+        Ending::Stopped
+    } else {
+        Ending::Failed(error)
+    }
+}
+
+pub(super) async fn is_processed(shard: &Shard, job: &Job) -> Result<bool> {
+    let find = || for_consumers::find_processed(&shard.inbox, job.message().id.into());
+    Ok(shard.health.ask(find).await?.is_some())
+}

@@ -1,0 +1,150 @@
+//! [`Home`]: the shard that keeps a group's schedules and rate limits.
+//!
+//! Processes can list their shards in different orders, and deployments add and remove shards. So each shard has a row
+//! that names the home. No run is enqueued in two shards, because:
+//!
+//! 1. A visit reads the time, and then enqueues runs only if *all* shards of its process name the same home.
+//! 2. A new home has only the times after the moment at which all shards of a process have named it.
+//!
+//! So it is enough that two processes have one shard in common.
+
+mod election;
+
+use futures_util::future::{join_all, try_join_all};
+use inbox_core::for_consumers::state::{GroupState, HomeRow, INTERVAL_AFTER_REFUSAL, Rows, is_refusal};
+use inbox_core::{Error, Result};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use self::election::Change;
+pub(crate) use self::election::Place;
+use crate::engine::store::AnyInbox;
+
+/// A takeover needs the most: for the successor, the witnesses, the home, and the result.
+const MOST_LOOKS: usize = 4;
+
+const FIRST: Place = Place {
+    position: 0,
+    since: None,
+};
+
+pub(crate) struct Home {
+    /// At least one.
+    pub(crate) shards: Vec<AnyInbox>,
+    known: Mutex<Option<Place>>,
+    /// When a shard has last refused the row. It is locked during a search, so that no older result replaces a newer one.
+    refused_at: tokio::sync::Mutex<Option<Instant>>,
+}
+
+/// The result of [`Home::find`].
+pub(crate) enum Found {
+    Home(Place),
+    /// The shard at this position may know of another home.
+    NoAnswer(usize),
+    /// Another process is changing the rows.
+    Unsettled,
+}
+
+impl Home {
+    pub(crate) fn new(shards: Vec<AnyInbox>) -> Self {
+        Self {
+            known: Mutex::new((shards.len() == 1).then_some(FIRST)),
+            shards,
+            refused_at: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns the position that was last seen, even if not all shards have confirmed it.
+    pub(crate) fn known(&self) -> Option<usize> {
+        self.known.lock().map(|place| place.position)
+    }
+
+    /// Looks at the rows, and completes them. Once a home is known, it does not ask a shard that is known to be down.
+    pub(crate) async fn find(&self, is_available: impl Fn(usize) -> bool + Send + Sync) -> Result<Found> {
+        let mut refused_at = self.refused_at.lock().await;
+        if refused_at.is_none_or(|time| time.elapsed() >= INTERVAL_AFTER_REFUSAL) {
+            match self.search(&is_available).await {
+                Err(error) if is_refusal(&error) => {
+                    if refused_at.replace(Instant::now()).is_none() {
+                        self.warn_of_refusal(&error);
+                    }
+                }
+                found => return found,
+            }
+        }
+        Ok(Found::Home(*self.known.lock().get_or_insert(FIRST)))
+    }
+
+    async fn search(&self, is_available: &(impl Fn(usize) -> bool + Sync)) -> Result<Found> {
+        for _ in 0..MOST_LOOKS {
+            let reads = self.look(is_available).await?;
+            let row = |read: &Option<Rows<HomeRow>>| read.as_ref().map_or(Ok(None), Rows::<HomeRow>::get);
+            let rows: Vec<Option<HomeRow>> = reads.iter().map(row).collect::<Result<_>>()?;
+            if let Some(place) = election::newest_home(&rows) {
+                *self.known.lock() = Some(place);
+            }
+            if let Some(position) = reads.iter().position(Option::is_none) {
+                return Ok(Found::NoAnswer(position));
+            }
+            let reads: Vec<Rows<HomeRow>> = reads.into_iter().flatten().collect();
+            let now = reads.iter().map(Rows::now).fold(reads[0].now(), Ord::max);
+            let is_written = match election::next_change(&rows, self.known().unwrap_or(0), now) {
+                Change::Stay(place) => return Ok(Found::Home(place)),
+                Change::Write(rows) => self.write(&reads, &rows).await?,
+                Change::TakeOver(position, row) => self.take_over(&reads, position, row).await?,
+            };
+            if !is_written {
+                break;
+            }
+        }
+        Ok(Found::Unsettled)
+    }
+
+    /// Returns the row of each shard that answers.
+    async fn look(&self, is_available: &(impl Fn(usize) -> bool + Sync)) -> Result<Vec<Option<Rows<HomeRow>>>> {
+        let asks_all = self.known().is_none();
+        let reads = (0..self.shards.len()).map(|position| async move {
+            if !asks_all && !is_available(position) {
+                return Ok(None);
+            }
+            match GroupState::of(&self.shards[position]).home().await {
+                Err(error) if error.is_retryable() => Ok(None),
+                read => read.map(Some),
+            }
+        });
+        join_all(reads).await.into_iter().collect()
+    }
+
+    /// Returns `false` if one of the rows has changed since it was read.
+    async fn write(&self, reads: &[Rows<HomeRow>], rows: &[(usize, HomeRow)]) -> Result<bool> {
+        let mut swaps = Vec::new();
+        for (position, row) in rows {
+            swaps.push(GroupState::of(&self.shards[*position]).set_home(&reads[*position], row));
+        }
+        Ok(!try_join_all(swaps).await?.contains(&false))
+    }
+
+    async fn take_over(&self, reads: &[Rows<HomeRow>], position: usize, row: HomeRow) -> Result<bool> {
+        let is_written = self.write(reads, &[(position, row)]).await?;
+        if is_written {
+            tracing::warn!(
+                group = %self.shards[0].group(),
+                shard = position,
+                "another shard keeps schedules and rate limits now, because the former one is not in this list, or was \
+                 restored to before it was chosen; check whether a run was due before this moment and has not happened"
+            );
+        }
+        Ok(is_written)
+    }
+
+    fn warn_of_refusal(&self, error: &Error) {
+        if self.shards.len() > 1 {
+            tracing::warn!(
+                group = %self.shards[0].group(),
+                error = format!("{error:#}"),
+                "cannot note which shard keeps schedules and rate limits; list the same shard first in all processes, or runs \
+                 are repeated"
+            );
+        }
+    }
+}

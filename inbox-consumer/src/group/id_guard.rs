@@ -1,0 +1,307 @@
+//! Keeps a process from starting with ids by which it would not recognize the group's records.
+//!
+//! Two processes agree on a message if they claim one of its ids in common. That fails only if one claims just the unordered id,
+//! and the other just the ordered one. So a group passes through a switch, in which it claims both.
+//!
+//! | the group is | an unordered process | a switching one | an ordered one |
+//! | --- | --- | --- | --- |
+//! | unordered | starts | begins the switch | starts if the group is new |
+//! | switching | ends the switch | begins it again if its first number differs | starts after a retention, with the same one |
+//! | ordered | is refused | starts with the same first number | starts with the same numbers, or notes a later end |
+
+use async_trait::async_trait;
+use inbox_core::for_consumers::CheckpointTable;
+use inbox_core::for_consumers::ordered::IdOrder;
+use inbox_core::for_consumers::state::{GroupState, IdOrderRow, Rows, is_refusal};
+use inbox_core::{Error, ErrorKind, InboxStore, Result, Transactions};
+
+use crate::broker::Broker;
+use crate::broker::ids::OrderedIds;
+use crate::engine::extension::Extension;
+use crate::engine::options::{GroupUse, Sources};
+use crate::engine::shared::{Parts, Shard};
+use crate::engine::store::{AnyInbox, with_store_timeout};
+use crate::group::retention::Retention;
+
+const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.switched_during(..)` one retention later. If \
+                             the group has had ordered ids and has lost its checkpoints, use its former first number, or \
+                             else 0. If this is a new shard of an ordered group, copy the row `ids` of the checkpoints";
+
+/// How many pending messages are read at once.
+const PAGE: u32 = 1_000;
+
+/// Refuses a consumer whose ids do not fit those of its group, and otherwise notes them.
+pub(crate) struct IdGuard;
+
+#[async_trait]
+impl Extension for IdGuard {
+    fn check_settings(&self, parts: &Parts) -> Result<()> {
+        Ids::of(parts).map(drop)
+    }
+
+    /// A check fails with a conflict, and so runs again, if another process has changed the row meanwhile.
+    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+        let shard @ Shard { inbox, health, .. } = &parts.shards[position];
+        if let GroupUse::Outbox(follow_ups) = parts.options.group {
+            return health.ask(|| check_relay(inbox, follow_ups)).await;
+        }
+        let retention = Retention::of(&parts.options, shard);
+        match Ids::of(parts)? {
+            Some(Ids::Unordered) => health.ask(|| check_unordered(inbox)).await,
+            Some(Ids::Ordered(ids)) => health.ask(|| check_ordered(inbox, &ids, retention.as_ref())).await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// The ids that a consumer gives to the messages of its broker.
+enum Ids {
+    Unordered,
+    Ordered(OrderedIds),
+}
+
+impl Ids {
+    /// Returns `None` for a consumer without a broker.
+    fn of(parts: &Parts) -> Result<Option<Self>> {
+        if parts.options.sources == Sources::Store {
+            return Ok(None);
+        }
+        let ordered = match parts.broker.id_source() {
+            Some(source) => source.ordered_to_check()?,
+            None => None,
+        };
+        Ok(Some(ordered.map_or(Self::Unordered, Self::Ordered)))
+    }
+}
+
+async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
+    let group = inbox.group();
+    let read = match GroupState::of(inbox).ids().await {
+        Err(error) if error.kind() == ErrorKind::Denied => {
+            tracing::warn!(
+                %group, error = format!("{error:#}"),
+                "cannot read whether the group uses ordered ids; if it does, this consumer processes redelivered messages \
+                 again. Let its user read the table of checkpoints"
+            );
+            return Ok(());
+        }
+        // Without the table, no consumer with ordered ids has started.
+        Err(error) if is_refusal(&error) => return Ok(()),
+        read => read?,
+    };
+    match read.get()?.order {
+        IdOrder::Unordered => Ok(()),
+        IdOrder::Switching { .. } => {
+            tracing::warn!(%group, "this consumer has unordered ids, so the group's switch to ordered ones has to begin again; finish the \
+                 pending messages, because a late copy of one with an ordered id would run too");
+            note(inbox, &read, IdOrder::Unordered).await
+        }
+        IdOrder::Ordered { first, end } => Err(other_ids(inbox, first, end)),
+    }
+}
+
+async fn check_ordered(inbox: &AnyInbox, ids: &OrderedIds, retention: Option<&Retention<'_>>) -> Result<()> {
+    let read = match GroupState::of(inbox).ids().await {
+        Err(error) if is_refusal(&error) => {
+            let text = format!("ordered ids need the table of checkpoints: {error}");
+            return Err(Error::new(error.kind(), text).with_source(error));
+        }
+        read => read?,
+    };
+    let own = ids.order();
+    match (read.get()?.order, own) {
+        (noted, own) if noted == own => return Ok(()),
+        (IdOrder::Ordered { first, end }, _) if own.first() != Some(first) => return Err(other_ids(inbox, first, end)),
+        (IdOrder::Ordered { .. }, IdOrder::Switching { .. }) => return Ok(()),
+        (IdOrder::Ordered { first, end: noted }, IdOrder::Ordered { end, .. }) => {
+            if end < noted {
+                return Err(other_ids(inbox, first, noted));
+            }
+            end_switch(inbox, ids, end).await?;
+        }
+        (IdOrder::Unordered, IdOrder::Ordered { .. }) => check_that_it_is_new(inbox, own, retention).await?,
+        (IdOrder::Switching { first }, IdOrder::Ordered { end, .. }) => {
+            check_numbers(inbox, first, own)?;
+            check_age_of_switch(inbox, &read, first, retention)?;
+            end_switch(inbox, ids, end).await?;
+        }
+        _ => tracing::warn!(
+            group = %inbox.group(), first = own.first(),
+            "the group begins its switch to ordered ids; all its processes need this setting before messages reach that \
+             number, or checkpoints begin again, and a restore can repeat follow-ups"
+        ),
+    }
+    note(inbox, &read, own).await
+}
+
+/// Warns if the ids of an outbox's follow-ups have changed. A refusal would not help, because consumers create them.
+async fn check_relay(inbox: &AnyInbox, own: IdOrder) -> Result<()> {
+    let group = inbox.group();
+    let read = match GroupState::of(inbox).ids().await {
+        Err(error) if is_refusal(&error) => {
+            if own != IdOrder::Unordered {
+                tracing::warn!(
+                    %group, error = format!("{error:#}"),
+                    "cannot check that `ordered_ids_from` has stayed the same; after a change, a restore can repeat follow-ups"
+                );
+            }
+            return Ok(());
+        }
+        read => read?,
+    };
+    let noted = read.get()?.order;
+    if noted == own {
+        return Ok(());
+    }
+    tracing::warn!(
+        %group, first = own.first(), before = noted.first(),
+        "this outbox has a new setting of `ordered_ids_from`; if it has sent follow-ups that would now get other ids, \
+         receivers process them again after a restore. All processes need the same setting before causes reach its number"
+    );
+    match note(inbox, &read, own).await {
+        // It then warns at each start.
+        Err(error) if is_refusal(&error) => Ok(()),
+        noted => noted,
+    }
+}
+
+async fn check_that_it_is_new(inbox: &AnyInbox, own: IdOrder, retention: Option<&Retention<'_>>) -> Result<()> {
+    let group = inbox.group();
+    let has_records = match retention {
+        Some(retention) => retention.finds_records(inbox).await?,
+        None => None,
+    };
+    if has_records == Some(true) || has_had_consumers(inbox).await? {
+        // The evidence may be from a process that has started beside this one.
+        let read = GroupState::of(inbox).ids().await?;
+        if read.get()?.order != IdOrder::Unordered {
+            return Err(changed());
+        }
+        return Err(refusal(format!(
+            "the group {group} has run with unordered ids, so this consumer would process redelivered messages again; \
+             {HOW_TO_SWITCH}"
+        )));
+    }
+    if has_records.is_none() {
+        tracing::warn!(
+            %group,
+            "the group uses ordered ids from now on, and cannot tell whether it has records. If it is not new, redelivered \
+             messages are processed again; then add `.switching_at({})` for as long as they can come",
+            own.first().unwrap_or_default()
+        );
+    }
+    Ok(())
+}
+
+async fn has_had_consumers(inbox: &AnyInbox) -> Result<bool> {
+    let Some(store) = inbox.store().checkpoints() else {
+        return Ok(false);
+    };
+    let table = with_store_timeout(inbox, CheckpointTable::read(store, inbox.group())).await?;
+    Ok(!table.checkpoints()?.is_empty() || !table.notes()?.sources.is_empty())
+}
+
+fn check_numbers(inbox: &AnyInbox, first: u64, own: IdOrder) -> Result<()> {
+    if own.first() == Some(first) && own.records_twice(first) {
+        return Ok(());
+    }
+    Err(refusal(format!(
+        "the group {} switches to ordered ids at {first}, so this consumer would not recognize its records; use \
+         `.switched_during({first}..END)`, where END is a number that messages reach only after this deployment",
+        inbox.group()
+    )))
+}
+
+/// A message from before the switch has only an unordered record, even if its number is far ahead of the others.
+fn check_age_of_switch(
+    inbox: &AnyInbox,
+    read: &Rows<IdOrderRow>,
+    first: u64,
+    retention: Option<&Retention<'_>>,
+) -> Result<()> {
+    let since = read.get()?.since;
+    let age = read.now().duration_since(since).unwrap_or_default();
+    let retention = retention.map(Retention::duration).or(inbox.store().retention());
+    match retention {
+        Some(retention) if age < retention => Err(refusal(format!(
+            "the group {} began its switch to ordered ids at {}, and still needs its earlier records; keep \
+             `.switching_at({first})` until {} after that",
+            inbox.group(),
+            humantime::format_rfc3339_seconds(since),
+            humantime::format_duration(retention)
+        ))),
+        Some(_) => Ok(()),
+        None => {
+            tracing::warn!(
+                group = %inbox.group(), since = %humantime::format_rfc3339_seconds(since),
+                "without a retention, this consumer cannot tell whether the switch to ordered ids has lasted long enough; if \
+                 a message from before it can come again with a number beyond its end, return to `switching_at`"
+            );
+            Ok(())
+        }
+    }
+}
+
+async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> {
+    check_pending_messages(inbox, ids, end).await?;
+    // A released version leaves no trace in the row.
+    tracing::warn!(
+        group = %inbox.group(), end,
+        "the group ends its switch to ordered ids; version 0.1.4 and earlier must get no message from this number on. If \
+         one has had such a message within the retention, return to `switching_at` until no copy of it can come"
+    );
+    Ok(())
+}
+
+/// The record of a pending message outlasts the retention. Its copy would not see it, and so run beside its retry.
+async fn check_pending_messages(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> {
+    let group = inbox.group();
+    let Some(store) = inbox.store().pending() else {
+        return Ok(());
+    };
+    let mut last = None;
+    loop {
+        let mut page = with_store_timeout(inbox, store.list_pending(group, None, last.as_ref(), PAGE)).await?;
+        for message in page.iter().map(|pending| &pending.message) {
+            if let Some(number) = ids.number_of_unordered(message).filter(|number| *number >= end) {
+                return Err(refusal(format!(
+                    "the pending message {} of the group {group} has an unordered id, so a copy of it would run too; retry \
+                     it, or discard and forget it, or end the switch above its number {number}",
+                    message.id
+                )));
+            }
+        }
+        last = page.pop();
+        if last.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+async fn note(inbox: &AnyInbox, read: &Rows<IdOrderRow>, order: IdOrder) -> Result<()> {
+    let is_written = GroupState::of(inbox).set_ids(read, order).await?;
+    if is_written { Ok(()) } else { Err(changed()) }
+}
+
+fn other_ids(inbox: &AnyInbox, first: u64, end: u64) -> Error {
+    let setting = match (first, end) {
+        (0, 0) => ".ordered()".to_owned(),
+        _ => format!(".ordered().switched_during({first}..{end})"),
+    };
+    refusal(format!(
+        "the group {} has records that this consumer would not recognize; its source of ids must end with `{setting}`, and \
+         a broker of your own must implement `Broker::id_source`",
+        inbox.group()
+    ))
+}
+
+fn refusal(text: String) -> Error {
+    Error::new(ErrorKind::InvalidInput, text)
+}
+
+fn changed() -> Error {
+    Error::new(
+        ErrorKind::Conflict,
+        "another process has just noted the group's ids; try again",
+    )
+}

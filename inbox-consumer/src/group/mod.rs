@@ -1,0 +1,7 @@
+//! What all processes of a consumer group have to agree on. `GroupState` in `inbox-core` owns the stored rows.
+
+pub(crate) mod home;
+pub(crate) mod id_guard;
+pub(crate) mod outbox_mark;
+pub(crate) mod pause;
+pub(crate) mod retention;

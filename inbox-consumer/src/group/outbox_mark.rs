@@ -1,0 +1,97 @@
+//! Marks that keep consumers away from the messages of an outbox. A consumer would process them, and nobody would
+//! publish them.
+//!
+//! Each message has a header, and a relay leaves a record for the times when there is no message. Both are part of the
+//! stored format.
+
+use async_trait::async_trait;
+use inbox_core::for_consumers::{self};
+use inbox_core::{
+    Claim, ConsumerGroup, Error, ErrorKind, InboxStore, Message, MessageId, PendingMessage, Result, Transactions,
+};
+
+use crate::engine::extension::Extension;
+use crate::engine::options::GroupUse;
+use crate::engine::shared::{Parts, Shard};
+use crate::engine::store::{AnyInbox, with_store_timeout};
+
+/// The end of the name of an outbox's group.
+pub(crate) const SUFFIX: &str = "-outbox";
+
+/// Its value is the group, so it means nothing to the receivers of an earlier relay, which publishes it.
+const HEADER: &str = "Inbox-Outbox";
+
+/// How many of the oldest messages a consumer looks at before it starts.
+const SAMPLE: u32 = 10;
+
+/// Marks the group of a relay, and refuses a consumer for such a group.
+pub(crate) struct OutboxGuard;
+
+#[async_trait]
+impl Extension for OutboxGuard {
+    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+        let Shard { inbox, health, .. } = &parts.shards[position];
+        match parts.options.group {
+            GroupUse::Outbox(_) => health.ask(|| mark_group(inbox)).await,
+            GroupUse::Handlers => health.ask(|| refuse_group(inbox)).await,
+        }
+    }
+}
+
+fn record() -> Result<MessageId> {
+    MessageId::from_parts([HEADER, "relay"])
+}
+
+pub(crate) fn add(message: &mut Message, group: &ConsumerGroup) {
+    remove(message);
+    message.headers.push(HEADER, group.as_str());
+}
+
+pub(crate) fn remove(message: &mut Message) {
+    message.headers.remove(HEADER);
+}
+
+/// Records that the inbox's group is that of an outbox.
+async fn mark_group(inbox: &AnyInbox) -> Result<()> {
+    let mut tx = with_store_timeout(inbox, inbox.store().begin()).await?;
+    // Not through the inbox, which would count it as a message.
+    match with_store_timeout(inbox, inbox.store().try_claim(&mut tx, inbox.group(), record()?.into())).await? {
+        Claim::New => for_consumers::commit(inbox, tx).await,
+        Claim::Duplicate(_) | Claim::InFlight(_) => for_consumers::roll_back(inbox, tx).await,
+    }
+}
+
+/// Fails if an outbox has used the inbox's group, and warns if one could.
+async fn refuse_group(inbox: &AnyInbox) -> Result<()> {
+    let group = inbox.group();
+    let Some(store) = inbox.store().pending().filter(|_| group.as_str().ends_with(SUFFIX)) else {
+        return Ok(());
+    };
+    if for_consumers::find_processed(inbox, record()?.into()).await?.is_some() {
+        return Err(taken(group));
+    }
+    for listed in with_store_timeout(inbox, store.list_pending(group, None, None, SAMPLE)).await? {
+        with_store_timeout(inbox, store.find_pending(&listed.key()))
+            .await?
+            .iter()
+            .try_for_each(refuse)?;
+    }
+    tracing::warn!(%group, "this consumer's group has the name of an outbox, whose messages it would take; rename it");
+    Ok(())
+}
+
+/// Fails if an outbox has sent the message.
+pub(crate) fn refuse(pending: &PendingMessage) -> Result<()> {
+    if pending.message.headers.get(HEADER) == Some(pending.group.as_str()) {
+        return Err(taken(&pending.group));
+    }
+    Ok(())
+}
+
+fn taken(group: &ConsumerGroup) -> Error {
+    let message = format!(
+        "the group {group} belongs to an outbox, and a consumer would take the messages that its relay has to publish; \
+         give the consumer another group, or run `Outbox::relay` instead"
+    );
+    Error::new(ErrorKind::InvalidInput, message)
+}

@@ -1,0 +1,140 @@
+//! [`Retention`]: how long a consumer keeps records.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::FutureExt;
+use inbox_core::for_consumers::state::is_refusal;
+use inbox_core::for_consumers::{CheckpointTable, purge_from_start};
+use inbox_core::store::internal::AnyUpkeep;
+use inbox_core::{Inbox, InboxStore, Purge, RecordAges, Result, Transactions, Upkeep};
+
+use crate::engine::extension::{Background, Extension};
+use crate::engine::options::{Checkpointing, Options};
+use crate::engine::shared::{Parts, Shard};
+use crate::engine::store::{AnyInbox, with_store_timeout};
+
+/// The longest time between two purges.
+const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// The processes of a group that return from a pause begin within this time of each other.
+const START: Duration = Duration::from_secs(10 * 60);
+
+/// Stops a store whose records expire from deleting them before the retention is over.
+pub(crate) struct KeepRecords;
+
+#[async_trait]
+impl Extension for KeepRecords {
+    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+        let shard = &parts.shards[position];
+        let Some(Retention { duration, upkeep }) = Retention::of(&parts.options, shard) else {
+            return Ok(());
+        };
+        shard
+            .health
+            .ask(|| upkeep.store().keep_records_for(upkeep.group(), duration))
+            .await
+    }
+}
+
+/// Deletes old records.
+pub(crate) struct Purges {
+    /// For how long the group had not worked in each shard at the start, if the store has told that.
+    idle: Vec<Arc<OnceLock<Duration>>>,
+}
+
+impl Purges {
+    pub(crate) fn new(parts: &Parts) -> Self {
+        Self {
+            idle: parts.shards.iter().map(|_| Arc::default()).collect(),
+        }
+    }
+}
+
+#[async_trait]
+impl Extension for Purges {
+    fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
+        for (shard, idle) in parts.shards.iter().zip(self.idle.clone()) {
+            let Some(Retention { duration, upkeep }) = Retention::of(&parts.options, shard) else {
+                continue;
+            };
+            let interval = PURGE_INTERVAL.min(duration / 4);
+            let idle = shard.started().map(move |()| idle.get().copied());
+            background.spawn(purge_from_start(upkeep, interval, Purge::older_than(duration), idle)?.boxed());
+        }
+        Ok(())
+    }
+
+    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+        let shard = &parts.shards[position];
+        let Some(retention) = Retention::of(&parts.options, shard) else {
+            return Ok(());
+        };
+        let has_log = parts.options.checkpointing != Checkpointing::Off && parts.broker.log().is_some();
+        if let Ok(idle) = with_store_timeout(&shard.inbox, retention.idle(&shard.inbox, has_log)).await {
+            self.idle[position].get_or_init(|| idle);
+        }
+        Ok(())
+    }
+}
+
+/// The retention of one shard.
+pub(crate) struct Retention<'s> {
+    duration: Duration,
+    upkeep: &'s Inbox<AnyUpkeep>,
+}
+
+impl<'s> Retention<'s> {
+    /// Returns `None` if the consumer does not purge.
+    pub(crate) fn of(options: &Options, shard: &'s Shard) -> Option<Self> {
+        Some(Self {
+            duration: options.retention?,
+            upkeep: shard.upkeep.as_ref()?,
+        })
+    }
+
+    pub(crate) const fn duration(&self) -> Duration {
+        self.duration
+    }
+
+    /// Returns whether the group has records, if the store tells that.
+    pub(crate) async fn finds_records(&self, inbox: &AnyInbox) -> Result<Option<bool>> {
+        match with_store_timeout(inbox, self.upkeep.store().record_ages(inbox.group())).await {
+            Err(error) if is_refusal(&error) => Ok(None),
+            ages => Ok(Some(ages? != RecordAges::default())),
+        }
+    }
+
+    /// Returns for how long the group has not worked. Purges count back from then until this process has caught up.
+    async fn idle(&self, inbox: &AnyInbox, has_log: bool) -> Result<Duration> {
+        let newest = self.upkeep.store().newest_record_age(inbox.group()).await?;
+        let Some(store) = inbox.store().checkpoints().filter(|_| has_log) else {
+            return Ok(newest);
+        };
+        match CheckpointTable::read(store, inbox.group())
+            .await
+            .and_then(|table| rest(&table))
+        {
+            Ok(rest) => Ok(newest.max(rest)),
+            Err(error) if is_refusal(&error) => Ok(newest),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Returns for how long a closed checkpoint has waited for a consumer. The newest record does not tell that, because another process
+/// may have just begun. A checkpoint that consumers have left closed while they wrote canaries is not in use.
+fn rest(table: &CheckpointTable<'_>) -> Result<Duration> {
+    let age = |time| table.now().duration_since(time).unwrap_or_default();
+    let checkpoints = table.checkpoints()?;
+    let closed = checkpoints.iter().filter(|one| !one.is_open && !one.is_released);
+    let longest = closed.map(|one| age(one.complete_at)).max().unwrap_or_default();
+    let canaries = table.notes()?.canaries;
+    let last_work = canaries
+        .iter()
+        .map(|canary| age(canary.at))
+        .filter(|age| *age > START)
+        .min();
+    Ok(last_work.map_or(longest, |last| longest.min(last)))
+}

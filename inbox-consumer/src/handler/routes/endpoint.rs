@@ -1,0 +1,143 @@
+//! [`Endpoint`]: the functions of a route, without their types. [`Next`] leads through the wrappers to them.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use futures_util::TryFutureExt;
+use inbox_core::{BoxError, Message, boxed};
+
+use super::functions::{Call, RouteFn, StepFn};
+use super::payload::{Payload, decode};
+use crate::engine::job::Stepped;
+
+pub(super) trait Endpoint<Tx>: Send + Sync {
+    fn step<'a>(&'a self, _: &'a Message) -> Option<Call<'a, Stepped>> {
+        None
+    }
+
+    fn handle<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, stepped: &Stepped) -> Result<Call<'a>, BoxError>;
+}
+
+/// A handler that takes the payload.
+pub(super) struct Direct<H, State, Types> {
+    handler: H,
+    state: Arc<State>,
+    types: PhantomData<fn() -> Types>,
+}
+
+impl<H, State, Types> Direct<H, State, Types> {
+    pub(super) const fn new(handler: H, state: Arc<State>) -> Self {
+        Self {
+            handler,
+            state,
+            types: PhantomData,
+        }
+    }
+}
+
+impl<Tx, H, State: Send + Sync, P: Payload, Shape> Endpoint<Tx> for Direct<H, State, (P, Shape)>
+where
+    H: for<'a> RouteFn<'a, Tx, P, State, Shape>,
+{
+    fn handle<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, _: &Stepped) -> Result<Call<'a>, BoxError> {
+        Ok(self.handler.start(tx, decode(message)?, &self.state, message))
+    }
+}
+
+/// A step that takes the payload, and a handler that takes its result.
+pub(super) struct WithStep<F, H, State, Types> {
+    step: F,
+    handler: H,
+    state: Arc<State>,
+    types: PhantomData<fn() -> Types>,
+}
+
+impl<F, H, State, Types> WithStep<F, H, State, Types> {
+    pub(super) const fn new(step: F, handler: H, state: Arc<State>) -> Self {
+        Self {
+            step,
+            handler,
+            state,
+            types: PhantomData,
+        }
+    }
+}
+
+impl<Tx, F, H, State, P, T, StepShape, Shape> Endpoint<Tx> for WithStep<F, H, State, (P, T, StepShape, Shape)>
+where
+    F: for<'a> StepFn<'a, P, State, T, StepShape>,
+    H: for<'a> RouteFn<'a, Tx, T, State, Shape>,
+    State: Send + Sync,
+    P: Payload,
+    T: Clone + Send + Sync + 'static,
+{
+    fn step<'a>(&'a self, message: &'a Message) -> Option<Call<'a, Stepped>> {
+        let call = decode(message).map(|payload| self.step.start(payload, &self.state, message));
+        Some(Box::pin(async move { Ok(Stepped(Some(Box::new(call?.await?)))) }))
+    }
+
+    fn handle<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, stepped: &Stepped) -> Result<Call<'a>, BoxError> {
+        // It is cloned, because the transaction may have to run again.
+        let prepared = stepped.0.as_ref().and_then(|result| result.downcast_ref::<T>());
+        let prepared = prepared.ok_or("the step of this route has not run")?.clone();
+        Ok(self.handler.start(tx, prepared, &self.state, message))
+    }
+}
+
+/// The handler inside a [wrapper](super::Routes::around).
+#[must_use = "unless it runs, the message counts as processed without its handler"]
+pub struct Next<'a, Tx> {
+    pub(super) wrappers: &'a [Box<dyn for<'b> WrapperFn<'b, Tx>>],
+    pub(super) endpoint: &'a dyn Endpoint<Tx>,
+    pub(super) message: &'a Message,
+    pub(super) stepped: &'a Stepped,
+}
+
+impl<Tx: 'static> Next<'_, Tx> {
+    /// Runs the inner wrappers and the handler. As cancel safe as these are.
+    ///
+    /// # Errors
+    ///
+    /// Returns their error. Return it too, or the transaction commits whatever the handler has written so far.
+    pub async fn run(mut self, tx: &mut Tx) -> Result<(), BoxError> {
+        let call = match self.wrappers.split_first() {
+            Some((wrapper, inner)) => {
+                self.wrappers = inner;
+                wrapper.start(tx, self.message, self)
+            }
+            None => self.endpoint.handle(tx, self.message, self.stepped)?,
+        };
+        call.await
+    }
+}
+
+impl<Tx> fmt::Debug for Next<'_, Tx> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Next")
+            .field("message", self.message)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A wrapper around handlers: an `async fn(&mut Tx, &Message, Next<'_, Tx>) -> Result<(), E>`.
+#[diagnostic::on_unimplemented(
+    message = "this function is not a wrapper for these routes",
+    label = "expected `async fn(tx: &mut Tx, message: &Message, next: Next<'_, Tx>) -> Result<(), BoxError>`"
+)]
+pub trait WrapperFn<'a, Tx>: Send + Sync + 'static {
+    #[doc(hidden)]
+    fn start(&self, tx: &'a mut Tx, message: &'a Message, next: Next<'a, Tx>) -> Call<'a>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<'a, F, R, E, Tx: 'a> WrapperFn<'a, Tx> for F
+where
+    F: Fn(&'a mut Tx, &'a Message, Next<'a, Tx>) -> R + Send + Sync + 'static,
+    R: Future<Output = Result<(), E>> + Send + 'a,
+    E: Into<BoxError> + 'static,
+{
+    fn start(&self, tx: &'a mut Tx, message: &'a Message, next: Next<'a, Tx>) -> Call<'a> {
+        Box::pin(self(tx, message, next).map_err(boxed))
+    }
+}

@@ -1,0 +1,80 @@
+//! [`Field`]: a place in a JSON payload, by whose value a route matches.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use inbox_core::reading::{json_problem, unmarked};
+use serde_json::value::RawValue;
+
+/// The members of an object, or the elements of an array by their index. They are not parsed, so that a number of any size stays
+/// exact, and a strange value elsewhere does not hide the field.
+#[derive(Default)]
+pub(super) struct Members(BTreeMap<String, Box<RawValue>>);
+
+impl Members {
+    /// A payload in another format has no members. Returns the problem of one that only begins like an object.
+    pub(super) fn of_payload(payload: &[u8]) -> Result<Self, String> {
+        let json = unmarked(payload);
+        Self::parse(&json).map_err(|error| json_problem(&json, &error, None))
+    }
+
+    fn parse(json: &[u8]) -> serde_json::Result<Self> {
+        if json.trim_ascii_start().starts_with(b"{") {
+            return serde_json::from_slice(json).map(Self);
+        }
+        let elements: Vec<Box<RawValue>> = serde_json::from_slice(json).unwrap_or_default();
+        let indexes = (0_usize..).map(|index| index.to_string());
+        Ok(Self(indexes.zip(elements).collect()))
+    }
+
+    fn text_at(&self, path: &[String]) -> Option<String> {
+        let (name, rest) = path.split_first()?;
+        let json = self.0.get(name)?.get();
+        if !rest.is_empty() {
+            return Self::parse(json.as_bytes()).ok()?.text_at(rest);
+        }
+        match json.as_bytes() {
+            [b'"', ..] => serde_json::from_str(json).ok(),
+            [b'{' | b'[', ..] | b"null" => None,
+            _ => Some(json.into()),
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Field {
+    /// As the application has written it.
+    pub(super) name: String,
+    path: Vec<String>,
+}
+
+impl Field {
+    /// Takes the name of a member, or a JSON Pointer.
+    pub(super) fn new(name: String) -> Self {
+        let unescape = |part: &str| part.replace("~1", "/").replace("~0", "~");
+        let path = match name.strip_prefix('/') {
+            Some(pointer) => pointer.split('/').map(unescape).collect(),
+            None => vec![name.clone()],
+        };
+        Self { name, path }
+    }
+
+    /// Returns `None` unless the field is a text, a number or a boolean.
+    pub(super) fn value_in(&self, payload: &Members) -> Option<String> {
+        payload.text_at(&self.path)
+    }
+}
+
+impl PartialEq for Field {
+    fn eq(&self, other: &Self) -> bool {
+        self.path == other.path
+    }
+}
+
+impl Eq for Field {}
+
+impl fmt::Display for Field {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.name)
+    }
+}

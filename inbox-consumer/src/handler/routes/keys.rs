@@ -1,0 +1,80 @@
+//! [`Keys`]: reads the ordering key of a message from its payload.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use inbox_core::Message;
+
+use super::candidate::Candidate;
+use super::route::{KeyFn, Ordering, Route};
+use crate::engine::options::Selector;
+use crate::handler::plan::Order;
+
+/// The key of a message is that of its route, or else the one that all routes share, or else the consumer's.
+pub(super) struct Keys {
+    /// Each route, and whether it ignores its messages.
+    pub(super) routes: Vec<(Route, bool)>,
+    pub(super) shared: Option<KeyFn>,
+    pub(super) ignores_unknown: bool,
+}
+
+impl Keys {
+    pub(super) fn has_keys(&self) -> bool {
+        self.shared.is_some() || self.any_route(|route| matches!(route.ordering, Ordering::By(_)))
+    }
+
+    /// Returns `None` if every message has the consumer's key.
+    pub(super) fn into_selector(self) -> Option<Selector<Order>> {
+        let has_order = self.has_keys() || self.any_route(|route| matches!(route.ordering, Ordering::None));
+        has_order.then(|| Selector(Arc::new(move |message| self.order_of(message))))
+    }
+
+    fn any_route(&self, is_wanted: impl Fn(&Route) -> bool) -> bool {
+        self.routes.iter().any(|(route, _)| is_wanted(route))
+    }
+
+    fn order_of(&self, message: &Message) -> Order {
+        let candidate = Candidate::new(message);
+        let found = self.routes.iter().find(|(route, _)| route.matches(&candidate));
+        let is_ignored = found.map_or(self.ignores_unknown, |(_, is_ignored)| *is_ignored);
+        let route = found.map(|(route, _)| route);
+        let own = match route.map(|route| (route, &route.ordering)) {
+            Some((_, Ordering::None)) => return Order::None,
+            Some((route, Ordering::By(key))) => route.read(&candidate).ok().and_then(|message| key.0(&message)),
+            _ if is_ignored => return Order::OfTheConsumer,
+            Some(_) if self.shared.is_none() => return Order::OfTheConsumer,
+            _ => None,
+        };
+        if let Some(key) = own.or_else(|| self.shared_key(&candidate)) {
+            return Order::Key(key);
+        }
+        let (message_id, subject) = (&message.original_id, &message.subject);
+        if route.is_some() || self.shared.is_some() {
+            tracing::warn!(
+                message_id,
+                subject,
+                route = route.map(tracing::field::display),
+                "cannot decode the payload for its ordering key, so later messages with that key do not wait for this \
+                 one; read the key with a type that has only its field"
+            );
+        } else if self.has_keys() {
+            tracing::warn!(
+                message_id,
+                subject,
+                "no route matches this message, so later messages with the key in its payload do not wait for it; read \
+                 the key of all types with `Routes::in_order_of`"
+            );
+        }
+        Order::OfTheConsumer
+    }
+
+    fn shared_key(&self, candidate: &Candidate<'_>) -> Option<String> {
+        let key = self.shared.as_ref()?;
+        let message = if self.any_route(Route::is_for_cloud_events) {
+            candidate.unwrapped().ok()?
+        } else {
+            Cow::Borrowed(candidate.message)
+        };
+        key.0(&message)
+    }
+}

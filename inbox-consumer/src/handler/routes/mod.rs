@@ -1,0 +1,383 @@
+//! [`Routes`]: one handler for each type of message.
+
+mod candidate;
+mod endpoint;
+mod field;
+mod functions;
+mod keys;
+mod payload;
+mod policies;
+mod route;
+
+use std::borrow::Cow;
+use std::fmt;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
+
+use self::candidate::Candidate;
+use self::endpoint::{Direct, Endpoint, WithStep};
+pub use self::endpoint::{Next, WrapperFn};
+pub use self::functions::{RouteFn, StepFn};
+use self::keys::Keys;
+#[cfg(feature = "json")]
+pub use self::payload::Json;
+pub use self::payload::Payload;
+pub use self::route::Route;
+use self::route::{KeyFn, key_fn};
+use crate::engine::job::Stepped;
+use crate::engine::options::Selector;
+use crate::handler::Handler;
+use crate::handler::plan::Plan;
+use crate::timers::schedule::Schedule;
+
+/// A route without an endpoint ignores its messages.
+type Entry<Tx> = (Route, Option<Box<dyn Endpoint<Tx>>>);
+
+/// The endpoint for a message, and the message as that endpoint gets it.
+type Chosen<'a, Tx> = (&'a dyn Endpoint<Tx>, Cow<'a, Message>);
+
+/// One `async fn` for each type of message. Run them with [`Consumer::run_parallel`](crate::Consumer::run_parallel), or in
+/// one task with [`Consumer::routes`](crate::Consumer::routes).
+///
+/// A handler takes the transaction and the decoded [payload](Payload). It can also take the shared state, and after that the
+/// whole message:
+///
+/// ```
+/// use inbox_consumer::{Consumer, MemoryBroker, Routes};
+/// use inbox_core::{BoxError, Inbox, MemoryInbox, MemoryTx, Message};
+///
+/// type Tx = MemoryTx<Vec<String>>;
+/// struct Shop { name: String }
+///
+/// async fn created(tx: &mut Tx, item: String, shop: &Shop) -> Result<(), BoxError> {
+///     let line = format!("{} sells {item}", shop.name);
+///     tx.apply(|lines| lines.push(line));
+///     Ok(())
+/// }
+///
+/// async fn cancelled(tx: &mut Tx, (): (), _: &Shop, message: &Message) -> Result<(), BoxError> {
+///     let line = format!("{} is cancelled", message.original_id);
+///     tx.apply(|lines| lines.push(line));
+///     Ok(())
+/// }
+///
+/// # #[tokio::main] async fn main() -> inbox_core::Result<()> {
+/// # let (broker, inbox) = (MemoryBroker::new(), Inbox::new(MemoryInbox::with_state(Vec::new()), "billing")?);
+/// # broker.publish("orders.created", "order-17", "a pen");
+/// # let drained = broker.clone();
+/// let routes = Routes::new(Shop { name: "Ink & Co".into() })
+///     .on("orders.created", created)
+///     .on("orders.*.cancelled", cancelled)
+///     .ignore("orders.viewed");
+/// Consumer::new(broker, inbox.clone())
+/// #   .until(async move { drained.drained().await })
+///     .run_parallel(routes)
+///     .await?;
+/// # assert_eq!(inbox.store().state(Clone::clone), ["Ink & Co sells a pen"]);
+/// # Ok(()) }
+/// ```
+///
+/// The first route that [matches](Route) gets the message. A message becomes a dead letter at once if there is no such route,
+/// or if its payload cannot be decoded. A consumer refuses to start with a route that can never match. An
+/// [enqueued](inbox_core::Inbox::enqueue) message without a route first waits an hour for a consumer that has one.
+#[must_use = "routes do nothing until a consumer runs them"]
+pub struct Routes<Tx, State = ()> {
+    state: Arc<State>,
+    table: Vec<Entry<Tx>>,
+    wrappers: Vec<Box<dyn for<'a> WrapperFn<'a, Tx>>>,
+    key: Option<KeyFn>,
+    ignores_unknown: bool,
+    has_steps: bool,
+    lease: Option<Duration>,
+    schedules: Vec<Schedule>,
+}
+
+impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
+    /// Creates routes whose handlers share `state`. Pass `()` if they need none.
+    pub fn new(state: State) -> Self {
+        Self {
+            state: Arc::new(state),
+            table: Vec::new(),
+            wrappers: Vec::new(),
+            key: None,
+            ignores_unknown: false,
+            has_steps: false,
+            lease: None,
+            schedules: Vec::new(),
+        }
+    }
+
+    /// Adds the handler for a [`Route`], such as the subject `"orders.created"`.
+    pub fn on<P: Payload, Shape: 'static>(
+        mut self,
+        route: impl Into<Route>,
+        handler: impl for<'a> RouteFn<'a, Tx, P, State, Shape>,
+    ) -> Self {
+        let endpoint = Direct::new(handler, Arc::clone(&self.state));
+        self.table.push((route.into(), Some(Box::new(endpoint))));
+        self
+    }
+
+    /// Adds a handler with a step that runs **before** its transaction. Use it for slow work, such as a call to another
+    /// service. The step takes the payload, and the handler takes the step's result in its place.
+    ///
+    /// As with [`Consumer::prepare`](crate::Consumer::prepare), the step runs again in each attempt. Without a
+    /// [lease](Self::leased), it also runs for duplicates, and before its ordering key is free.
+    ///
+    /// ```
+    /// # use inbox_consumer::Routes;
+    /// # use inbox_core::{BoxError, MemoryTx};
+    /// async fn price(item: String) -> Result<u64, BoxError> {
+    ///     Ok(250) // asks another service
+    /// }
+    ///
+    /// async fn bill(tx: &mut MemoryTx<u64>, cents: u64) -> Result<(), BoxError> {
+    ///     tx.apply(move |total| *total += cents);
+    ///     Ok(())
+    /// }
+    ///
+    /// let routes = Routes::new(()).on_prepared("orders.created", price, bill);
+    /// ```
+    pub fn on_prepared<P: Payload, T: Clone + Send + Sync + 'static, StepShape: 'static, Shape: 'static>(
+        mut self,
+        route: impl Into<Route>,
+        step: impl for<'a> StepFn<'a, P, State, T, StepShape>,
+        handler: impl for<'a> RouteFn<'a, Tx, T, State, Shape>,
+    ) -> Self {
+        let endpoint = WithStep::new(step, handler, Arc::clone(&self.state));
+        let mut route = route.into();
+        route.has_step = true;
+        self.table.push((route, Some(Box::new(endpoint))));
+        self.has_steps = true;
+        self
+    }
+
+    /// Adds a route that is only a [step](Self::on_prepared), for work that writes nothing to your database. Afterwards, a
+    /// transaction records the message, and runs the [wrappers](Self::around).
+    ///
+    /// **The step runs at least once, not exactly once.** It runs again if it fails, or if its process ends before that commit.
+    /// Without a [lease](Self::leased), it also runs for each duplicate from a broker, and before its ordering key is free. So
+    /// give the other service the message's [id](Message::id) as an idempotency key, if it takes one.
+    ///
+    /// ```
+    /// # use inbox_consumer::Routes;
+    /// # use inbox_core::{BoxError, MemoryTx};
+    /// async fn send_mail(address: String) -> Result<(), BoxError> {
+    ///     Ok(()) // calls the mail service
+    /// }
+    ///
+    /// let routes: Routes<MemoryTx<()>> = Routes::new(()).on_step("mails.send", send_mail);
+    /// ```
+    pub fn on_step<P: Payload, Shape: 'static>(
+        self,
+        route: impl Into<Route>,
+        step: impl for<'a> StepFn<'a, P, State, (), Shape>,
+    ) -> Self {
+        self.on_prepared(route, step, |_: &mut Tx, (): ()| ready(Ok::<(), BoxError>(())))
+    }
+
+    /// Adds a recurring message, and its handler. As its payload, the handler can take the time that its run stands for.
+    ///
+    /// ```
+    /// # use std::time::{Duration, SystemTime};
+    /// # use inbox_consumer::{Routes, Schedule};
+    /// # use inbox_core::{BoxError, MemoryTx};
+    /// async fn close_hour(tx: &mut MemoryTx<Vec<SystemTime>>, end: SystemTime) -> Result<(), BoxError> {
+    ///     tx.apply(move |closed| closed.push(end));
+    ///     Ok(())
+    /// }
+    ///
+    /// let routes = Routes::new(()).schedule(Schedule::every("close-hour", Duration::from_secs(3600))?, close_hour);
+    /// # Ok::<_, inbox_core::Error>(())
+    /// ```
+    ///
+    /// For a run with a [step](Self::on_prepared), pass the schedule to [`Consumer::schedule`](crate::Consumer::schedule)
+    /// instead, and add a route for its name.
+    pub fn schedule<P: Payload, Shape: 'static>(
+        mut self,
+        schedule: Schedule,
+        handler: impl for<'a> RouteFn<'a, Tx, P, State, Shape>,
+    ) -> Self {
+        let route = Route::exactly(schedule.name());
+        self.schedules.push(schedule);
+        self.on(route, handler)
+    }
+
+    /// Runs all routes under a lease, like [`Prepared::leased`](crate::Prepared::leased). A step then runs in one consumer at a
+    /// time, not for duplicates, and only when its message has its turn. Each message costs two more transactions.
+    pub const fn leased(mut self, lease: Duration) -> Self {
+        self.lease = Some(lease);
+        self
+    }
+
+    /// Takes the [ordering key](crate::Consumer::in_order_of) of all messages from their payload, also of those that match no
+    /// route. So the dead letter of an unknown type can [block its key](crate::Consumer::dead_letters_block_keys).
+    ///
+    /// Give the function a type with only the key's field, which every type of message has. If a route is for
+    /// [CloudEvents](Route::cloud_event), the function gets the data of every event. A route's [own key](Route::in_order_of)
+    /// comes first. If the payload cannot be decoded, the consumer warns, and the message has the consumer's key, or none.
+    /// Enqueued messages keep the key that they were given there.
+    ///
+    /// ```
+    /// # use inbox_consumer::Routes;
+    /// # let routes = Routes::<inbox_core::MemoryTx<()>>::new(());
+    /// // Each payload begins with its account, as in "account-7 250".
+    /// let routes = routes.in_order_of(|text: String| text.split(' ').next().unwrap_or_default().to_owned());
+    /// ```
+    pub fn in_order_of<P: Payload, K: ToString>(mut self, key: impl Fn(P) -> K + Send + Sync + 'static) -> Self {
+        self.key = Some(key_fn(key));
+        self
+    }
+
+    /// Lets the messages of a route count as processed, without an effect.
+    pub fn ignore(mut self, route: impl Into<Route>) -> Self {
+        self.table.push((route.into(), None));
+        self
+    }
+
+    /// [Ignores](Self::ignore) all messages that match no route. A route that you add later does not get them again.
+    ///
+    /// If a route is for [CloudEvents](Route::cloud_event), an event whose type cannot be read still becomes a dead letter. So does
+    /// a malformed JSON object, if a route is for a [field](Route::json_field).
+    ///
+    /// [Enqueued](inbox_core::Inbox::enqueue) messages are not ignored. They wait for a consumer that knows their type,
+    /// as in a rolling deployment, and become dead letters after an hour.
+    pub const fn ignore_unknown(mut self) -> Self {
+        self.ignores_unknown = true;
+        self
+    }
+
+    /// Runs a wrapper around all handlers, inside their transaction. Of several wrappers, the first is the outermost.
+    ///
+    /// ```
+    /// # use inbox_consumer::{Next, Routes};
+    /// # use inbox_core::{BoxError, Error, MemoryTx, Message};
+    /// # type Tx = MemoryTx<String>;
+    /// async fn as_tenant(tx: &mut Tx, message: &Message, next: Next<'_, Tx>) -> Result<(), BoxError> {
+    ///     let tenant = message.headers.get("Tenant").ok_or_else(|| Error::poison("no tenant"))?.to_owned();
+    ///     tx.apply(|current| *current = tenant);
+    ///     next.run(tx).await
+    /// }
+    ///
+    /// let routes = Routes::new(()).around(as_tenant);
+    /// ```
+    pub fn around(mut self, wrapper: impl for<'a> WrapperFn<'a, Tx>) -> Self {
+        self.wrappers.push(Box::new(wrapper));
+        self
+    }
+
+    /// Returns `None` for a message that is ignored.
+    fn endpoint<'a>(&'a self, message: &'a Message) -> Result<Option<Chosen<'a, Tx>>> {
+        let candidate = Candidate::new(message);
+        match self.table.iter().find(|(route, _)| route.matches(&candidate)) {
+            Some((route, Some(endpoint))) => Ok(Some((&**endpoint, route.read(&candidate)?))),
+            Some((_, None)) => Ok(None),
+            None => self.unknown(&candidate).map(|()| None),
+        }
+    }
+
+    /// Fails for a message that matches no route, unless it is ignored.
+    fn unknown(&self, candidate: &Candidate<'_>) -> Result<()> {
+        candidate.require_readable()?;
+        if self.ignores_unknown {
+            return Ok(());
+        }
+        let facts = candidate.describe(self.table.iter().flat_map(|(route, _)| route.facts(candidate)));
+        Err(Error::poison(format!(
+            "no route matches this message with {facts}; add one and retry it, or ignore its type"
+        )))
+    }
+
+    /// Returns a function that describes a message if it matches no route.
+    fn unknown_type(&self) -> Selector<Option<String>> {
+        let routes: Vec<Route> = self.table.iter().map(|(route, _)| route.clone()).collect();
+        Selector(Arc::new(move |message: &Message| {
+            let candidate = Candidate::new(message);
+            // No deployment helps an event that cannot be read.
+            let is_unknown =
+                !routes.iter().any(|route| route.matches(&candidate)) && candidate.require_readable().is_ok();
+            is_unknown.then(|| candidate.describe(routes.iter().flat_map(|route| route.facts(&candidate))))
+        }))
+    }
+
+    fn mistake(&self) -> Option<String> {
+        if self.table.iter().all(|(_, endpoint)| endpoint.is_none()) {
+            return Some("there is no route with a handler; add one with `on`".into());
+        }
+        self.table.iter().enumerate().find_map(|(place, (route, _))| {
+            let earlier = self.table[..place].iter().find(|(earlier, _)| earlier.covers(route));
+            let hidden = earlier.map(|(earlier, _)| {
+                format!("the route {route} can never match, because {earlier} comes first; remove it, or move it up")
+            });
+            route.mistake().or(hidden)
+        })
+    }
+}
+
+impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx, State> {
+    type Error = BoxError;
+
+    /// For tests. A consumer runs the step before the transaction, but this method runs it inside.
+    async fn handle(&self, tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
+        let stepped = self.route_step(message).await?;
+        self.route_handle(tx, message, &stepped).await
+    }
+
+    fn route_plan(&self) -> Result<Plan> {
+        if let Some(mistake) = self.mistake() {
+            return Err(Error::new(ErrorKind::InvalidInput, mistake));
+        }
+        let policies = policies::of(self.table.iter().map(|(route, _)| route));
+        let routes = self.table.iter();
+        let keys = Keys {
+            routes: routes
+                .map(|(route, endpoint)| (route.clone(), endpoint.is_none()))
+                .collect(),
+            shared: self.key.clone(),
+            ignores_unknown: self.ignores_unknown,
+        };
+        Ok(Plan {
+            has_steps: self.has_steps,
+            lease: self.lease,
+            has_keys: keys.has_keys(),
+            order: keys.into_selector(),
+            unknown_type: Some(self.unknown_type()),
+            schedules: self.schedules.clone(),
+            policies: policies.map_err(|mistake| Error::new(ErrorKind::InvalidInput, mistake))?,
+        })
+    }
+
+    async fn route_step(&self, message: &Message) -> Result<Stepped, BoxError> {
+        // The handler reports an unknown message, so that its duplicates fail nothing.
+        let endpoint = self.has_steps.then(|| self.endpoint(message).ok()).flatten().flatten();
+        let step = endpoint.as_ref().and_then(|(endpoint, message)| endpoint.step(message));
+        match step {
+            Some(step) => step.await,
+            None => Ok(Stepped::default()),
+        }
+    }
+
+    async fn route_handle(&self, tx: &mut Tx, message: &Message, stepped: &Stepped) -> Result<(), BoxError> {
+        let Some((endpoint, message)) = self.endpoint(message)? else {
+            return Ok(());
+        };
+        let next = Next {
+            wrappers: &self.wrappers,
+            endpoint,
+            message: &message,
+            stepped,
+        };
+        next.run(tx).await
+    }
+}
+
+impl<Tx, State> fmt::Debug for Routes<Tx, State> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list()
+            .entries(self.table.iter().map(|(route, _)| route))
+            .finish()
+    }
+}

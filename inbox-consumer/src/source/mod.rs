@@ -1,4 +1,0 @@
-//! The two sources of jobs: the broker and the store.
-
-pub(crate) mod broker;
-pub(crate) mod store;

@@ -1,0 +1,79 @@
+//! [`Pause`]: an operator's pause of a group, or only of its timers.
+
+use std::time::{Duration, SystemTime};
+
+use serde::Deserialize;
+
+use super::table::{GroupState, PAUSED, Rows, TIMERS_PAUSED};
+use crate::{Error, ErrorKind, MessageId, Result, from_ticks, to_ticks};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// How often a change is tried beside other operators.
+const ATTEMPTS: usize = 5;
+
+/// What an operator can pause.
+#[derive(Debug, Clone, Copy)]
+pub enum Pause {
+    /// All messages.
+    OfGroup,
+    /// Timers and schedules.
+    OfTimers,
+}
+
+#[derive(Default, Deserialize)]
+struct Stored {
+    /// In seconds since 1970.
+    since: i64,
+}
+
+impl Pause {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::OfGroup => PAUSED,
+            Self::OfTimers => TIMERS_PAUSED,
+        }
+    }
+}
+
+impl GroupState<'_> {
+    /// Reads whether there is such a pause.
+    pub async fn pause(self, pause: Pause) -> Result<Rows<Pause>> {
+        self.read(pause.name()).await
+    }
+
+    /// Returns whether this call has made the change.
+    pub(crate) async fn set_paused(self, pause: Pause, is_paused: bool) -> Result<bool> {
+        let mut has_changed = false;
+        let mut refusals = 0;
+        while refusals < ATTEMPTS {
+            let found = self.pause(pause).await?;
+            let since = to_ticks(found.since().unwrap_or(found.now()), SECOND);
+            let text = format!(r#"{{"since":{since},"id":"{}"}}"#, MessageId::random());
+            // A wrapper that does not forward `per_shard` has a row for each paused shard, and pauses all with any write.
+            let name = match found.read.rows.keys().next() {
+                Some(name) => name.as_str(),
+                None if is_paused => pause.name(),
+                None => return Ok(has_changed),
+            };
+            match self.swap(&found.read, name, is_paused.then_some(&text)).await? {
+                true if is_paused => return Ok(found.since().is_none()),
+                true => has_changed = true,
+                false => refusals += 1,
+            }
+        }
+        Err(Error::new(
+            ErrorKind::Conflict,
+            "somebody else keeps pausing or resuming the group; try again",
+        ))
+    }
+}
+
+impl Rows<Pause> {
+    /// Returns when the pause began, if there is one.
+    pub fn since(&self) -> Option<SystemTime> {
+        let seconds = |text: &String| serde_json::from_str::<Stored>(text).unwrap_or_default().since;
+        let earliest = self.read.rows.values().map(seconds).min()?;
+        Some(from_ticks(earliest, SECOND).unwrap_or(self.now()))
+    }
+}

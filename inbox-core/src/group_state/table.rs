@@ -1,0 +1,114 @@
+//! The names of the rows, and the requests that read and change them.
+
+use std::marker::PhantomData;
+use std::time::{Duration, SystemTime};
+
+use crate::inbox::process::attempts::Deadline;
+use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Error, ErrorKind, Inbox, Result, Transactions};
+
+// Stores read by prefix, so no name may begin with another one.
+pub(super) const PAUSED: &str = "paused";
+pub(super) const TIMERS_PAUSED: &str = "timers-paused";
+pub(super) const LIMITS: &str = "limit/";
+pub(super) const HOME: &str = "home";
+pub(super) const IDS: &str = "ids";
+pub(crate) const CLOCK: &str = "clock";
+
+/// Without the table or the privilege, each read leaves an error in the server's log.
+pub const INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(60);
+
+/// Reads and changes the state of a group in one shard.
+///
+/// Its methods are cancel safe, and return the errors of [`Checkpoints`], or [`ErrorKind::Unsupported`] if the store has none. Those
+/// that write return `false` if the row has changed since it was read.
+#[derive(Clone, Copy)]
+#[allow(missing_debug_implementations, reason = "stores need not implement it")]
+pub struct GroupState<'s> {
+    table: Option<&'s dyn Checkpoints>,
+    group: &'s ConsumerGroup,
+    /// The store's longest wait, if requests have a time limit.
+    longest_wait: Option<Duration>,
+}
+
+/// The rows of the type `R`, as one request has read them.
+#[derive(Debug)]
+pub struct Rows<R> {
+    pub(super) read: CheckpointRows,
+    kind: PhantomData<R>,
+}
+
+impl<R> Rows<R> {
+    /// Returns the store's time of the request.
+    pub const fn now(&self) -> SystemTime {
+        self.read.now
+    }
+}
+
+impl<'s> GroupState<'s> {
+    /// Gives each request the time limit of a consumer.
+    pub fn of<S: Transactions>(inbox: &'s Inbox<S>) -> Self {
+        Self {
+            table: inbox.store().checkpoints(),
+            group: inbox.group(),
+            longest_wait: Some(inbox.store().longest_wait()),
+        }
+    }
+
+    /// Leaves time limits to the caller.
+    pub const fn in_table(table: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Self {
+        Self {
+            table: Some(table),
+            group,
+            longest_wait: None,
+        }
+    }
+
+    pub(super) async fn read<R>(self, prefix: &str) -> Result<Rows<R>> {
+        let read = self.in_time(self.table()?.read_checkpoints(self.group, prefix)).await?;
+        Ok(Rows {
+            read,
+            kind: PhantomData,
+        })
+    }
+
+    pub(super) async fn swap(self, read: &CheckpointRows, name: &str, new: Option<&str>) -> Result<bool> {
+        self.in_time(self.table()?.swap_checkpoint(self.group, read.swap(name, new)))
+            .await
+    }
+
+    fn table(self) -> Result<&'s dyn Checkpoints> {
+        self.table
+            .ok_or_else(|| Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints"))
+    }
+
+    async fn in_time<T>(self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let Some(longest_wait) = self.longest_wait else {
+            return request.await;
+        };
+        let deadline = Deadline::after(Duration::MAX, longest_wait);
+        deadline.answer(request, ErrorKind::Unavailable).await
+    }
+}
+
+/// Returns whether an error says that the store has no such rows, or none for this user.
+pub fn is_refusal(error: &Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::Schema | ErrorKind::Denied | ErrorKind::Unsupported
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_name_begins_with_another() {
+        let of_checkpoints = ["state/", "part/", "forgotten/"];
+        let names = [&[PAUSED, TIMERS_PAUSED, LIMITS, HOME, IDS, CLOCK][..], &of_checkpoints].concat();
+        for prefix in &names {
+            let found = names.iter().filter(|name| name.starts_with(prefix));
+            assert_eq!(found.count(), 1, "{prefix}");
+        }
+    }
+}
