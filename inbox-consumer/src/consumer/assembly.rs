@@ -9,7 +9,7 @@ use crate::checkpoints;
 use crate::engine::extension::Extension;
 use crate::engine::options::GroupUse;
 use crate::engine::run::Engine;
-use crate::engine::shared::Parts;
+use crate::engine::shared::Shared;
 use crate::group::home::Home;
 use crate::group::id_guard::IdGuard;
 use crate::group::outbox_mark::{self, OutboxGuard};
@@ -19,14 +19,14 @@ use crate::limits::{LimitTasks, Limits};
 use crate::timers::TimerTasks;
 use crate::timers::schedule::Schedule;
 
-pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFuture<'static, ()>) -> Result<Engine> {
-    let home = Arc::new(Home::new(parts.inboxes()));
-    let limits = Limits::new(&home, &parts.options)?.map(Arc::new);
+pub(super) fn engine(mut shared: Shared, schedules: Vec<Schedule>, until: BoxFuture<'static, ()>) -> Result<Engine> {
+    let home = Arc::new(Home::new(shared.inboxes()));
+    let limits = Limits::new(&home, &shared.options)?.map(Arc::new);
     if let Some(limits) = limits.clone() {
-        parts.limits = Some(limits);
+        shared.limits = Some(limits);
     }
-    if parts.options.group == GroupUse::Handlers {
-        parts.check_taken = outbox_mark::refuse;
+    if shared.options.group == GroupUse::Handlers {
+        shared.check_taken = outbox_mark::refuse;
     }
     // They check each shard in this order. The retention must hold before a relay writes its mark, and the idle time from which
     // purges count must be read last.
@@ -40,10 +40,10 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
         Box::new(OutboxGuard),
         Box::new(IdGuard),
         Box::new(FollowPauses),
-        Box::new(Purges::new(&parts)),
+        Box::new(Purges::new(&shared)),
     ];
     Ok(Engine {
-        parts: Arc::new(parts),
+        shared: Arc::new(shared),
         extensions,
         start_gate: checkpoints::start,
         until,

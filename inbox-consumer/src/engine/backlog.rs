@@ -1,8 +1,8 @@
-//! [`Line`]: the messages that wait in the store for one reason, until there is room for them.
+//! [`Backlog`]: the messages that wait in the store for one reason, until there is room for them.
 //!
-//! They are ordinary waiting messages, and the reason is their error. Their due time is only a hint, which counts if nobody
-//! [calls](Line::call) them sooner, as after a rollback to version 0.1.4. So nothing has to be taken back if a rate changes, a hold
-//! ends, or a message leaves the line.
+//! They are ordinary waiting messages, and the reason is their error. Their due time is only a *fallback*, which counts if
+//! nobody [makes them due](Backlog::make_due) sooner, as after a rollback to version 0.1.4. So nothing has to be
+//! taken back if a rate changes, a hold ends, or a message leaves the backlog.
 
 use std::time::{Duration, SystemTime};
 
@@ -17,7 +17,7 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 const PAUSE_PER_SEARCH: u32 = 20;
 
-pub(crate) struct Line<'a> {
+pub(crate) struct Backlog<'a> {
     shard: &'a AnyInbox,
     reason: &'a str,
     /// Where the search continues, so that it does not pass over the same messages again.
@@ -27,7 +27,7 @@ pub(crate) struct Line<'a> {
     backoff: Duration,
 }
 
-impl<'a> Line<'a> {
+impl<'a> Backlog<'a> {
     pub(crate) const fn new(shard: &'a AnyInbox, reason: &'a str) -> Self {
         Self {
             shard,
@@ -38,44 +38,44 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// Notes that the line has probably got more messages.
+    /// Notes that the backlog has probably got more messages.
     pub(crate) fn expect_more(&mut self) {
         self.backoff = SHORTEST_PAUSE;
     }
 
     /// Returns whether it is too soon for another search.
-    pub(crate) fn is_resting(&self, now: Instant) -> bool {
+    pub(crate) fn backs_off(&self, now: Instant) -> bool {
         self.exhausted
             .is_some_and(|(end, pause)| now < end + pause.max(self.backoff).min(LONGEST_PAUSE))
     }
 
-    /// Makes up to so many messages due, unless the line is resting. Returns their number.
-    pub(crate) async fn call(&mut self, wanted: u32) -> u32 {
+    /// Makes up to so many messages due, unless the backlog backs off. Returns their number.
+    pub(crate) async fn make_due(&mut self, wanted: u32) -> u32 {
         let began = Instant::now();
-        if self.is_resting(began) {
+        if self.backs_off(began) {
             return 0;
         }
-        let called = self.search(wanted).await.unwrap_or_else(|error| {
+        let found = self.search(wanted).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot bring waiting messages forward; trying again later");
             0
         });
-        self.exhausted = (called < wanted).then(|| (Instant::now(), began.elapsed() * PAUSE_PER_SEARCH));
-        self.backoff = if called == 0 {
+        self.exhausted = (found < wanted).then(|| (Instant::now(), began.elapsed() * PAUSE_PER_SEARCH));
+        self.backoff = if found == 0 {
             LONGEST_PAUSE.min(2 * self.backoff)
         } else {
             SHORTEST_PAUSE
         };
-        called
+        found
     }
 
-    /// Makes up to so many messages due. Returns fewer only if the line has no more.
+    /// Makes up to so many messages due. Returns fewer only if the backlog has no more.
     pub(crate) async fn search(&mut self, wanted: u32) -> Result<u32> {
         let is_in_the_middle = self.from.is_some();
-        let mut called = self.bring_forward(wanted).await?;
-        if called < wanted && is_in_the_middle {
-            called += self.bring_forward(wanted - called).await?;
+        let mut found = self.bring_forward(wanted).await?;
+        if found < wanted && is_in_the_middle {
+            found += self.bring_forward(wanted - found).await?;
         }
-        Ok(called)
+        Ok(found)
     }
 
     async fn bring_forward(&mut self, limit: u32) -> Result<u32> {
@@ -88,11 +88,11 @@ impl<'a> Line<'a> {
             store.bring_forward(self.shard.group(), self.reason, from, limit),
         )
         .await?;
-        let called = u32::try_from(times.len()).unwrap_or(limit).min(limit);
-        self.from = times.into_iter().max().filter(|_| called == limit);
-        if called > 0 {
+        let found = u32::try_from(times.len()).unwrap_or(limit).min(limit);
+        self.from = times.into_iter().max().filter(|_| found == limit);
+        if found > 0 {
             self.shard.wake_consumers();
         }
-        Ok(called)
+        Ok(found)
     }
 }

@@ -42,11 +42,11 @@ pub(crate) fn run(
     handler: Arc<dyn AnyHandler>,
     workers: Workers,
 ) -> BoxFuture<'static, Result<ConsumerCounts>> {
-    let parts = Arc::clone(&engine.parts);
+    let shared = Arc::clone(&engine.shared);
     let start_worker = move |batch| {
-        let parts = Arc::clone(&parts);
+        let shared = Arc::clone(&shared);
         let application = SendApplication(Arc::clone(&handler));
-        let work = async move { process(&parts, &application, batch).await }.boxed();
+        let work = async move { process(&shared, &application, batch).await }.boxed();
         match workers {
             Workers::InTheCallersTask => work,
             Workers::InOwnTasks => in_own_task(work),

@@ -1,4 +1,4 @@
-//! The work for rate limits that no message sets off: it follows their rows, and calls messages from their lines.
+//! The work for rate limits that no message sets off: it follows their rows, and refills from their backlogs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use tokio::time::sleep;
 use super::Limits;
 use super::limit::{Limit, PAUSE_AFTER_ERROR};
 use super::row::SIGN_OF_LIFE;
-use crate::engine::backlog::Line;
+use crate::engine::backlog::Backlog;
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::TimeSource;
-use crate::engine::shared::Parts;
+use crate::engine::shared::Shared;
 use crate::engine::store::AnyInbox;
 use crate::group::home::Home;
 use crate::stored_texts::{FORMER_REASON, limit_reason};
@@ -44,37 +44,37 @@ pub(crate) struct LimitTasks {
 
 #[async_trait]
 impl Extension for LimitTasks {
-    fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
-        if parts.options.time == TimeSource::Store {
-            let running = run(Arc::clone(parts), Arc::clone(&self.home), self.limits.clone());
+    fn start(&self, shared: &Arc<Shared>, background: &mut Background) -> Result<()> {
+        if shared.options.time == TimeSource::Store {
+            let running = run(Arc::clone(shared), Arc::clone(&self.home), self.limits.clone());
             background.spawn_until_shutdown(Box::pin(running));
         }
         Ok(())
     }
 
-    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+    async fn check_shard(&self, shared: &Shared, position: usize) -> Result<()> {
         match &self.limits {
-            Some(limits) if position == 0 => parts.shards[0].health.ask(|| limits.check()).await,
+            Some(limits) if position == 0 => shared.shards[0].health.ask(|| limits.check()).await,
             _ => Ok(()),
         }
     }
 }
 
-async fn run(parts: Arc<Parts>, home: Arc<Home>, limits: Option<Arc<Limits>>) {
-    let is_available = |position: usize| parts.shards[position].health.is_available();
-    let is_working = |position: usize| is_available(position) && !parts.shards[position].pause.is_on();
+async fn run(shared: Arc<Shared>, home: Arc<Home>, limits: Option<Arc<Limits>>) {
+    let is_available = |position: usize| shared.shards[position].health.is_available();
+    let is_working = |position: usize| is_available(position) && !shared.shards[position].pause.is_on();
     let declared: Vec<&Limit> = limits.iter().flat_map(|limits| limits.all()).collect();
     let (home, is_working) = (&*home, &is_working);
-    let calling: Vec<_> = declared
+    let refilling: Vec<_> = declared
         .iter()
-        .map(|limit| keep_calling(home, limit, is_working))
+        .map(|limit| keep_refilling(home, limit, is_working))
         .collect();
     let sweeping: Vec<_> = (0..home.shards.len())
         .map(|shard| keep_sweeping(home, shard, &declared, &is_available))
         .collect();
     join(
         keep_following(home, &declared, is_working),
-        join(join_all(calling), join_all(sweeping)),
+        join(join_all(refilling), join_all(sweeping)),
     )
     .await;
 }
@@ -116,27 +116,27 @@ async fn keep_following(home: &Home, limits: &[&Limit], is_working: &(impl Fn(us
     }
 }
 
-/// Calls a page of messages whenever the limit has room for them.
-async fn keep_calling(home: &Home, limit: &Limit, is_working: &(impl Fn(usize) -> bool + Sync)) {
-    let mut lines = Vec::new();
+/// Makes a page of messages due whenever the limit has room for them.
+async fn keep_refilling(home: &Home, limit: &Limit, is_working: &(impl Fn(usize) -> bool + Sync)) {
+    let mut backlogs = Vec::new();
     for (position, shard) in home.shards.iter().enumerate() {
-        lines.extend([&limit.reason, FORMER_REASON].map(|reason| (position, Line::new(shard, reason))));
+        backlogs.extend([&limit.reason, FORMER_REASON].map(|reason| (position, Backlog::new(shard, reason))));
     }
     loop {
         sleep(SHORTEST_TICK.max(limit.supply() / 2)).await;
         let Some(room) = limit.room().await else { continue };
         let mut left = room.messages;
-        for (position, line) in &mut lines {
-            if room.has_seen_line {
-                line.expect_more();
+        for (position, backlog) in &mut backlogs {
+            if room.has_seen_backlog {
+                backlog.expect_more();
             }
             if left > 0 && is_working(*position) {
-                left -= line.call(left).await;
+                left -= backlog.make_due(left).await;
             }
         }
-        limit.found_line(left == 0).await;
+        limit.found_backlog(left == 0).await;
         // No shard has to wait until another is empty.
-        lines.rotate_left(1);
+        backlogs.rotate_left(1);
     }
 }
 
@@ -183,8 +183,8 @@ async fn free(shards: &[AnyInbox], row: &LimitRow) -> Result<()> {
         limit_reason(&row.scope)
     };
     for shard in shards {
-        let mut line = Line::new(shard, &reason);
-        while line.search(PAGE).await? == PAGE {
+        let mut backlog = Backlog::new(shard, &reason);
+        while backlog.search(PAGE).await? == PAGE {
             sleep(SHORTEST_TICK).await;
         }
     }

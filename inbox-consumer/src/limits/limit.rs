@@ -19,11 +19,11 @@ const VALIDITY: Duration = Duration::from_millis(150);
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 const MOST_WAITING: u32 = 500;
 
-/// A message that was called from the store may wait so many times as long, because it would lose its place there.
-const PATIENCE_OF_THE_CALLED: u32 = 3;
+/// A message from the backlog may wait so many times as long, because it would return to the end of the backlog.
+const PATIENCE_AFTER_BACKLOG: u32 = 3;
 
-/// The hints of the messages in the store begin at most this far ahead, whatever a hold says.
-pub(super) const LONGEST_HOLD_HINT: Duration = Duration::from_secs(60 * 60);
+/// A hold adds at most this to the fallback delay of a message, so that a far too long hold cannot hide the message.
+pub(super) const LONGEST_FALLBACK_OF_A_HOLD: Duration = Duration::from_secs(60 * 60);
 
 /// Operators can neither see nor end a hold that could not be stored. After this time, a handler has to ask for it again.
 const LONGEST_OWN_HOLD: Duration = Duration::from_secs(60);
@@ -31,28 +31,28 @@ const LONGEST_OWN_HOLD: Duration = Duration::from_secs(60);
 /// The pause after a draw has failed.
 pub(super) const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
-/// Where a message is in the order of those under a limit.
+/// Where a message has waited for its limit so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum Waited {
     /// It has not waited yet.
-    New,
+    NotYet,
     /// It has waited in this process.
-    Waiting,
+    Here,
     /// It has waited in the store.
-    Called,
+    InTheBacklog,
 }
 
 /// Where and how long a message waits for its turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
     Here(Instant),
-    /// With its hint.
+    /// With its fallback delay.
     InTheStore(Duration),
 }
 
 pub(super) struct Limit {
     pub(super) row: Row,
-    /// The reason of its [line](crate::engine::backlog).
+    /// The reason of its [backlog](crate::engine::backlog).
     pub(super) reason: String,
     state: Mutex<State>,
 }
@@ -67,19 +67,19 @@ struct State {
     own_hold: Instant,
     /// When the last message that waits here comes back. They come at the limit's rate.
     last_turn: Option<Instant>,
-    /// The same for the hints of those that this process has sent to the store.
-    last_hint: Option<Instant>,
+    /// The same for the fallback times of those that this process has sent to the store.
+    last_fallback: Option<Instant>,
     /// Whether messages are thought to wait in the store.
-    has_line: bool,
-    /// Whether a message has joined the line, or come from there, since [`Limit::room`] has last said so.
-    has_seen_line: bool,
+    has_backlog: bool,
+    /// Whether a message has joined the backlog, or come from there, since [`Limit::room`] has last said so.
+    has_seen_backlog: bool,
     has_warned: bool,
 }
 
 /// What a process can do with messages from the store.
 pub(super) struct Room {
     pub(super) messages: u32,
-    pub(super) has_seen_line: bool,
+    pub(super) has_seen_backlog: bool,
 }
 
 impl Limit {
@@ -95,41 +95,41 @@ impl Limit {
                 next_draw: now,
                 own_hold: now,
                 last_turn: None,
-                last_hint: None,
-                has_line: false,
-                has_seen_line: false,
+                last_fallback: None,
+                has_backlog: false,
+                has_seen_backlog: false,
                 has_warned: false,
             }),
         })
     }
 
-    /// Uses up a run of a route's limit, or says how the message waits. A new one does not overtake the line.
-    pub(super) async fn ask(&self, home: Option<&AnyInbox>, standing: Standing) -> Option<Wait> {
+    /// Uses up a run of a route's limit, or says how the message waits. A new one does not overtake the backlog.
+    pub(super) async fn ask(&self, home: Option<&AnyInbox>, waited: Waited) -> Option<Wait> {
         let mut state = self.state.lock().await;
-        state.has_seen_line |= standing == Standing::Called;
-        let is_behind_the_line = standing == Standing::New && state.has_line;
-        if !is_behind_the_line && self.try_run(&mut state, home).await {
+        state.has_seen_backlog |= waited == Waited::InTheBacklog;
+        let is_behind_the_backlog = waited == Waited::NotYet && state.has_backlog;
+        if !is_behind_the_backlog && self.try_run(&mut state, home).await {
             return None;
         }
         let now = Instant::now();
         let (first, turn) = (state.next_draw.max(now), self.next_turn(&state, now));
-        let patience = if standing == Standing::Called {
-            PATIENCE_OF_THE_CALLED
+        let patience = if waited == Waited::InTheBacklog {
+            PATIENCE_AFTER_BACKLOG
         } else {
             1
         };
-        if !is_behind_the_line && first <= now + LONGEST_WAIT && turn <= first + self.longest_wait() * patience {
+        if !is_behind_the_backlog && first <= now + LONGEST_WAIT && turn <= first + self.longest_wait() * patience {
             state.last_turn = Some(turn);
             return Some(Wait::Here(turn));
         }
-        let first_hint = turn.min(now + LONGEST_HOLD_HINT);
-        let hint = state
-            .last_hint
-            .map_or(first_hint, |last| first_hint.max(last + self.row.interval));
-        let hint = hint.min(now + 10 * YEAR);
-        state.last_hint = Some(hint);
-        state.note_line();
-        Some(Wait::InTheStore(hint - now))
+        let first_fallback = turn.min(now + LONGEST_FALLBACK_OF_A_HOLD);
+        let fallback = state
+            .last_fallback
+            .map_or(first_fallback, |last| first_fallback.max(last + self.row.interval));
+        let fallback = fallback.min(now + 10 * YEAR);
+        state.last_fallback = Some(fallback);
+        state.note_backlog();
+        Some(Wait::InTheStore(fallback - now))
     }
 
     /// Like [`ask`](Self::ask), for a message that must stay in this process. Returns when it asks again.
@@ -154,13 +154,13 @@ impl Limit {
         state.left = state.drawn.min(state.left + 1);
     }
 
-    /// Lets no process run anything for this long. The caller sends its message to the line.
+    /// Lets no process run anything for this long. The caller sends its message to the backlog.
     pub(super) async fn hold(&self, home: &AnyInbox, delay: Duration, reason: &str) {
         let mut state = self.state.lock().await;
         let (now, delay) = (Instant::now(), delay.min(YEAR));
         state.valid_until = now;
         state.next_draw = state.next_draw.max(now + delay);
-        state.note_line();
+        state.note_backlog();
         if let Err(error) = self.row.hold(home, delay, reason).await {
             state.own_hold = now + delay.min(LONGEST_OWN_HOLD);
             let (group, error) = (home.group(), format!("{error:#}"));
@@ -175,7 +175,7 @@ impl Limit {
         state.next_draw = next_draw.max(state.own_hold);
     }
 
-    /// Returns the time that a page of messages from the store lasts. The next is called when as much is left.
+    /// Returns the time that a page of messages from the store lasts. The next is made due when as much is left.
     pub(super) fn supply(&self) -> Duration {
         self.longest_wait() / 2
     }
@@ -186,16 +186,16 @@ impl Limit {
         let now = Instant::now();
         (self.next_turn(&state, now) <= now + self.supply()).then(|| Room {
             messages: self.row.runs_in(self.supply()),
-            has_seen_line: std::mem::take(&mut state.has_seen_line),
+            has_seen_backlog: std::mem::take(&mut state.has_seen_backlog),
         })
     }
 
-    /// Notes whether the line had enough messages for the room.
-    pub(super) async fn found_line(&self, has_line: bool) {
+    /// Notes whether the backlog had enough messages for the room.
+    pub(super) async fn found_backlog(&self, has_backlog: bool) {
         let mut state = self.state.lock().await;
-        state.has_line = has_line;
-        if !has_line {
-            state.last_hint = None;
+        state.has_backlog = has_backlog;
+        if !has_backlog {
+            state.last_fallback = None;
         }
     }
 
@@ -257,8 +257,8 @@ impl Limit {
 }
 
 impl State {
-    const fn note_line(&mut self) {
-        self.has_line = true;
-        self.has_seen_line = true;
+    const fn note_backlog(&mut self) {
+        self.has_backlog = true;
+        self.has_seen_backlog = true;
     }
 }

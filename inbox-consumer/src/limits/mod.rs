@@ -1,7 +1,7 @@
 //! [`Limits`]: the rate limits of a consumer and its routes.
 //!
 //! A message under the consumer's limit waits in the process, so that the consumer stops fetching. One under the limit of a
-//! route must let other routes pass: it waits here briefly, and otherwise in the store's [line](crate::engine::backlog).
+//! route must let other routes pass: it waits here briefly, and otherwise in the store's [backlog](crate::engine::backlog).
 
 mod background;
 mod limit;
@@ -16,7 +16,7 @@ use inbox_core::{Error, ErrorKind, InboxStore, Result, Transactions};
 use tokio::time::Instant;
 
 pub(crate) use self::background::LimitTasks;
-use self::limit::{LONGEST_HOLD_HINT, Limit, Standing, Wait};
+use self::limit::{LONGEST_FALLBACK_OF_A_HOLD, Limit, Wait, Waited};
 use crate::engine::job::Job;
 use crate::engine::job::decision::{Again, Decision};
 use crate::engine::options::policy::Policy;
@@ -88,20 +88,22 @@ impl Limiter for Limits {
         let has_used_its_run = |policy: &Policy| policy.has_step && job.prepared.is_some();
         let of_route = self.of_route(job.policy.as_deref().filter(|policy| !has_used_its_run(policy)));
         if let Some(limit) = of_route {
-            let standing = if job.pending.error == limit.reason || job.pending.error == FORMER_REASON {
-                Standing::Called
-            } else if job.is_in_line {
-                Standing::Waiting
+            let waited = if job.pending.error == limit.reason || job.pending.error == FORMER_REASON {
+                Waited::InTheBacklog
+            } else if job.is_rate_limited {
+                Waited::Here
             } else {
-                Standing::New
+                Waited::NotYet
             };
             let wait = match self.home.shards[0].store().pending() {
-                Some(_) => limit.ask(self.inbox(), standing).await,
+                Some(_) => limit.ask(self.inbox(), waited).await,
                 None => limit.ask_here(self.inbox()).await.map(Wait::Here),
             };
             match wait {
-                Some(Wait::Here(time)) => return Some(Decision::Again(Again::InLine(time))),
-                Some(Wait::InTheStore(hint)) => return Some(Decision::Defer(limit.reason.clone(), hint)),
+                Some(Wait::Here(time)) => return Some(Decision::Again(Again::RateLimited(time))),
+                Some(Wait::InTheStore(fallback_delay)) => {
+                    return Some(Decision::Defer(limit.reason.clone(), fallback_delay));
+                }
                 None => {}
             }
         }
@@ -127,6 +129,6 @@ impl Limiter for Limits {
     async fn hold(&self, policy: Option<&Policy>, delay: Duration, why: &str) -> Option<(String, Duration)> {
         let limit = self.of_route(policy).or(self.of_consumer.as_ref())?;
         limit.hold(self.inbox()?, delay, why).await;
-        Some((limit.reason.clone(), delay.min(LONGEST_HOLD_HINT)))
+        Some((limit.reason.clone(), delay.min(LONGEST_FALLBACK_OF_A_HOLD)))
     }
 }

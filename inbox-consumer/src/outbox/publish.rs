@@ -20,13 +20,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Span;
 
 use super::destinations::{Admission, Destinations};
-use super::settle::Answers;
+use super::settle::Outcomes;
 use crate::broker::publisher::Publisher;
 use crate::engine::job::Job;
-use crate::engine::scheduler::{Batch, Finished, Place};
-use crate::engine::shared::Parts;
+use crate::engine::scheduler::{Batch, Finished, KeyPosition};
+use crate::engine::shared::Shared;
 use crate::engine::worker::guard::guarded;
-use crate::engine::worker::{Outlook, Worked};
+use crate::engine::worker::{DueTimes, Worked};
 use crate::group::outbox_mark;
 
 /// This many batches can have calls without a worker. That limits the memory.
@@ -35,14 +35,14 @@ const LATE_BATCHES: usize = 4;
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Sender {
-    parts: Arc<Parts>,
+    shared: Arc<Shared>,
     publisher: Box<dyn Publisher>,
     destinations: Mutex<Destinations>,
     late_batches: Arc<Semaphore>,
 }
 
 /// The answer to one call.
-struct Reply {
+struct Confirmations {
     subject: String,
     results: Vec<(Job, Result<()>)>,
 }
@@ -50,45 +50,45 @@ struct Reply {
 /// What has become of the messages of a batch so far.
 #[derive(Default)]
 struct Sending {
-    answers: Answers,
+    outcomes: Outcomes,
     /// The calls that the worker does not wait for.
-    late: JoinSet<Reply>,
+    late: JoinSet<Confirmations>,
     /// The first message of each key that has no confirmation. The later ones are not published.
-    unsettled: Vec<Place>,
+    unsettled: Vec<KeyPosition>,
     stopped_keys: HashSet<String>,
 }
 
 impl Sending {
     fn stop_key_of(&mut self, job: &Job) {
-        self.stop_key(Place::of(job));
+        self.stop_key(KeyPosition::of(job));
     }
 
-    fn stop_key(&mut self, place: Option<Place>) {
+    fn stop_key(&mut self, position: Option<KeyPosition>) {
         self.unsettled
-            .extend(place.filter(|place| self.stopped_keys.insert(place.key().to_owned())));
+            .extend(position.filter(|position| self.stopped_keys.insert(position.key().to_owned())));
     }
 
-    fn receive(&mut self, reply: Reply) {
+    fn receive(&mut self, reply: Confirmations) {
         for (job, result) in reply.results {
             let Err(error) = result else {
-                self.answers.confirmed.push(job);
+                self.outcomes.confirmed.push(job);
                 continue;
             };
             self.stop_key_of(&job);
             if is_rejection(&error) {
-                self.answers.rejected.push((job, error));
+                self.outcomes.rejected.push((job, error));
             } else {
-                self.answers.postpone(job, &error.stored_text().into());
-                self.answers.outage = Some(error);
+                self.outcomes.postpone(job, &error.stored_text().into());
+                self.outcomes.outage = Some(error);
             }
         }
     }
 }
 
 impl Sender {
-    pub(super) fn new(parts: Arc<Parts>, publisher: Box<dyn Publisher>) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, publisher: Box<dyn Publisher>) -> Self {
         Self {
-            parts,
+            shared,
             publisher,
             destinations: Mutex::new(Destinations::new(Instant::now())),
             late_batches: Arc::new(Semaphore::new(LATE_BATCHES)),
@@ -101,23 +101,23 @@ impl Sender {
             sleep(REPORT_INTERVAL).await;
             let (mut destinations, now) = (self.destinations.lock(), Instant::now());
             destinations.forget_unused(now);
-            destinations.report(&self.parts.broker_health, now);
+            destinations.report(&self.shared.broker_health, now);
         }
     }
 
     /// Publishes outside any transaction, in rounds with one message per ordering key, so that none can overtake one that
     /// fails. Then settles the batch.
-    pub(super) async fn send(self: Arc<Self>, Batch { jobs, turn }: Batch) -> Result<Worked> {
+    pub(super) async fn send(self: Arc<Self>, Batch { jobs, reservation }: Batch) -> Result<Worked> {
         let (started, mut sending) = (Instant::now(), Sending::default());
         for round in rounds(jobs) {
             let subjects = self.by_subject(round, &mut sending);
             self.publish_round(subjects, &mut sending).await;
         }
-        let mut finished = Finished::new(turn, started.elapsed());
+        let mut finished = Finished::new(reservation, started.elapsed());
         finished.unsettled = sending.unsettled;
         let mut worked = Worked {
             finished,
-            outlook: sending.answers.settle(&self.parts, &self.destinations).await?,
+            due_times: sending.outcomes.settle(&self.shared, &self.destinations).await?,
             rest: None,
         };
         if !sending.late.is_empty() {
@@ -125,7 +125,7 @@ impl Sender {
             let rest = self.settle_late(sending.late);
             match permit {
                 Ok(permit) => worked.rest = Some(rest.inspect(|_| drop(permit)).boxed()),
-                Err(_) => worked.outlook.due.extend(rest.await?.due),
+                Err(_) => worked.due_times.due.extend(rest.await?.due),
             }
         }
         Ok(worked)
@@ -134,13 +134,13 @@ impl Sender {
     /// Returns the jobs that may be published, as the broker gets them.
     fn by_subject(&self, round: Vec<Job>, sending: &mut Sending) -> BTreeMap<String, Vec<Job>> {
         let mut subjects: BTreeMap<String, Vec<Job>> = BTreeMap::new();
-        let (now, is_running) = (Instant::now(), !self.parts.shutdown.is_cancelled());
+        let (now, is_running) = (Instant::now(), !self.shared.shutdown.is_cancelled());
         for mut job in round {
             // After a lost lease, another relay may be publishing the same key.
-            let is_leased = self.parts.shards[0].leases.ends(job.message().lease(), now).is_some();
+            let is_leased = self.shared.shards[0].leases.ends(job.message().lease(), now).is_some();
             if !is_running || !is_leased || job.key().is_some_and(|key| sending.stopped_keys.contains(key)) {
                 sending.stop_key_of(&job);
-                sending.answers.unsent.push(job);
+                sending.outcomes.unsent.push(job);
                 continue;
             }
             let message = &mut job.pending.message;
@@ -157,11 +157,11 @@ impl Sender {
     async fn publish_round(self: &Arc<Self>, subjects: BTreeMap<String, Vec<Job>>, sending: &mut Sending) {
         let now = Instant::now();
         let mut calls = FuturesUnordered::new();
-        let mut unanswered: BTreeMap<String, Vec<Place>> = BTreeMap::new();
+        let mut unanswered: BTreeMap<String, Vec<KeyPosition>> = BTreeMap::new();
         for (subject, mut jobs) in subjects {
             let admission = self.destinations.lock().admit(&subject, jobs.len(), now);
             let Admission::Postpone { reason, probe } = admission else {
-                unanswered.insert(subject.clone(), jobs.iter().filter_map(Place::of).collect());
+                unanswered.insert(subject.clone(), jobs.iter().filter_map(KeyPosition::of).collect());
                 calls.push(self.call(subject, jobs));
                 continue;
             };
@@ -172,7 +172,7 @@ impl Sender {
                 sending.late.spawn(self.call(subject, vec![jobs.remove(probe)]));
             }
             for job in jobs {
-                sending.answers.postpone(job, &reason);
+                sending.outcomes.postpone(job, &reason);
             }
         }
 
@@ -181,10 +181,10 @@ impl Sender {
             unanswered.remove(&reply.subject);
             sending.receive(reply);
         }
-        for (subject, places) in unanswered {
+        for (subject, positions) in unanswered {
             self.destinations.lock().is_slow(&subject, now);
-            for place in places {
-                sending.stop_key(Some(place));
+            for position in positions {
+                sending.stop_key(Some(position));
             }
         }
         for call in calls {
@@ -193,7 +193,7 @@ impl Sender {
     }
 
     /// Publishes the messages of one subject, and notes how its destination has done.
-    fn call(self: &Arc<Self>, subject: String, jobs: Vec<Job>) -> BoxFuture<'static, Reply> {
+    fn call(self: &Arc<Self>, subject: String, jobs: Vec<Job>) -> BoxFuture<'static, Confirmations> {
         let this = Arc::clone(self);
         Box::pin(async move {
             let started = Instant::now();
@@ -215,15 +215,15 @@ impl Sender {
                 this.destinations.lock().confirmed_after(started.elapsed());
             }
             let results = jobs.into_iter().zip(results).collect();
-            Reply { subject, results }
+            Confirmations { subject, results }
         })
     }
 
     /// Returns one result per message, even if the publisher hangs, panics or miscounts.
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
-        let _time = meter::time(self.parts.shards[0].inbox.group(), "prepare");
+        let _time = meter::time(self.shared.shards[0].inbox.group(), "prepare");
         let call = async { Ok(self.publisher.publish(messages).await) };
-        let cause: BoxError = match guarded(self.parts.options.handler_timeout, Span::none(), call).await {
+        let cause: BoxError = match guarded(self.shared.options.handler_timeout, Span::none(), call).await {
             Ok(results) if results.len() == messages.len() => return results,
             Ok(results) => format!("it returned {} results for {} messages", results.len(), messages.len()).into(),
             Err(error) => error,
@@ -232,8 +232,8 @@ impl Sender {
     }
 
     /// Settles the messages of late calls as their answers arrive.
-    async fn settle_late(self: Arc<Self>, mut late: JoinSet<Reply>) -> Result<Outlook> {
-        let mut outlook = Outlook::default();
+    async fn settle_late(self: Arc<Self>, mut late: JoinSet<Confirmations>) -> Result<DueTimes> {
+        let mut due_times = DueTimes::default();
         while let Some(first) = late.join_next().await {
             let mut sending = Sending::default();
             // A call catches its panics, and only the end of the runtime cancels it.
@@ -244,11 +244,11 @@ impl Sender {
             {
                 sending.receive(reply);
             }
-            let settled = sending.answers.settle(&self.parts, &self.destinations).await?;
-            outlook.due.extend(settled.due);
-            outlook.quiet = settled.quiet;
+            let settled = sending.outcomes.settle(&self.shared, &self.destinations).await?;
+            due_times.due.extend(settled.due);
+            due_times.quiet = settled.quiet;
         }
-        Ok(outlook)
+        Ok(due_times)
     }
 }
 

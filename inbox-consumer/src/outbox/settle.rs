@@ -1,4 +1,4 @@
-//! [`Answers`]: what the broker has said about the messages of a batch, and what follows from that in the store.
+//! [`Outcomes`]: what the broker has said about the messages of a batch, and what follows from that in the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use super::destinations::Destinations;
 use crate::engine::job::Job;
 use crate::engine::job::decision::{Decision, Done};
-use crate::engine::shared::Parts;
+use crate::engine::shared::Shared;
 use crate::engine::source::store;
-use crate::engine::worker::{Outlook, Results};
+use crate::engine::worker::{DueTimes, Results};
 
 /// A relay that has published nothing leaves postponed messages to the others for this long, which is enough for one of
 /// their polls. They may be able to reach the broker.
@@ -22,7 +22,7 @@ const QUIET: Duration = Duration::from_millis(750);
 const MOST_REASONS: usize = 4;
 
 #[derive(Default)]
-pub(super) struct Answers {
+pub(super) struct Outcomes {
     pub(super) confirmed: Vec<Job>,
     pub(super) rejected: Vec<(Job, Error)>,
     /// These were not published, because an earlier message was not, or because the relay stops.
@@ -33,7 +33,7 @@ pub(super) struct Answers {
     pub(super) outage: Option<Error>,
 }
 
-impl Answers {
+impl Outcomes {
     pub(super) fn postpone(&mut self, job: Job, reason: &Arc<str>) {
         if let Some((_, jobs)) = self.postponed.iter_mut().find(|(known, _)| known == reason) {
             jobs.push(job);
@@ -48,15 +48,15 @@ impl Answers {
     }
 
     /// Deletes what the broker has confirmed, makes dead letters of what it has rejected, and returns the rest to the store.
-    pub(super) async fn settle(self, parts: &Parts, destinations: &Mutex<Destinations>) -> Result<Outlook> {
-        let (shard, mut outlook) = (&parts.shards[0], Outlook::now());
+    pub(super) async fn settle(self, shared: &Shared, destinations: &Mutex<Destinations>) -> Result<DueTimes> {
+        let (shard, mut due_times) = (&shared.shards[0], DueTimes::now());
         let has_answer = !self.confirmed.is_empty() || !self.rejected.is_empty();
-        destinations.lock().report(&parts.broker_health, Instant::now());
+        destinations.lock().report(&shared.broker_health, Instant::now());
         if let Some(outage) = &self.outage {
-            parts.broker_health.warn(outage);
+            shared.broker_health.warn(outage);
         }
         if has_answer || !self.postponed.is_empty() {
-            outlook.quiet = Some(if has_answer { Duration::ZERO } else { QUIET });
+            due_times.quiet = Some(if has_answer { Duration::ZERO } else { QUIET });
         }
 
         if !self.confirmed.is_empty() {
@@ -66,7 +66,7 @@ impl Answers {
                 .ask(|| for_consumers::finish(&shard.inbox, &confirmed))
                 .await?;
         }
-        let mut results = Results::new(parts, shard);
+        let mut results = Results::new(shared, shard);
         for job in self.confirmed {
             results.apply(job, Decision::Done(Done::Processed)).await?;
         }
@@ -81,12 +81,12 @@ impl Answers {
             for lease in leases {
                 shard.leases.forget(lease);
             }
-            outlook.due.push(delay);
+            due_times.due.push(delay);
         }
         if !self.unsent.is_empty() {
             store::release(shard, leases(&self.unsent)).await?;
         }
-        Ok(outlook)
+        Ok(due_times)
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`Clock`]: reads the store's time, and whether an operator has paused the timers.
+//! [`StoreClock`]: reads the store's time, and whether an operator has paused the timers.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,11 +14,11 @@ use crate::engine::store::with_store_timeout;
 const LEASE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct Clock {
+pub(super) struct StoreClock {
     refused_at: Option<Instant>,
 }
 
-impl Clock {
+impl StoreClock {
     pub(super) async fn is_paused(&mut self, slots: &Slots<'_>) -> Result<bool> {
         Ok(self.read(slots).await?.is_some_and(|moment| moment.is_paused))
     }

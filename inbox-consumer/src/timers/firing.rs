@@ -88,8 +88,8 @@ impl Firing {
         }
     }
 
-    /// Returns its place in the order in which timers fire: by their times, and then as they were set.
-    pub(super) fn place(&self) -> (Option<SystemTime>, SystemTime) {
+    /// Returns its position in the order in which timers fire: by their times, and then as they were set.
+    pub(super) fn position(&self) -> (Option<SystemTime>, SystemTime) {
         let due = self.message.as_ref().and_then(|message| message.message.due_at());
         (due, self.seen.created_at)
     }

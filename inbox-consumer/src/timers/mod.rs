@@ -1,17 +1,17 @@
 //! Fires timers and schedules. Each waits in a [slot](inbox_core::for_consumers::timers::Slot), and its messages are enqueued in
 //! the transaction that changes the slot. So none can fire twice.
 //!
-//! Timers keep their order, because one consumer or relay at a time has the [turn] to fire them, in [rounds](round). Schedules do
+//! Timers keep their order, because one consumer or relay, the [leader](leadership), fires them in [rounds](round). Schedules do
 //! not queue behind them, because each process [visits](visit) those that it declares.
 
 mod clock;
 mod firing;
 mod lateness;
+mod leadership;
 mod requests;
 mod round;
 pub(crate) mod schedule;
 mod slots;
-mod turn;
 mod visit;
 
 use std::sync::Arc;
@@ -24,25 +24,25 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use self::clock::Clock;
+use self::clock::StoreClock;
 use self::firing::since;
 use self::lateness::Lateness;
+use self::leadership::Leadership;
 pub(crate) use self::requests::Request;
 use self::round::{PAUSE_AFTER_REFUSAL, Visits};
 use self::schedule::Schedule;
 pub(crate) use self::slots::Slots;
-use self::turn::Turn;
 pub(crate) use self::visit::Moment;
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::TimeSource;
-use crate::engine::shared::Parts;
+use crate::engine::shared::Shared;
 use crate::engine::store::with_store_timeout;
-use crate::group::home::{Found, Home, Place};
+use crate::group::home::{Found, Home, HomeShard};
 
 /// Most groups have no timers, so a consumer asks this rarely until it has seen one.
 const POLL_WITHOUT_TIMERS: Duration = Duration::from_secs(2);
 
-/// The process that has the turn polls for all, so it does so at least this often. The others ask for the turn as often.
+/// The leader polls for all, so it does so at least this often. The others ask for the leadership as often.
 const LONGEST_POLL: Duration = Duration::from_secs(1);
 
 /// A schedule is visited at its times, and this often in between.
@@ -65,8 +65,8 @@ pub(crate) struct TimerTasks {
 }
 
 impl Extension for TimerTasks {
-    fn check_settings(&self, parts: &Parts) -> Result<()> {
-        let inbox = &parts.shards[0].inbox;
+    fn check_settings(&self, shared: &Shared) -> Result<()> {
+        let inbox = &shared.shards[0].inbox;
         for (position, schedule) in self.schedules.iter().enumerate() {
             Slot::group(inbox.group())?;
             if Slots::of(inbox, &self.schedules).is_none() {
@@ -87,20 +87,20 @@ impl Extension for TimerTasks {
         Ok(())
     }
 
-    fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
-        if parts.options.time == TimeSource::Manual {
+    fn start(&self, shared: &Arc<Shared>, background: &mut Background) -> Result<()> {
+        if shared.options.time == TimeSource::Manual {
             return Ok(());
         }
         let timers = Arc::new(Timers {
             home: Arc::clone(&self.home),
             schedules: self.schedules.clone(),
-            parts: Arc::clone(parts),
+            shared: Arc::clone(shared),
             lateness: Lateness::default(),
             visit_is_wanted: Notify::new(),
             visit: Mutex::new(()),
             silence: parking_lot::Mutex::new(Silence::None),
         });
-        for position in 0..parts.shards.len() {
+        for position in 0..shared.shards.len() {
             let firing = Arc::clone(&timers).keep_firing(position, background.shutdown.clone());
             background.spawn_lease_holder(Box::pin(firing));
         }
@@ -116,7 +116,7 @@ impl Extension for TimerTasks {
 struct Timers {
     home: Arc<Home>,
     schedules: Vec<Schedule>,
-    parts: Arc<Parts>,
+    shared: Arc<Shared>,
     lateness: Lateness,
     visit_is_wanted: Notify,
     /// Held while a visit can commit.
@@ -134,8 +134,8 @@ enum Silence {
 
 /// What a process knows of the timers of one shard.
 struct Firer<'a> {
-    turn: Turn<'a>,
-    clock: Clock,
+    leadership: Leadership<'a>,
+    clock: StoreClock,
     has_timers: bool,
     /// Reports an operator's pause for as long as it is kept.
     pause: Option<meter::Outage>,
@@ -158,17 +158,18 @@ enum NextVisit {
 impl Timers {
     /// Fires the timers of one shard until `stop`. It finishes its round first, or the next process would overtake those timers.
     async fn keep_firing(self: Arc<Self>, position: usize, stop: CancellationToken) {
-        let (shard, poll_interval) = (&self.parts.shards[position], self.parts.options.poll_interval);
+        let (shard, poll_interval) = (&self.shared.shards[position], self.shared.options.poll_interval);
         let Some(slots) = Slots::of(&shard.inbox, &self.schedules) else {
             return;
         };
-        let (Ok(of_slots), Ok(turn)) = (shard.inbox.for_group(slots.group.clone()), Turn::new(&slots)) else {
+        let (Ok(of_slots), Ok(leadership)) = (shard.inbox.for_group(slots.group.clone()), Leadership::new(&slots))
+        else {
             return;
         };
         let mut was_set = for_consumers::wakeups(&of_slots);
         let mut firer = Firer {
-            turn,
-            clock: Clock::default(),
+            leadership,
+            clock: StoreClock::default(),
             has_timers: false,
             pause: None,
         };
@@ -181,7 +182,7 @@ impl Timers {
                 Ok(true) => tokio::select! {
                     biased;
                     pause = self.fire(position, &slots) => pause,
-                    never = firer.turn.keep() => match never {},
+                    never = firer.leadership.keep() => match never {},
                 },
                 Ok(false) if firer.has_timers => Ok(LONGEST_POLL),
                 Ok(false) => Ok(poll_interval.max(POLL_WITHOUT_TIMERS)),
@@ -199,11 +200,11 @@ impl Timers {
                 firer.has_timers = matches!(woken, Some(Ok(Ok(()))));
             }
         }
-        firer.turn.resign().await;
+        firer.leadership.resign().await;
     }
 
     async fn may_fire(&self, position: usize, slots: &Slots<'_>, firer: &mut Firer<'_>) -> Result<bool> {
-        let (shard, group) = (&self.parts.shards[position], slots.inbox.group());
+        let (shard, group) = (&self.shared.shards[position], slots.inbox.group());
         if !shard.health.is_available() || shard.pause.is_on() {
             return Ok(false);
         }
@@ -211,7 +212,7 @@ impl Timers {
             let first = with_store_timeout(slots.inbox, slots.store.list_pending(&slots.group, None, None, 1)).await?;
             firer.has_timers = !first.is_empty();
         }
-        if !firer.has_timers || !firer.turn.claim().await? {
+        if !firer.has_timers || !firer.leadership.claim().await? {
             firer.pause = None;
             return Ok(false);
         }
@@ -227,7 +228,7 @@ impl Timers {
 
     /// Fires some due timers, and returns the pause until the next round.
     async fn fire(&self, position: usize, slots: &Slots<'_>) -> Result<Duration> {
-        let Parts { options, shards, .. } = &*self.parts;
+        let Shared { options, shards, .. } = &*self.shared;
         let visits = match self.home.known() {
             _ if shards.iter().any(|shard| !shard.health.is_available()) => Visits::Nowhere,
             Some(home) if home != position => Visits::InAnotherShard,
@@ -260,7 +261,7 @@ impl Timers {
     }
 
     async fn visit_each_home(&self) {
-        let Parts { shards, .. } = &*self.parts;
+        let Shared { shards, .. } = &*self.shared;
         let group = shards[0].inbox.group();
         for schedule in &self.schedules {
             if let Some(reason) = schedule.times().doubt() {
@@ -295,16 +296,16 @@ impl Timers {
     }
 
     /// Returns `None` unless all shards agree on the home.
-    async fn find_home(&self) -> Result<Option<Place>> {
-        let Parts { shards, .. } = &*self.parts;
+    async fn find_home(&self) -> Result<Option<HomeShard>> {
+        let Shared { shards, .. } = &*self.shared;
         match self
             .home
             .find(|position| shards[position].health.is_available())
             .await?
         {
-            Found::Home(place) => {
+            Found::Home(position) => {
                 *self.silence.lock() = Silence::None;
-                return Ok(Some(place));
+                return Ok(Some(position));
             }
             Found::NoAnswer(shard) if shards.len() > 1 => self.note_silence_of(shard),
             Found::NoAnswer(_) | Found::Unsettled => {}
@@ -318,7 +319,7 @@ impl Timers {
             Silence::None => *silence = Silence::Since(Instant::now()),
             Silence::Since(time) if time.elapsed() >= PATIENCE_WITH_A_SHARD => {
                 *silence = Silence::Reported;
-                let group = self.parts.shards[0].inbox.group();
+                let group = self.shared.shards[0].inbox.group();
                 tracing::warn!(%group, shard, "schedules wait until all shards answer, so that no run happens in two");
             }
             Silence::Since(_) | Silence::Reported => {}
@@ -327,8 +328,8 @@ impl Timers {
 
     /// Visits the schedules in a shard, until another one keeps them.
     async fn visit_while_home(&self, position: usize, slots: &Slots<'_>, visitors: &mut [Visitor<'_>]) {
-        let (shard, group) = (&self.parts.shards[position], slots.inbox.group());
-        let mut clock = Clock::default();
+        let (shard, group) = (&self.shared.shards[position], slots.inbox.group());
+        let mut clock = StoreClock::default();
         while let Some(visitor) = visitors.iter_mut().min_by_key(|visitor| visitor.next_visit) {
             if timeout_at(visitor.next_visit, self.visit_is_wanted.notified())
                 .await
@@ -358,7 +359,7 @@ impl Timers {
         position: usize,
         slots: &Slots<'_>,
         visitor: &mut Visitor<'_>,
-        clock: &mut Clock,
+        clock: &mut StoreClock,
     ) -> Result<NextVisit> {
         let mut moment = clock.moment(slots).await?;
         let read_at = Instant::now();
@@ -367,7 +368,7 @@ impl Timers {
             Some(_) => return Ok(NextVisit::Elsewhere),
             None => return Ok(NextVisit::After(VISIT_PAUSE.pause_after(1) * 3)),
         }
-        moment.is_paused |= self.parts.shards[position].pause.is_on();
+        moment.is_paused |= self.shared.shards[position].pause.is_on();
         if moment.is_paused {
             visitor.last_visit = None;
         }

@@ -1,4 +1,4 @@
-//! A *round*: the process that has the turn takes the slots that are due first, and fires them in the order of their times.
+//! A *round*: the leader takes the slots that are due first, and fires them in the order of their times.
 
 use std::slice;
 use std::time::{Duration, SystemTime};
@@ -11,11 +11,11 @@ use inbox_core::{Error, PendingMessage, Result, RetryPolicy, Take, Transactions}
 
 use super::firing::Firing;
 use super::requests::Request;
-use super::slots::{Committed, Slots};
+use super::slots::{Slots, Stored};
 use crate::engine::store::with_store_timeout;
 use crate::timers::schedule::Times;
 
-/// It is shorter than the turn's, so after a crash, the next process finds these slots again before it goes on.
+/// It is shorter than the leadership's, so after a crash, the next process finds these slots again before it goes on.
 const LEASE: Duration = Duration::from_secs(3);
 const BATCH: u32 = 100;
 
@@ -75,7 +75,7 @@ impl Slots<'_> {
             }
         }
         round.lateness = firings.iter().map(|firing| firing.lateness).max().unwrap_or_default();
-        firings.sort_by_cached_key(Firing::place);
+        firings.sort_by_cached_key(Firing::position);
         self.commit_what_is_unchanged(firings).await?;
         Ok(round)
     }
@@ -98,8 +98,8 @@ impl Slots<'_> {
     async fn commit_what_is_unchanged(&self, mut firings: Vec<Firing>) -> Result<()> {
         while !firings.is_empty() {
             match self.commit(&firings).await {
-                Ok(Committed::All) => break,
-                Ok(Committed::NoneBecauseOf(place)) => drop(firings.remove(place)),
+                Ok(Stored::All) => break,
+                Ok(Stored::NoneBecauseOf(position)) => drop(firings.remove(position)),
                 // One at a time, so that one slot holds no other up.
                 Err(_) => {
                     for firing in firings.drain(..) {
@@ -132,7 +132,7 @@ impl Slots<'_> {
             let why = "another shard keeps the schedules";
             return self.give_back(row, why, PASS_PAUSE.pause_after(1)).await;
         }
-        if self.commit(&[Firing::delete(row.clone())]).await? == Committed::All {
+        if self.commit(&[Firing::delete(row.clone())]).await? == Stored::All {
             tracing::warn!(
                 group = %self.inbox.group(),
                 schedule = row.message.original_id,
@@ -152,7 +152,7 @@ impl Slots<'_> {
         };
         let first = stored.next.filter(|next| *next <= taken_at(row));
         let times = first.map_or(0, |first| Times::read(&stored.rule).span(first, taken_at(row)).1);
-        if self.commit(&[Firing::delete(row.clone())]).await? == Committed::All {
+        if self.commit(&[Firing::delete(row.clone())]).await? == Stored::All {
             let (group, schedule) = (self.inbox.group(), &row.message.original_id);
             meter::skipped_runs(group, times);
             tracing::warn!(

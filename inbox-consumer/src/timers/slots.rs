@@ -25,9 +25,9 @@ pub(crate) struct Slots<'a> {
 
 /// The result of [`Slots::commit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Committed {
+pub(super) enum Stored {
     All,
-    /// The slot at this place has changed since it was read.
+    /// The slot at this position has changed since it was read.
     NoneBecauseOf(usize),
 }
 
@@ -65,11 +65,11 @@ impl<'a> Slots<'a> {
     }
 
     /// Carries the firings out in one transaction, in this order.
-    pub(super) async fn commit(&self, firings: &[Firing]) -> Result<Committed> {
+    pub(super) async fn commit(&self, firings: &[Firing]) -> Result<Stored> {
         let mut tx = with_store_timeout(self.inbox, self.inbox.store().begin()).await?;
         let mut dead_letters = Vec::new();
         let written = self.write(&mut tx, firings, &mut dead_letters).await;
-        if !matches!(written, Ok(Committed::All)) {
+        if !matches!(written, Ok(Stored::All)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;
             return written;
         }
@@ -82,7 +82,7 @@ impl<'a> Slots<'a> {
         if firings.iter().any(|firing| firing.message.is_some()) {
             self.inbox.wake_consumers();
         }
-        Ok(Committed::All)
+        Ok(Stored::All)
     }
 
     async fn write(
@@ -90,14 +90,14 @@ impl<'a> Slots<'a> {
         tx: &mut AnyTx,
         firings: &[Firing],
         dead_letters: &mut Vec<PendingMessage>,
-    ) -> Result<Committed> {
-        for (place, Firing { seen, next, .. }) in firings.iter().enumerate() {
+    ) -> Result<Stored> {
+        for (position, Firing { seen, next, .. }) in firings.iter().enumerate() {
             let previous = self.replace(tx, &seen.key(), next.clone()).await?;
             let is_same = |row: PendingMessage| {
                 row.message.token == seen.message.token && row.message.headers == seen.message.headers
             };
             if !previous.is_some_and(is_same) {
-                return Ok(Committed::NoneBecauseOf(place));
+                return Ok(Stored::NoneBecauseOf(position));
             }
         }
         let with_message = firings
@@ -109,7 +109,7 @@ impl<'a> Slots<'a> {
                 dead_letters.push(self.give_up(tx, slot, pending).await?);
             }
         }
-        Ok(Committed::All)
+        Ok(Stored::All)
     }
 
     /// Enqueues messages for the group. Returns each with its answer.

@@ -1,4 +1,4 @@
-//! A *visit*: a process that declares a schedule reads its slot, and carries out the [`Plan`] unless the slot has changed.
+//! A *visit*: a process that declares a schedule reads its slot, and carries out the [`RunPlan`] unless the slot has changed.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +11,7 @@ use inbox_core::{Key, MessageId, NewMessage, PendingMessage, PendingState, Resul
 
 use super::firing::{FIRST_LOOK, pointer, since, with_due_time};
 use super::schedule::Schedule;
-use super::schedule::plan::{Circumstances, Plan, Skip};
+use super::schedule::plan::{Circumstances, RunPlan, Skip};
 use super::slots::Slots;
 use crate::engine::store::{AnyTx, with_store_timeout};
 
@@ -86,7 +86,7 @@ impl Slots<'_> {
             skips_next: request == Some(TimerRequest::Cancel),
             most_runs: room.saturating_sub(OTHER_MESSAGES).max(1),
         };
-        let plan = Plan::new(schedule, stored.as_ref(), circumstances);
+        let plan = RunPlan::new(schedule, stored.as_ref(), circumstances);
         let visited = Visited {
             due: plan.due,
             has_request: is_paused && request.is_some(),
@@ -158,7 +158,7 @@ impl Slots<'_> {
         Ok(true)
     }
 
-    fn report(&self, schedule: &str, plan: &Plan) {
+    fn report(&self, schedule: &str, plan: &RunPlan) {
         let group = self.inbox.group();
         for &(why, times) in &plan.skipped {
             meter::skipped_runs(group, times);

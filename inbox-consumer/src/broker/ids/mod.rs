@@ -22,7 +22,7 @@ use crate::panics::without_panic;
 /// **Do not change the source of a group that has records.** Redelivered messages would get other ids, and be processed
 /// again. You can only add a [fallback](Self::or), or switch to [ordered ids](OrderedIds).
 #[derive(Clone)]
-pub struct IdSource(Place);
+pub struct IdSource(Method);
 
 /// An [`IdSource`] whose ids [sort by a number](inbox_core::MessageId::ordered), so that a large table of records stays fast.
 /// Create it with [`IdSource::ordered`], and pass it to the broker's `ids`.
@@ -53,7 +53,7 @@ pub struct OrderedIds {
 }
 
 #[derive(Clone)]
-enum Place {
+enum Method {
     Header(String),
     CloudEvents,
     Position,
@@ -75,7 +75,7 @@ impl IdSource {
     /// Reads the id from a header. The name is not case-sensitive. If the header occurs several times, all values must
     /// be the same.
     pub fn header(name: impl Into<String>) -> Self {
-        Self(Place::Header(name.into()))
+        Self(Method::Header(name.into()))
     }
 
     /// Reads the attributes `source` and `id` of a CloudEvent. The id is `MessageId::from_parts([source, id])`.
@@ -83,7 +83,7 @@ impl IdSource {
     /// In binary mode, they are headers with the prefix `ce_`, `ce-`, `cloudEvents_` or `cloudEvents:`. Otherwise, the
     /// payload must be one event in JSON, in UTF-8 without a byte order mark.
     pub const fn cloud_events() -> Self {
-        Self(Place::CloudEvents)
+        Self(Method::CloudEvents)
     }
 
     /// Derives the id from the message's [position](Message::origin) and [time](Message::published_at) at the broker.
@@ -91,7 +91,7 @@ impl IdSource {
     /// This detects redeliveries, but **not a message that the producer publishes twice**. Use it only if the producer
     /// sets no id. RabbitMQ has no positions.
     pub const fn position() -> Self {
-        Self(Place::Position)
+        Self(Method::Position)
     }
 
     /// Returns `true` for [`position`](Self::position), also as a [fallback](Self::or). A broker without positions must refuse
@@ -99,7 +99,7 @@ impl IdSource {
     pub const fn is_position(&self) -> bool {
         matches!(
             self.0,
-            Place::Position | Place::Either { has_position: true, .. } | Place::Ordered { has_position: true, .. }
+            Method::Position | Method::Either { has_position: true, .. } | Method::Ordered { has_position: true, .. }
         )
     }
 
@@ -112,7 +112,7 @@ impl IdSource {
     /// [`MessageId::ordered`] does, the source warns once, because no start can check it against the group's records.
     pub fn from_fn<E: Into<BoxError>>(read: impl Fn(&Message) -> Result<MessageId, E> + Send + Sync + 'static) -> Self {
         let warning = Once::new();
-        Self(Place::Function(Arc::new(move |message| {
+        Self(Method::Function(Arc::new(move |message| {
             let id = read(message).map_err(Into::into)?;
             if id.as_uuid().get_version_num() == 8 {
                 warning.call_once(warn_of_unchecked_order);
@@ -128,7 +128,7 @@ impl IdSource {
     pub fn from_text_fn<E: Into<BoxError>>(
         read: impl Fn(&Message) -> Result<String, E> + Send + Sync + 'static,
     ) -> Self {
-        Self(Place::TextFunction(Arc::new(move |message| {
+        Self(Method::TextFunction(Arc::new(move |message| {
             let text = read(message).map_err(Into::into)?;
             Ok((MessageId::new(&text)?, text))
         })))
@@ -151,7 +151,7 @@ impl IdSource {
     /// ```
     #[must_use]
     pub fn or(self, fallback: Self) -> Self {
-        Self(Place::Either {
+        Self(Method::Either {
             has_position: self.is_position() || fallback.is_position(),
             sources: Arc::new([self, fallback]),
         })
@@ -198,27 +198,27 @@ impl IdSource {
 
     fn read(&self, message: &Message) -> Result<Found, NoId> {
         match &self.0 {
-            Place::Header(name) => {
+            Method::Header(name) => {
                 let value = header(&message.headers, name)?;
                 let id = MessageId::from_bytes(value).map_err(NoId::Absent)?;
                 Ok((id, String::from_utf8_lossy(value).into_owned()).into())
             }
-            Place::CloudEvents => cloud_events::read(message).map(Found::from),
-            Place::Position if message.published_at.is_none() => {
+            Method::CloudEvents => cloud_events::read(message).map(Found::from),
+            Method::Position if message.published_at.is_none() => {
                 let text = "the message has no timestamp, so its position may repeat; read the id from a header";
                 Err(NoId::Absent(invalid(text.into())))
             }
-            Place::Position => Ok(Found {
+            Method::Position => Ok(Found {
                 position_millis: millis(message),
                 ..without_text(position(message)).into()
             }),
-            Place::Ordered { ids, .. } => ids.read(message),
-            Place::Function(derive) | Place::TextFunction(derive) => {
+            Method::Ordered { ids, .. } => ids.read(message),
+            Method::Function(derive) | Method::TextFunction(derive) => {
                 let failed = |error| invalid("cannot derive the id of the message".into()).with_source(error);
                 let derived = without_panic(|| derive(message)).and_then(|derived| derived.map_err(failed));
                 derived.map(Found::from).map_err(NoId::Malformed)
             }
-            Place::Either { sources, .. } => {
+            Method::Either { sources, .. } => {
                 let first = match sources[0].read(message) {
                     Err(NoId::Absent(error)) => error,
                     read => return read,

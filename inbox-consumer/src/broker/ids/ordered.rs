@@ -13,7 +13,7 @@ use inbox_core::for_consumers::ordered::{IdOrder, number_in, with_number};
 use inbox_core::{Message, Result};
 
 use super::header::{NoId, invalid};
-use super::{Found, IdSource, OrderedIds, Place, millis};
+use super::{Found, IdSource, Method, OrderedIds, millis};
 
 impl IdSource {
     /// Makes the ids sort by the number that they contain. See [`OrderedIds`] for a group that has run before.
@@ -41,11 +41,11 @@ impl IdSource {
     ///
     /// Refuses a source whose ids could later change although its [`IdOrder`] stays.
     pub(crate) fn ordered_to_check(&self) -> Result<Option<OrderedIds>> {
-        let is_ordered = |place: &Place| matches!(place, Place::Ordered { .. });
+        let is_ordered = |method: &Method| matches!(method, Method::Ordered { .. });
         let misplaced = || {
             invalid("the source of ids is ordered in part or twice; call `ordered` once, after the last `or`".into())
         };
-        let Place::Ordered { ids, .. } = &self.0 else {
+        let Method::Ordered { ids, .. } = &self.0 else {
             return if self.has(is_ordered) {
                 Err(misplaced())
             } else {
@@ -55,7 +55,7 @@ impl IdSource {
         if ids.source.has(is_ordered) {
             return Err(misplaced());
         }
-        if ids.source.has(|place| matches!(place, Place::Function(_))) {
+        if ids.source.has(|method| matches!(method, Method::Function(_))) {
             return Err(invalid(
                 "`from_fn` gives no text in which `ordered` could find a number; use `from_text_fn`".into(),
             ));
@@ -64,10 +64,10 @@ impl IdSource {
         Ok(Some(OrderedIds::clone(ids)))
     }
 
-    fn has(&self, is_wanted: fn(&Place) -> bool) -> bool {
+    fn has(&self, is_wanted: fn(&Method) -> bool) -> bool {
         match &self.0 {
-            Place::Either { sources, .. } => sources.iter().any(|source| source.has(is_wanted)),
-            place => is_wanted(place),
+            Method::Either { sources, .. } => sources.iter().any(|source| source.has(is_wanted)),
+            method => is_wanted(method),
         }
     }
 }
@@ -149,7 +149,7 @@ fn warn_of_missing_check() {
 
 impl From<OrderedIds> for IdSource {
     fn from(ids: OrderedIds) -> Self {
-        Self(Place::Ordered {
+        Self(Method::Ordered {
             has_position: ids.source.is_position(),
             ids: Arc::new(ids),
         })

@@ -36,14 +36,14 @@ pub(super) struct Crew<'s> {
     pub(super) turns: Turns,
     pub(super) has_warned_of_skips: AtomicBool,
     is_ready: AtomicBool,
-    warning: Shared<()>,
-    outage: Shared<Outage>,
+    warning: WhileHeld<()>,
+    outage: WhileHeld<Outage>,
 }
 
 /// Something that lasts for as long as any partition holds it.
-struct Shared<T>(Mutex<Weak<T>>);
+struct WhileHeld<T>(Mutex<Weak<T>>);
 
-impl<T> Shared<T> {
+impl<T> WhileHeld<T> {
     fn hold(&self, begin: impl FnOnce() -> T) -> Arc<T> {
         let mut current = self.0.lock();
         let held = current.upgrade().unwrap_or_else(|| Arc::new(begin()));
@@ -71,8 +71,8 @@ impl<'s> Crew<'s> {
             turns: Turns::new(),
             has_warned_of_skips: AtomicBool::new(false),
             is_ready: AtomicBool::new(false),
-            warning: Shared(Mutex::default()),
-            outage: Shared(Mutex::default()),
+            warning: WhileHeld(Mutex::default()),
+            outage: WhileHeld(Mutex::default()),
         }
     }
 

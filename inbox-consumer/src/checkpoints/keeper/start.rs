@@ -22,7 +22,7 @@ pub(super) async fn first_checkpoint(
     let (progress, partition) = (look.progress, &*look.progress.partition);
     let own_acks = progress.own_since.filter(|since| *since < progress.floor);
     let absence = match (round.reset_at(partition).await, own_acks.zip(round.name.as_ref())) {
-        (Some(_), _) if has_had => Absence::Reset(u64::MAX),
+        (Some(_), _) if has_had => Absence::ResetMeanwhile,
         (Some(position), _) => Absence::Reset(position),
         // No delivery passes before its partition has a checkpoint.
         (None, Some((position, name))) if shards.have_always_been_one(sharding) => {

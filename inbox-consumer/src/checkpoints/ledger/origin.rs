@@ -21,6 +21,8 @@ pub(crate) enum Absence {
     Unknown,
     /// An operator has deleted it at this position, and wants no survey of earlier messages.
     Reset(u64),
+    /// The same, while this process had the checkpoint. So it begins where the subscription is now.
+    ResetMeanwhile,
     /// The broker says that this database's consumers have acknowledged messages, so a restore has lost their checkpoint.
     Lost { position: u64, delivered_after: SystemTime },
 }
@@ -72,6 +74,7 @@ impl Ledger {
             row.filter.clone_from(&progress.filter);
             let start = match absence {
                 Absence::Reset(position) => position.min(progress.floor),
+                Absence::ResetMeanwhile => progress.floor,
                 Absence::Unknown | Absence::Lost { .. } => 0,
             };
             row.passed = start..progress.floor;

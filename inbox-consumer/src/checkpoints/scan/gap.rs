@@ -31,7 +31,7 @@ pub(crate) struct GapMemory {
 }
 
 /// The result of [`Gap::check_next`].
-pub(crate) enum Step {
+pub(crate) enum GapCheck {
     /// The checkpoint has moved on.
     Moved,
     /// Nothing can be done before the next round.
@@ -59,7 +59,7 @@ pub(crate) struct Gap<'g, 's> {
 
 impl Gap<'_, '_> {
     /// Checks the first few hundred messages of a gap.
-    pub(crate) async fn check_next(mut self, Range { start, mut end }: Range<u64>) -> Result<Step, Failure> {
+    pub(crate) async fn check_next(mut self, Range { start, mut end }: Range<u64>) -> Result<GapCheck, Failure> {
         let row = self.ledger.row();
         // Each excerpt is on one side of this position.
         let was_moved = start < row.reread_from;
@@ -72,7 +72,7 @@ impl Gap<'_, '_> {
         let excerpt = match self.log.read(&row.partition, unknown).await {
             Err(Failure::Log(_)) if self.track.was_released() => {
                 self.ledger.gap_left(end, Some((start, Reason::Released)));
-                return Ok(Step::Moved);
+                return Ok(GapCheck::Moved);
             }
             // None of these would run again, and the move may have been the way past a damaged message.
             Err(Failure::Log(error)) if was_moved => {
@@ -81,7 +81,7 @@ impl Gap<'_, '_> {
                     return Err(Failure::Log(error));
                 }
                 self.ledger.gap_left(end, Some((start, Reason::Moved)));
-                return Ok(Step::Moved);
+                return Ok(GapCheck::Moved);
             }
             excerpt => excerpt?,
         };
@@ -89,7 +89,7 @@ impl Gap<'_, '_> {
         if excerpt.deleted > 0 {
             let waits_since = self.memory.waits_since.get_or_insert_with(Instant::now);
             if self.track.is_shared(self.look) && waits_since.elapsed() < LIVE {
-                return Ok(Step::Later);
+                return Ok(GapCheck::Later);
             }
             self.ledger.gap_deleted(excerpt.deleted);
         }
@@ -118,7 +118,7 @@ impl Gap<'_, '_> {
             let hearing = &self.round.hearing;
             match hearing.explains_gap(self.log, self.look, row, foreign, &lost).await {
                 Ok(true) if misses => {
-                    return Ok(Step::Lost(Lost {
+                    return Ok(GapCheck::Lost(Lost {
                         messages: lost,
                         end: excerpt.end,
                         seen,
@@ -128,10 +128,10 @@ impl Gap<'_, '_> {
                 Ok(false) => self.ledger.gap_left(end, Some((start, Reason::Unversioned))),
                 // Newer messages have to wait only for lost ones.
                 Err(failure) if misses => return Err(failure),
-                Err(_) => return Ok(Step::Later),
+                Err(_) => return Ok(GapCheck::Later),
             }
         }
-        Ok(Step::Moved)
+        Ok(GapCheck::Moved)
     }
 
     /// Returns the messages of this shard that should have a record but have none, and the unfinished ones of other shards.

@@ -6,5 +6,5 @@
 mod gap;
 mod survey;
 
-pub(super) use self::gap::{Gap, GapMemory, Lost, Step};
+pub(super) use self::gap::{Gap, GapCheck, GapMemory, Lost};
 pub(super) use self::survey::Survey;

@@ -82,7 +82,7 @@ pub(crate) enum Decision {
     Retry(Error, Duration),
     /// The handler wants the message after this time, and this was no attempt.
     Postpone(Error, Duration),
-    /// It waits in the store for this reason, until it is called, or else for this long. That is no attempt.
+    /// It waits in the store for this reason, until there is room, or else for this fallback delay. That is no attempt.
     Defer(String, Duration),
     /// It waits in the store for an earlier message with its ordering key.
     Queue,
@@ -117,7 +117,7 @@ pub(crate) enum Again {
     AfterInterruption,
     After(Duration),
     /// At this time, when the rate limit of its route may allow it. Other messages pass it meanwhile.
-    InLine(Instant),
+    RateLimited(Instant),
     /// After a pause, and in a batch of at most this many messages, in case only one of them is refused.
     AfterRefusal(Duration, usize),
 }
@@ -238,7 +238,7 @@ mod tests {
             Decision::Again(Again::AfterConflict(size)) => format!("conflict-{size}"),
             Decision::Again(Again::Aside(_)) => "aside".into(),
             Decision::Again(Again::AfterInterruption) => "interrupted".into(),
-            Decision::Again(Again::After(_) | Again::InLine(_)) => "later".into(),
+            Decision::Again(Again::After(_) | Again::RateLimited(_)) => "later".into(),
             Decision::Again(Again::AfterRefusal(_, size)) => format!("later-{size}"),
             Decision::Retry(..) => "retry".into(),
             Decision::Postpone(..) | Decision::Defer(..) | Decision::Queue => "postpone".into(),

@@ -34,13 +34,13 @@ pub(crate) struct JobState {
     /// The position in the order of arrival. The scheduler sets it.
     pub(crate) arrival: u64,
     pub(crate) task: Task,
-    pub(crate) company: Company,
+    pub(crate) batch_limit: BatchLimit,
     /// The job, and later ones with its ordering key, wait until this time.
     pub(crate) not_before: Option<Instant>,
     /// Whether it waits until then for the rate limit of its route.
-    pub(crate) is_in_line: bool,
-    /// Whether it waits until then, or has waited in vain, for a place under the cap of its route.
-    pub(crate) is_seated: bool,
+    pub(crate) is_rate_limited: bool,
+    /// Whether it was delayed because its route is at its cap. If the route is still full afterwards, it goes to the backlog.
+    pub(crate) waits_for_cap: bool,
     /// `None` if its route is like the consumer.
     pub(crate) policy: Option<Arc<Policy>>,
     /// Kept if the transaction has to run again, because the step can be slow or have effects.
@@ -88,7 +88,7 @@ pub(crate) enum Task {
     /// Postpone the message without running the handler, so that another consumer takes it.
     PassOn(Error),
     /// Let the message wait in the store for this reason, because its route is full.
-    JoinLine(String),
+    JoinBacklog(String),
     /// Let the store take the message over from the broker.
     Park(Parking),
 }
@@ -109,7 +109,7 @@ pub(crate) enum Parking {
 
 /// Which other messages may be processed together with a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Company {
+pub(crate) enum BatchLimit {
     /// Nothing else runs in this consumer, because the message may crash its process or the store.
     Alone,
     /// Its batch has at most this many messages.
@@ -169,10 +169,10 @@ impl JobState {
             shard: 0,
             arrival: 0,
             task: Task::Handle,
-            company: Company::AtMost(batch),
+            batch_limit: BatchLimit::AtMost(batch),
             not_before: None,
-            is_in_line: false,
-            is_seated: false,
+            is_rate_limited: false,
+            waits_for_cap: false,
             policy: None,
             prepared: None,
             progress: Progress::Untouched,
@@ -204,7 +204,7 @@ impl JobState {
         own.unwrap_or(usual)
     }
 
-    /// Returns the cap under which it needs a place for its task.
+    /// Returns the cap whose permit it needs for its task.
     pub(crate) fn cap(&self) -> Option<usize> {
         self.policy.as_ref()?.cap.filter(|_| matches!(self.task, Task::Handle))
     }

@@ -10,7 +10,7 @@ use inbox_core::{ConsumerGroup, Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{OVERDUE, Outage, Outages, Throttle, ends_run, with_alarm};
+use super::{LogInterval, OVERDUE, Outage, Outages, ends_run, with_alarm};
 use crate::broker::Broker;
 use crate::broker::erased::AnyBroker;
 
@@ -28,7 +28,7 @@ pub(crate) struct BrokerHealth {
     failing_fetches: Mutex<Option<FailingFetches>>,
     /// Whether a fetch has ever worked.
     has_worked: AtomicBool,
-    warnings: Throttle,
+    warnings: LogInterval,
 }
 
 /// Lasts until a fetch works. A failed ping begins it too, because the open fetch may hang for longer than the pings fail.
@@ -52,7 +52,7 @@ impl BrokerHealth {
             outages: Outages::default(),
             failing_fetches: Mutex::new(None),
             has_worked: AtomicBool::new(false),
-            warnings: Throttle::default(),
+            warnings: LogInterval::default(),
         }
     }
 

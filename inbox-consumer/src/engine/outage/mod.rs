@@ -84,9 +84,9 @@ async fn with_alarm<F: Future + Unpin>(
 
 /// Lets a warning through at most once per interval.
 #[derive(Default)]
-struct Throttle(Mutex<Option<Instant>>);
+struct LogInterval(Mutex<Option<Instant>>);
 
-impl Throttle {
+impl LogInterval {
     fn allows(&self, interval: Duration) -> bool {
         let mut last = self.0.lock();
         let is_due = last.is_none_or(|last| last.elapsed() >= interval);

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::{OVERDUE, Outage, Outages, Throttle, ends_run, with_alarm};
+use super::{LogInterval, OVERDUE, Outage, Outages, ends_run, with_alarm};
 use crate::engine::store::{AnyInbox, with_store_timeout};
 
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
@@ -35,9 +35,9 @@ pub(crate) struct StoreHealth {
     of_requests: Outages,
     /// Of messages, which are not repeated during a pause.
     of_messages: Outages,
-    warnings: Throttle,
+    warnings: LogInterval,
     /// Separate, so that they do not hide the error that follows.
-    silence_warnings: Throttle,
+    silence_warnings: LogInterval,
     shutdown: CancellationToken,
 }
 
@@ -50,8 +50,8 @@ impl StoreHealth {
             answered_at: Mutex::new(Instant::now()),
             of_requests: Outages::default(),
             of_messages: Outages::default(),
-            warnings: Throttle::default(),
-            silence_warnings: Throttle::default(),
+            warnings: LogInterval::default(),
+            silence_warnings: LogInterval::default(),
             shutdown,
         }
     }

@@ -6,7 +6,7 @@
 //! - a key is in at most one running batch, and then goes behind the other keys and jobs that wait;
 //! - no more jobs of a route run than its [cap](caps) allows, and the others hold up only their keys;
 //! - no batch has to wait for the claim of a [copy](copies) in another one;
-//! - a job that must run [alone](Company::Alone) does so;
+//! - a job that must run [alone](BatchLimit::Alone) does so;
 //! - the broker and the store share the workers evenly while both have jobs;
 //! - jobs that are [set aside](crate::engine::job::conflicts) leave half of the time to the others;
 //! - a shard that is unavailable gets no new batch, and its running ones hold no other shard up;
@@ -35,7 +35,7 @@ use self::load::BySource;
 pub(crate) use self::load::{Load, Source};
 use self::ready::{Entry, Key, Ready};
 use self::running::Running;
-use crate::engine::job::{Company, Job, Task};
+use crate::engine::job::{BatchLimit, Job, Task};
 use crate::engine::options::Options;
 
 /// Up to this many delayed jobs do not count as prefetched, so that other keys continue.
@@ -47,7 +47,7 @@ const DELAYED_ALLOWANCE: Load = Load {
 /// Fewer messages from the store, because a crash costs each of them an attempt.
 const DELAYED_FROM_THE_STORE: usize = 1_000;
 
-/// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Turn`], or a [`Draining`].
+/// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Reservation`], or a [`Draining`].
 pub(crate) struct Scheduler {
     workers: usize,
     batch: usize,
@@ -90,18 +90,18 @@ pub(crate) struct Draining(Vec<Key>);
 /// The jobs of one transaction. There is at least one, and all have the same source and shard.
 pub(crate) struct Batch {
     pub(crate) jobs: Vec<Job>,
-    pub(crate) turn: Turn,
+    pub(crate) reservation: Reservation,
 }
 
 /// What a running batch occupies.
-pub(crate) struct Turn {
+pub(crate) struct Reservation {
     pub(crate) source: Source,
     pub(crate) shard: usize,
     keys: Vec<Key>,
     ids: Vec<MessageId>,
     load: Load,
-    company: Company,
-    /// The cap under which its only job has a place.
+    batch_limit: BatchLimit,
+    /// The cap under which its only job has a permit.
     cap: Option<usize>,
     /// The worker drops it before it waits for a shard, so that the route goes on in the others.
     pub(crate) permit: Option<Permit>,
@@ -109,23 +109,23 @@ pub(crate) struct Turn {
 
 /// The result of a batch. Jobs that are in neither list have left the consumer.
 pub(crate) struct Finished {
-    pub(crate) turn: Turn,
+    pub(crate) reservation: Reservation,
     pub(crate) took: Duration,
     /// Jobs that need another transaction.
     pub(crate) again: Vec<Job>,
     /// Jobs from the store that are not processed. Later jobs with their keys must go back there.
-    pub(crate) unsettled: Vec<Place>,
+    pub(crate) unsettled: Vec<KeyPosition>,
     /// Set if a job was set aside. Others have waited for its transaction, so they get the workers until this time.
     pub(crate) aside_until: Option<Instant>,
 }
 
 /// Where a job was among those of its ordering key.
-pub(crate) struct Place {
+pub(crate) struct KeyPosition {
     key: Key,
     arrival: u64,
 }
 
-impl Place {
+impl KeyPosition {
     pub(crate) fn key(&self) -> &str {
         &self.key
     }
@@ -140,9 +140,9 @@ impl Place {
 }
 
 impl Finished {
-    pub(crate) const fn new(turn: Turn, took: Duration) -> Self {
+    pub(crate) const fn new(reservation: Reservation, took: Duration) -> Self {
         Self {
-            turn,
+            reservation,
             took,
             again: Vec::new(),
             unsettled: Vec::new(),
@@ -191,8 +191,9 @@ impl Scheduler {
 
     /// Returns the delayed jobs of a source that do not count as prefetched.
     fn allowance(&self, source: Source) -> Load {
-        let is_aside =
-            |job: &Job| (job.conflicts.is_set_aside() || job.is_in_line || job.is_seated) && Source::of(job) == source;
+        let is_aside = |job: &Job| {
+            (job.conflicts.is_set_aside() || job.is_rate_limited || job.waits_for_cap) && Source::of(job) == source
+        };
         let loads = self.delayed.values().filter_map(|entry| match entry {
             Entry::Job(job) => is_aside(job).then(|| Load::of(job)),
             Entry::Key(key) => {
@@ -271,20 +272,20 @@ impl Scheduler {
         self.wake(now);
         let batch = match mem::replace(&mut self.solo, Solo::None) {
             Solo::None if self.idle_workers() > 0 => self.collect(self.next_source()?, now)?,
-            Solo::Waiting(batch) if !self.is_held(batch.turn.source) => batch,
+            Solo::Waiting(batch) if !self.is_held(batch.reservation.source) => batch,
             solo => {
                 self.solo = solo;
                 return None;
             }
         };
-        if batch.turn.company == Company::Alone {
+        if batch.reservation.batch_limit == BatchLimit::Alone {
             if self.idle_workers() < self.workers {
                 self.solo = Solo::Waiting(batch);
                 return None;
             }
-            self.solo = Solo::Running(batch.turn.shard);
+            self.solo = Solo::Running(batch.reservation.shard);
         }
-        self.running.start(batch.turn.source, batch.turn.shard);
+        self.running.start(batch.reservation.source, batch.reservation.shard);
         Some(batch)
     }
 
@@ -296,27 +297,27 @@ impl Scheduler {
             if !batch.jobs.is_empty() {
                 return Some(batch);
             }
-            self.finish(Finished::new(batch.turn, Duration::ZERO));
+            self.finish(Finished::new(batch.reservation, Duration::ZERO));
         }
     }
 
     /// Frees the worker and the keys of a batch. Returns jobs that must go back to the store, to keep their order.
     pub(crate) fn finish(&mut self, finished: Finished) -> Vec<Job> {
-        let Turn {
+        let Reservation {
             source,
             keys,
             ids,
             load,
-            company,
+            batch_limit,
             shard,
             cap,
             permit,
-        } = finished.turn;
+        } = finished.reservation;
         drop(permit);
         self.running.finish(source, shard);
         self.held[source] -= load;
         self.aside_until = self.aside_until.max(finished.aside_until);
-        if company == Company::Alone && matches!(self.solo, Solo::Running(own) if own == shard) {
+        if batch_limit == BatchLimit::Alone && matches!(self.solo, Solo::Running(own) if own == shard) {
             self.solo = Solo::None;
         }
         if self.ready[source.other()].is_empty() {
@@ -335,15 +336,15 @@ impl Scheduler {
         }
         if let Some(cap) = cap {
             self.caps.finish(cap, finished.took);
-            self.end_a_seat(cap);
+            self.wake_a_waiter(cap);
         }
         for copy in self.copies.finish(&ids) {
             self.offer(Entry::Job(copy));
         }
         let mut followers = Vec::new();
-        for place in &finished.unsettled {
-            if let Some(queue) = self.keys.get_mut(&place.key) {
-                followers.extend(queue.remove_after(place.arrival));
+        for position in &finished.unsettled {
+            if let Some(queue) = self.keys.get_mut(&position.key) {
+                followers.extend(queue.remove_after(position.arrival));
             }
         }
         self.held[Source::Store] -= followers.iter().map(Load::of).sum();
@@ -396,10 +397,10 @@ impl Scheduler {
         self.offer(Entry::Key(key));
     }
 
-    /// Lets the job that has waited longest have the place that has become free.
-    fn end_a_seat(&mut self, cap: usize) {
-        while let Some(seat) = self.caps.next_seat(cap) {
-            let Some(mut entry) = self.delayed.remove(&seat) else {
+    /// Lets the job that has waited longest have the permit that has become free.
+    fn wake_a_waiter(&mut self, cap: usize) {
+        while let Some(waiter) = self.caps.next_waiter(cap) {
+            let Some(mut entry) = self.delayed.remove(&waiter) else {
                 continue;
             };
             let job = match &mut entry {
@@ -407,7 +408,7 @@ impl Scheduler {
                 Entry::Key(key) => self.keys.get_mut(key).and_then(KeyQueue::next_mut),
             };
             if let Some(job) = job {
-                (job.not_before, job.is_seated) = (None, false);
+                (job.not_before, job.waits_for_cap) = (None, false);
             }
             return self.offer(entry);
         }
@@ -485,7 +486,7 @@ impl Scheduler {
             };
             let delay = match aside_until {
                 Some(time) if job.conflicts.is_set_aside() => Some(time),
-                _ if self.caps.is_full(job) => self.caps.turn_away(job, now),
+                _ if self.caps.is_full(job) => self.caps.make_wait(job, now),
                 _ => None,
             };
             if let Some(time) = delay {
@@ -493,7 +494,7 @@ impl Scheduler {
                 self.delayed.insert((time, job.arrival), ready.pop()?);
                 continue;
             }
-            if batch.turn.keys.len() == most_keys || !batch.accepts(job, now) {
+            if batch.reservation.keys.len() == most_keys || !batch.accepts(job, now) {
                 break;
             }
             match ready.pop()? {
@@ -503,7 +504,7 @@ impl Scheduler {
                     while queue.first(source).is_some_and(|job| batch.accepts(job, now)) {
                         batch.push(queue.pop(source)?);
                     }
-                    batch.turn.keys.push(key);
+                    batch.reservation.keys.push(key);
                 }
             }
         }
@@ -513,33 +514,36 @@ impl Scheduler {
         if batch.jobs.is_empty() {
             return self.collect(self.next_source()?, now);
         }
-        batch.turn.cap = batch.jobs[0].cap();
-        batch.turn.permit = self.caps.start(&mut batch.jobs[0]);
-        batch.turn.ids = self.copies.start(&batch.jobs);
+        batch.reservation.cap = batch.jobs[0].cap();
+        batch.reservation.permit = self.caps.start(&mut batch.jobs[0]);
+        batch.reservation.ids = self.copies.start(&batch.jobs);
         Some(batch)
     }
 }
 
 impl Batch {
     fn new(source: Source, shard: usize) -> Self {
-        let turn = Turn {
+        let reservation = Reservation {
             source,
             shard,
             keys: Vec::new(),
             ids: Vec::new(),
             load: Load::default(),
-            company: Company::AtMost(usize::MAX),
+            batch_limit: BatchLimit::AtMost(usize::MAX),
             cap: None,
             permit: None,
         };
-        Self { jobs: Vec::new(), turn }
+        Self {
+            jobs: Vec::new(),
+            reservation,
+        }
     }
 
     fn accepts(&self, job: &Job, now: Instant) -> bool {
         // A failed message is parked in a transaction of its own, so the next one finds its key blocked.
         let parks = |job: &Job| matches!(job.task, Task::Park(_));
         self.jobs.first().is_none_or(|first| {
-            self.turn.company.min(job.company) > Company::AtMost(self.jobs.len())
+            self.reservation.batch_limit.min(job.batch_limit) > BatchLimit::AtMost(self.jobs.len())
                 && job.shard == first.shard
                 && parks(job) == parks(first)
                 // A route has a cap because it is slow, so no other message waits for it in a batch.
@@ -549,8 +553,8 @@ impl Batch {
     }
 
     fn push(&mut self, job: Job) {
-        self.turn.company = self.turn.company.min(job.company);
-        self.turn.load += Load::of(&job);
+        self.reservation.batch_limit = self.reservation.batch_limit.min(job.batch_limit);
+        self.reservation.load += Load::of(&job);
         self.jobs.push(job);
     }
 }

@@ -4,10 +4,10 @@ use super::load::{BySource, Source};
 
 /// The running batches of each shard. Those of an unavailable shard only wait for it, so they occupy no worker.
 #[derive(Default)]
-pub(super) struct Running(Vec<Shard>);
+pub(super) struct Running(Vec<ShardBatches>);
 
 #[derive(Default)]
-struct Shard {
+struct ShardBatches {
     batches: BySource<usize>,
     is_down: bool,
 }
@@ -34,9 +34,9 @@ impl Running {
         self.shard(shard).is_down = !is_available;
     }
 
-    fn shard(&mut self, position: usize) -> &mut Shard {
+    fn shard(&mut self, position: usize) -> &mut ShardBatches {
         if self.0.len() <= position {
-            self.0.resize_with(position + 1, Shard::default);
+            self.0.resize_with(position + 1, ShardBatches::default);
         }
         &mut self.0[position]
     }

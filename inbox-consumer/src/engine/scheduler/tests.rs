@@ -112,7 +112,10 @@ impl Model {
             .flat_map(|batch| &batch.jobs)
             .filter_map(|job| job.key())
             .collect();
-        let claimed = self.running.iter().filter(|batch| batch.turn.source == Source::Broker);
+        let claimed = self
+            .running
+            .iter()
+            .filter(|batch| batch.reservation.source == Source::Broker);
         let claimed: HashSet<_> = claimed
             .flat_map(|batch| &batch.jobs)
             .map(|job| job.message().id)
@@ -123,12 +126,15 @@ impl Model {
                 self.options.batch == 1 || !claimed.contains(&job.message().id),
                 "a copy waits"
             );
-            assert_eq!((Source::of(job), job.shard), (batch.turn.source, batch.turn.shard));
+            assert_eq!(
+                (Source::of(job), job.shard),
+                (batch.reservation.source, batch.reservation.shard)
+            );
             assert!(job.not_before.is_none_or(|time| time <= self.now));
             if let Some(key) = job.key() {
                 assert!(!busy.contains(key), "no key is in two batches");
                 for (earlier, (source, other, _)) in self.inside.range(..job.arrival) {
-                    let is_related = *source == batch.turn.source && other.as_deref() == Some(key);
+                    let is_related = *source == batch.reservation.source && other.as_deref() == Some(key);
                     assert!(!is_related || before.contains(earlier), "the order of a key is kept");
                 }
             }
@@ -137,29 +143,29 @@ impl Model {
         self.running.push(batch);
         assert!(self.running.len() <= self.options.concurrency);
         let all: Vec<&Job> = self.running.iter().flat_map(|batch| &batch.jobs).collect();
-        assert!(all.len() == 1 || all.iter().all(|job| job.company != Company::Alone));
+        assert!(all.len() == 1 || all.iter().all(|job| job.batch_limit != BatchLimit::Alone));
     }
 
     fn finish(&mut self, batch: usize, job: usize, ending: Ending) {
         if self.running.is_empty() {
             return;
         }
-        let Batch { mut jobs, turn } = self.running.remove(batch % self.running.len());
+        let Batch { mut jobs, reservation } = self.running.remove(batch % self.running.len());
         let chosen = job % jobs.len();
-        let mut finished = Finished::new(turn, Duration::from_millis(job as u64));
+        let mut finished = Finished::new(reservation, Duration::from_millis(job as u64));
         let mut left: Vec<u64> = Vec::new();
         let mut blocked = None;
-        match (ending, finished.turn.source) {
+        match (ending, finished.reservation.source) {
             (Ending::Done, _) => left.extend(jobs.drain(..).map(|job| job.arrival)),
-            (Ending::Split, _) => jobs[chosen].company = Company::AtMost(1),
-            (Ending::Alone, _) => jobs[chosen].company = Company::Alone,
+            (Ending::Split, _) => jobs[chosen].batch_limit = BatchLimit::AtMost(1),
+            (Ending::Alone, _) => jobs[chosen].batch_limit = BatchLimit::Alone,
             (Ending::Delay, _) => jobs[chosen].not_before = Some(self.now + Duration::from_secs(1)),
             (Ending::Fail, Source::Broker) => jobs[chosen].task = Task::Park(Parking::Dead),
             (Ending::Fail, Source::Store) => {
                 let failed = jobs.remove(chosen);
                 left.push(failed.arrival);
                 blocked = failed.pending.ordering_key.clone().zip(Some(failed.arrival));
-                finished.unsettled.extend(Place::of(&failed));
+                finished.unsettled.extend(KeyPosition::of(&failed));
             }
         }
         finished.again = jobs;
@@ -237,10 +243,10 @@ fn slow_retries_get_half_of_the_time() {
         for source in [Source::Broker, Source::Store] {
             scheduler.add(job(source, None, 0, 1));
         }
-        let turn = scheduler.next_batch(Instant::now()).unwrap().turn;
-        let seconds = if turn.source == Source::Store { 100 } else { 1 };
-        time[turn.source] += seconds;
-        scheduler.finish(Finished::new(turn, Duration::from_secs(seconds)));
+        let reservation = scheduler.next_batch(Instant::now()).unwrap().reservation;
+        let seconds = if reservation.source == Source::Store { 100 } else { 1 };
+        time[reservation.source] += seconds;
+        scheduler.finish(Finished::new(reservation, Duration::from_secs(seconds)));
     }
     assert_eq!((time[Source::Broker], time[Source::Store]), (1_000, 1_000));
 }
@@ -265,7 +271,7 @@ fn key_that_has_finished_during_a_take_runs_what_that_take_brings() {
     scheduler.add(job(Source::Store, Some(1), 1, 1));
     let first = scheduler.next_batch(now).unwrap();
     let before_take = scheduler.draining();
-    scheduler.finish(Finished::new(first.turn, Duration::ZERO));
+    scheduler.finish(Finished::new(first.reservation, Duration::ZERO));
     scheduler.add(job(Source::Store, Some(1), 2, 1));
     scheduler.resume(before_take);
     assert!(scheduler.next_batch(now).is_none());

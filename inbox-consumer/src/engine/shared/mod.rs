@@ -1,4 +1,4 @@
-//! [`Parts`]: what the sources and the workers of a running consumer share.
+//! [`Shared`]: what the sources and the workers of a running consumer share.
 
 pub(crate) mod commits;
 mod leases;
@@ -13,7 +13,7 @@ use inbox_core::store::internal::{AnyUpkeep, fitting};
 use inbox_core::{Error, ErrorKind, Inbox, PendingMessage, Result, Transactions};
 use tokio_util::sync::CancellationToken;
 
-use self::take_limit::Ceiling;
+use self::take_limit::TakeLimit;
 use self::throttle::Throttle;
 use crate::broker::erased::AnyBroker;
 use crate::engine::acks::Acknowledger;
@@ -26,7 +26,7 @@ use crate::engine::shared::limiter::Limiter;
 use crate::engine::status::LiveStatus;
 use crate::engine::store::AnyInbox;
 
-pub(crate) struct Parts {
+pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) broker: Arc<AnyBroker>,
     pub(crate) acks: Arc<Acknowledger>,
@@ -49,7 +49,7 @@ pub(crate) struct Shard {
     /// Only a consumer with a retention has this, because no other requires it of its store.
     pub(crate) upkeep: Option<Inbox<AnyUpkeep>>,
     pub(crate) leases: Arc<Leases>,
-    pub(crate) ceiling: Ceiling,
+    pub(crate) take_limit: TakeLimit,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) throttle: Throttle,
@@ -104,7 +104,7 @@ impl Latch {
     }
 }
 
-impl Parts {
+impl Shared {
     pub(crate) fn new(
         broker: Arc<AnyBroker>,
         stores: Vec<ShardStore>,
@@ -124,7 +124,7 @@ impl Parts {
         let shutdown = CancellationToken::new();
         let shard = |ShardStore { inbox, upkeep }| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
-            ceiling: Ceiling::new(&options),
+            take_limit: TakeLimit::new(&options),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
             throttle: Throttle::new(&options),

@@ -1,4 +1,4 @@
-//! [`Ceiling`]: keeps takes short on a slow store.
+//! [`TakeLimit`]: keeps takes short on a slow store.
 //!
 //! A take that runs into its time limit is undone, so all its work is lost. And a large one holds all ordering keys, while the
 //! takes of other processes search the backlog in vain. So takes grow only while they are quick.
@@ -18,13 +18,13 @@ const SLOW_FAILURE: Duration = Duration::from_secs(1);
 /// as long.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The most by which one quick answer raises the ceiling.
+/// The most by which one quick answer raises the limit.
 const LARGEST_GROWTH: u32 = 8;
 
 /// The most messages in a take from one shard.
-pub(crate) struct Ceiling(AtomicU32);
+pub(crate) struct TakeLimit(AtomicU32);
 
-impl Ceiling {
+impl TakeLimit {
     pub(crate) const fn new(options: &Options) -> Self {
         // The takes of a relay are so large that the first one must not find out how slow the store is.
         let first = if options.blames_crashes { u32::MAX } else { SMALL };
@@ -62,11 +62,11 @@ mod tests {
     #[test]
     fn takes_whose_time_does_not_depend_on_their_size_become_large_again() {
         for took in [Duration::from_millis(300), Duration::from_secs(4)] {
-            let ceiling = Ceiling(AtomicU32::new(1));
+            let take_limit = TakeLimit(AtomicU32::new(1));
             for _ in 0..50 {
-                ceiling.answered(ceiling.limit(500) as usize, took);
+                take_limit.answered(take_limit.limit(500) as usize, took);
             }
-            assert_eq!(ceiling.limit(500), 500, "{took:?}");
+            assert_eq!(take_limit.limit(500), 500, "{took:?}");
         }
     }
 }

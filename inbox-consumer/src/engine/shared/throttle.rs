@@ -1,5 +1,7 @@
 //! [`Throttle`]: runs fewer transactions at once while conflicts waste too much of their time.
 //!
+//! It uses additive increase and multiplicative decrease (AIMD), as TCP does.
+//!
 //! Transactions without a conflict earn time, and conflicts spend it. So rare conflicts change nothing. When the time is used
 //! up, each conflict halves the number of transactions, which then grows by one per round while there is time left. If even a
 //! single transaction conflicts, its rivals are in other processes, and the consumer leaves the rows to them for a moment.
@@ -134,7 +136,7 @@ impl Throttle {
 
 impl Pass<'_> {
     /// Ends a transaction that no other one has disturbed.
-    pub(crate) fn end_calmly(self) {
+    pub(crate) fn end_without_conflict(self) {
         let mut state = self.throttle.state.lock();
         let most = MOST_SAVED * f64::from(u32::try_from(state.limit).unwrap_or(u32::MAX));
         state.balance = most.min(state.balance + self.began.elapsed().as_secs_f64());

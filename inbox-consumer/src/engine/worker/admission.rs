@@ -13,12 +13,12 @@ use crate::engine::shared::Shard;
 use crate::engine::shared::limiter::Limiter;
 use crate::engine::store::{AnyInbox, with_store_timeout};
 
-/// A message in the line of a cap is due after this time if nobody calls it, as after a deployment has removed the cap.
-const HINT: Duration = Duration::from_secs(10 * 60);
+/// A message in the backlog of a cap is due after this time if no refill finds it, as after a deployment has removed the cap.
+const FALLBACK_DELAY: Duration = Duration::from_secs(10 * 60);
 
-/// The hints for what the default of `Pending::bring_forward` cannot call: a retry, and any message without checkpoints.
-const HINT_OF_A_RETRY: Duration = Duration::from_secs(60);
-const HINT_WITHOUT_CALLS: Duration = Duration::from_secs(5);
+/// The same for what the default of `Pending::bring_forward` does not find: a retry, and any message without checkpoints.
+const FALLBACK_OF_A_RETRY: Duration = Duration::from_secs(60);
+const FALLBACK_WITHOUT_CHECKPOINTS: Duration = Duration::from_secs(5);
 
 /// Removes the jobs of a shard's batch that have to wait, and returns what happens to them.
 pub(super) async fn admit(limits: Option<&dyn Limiter>, shard: &Shard, jobs: &mut Vec<Job>) -> Vec<(Job, Decision)> {
@@ -28,7 +28,7 @@ pub(super) async fn admit(limits: Option<&dyn Limiter>, shard: &Shard, jobs: &mu
     for job in std::mem::take(jobs) {
         let decision = match (&job.task, limits) {
             _ if job.key().is_some_and(|key| waiting_keys.contains(key)) => Some(Decision::Again(Again::Unchanged)),
-            (Task::JoinLine(reason), _) => Some(Decision::Defer(reason.clone(), hint(&shard.inbox, &job))),
+            (Task::JoinBacklog(reason), _) => Some(Decision::Defer(reason.clone(), fallback_delay(&shard.inbox, &job))),
             (Task::Handle, _) if blocked.iter().any(|key| job.key() == Some(key)) => Some(Decision::Queue),
             (Task::Handle, Some(_)) if cannot_begin_its_step(shard, &job) => Some(Decision::Abandon),
             (Task::Handle, Some(limits)) => limits.decide(&job).await,
@@ -50,24 +50,28 @@ fn cannot_begin_its_step(shard: &Shard, job: &Job) -> bool {
     needs_step && job.origin == Origin::Store && shard.leases.ends(job.message().lease(), Instant::now()).is_none()
 }
 
-fn hint(shard: &AnyInbox, job: &Job) -> Duration {
+fn fallback_delay(shard: &AnyInbox, job: &Job) -> Duration {
     if shard.store().checkpoints().is_none() {
-        HINT_WITHOUT_CALLS
+        FALLBACK_WITHOUT_CHECKPOINTS
     } else if job.message().attempt > 1 {
-        HINT_OF_A_RETRY
+        FALLBACK_OF_A_RETRY
     } else {
-        HINT
+        FALLBACK_DELAY
     }
 }
 
-/// Returns the keys of deliveries whose route has a line. One that has to wait for its key must use no run, and no step.
+/// Returns the keys of deliveries whose route has a backlog. One that has to wait for its key must use no run, and no step.
 fn keys_to_check(jobs: &[Job]) -> Vec<String> {
     let is_new = |job: &&Job| job.origin != Origin::Store && matches!(job.task, Task::Handle) && job.prepared.is_none();
-    let has_line = |job: &&Job| {
+    let has_backlog = |job: &&Job| {
         let policy = job.policy.as_ref();
         policy.is_some_and(|policy| policy.limit.is_some() || (policy.cap.is_some() && policy.has_step))
     };
-    let keys = jobs.iter().filter(is_new).filter(has_line).filter_map(|job| job.key());
+    let keys = jobs
+        .iter()
+        .filter(is_new)
+        .filter(has_backlog)
+        .filter_map(|job| job.key());
     let mut keys: Vec<String> = keys.map(str::to_owned).collect();
     keys.sort_unstable();
     keys.dedup();

@@ -14,30 +14,30 @@ use crate::broker::Broker;
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Again, Decision, Done};
-use crate::engine::job::{Company, DeliveryNumber, Job, Origin, Parking, Task};
+use crate::engine::job::{BatchLimit, DeliveryNumber, Job, Origin, Parking, Task};
 use crate::engine::options::{TimeSource, YEAR};
-use crate::engine::scheduler::{Finished, Place, Turn};
-use crate::engine::shared::{Parts, Shard};
+use crate::engine::scheduler::{Finished, KeyPosition, Reservation};
+use crate::engine::shared::{Shard, Shared};
 use crate::engine::store::with_store_timeout;
 
 /// What a worker returns to the consumer's loop.
 pub(crate) struct Worked {
     pub(crate) finished: Finished,
-    pub(crate) outlook: Outlook,
+    pub(crate) due_times: DueTimes,
     /// Work on unsettled messages that continues without a worker.
-    pub(crate) rest: Option<BoxFuture<'static, Result<Outlook>>>,
+    pub(crate) rest: Option<BoxFuture<'static, Result<DueTimes>>>,
 }
 
 /// What a worker knows about the messages that it has left in the store.
 #[derive(Debug, Default)]
-pub(crate) struct Outlook {
+pub(crate) struct DueTimes {
     /// Messages are due after these times.
     pub(crate) due: Vec<Duration>,
     /// Leaves due messages to other consumers for this long, instead of an earlier such time. Wake-ups still count.
     pub(crate) quiet: Option<Duration>,
 }
 
-impl Outlook {
+impl DueTimes {
     pub(crate) fn now() -> Self {
         Self {
             due: vec![Duration::ZERO],
@@ -48,45 +48,45 @@ impl Outlook {
 
 /// Collects what the broker and the scheduler learn about a batch.
 pub(crate) struct Results<'p> {
-    parts: &'p Parts,
+    shared: &'p Shared,
     shard: &'p Shard,
     replies: Vec<(DeliveryNumber, Reply, Span)>,
     processed: u64,
     again: Vec<Job>,
-    unsettled: Vec<Place>,
+    unsettled: Vec<KeyPosition>,
     aside_until: Option<Instant>,
-    outlook: Outlook,
+    due_times: DueTimes,
 }
 
 impl<'p> Results<'p> {
-    pub(crate) fn new(parts: &'p Parts, shard: &'p Shard) -> Self {
+    pub(crate) fn new(shared: &'p Shared, shard: &'p Shard) -> Self {
         Self {
-            parts,
+            shared,
             shard,
             replies: Vec::new(),
             processed: 0,
             again: Vec::new(),
             unsettled: Vec::new(),
             aside_until: None,
-            outlook: Outlook::default(),
+            due_times: DueTimes::default(),
         }
     }
 
     /// Counts the processed messages, and queues the replies to the broker.
     pub(crate) fn report(&mut self) {
-        self.parts
+        self.shared
             .counts
             .processed(self.shard.inbox.group(), mem::take(&mut self.processed));
-        self.parts.acks.reply(mem::take(&mut self.replies));
+        self.shared.acks.reply(mem::take(&mut self.replies));
     }
 
-    pub(super) fn into_worked(self, turn: Turn, took: Duration) -> Worked {
-        let mut finished = Finished::new(turn, took);
+    pub(super) fn into_worked(self, reservation: Reservation, took: Duration) -> Worked {
+        let mut finished = Finished::new(reservation, took);
         (finished.again, finished.unsettled) = (self.again, self.unsettled);
         finished.aside_until = self.aside_until;
         Worked {
             finished,
-            outlook: self.outlook,
+            due_times: self.due_times,
             rest: None,
         }
     }
@@ -101,22 +101,22 @@ impl<'p> Results<'p> {
             Decision::Done(done) => self.done(job, done),
             Decision::Again(again) => self.run_again(job, again),
             Decision::Retry(error, delay) => {
-                let delay = delay.min(self.parts.options.longest_retry_delay);
+                let delay = delay.min(self.shared.options.longest_retry_delay);
                 Box::pin(self.fail(job, &error, Some(delay))).await?;
             }
             Decision::Postpone(error, delay) => Box::pin(self.postpone(job, &error, delay.min(YEAR))).await?,
-            Decision::Defer(reason, hint) => Box::pin(self.defer(job, reason, hint)).await?,
+            Decision::Defer(reason, fallback_delay) => Box::pin(self.defer(job, reason, fallback_delay)).await?,
             Decision::Queue => self.park(job, Parking::Unattempted),
             Decision::Dead(error) => Box::pin(self.fail(job, &error, None)).await?,
             Decision::Rescue(error) => Box::pin(self.rescue(job, error)).await?,
             Decision::NotStored(error) => self.not_stored(job, &error),
             Decision::Return(delay) => {
-                self.parts.counts.in_flight(&job);
+                self.shared.counts.in_flight(&job);
                 self.leave(job, Reply::Nack(delay));
             }
             Decision::Abandon => {
                 if job.origin == Origin::Store {
-                    self.parts.counts.lost_lease(&job);
+                    self.shared.counts.lost_lease(&job);
                 }
                 self.leave(job, Reply::None);
             }
@@ -131,7 +131,7 @@ impl<'p> Results<'p> {
             Origin::Store => {
                 self.shard.leases.forget(job.message().lease());
                 if !matches!(reply, Reply::Ack) {
-                    self.unsettled.extend(Place::of(&job));
+                    self.unsettled.extend(KeyPosition::of(&job));
                 }
             }
         }
@@ -140,35 +140,35 @@ impl<'p> Results<'p> {
     fn done(&mut self, job: Job, done: Done) {
         match done {
             Done::Processed => self.processed += 1,
-            Done::Duplicate => self.parts.counts.duplicate(&job),
-            Done::Parked(Parking::Dead) => self.parts.counts.dead(&job),
-            Done::Parked(Parking::Retry(delay) | Parking::Postponed(delay)) => self.outlook.due.push(delay),
-            Done::Parked(Parking::Suspect | Parking::Unattempted) => self.outlook.due.push(Duration::ZERO),
+            Done::Duplicate => self.shared.counts.duplicate(&job),
+            Done::Parked(Parking::Dead) => self.shared.counts.dead(&job),
+            Done::Parked(Parking::Retry(delay) | Parking::Postponed(delay)) => self.due_times.due.push(delay),
+            Done::Parked(Parking::Suspect | Parking::Unattempted) => self.due_times.due.push(Duration::ZERO),
         }
         self.leave(job, Reply::Ack);
     }
 
     fn run_again(&mut self, mut job: Job, again: Again) {
-        job.is_in_line = matches!(again, Again::InLine(_));
+        job.is_rate_limited = matches!(again, Again::RateLimited(_));
         match again {
             Again::Unchanged => {}
-            Again::InLine(time) => job.not_before = Some(time),
-            Again::AtMost(size) => job.company = job.company.min(Company::AtMost(size)),
+            Again::RateLimited(time) => job.not_before = Some(time),
+            Again::AtMost(size) => job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(size)),
             Again::After(delay) => job.not_before = Some(Instant::now() + delay.min(YEAR)),
             Again::AfterRefusal(delay, size) => {
                 job.not_before = Some(Instant::now() + delay);
-                job.company = job.company.min(Company::AtMost(size));
+                job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(size));
             }
             Again::AfterConflict(size) => {
                 job.conflicts.count_one();
-                job.company = job.company.min(Company::AtMost(size));
+                job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(size));
             }
             Again::Aside(took) => self.set_aside(&mut job, took),
             Again::AfterInterruption => {
                 job.interruptions += 1;
                 // Once is an ordinary outage. If it happens again, the message may be the cause.
                 if job.interruptions > 1 {
-                    job.company = Company::Alone;
+                    job.batch_limit = BatchLimit::Alone;
                 }
             }
         }
@@ -180,7 +180,7 @@ impl<'p> Results<'p> {
     fn set_aside(&mut self, job: &mut Job, took: Duration) {
         let (now, has_warned) = (Instant::now(), job.conflicts.are_worth_a_warning());
         job.not_before = Some(now + job.conflicts.set_aside(took));
-        job.company = job.company.min(Company::AtMost(1));
+        job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
         self.aside_until = Some(now + took);
         if job.conflicts.are_worth_a_warning() && !has_warned {
             tracing::warn!(parent: &job.span, "the message keeps conflicting with another transaction; trying again");
@@ -190,11 +190,11 @@ impl<'p> Results<'p> {
     /// Ends a failed attempt. Without `retry_after`, the message becomes a dead letter.
     async fn fail(&mut self, mut job: Job, error: &Error, retry_after: Option<Duration>) -> Result<()> {
         let inbox = &self.shard.inbox;
-        self.parts.counts.failed(&job, error);
+        self.shared.counts.failed(&job, error);
         job.pending.error = error.stored_text();
         match (inbox.store().pending(), job.origin) {
             (None, _) => {
-                let pause = || job.retry(self.parts.options.retry).pause_after(job.message().attempt);
+                let pause = || job.retry(self.shared.options.retry).pause_after(job.message().attempt);
                 let pause = retry_after.unwrap_or_else(pause);
                 self.leave(job, Reply::Nack(pause));
             }
@@ -210,9 +210,9 @@ impl<'p> Results<'p> {
                     with_store_timeout(inbox, request)
                 };
                 match (self.shard.health.ask(fail).await?, retry_after) {
-                    (true, Some(delay)) => self.outlook.due.push(delay),
-                    (true, None) => self.parts.counts.dead(&job),
-                    (false, _) => self.parts.counts.lost_lease(&job),
+                    (true, Some(delay)) => self.due_times.due.push(delay),
+                    (true, None) => self.shared.counts.dead(&job),
+                    (false, _) => self.shared.counts.lost_lease(&job),
                 }
                 self.leave(job, Reply::None);
             }
@@ -223,15 +223,17 @@ impl<'p> Results<'p> {
     /// Ends a run that does not count as an attempt.
     async fn postpone(&mut self, mut job: Job, reason: &Error, delay: Duration) -> Result<()> {
         job.pending.error = reason.stored_text();
-        self.parts.counts.postponed(&job, delay);
+        self.shared.counts.postponed(&job, delay);
         if let Some(Delay::HoldBack(_)) = reason.delay() {
-            if let Some(limits) = &self.parts.limits {
+            if let Some(limits) = &self.shared.limits {
                 // It waits like the others, so that it comes back with them if an operator ends the hold.
-                if let Some((reason, hint)) = limits.hold(job.policy.as_deref(), delay, &job.pending.error).await {
-                    return self.defer(job, reason, hint).await;
+                if let Some((reason, fallback_delay)) =
+                    limits.hold(job.policy.as_deref(), delay, &job.pending.error).await
+                {
+                    return self.defer(job, reason, fallback_delay).await;
                 }
             }
-            if self.parts.options.time == TimeSource::Store {
+            if self.shared.options.time == TimeSource::Store {
                 tracing::warn!(parent: &job.span, "only this message is held back; give its route a `rate_limit` to stop the others");
             }
         }
@@ -249,10 +251,10 @@ impl<'p> Results<'p> {
                 let lease = [job.message().lease()];
                 let postpone = || for_consumers::postpone(inbox, &lease, &job.pending.error, delay);
                 match self.shard.health.ask(postpone).await? {
-                    0 => self.parts.counts.lost_lease(&job),
+                    0 => self.shared.counts.lost_lease(&job),
                     // If this consumer asked at the right moment, it would always get the message back.
                     _ if matches!(job.task, Task::PassOn(_)) => {}
-                    _ => self.outlook.due.push(delay),
+                    _ => self.due_times.due.push(delay),
                 }
                 self.leave(job, Reply::None);
             }
@@ -269,16 +271,16 @@ impl<'p> Results<'p> {
 
     /// Retries a message without the store. If it has an ordering key, it stays in the consumer and blocks that key.
     fn not_stored(&mut self, mut job: Job, error: &Error) {
-        self.parts.counts.not_stored(&job, error);
-        let options = &self.parts.options;
+        self.shared.counts.not_stored(&job, error);
+        let options = &self.shared.options;
         let longest_pause = job.retry(options.retry).pause_after(u32::MAX);
         (job.interruptions, job.conflicts) = (0, Conflicts::default());
-        job.company = job.company.min(Company::AtMost(1));
+        job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
         let delay = match job.task {
             // Otherwise, it would never run again, because each redelivery is a suspect.
             Task::Park(Parking::Suspect) if !options.is_leased() => {
                 job.task = Task::Handle;
-                job.company = Company::Alone;
+                job.batch_limit = BatchLimit::Alone;
                 Duration::ZERO
             }
             _ if job.can_return() => return self.leave(job, Reply::Nack(longest_pause)),
@@ -301,7 +303,7 @@ impl<'p> Results<'p> {
         let Some(store) = self.shard.inbox.store().pending() else {
             return self.fail(job, &error, None).await;
         };
-        let parking = early_end::rescue(self.shard, store, &self.parts.counts, &mut job, error).await?;
+        let parking = early_end::rescue(self.shard, store, &self.shared.counts, &mut job, error).await?;
         self.done(job, Done::Parked(parking));
         Ok(())
     }

@@ -13,18 +13,18 @@ use super::{admission, ending};
 use crate::engine::job::decision::{Context, Decision, Ending, Suspicion, decide};
 use crate::engine::job::{Job, Origin, Progress, Stepped, Task};
 use crate::engine::options::StepMode;
-use crate::engine::scheduler::{Batch, Source, Turn};
+use crate::engine::scheduler::{Batch, Reservation, Source};
 use crate::engine::shared::throttle::Pass;
-use crate::engine::shared::{Parts, Shard};
+use crate::engine::shared::{Shard, Shared};
 use crate::engine::store::AnyTx;
 
 pub(super) struct Worker<'p> {
-    parts: &'p Parts,
+    shared: &'p Shared,
     pub(super) shard: &'p Shard,
     pub(super) jobs: Vec<Job>,
     /// The jobs that were not admitted.
     waiting: Vec<(Job, Decision)>,
-    turn: Turn,
+    reservation: Reservation,
     /// Set when the transaction begins.
     pass: Option<Pass<'p>>,
     started: Instant,
@@ -32,21 +32,21 @@ pub(super) struct Worker<'p> {
 
 impl<'p> Worker<'p> {
     /// Takes a batch, except for the jobs that have to wait for a limit or a cap.
-    pub(super) fn admit(parts: &'p Parts, Batch { mut jobs, turn }: Batch) -> BoxFuture<'p, Self> {
+    pub(super) fn admit(shared: &'p Shared, Batch { mut jobs, reservation }: Batch) -> BoxFuture<'p, Self> {
         Box::pin(async move {
             let started = Instant::now();
-            let shard = &parts.shards[turn.shard];
-            let waiting = if parts.limits.is_some() || !parts.options.policies.caps.is_empty() {
-                Box::pin(admission::admit(parts.limits.as_deref(), shard, &mut jobs)).await
+            let shard = &shared.shards[reservation.shard];
+            let waiting = if shared.limits.is_some() || !shared.options.policies.caps.is_empty() {
+                Box::pin(admission::admit(shared.limits.as_deref(), shard, &mut jobs)).await
             } else {
                 Vec::new()
             };
             Self {
-                parts,
+                shared,
                 shard,
                 jobs,
                 waiting,
-                turn,
+                reservation,
                 pass: None,
                 started,
             }
@@ -55,15 +55,15 @@ impl<'p> Worker<'p> {
 
     /// Resets the progress of the jobs, and returns those that need their step.
     pub(super) fn step_calls(&mut self) -> Vec<StepCall<'_>> {
-        let parts = self.parts;
+        let shared = self.shared;
         let mut calls = Vec::new();
         for job in &mut self.jobs {
             job.progress = Progress::Untouched;
             match (&job.task, job.origin) {
-                (_, Origin::Broker(delivery)) if !parts.acks.is_current(delivery) => job.progress = Progress::Revoked,
+                (_, Origin::Broker(delivery)) if !shared.acks.is_current(delivery) => job.progress = Progress::Revoked,
                 (Task::Fail(error) | Task::PassOn(error), _) => job.progress = Progress::Failed(error.clone()),
-                (Task::Handle, _) if parts.options.step == StepMode::None => job.prepared = Some(Stepped::default()),
-                (Task::Handle, _) if job.prepared.is_none() => calls.push(StepCall { parts, job }),
+                (Task::Handle, _) if shared.options.step == StepMode::None => job.prepared = Some(Stepped::default()),
+                (Task::Handle, _) if job.prepared.is_none() => calls.push(StepCall { shared, job }),
                 _ => {}
             }
         }
@@ -75,9 +75,9 @@ impl<'p> Worker<'p> {
         Box::pin(async move {
             self.check_progress()?;
             self.pass = Some(self.shard.throttle.enter().await);
-            let Parts { options, commits, .. } = self.parts;
+            let Shared { options, commits, .. } = self.shared;
             let inbox = &self.shard.inbox;
-            let mut tx = transaction::begin_and_claim(inbox, options, &commits.head_start, &mut self.jobs).await?;
+            let mut tx = transaction::begin_and_claim(inbox, options, &commits.early_begin, &mut self.jobs).await?;
             match transaction::park(inbox, &mut tx, &mut self.jobs).await {
                 Ok(()) => Ok(tx),
                 Err(abort) => Err(transaction::roll_back(inbox, tx, abort).await),
@@ -104,12 +104,12 @@ impl<'p> Worker<'p> {
             if let Err(abort) = handled {
                 return Err(transaction::roll_back(inbox, tx, abort).await);
             }
-            let fetched = if self.turn.source == Source::Broker {
+            let fetched = if self.reservation.source == Source::Broker {
                 self.jobs.len()
             } else {
                 0
             };
-            self.parts
+            self.shared
                 .commits
                 .run(fetched, transaction::commit(inbox, tx, &self.jobs))
                 .await
@@ -126,7 +126,7 @@ impl<'p> Worker<'p> {
                     Ending::Committed
                 }
                 Err(abort) => {
-                    self.turn.permit = None;
+                    self.reservation.permit = None;
                     Box::pin(ending::diagnose(self.shard, &mut self.jobs, abort)).await?
                 }
             };
@@ -137,7 +137,7 @@ impl<'p> Worker<'p> {
     async fn leave_throttle(&mut self, abort: Option<&Abort>) {
         let Some(pass) = self.pass.take() else { return };
         match abort.and_then(Abort::conflict) {
-            None => pass.end_calmly(),
+            None => pass.end_without_conflict(),
             Some(error)
                 if error.kind() == ErrorKind::Conflict && self.jobs.iter().all(|job| job.conflicts.are_few()) =>
             {
@@ -150,7 +150,7 @@ impl<'p> Worker<'p> {
 
     async fn apply_decisions(self, ending: Ending) -> Result<Worked> {
         let Self {
-            parts, jobs, started, ..
+            shared, jobs, started, ..
         } = self;
         let last_handled = jobs.iter().rposition(|job| matches!(job.progress, Progress::Handled));
         let context = Context {
@@ -159,14 +159,14 @@ impl<'p> Worker<'p> {
             handled: last_handled.map_or(0, |last| last + 1),
             suspicion: jobs.iter().map(|job| Suspicion::of(&job.progress)).max(),
             took: started.elapsed(),
-            retry: parts.options.retry,
-            patience: parts.options.patience,
+            retry: shared.options.retry,
+            patience: shared.options.patience,
         };
-        let mut results = Results::new(parts, self.shard);
+        let mut results = Results::new(shared, self.shard);
         let mut applied = Ok(());
         for job in jobs {
             let decision = decide(&job, &context);
-            if let Some(limits) = parts.limits.as_ref().filter(|_| has_not_run(&job)) {
+            if let Some(limits) = shared.limits.as_ref().filter(|_| has_not_run(&job)) {
                 limits.give_back(job.policy.as_deref()).await;
             }
             // Continue after an error, because later messages may have a record and need a pending message.
@@ -176,7 +176,7 @@ impl<'p> Worker<'p> {
             applied = applied.and(results.apply(job, decision).await);
         }
         results.report();
-        applied.map(|()| results.into_worked(self.turn, started.elapsed()))
+        applied.map(|()| results.into_worked(self.reservation, started.elapsed()))
     }
 }
 

@@ -9,10 +9,10 @@ use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, PendingMessage,
 use crate::broker::{Broker, aliases};
 use crate::engine::job::conflicts::is_caused_by_a_rival;
 use crate::engine::job::decision::Ending;
-use crate::engine::job::{Company, Job, Origin, Parking, Progress, Task, separate_id};
+use crate::engine::job::{BatchLimit, Job, Origin, Parking, Progress, Task, separate_id};
 use crate::engine::options::Options;
 use crate::engine::shared::Shard;
-use crate::engine::shared::commits::HeadStart;
+use crate::engine::shared::commits::EarlyBegin;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// Why a transaction was not committed.
@@ -47,7 +47,7 @@ impl From<Error> for Abort {
 pub(super) async fn begin_and_claim(
     inbox: &AnyInbox,
     options: &Options,
-    head_start: &HeadStart,
+    early_begin: &EarlyBegin,
     jobs: &mut [Job],
 ) -> Result<AnyTx, Abort> {
     let mut deliveries: Vec<Delivery> = jobs.iter().map(|job| job.delivery(options.compares_payloads)).collect();
@@ -55,7 +55,7 @@ pub(super) async fn begin_and_claim(
         let fingerprint = deliveries[position].fingerprint();
         deliveries.extend(job.aliases.deliveries(fingerprint));
     }
-    let (tx, mut claims) = match head_start.take().await {
+    let (tx, mut claims) = match early_begin.take().await {
         Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
         None => for_consumers::begin(inbox, &deliveries).await?,
     };
@@ -80,7 +80,7 @@ pub(super) async fn begin_and_claim(
             }
             // The other payload may be that of a claim which is about to be undone. A copy of this message could then get the id.
             Err(error) if error.kind() == ErrorKind::PayloadMismatch && repeats_an_id() => {
-                job.company = job.company.min(Company::AtMost(1));
+                job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
                 Progress::Untouched
             }
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => {

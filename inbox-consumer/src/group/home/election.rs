@@ -6,7 +6,7 @@ use inbox_core::for_consumers::state::{HomeRole, HomeRow, Term};
 
 /// The home of a consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct HomeShard {
     pub(crate) position: usize,
     /// A former home may have enqueued the runs up to this time.
     pub(crate) since: Option<SystemTime>,
@@ -14,7 +14,7 @@ pub(crate) struct Place {
 
 pub(super) enum Change {
     /// All shards name this home.
-    Stay(Place),
+    Stay(HomeShard),
     /// Write these rows, and look again.
     Write(Vec<(usize, HomeRow)>),
     /// No shard of this process is the home, so the one at this position gets this row.
@@ -41,16 +41,16 @@ pub(super) fn next_change(rows: &[Option<HomeRow>], preferred: usize, now: Syste
         return Change::Write(uninformed.into_iter().map(witness).collect());
     }
     match role_at(*home) {
-        Some(HomeRole::Home(since)) => Change::Stay(Place { position: *home, since }),
+        Some(HomeRole::Home(since)) => Change::Stay(HomeShard { position: *home, since }),
         _ => Change::Write(vec![(*home, term.row(HomeRole::Home(Some(now))))]),
     }
 }
 
 /// Returns the home that the newest of some rows name, if it is among them.
-pub(super) fn newest_home(rows: &[Option<HomeRow>]) -> Option<Place> {
+pub(super) fn newest_home(rows: &[Option<HomeRow>]) -> Option<HomeShard> {
     let term = rows.iter().flatten().map(|row| &row.term).max()?;
     let home = |(position, row): (usize, &Option<HomeRow>)| match row.as_ref()?.role_in(term)? {
-        HomeRole::Home(since) => Some(Place { position, since }),
+        HomeRole::Home(since) => Some(HomeShard { position, since }),
         HomeRole::Successor | HomeRole::Witness => None,
     };
     rows.iter().enumerate().find_map(home)

@@ -17,13 +17,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::election::Change;
-pub(crate) use self::election::Place;
+pub(crate) use self::election::HomeShard;
 use crate::engine::store::AnyInbox;
 
 /// A takeover needs the most: for the successor, the witnesses, the home, and the result.
 const MOST_LOOKS: usize = 4;
 
-const FIRST: Place = Place {
+const FIRST: HomeShard = HomeShard {
     position: 0,
     since: None,
 };
@@ -31,14 +31,14 @@ const FIRST: Place = Place {
 pub(crate) struct Home {
     /// At least one.
     pub(crate) shards: Vec<AnyInbox>,
-    known: Mutex<Option<Place>>,
+    known: Mutex<Option<HomeShard>>,
     /// When a shard has last refused the row. It is locked during a search, so that no older result replaces a newer one.
     refused_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
 /// The result of [`Home::find`].
 pub(crate) enum Found {
-    Home(Place),
+    Home(HomeShard),
     /// The shard at this position may know of another home.
     NoAnswer(usize),
     /// Another process is changing the rows.
@@ -56,7 +56,7 @@ impl Home {
 
     /// Returns the position that was last seen, even if not all shards have confirmed it.
     pub(crate) fn known(&self) -> Option<usize> {
-        self.known.lock().map(|place| place.position)
+        self.known.lock().map(|home| home.position)
     }
 
     /// Looks at the rows, and completes them. Once a home is known, it does not ask a shard that is known to be down.
@@ -80,8 +80,8 @@ impl Home {
             let reads = self.look(is_available).await?;
             let row = |read: &Option<Rows<HomeRow>>| read.as_ref().map_or(Ok(None), Rows::<HomeRow>::get);
             let rows: Vec<Option<HomeRow>> = reads.iter().map(row).collect::<Result<_>>()?;
-            if let Some(place) = election::newest_home(&rows) {
-                *self.known.lock() = Some(place);
+            if let Some(home) = election::newest_home(&rows) {
+                *self.known.lock() = Some(home);
             }
             if let Some(position) = reads.iter().position(Option::is_none) {
                 return Ok(Found::NoAnswer(position));
@@ -89,7 +89,7 @@ impl Home {
             let reads: Vec<Rows<HomeRow>> = reads.into_iter().flatten().collect();
             let now = reads.iter().map(Rows::now).fold(reads[0].now(), Ord::max);
             let is_written = match election::next_change(&rows, self.known().unwrap_or(0), now) {
-                Change::Stay(place) => return Ok(Found::Home(place)),
+                Change::Stay(home) => return Ok(Found::Home(home)),
                 Change::Write(rows) => self.write(&reads, &rows).await?,
                 Change::TakeOver(position, row) => self.take_over(&reads, position, row).await?,
             };

@@ -1,4 +1,4 @@
-//! [`Plan`]: which times of a schedule get a run now.
+//! [`RunPlan`]: which times of a schedule get a run now.
 //!
 //! Each [`Version`] of a schedule has its own next time. Whoever visits the slot deals with the times of each version up to the
 //! moment until which that is known to have been in force. A version is in force
@@ -47,7 +47,7 @@ pub(crate) enum Skip {
 }
 
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct RunPlan {
     /// The new content of the slot.
     pub(crate) recurrence: Recurrence,
     /// The times to enqueue, in order.
@@ -83,7 +83,7 @@ impl Course {
     }
 }
 
-impl Plan {
+impl RunPlan {
     pub(crate) fn new(schedule: &Schedule, stored: Option<&Recurrence>, at: Circumstances) -> Self {
         let mut courses = stored
             .map(|stored| courses(schedule, stored, at.now))

@@ -23,7 +23,7 @@ use crate::checkpoints::evidence::Ticket;
 use crate::checkpoints::gate::Question;
 use crate::checkpoints::ledger::{Findings, Kind, Ledger, Look, Past, Recognition, Report};
 use crate::checkpoints::round::Round;
-use crate::checkpoints::scan::{Step, Survey};
+use crate::checkpoints::scan::{GapCheck, Survey};
 use crate::checkpoints::servers::{Failure, Reader};
 use crate::engine::acks::sightings::Sighting;
 
@@ -286,9 +286,9 @@ impl<'c, 's> Partition<'c, 's> {
             let step = self.check_gap(visit, &mut ledger, gap.clone()).await?;
             drop(turn);
             rest = match step {
-                Step::Moved => Some(Rest::AtOnce),
-                Step::Later => Some(Rest::Later),
-                Step::Lost(lost) => {
+                GapCheck::Moved => Some(Rest::AtOnce),
+                GapCheck::Later => Some(Rest::Later),
+                GapCheck::Lost(lost) => {
                     self.process_again(visit, &mut ledger, &recognized, lost, gap.end)
                         .await?
                 }

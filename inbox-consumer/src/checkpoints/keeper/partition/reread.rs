@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::{Partition, Rest, Visit};
 use crate::checkpoints::gate::News;
 use crate::checkpoints::ledger::Ledger;
-use crate::checkpoints::scan::{Gap, Lost, Step};
+use crate::checkpoints::scan::{Gap, GapCheck, Lost};
 use crate::checkpoints::servers::Failure;
 use crate::engine::options::Checkpointing;
 
@@ -20,9 +20,9 @@ impl<'s> Partition<'_, 's> {
         visit: &Visit<'_, 's>,
         ledger: &mut Ledger,
         positions: Range<u64>,
-    ) -> Result<Step, Failure> {
+    ) -> Result<GapCheck, Failure> {
         let Some(watch) = &mut self.watch else {
-            return Ok(Step::Later);
+            return Ok(GapCheck::Later);
         };
         let gap = Gap {
             site: self.crew.site,

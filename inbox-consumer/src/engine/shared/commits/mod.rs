@@ -1,20 +1,20 @@
 //! [`Commits`]: uses the time in which a commit waits for the disk.
 //!
 //! That is the cheapest time to fetch, because later the request would compete with the next batch's statements. It is also
-//! when the next transaction gets its [head start](head_start).
+//! when the next transaction [begins early](early_begin).
 
-mod head_start;
+mod early_begin;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-pub(crate) use self::head_start::HeadStart;
+pub(crate) use self::early_begin::EarlyBegin;
 
 pub(crate) struct Commits {
     messages: AtomicUsize,
     begun: Notify,
-    pub(crate) head_start: HeadStart,
+    pub(crate) early_begin: EarlyBegin,
 }
 
 impl Commits {
@@ -22,13 +22,13 @@ impl Commits {
         Self {
             messages: AtomicUsize::new(0),
             begun: Notify::new(),
-            head_start: HeadStart::new(),
+            early_begin: EarlyBegin::new(),
         }
     }
 
     /// Runs the commit of this many messages from the broker. Only the end of the consumer cancels it.
     pub(crate) async fn run<T>(&self, messages: usize, commit: impl Future<Output = T>) -> T {
-        self.head_start.committing();
+        self.early_begin.committing();
         if messages > 0 {
             self.messages.fetch_add(messages, Ordering::Relaxed);
             self.begun.notify_one();

@@ -1,9 +1,9 @@
 //! [`StoreSource`]: takes due messages from the store, and turns them into jobs.
 
-mod appetite;
-mod caller;
+mod polling;
+mod refill;
 mod requests;
-mod schedule;
+mod take_size;
 mod unknown_type;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,29 +19,29 @@ use inbox_core::{Error, ErrorKind, Lease, PendingMessage, PendingState, Result, 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::appetite::Appetite;
-use self::caller::Caller;
+use self::polling::{Cause, Polling};
+use self::refill::Refill;
 use self::requests::Taken;
 pub(crate) use self::requests::{keep_listening, release};
-use self::schedule::{Cause, Schedule};
+use self::take_size::TakeSize;
 use crate::broker::Broker;
-use crate::engine::job::{Company, Job, JobState, Origin, Task};
+use crate::engine::job::{BatchLimit, Job, JobState, Origin, Task};
 use crate::engine::options::Sources;
-use crate::engine::scheduler::{Batch, Caps, Draining, Finished, Place, Scheduler, Source};
-use crate::engine::shared::Parts;
+use crate::engine::scheduler::{Batch, Caps, Draining, Finished, KeyPosition, Scheduler, Source};
+use crate::engine::shared::Shared;
 use crate::engine::source::sharding::shard_of;
-use crate::engine::worker::{Outlook, Worked};
+use crate::engine::worker::{DueTimes, Worked};
 
 /// One take gets at most this share of the bytes, so that the next can run while its messages do.
 const TAKES_PER_BYTE_LIMIT: usize = 4;
 
 pub(crate) struct StoreSource<'p> {
-    parts: &'p Parts,
-    schedule: Schedule,
-    appetite: Appetite,
+    shared: &'p Shared,
+    polling: Polling,
+    take_size: TakeSize,
     requests: FuturesUnordered<BoxFuture<'p, Result<Event<'p>>>>,
     /// Those that are not in a request.
-    callers: Vec<Caller<'p>>,
+    refills: Vec<Refill<'p>>,
     wakeups: SelectAll<BoxStream<'static, Wakeup>>,
     /// There is one take at a time, because its answer can be a message that has to run alone.
     is_taking: bool,
@@ -56,26 +56,26 @@ pub(crate) enum Event<'p> {
     /// A stalled shard has answered.
     Recovered(Taken),
     /// Messages are back in the store.
-    Returned(Outlook),
+    Returned(DueTimes),
     Woken(Wakeup),
     /// With how many fewer messages it has found than it wanted.
-    Called(Caller<'p>, usize),
+    Refilled(Refill<'p>, usize),
 }
 
 impl<'p> StoreSource<'p> {
-    pub(crate) fn new(parts: &'p Parts) -> Self {
+    pub(crate) fn new(shared: &'p Shared) -> Self {
         let next = |mut shard: watch::Receiver<Wakeup>| async {
             shard.changed().await.ok()?;
             let wakeup = *shard.borrow_and_update();
             Some((wakeup, shard))
         };
-        let wakeups = parts.shards.iter().map(|shard| for_consumers::wakeups(&shard.inbox));
+        let wakeups = shared.shards.iter().map(|shard| for_consumers::wakeups(&shard.inbox));
         Self {
-            parts,
-            schedule: Schedule::new(parts.options.poll_interval),
-            appetite: Appetite::new(&parts.options),
+            shared,
+            polling: Polling::new(shared.options.poll_interval),
+            take_size: TakeSize::new(&shared.options),
             requests: FuturesUnordered::new(),
-            callers: Caller::all(parts),
+            refills: Refill::all(shared),
             wakeups: wakeups.map(|shard| stream::unfold(shard, next).boxed()).collect(),
             is_taking: false,
             next_shard: 0,
@@ -85,7 +85,7 @@ impl<'p> StoreSource<'p> {
 
     /// Returns whether the store had no due message, and none is known to have become due since.
     pub(crate) fn is_drained(&self, now: Instant) -> bool {
-        self.requests.is_empty() && self.schedule.only_polls(now)
+        self.requests.is_empty() && self.polling.only_polls(now)
     }
 
     /// Asks the store for messages if there is room. If it is too early for that, returns the right time.
@@ -94,10 +94,10 @@ impl<'p> StoreSource<'p> {
             return None;
         }
         let draining = scheduler.draining();
-        let next = self.schedule.next_take(scheduler.held(Source::Store).messages > 0, now);
+        let next = self.polling.next_take(scheduler.held(Source::Store).messages > 0, now);
         match self.limit(scheduler).filter(|_| is_active).zip(next) {
             Some((take, (time, cause))) if time <= now => {
-                self.schedule.taking(now);
+                self.polling.taking(now);
                 self.take(take, cause, draining);
                 None
             }
@@ -108,18 +108,18 @@ impl<'p> StoreSource<'p> {
         }
     }
 
-    /// Calls messages from the line of each route that has room for them.
-    pub(crate) fn call(&mut self, caps: &mut Caps, now: Instant) {
-        for mut caller in mem::take(&mut self.callers) {
-            let room = caps.room(caller.cap, now);
-            if !caller.is_wanted(&room, now) {
-                self.callers.push(caller);
+    /// Makes messages due in the backlog of each route that has room for them.
+    pub(crate) fn refill(&mut self, caps: &mut Caps, now: Instant) {
+        for mut refill in mem::take(&mut self.refills) {
+            let room = caps.room(refill.cap, now);
+            if !refill.is_wanted(&room, now) {
+                self.refills.push(refill);
                 continue;
             }
-            caps.calling(caller.cap, room.messages, now);
+            caps.refilling(refill.cap, room.messages, now);
             self.requests.push(Box::pin(async move {
-                let (caller, missing) = caller.call(room.messages).await;
-                Ok(Event::Called(caller, missing))
+                let (refill, missing) = refill.run(room.messages).await;
+                Ok(Event::Refilled(refill, missing))
             }));
         }
     }
@@ -136,29 +136,29 @@ impl<'p> StoreSource<'p> {
 
     /// Gives new jobs to the scheduler.
     pub(crate) fn receive(&mut self, event: Event<'p>, scheduler: &mut Scheduler) {
-        let (parts, now) = (self.parts, Instant::now());
+        let (shared, now) = (self.shared, Instant::now());
         match event {
             Event::Taken(take, cause, mut taken, draining) => {
                 self.is_taking = false;
                 for shard in taken.failed.drain(..).filter(|shard| self.stalled.insert(*shard)) {
-                    let request = requests::take_after_outage(parts, shard, take);
+                    let request = requests::take_after_outage(shared, shard, take);
                     self.requests.push(Box::pin(request.map_ok(Event::Recovered)));
                 }
-                self.schedule.answered(cause, taken.messages.len(), now);
+                self.polling.answered(cause, taken.messages.len(), now);
                 self.next_shard = taken.shard + 1;
                 self.add(taken, scheduler);
                 scheduler.resume(draining);
             }
             Event::Recovered(taken) => {
                 self.stalled.remove(&taken.shard);
-                self.schedule.learn(Outlook::now(), now);
+                self.polling.learn(DueTimes::now(), now);
                 self.add(taken, scheduler);
             }
-            Event::Returned(outlook) => self.schedule.learn(outlook, now),
-            Event::Woken(wakeup) => self.schedule.wake(wakeup, now),
-            Event::Called(caller, missing) => {
-                scheduler.caps.called(caller.cap, missing);
-                self.callers.push(caller);
+            Event::Returned(due_times) => self.polling.learn(due_times, now),
+            Event::Woken(wakeup) => self.polling.wake(wakeup, now),
+            Event::Refilled(refill, missing) => {
+                scheduler.caps.refilled(refill.cap, missing);
+                self.refills.push(refill);
             }
         }
     }
@@ -167,18 +167,18 @@ impl<'p> StoreSource<'p> {
     pub(crate) fn finish(&mut self, worked: Worked, scheduler: &mut Scheduler) {
         let Worked {
             finished,
-            mut outlook,
+            mut due_times,
             rest,
         } = worked;
-        if finished.turn.source == Source::Store {
+        if finished.reservation.source == Source::Store {
             // The next messages of its keys are due now.
-            outlook.due.push(Duration::ZERO);
+            due_times.due.push(Duration::ZERO);
             // The rest after a conflict would shrink the takes, and so add requests while the store is contended.
             if !finished.again.iter().any(|job| job.conflicts.exist()) {
-                self.appetite.learn(finished.took);
+                self.take_size.learn(finished.took);
             }
         }
-        self.schedule.learn(outlook, Instant::now());
+        self.polling.learn(due_times, Instant::now());
         if let Some(rest) = rest {
             self.requests.push(Box::pin(rest.map_ok(Event::Returned)));
         }
@@ -186,9 +186,9 @@ impl<'p> StoreSource<'p> {
     }
 
     /// Returns a batch to the store instead of running it, with the later messages of its keys. That is no attempt.
-    pub(crate) fn give_back(&mut self, Batch { jobs, turn }: Batch, scheduler: &mut Scheduler) {
-        let mut finished = Finished::new(turn, Duration::ZERO);
-        finished.unsettled = jobs.iter().filter_map(Place::of).collect();
+    pub(crate) fn give_back(&mut self, Batch { jobs, reservation }: Batch, scheduler: &mut Scheduler) {
+        let mut finished = Finished::new(reservation, Duration::ZERO);
+        finished.unsettled = jobs.iter().filter_map(KeyPosition::of).collect();
         let followers = scheduler.finish(finished);
         self.release_all(jobs.into_iter().chain(followers));
     }
@@ -199,16 +199,16 @@ impl<'p> StoreSource<'p> {
             by_shard.entry(job.shard).or_default().push(job.message().lease());
         }
         for (shard, leases) in by_shard {
-            let released = release(&self.parts.shards[shard], leases);
+            let released = release(&self.shared.shards[shard], leases);
             self.requests
-                .push(Box::pin(released.map_ok(|()| Event::Returned(Outlook::now()))));
+                .push(Box::pin(released.map_ok(|()| Event::Returned(DueTimes::now()))));
         }
     }
 
     /// Returns how much to take now, or `None` if a request is not worth its round trips yet.
     fn limit(&self, scheduler: &Scheduler) -> Option<Take> {
-        let options = &self.parts.options;
-        let more = self.appetite.more();
+        let options = &self.shared.options;
+        let more = self.take_size.more();
         let room = scheduler.room_with(Source::Store, 2 * more);
         let size = options.take_size().saturating_add(more);
         let enough = if scheduler.has_ready_jobs_of(Source::Store) {
@@ -227,12 +227,12 @@ impl<'p> StoreSource<'p> {
     }
 
     fn take(&mut self, take: Take, cause: Cause, draining: Draining) {
-        let parts = self.parts;
+        let shared = self.shared;
         self.is_taking = true;
-        let count = parts.shards.len();
-        let shards = (0..count).map(|turn| (self.next_shard + turn) % count);
-        let works = |shard: &usize| parts.shards[*shard].health.is_available() && !self.stalled.contains(shard);
-        let request = requests::take(parts, shards.filter(works).collect(), take);
+        let count = shared.shards.len();
+        let shards = (0..count).map(|offset| (self.next_shard + offset) % count);
+        let works = |shard: &usize| shared.shards[*shard].health.is_available() && !self.stalled.contains(shard);
+        let request = requests::take(shared, shards.filter(works).collect(), take);
         self.requests.push(Box::pin(
             request.map_ok(move |taken| Event::Taken(take, cause, taken, draining)),
         ));
@@ -240,9 +240,9 @@ impl<'p> StoreSource<'p> {
 
     fn add(&mut self, taken: Taken, scheduler: &mut Scheduler) {
         for pending in taken.messages {
-            let job = job(self.parts, taken.shard, pending);
-            if job.company == Company::Alone {
-                self.schedule.wait_for_suspect();
+            let job = job(self.shared, taken.shard, pending);
+            if job.batch_limit == BatchLimit::Alone {
+                self.polling.wait_for_suspect();
             }
             scheduler.add(job);
         }
@@ -250,8 +250,8 @@ impl<'p> StoreSource<'p> {
     }
 }
 
-fn job(parts: &Parts, shard: usize, mut pending: PendingMessage) -> Job {
-    let options = &parts.options;
+fn job(shared: &Shared, shard: usize, mut pending: PendingMessage) -> Job {
+    let options = &shared.options;
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_run(&pending);
     let mut job = JobState::new(pending, Origin::Store, options.store_batch());
     job.shard = shard;
@@ -261,7 +261,7 @@ fn job(parts: &Parts, shard: usize, mut pending: PendingMessage) -> Job {
     }
     let mut attempts = job.retry(options.retry).attempts();
     if job.pending.state == PendingState::Running && options.blames_crashes {
-        job.company = Company::Alone;
+        job.batch_limit = BatchLimit::Alone;
         if !options.is_leased() {
             // It may only have waited for its turn when another message crashed the process.
             attempts = attempts.max(2);
@@ -280,7 +280,7 @@ fn job(parts: &Parts, shard: usize, mut pending: PendingMessage) -> Job {
         return job;
     }
     // In the wrong shard, a redelivery would not find the message's record.
-    match shard_of(parts.options.shard.as_ref(), parts.shards.len(), job.message()) {
+    match shard_of(shared.options.shard.as_ref(), shared.shards.len(), job.message()) {
         Ok(right) if right == shard => {}
         Ok(right) => {
             let text = format!("it is stored in shard {shard} but belongs to shard {right}; publish it again");

@@ -1,4 +1,4 @@
-//! [`HeadStart`]: opens the next transaction of a busy consumer while the previous one commits.
+//! [`EarlyBegin`]: opens the next transaction of a busy consumer while the previous one commits.
 //!
 //! Getting a connection and beginning take two of a message's five round trips, and a commit mostly waits for the disk.
 //! Nothing is claimed early, so handlers still see all earlier commits.
@@ -20,14 +20,14 @@ const LIFETIME: Duration = Duration::from_millis(50);
 /// Where a worker waits for the transaction.
 type Taker = oneshot::Sender<Result<AnyTx>>;
 
-pub(crate) struct HeadStart {
+pub(crate) struct EarlyBegin {
     is_wanted: AtomicBool,
     commits: Notify,
     /// Set from the moment that a transaction begins. At most one worker can accept it.
     offer: Mutex<Option<oneshot::Sender<Taker>>>,
 }
 
-impl HeadStart {
+impl EarlyBegin {
     pub(super) fn new() -> Self {
         Self {
             is_wanted: AtomicBool::new(false),

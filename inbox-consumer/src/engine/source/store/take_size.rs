@@ -1,4 +1,4 @@
-//! [`Appetite`]: fast workers get larger takes. A take costs almost the same whatever its size, but the messages that wait in
+//! [`TakeSize`]: fast workers get larger takes. A take costs almost the same whatever its size, but the messages that wait in
 //! one consumer are lost to the others, so slow workers get small ones.
 
 use std::time::Duration;
@@ -17,7 +17,7 @@ const HARMLESS_GROWTH: usize = 3;
 /// Such a take lasts this long. Its batches are large, so that even a nearby broker can need all of [`SUPPLY`] for one.
 const HARMLESS_SUPPLY: Duration = Duration::from_millis(200);
 
-pub(super) struct Appetite {
+pub(super) struct TakeSize {
     /// How many messages the workers have at a time.
     at_once: usize,
     smallest: usize,
@@ -28,7 +28,7 @@ pub(super) struct Appetite {
     per_batch: Duration,
 }
 
-impl Appetite {
+impl TakeSize {
     pub(super) fn new(options: &Options) -> Self {
         let (largest, supply) = if options.blames_crashes {
             (LARGEST_TAKE, SUPPLY)

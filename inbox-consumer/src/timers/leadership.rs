@@ -1,4 +1,4 @@
-//! [`Turn`]: the lease under which one process at a time fires the timers of a shard, so that they keep their order.
+//! [`Leadership`]: the lease under which one process at a time fires the timers of a shard, so that they keep their order.
 //!
 //! That a timer fires only once does not depend on it.
 
@@ -16,21 +16,21 @@ use crate::engine::store::with_store_timeout;
 const LEASE: Duration = Duration::from_secs(6);
 const RENEWAL: Duration = Duration::from_secs(2);
 
-pub(super) struct Turn<'a> {
+pub(super) struct Leadership<'a> {
     slots: &'a Slots<'a>,
     key: Key,
     /// The fencing token, and when the lease was last renewed.
     held: Option<(i64, Instant)>,
 }
 
-impl<'a> Turn<'a> {
+impl<'a> Leadership<'a> {
     pub(super) fn new(slots: &'a Slots<'a>) -> Result<Self> {
         let id = MessageId::from_parts(["Inbox-Timers", slots.inbox.group().as_str()])?;
         let key = Key::new(ConsumerGroup::internal(), id);
         Ok(Self { slots, key, held: None })
     }
 
-    /// Returns whether this process has the turn, for most of a lease from now.
+    /// Returns whether this process is the leader, for most of a lease from now.
     pub(super) async fn claim(&mut self) -> Result<bool> {
         let (Slots { inbox, store, .. }, asked) = (self.slots, Instant::now());
         let token = match self.held {
@@ -47,7 +47,7 @@ impl<'a> Turn<'a> {
         Ok(token.is_some())
     }
 
-    /// Keeps the turn during a slow transaction.
+    /// Keeps the leadership during a slow transaction.
     pub(super) async fn keep(&mut self) -> Infallible {
         loop {
             sleep(RENEWAL / 2).await;

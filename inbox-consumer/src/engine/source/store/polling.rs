@@ -1,4 +1,4 @@
-//! [`Schedule`]: when it is worth asking the store for messages. It does no I/O and reads no clock.
+//! [`Polling`]: when it is worth asking the store for messages. It does no I/O and reads no clock.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use inbox_core::for_consumers::Wakeup;
 use tokio::time::Instant;
 
 use crate::engine::options::YEAR;
-use crate::engine::worker::Outlook;
+use crate::engine::worker::DueTimes;
 
 /// About the time from an enqueued message to its commit, if nothing else happens in between.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(3);
@@ -38,7 +38,7 @@ enum Next {
     AfterSuspect,
 }
 
-pub(super) struct Schedule {
+pub(super) struct Polling {
     interval: Duration,
     next: Next,
     due: BTreeSet<Instant>,
@@ -50,7 +50,7 @@ pub(super) struct Schedule {
     last_find: Option<(Instant, Duration)>,
 }
 
-impl Schedule {
+impl Polling {
     pub(super) const fn new(interval: Duration) -> Self {
         Self {
             interval,
@@ -113,14 +113,14 @@ impl Schedule {
         self.next = Next::AfterSuspect;
     }
 
-    pub(super) fn learn(&mut self, outlook: Outlook, now: Instant) {
-        for delay in outlook.due {
+    pub(super) fn learn(&mut self, due_times: DueTimes, now: Instant) {
+        for delay in due_times.due {
             self.due.insert(now + delay.min(YEAR));
             if self.due.len() > MOST_DUE_TIMES {
                 self.due.pop_last();
             }
         }
-        if let Some(quiet) = outlook.quiet {
+        if let Some(quiet) = due_times.quiet {
             self.quiet_until = Some(now + quiet);
         }
     }

@@ -1,0 +1,54 @@
+//! [`Refill`]: brings messages forward from the backlog of a route, when its cap has room for them.
+
+use tokio::time::Instant;
+
+use crate::engine::backlog::Backlog;
+use crate::engine::scheduler::Room;
+use crate::engine::shared::{Shard, Shared};
+
+pub(crate) struct Refill<'p> {
+    /// The position of its cap.
+    pub(super) cap: usize,
+    backlogs: Vec<(&'p Shard, Backlog<'p>)>,
+}
+
+impl<'p> Refill<'p> {
+    /// Returns one for each cap.
+    pub(super) fn all(shared: &'p Shared) -> Vec<Self> {
+        let mut refills = Vec::new();
+        for (position, cap) in shared.options.policies.caps.iter().enumerate() {
+            let backlog = |shard: &'p Shard| (shard, Backlog::new(&shard.inbox, &cap.reason));
+            refills.push(Self {
+                cap: position,
+                backlogs: shared.shards.iter().map(backlog).collect(),
+            });
+        }
+        refills
+    }
+
+    /// Returns whether a refill is worth it now.
+    pub(super) fn is_wanted(&mut self, room: &Room, now: Instant) -> bool {
+        let mut can_search = false;
+        for (shard, backlog) in &mut self.backlogs {
+            if room.has_backlog {
+                backlog.expect_more();
+            }
+            can_search |= shard.health.is_available() && !backlog.backs_off(now);
+        }
+        can_search && room.messages > 0
+    }
+
+    /// Returns itself, and how many fewer messages it has found.
+    pub(super) async fn run(mut self, wanted: usize) -> (Self, usize) {
+        let mut left = wanted;
+        for (shard, backlog) in &mut self.backlogs {
+            if left > 0 && shard.health.is_available() {
+                let page = u32::try_from(left).unwrap_or(u32::MAX);
+                left -= backlog.make_due(page).await as usize;
+            }
+        }
+        // No shard has to wait until another is empty.
+        self.backlogs.rotate_left(1);
+        (self, left)
+    }
+}
