@@ -7,17 +7,17 @@ use inbox_core::{Error, ErrorKind, Result, WaitPolicy};
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
 
-use crate::backlog::Backlog;
 use crate::bounds::Surveyors;
+use crate::caches::backlog::Backlog;
+use crate::caches::first_minute::FirstMinutes;
+use crate::caches::places::Places;
+use crate::caches::table_size::TableSize;
 use crate::driver::Pool;
-use crate::first_minute::FirstMinutes;
 use crate::guard::{self, Guard};
 use crate::pending::CountStarts;
-use crate::places::Places;
 use crate::spares::Spares;
 use crate::sql::{Names, PLAN_WITH_INDEXES, Statements, install_functions};
 use crate::store::{PostgresInbox, Shared};
-use crate::table_size::TableSize;
 
 impl<P: Pool> PostgresInbox<P> {
     /// Creates a store that uses the table `inbox_events` in the first schema of the connection's `search_path`.

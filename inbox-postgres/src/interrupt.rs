@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use crate::connection::Errand;
-use crate::driver::{Pool, Query};
+use crate::driver::Query;
 use crate::identity::Identity;
 use crate::spares::Spares;
 
@@ -20,12 +20,11 @@ const PROCESS: &str = "pg_stat_activity WHERE pid = $1 AND backend_xid::text = (
 
 /// Signals the server process of a transaction from another connection, which works with every driver and pooler.
 #[derive(Clone)]
-pub(crate) struct Interrupter<P> {
-    pub(crate) pool: P,
+pub(crate) struct Interrupter {
     pub(crate) spares: Arc<Spares>,
 }
 
-impl<P: Pool> Interrupter<P> {
+impl Interrupter {
     /// Cancels the transaction's statements, except for its rollback, until the future is dropped.
     pub(crate) async fn keep_cancelling(&self, identity: Option<Identity>) -> Infallible {
         let Some(identity) = identity else {
@@ -59,7 +58,7 @@ impl<P: Pool> Interrupter<P> {
             query: Query::unprepared(sql).bind(identity.process).bind(identity.transaction),
             end: "ROLLBACK",
         };
-        match self.spares.interruptions.run(&self.pool, errand).await {
+        match self.spares.interruptions.run(&*self.spares.pool, errand).await {
             Ok(_) => {}
             Err(error) if error.is_retryable() => tracing::debug!(%error, "{PROBLEM}"),
             Err(error) => tracing::warn!(%error, "{PROBLEM}"),

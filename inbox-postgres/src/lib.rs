@@ -136,9 +136,10 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod access;
-mod backlog;
+mod any_pool;
 mod bounds;
 mod builder;
+mod caches;
 mod check;
 mod checkpoints;
 mod claim;
@@ -148,8 +149,6 @@ mod connection;
 mod connection_limits;
 pub mod driver;
 mod error;
-mod first_minute;
-mod forecast;
 mod guard;
 #[cfg(feature = "http")]
 mod http;
@@ -159,16 +158,15 @@ mod language;
 mod locate;
 mod optimistic;
 mod pending;
-mod places;
 mod positions;
 mod purge;
 mod record;
 mod setup;
+mod spare;
 mod spares;
 mod sql;
 mod standby;
 mod store;
-mod table_size;
 mod tx;
 mod upkeep;
 mod wakeup;

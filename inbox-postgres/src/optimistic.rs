@@ -7,9 +7,9 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{Claim, ConsumerGroup, Delivery, Result};
 use parking_lot::Mutex;
 
+use crate::caches::forecast::Forecast;
 use crate::driver::Pool;
 use crate::error;
-use crate::forecast::Forecast;
 use crate::identity::Identity;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;

@@ -1,6 +1,6 @@
 //! [`Spares`]: the connections outside a pool, which all stores on this pool share.
 
-use std::any::{Any, TypeId};
+use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -8,8 +8,9 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use crate::connection::Spare;
+use crate::any_pool::AnyPool;
 use crate::driver::Pool;
+use crate::spare::Spare;
 use crate::standby::Standbys;
 use crate::wakeup::{Announcer, Listeners};
 
@@ -22,26 +23,30 @@ pub(crate) struct Spares {
     pub(crate) standbys: Standbys,
     pub(crate) announcer: Announcer,
     pub(crate) listeners: Listeners,
-    /// Keeps the pool's address from passing to a pool of another database.
-    _pool: Box<dyn Any + Send + Sync>,
+    /// Also keeps the pool's address from passing to a pool of another database.
+    pub(crate) pool: Arc<dyn AnyPool>,
 }
 
 impl Spares {
     pub(crate) fn of<P: Pool>(pool: &P) -> Arc<Self> {
+        Self::shared(Arc::new(pool.clone()), TypeId::of::<P>(), pool.shared_address())
+    }
+
+    fn shared(pool: Arc<dyn AnyPool>, driver: TypeId, address: Option<usize>) -> Arc<Self> {
         let new = Arc::new(Self {
             renewals: Spare::default(),
             interruptions: Spare::default(),
             standbys: Standbys::new(),
             announcer: Announcer::default(),
             listeners: Listeners::default(),
-            _pool: Box::new(pool.clone()),
+            pool,
         });
-        let Some(address) = pool.shared_address() else {
+        let Some(address) = address else {
             return new;
         };
         let mut known = OF_POOLS.lock();
         known.retain(|_, spares| spares.strong_count() > 0);
-        let spares = known.entry((TypeId::of::<P>(), address)).or_default();
+        let spares = known.entry((driver, address)).or_default();
         spares.upgrade().unwrap_or_else(|| {
             *spares = Arc::downgrade(&new);
             new

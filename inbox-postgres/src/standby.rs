@@ -10,9 +10,11 @@
 use inbox_core::uuid::Uuid;
 use inbox_core::{Error, ErrorKind, Result};
 
-use crate::connection::{Errand, Spare, one, rows};
-use crate::driver::{Connection, Pool, Query};
+use crate::any_pool::AnyPool;
+use crate::connection::{Errand, one, rows};
+use crate::driver::{Connection, Query};
 use crate::error;
+use crate::spare::Spare;
 
 /// Whether this session's commits wait for standbys.
 pub(crate) const COMMITS_WAIT: &str = "\
@@ -81,7 +83,7 @@ impl Standbys {
     }
 
     /// Waits until everything that `conn` has seen of other transactions is as durable as a commit.
-    pub(crate) async fn confirm<P: Pool, C: Connection>(&self, pool: &P, conn: &mut C) -> Result<()> {
+    pub(crate) async fn confirm<C: Connection>(&self, pool: &dyn AnyPool, conn: &mut C) -> Result<()> {
         let ask = format!("SELECT {COMMITS_WAIT}::text, {SEES_POSITIONS}::text, {SERVER}");
         let mut row = one(rows(conn, Query::unprepared(ask)).await?)?;
         let (commits_wait, sees_positions) = (row.take(0)?, row.take(1)?);
@@ -93,7 +95,7 @@ impl Standbys {
     }
 
     /// Commits an empty transaction on another connection, which must lead to the same server.
-    async fn commit_on<P: Pool>(&self, pool: &P, server: i64) -> Result<()> {
+    async fn commit_on(&self, pool: &dyn AnyPool, server: i64) -> Result<()> {
         let setup = format!(
             "SET LOCAL synchronous_commit = on; SET LOCAL lock_timeout = '1s'; SELECT pg_advisory_xact_lock({}); \
              SAVEPOINT confirm; SELECT {WRITE_TO_LOG}; ROLLBACK TO SAVEPOINT confirm",

@@ -15,21 +15,21 @@ use parking_lot::Mutex;
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
 
-use crate::backlog::Backlog;
 use crate::bounds::Surveyors;
+use crate::caches::backlog::Backlog;
+use crate::caches::first_minute::FirstMinutes;
+use crate::caches::forecast::Forecast;
+use crate::caches::places::Places;
+use crate::caches::table_size::TableSize;
 use crate::connection::one;
 use crate::driver::{Cause, Connection, Pool, Query, Row};
 use crate::error;
-use crate::first_minute::FirstMinutes;
-use crate::forecast::Forecast;
 use crate::guard::Guard;
 use crate::identity::HAS_STANDBYS;
 use crate::interrupt::Interrupter;
 use crate::pending::CountStarts;
-use crate::places::Places;
 use crate::spares::Spares;
 use crate::sql::{Statements, Step};
-use crate::table_size::TableSize;
 use crate::tx::PostgresTx;
 
 /// A store that keeps its records in a PostgreSQL table. Cheap to clone.
@@ -147,7 +147,7 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     pub(crate) async fn begin_with(&self, setup: &str) -> Result<PostgresTx<P>> {
-        let tx = PostgresTx::begin(self.interrupter(), setup, Guard::NoMessage).await;
+        let tx = PostgresTx::begin(&self.pool, self.interrupter(), setup, Guard::NoMessage).await;
         tx.map_err(error::of_begin::<P::Connection>)
     }
 
@@ -163,9 +163,8 @@ impl<P: Pool> PostgresInbox<P> {
         Ok(rows)
     }
 
-    fn interrupter(&self) -> Interrupter<P> {
+    fn interrupter(&self) -> Interrupter {
         Interrupter {
-            pool: self.pool.clone(),
             spares: Arc::clone(&self.shared.spares),
         }
     }
@@ -175,7 +174,7 @@ impl<P: Pool> PostgresInbox<P> {
 #[async_trait]
 impl<P: Pool> Transactions for PostgresInbox<P> {
     async fn begin(&self) -> Result<PostgresTx<P>> {
-        let tx = PostgresTx::begin(self.interrupter(), &self.shared.setup, self.guard).await;
+        let tx = PostgresTx::begin(&self.pool, self.interrupter(), &self.shared.setup, self.guard).await;
         tx.map_err(error::of_begin::<P::Connection>)
     }
 
@@ -184,7 +183,8 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
             return Ok((self.begin().await?, false));
         }
         let claim = self.sql.claim.with_values(group, delivery);
-        match PostgresTx::begin_with_claim(self.interrupter(), &self.shared.setup, self.guard, &claim).await {
+        match PostgresTx::begin_with_claim(&self.pool, self.interrupter(), &self.shared.setup, self.guard, &claim).await
+        {
             Ok(begun) => Ok(begun),
             // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
             Err(error) if matches!(P::Connection::cause(&*error), Some(Cause::Server(_))) => {

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use inbox_core::store::UnfinishedEnqueues;
@@ -43,8 +42,7 @@ pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(featu
     /// Known from the first claim until the transaction ends.
     identity: Option<Identity>,
     guard: Guard,
-    /// Wrapped so that the auto traits of the transaction depend only on those of the connection.
-    interrupter: AssertUnwindSafe<Box<Interrupter<P>>>,
+    interrupter: Interrupter,
     /// Whether to close the connection after the transaction.
     broken: bool,
     /// Whether anybody has had the connection since the beginning. Some drivers write through a shared reference.
@@ -54,8 +52,8 @@ pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(featu
 
 impl<P: Pool> PostgresTx<P> {
     /// Begins a transaction, and runs `setup` in it, which must also set the savepoint `inbox` and `guard`.
-    pub(crate) async fn begin(interrupter: Interrupter<P>, setup: &str, guard: Guard) -> Result<Self, BoxError> {
-        let mut tx = Self::acquire(interrupter, guard).await?;
+    pub(crate) async fn begin(pool: &P, interrupter: Interrupter, setup: &str, guard: Guard) -> Result<Self, BoxError> {
+        let mut tx = Self::acquire(pool, interrupter, guard).await?;
         P::begin(tx.conn.get_mut(), setup).await?;
         Ok(tx)
     }
@@ -63,12 +61,13 @@ impl<P: Pool> PostgresTx<P> {
     /// Like [`begin`](Self::begin), but also runs `claim` if the driver can do that in the same round trip. Returns
     /// whether this has inserted a record.
     pub(crate) async fn begin_with_claim(
-        interrupter: Interrupter<P>,
+        pool: &P,
+        interrupter: Interrupter,
         setup: &str,
         guard: Guard,
         claim: &str,
     ) -> Result<(Self, bool), BoxError> {
-        let mut tx = Self::acquire(interrupter, guard).await?;
+        let mut tx = Self::acquire(pool, interrupter, guard).await?;
         let Some(mut row) = P::begin_with_query(tx.conn(), setup, claim).await? else {
             return Ok((tx, false));
         };
@@ -77,12 +76,12 @@ impl<P: Pool> PostgresTx<P> {
         Ok((tx, true))
     }
 
-    async fn acquire(interrupter: Interrupter<P>, guard: Guard) -> Result<Self, BoxError> {
+    async fn acquire(pool: &P, interrupter: Interrupter, guard: Guard) -> Result<Self, BoxError> {
         Ok(Self {
-            conn: Borrowed::acquire(&interrupter.pool).await?,
+            conn: Borrowed::acquire(pool).await?,
             identity: None,
             guard,
-            interrupter: AssertUnwindSafe(Box::new(interrupter)),
+            interrupter,
             broken: false,
             is_used: AtomicBool::new(false),
             enqueues: UnfinishedEnqueues::default(),
@@ -225,7 +224,7 @@ impl<P: Pool> PostgresTx<P> {
 impl<P: Pool> Drop for PostgresTx<P> {
     fn drop(&mut self) {
         if let Some(identity) = self.identity {
-            Interrupter::clone(&self.interrupter).terminate_later(identity);
+            self.interrupter.clone().terminate_later(identity);
         }
     }
 }

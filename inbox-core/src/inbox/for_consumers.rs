@@ -4,7 +4,6 @@
 //! Each waits ten seconds longer than the store's [`longest_wait`](Transactions::longest_wait) for an answer. They are
 //! as cancel safe as the methods of the store that they call.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -12,6 +11,8 @@ use tokio::sync::watch;
 #[doc(hidden)]
 pub use super::cancels::Cancels;
 pub use super::conflicts::{Enqueuing, OnConflict, handling};
+#[doc(hidden)]
+pub use super::erase::{erase, erase_upkeep};
 use super::process::attempts::Deadline;
 pub use super::purging::purge_from_start;
 pub use super::relatives::Reading;
@@ -20,9 +21,8 @@ pub use crate::checkpoint::{Canary, CheckpointParts, CheckpointTable, GroupNotes
 #[doc(hidden)]
 pub use crate::checkpoint::{DatabaseName, Evidence, Numbers, Rereadable, Unexplained, heartbeat};
 pub use crate::early_end::{HandlerProgress, Remains, is_early_end};
-use crate::store::internal::{AnyStore, AnyUpkeep, Erased};
 pub use crate::telemetry::meter;
-use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions, Upkeep};
+use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions};
 
 /// How timers and schedules are stored. Only for the crates of this project.
 #[doc(hidden)]
@@ -168,20 +168,6 @@ pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
 /// something else.
 pub fn reading<S: Transactions>(inbox: &Inbox<S>, source: &str) -> Reading {
     inbox.relatives.read(inbox.group(), source)
-}
-
-/// Returns the same inbox without the type of its store.
-#[doc(hidden)]
-pub fn erase<S: Transactions>(inbox: &Inbox<S>) -> Inbox<AnyStore> {
-    let store = Box::new(Erased(Arc::clone(&inbox.store)));
-    inbox.with_store(AnyStore(store))
-}
-
-/// Like [`erase`], for purges.
-#[doc(hidden)]
-pub fn erase_upkeep<S: Upkeep>(inbox: &Inbox<S>) -> Inbox<AnyUpkeep> {
-    let store = Box::new(Erased(Arc::clone(&inbox.store)));
-    inbox.with_store(AnyUpkeep(store))
 }
 
 fn deadline<S: Transactions>(inbox: &Inbox<S>) -> Deadline {

@@ -8,6 +8,7 @@ mod claim;
 mod clock;
 pub(crate) mod conflicts;
 mod enqueue;
+mod erase;
 pub mod for_consumers;
 mod lease;
 pub(crate) mod operators;

@@ -1,11 +1,14 @@
 //! Purges regularly, in the background.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::erase::erase_upkeep;
 use super::stride::Stride;
+use crate::store::internal::AnyUpkeep;
 use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Result, RetryPolicy, Upkeep, meter};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -44,7 +47,7 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Returns [`ErrorKind::InvalidInput`] if `purge` would delete all records, like [`purge`](Self::purge).
     pub fn purge_every(&self, interval: Duration, purge: Purge) -> Result<impl Future<Output = ()> + Send + use<S>> {
-        Ok(Purging::new(self, interval, purge)?.run(First::AfterPause))
+        Ok(Purging::new(erase_upkeep(self), interval, purge)?.run(First::AfterPause))
     }
 }
 
@@ -64,7 +67,7 @@ pub fn purge_from_start<S: Upkeep, F: Future<Output = Option<Duration>> + Send>(
     idle: F,
 ) -> Result<impl Future<Output = ()> + Send + use<S, F>> {
     let grace = purge.older_than.clamp(MINUTE, 10 * MINUTE);
-    let mut purging = Purging::new(inbox, interval, purge)?;
+    let mut purging = Purging::new(erase_upkeep(inbox), interval, purge)?;
     Ok(async move {
         let idle = idle.await;
         let at = Instant::now();
@@ -89,18 +92,18 @@ struct Start {
     grace: Duration,
 }
 
-struct Purging<S> {
-    inbox: Inbox<S>,
+struct Purging {
+    inbox: Inbox<AnyUpkeep>,
     purge: Purge,
     interval: Duration,
     start: Option<Start>,
 }
 
-impl<S: Upkeep> Purging<S> {
-    fn new(inbox: &Inbox<S>, interval: Duration, purge: Purge) -> Result<Self> {
+impl Purging {
+    fn new(inbox: Inbox<AnyUpkeep>, interval: Duration, purge: Purge) -> Result<Self> {
         Ok(Self {
-            inbox: inbox.clone(),
             purge: inbox.checked(purge)?,
+            inbox,
             interval: interval.max(Duration::from_secs(1)),
             start: None,
         })
@@ -110,7 +113,12 @@ impl<S: Upkeep> Purging<S> {
         self.purge.group.as_ref().unwrap_or(self.inbox.group())
     }
 
-    async fn run(self, first: First) {
+    /// It is boxed, because each application would compile an `async fn` again.
+    fn run(self, first: First) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(self.keep_purging(first))
+    }
+
+    async fn keep_purging(self, first: First) {
         let group = self.group();
         let pauses = RetryPolicy::never().with_pauses(self.interval / 2, self.interval / 2);
         let mut waits = first == First::AfterPause;

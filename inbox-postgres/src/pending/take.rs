@@ -11,8 +11,8 @@ use inbox_core::{
 };
 
 use super::row::read;
-use crate::backlog::Glance;
 use crate::bounds::Bounds;
+use crate::caches::backlog::Glance;
 use crate::connection::one;
 use crate::driver::{Pool, Row};
 use crate::sql::signatures::{

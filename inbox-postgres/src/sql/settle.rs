@@ -28,7 +28,7 @@ pub(crate) struct SettleSql {
 /// Two forms of a statement.
 pub(crate) struct Deletion {
     pub(crate) by_id: String,
-    /// Also takes the [places](crate::places), and misses rows that have moved.
+    /// Also takes the [places](crate::caches::places), and misses rows that have moved.
     pub(crate) by_place: String,
 }
 

@@ -15,6 +15,7 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{CHANNEL, Topic, in_time, open_spare};
+use crate::any_pool::AnyPool;
 use crate::connection::one;
 use crate::driver::{Pool, Query, SpareConnection};
 use crate::spares::Spares;
@@ -56,14 +57,14 @@ struct Enqueuer {
 pub(crate) struct Announcer(Mutex<Option<Sender<Enqueuer>>>);
 
 impl Announcer {
-    pub(super) fn watch<P: Pool>(spares: &Arc<Spares>, pool: &P, transaction: i64, topic: Topic) {
+    pub(super) fn watch(spares: &Arc<Spares>, transaction: i64, topic: Topic) {
         let mut slot = spares.announcer.sender();
         // The task may have ended with its runtime.
         if slot.as_ref().is_none_or(Sender::is_closed) {
             let Ok(runtime) = Handle::try_current() else { return };
             let (sender, receiver) = mpsc::channel(CAPACITY);
             let task = Task {
-                pool: pool.clone(),
+                pool: Arc::clone(&spares.pool),
                 receiver,
                 open: HashMap::new(),
                 conn: None,
@@ -82,8 +83,8 @@ impl Announcer {
     }
 }
 
-struct Task<P> {
-    pool: P,
+struct Task {
+    pool: Arc<dyn AnyPool>,
     receiver: Receiver<Enqueuer>,
     /// The transactions that are not announced yet, and since when the task knows them.
     open: HashMap<Enqueuer, Instant>,
@@ -92,7 +93,7 @@ struct Task<P> {
     can_wait: bool,
 }
 
-impl<P: Pool> Task<P> {
+impl Task {
     /// Holds on to `spares`, so that stores that live for one request share the task and its connection.
     async fn run(mut self, spares: Arc<Spares>) {
         let (mut pause, mut last_round) = (PAUSE, Instant::now());
@@ -136,7 +137,7 @@ impl<P: Pool> Task<P> {
     async fn round(&mut self, new: &[Enqueuer]) -> Result<()> {
         // The connection is out of its slot meanwhile, so an error closes it.
         let conn = match self.conn.take() {
-            None => open_spare(&self.pool).await?,
+            None => open_spare(&*self.pool).await?,
             conn => conn,
         };
         let Some(mut conn) = conn else {
@@ -170,7 +171,7 @@ impl<P: Pool> Task<P> {
             notify = notify(topics.map(|open| open.topic)),
         );
         let start = std::time::Instant::now();
-        let waited = in_time::<P, _>(conn.run(&statements)).await;
+        let waited = in_time(&*self.pool, conn.run(&statements)).await;
         self.can_wait = waited
             .as_ref()
             .err()
@@ -185,16 +186,16 @@ impl<P: Pool> Task<P> {
 
     /// Sends one notification for each topic of the transactions that have ended, also if they have rolled back.
     async fn announce_ended(&mut self, conn: &mut SpareConnection) -> Result<()> {
-        in_time::<P, _>(conn.run(BEGIN)).await?;
+        in_time(&*self.pool, conn.run(BEGIN)).await?;
         let snapshot = Query::unprepared("SELECT txid_current_snapshot()::text");
-        let snapshot: String = one(in_time::<P, _>(conn.query(snapshot)).await?)?.take(0)?;
+        let snapshot: String = one(in_time(&*self.pool, conn.query(snapshot)).await?)?.take(0)?;
         // The oldest open transaction, the first that is too new to have ended, and the open ones before it.
         let mut numbers = snapshot.split([':', ',']).filter_map(|number| number.parse().ok());
         let (too_new, running): (i64, HashSet<i64>) = (numbers.nth(1).unwrap_or(0), numbers.collect());
         let is_open = |open: &Enqueuer| open.transaction >= too_new || running.contains(&open.transaction);
         let ended = self.open.keys().filter(|open| !is_open(open));
         let statements = notify(ended.map(|ended| ended.topic)) + "COMMIT";
-        in_time::<P, _>(conn.run(&statements)).await?;
+        in_time(&*self.pool, conn.run(&statements)).await?;
         self.open.retain(|open, _| is_open(open));
         Ok(())
     }

@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{CHANNEL, Topic, in_time, open_spare};
+use crate::any_pool::AnyPool;
 use crate::driver::{Listener, OpenListener, Pool};
-use crate::error;
 
 /// After this long without a notification, the connection is tested. This also keeps firewalls from dropping it.
 const SILENCE: Duration = Duration::from_secs(10);
@@ -46,7 +46,12 @@ enum State {
 }
 
 impl Listeners {
-    pub(super) async fn listen<P: Pool>(&self, pool: &P, topic: Topic, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+    pub(super) async fn listen(
+        &self,
+        pool: &Arc<dyn AnyPool>,
+        topic: Topic,
+        wake: &(dyn Fn() + Send + Sync),
+    ) -> Result<()> {
         const PROBLEM: &str = "cannot listen for new messages";
         let session = self.join(pool);
         let mut notified = session.subscribe(topic);
@@ -69,7 +74,7 @@ impl Listeners {
     }
 
     /// Returns the running session, or starts one.
-    fn join<P: Pool>(&self, pool: &P) -> Arc<Session> {
+    fn join(&self, pool: &Arc<dyn AnyPool>) -> Arc<Session> {
         let mut slot = self.session.lock();
         if let Some(session) = slot.upgrade().filter(|session| session.is_running()) {
             return session;
@@ -79,10 +84,10 @@ impl Listeners {
         let (subscribers, mut task) = (Arc::<Subscribers>::default(), JoinSet::new());
         let to_wake = Arc::clone(&subscribers);
         task.spawn(async move {
-            states.send_replace(match open(&pool, opener).await {
+            states.send_replace(match open(&*pool, opener).await {
                 Ok(Some(mut conn)) => {
                     states.send_replace(State::Listening);
-                    State::Failed(Arc::new(receive::<P>(&mut *conn, &to_wake).await))
+                    State::Failed(Arc::new(receive(&*pool, &mut *conn, &to_wake).await))
                 }
                 Ok(None) => State::Impossible,
                 Err(error) => State::Failed(Arc::new(error)),
@@ -112,47 +117,47 @@ impl Session {
 }
 
 /// Returns a connection that listens, or `None` if there can be none.
-async fn open<P: Pool>(pool: &P, opener: Option<Arc<dyn OpenListener>>) -> Result<Option<Box<dyn Listener>>> {
+async fn open(pool: &dyn AnyPool, opener: Option<Arc<dyn OpenListener>>) -> Result<Option<Box<dyn Listener>>> {
     let conn = match opener {
-        Some(opener) => Some(in_time::<P, _>(opener.open()).await?),
-        None => in_time::<P, _>(Box::pin(pool.open_listener())).await?,
+        Some(opener) => Some(in_time(pool, opener.open()).await?),
+        None => in_time(pool, pool.open_listener()).await?,
     };
     let Some(mut conn) = conn else { return Ok(None) };
     if !gets_notifications(pool, &mut *conn).await? {
         tracing::info!("notifications do not arrive, as behind a pooler in transaction mode; consumers only poll");
         return Ok(None);
     }
-    in_time::<P, _>(conn.run(&format!("LISTEN {CHANNEL}"))).await?;
+    in_time(pool, conn.run(&format!("LISTEN {CHANNEL}"))).await?;
     Ok(Some(conn))
 }
 
 /// Tries a channel that nobody else uses. A pooler in transaction mode gives the server's session to other clients, which
 /// would get all notifications of the real channel.
-async fn gets_notifications<P: Pool>(pool: &P, conn: &mut dyn Listener) -> Result<bool> {
+async fn gets_notifications(pool: &dyn AnyPool, conn: &mut dyn Listener) -> Result<bool> {
     let channel = format!("inbox_probe_{}", Uuid::new_v4().simple());
     let Some(mut other) = open_spare(pool).await? else {
         return Ok(false);
     };
-    in_time::<P, _>(conn.run(&format!("LISTEN {channel}"))).await?;
-    in_time::<P, _>(other.run(&format!("NOTIFY {channel}"))).await?;
+    in_time(pool, conn.run(&format!("LISTEN {channel}"))).await?;
+    in_time(pool, other.run(&format!("NOTIFY {channel}"))).await?;
     drop(other);
-    let has_arrived = next::<P>(conn, Duration::from_secs(2)).await?.is_some();
+    let has_arrived = next(pool, conn, Duration::from_secs(2)).await?.is_some();
     // On a real session, the notification arrives before this answer, however slow the server is.
-    in_time::<P, _>(conn.run(&format!("UNLISTEN {channel}"))).await?;
-    Ok(has_arrived || next::<P>(conn, Duration::from_millis(100)).await?.is_some())
+    in_time(pool, conn.run(&format!("UNLISTEN {channel}"))).await?;
+    Ok(has_arrived || next(pool, conn, Duration::from_millis(100)).await?.is_some())
 }
 
 /// Wakes subscribers until the connection fails.
-async fn receive<P: Pool>(conn: &mut dyn Listener, subscribers: &Subscribers) -> Error {
+async fn receive(pool: &dyn AnyPool, conn: &mut dyn Listener, subscribers: &Subscribers) -> Error {
     loop {
-        match next::<P>(conn, SILENCE).await {
+        match next(pool, conn, SILENCE).await {
             Ok(Some(payload)) => {
                 if let Some(sender) = subscribers.lock().get(&payload) {
                     sender.send_replace(());
                 }
             }
             Ok(None) => {
-                if let Err(error) = in_time::<P, _>(conn.run(&format!("LISTEN {CHANNEL}"))).await {
+                if let Err(error) = in_time(pool, conn.run(&format!("LISTEN {CHANNEL}"))).await {
                     return error;
                 }
             }
@@ -162,11 +167,11 @@ async fn receive<P: Pool>(conn: &mut dyn Listener, subscribers: &Subscribers) ->
 }
 
 /// Returns the payload of the next notification, if one arrives in time.
-async fn next<P: Pool>(conn: &mut dyn Listener, patience: Duration) -> Result<Option<String>> {
+async fn next(pool: &dyn AnyPool, conn: &mut dyn Listener, patience: Duration) -> Result<Option<String>> {
     match timeout(patience, conn.next_payload()).await {
         Ok(Ok(Some(payload))) => Ok(Some(payload)),
         Ok(Ok(None)) => Err(Error::new(ErrorKind::Unavailable, "the connection is lost")),
-        Ok(Err(error)) => Err(error::of_statement::<P::Connection>(error)),
+        Ok(Err(error)) => Err(pool.error_of_statement(error)),
         Err(_) => Ok(None),
     }
 }

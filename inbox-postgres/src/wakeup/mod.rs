@@ -13,8 +13,8 @@ use inbox_core::{BoxError, ConsumerGroup, Error, ErrorKind, Result};
 
 pub(crate) use self::announce::{Announcer, HOLD_LOCK};
 pub(crate) use self::listen::Listeners;
+use crate::any_pool::AnyPool;
 use crate::driver::{Pool, SpareConnection};
-use crate::error;
 use crate::identity::Identity;
 use crate::sql::Names;
 use crate::store::PostgresInbox;
@@ -28,7 +28,7 @@ impl<P: Pool> PostgresInbox<P> {
     pub(crate) fn announce(&self, identity: Option<Identity>, group: &ConsumerGroup) {
         if let Some(identity) = identity.filter(|_| self.shared.has_wakeups) {
             let topic = Topic::of(&self.sql.names, group);
-            Announcer::watch(&self.shared.spares, &self.pool, identity.transaction, topic);
+            Announcer::watch(&self.shared.spares, identity.transaction, topic);
         }
     }
 
@@ -41,7 +41,8 @@ impl<P: Pool> PostgresInbox<P> {
             self.shared.backlog.set_busy(group, true);
             wake();
         };
-        self.shared.spares.listeners.listen(&self.pool, topic, &wake).await
+        let spares = &self.shared.spares;
+        spares.listeners.listen(&spares.pool, topic, &wake).await
     }
 }
 
@@ -67,9 +68,9 @@ impl fmt::Display for Topic {
 }
 
 /// Gives a call to the driver a time limit, because a connection can be lost without a sign.
-async fn in_time<P: Pool, T>(call: impl Future<Output = Result<T, BoxError>>) -> Result<T> {
+async fn in_time<T>(pool: &dyn AnyPool, call: impl Future<Output = Result<T, BoxError>>) -> Result<T> {
     match tokio::time::timeout(Duration::from_secs(10), call).await {
-        Ok(answer) => answer.map_err(error::of_begin::<P::Connection>),
+        Ok(answer) => answer.map_err(|error| pool.error_of_begin(error)),
         Err(_) => Err(Error::new(
             ErrorKind::Unavailable,
             "the database did not answer in time",
@@ -77,7 +78,6 @@ async fn in_time<P: Pool, T>(call: impl Future<Output = Result<T, BoxError>>) ->
     }
 }
 
-/// Boxed, because the future that opens a connection is large.
-async fn open_spare<P: Pool>(pool: &P) -> Result<Option<SpareConnection>> {
-    in_time::<P, _>(Box::pin(pool.open_spare())).await
+async fn open_spare(pool: &dyn AnyPool) -> Result<Option<SpareConnection>> {
+    in_time(pool, pool.open_spare()).await
 }
