@@ -29,25 +29,20 @@ use self::gate::ReplayGate;
 use self::keeper::{Keeper, Post};
 use self::servers::Site;
 use self::shards::Shards;
-use crate::broker::Broker;
 use crate::engine::extension::Background;
 use crate::engine::options::Checkpointing;
-use crate::engine::shared::Shared;
+use crate::engine::parts::Parts;
 use crate::engine::source::gate::Gate;
 use crate::engine::source::standby::Role;
 
 /// Starts a keeper for each shard that can have one, and returns their gate. They write their last checkpoints after the broker is
 /// closed.
-pub(crate) fn start(
-    shared: &Shared,
-    role: &watch::Receiver<Result<Role>>,
-    background: &mut Background,
-) -> Box<dyn Gate> {
-    let is_on = shared.options.checkpointing != Checkpointing::Off;
-    let log = is_on.then(|| shared.broker.log()).flatten();
-    let site = |shard| Arc::new(Site::new(shared, shard, log.clone()));
-    let sites: Vec<_> = (0..shared.shards.len()).map(site).collect();
-    let shards = Arc::new(Shards::new(sites.clone(), &shared.options));
+pub(crate) fn start(parts: &Parts, role: &watch::Receiver<Result<Role>>, background: &mut Background) -> Box<dyn Gate> {
+    let is_on = parts.options.checkpointing != Checkpointing::Off;
+    let log = is_on.then(|| parts.broker.log()).flatten();
+    let site = |shard| Arc::new(Site::new(parts, shard, log.clone()));
+    let sites: Vec<_> = (0..parts.shards.len()).map(site).collect();
+    let shards = Arc::new(Shards::new(sites.clone(), &parts.options));
     let (news, received) = mpsc::unbounded_channel();
     let mut gate = ReplayGate::new(received);
     for site in sites {
@@ -56,7 +51,7 @@ pub(crate) fn start(
             continue;
         }
         let (lanes, questions) = gate.add_shard(log.clone());
-        let started = shared.shards[site.shard].started();
+        let started = parts.shards[site.shard].started();
         let closing = background.broker_closed.clone();
         let (news, role) = (news.clone(), role.clone());
         let keeper = Keeper {
@@ -64,8 +59,8 @@ pub(crate) fn start(
             shards: Arc::clone(&shards),
             post: Post { lanes, news, role },
             questions,
-            sightings: shared.acks.observe(),
-            patience: shared.options.shutdown_timeout / 10,
+            sightings: parts.acks.observe(),
+            patience: parts.options.shutdown_timeout / 10,
         };
         background.spawn_last(Box::pin(async move {
             if closing.run_until_cancelled(started).await.is_some() {

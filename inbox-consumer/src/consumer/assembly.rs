@@ -8,8 +8,8 @@ use inbox_core::Result;
 use crate::checkpoints;
 use crate::engine::extension::Extension;
 use crate::engine::options::GroupUse;
+use crate::engine::parts::Parts;
 use crate::engine::run::Engine;
-use crate::engine::shared::Shared;
 use crate::group::home::Home;
 use crate::group::id_guard::IdGuard;
 use crate::group::outbox_mark::{self, OutboxGuard};
@@ -19,14 +19,14 @@ use crate::limits::{LimitTasks, Limits};
 use crate::timers::TimerTasks;
 use crate::timers::schedule::Schedule;
 
-pub(super) fn engine(mut shared: Shared, schedules: Vec<Schedule>, until: BoxFuture<'static, ()>) -> Result<Engine> {
-    let home = Arc::new(Home::new(shared.inboxes()));
-    let limits = Limits::new(&home, &shared.options)?.map(Arc::new);
+pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFuture<'static, ()>) -> Result<Engine> {
+    let home = Arc::new(Home::new(parts.inboxes()));
+    let limits = Limits::new(&home, &parts.options)?.map(Arc::new);
     if let Some(limits) = limits.clone() {
-        shared.limits = Some(limits);
+        parts.limits = Some(limits);
     }
-    if shared.options.group == GroupUse::Handlers {
-        shared.check_taken = outbox_mark::refuse;
+    if parts.options.group == GroupUse::Handlers {
+        parts.check_taken = outbox_mark::refuse;
     }
     // They check each shard in this order. The retention must hold before a relay writes its mark, and the idle time from which
     // purges count must be read last.
@@ -40,10 +40,10 @@ pub(super) fn engine(mut shared: Shared, schedules: Vec<Schedule>, until: BoxFut
         Box::new(OutboxGuard),
         Box::new(IdGuard),
         Box::new(FollowPauses),
-        Box::new(Purges::new(&shared)),
+        Box::new(Purges::new(&parts)),
     ];
     Ok(Engine {
-        shared: Arc::new(shared),
+        parts: Arc::new(parts),
         extensions,
         start_gate: checkpoints::start,
         until,

@@ -19,8 +19,8 @@ use crate::broker::none::NoBroker;
 use crate::engine::counts::{ConsumerCounts, LiveCounts};
 use crate::engine::options::rate::Rate;
 use crate::engine::options::{Checkpointing, Options, Selector, Sources, YEAR};
+use crate::engine::parts::{Parts, ShardStore};
 use crate::engine::run::Engine;
-use crate::engine::shared::{ShardStore, Shared};
 use crate::engine::status::LiveStatus;
 use crate::engine::store::AnyTx;
 use crate::handler::closures::{self, AnyError, Closure};
@@ -480,8 +480,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
                 upkeep: self.erase_upkeep.map(|erase| erase(inbox)),
             });
         }
-        let shared = Shared::new(erase(self.broker), stores, self.options, self.counts, self.status)?;
-        assembly::engine(shared, self.schedules, self.shutdown)
+        let parts = Parts::new(erase(self.broker), stores, self.options, self.counts, self.status)?;
+        assembly::engine(parts, self.schedules, self.shutdown)
     }
 }
 

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::engine::options::Sources;
+use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Batch, Scheduler};
-use crate::engine::shared::Shared;
 use crate::engine::source::broker::BrokerSource;
 use crate::engine::source::standby::Role;
 use crate::engine::source::store::StoreSource;
@@ -28,7 +28,7 @@ pub(crate) type Work = BoxFuture<'static, Result<Worked>>;
 pub(crate) type StartWorker = Box<dyn Fn(Batch) -> Work + Send + Sync>;
 
 pub(crate) struct Dispatcher<'p> {
-    shared: &'p Shared,
+    parts: &'p Parts,
     role: watch::Receiver<Result<Role>>,
     broker: BrokerSource<'p>,
     store: StoreSource<'p>,
@@ -38,14 +38,14 @@ pub(crate) struct Dispatcher<'p> {
 }
 
 impl<'p> Dispatcher<'p> {
-    pub(crate) fn new(shared: &'p Shared, role: watch::Receiver<Result<Role>>, broker: BrokerSource<'p>) -> Self {
-        let mut scheduler = Scheduler::new(&shared.options);
-        scheduler.caps.has_store = shared.keeps_pending();
+    pub(crate) fn new(parts: &'p Parts, role: watch::Receiver<Result<Role>>, broker: BrokerSource<'p>) -> Self {
+        let mut scheduler = Scheduler::new(&parts.options);
+        scheduler.caps.has_store = parts.keeps_pending();
         Self {
-            shared,
+            parts,
             role,
             broker,
-            store: StoreSource::new(shared),
+            store: StoreSource::new(parts),
             scheduler,
             has_been_ready: false,
         }
@@ -53,20 +53,20 @@ impl<'p> Dispatcher<'p> {
 
     /// Runs until the shutdown has begun and all workers and requests have finished. Passes errors to `stop`.
     pub(crate) async fn run(mut self, start_worker: StartWorker, stop: impl Fn(Error)) {
-        let shared = self.shared;
+        let parts = self.parts;
         let mut workers = FuturesUnordered::new();
-        let mut shutdown = pin!(shared.shutdown.cancelled());
+        let mut shutdown = pin!(parts.shutdown.cancelled());
         let mut timer = pin!(sleep(TICK));
         loop {
-            let (now, is_running) = (Instant::now(), !shared.shutdown.is_cancelled());
+            let (now, is_running) = (Instant::now(), !parts.shutdown.is_cancelled());
             if is_running {
                 let wake = self.move_on(now, !workers.is_empty(), |batch| workers.push(start_worker(batch)));
                 if timer.is_elapsed() || wake < timer.deadline() {
                     timer.as_mut().reset(wake);
                 }
             } else {
-                shared.status.report(Status::Stopping, false, now);
-                shared.commits.early_begin.set_wanted(false);
+                parts.status.report(Status::Stopping, false, now);
+                parts.commits.early_begin.set_wanted(false);
                 while let Some(batch) = self.scheduler.next_begun_batch(now) {
                     workers.push(start_worker(batch));
                 }
@@ -90,15 +90,15 @@ impl<'p> Dispatcher<'p> {
 
     /// Starts the requests and batches for which there is room. Returns when to do so again at the latest.
     fn move_on(&mut self, now: Instant, has_workers: bool, mut start: impl FnMut(Batch)) -> Instant {
-        let shared = self.shared;
+        let parts = self.parts;
         let activity = self.activity();
         let is_idle = self.scheduler.is_empty() && self.store.is_drained(now);
         let status = self.status(activity, has_workers);
         self.has_been_ready |= status.is_ready();
-        shared.status.report(status, is_idle, now);
+        parts.status.report(status, is_idle, now);
         // Keep the workers for the shards that work. With only one, they wait for it.
-        if shared.shards.len() > 1 {
-            for (position, shard) in shared.shards.iter().enumerate() {
+        if parts.shards.len() > 1 {
+            for (position, shard) in parts.shards.iter().enumerate() {
                 self.scheduler.set_available(position, shard.health.is_available());
             }
         }
@@ -120,9 +120,9 @@ impl<'p> Dispatcher<'p> {
             self.store.refill(&mut self.scheduler.caps, now);
         }
         let has_ready_jobs = self.scheduler.has_ready_jobs();
-        shared.commits.early_begin.set_wanted(has_ready_jobs);
+        parts.commits.early_begin.set_wanted(has_ready_jobs);
         if !has_ready_jobs {
-            shared.acks.hurry();
+            parts.acks.hurry();
         }
         self.broker.ask(&self.scheduler, is_active);
         let times = next_take.into_iter().chain(self.scheduler.next_wake());
@@ -132,7 +132,7 @@ impl<'p> Dispatcher<'p> {
     /// Returns [`Status::Working`] if the consumer may ask for messages, and otherwise why not.
     fn activity(&self) -> Status {
         match *self.role.borrow() {
-            _ if self.shared.shards.iter().any(|shard| shard.pause.is_on()) => Status::Paused,
+            _ if self.parts.shards.iter().any(|shard| shard.pause.is_on()) => Status::Paused,
             Ok(Role::Active) => Status::Working,
             Ok(Role::StandingBy) => Status::StandingBy,
             Ok(Role::Undecided) | Err(_) => Status::Starting,
@@ -140,12 +140,12 @@ impl<'p> Dispatcher<'p> {
     }
 
     fn status(&self, activity: Status, has_workers: bool) -> Status {
-        let Shared {
+        let Parts {
             shards,
             broker_health,
             options,
             ..
-        } = self.shared;
+        } = self.parts;
         let is_paused = activity == Status::Paused;
         match activity {
             _ if shards.iter().any(|shard| shard.health.is_down(is_paused)) => Status::StoreUnavailable,

@@ -11,23 +11,23 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::engine::shared::Shared;
+use crate::engine::parts::Parts;
 
 /// A feature that the engine does not know by name. The engine calls these methods in this order, and an error ends it.
 #[async_trait]
 pub(crate) trait Extension: Send + Sync {
     /// Refuses settings that cannot work, before anything has started.
-    fn check_settings(&self, _: &Shared) -> Result<()> {
+    fn check_settings(&self, _: &Parts) -> Result<()> {
         Ok(())
     }
 
-    /// Spawns its tasks. Those that use a shard have to wait until it has [started](crate::engine::shared::Shard::started).
-    fn start(&self, _: &Arc<Shared>, _: &mut Background) -> Result<()> {
+    /// Spawns its tasks. Those that use a shard have to wait until it has [started](crate::engine::parts::Shard::started).
+    fn start(&self, _: &Arc<Parts>, _: &mut Background) -> Result<()> {
         Ok(())
     }
 
     /// Runs when the shard at this position first answers, and before it starts.
-    async fn check_shard(&self, _: &Shared, _position: usize) -> Result<()> {
+    async fn check_shard(&self, _: &Parts, _position: usize) -> Result<()> {
         Ok(())
     }
 }
@@ -50,8 +50,8 @@ pub(crate) struct Background {
 }
 
 impl Background {
-    pub(super) fn new(shared: &Shared) -> Self {
-        let shutdown = shared.shutdown.child_token();
+    pub(super) fn new(parts: &Parts) -> Self {
+        let shutdown = parts.shutdown.child_token();
         let workers_ended = CancellationToken::new();
         Self {
             _cancel_on_drop: [shutdown.clone().drop_guard(), workers_ended.clone().drop_guard()],

@@ -21,6 +21,6 @@ pub(crate) mod counts;
 pub(crate) mod job;
 pub(crate) mod options;
 pub(crate) mod outage;
-pub(crate) mod shared;
+pub(crate) mod parts;
 pub(crate) mod status;
 pub(crate) mod store;

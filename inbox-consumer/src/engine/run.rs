@@ -3,20 +3,20 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join};
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
 use inbox_core::for_consumers::Reading;
 use inbox_core::{Error, Result, Transactions};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::broker::{Broker, DeliveryOrder};
+use crate::broker::DeliveryOrder;
 use crate::engine::counts::ConsumerCounts;
 use crate::engine::dispatch::{Dispatcher, StartWorker, Work};
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::StepMode;
-use crate::engine::shared::Shared;
+use crate::engine::parts::Parts;
 use crate::engine::source::broker::BrokerSource;
 use crate::engine::source::gate::StartGate;
 use crate::engine::start;
@@ -24,7 +24,7 @@ use crate::engine::status::Running;
 
 /// A consumer that is about to run.
 pub(crate) struct Engine {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) parts: Arc<Parts>,
     pub(crate) extensions: Vec<Box<dyn Extension>>,
     pub(crate) start_gate: StartGate,
     pub(crate) until: BoxFuture<'static, ()>,
@@ -40,67 +40,67 @@ impl Engine {
     /// Runs until the shutdown has begun, and the workers have finished or their time is up.
     pub(crate) async fn serve(self, start_worker: StartWorker) -> Result<Stopping> {
         let Self {
-            shared,
+            parts,
             extensions,
             start_gate,
             until,
         } = self;
-        let running = shared.status.run(&shared.options);
-        let reading = start::check(&shared, &extensions)?;
-        let mut background = start::background(&shared, &extensions)?;
+        let running = parts.status.run(&parts.options);
+        let reading = start::check(&parts, &extensions)?;
+        let mut background = start::background(&parts, &extensions)?;
         let error = OnceLock::new();
         let stop = |cause| {
             // Errors during the shutdown only say that the consumer has stopped waiting for the store.
-            if !shared.shutdown.is_cancelled() {
+            if !parts.shutdown.is_cancelled() {
                 let _ = error.set(cause);
-                shared.shutdown.cancel();
+                parts.shutdown.cancel();
             }
         };
 
         let work = async {
             // Fetch nothing until the store answers. Otherwise, each restart during an outage would increase the
             // delivery counts.
-            let start = |position| start::shard(&shared, &extensions, position);
-            let mut starts: FuturesUnordered<_> = (0..shared.shards.len()).map(start).collect();
+            let start = |position| start::shard(&parts, &extensions, position);
+            let mut starts: FuturesUnordered<_> = (0..parts.shards.len()).map(start).collect();
             starts.next().await.transpose()?;
             let other_shards = async {
                 while let Some(started) = starts.next().await {
                     started.unwrap_or_else(&stop);
                 }
             };
-            let order = match shared.options.ordering_key {
-                Some(_) => shared.broker.keep_order(),
+            let order = match parts.options.ordering_key {
+                Some(_) => parts.broker.keep_order(),
                 None => DeliveryOrder::Unknown,
             };
-            let role = start::election(&shared, &order, &mut background)?;
-            let gate = start_gate(&shared, &role, &mut background);
+            let role = start::election(&parts, &order, &mut background)?;
+            let gate = start_gate(&parts, &role, &mut background);
             // Let the tasks start, because other threads cannot take over the one that was spawned last.
             tokio::task::yield_now().await;
-            let dispatcher = Dispatcher::new(&shared, role, BrokerSource::new(&shared, order, gate));
+            let dispatcher = Dispatcher::new(&parts, role, BrokerSource::new(&parts, order, gate));
             join(other_shards, dispatcher.run(start_worker, &stop)).await;
-            shared.acks.flush().await;
+            parts.acks.flush().await;
             Ok(())
         };
-        let tenth = shared.options.shutdown_timeout / 10;
+        let tenth = parts.options.shutdown_timeout / 10;
         let shutdown_began = OnceLock::new();
         let time_is_up = async {
-            shared.shutdown.run_until_cancelled(until).await;
-            shared.shutdown.cancel();
+            parts.shutdown.run_until_cancelled(until).await;
+            parts.shutdown.cancel();
             shutdown_began.get_or_init(Instant::now);
             sleep(9 * tenth).await;
         };
         tokio::select! {
             biased;
             result = work => result.unwrap_or_else(&stop),
-            () = shared.commits.early_begin.keep_offering(&shared.shards[0].inbox), if begins_early(&shared) => {}
+            () = parts.commits.early_begin.keep_offering(&parts.shards[0].inbox), if begins_early(&parts) => {}
             () = time_is_up => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
         }
 
         let spent = shutdown_began.get().map_or(Duration::ZERO, Instant::elapsed);
         Ok(Stopping {
-            time_left: shared.options.shutdown_timeout.saturating_sub(spent),
+            time_left: parts.options.shutdown_timeout.saturating_sub(spent),
             error: error.into_inner(),
-            shared,
+            parts,
             background,
             _reading: reading,
             _running: running,
@@ -110,7 +110,7 @@ impl Engine {
 
 /// A consumer whose loop has ended.
 pub(crate) struct Stopping {
-    shared: Arc<Shared>,
+    parts: Arc<Parts>,
     error: Option<Error>,
     time_left: Duration,
     background: Background,
@@ -125,17 +125,17 @@ impl Stopping {
     }
 
     async fn return_messages(mut self) -> Result<ConsumerCounts> {
-        let tenth = self.shared.options.shutdown_timeout / 10;
+        let tenth = self.parts.options.shutdown_timeout / 10;
         let release = self.background.end_lease_holders();
         let close = async {
-            if timeout(tenth, self.shared.acks.close()).await.is_ok() {
+            if timeout(tenth, self.parts.acks.close()).await.is_ok() {
                 // Hundreds of checkpoints may use the time that the handlers have left.
                 self.background.end_last_tasks().await;
             }
         };
         let close = timeout(tenth.max(self.time_left), close);
         let _ = join(close, timeout(tenth, release)).await;
-        self.error.map_or_else(|| Ok(self.shared.counts.get()), Err)
+        self.error.map_or_else(|| Ok(self.parts.counts.get()), Err)
     }
 }
 
@@ -147,7 +147,6 @@ pub(crate) fn in_own_task(work: Work) -> Work {
 }
 
 /// With shards, it is unknown whose transaction is next. With a step, the transaction would wait for it.
-fn begins_early(shared: &Shared) -> bool {
-    shared.options.step == StepMode::None
-        && matches!(&shared.shards[..], [only] if only.inbox.store().can_begin_early())
+fn begins_early(parts: &Parts) -> bool {
+    parts.options.step == StepMode::None && matches!(&parts.shards[..], [only] if only.inbox.store().can_begin_early())
 }

@@ -8,36 +8,36 @@ use inbox_core::store::try_rollback;
 use inbox_core::{Error, ErrorKind, Pending, Result, Transactions};
 use tokio::sync::watch;
 
-use crate::broker::{Broker, DeliveryOrder};
+use crate::broker::DeliveryOrder;
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::Sources;
-use crate::engine::shared::{Shard, Shared};
+use crate::engine::parts::{Parts, Shard};
 use crate::engine::source::standby::{Election, Role};
 use crate::engine::source::store::keep_listening;
 use crate::engine::store::with_store_timeout;
 
 /// Refuses settings that cannot work, and warns of doubtful ones. Keep the result while the consumer runs.
-pub(crate) fn check(shared: &Shared, extensions: &[Box<dyn Extension>]) -> Result<Option<Reading>> {
-    let options = &shared.options;
+pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<Option<Reading>> {
+    let options = &parts.options;
     let needs_pending = options.ordering_key.is_some()
         || options.is_leased()
         || options.compares_payloads
         || options.sources == Sources::Store;
-    if needs_pending && !shared.keeps_pending() {
+    if needs_pending && !parts.keeps_pending() {
         let message = "enqueued messages, ordering keys, leases and comparing payloads require a store that keeps pending \
                        messages";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
     let can_block = |shard: &Shard| shard.inbox.store().pending().is_some_and(Pending::can_block_keys);
-    if options.blocks_keys && !shared.shards.iter().all(can_block) {
+    if options.blocks_keys && !parts.shards.iter().all(can_block) {
         let message = "the dead letters of this store cannot block their key; remove `dead_letters_block_keys`";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
-    let inbox = &shared.shards[0].inbox;
+    let inbox = &parts.shards[0].inbox;
     for extension in extensions {
-        extension.check_settings(shared)?;
+        extension.check_settings(parts)?;
     }
-    let connections: Option<usize> = shared.shards.iter().map(|shard| shard.inbox.store().pool_size()).sum();
+    let connections: Option<usize> = parts.shards.iter().map(|shard| shard.inbox.store().pool_size()).sum();
     if let Some(connections) = connections.filter(|connections| *connections < options.concurrency) {
         tracing::warn!(
             group = %inbox.group(),
@@ -46,27 +46,27 @@ pub(crate) fn check(shared: &Shared, extensions: &[Box<dyn Extension>]) -> Resul
             "the pool is smaller than the concurrency, so workers wait for connections; give it one more than that"
         );
     }
-    Ok(shared
+    Ok(parts
         .broker
         .source()
         .map(|source| for_consumers::reading(inbox, &source)))
 }
 
 /// Spawns the tasks of the engine and its extensions.
-pub(crate) fn background(shared: &Arc<Shared>, extensions: &[Box<dyn Extension>]) -> Result<Background> {
-    let mut background = Background::new(shared);
-    background.spawn(Arc::clone(&shared.acks).keep_sending().boxed());
-    background.spawn(Arc::clone(&shared.acks).keep_extending().boxed());
-    if shared.options.sources != Sources::Store {
-        let pinging = Arc::clone(&shared.broker_health).keep_pinging(Arc::clone(&shared.broker));
+pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) -> Result<Background> {
+    let mut background = Background::new(parts);
+    background.spawn(Arc::clone(&parts.acks).keep_sending().boxed());
+    background.spawn(Arc::clone(&parts.acks).keep_extending().boxed());
+    if parts.options.sources != Sources::Store {
+        let pinging = Arc::clone(&parts.broker_health).keep_pinging(Arc::clone(&parts.broker));
         background.spawn_until_shutdown(pinging.boxed());
     }
-    background.spawn(meter::keep_recording_shards(shared.inboxes()).boxed());
-    for shard in &shared.shards {
+    background.spawn(meter::keep_recording_shards(parts.inboxes()).boxed());
+    for shard in &parts.shards {
         let pinging = Arc::clone(&shard.health).keep_pinging(shard.inbox.clone());
         background.spawn_until_shutdown(shard.started().then(|()| pinging).boxed());
         // With a broker, nearly all messages come from there, so a connection for listening is not worth it.
-        if shared.options.sources == Sources::Store {
+        if parts.options.sources == Sources::Store {
             let listening = keep_listening(shard.inbox.clone());
             background.spawn(shard.started().then(|()| listening).boxed());
         }
@@ -74,19 +74,19 @@ pub(crate) fn background(shared: &Arc<Shared>, extensions: &[Box<dyn Extension>]
         background.spawn_lease_holder(renewing.boxed());
     }
     for extension in extensions {
-        extension.start(shared, &mut background)?;
+        extension.start(parts, &mut background)?;
     }
     Ok(background)
 }
 
 /// Waits until the store of a shard answers and passes all checks, and makes it available.
-pub(crate) async fn shard(shared: &Shared, extensions: &[Box<dyn Extension>], position: usize) -> Result<()> {
-    let shard @ Shard { inbox, health, .. } = &shared.shards[position];
+pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], position: usize) -> Result<()> {
+    let shard @ Shard { inbox, health, .. } = &parts.shards[position];
     health.wait_for(inbox).await?;
     let proof = || with_store_timeout(inbox, try_rollback(inbox.store(), inbox.group()));
     health.ask(proof).await?;
     for extension in extensions {
-        extension.check_shard(shared, position).await?;
+        extension.check_shard(parts, position).await?;
     }
     shard.set_started();
     Ok(())
@@ -94,18 +94,18 @@ pub(crate) async fn shard(shared: &Shared, extensions: &[Box<dyn Extension>], po
 
 /// Returns the consumer's role, which changes only if the broker needs a single active consumer.
 pub(crate) fn election(
-    shared: &Shared,
+    parts: &Parts,
     order: &DeliveryOrder,
     background: &mut Background,
 ) -> Result<watch::Receiver<Result<Role>>> {
     let DeliveryOrder::KeptForOneClient { subscription } = order else {
         return Ok(watch::channel(Ok(Role::Active)).1);
     };
-    let election = Election::new(&shared.shards[0], subscription, shared.broker.ack_deadline())?;
+    let election = Election::new(&parts.shards[0], subscription, parts.broker.ack_deadline())?;
     let (sender, role) = watch::channel(Ok(Role::Undecided));
     let running = election.run(
         sender,
-        Arc::clone(&shared.broker_health),
+        Arc::clone(&parts.broker_health),
         background.workers_ended.clone(),
     );
     background.spawn_lease_holder(running.boxed());

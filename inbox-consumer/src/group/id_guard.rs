@@ -15,11 +15,10 @@ use inbox_core::for_consumers::ordered::IdOrder;
 use inbox_core::for_consumers::state::{GroupState, IdOrderRow, Rows, is_refusal};
 use inbox_core::{Error, ErrorKind, InboxStore, Result, Transactions};
 
-use crate::broker::Broker;
 use crate::broker::ids::OrderedIds;
 use crate::engine::extension::Extension;
 use crate::engine::options::{GroupUse, Sources};
-use crate::engine::shared::{Shard, Shared};
+use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, with_store_timeout};
 use crate::group::retention::Retention;
 
@@ -35,18 +34,18 @@ pub(crate) struct IdGuard;
 
 #[async_trait]
 impl Extension for IdGuard {
-    fn check_settings(&self, shared: &Shared) -> Result<()> {
-        Ids::of(shared).map(drop)
+    fn check_settings(&self, parts: &Parts) -> Result<()> {
+        Ids::of(parts).map(drop)
     }
 
     /// A check fails with a conflict, and so runs again, if another process has changed the row meanwhile.
-    async fn check_shard(&self, shared: &Shared, position: usize) -> Result<()> {
-        let shard @ Shard { inbox, health, .. } = &shared.shards[position];
-        if let GroupUse::Outbox(follow_ups) = shared.options.group {
+    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+        let shard @ Shard { inbox, health, .. } = &parts.shards[position];
+        if let GroupUse::Outbox(follow_ups) = parts.options.group {
             return health.ask(|| check_relay(inbox, follow_ups)).await;
         }
-        let retention = Retention::of(&shared.options, shard);
-        match Ids::of(shared)? {
+        let retention = Retention::of(&parts.options, shard);
+        match Ids::of(parts)? {
             Some(Ids::Unordered) => health.ask(|| check_unordered(inbox)).await,
             Some(Ids::Ordered(ids)) => health.ask(|| check_ordered(inbox, &ids, retention.as_ref())).await,
             None => Ok(()),
@@ -62,11 +61,11 @@ enum Ids {
 
 impl Ids {
     /// Returns `None` for a consumer without a broker.
-    fn of(shared: &Shared) -> Result<Option<Self>> {
-        if shared.options.sources == Sources::Store {
+    fn of(parts: &Parts) -> Result<Option<Self>> {
+        if parts.options.sources == Sources::Store {
             return Ok(None);
         }
-        let ordered = match shared.broker.id_source() {
+        let ordered = match parts.broker.id_source() {
             Some(source) => source.ordered_to_check()?,
             None => None,
         };

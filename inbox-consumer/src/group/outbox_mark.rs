@@ -12,7 +12,7 @@ use inbox_core::{
 
 use crate::engine::extension::Extension;
 use crate::engine::options::GroupUse;
-use crate::engine::shared::{Shard, Shared};
+use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, with_store_timeout};
 
 /// The end of the name of an outbox's group.
@@ -29,9 +29,9 @@ pub(crate) struct OutboxGuard;
 
 #[async_trait]
 impl Extension for OutboxGuard {
-    async fn check_shard(&self, shared: &Shared, position: usize) -> Result<()> {
-        let Shard { inbox, health, .. } = &shared.shards[position];
-        match shared.options.group {
+    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+        let Shard { inbox, health, .. } = &parts.shards[position];
+        match parts.options.group {
             GroupUse::Outbox(_) => health.ask(|| mark_group(inbox)).await,
             GroupUse::Handlers => health.ask(|| refuse_group(inbox)).await,
         }

@@ -10,7 +10,7 @@ use inbox_core::for_consumers::{self, meter};
 use tokio::time::sleep;
 
 use crate::engine::extension::{Background, Extension};
-use crate::engine::shared::{Shard, Shared};
+use crate::engine::parts::{Parts, Shard};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -18,16 +18,16 @@ pub(crate) struct FollowPauses;
 
 #[async_trait]
 impl Extension for FollowPauses {
-    fn start(&self, shared: &Arc<Shared>, background: &mut Background) -> Result<()> {
-        for position in 0..shared.shards.len() {
-            let shared = Arc::clone(shared);
-            background.spawn(Box::pin(async move { keep_polling(&shared.shards[position]).await }));
+    fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
+        for position in 0..parts.shards.len() {
+            let parts = Arc::clone(parts);
+            background.spawn(Box::pin(async move { keep_polling(&parts.shards[position]).await }));
         }
         Ok(())
     }
 
-    async fn check_shard(&self, shared: &Shared, position: usize) -> Result<()> {
-        poll(&shared.shards[position]).await;
+    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+        poll(&parts.shards[position]).await;
         Ok(())
     }
 }

@@ -8,11 +8,11 @@ use futures_util::FutureExt;
 use inbox_core::for_consumers::state::is_refusal;
 use inbox_core::for_consumers::{CheckpointTable, purge_from_start};
 use inbox_core::store::internal::AnyUpkeep;
-use inbox_core::{Inbox, InboxStore, Purge, RecordAges, Result, Transactions, Upkeep};
+use inbox_core::{Inbox, InboxStore, Purge, RecordAges, Result, Upkeep};
 
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::{Checkpointing, Options};
-use crate::engine::shared::{Shard, Shared};
+use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, with_store_timeout};
 
 /// The longest time between two purges.
@@ -26,9 +26,9 @@ pub(crate) struct KeepRecords;
 
 #[async_trait]
 impl Extension for KeepRecords {
-    async fn check_shard(&self, shared: &Shared, position: usize) -> Result<()> {
-        let shard = &shared.shards[position];
-        let Some(Retention { duration, upkeep }) = Retention::of(&shared.options, shard) else {
+    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+        let shard = &parts.shards[position];
+        let Some(Retention { duration, upkeep }) = Retention::of(&parts.options, shard) else {
             return Ok(());
         };
         shard
@@ -45,18 +45,18 @@ pub(crate) struct Purges {
 }
 
 impl Purges {
-    pub(crate) fn new(shared: &Shared) -> Self {
+    pub(crate) fn new(parts: &Parts) -> Self {
         Self {
-            idle: shared.shards.iter().map(|_| Arc::default()).collect(),
+            idle: parts.shards.iter().map(|_| Arc::default()).collect(),
         }
     }
 }
 
 #[async_trait]
 impl Extension for Purges {
-    fn start(&self, shared: &Arc<Shared>, background: &mut Background) -> Result<()> {
-        for (shard, idle) in shared.shards.iter().zip(self.idle.clone()) {
-            let Some(Retention { duration, upkeep }) = Retention::of(&shared.options, shard) else {
+    fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
+        for (shard, idle) in parts.shards.iter().zip(self.idle.clone()) {
+            let Some(Retention { duration, upkeep }) = Retention::of(&parts.options, shard) else {
                 continue;
             };
             let interval = PURGE_INTERVAL.min(duration / 4);
@@ -66,12 +66,12 @@ impl Extension for Purges {
         Ok(())
     }
 
-    async fn check_shard(&self, shared: &Shared, position: usize) -> Result<()> {
-        let shard = &shared.shards[position];
-        let Some(retention) = Retention::of(&shared.options, shard) else {
+    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+        let shard = &parts.shards[position];
+        let Some(retention) = Retention::of(&parts.options, shard) else {
             return Ok(());
         };
-        let has_log = shared.options.checkpointing != Checkpointing::Off && shared.broker.log().is_some();
+        let has_log = parts.options.checkpointing != Checkpointing::Off && parts.broker.log().is_some();
         if let Ok(idle) = with_store_timeout(&shard.inbox, retention.idle(&shard.inbox, has_log)).await {
             self.idle[position].get_or_init(|| idle);
         }

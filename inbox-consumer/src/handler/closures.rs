@@ -24,8 +24,8 @@ type Assignment = (Batch, oneshot::Sender<Result<Worked>>);
 
 /// Runs the engine and all its workers in the caller's task.
 pub(crate) async fn run(engine: Engine, application: &impl Application) -> Result<ConsumerCounts> {
-    let shared = Arc::clone(&engine.shared);
-    let shared = &*shared;
+    let parts = Arc::clone(&engine.parts);
+    let parts = &*parts;
     let (mut serving, mut assignments) = serve(engine);
     let mut workers = FuturesUnordered::new();
     let stopping = loop {
@@ -33,7 +33,7 @@ pub(crate) async fn run(engine: Engine, application: &impl Application) -> Resul
             biased;
             stopping = &mut serving => break stopping?,
             Some((batch, result)) = assignments.recv() => workers.push(async move {
-                let worked = process(shared, application, batch).await;
+                let worked = process(parts, application, batch).await;
                 drop(result.send(worked));
             }),
             Some(()) = workers.next() => {}

@@ -4,8 +4,8 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, TryFutureExt};
 use inbox_core::{BoxError, Message, Result, boxed};
 
 use super::{BatchHandler, Handler};
@@ -42,11 +42,11 @@ pub(crate) fn run(
     handler: Arc<dyn AnyHandler>,
     workers: Workers,
 ) -> BoxFuture<'static, Result<ConsumerCounts>> {
-    let shared = Arc::clone(&engine.shared);
+    let parts = Arc::clone(&engine.parts);
     let start_worker = move |batch| {
-        let shared = Arc::clone(&shared);
+        let parts = Arc::clone(&parts);
         let application = SendApplication(Arc::clone(&handler));
-        let work = async move { process(&shared, &application, batch).await }.boxed();
+        let work = async move { process(&parts, &application, batch).await }.boxed();
         match workers {
             Workers::InTheCallersTask => work,
             Workers::InOwnTasks => in_own_task(work),

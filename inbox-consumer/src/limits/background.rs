@@ -17,7 +17,7 @@ use super::row::SIGN_OF_LIFE;
 use crate::engine::backlog::Backlog;
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::TimeSource;
-use crate::engine::shared::Shared;
+use crate::engine::parts::Parts;
 use crate::engine::store::AnyInbox;
 use crate::group::home::Home;
 use crate::stored_texts::{FORMER_REASON, limit_reason};
@@ -44,25 +44,25 @@ pub(crate) struct LimitTasks {
 
 #[async_trait]
 impl Extension for LimitTasks {
-    fn start(&self, shared: &Arc<Shared>, background: &mut Background) -> Result<()> {
-        if shared.options.time == TimeSource::Store {
-            let running = run(Arc::clone(shared), Arc::clone(&self.home), self.limits.clone());
+    fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
+        if parts.options.time == TimeSource::Store {
+            let running = run(Arc::clone(parts), Arc::clone(&self.home), self.limits.clone());
             background.spawn_until_shutdown(Box::pin(running));
         }
         Ok(())
     }
 
-    async fn check_shard(&self, shared: &Shared, position: usize) -> Result<()> {
+    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
         match &self.limits {
-            Some(limits) if position == 0 => shared.shards[0].health.ask(|| limits.check()).await,
+            Some(limits) if position == 0 => parts.shards[0].health.ask(|| limits.check()).await,
             _ => Ok(()),
         }
     }
 }
 
-async fn run(shared: Arc<Shared>, home: Arc<Home>, limits: Option<Arc<Limits>>) {
-    let is_available = |position: usize| shared.shards[position].health.is_available();
-    let is_working = |position: usize| is_available(position) && !shared.shards[position].pause.is_on();
+async fn run(parts: Arc<Parts>, home: Arc<Home>, limits: Option<Arc<Limits>>) {
+    let is_available = |position: usize| parts.shards[position].health.is_available();
+    let is_working = |position: usize| is_available(position) && !parts.shards[position].pause.is_on();
     let declared: Vec<&Limit> = limits.iter().flat_map(|limits| limits.all()).collect();
     let (home, is_working) = (&*home, &is_working);
     let refilling: Vec<_> = declared

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{Result, Transactions};
+use inbox_core::Result;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 

@@ -21,7 +21,7 @@ use crate::engine::job::Job;
 use crate::engine::job::decision::{Again, Decision};
 use crate::engine::options::policy::Policy;
 use crate::engine::options::{Options, StepMode, TimeSource};
-use crate::engine::shared::limiter::Limiter;
+use crate::engine::parts::limiter::Limiter;
 use crate::engine::store::AnyInbox;
 use crate::group::home::Home;
 use crate::stored_texts::{CONSUMER_SCOPE, FORMER_REASON};

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use inbox_core::for_consumers::meter;
-use inbox_core::{BoxError, Error, ErrorKind, Message, PendingMessage, Result, Transactions};
+use inbox_core::{BoxError, Error, ErrorKind, Message, PendingMessage, Result};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -23,8 +23,8 @@ use super::destinations::{Admission, Destinations};
 use super::settle::Outcomes;
 use crate::broker::publisher::Publisher;
 use crate::engine::job::Job;
+use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Batch, Finished, KeyPosition};
-use crate::engine::shared::Shared;
 use crate::engine::worker::guard::guarded;
 use crate::engine::worker::{DueTimes, Worked};
 use crate::group::outbox_mark;
@@ -35,7 +35,7 @@ const LATE_BATCHES: usize = 4;
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Sender {
-    shared: Arc<Shared>,
+    parts: Arc<Parts>,
     publisher: Box<dyn Publisher>,
     destinations: Mutex<Destinations>,
     late_batches: Arc<Semaphore>,
@@ -86,9 +86,9 @@ impl Sending {
 }
 
 impl Sender {
-    pub(super) fn new(shared: Arc<Shared>, publisher: Box<dyn Publisher>) -> Self {
+    pub(super) fn new(parts: Arc<Parts>, publisher: Box<dyn Publisher>) -> Self {
         Self {
-            shared,
+            parts,
             publisher,
             destinations: Mutex::new(Destinations::new(Instant::now())),
             late_batches: Arc::new(Semaphore::new(LATE_BATCHES)),
@@ -101,7 +101,7 @@ impl Sender {
             sleep(REPORT_INTERVAL).await;
             let (mut destinations, now) = (self.destinations.lock(), Instant::now());
             destinations.forget_unused(now);
-            destinations.report(&self.shared.broker_health, now);
+            destinations.report(&self.parts.broker_health, now);
         }
     }
 
@@ -117,7 +117,7 @@ impl Sender {
         finished.unsettled = sending.unsettled;
         let mut worked = Worked {
             finished,
-            due_times: sending.outcomes.settle(&self.shared, &self.destinations).await?,
+            due_times: sending.outcomes.settle(&self.parts, &self.destinations).await?,
             rest: None,
         };
         if !sending.late.is_empty() {
@@ -134,10 +134,10 @@ impl Sender {
     /// Returns the jobs that may be published, as the broker gets them.
     fn by_subject(&self, round: Vec<Job>, sending: &mut Sending) -> BTreeMap<String, Vec<Job>> {
         let mut subjects: BTreeMap<String, Vec<Job>> = BTreeMap::new();
-        let (now, is_running) = (Instant::now(), !self.shared.shutdown.is_cancelled());
+        let (now, is_running) = (Instant::now(), !self.parts.shutdown.is_cancelled());
         for mut job in round {
             // After a lost lease, another relay may be publishing the same key.
-            let is_leased = self.shared.shards[0].leases.ends(job.message().lease(), now).is_some();
+            let is_leased = self.parts.shards[0].leases.ends(job.message().lease(), now).is_some();
             if !is_running || !is_leased || job.key().is_some_and(|key| sending.stopped_keys.contains(key)) {
                 sending.stop_key_of(&job);
                 sending.outcomes.unsent.push(job);
@@ -221,9 +221,9 @@ impl Sender {
 
     /// Returns one result per message, even if the publisher hangs, panics or miscounts.
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
-        let _time = meter::time(self.shared.shards[0].inbox.group(), "prepare");
+        let _time = meter::time(self.parts.shards[0].inbox.group(), "prepare");
         let call = async { Ok(self.publisher.publish(messages).await) };
-        let cause: BoxError = match guarded(self.shared.options.handler_timeout, Span::none(), call).await {
+        let cause: BoxError = match guarded(self.parts.options.handler_timeout, Span::none(), call).await {
             Ok(results) if results.len() == messages.len() => return results,
             Ok(results) => format!("it returned {} results for {} messages", results.len(), messages.len()).into(),
             Err(error) => error,
@@ -244,7 +244,7 @@ impl Sender {
             {
                 sending.receive(reply);
             }
-            let settled = sending.outcomes.settle(&self.shared, &self.destinations).await?;
+            let settled = sending.outcomes.settle(&self.parts, &self.destinations).await?;
             due_times.due.extend(settled.due);
             due_times.quiet = settled.quiet;
         }

@@ -131,8 +131,8 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
 
 fn run(engine: Engine, publisher: Box<dyn Publisher>) -> BoxFuture<'static, Result<ConsumerCounts>> {
     Box::pin(async move {
-        let _running = meter::relay(engine.shared.shards[0].inbox.group());
-        let sender = Arc::new(Sender::new(Arc::clone(&engine.shared), publisher));
+        let _running = meter::relay(engine.parts.shards[0].inbox.group());
+        let sender = Arc::new(Sender::new(Arc::clone(&engine.parts), publisher));
         let reporter = Arc::clone(&sender);
         // In tasks, so that the round trips of the next take do not wait while a batch is encoded.
         let send = move |batch| in_own_task(Box::pin(Arc::clone(&sender).send(batch).in_current_span()));

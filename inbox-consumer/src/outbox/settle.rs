@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::destinations::Destinations;
 use crate::engine::job::Job;
 use crate::engine::job::decision::{Decision, Done};
-use crate::engine::shared::Shared;
+use crate::engine::parts::Parts;
 use crate::engine::source::store;
 use crate::engine::worker::{DueTimes, Results};
 
@@ -48,12 +48,12 @@ impl Outcomes {
     }
 
     /// Deletes what the broker has confirmed, makes dead letters of what it has rejected, and returns the rest to the store.
-    pub(super) async fn settle(self, shared: &Shared, destinations: &Mutex<Destinations>) -> Result<DueTimes> {
-        let (shard, mut due_times) = (&shared.shards[0], DueTimes::now());
+    pub(super) async fn settle(self, parts: &Parts, destinations: &Mutex<Destinations>) -> Result<DueTimes> {
+        let (shard, mut due_times) = (&parts.shards[0], DueTimes::now());
         let has_answer = !self.confirmed.is_empty() || !self.rejected.is_empty();
-        destinations.lock().report(&shared.broker_health, Instant::now());
+        destinations.lock().report(&parts.broker_health, Instant::now());
         if let Some(outage) = &self.outage {
-            shared.broker_health.warn(outage);
+            parts.broker_health.warn(outage);
         }
         if has_answer || !self.postponed.is_empty() {
             due_times.quiet = Some(if has_answer { Duration::ZERO } else { QUIET });
@@ -66,7 +66,7 @@ impl Outcomes {
                 .ask(|| for_consumers::finish(&shard.inbox, &confirmed))
                 .await?;
         }
-        let mut results = Results::new(shared, shard);
+        let mut results = Results::new(parts, shard);
         for job in self.confirmed {
             results.apply(job, Decision::Done(Done::Processed)).await?;
         }

@@ -247,7 +247,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         let is_over = move || observed.never_end() || (broker.unacknowledged() == 0 && status.is_idle());
         let until = until(consumer.status(), is_over);
         let run = consumer.until(until).start_for(&*self.handler)?;
-        let pause = Arc::clone(&run.shared.shards[0].pause);
+        let pause = Arc::clone(&run.parts.shards[0].pause);
         let hostile = Hostile {
             handler: erased::single(Arc::clone(&self.handler)),
             runs: Arc::clone(runs),

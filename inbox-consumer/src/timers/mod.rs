@@ -35,7 +35,7 @@ pub(crate) use self::slots::Slots;
 pub(crate) use self::visit::Moment;
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::TimeSource;
-use crate::engine::shared::Shared;
+use crate::engine::parts::Parts;
 use crate::engine::store::with_store_timeout;
 use crate::group::home::{Found, Home, HomeShard};
 
@@ -65,8 +65,8 @@ pub(crate) struct TimerTasks {
 }
 
 impl Extension for TimerTasks {
-    fn check_settings(&self, shared: &Shared) -> Result<()> {
-        let inbox = &shared.shards[0].inbox;
+    fn check_settings(&self, parts: &Parts) -> Result<()> {
+        let inbox = &parts.shards[0].inbox;
         for (position, schedule) in self.schedules.iter().enumerate() {
             Slot::group(inbox.group())?;
             if Slots::of(inbox, &self.schedules).is_none() {
@@ -87,20 +87,20 @@ impl Extension for TimerTasks {
         Ok(())
     }
 
-    fn start(&self, shared: &Arc<Shared>, background: &mut Background) -> Result<()> {
-        if shared.options.time == TimeSource::Manual {
+    fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
+        if parts.options.time == TimeSource::Manual {
             return Ok(());
         }
         let timers = Arc::new(Timers {
             home: Arc::clone(&self.home),
             schedules: self.schedules.clone(),
-            shared: Arc::clone(shared),
+            parts: Arc::clone(parts),
             lateness: Lateness::default(),
             visit_is_wanted: Notify::new(),
             visit: Mutex::new(()),
             silence: parking_lot::Mutex::new(Silence::None),
         });
-        for position in 0..shared.shards.len() {
+        for position in 0..parts.shards.len() {
             let firing = Arc::clone(&timers).keep_firing(position, background.shutdown.clone());
             background.spawn_lease_holder(Box::pin(firing));
         }
@@ -116,7 +116,7 @@ impl Extension for TimerTasks {
 struct Timers {
     home: Arc<Home>,
     schedules: Vec<Schedule>,
-    shared: Arc<Shared>,
+    parts: Arc<Parts>,
     lateness: Lateness,
     visit_is_wanted: Notify,
     /// Held while a visit can commit.
@@ -158,7 +158,7 @@ enum NextVisit {
 impl Timers {
     /// Fires the timers of one shard until `stop`. It finishes its round first, or the next process would overtake those timers.
     async fn keep_firing(self: Arc<Self>, position: usize, stop: CancellationToken) {
-        let (shard, poll_interval) = (&self.shared.shards[position], self.shared.options.poll_interval);
+        let (shard, poll_interval) = (&self.parts.shards[position], self.parts.options.poll_interval);
         let Some(slots) = Slots::of(&shard.inbox, &self.schedules) else {
             return;
         };
@@ -204,7 +204,7 @@ impl Timers {
     }
 
     async fn may_fire(&self, position: usize, slots: &Slots<'_>, firer: &mut Firer<'_>) -> Result<bool> {
-        let (shard, group) = (&self.shared.shards[position], slots.inbox.group());
+        let (shard, group) = (&self.parts.shards[position], slots.inbox.group());
         if !shard.health.is_available() || shard.pause.is_on() {
             return Ok(false);
         }
@@ -228,7 +228,7 @@ impl Timers {
 
     /// Fires some due timers, and returns the pause until the next round.
     async fn fire(&self, position: usize, slots: &Slots<'_>) -> Result<Duration> {
-        let Shared { options, shards, .. } = &*self.shared;
+        let Parts { options, shards, .. } = &*self.parts;
         let visits = match self.home.known() {
             _ if shards.iter().any(|shard| !shard.health.is_available()) => Visits::Nowhere,
             Some(home) if home != position => Visits::InAnotherShard,
@@ -261,7 +261,7 @@ impl Timers {
     }
 
     async fn visit_each_home(&self) {
-        let Shared { shards, .. } = &*self.shared;
+        let Parts { shards, .. } = &*self.parts;
         let group = shards[0].inbox.group();
         for schedule in &self.schedules {
             if let Some(reason) = schedule.times().doubt() {
@@ -297,7 +297,7 @@ impl Timers {
 
     /// Returns `None` unless all shards agree on the home.
     async fn find_home(&self) -> Result<Option<HomeShard>> {
-        let Shared { shards, .. } = &*self.shared;
+        let Parts { shards, .. } = &*self.parts;
         match self
             .home
             .find(|position| shards[position].health.is_available())
@@ -319,7 +319,7 @@ impl Timers {
             Silence::None => *silence = Silence::Since(Instant::now()),
             Silence::Since(time) if time.elapsed() >= PATIENCE_WITH_A_SHARD => {
                 *silence = Silence::Reported;
-                let group = self.shared.shards[0].inbox.group();
+                let group = self.parts.shards[0].inbox.group();
                 tracing::warn!(%group, shard, "schedules wait until all shards answer, so that no run happens in two");
             }
             Silence::Since(_) | Silence::Reported => {}
@@ -328,7 +328,7 @@ impl Timers {
 
     /// Visits the schedules in a shard, until another one keeps them.
     async fn visit_while_home(&self, position: usize, slots: &Slots<'_>, visitors: &mut [Visitor<'_>]) {
-        let (shard, group) = (&self.shared.shards[position], slots.inbox.group());
+        let (shard, group) = (&self.parts.shards[position], slots.inbox.group());
         let mut clock = StoreClock::default();
         while let Some(visitor) = visitors.iter_mut().min_by_key(|visitor| visitor.next_visit) {
             if timeout_at(visitor.next_visit, self.visit_is_wanted.notified())
@@ -368,7 +368,7 @@ impl Timers {
             Some(_) => return Ok(NextVisit::Elsewhere),
             None => return Ok(NextVisit::After(VISIT_PAUSE.pause_after(1) * 3)),
         }
-        moment.is_paused |= self.shared.shards[position].pause.is_on();
+        moment.is_paused |= self.parts.shards[position].pause.is_on();
         if moment.is_paused {
             visitor.last_visit = None;
         }

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream};
 use inbox_core::for_consumers::meter;
 use inbox_core::for_consumers::timers::{Content, Slot};
 use inbox_core::store::internal::fitting;
-use inbox_core::{Error, PendingMessage, Result, RetryPolicy, Take, Transactions};
+use inbox_core::{Error, PendingMessage, Result, RetryPolicy, Take};
 
 use super::firing::Firing;
 use super::requests::Request;

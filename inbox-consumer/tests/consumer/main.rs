@@ -7,6 +7,7 @@ mod batches;
 mod brokers;
 mod chaos;
 #[cfg(feature = "json")]
+mod closures;
 mod cloud_events;
 mod contention;
 mod delays;

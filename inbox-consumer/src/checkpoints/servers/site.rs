@@ -11,13 +11,13 @@ use tokio::sync::Mutex;
 
 use super::reader::Reader;
 use super::store::Records;
-use crate::broker::{Broker, Log};
+use crate::broker::Log;
 use crate::checkpoints::ledger::{Change, Report, Unchecked};
 use crate::engine::counts::LiveCounts;
 use crate::engine::job::delivery_from_broker;
 use crate::engine::options::Checkpointing;
 use crate::engine::outage::StoreHealth;
-use crate::engine::shared::{Pause, Shared};
+use crate::engine::parts::{Parts, Pause};
 
 pub(crate) struct Site {
     pub(crate) store: Records,
@@ -40,9 +40,9 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    pub(crate) fn new(shared: &Shared, shard: usize, log: Option<Arc<dyn Log>>) -> Self {
-        let (own, options) = (&shared.shards[shard], &shared.options);
-        let (expiry, source) = (own.inbox.store().retention(), shared.broker.source());
+    pub(crate) fn new(parts: &Parts, shard: usize, log: Option<Arc<dyn Log>>) -> Self {
+        let (own, options) = (&parts.shards[shard], &parts.options);
+        let (expiry, source) = (own.inbox.store().retention(), parts.broker.source());
         let is_on = options.checkpointing != Checkpointing::Off && own.inbox.store().checkpoints().is_some();
         Self {
             has_keeper: AtomicBool::new(is_on && (log.is_some() || source.is_some())),
@@ -55,7 +55,7 @@ impl Site {
             expiry: expiry.map(|own| own.max(options.retention.unwrap_or_default())),
             health: Arc::clone(&own.health),
             pause: Arc::clone(&own.pause),
-            counts: shared.counts.clone(),
+            counts: parts.counts.clone(),
             compares_payloads: options.compares_payloads,
             turn: Mutex::new(()),
         }

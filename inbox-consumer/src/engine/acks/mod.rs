@@ -14,8 +14,8 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::Span;
 
+use crate::broker::Committed;
 use crate::broker::erased::{AnyBroker, AnyReceipt};
-use crate::broker::{Broker, Committed};
 use crate::engine::acks::receipts::Receipts;
 use crate::engine::acks::sightings::{Sighting, Sightings};
 use crate::engine::counts::LiveCounts;

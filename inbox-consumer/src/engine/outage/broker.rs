@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::{LogInterval, OVERDUE, Outage, Outages, ends_run, with_alarm};
-use crate::broker::Broker;
 use crate::broker::erased::AnyBroker;
 
 /// A relay can fail with each batch, if one of its destinations is full.

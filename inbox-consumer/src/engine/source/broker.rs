@@ -12,13 +12,13 @@ use tokio::time::{Instant, sleep_until};
 use super::age_check::AgeCheck;
 use super::gate::{Gate, GateEvent};
 use crate::broker::erased::AnyReceipt;
-use crate::broker::{Broker, DeliveryOrder, FetchLimit, Fetched};
+use crate::broker::{DeliveryOrder, FetchLimit, Fetched};
 use crate::engine::acks::Reply;
 use crate::engine::acks::sightings::Sighting;
 use crate::engine::job::{BatchLimit, DeliveryNumber, Job, JobState, Origin, Parking, Task};
 use crate::engine::options::Sources;
+use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Scheduler, Source};
-use crate::engine::shared::Shared;
 use crate::engine::source::sharding::{check_switch, shard_of};
 use crate::panics::without_panic;
 
@@ -37,7 +37,7 @@ const LOOK_AHEAD_FETCHES: usize = 16;
 type Deliveries = Vec<Fetched<AnyReceipt>>;
 
 pub(crate) struct BrokerSource<'p> {
-    shared: &'p Shared,
+    parts: &'p Parts,
     order: DeliveryOrder,
     age_check: AgeCheck,
     gate: Box<dyn Gate>,
@@ -53,11 +53,11 @@ pub(crate) enum Event {
 }
 
 impl<'p> BrokerSource<'p> {
-    pub(crate) fn new(shared: &'p Shared, order: DeliveryOrder, gate: Box<dyn Gate>) -> Self {
+    pub(crate) fn new(parts: &'p Parts, order: DeliveryOrder, gate: Box<dyn Gate>) -> Self {
         Self {
-            shared,
+            parts,
             order,
-            age_check: AgeCheck::new(shared.options.retention),
+            age_check: AgeCheck::new(parts.options.retention),
             gate,
             fetch: FuturesUnordered::new(),
         }
@@ -65,12 +65,12 @@ impl<'p> BrokerSource<'p> {
 
     /// Asks the broker for messages if there is room.
     pub(crate) fn ask(&mut self, scheduler: &Scheduler, is_active: bool) {
-        if self.shared.options.sources == Sources::Store || !self.fetch.is_empty() {
+        if self.parts.options.sources == Sources::Store || !self.fetch.is_empty() {
             return;
         }
         match self.limit(scheduler).filter(|_| is_active) {
-            Some(limit) => self.fetch.push(Box::pin(fetch(self.shared, limit))),
-            None => self.shared.broker_health.is_not_fetching(),
+            Some(limit) => self.fetch.push(Box::pin(fetch(self.parts, limit))),
+            None => self.parts.broker_health.is_not_fetching(),
         }
     }
 
@@ -80,8 +80,8 @@ impl<'p> BrokerSource<'p> {
             biased;
             Some(fetched) = self.fetch.next() => Some(fetched.map(Event::Fetched)),
             Some(event) = poll_fn(|context| self.gate.poll_event(context)), if is_running => Some(event.map(Event::Gate)),
-            () = self.shared.acks.drained(), if is_running => Some(Ok(Event::Room)),
-            () = self.shared.commits.begun(), if is_running => Some(Ok(Event::Room)),
+            () = self.parts.acks.drained(), if is_running => Some(Ok(Event::Room)),
+            () = self.parts.commits.begun(), if is_running => Some(Ok(Event::Room)),
             else => None,
         }
     }
@@ -100,11 +100,11 @@ impl<'p> BrokerSource<'p> {
                 self.skip(skipped);
             }
             Event::Gate(GateEvent::Lost(messages)) => {
-                let shared = self.shared;
+                let parts = self.parts;
                 for (mut fetched, acked) in messages {
                     self.check(&fetched)?;
-                    fetched.is_out_of_order &= shared.options.ordering_key.is_some();
-                    scheduler.add(job(shared, &self.order, fetched, |_| shared.acks.open_reread(acked)));
+                    fetched.is_out_of_order &= parts.options.ordering_key.is_some();
+                    scheduler.add(job(parts, &self.order, fetched, |_| parts.acks.open_reread(acked)));
                 }
             }
             Event::Gate(GateEvent::Ready) | Event::Room => {}
@@ -113,19 +113,19 @@ impl<'p> BrokerSource<'p> {
     }
 
     fn check<R>(&self, fetched: &Fetched<R>) -> Result<()> {
-        check_switch(self.shared.options.shard.as_ref(), self.shared.shards.len(), fetched)
+        check_switch(self.parts.options.shard.as_ref(), self.parts.shards.len(), fetched)
     }
 
     fn admit(&mut self, deliveries: Deliveries, scheduler: &mut Scheduler) {
-        let shared = self.shared;
+        let parts = self.parts;
         let arrived_at = self.gate.wants_sightings().then(Instant::now);
         let jobs = deliveries.into_iter().map(|mut fetched| {
             let sighting = arrived_at.and_then(|time| Sighting::of(&fetched, time));
             let position = fetched.position.take();
             (
                 position,
-                job(shared, &self.order, fetched, |receipt| {
-                    shared.acks.open(receipt, sighting)
+                job(parts, &self.order, fetched, |receipt| {
+                    parts.acks.open(receipt, sighting)
                 }),
             )
         });
@@ -144,24 +144,24 @@ impl<'p> BrokerSource<'p> {
     /// Acknowledges the messages of a replay.
     fn skip(&self, jobs: Vec<Job>) {
         let acks = jobs.into_iter().filter_map(|job| {
-            self.shared.counts.skipped(&job);
+            self.parts.counts.skipped(&job);
             let Origin::Broker(delivery) = job.origin else {
                 return None;
             };
             Some((delivery, Reply::Ack, job.span))
         });
-        self.shared.acks.reply(acks.collect());
+        self.parts.acks.reply(acks.collect());
     }
 
     /// Returns how much to fetch now, or `None` if a request is not worth its round trip yet.
     fn limit(&self, scheduler: &Scheduler) -> Option<FetchLimit> {
-        let Shared {
+        let Parts {
             options,
             shards,
             commits,
             acks,
             ..
-        } = self.shared;
+        } = self.parts;
         let held = self.gate.load();
         let room_with = |more| {
             let mut room = scheduler.room_with(Source::Broker, more);
@@ -191,38 +191,38 @@ impl<'p> BrokerSource<'p> {
 }
 
 /// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.
-async fn fetch(shared: &Shared, limit: FetchLimit) -> Result<Deliveries> {
+async fn fetch(parts: &Parts, limit: FetchLimit) -> Result<Deliveries> {
     let started = Instant::now();
-    let pause = match shared
+    let pause = match parts
         .broker_health
-        .watch_fetch(shared.broker.fetch_within(limit))
+        .watch_fetch(parts.broker.fetch_within(limit))
         .await?
     {
         Some(fetched) if fetched.is_empty() => IDLE_PAUSE,
         Some(fetched) => return Ok(fetched),
         None => OUTAGE_PAUSE,
     };
-    shared.shutdown.run_until_cancelled(sleep_until(started + pause)).await;
+    parts.shutdown.run_until_cancelled(sleep_until(started + pause)).await;
     Ok(Vec::new())
 }
 
 /// Turns a message into a job. `open` gives its receipt to the acknowledger.
-fn job<R>(shared: &Shared, order: &DeliveryOrder, fetched: Fetched<R>, open: impl FnOnce(R) -> DeliveryNumber) -> Job {
-    let options = &shared.options;
+fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl FnOnce(R) -> DeliveryNumber) -> Job {
+    let options = &parts.options;
     let mut message = fetched.message;
     // A store that keeps pending messages counts the attempts. With any other store, use the broker's count.
-    message.attempt = if shared.keeps_pending() { 1 } else { fetched.deliveries };
+    message.attempt = if parts.keeps_pending() { 1 } else { fetched.deliveries };
     let key = options
         .ordering_key
         .as_ref()
         .map(|key| without_panic(|| key.0(&message)))
         .transpose();
-    let shard = shard_of(options.shard.as_ref(), shared.shards.len(), &message);
+    let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);
     let invalid = key.as_ref().err().or(shard.as_ref().err()).cloned().or(fetched.invalid);
 
     let shard = shard.unwrap_or_default();
     let mut pending = PendingMessage::new(
-        shared.shards[shard].inbox.group().clone(),
+        parts.shards[shard].inbox.group().clone(),
         message,
         PendingState::Waiting,
     );
@@ -236,18 +236,18 @@ fn job<R>(shared: &Shared, order: &DeliveryOrder, fetched: Fetched<R>, open: imp
     let is_suspect = fetched.is_suspect || fetched.deliveries > TRUSTED_DELIVERIES;
     match invalid {
         Some(error) => job.task = Task::Fail(Error::poison(error)),
-        None if is_suspect && shared.keeps_pending() => job.task = Task::Park(Parking::Suspect),
+        None if is_suspect && parts.keeps_pending() => job.task = Task::Park(Parking::Suspect),
         None if is_suspect => job.batch_limit = BatchLimit::Alone,
         None if options.is_leased() => job.task = Task::Park(Parking::Unattempted),
         None => {}
     }
     if fetched.is_out_of_order {
-        shared.counts.out_of_order(
+        parts.counts.out_of_order(
             &job,
             "the broker did not deliver an earlier message, or the database has lost this one",
         );
     } else if job.key().is_some() && *order == DeliveryOrder::Unknown && (is_suspect || fetched.deliveries > 1) {
-        shared.counts.out_of_order(
+        parts.counts.out_of_order(
             &job,
             "it is a redelivery, and this broker does not hold later messages back",
         );

@@ -8,12 +8,12 @@ use tokio::sync::{oneshot, watch};
 use crate::broker::{Fetched, LogPosition};
 use crate::engine::extension::Background;
 use crate::engine::job::Job;
+use crate::engine::parts::Parts;
 use crate::engine::scheduler::Load;
-use crate::engine::shared::Shared;
 use crate::engine::source::standby::Role;
 
 /// Creates the gate and spawns its tasks, once the first shard has started.
-pub(crate) type StartGate = fn(&Shared, &watch::Receiver<Result<Role>>, &mut Background) -> Box<dyn Gate>;
+pub(crate) type StartGate = fn(&Parts, &watch::Receiver<Result<Role>>, &mut Background) -> Box<dyn Gate>;
 
 pub(crate) trait Gate: Send {
     /// Returns whether the consumer may fetch, as far as one shard is concerned.

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::engine::outage::{BrokerHealth, StoreHealth, ends_run};
-use crate::engine::shared::Shard;
+use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// How often a consumer that stands by asks for the lease.

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::engine::job::decision::{Again, Decision};
 use crate::engine::job::{Job, Origin, Task};
-use crate::engine::shared::Shard;
-use crate::engine::shared::limiter::Limiter;
+use crate::engine::parts::Shard;
+use crate::engine::parts::limiter::Limiter;
 use crate::engine::store::{AnyInbox, with_store_timeout};
 
 /// A message in the backlog of a cap is due after this time if no refill finds it, as after a deployment has removed the cap.

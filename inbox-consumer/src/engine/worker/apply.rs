@@ -10,14 +10,13 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use super::early_end;
-use crate::broker::Broker;
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Again, Decision, Done};
 use crate::engine::job::{BatchLimit, DeliveryNumber, Job, Origin, Parking, Task};
 use crate::engine::options::{TimeSource, YEAR};
+use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::{Finished, KeyPosition, Reservation};
-use crate::engine::shared::{Shard, Shared};
 use crate::engine::store::with_store_timeout;
 
 /// What a worker returns to the consumer's loop.
@@ -48,7 +47,7 @@ impl DueTimes {
 
 /// Collects what the broker and the scheduler learn about a batch.
 pub(crate) struct Results<'p> {
-    shared: &'p Shared,
+    parts: &'p Parts,
     shard: &'p Shard,
     replies: Vec<(DeliveryNumber, Reply, Span)>,
     processed: u64,
@@ -59,9 +58,9 @@ pub(crate) struct Results<'p> {
 }
 
 impl<'p> Results<'p> {
-    pub(crate) fn new(shared: &'p Shared, shard: &'p Shard) -> Self {
+    pub(crate) fn new(parts: &'p Parts, shard: &'p Shard) -> Self {
         Self {
-            shared,
+            parts,
             shard,
             replies: Vec::new(),
             processed: 0,
@@ -74,10 +73,10 @@ impl<'p> Results<'p> {
 
     /// Counts the processed messages, and queues the replies to the broker.
     pub(crate) fn report(&mut self) {
-        self.shared
+        self.parts
             .counts
             .processed(self.shard.inbox.group(), mem::take(&mut self.processed));
-        self.shared.acks.reply(mem::take(&mut self.replies));
+        self.parts.acks.reply(mem::take(&mut self.replies));
     }
 
     pub(super) fn into_worked(self, reservation: Reservation, took: Duration) -> Worked {
@@ -101,7 +100,7 @@ impl<'p> Results<'p> {
             Decision::Done(done) => self.done(job, done),
             Decision::Again(again) => self.run_again(job, again),
             Decision::Retry(error, delay) => {
-                let delay = delay.min(self.shared.options.longest_retry_delay);
+                let delay = delay.min(self.parts.options.longest_retry_delay);
                 Box::pin(self.fail(job, &error, Some(delay))).await?;
             }
             Decision::Postpone(error, delay) => Box::pin(self.postpone(job, &error, delay.min(YEAR))).await?,
@@ -111,12 +110,12 @@ impl<'p> Results<'p> {
             Decision::Rescue(error) => Box::pin(self.rescue(job, error)).await?,
             Decision::NotStored(error) => self.not_stored(job, &error),
             Decision::Return(delay) => {
-                self.shared.counts.in_flight(&job);
+                self.parts.counts.in_flight(&job);
                 self.leave(job, Reply::Nack(delay));
             }
             Decision::Abandon => {
                 if job.origin == Origin::Store {
-                    self.shared.counts.lost_lease(&job);
+                    self.parts.counts.lost_lease(&job);
                 }
                 self.leave(job, Reply::None);
             }
@@ -140,8 +139,8 @@ impl<'p> Results<'p> {
     fn done(&mut self, job: Job, done: Done) {
         match done {
             Done::Processed => self.processed += 1,
-            Done::Duplicate => self.shared.counts.duplicate(&job),
-            Done::Parked(Parking::Dead) => self.shared.counts.dead(&job),
+            Done::Duplicate => self.parts.counts.duplicate(&job),
+            Done::Parked(Parking::Dead) => self.parts.counts.dead(&job),
             Done::Parked(Parking::Retry(delay) | Parking::Postponed(delay)) => self.due_times.due.push(delay),
             Done::Parked(Parking::Suspect | Parking::Unattempted) => self.due_times.due.push(Duration::ZERO),
         }
@@ -190,11 +189,11 @@ impl<'p> Results<'p> {
     /// Ends a failed attempt. Without `retry_after`, the message becomes a dead letter.
     async fn fail(&mut self, mut job: Job, error: &Error, retry_after: Option<Duration>) -> Result<()> {
         let inbox = &self.shard.inbox;
-        self.shared.counts.failed(&job, error);
+        self.parts.counts.failed(&job, error);
         job.pending.error = error.stored_text();
         match (inbox.store().pending(), job.origin) {
             (None, _) => {
-                let pause = || job.retry(self.shared.options.retry).pause_after(job.message().attempt);
+                let pause = || job.retry(self.parts.options.retry).pause_after(job.message().attempt);
                 let pause = retry_after.unwrap_or_else(pause);
                 self.leave(job, Reply::Nack(pause));
             }
@@ -211,8 +210,8 @@ impl<'p> Results<'p> {
                 };
                 match (self.shard.health.ask(fail).await?, retry_after) {
                     (true, Some(delay)) => self.due_times.due.push(delay),
-                    (true, None) => self.shared.counts.dead(&job),
-                    (false, _) => self.shared.counts.lost_lease(&job),
+                    (true, None) => self.parts.counts.dead(&job),
+                    (false, _) => self.parts.counts.lost_lease(&job),
                 }
                 self.leave(job, Reply::None);
             }
@@ -223,9 +222,9 @@ impl<'p> Results<'p> {
     /// Ends a run that does not count as an attempt.
     async fn postpone(&mut self, mut job: Job, reason: &Error, delay: Duration) -> Result<()> {
         job.pending.error = reason.stored_text();
-        self.shared.counts.postponed(&job, delay);
+        self.parts.counts.postponed(&job, delay);
         if let Some(Delay::HoldBack(_)) = reason.delay() {
-            if let Some(limits) = &self.shared.limits {
+            if let Some(limits) = &self.parts.limits {
                 // It waits like the others, so that it comes back with them if an operator ends the hold.
                 if let Some((reason, fallback_delay)) =
                     limits.hold(job.policy.as_deref(), delay, &job.pending.error).await
@@ -233,7 +232,7 @@ impl<'p> Results<'p> {
                     return self.defer(job, reason, fallback_delay).await;
                 }
             }
-            if self.shared.options.time == TimeSource::Store {
+            if self.parts.options.time == TimeSource::Store {
                 tracing::warn!(parent: &job.span, "only this message is held back; give its route a `rate_limit` to stop the others");
             }
         }
@@ -251,7 +250,7 @@ impl<'p> Results<'p> {
                 let lease = [job.message().lease()];
                 let postpone = || for_consumers::postpone(inbox, &lease, &job.pending.error, delay);
                 match self.shard.health.ask(postpone).await? {
-                    0 => self.shared.counts.lost_lease(&job),
+                    0 => self.parts.counts.lost_lease(&job),
                     // If this consumer asked at the right moment, it would always get the message back.
                     _ if matches!(job.task, Task::PassOn(_)) => {}
                     _ => self.due_times.due.push(delay),
@@ -271,8 +270,8 @@ impl<'p> Results<'p> {
 
     /// Retries a message without the store. If it has an ordering key, it stays in the consumer and blocks that key.
     fn not_stored(&mut self, mut job: Job, error: &Error) {
-        self.shared.counts.not_stored(&job, error);
-        let options = &self.shared.options;
+        self.parts.counts.not_stored(&job, error);
+        let options = &self.parts.options;
         let longest_pause = job.retry(options.retry).pause_after(u32::MAX);
         (job.interruptions, job.conflicts) = (0, Conflicts::default());
         job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
@@ -303,7 +302,7 @@ impl<'p> Results<'p> {
         let Some(store) = self.shard.inbox.store().pending() else {
             return self.fail(job, &error, None).await;
         };
-        let parking = early_end::rescue(self.shard, store, &self.shared.counts, &mut job, error).await?;
+        let parking = early_end::rescue(self.shard, store, &self.parts.counts, &mut job, error).await?;
         self.done(job, Done::Parked(parking));
         Ok(())
     }

@@ -10,7 +10,7 @@ use tracing::Span;
 
 use super::transaction::{Abort, claimed};
 use crate::engine::job::{Job, Origin, Progress, Stepped};
-use crate::engine::shared::{Shard, Shared};
+use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, AnyTx};
 use crate::engine::worker::guard::{classify, guarded};
 
@@ -33,7 +33,7 @@ pub(crate) trait Step {
 
 /// A message that waits for its step.
 pub(crate) struct StepCall<'w> {
-    pub(super) shared: &'w Shared,
+    pub(super) parts: &'w Parts,
     pub(super) job: &'w mut Job,
 }
 
@@ -47,8 +47,8 @@ pub(crate) async fn run_steps(step: &impl Step, calls: Vec<StepCall<'_>>) {
 }
 
 /// Runs the step for one message. For a message from the store, it runs only as long as the lease is valid.
-async fn run_step(step: &impl Step, StepCall { shared, job }: StepCall<'_>) {
-    let shard = &shared.shards[job.shard];
+async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
+    let shard = &parts.shards[job.shard];
     let lease = job.message().lease();
     let is_leased = job.origin == Origin::Store;
     if is_leased && shard.leases.ends(lease, Instant::now()).is_none() {
@@ -56,8 +56,8 @@ async fn run_step(step: &impl Step, StepCall { shared, job }: StepCall<'_>) {
         return;
     }
     let _time = meter::time(shard.inbox.group(), "prepare");
-    let _running = shared.status.call();
-    let timeout = job.timeout(shared.options.handler_timeout);
+    let _running = parts.status.call();
+    let timeout = job.timeout(parts.options.handler_timeout);
     tokio::select! {
         biased;
         result = guarded(timeout, job.span.clone(), step.run(job.message())) => match result {
@@ -71,16 +71,16 @@ async fn run_step(step: &impl Step, StepCall { shared, job }: StepCall<'_>) {
 /// Runs the handler for the claimed messages. It stops at its first error, and before a message that an earlier one has cancelled.
 pub(super) async fn run_handlers(
     application: &impl Application,
-    shared: &Shared,
+    parts: &Parts,
     Shard { inbox, .. }: &Shard,
     tx: &mut AnyTx,
     jobs: &mut [Job],
 ) -> Result<(), Abort> {
     let cancels = Cancels::default();
     for jobs in claimed(jobs).chunks_mut(application.messages_per_call()) {
-        let call = HandlerCall::new(shared, inbox, &cancels, tx, jobs)?;
+        let call = HandlerCall::new(parts, inbox, &cancels, tx, jobs)?;
         let _time = meter::time(inbox.group(), "handle");
-        let _running = shared.status.call();
+        let _running = parts.status.call();
         let handler = application.handle(tx, &call.messages, call.stepped);
         let handler = for_consumers::handling(inbox.group(), call.ids, cancels.watch(handler));
         let result = guarded(call.timeout, call.span, handler).await;
@@ -100,7 +100,7 @@ struct HandlerCall<'j> {
 impl<'j> HandlerCall<'j> {
     /// Also gives the call's time limit to the statements of `tx`.
     fn new(
-        shared: &Shared,
+        parts: &Parts,
         inbox: &AnyInbox,
         cancels: &Cancels,
         tx: &mut AnyTx,
@@ -116,7 +116,7 @@ impl<'j> HandlerCall<'j> {
             tracing::info_span!("batch", group = %inbox.group(), messages = jobs.len())
         };
         // Only a call for a single message can have a route or a step.
-        let timeout = jobs[0].timeout(shared.options.handler_timeout);
+        let timeout = jobs[0].timeout(parts.options.handler_timeout);
         inbox.store().limit_statements(tx, timeout);
         Ok(Self {
             messages: jobs.iter().map(|job| job.message()).collect(),

@@ -12,7 +12,7 @@ use crate::broker::aliases::Aliases;
 use crate::engine::counts::LiveCounts;
 use crate::engine::job::decision::Ending;
 use crate::engine::job::{Job, Origin, Parking, Progress};
-use crate::engine::shared::Shard;
+use crate::engine::parts::Shard;
 use crate::engine::store::{AnyTx, with_store_timeout};
 
 /// Notes in each job what the transaction has left of it.

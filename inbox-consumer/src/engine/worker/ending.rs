@@ -12,7 +12,7 @@ use super::transaction::{Abort, failed, has_temporary_cause, is_processed};
 use crate::engine::job::decision::{Ending, is_involved};
 use crate::engine::job::{Job, Progress};
 use crate::engine::outage::Outage;
-use crate::engine::shared::Shard;
+use crate::engine::parts::Shard;
 use crate::engine::store::with_store_timeout;
 
 /// The pause after a conflict. Its jitter separates the transactions.

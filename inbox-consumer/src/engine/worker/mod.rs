@@ -14,16 +14,16 @@ use inbox_core::Result;
 pub(crate) use self::apply::{DueTimes, Results, Worked};
 use self::calls::{Application, run_handlers};
 use self::phases::Worker;
+use crate::engine::parts::Parts;
 use crate::engine::scheduler::Batch;
-use crate::engine::shared::Shared;
 
 /// Runs one transaction for a batch, and carries out the decision for each message. An error stops the consumer.
-pub(crate) async fn process(shared: &Shared, application: &impl Application, batch: Batch) -> Result<Worked> {
-    let mut worker = Worker::admit(shared, batch).await;
+pub(crate) async fn process(parts: &Parts, application: &impl Application, batch: Batch) -> Result<Worked> {
+    let mut worker = Worker::admit(parts, batch).await;
     application.prepare(worker.step_calls()).await;
     let outcome = match worker.begin().await {
         Ok(mut tx) => {
-            let handled = run_handlers(application, shared, worker.shard, &mut tx, &mut worker.jobs).await;
+            let handled = run_handlers(application, parts, worker.shard, &mut tx, &mut worker.jobs).await;
             worker.end(tx, handled).await
         }
         Err(abort) => Err(abort),

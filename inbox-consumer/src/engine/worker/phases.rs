@@ -13,13 +13,13 @@ use super::{admission, ending};
 use crate::engine::job::decision::{Context, Decision, Ending, Suspicion, decide};
 use crate::engine::job::{Job, Origin, Progress, Stepped, Task};
 use crate::engine::options::StepMode;
+use crate::engine::parts::throttle::Pass;
+use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::{Batch, Reservation, Source};
-use crate::engine::shared::throttle::Pass;
-use crate::engine::shared::{Shard, Shared};
 use crate::engine::store::AnyTx;
 
 pub(super) struct Worker<'p> {
-    shared: &'p Shared,
+    parts: &'p Parts,
     pub(super) shard: &'p Shard,
     pub(super) jobs: Vec<Job>,
     /// The jobs that were not admitted.
@@ -32,17 +32,17 @@ pub(super) struct Worker<'p> {
 
 impl<'p> Worker<'p> {
     /// Takes a batch, except for the jobs that have to wait for a limit or a cap.
-    pub(super) fn admit(shared: &'p Shared, Batch { mut jobs, reservation }: Batch) -> BoxFuture<'p, Self> {
+    pub(super) fn admit(parts: &'p Parts, Batch { mut jobs, reservation }: Batch) -> BoxFuture<'p, Self> {
         Box::pin(async move {
             let started = Instant::now();
-            let shard = &shared.shards[reservation.shard];
-            let waiting = if shared.limits.is_some() || !shared.options.policies.caps.is_empty() {
-                Box::pin(admission::admit(shared.limits.as_deref(), shard, &mut jobs)).await
+            let shard = &parts.shards[reservation.shard];
+            let waiting = if parts.limits.is_some() || !parts.options.policies.caps.is_empty() {
+                Box::pin(admission::admit(parts.limits.as_deref(), shard, &mut jobs)).await
             } else {
                 Vec::new()
             };
             Self {
-                shared,
+                parts,
                 shard,
                 jobs,
                 waiting,
@@ -55,15 +55,15 @@ impl<'p> Worker<'p> {
 
     /// Resets the progress of the jobs, and returns those that need their step.
     pub(super) fn step_calls(&mut self) -> Vec<StepCall<'_>> {
-        let shared = self.shared;
+        let parts = self.parts;
         let mut calls = Vec::new();
         for job in &mut self.jobs {
             job.progress = Progress::Untouched;
             match (&job.task, job.origin) {
-                (_, Origin::Broker(delivery)) if !shared.acks.is_current(delivery) => job.progress = Progress::Revoked,
+                (_, Origin::Broker(delivery)) if !parts.acks.is_current(delivery) => job.progress = Progress::Revoked,
                 (Task::Fail(error) | Task::PassOn(error), _) => job.progress = Progress::Failed(error.clone()),
-                (Task::Handle, _) if shared.options.step == StepMode::None => job.prepared = Some(Stepped::default()),
-                (Task::Handle, _) if job.prepared.is_none() => calls.push(StepCall { shared, job }),
+                (Task::Handle, _) if parts.options.step == StepMode::None => job.prepared = Some(Stepped::default()),
+                (Task::Handle, _) if job.prepared.is_none() => calls.push(StepCall { parts, job }),
                 _ => {}
             }
         }
@@ -75,7 +75,7 @@ impl<'p> Worker<'p> {
         Box::pin(async move {
             self.check_progress()?;
             self.pass = Some(self.shard.throttle.enter().await);
-            let Shared { options, commits, .. } = self.shared;
+            let Parts { options, commits, .. } = self.parts;
             let inbox = &self.shard.inbox;
             let mut tx = transaction::begin_and_claim(inbox, options, &commits.early_begin, &mut self.jobs).await?;
             match transaction::park(inbox, &mut tx, &mut self.jobs).await {
@@ -109,7 +109,7 @@ impl<'p> Worker<'p> {
             } else {
                 0
             };
-            self.shared
+            self.parts
                 .commits
                 .run(fetched, transaction::commit(inbox, tx, &self.jobs))
                 .await
@@ -150,7 +150,7 @@ impl<'p> Worker<'p> {
 
     async fn apply_decisions(self, ending: Ending) -> Result<Worked> {
         let Self {
-            shared, jobs, started, ..
+            parts, jobs, started, ..
         } = self;
         let last_handled = jobs.iter().rposition(|job| matches!(job.progress, Progress::Handled));
         let context = Context {
@@ -159,14 +159,14 @@ impl<'p> Worker<'p> {
             handled: last_handled.map_or(0, |last| last + 1),
             suspicion: jobs.iter().map(|job| Suspicion::of(&job.progress)).max(),
             took: started.elapsed(),
-            retry: shared.options.retry,
-            patience: shared.options.patience,
+            retry: parts.options.retry,
+            patience: parts.options.patience,
         };
-        let mut results = Results::new(shared, self.shard);
+        let mut results = Results::new(parts, self.shard);
         let mut applied = Ok(());
         for job in jobs {
             let decision = decide(&job, &context);
-            if let Some(limits) = shared.limits.as_ref().filter(|_| has_not_run(&job)) {
+            if let Some(limits) = parts.limits.as_ref().filter(|_| has_not_run(&job)) {
                 limits.give_back(job.policy.as_deref()).await;
             }
             // Continue after an error, because later messages may have a record and need a pending message.

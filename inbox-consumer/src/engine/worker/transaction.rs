@@ -6,13 +6,13 @@ use std::time::Duration;
 use inbox_core::for_consumers::{self, is_early_end};
 use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, PendingMessage, PendingState, Result, Transactions};
 
-use crate::broker::{Broker, aliases};
+use crate::broker::aliases;
 use crate::engine::job::conflicts::is_caused_by_a_rival;
 use crate::engine::job::decision::Ending;
 use crate::engine::job::{BatchLimit, Job, Origin, Parking, Progress, Task, separate_id};
 use crate::engine::options::Options;
-use crate::engine::shared::Shard;
-use crate::engine::shared::commits::EarlyBegin;
+use crate::engine::parts::Shard;
+use crate::engine::parts::commits::EarlyBegin;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// Why a transaction was not committed.

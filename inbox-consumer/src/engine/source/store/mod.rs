@@ -15,7 +15,7 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll};
 use futures_util::{StreamExt, TryFutureExt};
 use inbox_core::for_consumers::timers::Slot;
 use inbox_core::for_consumers::{self, Wakeup};
-use inbox_core::{Error, ErrorKind, Lease, PendingMessage, PendingState, Result, Take, Transactions};
+use inbox_core::{Error, ErrorKind, Lease, PendingMessage, PendingState, Result, Take};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -24,11 +24,10 @@ use self::refill::Refill;
 use self::requests::Taken;
 pub(crate) use self::requests::{keep_listening, release};
 use self::take_size::TakeSize;
-use crate::broker::Broker;
 use crate::engine::job::{BatchLimit, Job, JobState, Origin, Task};
 use crate::engine::options::Sources;
+use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Batch, Caps, Draining, Finished, KeyPosition, Scheduler, Source};
-use crate::engine::shared::Shared;
 use crate::engine::source::sharding::shard_of;
 use crate::engine::worker::{DueTimes, Worked};
 
@@ -36,7 +35,7 @@ use crate::engine::worker::{DueTimes, Worked};
 const TAKES_PER_BYTE_LIMIT: usize = 4;
 
 pub(crate) struct StoreSource<'p> {
-    shared: &'p Shared,
+    parts: &'p Parts,
     polling: Polling,
     take_size: TakeSize,
     requests: FuturesUnordered<BoxFuture<'p, Result<Event<'p>>>>,
@@ -63,19 +62,19 @@ pub(crate) enum Event<'p> {
 }
 
 impl<'p> StoreSource<'p> {
-    pub(crate) fn new(shared: &'p Shared) -> Self {
+    pub(crate) fn new(parts: &'p Parts) -> Self {
         let next = |mut shard: watch::Receiver<Wakeup>| async {
             shard.changed().await.ok()?;
             let wakeup = *shard.borrow_and_update();
             Some((wakeup, shard))
         };
-        let wakeups = shared.shards.iter().map(|shard| for_consumers::wakeups(&shard.inbox));
+        let wakeups = parts.shards.iter().map(|shard| for_consumers::wakeups(&shard.inbox));
         Self {
-            shared,
-            polling: Polling::new(shared.options.poll_interval),
-            take_size: TakeSize::new(&shared.options),
+            parts,
+            polling: Polling::new(parts.options.poll_interval),
+            take_size: TakeSize::new(&parts.options),
             requests: FuturesUnordered::new(),
-            refills: Refill::all(shared),
+            refills: Refill::all(parts),
             wakeups: wakeups.map(|shard| stream::unfold(shard, next).boxed()).collect(),
             is_taking: false,
             next_shard: 0,
@@ -136,12 +135,12 @@ impl<'p> StoreSource<'p> {
 
     /// Gives new jobs to the scheduler.
     pub(crate) fn receive(&mut self, event: Event<'p>, scheduler: &mut Scheduler) {
-        let (shared, now) = (self.shared, Instant::now());
+        let (parts, now) = (self.parts, Instant::now());
         match event {
             Event::Taken(take, cause, mut taken, draining) => {
                 self.is_taking = false;
                 for shard in taken.failed.drain(..).filter(|shard| self.stalled.insert(*shard)) {
-                    let request = requests::take_after_outage(shared, shard, take);
+                    let request = requests::take_after_outage(parts, shard, take);
                     self.requests.push(Box::pin(request.map_ok(Event::Recovered)));
                 }
                 self.polling.answered(cause, taken.messages.len(), now);
@@ -199,7 +198,7 @@ impl<'p> StoreSource<'p> {
             by_shard.entry(job.shard).or_default().push(job.message().lease());
         }
         for (shard, leases) in by_shard {
-            let released = release(&self.shared.shards[shard], leases);
+            let released = release(&self.parts.shards[shard], leases);
             self.requests
                 .push(Box::pin(released.map_ok(|()| Event::Returned(DueTimes::now()))));
         }
@@ -207,7 +206,7 @@ impl<'p> StoreSource<'p> {
 
     /// Returns how much to take now, or `None` if a request is not worth its round trips yet.
     fn limit(&self, scheduler: &Scheduler) -> Option<Take> {
-        let options = &self.shared.options;
+        let options = &self.parts.options;
         let more = self.take_size.more();
         let room = scheduler.room_with(Source::Store, 2 * more);
         let size = options.take_size().saturating_add(more);
@@ -227,12 +226,12 @@ impl<'p> StoreSource<'p> {
     }
 
     fn take(&mut self, take: Take, cause: Cause, draining: Draining) {
-        let shared = self.shared;
+        let parts = self.parts;
         self.is_taking = true;
-        let count = shared.shards.len();
+        let count = parts.shards.len();
         let shards = (0..count).map(|offset| (self.next_shard + offset) % count);
-        let works = |shard: &usize| shared.shards[*shard].health.is_available() && !self.stalled.contains(shard);
-        let request = requests::take(shared, shards.filter(works).collect(), take);
+        let works = |shard: &usize| parts.shards[*shard].health.is_available() && !self.stalled.contains(shard);
+        let request = requests::take(parts, shards.filter(works).collect(), take);
         self.requests.push(Box::pin(
             request.map_ok(move |taken| Event::Taken(take, cause, taken, draining)),
         ));
@@ -240,7 +239,7 @@ impl<'p> StoreSource<'p> {
 
     fn add(&mut self, taken: Taken, scheduler: &mut Scheduler) {
         for pending in taken.messages {
-            let job = job(self.shared, taken.shard, pending);
+            let job = job(self.parts, taken.shard, pending);
             if job.batch_limit == BatchLimit::Alone {
                 self.polling.wait_for_suspect();
             }
@@ -250,8 +249,8 @@ impl<'p> StoreSource<'p> {
     }
 }
 
-fn job(shared: &Shared, shard: usize, mut pending: PendingMessage) -> Job {
-    let options = &shared.options;
+fn job(parts: &Parts, shard: usize, mut pending: PendingMessage) -> Job {
+    let options = &parts.options;
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_run(&pending);
     let mut job = JobState::new(pending, Origin::Store, options.store_batch());
     job.shard = shard;
@@ -280,7 +279,7 @@ fn job(shared: &Shared, shard: usize, mut pending: PendingMessage) -> Job {
         return job;
     }
     // In the wrong shard, a redelivery would not find the message's record.
-    match shard_of(shared.options.shard.as_ref(), shared.shards.len(), job.message()) {
+    match shard_of(parts.options.shard.as_ref(), parts.shards.len(), job.message()) {
         Ok(right) if right == shard => {}
         Ok(right) => {
             let text = format!("it is stored in shard {shard} but belongs to shard {right}; publish it again");

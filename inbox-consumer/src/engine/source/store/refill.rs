@@ -3,8 +3,8 @@
 use tokio::time::Instant;
 
 use crate::engine::backlog::Backlog;
+use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::Room;
-use crate::engine::shared::{Shard, Shared};
 
 pub(crate) struct Refill<'p> {
     /// The position of its cap.
@@ -14,13 +14,13 @@ pub(crate) struct Refill<'p> {
 
 impl<'p> Refill<'p> {
     /// Returns one for each cap.
-    pub(super) fn all(shared: &'p Shared) -> Vec<Self> {
+    pub(super) fn all(parts: &'p Parts) -> Vec<Self> {
         let mut refills = Vec::new();
-        for (position, cap) in shared.options.policies.caps.iter().enumerate() {
+        for (position, cap) in parts.options.policies.caps.iter().enumerate() {
             let backlog = |shard: &'p Shard| (shard, Backlog::new(&shard.inbox, &cap.reason));
             refills.push(Self {
                 cap: position,
-                backlogs: shared.shards.iter().map(backlog).collect(),
+                backlogs: parts.shards.iter().map(backlog).collect(),
             });
         }
         refills

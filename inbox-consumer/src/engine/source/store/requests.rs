@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::{Lease, PendingMessage, Result, Take, Transactions, for_consumers};
 use tokio::time::{Instant, sleep};
 
-use crate::engine::shared::{Shard, Shared};
+use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, with_store_timeout};
 
 /// The pause before listening again grows between these limits.
@@ -22,13 +22,13 @@ pub(crate) struct Taken {
 }
 
 /// Asks one shard after another until one has due messages.
-pub(super) async fn take(shared: &Shared, shards: Vec<usize>, take: Take) -> Result<Taken> {
+pub(super) async fn take(parts: &Parts, shards: Vec<usize>, take: Take) -> Result<Taken> {
     let mut taken = Taken::default();
     for shard in shards {
-        match request(&shared.shards[shard], take).await {
+        match request(&parts.shards[shard], take).await {
             Ok(messages) if messages.is_empty() => {}
             Ok(messages) => {
-                (taken.shard, taken.messages) = (shard, hold(shared, shard, messages)?);
+                (taken.shard, taken.messages) = (shard, hold(parts, shard, messages)?);
                 break;
             }
             Err(_) => taken.failed.push(shard),
@@ -38,8 +38,8 @@ pub(super) async fn take(shared: &Shared, shards: Vec<usize>, take: Take) -> Res
 }
 
 /// Asks one shard until it answers.
-pub(super) async fn take_after_outage(shared: &Shared, shard: usize, take: Take) -> Result<Taken> {
-    let store = &shared.shards[shard];
+pub(super) async fn take_after_outage(parts: &Parts, shard: usize, take: Take) -> Result<Taken> {
+    let store = &parts.shards[shard];
     // A pause can begin during the outage.
     let request = || async move {
         if store.pause.is_on() {
@@ -51,7 +51,7 @@ pub(super) async fn take_after_outage(shared: &Shared, shard: usize, take: Take)
     let messages = store.health.ask(request).await?;
     Ok(Taken {
         shard,
-        messages: hold(shared, shard, messages)?,
+        messages: hold(parts, shard, messages)?,
         failed: Vec::new(),
     })
 }
@@ -76,10 +76,10 @@ async fn request(shard: &Shard, mut take: Take) -> Result<Vec<PendingMessage>> {
 }
 
 /// Keeps the leases of taken messages. If they belong to a relay, the error stops the consumer, which releases them.
-fn hold(shared: &Shared, shard: usize, messages: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
+fn hold(parts: &Parts, shard: usize, messages: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
     let leases = messages.iter().map(|pending| pending.message.lease());
-    shared.shards[shard].leases.hold(leases);
-    messages.iter().try_for_each(shared.check_taken)?;
+    parts.shards[shard].leases.hold(leases);
+    messages.iter().try_for_each(parts.check_taken)?;
     Ok(messages)
 }
 

@@ -1,4 +1,4 @@
-//! [`Shared`]: what the sources and the workers of a running consumer share.
+//! [`Parts`]: what the sources and the workers of a running consumer share.
 
 pub(crate) mod commits;
 mod leases;
@@ -20,13 +20,13 @@ use crate::engine::acks::Acknowledger;
 use crate::engine::counts::LiveCounts;
 use crate::engine::options::Options;
 use crate::engine::outage::{BrokerHealth, StoreHealth};
-use crate::engine::shared::commits::Commits;
-use crate::engine::shared::leases::Leases;
-use crate::engine::shared::limiter::Limiter;
+use crate::engine::parts::commits::Commits;
+use crate::engine::parts::leases::Leases;
+use crate::engine::parts::limiter::Limiter;
 use crate::engine::status::LiveStatus;
 use crate::engine::store::AnyInbox;
 
-pub(crate) struct Shared {
+pub(crate) struct Parts {
     pub(crate) options: Options,
     pub(crate) broker: Arc<AnyBroker>,
     pub(crate) acks: Arc<Acknowledger>,
@@ -104,7 +104,7 @@ impl Latch {
     }
 }
 
-impl Shared {
+impl Parts {
     pub(crate) fn new(
         broker: Arc<AnyBroker>,
         stores: Vec<ShardStore>,
