@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{CHANNEL, Topic, in_time, open_spare};
 use crate::any_pool::AnyPool;
 use crate::connection::one;
-use crate::driver::{Pool, Query, SpareConnection};
+use crate::driver::{Query, SpareConnection};
 use crate::spares::Spares;
 
 /// A column that takes an advisory lock until the transaction ends. It never waits. The key is the transaction's number,

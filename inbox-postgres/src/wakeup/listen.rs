@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::{CHANNEL, Topic, in_time, open_spare};
 use crate::any_pool::AnyPool;
-use crate::driver::{Listener, OpenListener, Pool};
+use crate::driver::{Listener, OpenListener};
 
 /// After this long without a notification, the connection is tested. This also keeps firewalls from dropping it.
 const SILENCE: Duration = Duration::from_secs(10);

@@ -64,7 +64,7 @@ fn action() -> impl Strategy<Value = Action> {
 }
 
 struct Model {
-    scheduler: Scheduler<()>,
+    scheduler: Scheduler,
     options: Options,
     now: Instant,
     running: Vec<Batch>,
