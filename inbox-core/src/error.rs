@@ -26,7 +26,7 @@ pub enum ErrorKind {
     InvalidInput,
     /// The inbox's table does not exist, or its structure is not suitable. Nothing was written.
     Schema,
-    /// The database user lacks a privilege.
+    /// The database or the broker has refused the login, or its user lacks a privilege.
     Denied,
     /// A lock or a connection was not available in time. Retryable.
     Busy,
@@ -37,7 +37,7 @@ pub enum ErrorKind {
     Conflict,
     /// Another consumer is processing this message and has not committed yet. Retryable.
     InFlight,
-    /// The database does not answer, or the connection broke before the commit. Retryable.
+    /// The server does not answer or takes no writes, or the connection broke before the commit. Retryable.
     Unavailable,
     /// The commit was interrupted, for example because the connection broke, so the handler's changes may or may not be
     /// stored. Do not undo them. Retryable: if the changes are stored, the next attempt finds a duplicate.
@@ -46,13 +46,13 @@ pub enum ErrorKind {
     Transient,
     /// The transaction cannot be used or committed any more, because a statement in it failed or the handler ended it.
     TransactionEnded,
-    /// A message with the same id but a different payload was already processed, so the producer reuses ids.
+    /// A message with the same id but a different payload was already processed, enqueued or sent, so the producer reuses ids.
     PayloadMismatch,
     /// The handler returned an error, which is the [`source`](StdError::source).
     Handler,
     /// The handler returned [`Error::poison`], because the message can never be processed.
     Poison,
-    /// The broker is unavailable, rejected a request, or has no such stream or consumer.
+    /// The broker has rejected a request, or has no such stream or consumer.
     Broker,
     /// The store does not support this operation.
     Unsupported,

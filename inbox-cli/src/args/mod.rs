@@ -100,7 +100,7 @@ Exit codes:
   0    Done
   1    Failed, for example because the database does not answer, or a retried message failed again
   2    Wrong usage
-  3    There is no such message, timer or group
+  3    There is no such message, timer, hold or group
   4    `inbox check` has found a fault
   130  Interrupted with Ctrl-C (143: with SIGTERM)
   `inbox exec` has others; see `inbox exec --help`";

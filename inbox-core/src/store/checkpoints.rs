@@ -28,7 +28,7 @@ pub trait Checkpoints: Send + Sync {
     /// # Errors
     ///
     /// Implementations return [`ErrorKind::Schema`] if the table is missing, and [`ErrorKind::Denied`] if the user may not
-    /// use it. Both say what to do. Consumers then work without checkpoints.
+    /// use it. Both say what to do. Consumers then work without checkpoints, unless they have rate limits or ordered ids.
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows>;
 
     /// Creates, replaces or deletes one row, and commits. Returns `false`, and changes nothing, unless both the row and the

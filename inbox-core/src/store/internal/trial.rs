@@ -57,7 +57,10 @@ impl fmt::Display for Consequence {
             Self::NoClaims => "messages cannot be claimed",
             Self::NoQueue => "consumers do not work correctly",
             Self::NoUpkeep => "purges or the tools for operators fail",
-            Self::NoCheckpoints => "consumers work without checkpoints and notice neither lost commits nor replays",
+            Self::NoCheckpoints => {
+                "consumers work without checkpoints and notice neither lost commits nor replays, and those with rate limits \
+                 or ordered ids do not start"
+            }
         })
     }
 }
