@@ -63,7 +63,7 @@
 //! | `mongodb` | `mongodb`, with TLS |
 //! | `http` | `http`, a layer for axum that answers each repeated request with the first response |
 //! | `nats` | `nats`, which connects the [`Consumer`] to NATS JetStream |
-//! | `kafka` | `kafka`, which connects it to Kafka (needs a C compiler and `make`) |
+//! | `kafka` | `kafka`, which connects it to Kafka (needs a C++ compiler and `make`) |
 //! | `kafka-tls` | `kafka` with TLS |
 //! | `rabbitmq` | `rabbitmq`, which connects it to RabbitMQ |
 //! | `rabbitmq-tls` | `rabbitmq` with TLS |

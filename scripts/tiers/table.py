@@ -99,6 +99,7 @@ PARTS: dict[str, list[Row]] = {
     "simulation": [
         Tests(QUICK, "inbox-simulation", "simulation", settings=("INBOX_TEST_SEEDS=3",), is_extra=True, load=COMPUTES),
         Tests(ALL, "inbox-simulation", "simulation", load=COMPUTES),
+        Tests(CI, "inbox-simulation", "checkpoints", "^(losses|replays)::", load=COMPUTES),
         Tests(ALL, "inbox-simulation", "checkpoints", load=COMPUTES),
         Tests(CI, "inbox-simulation", "timers", load=COMPUTES),
     ],
@@ -172,6 +173,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "faults": [
         Tests(ALL, "inbox-fault-test", "bin", needs_everything=True),
+        Tests(CI, "inbox-fault-test", "fault", "on_postgresql$", needs=SERVERS, needs_everything=True, load=HEAVY),
         faults("fault"),
         faults("replicated"),
         faults("faults_on_kafka", needs="kafka"),
@@ -190,6 +192,7 @@ PARTS: dict[str, list[Row]] = {
         Command(QUICK, "cargo fmt --check --manifest-path examples/etcd-store/Cargo.toml", load=COMPUTES),
         Command(QUICK, "rustfmt --check --edition 2024 tests/tls/applications/*.rs", load=COMPUTES),
         Command(QUICK, "python3 scripts/tiers/complete.py"),
+        Command(QUICK, "scripts/import-cycles inbox-consumer/src"),
         Command(EARLY, "scripts/lint-scripts", needs="pip"),
         Command(EARLY, "scripts/check-release commits version packaging dependencies"),
     ],
@@ -203,7 +206,7 @@ PARTS: dict[str, list[Row]] = {
         # In its own folder, because it would replace the examples that other rows run.
         Command(ALL, "cargo test --locked --target-dir target/plain", load=HEAVY),
         release(CI, "api old-examples"),
-        release(ALL, "docs oldest-rust oldest-examples oldest-api packages install"),
+        release(ALL, "docs oldest-rust oldest-examples oldest-api packages install weight"),
         Command(ALL, "scripts/check-release diesel", needs=POSTGRES, load=HEAVY),
         Command(CI, "scripts/check-release old-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
         Command(ALL, "scripts/check-release oldest-programs", needs=SERVERS, needs_everything=True, load=HEAVY),

@@ -7,8 +7,13 @@ mod support;
 use support::assert_no_violation;
 
 #[test]
-fn each_effect_is_committed_once_and_in_order_on_all_single_stores() {
-    assert_no_violation(["--store sqlite", "--store postgres", "--store mysql", "--store redis"]);
+fn each_effect_is_committed_once_and_in_order_on_postgresql() {
+    assert_no_violation(["--store postgres"]);
+}
+
+#[test]
+fn each_effect_is_committed_once_and_in_order_on_the_other_single_stores() {
+    assert_no_violation(["--store sqlite", "--store mysql", "--store redis"]);
 }
 
 #[test]
