@@ -110,6 +110,7 @@ trait WithoutCodes {
 
 impl WithoutCodes for Information {}
 
+#[allow(clippy::useless_conversion, reason = "only diesel 2.4 needs it")]
 fn report(error: &Information) -> Report {
     error.sqlstate().into()
 }
