@@ -16,7 +16,7 @@ mod message_id;
 #[cfg(feature = "full")]
 mod metrics;
 mod model;
-#[cfg(feature = "full")]
+#[cfg(feature = "opentelemetry")]
 mod opentelemetry;
 mod operators;
 mod ordered_id;
