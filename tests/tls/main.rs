@@ -64,7 +64,7 @@ fn postgres_that_demands_tls(certificates: &Certificates) -> Postgres {
 
 #[test]
 fn postgres() {
-    let application = Application::build("postgres", "postgres.rs", &guide("servers.md", "postgres"));
+    let application = Application::build("postgres", "postgres.rs", &guide("stores/postgres.md", "postgres"));
     let certificates = Certificates::new();
     let server = postgres_that_demands_tls(&certificates);
     let url = server.url() + "?sslmode=verify-full&sslrootcert=ca.pem";
@@ -74,7 +74,7 @@ fn postgres() {
 #[test]
 fn postgres_names_the_missing_feature_of_sqlx() {
     const FEATURE: &str = "tls-rustls-ring-native-roots";
-    let dependencies = guide("servers.md", "postgres").replace(&format!(", {FEATURE:?}"), "");
+    let dependencies = guide("stores/postgres.md", "postgres").replace(&format!(", {FEATURE:?}"), "");
     let application = Application::build("postgres-without-tls", "postgres.rs", &dependencies);
     let certificates = Certificates::new();
     let server = postgres_that_demands_tls(&certificates);
