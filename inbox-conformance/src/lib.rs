@@ -36,7 +36,7 @@
 //!     }
 //! #
 //! #    async fn advance_clock(&self, store: &Self::Store, by: std::time::Duration) -> Result<()> {
-//! #        store.fixture.advance_clock(by);
+//! #        store.advance_clock(by);
 //! #        Ok(())
 //! #    }
 //! }
