@@ -252,7 +252,11 @@ async fn consumer_without_the_table_or_a_permission_warns_once_and_works() {
         world.database().quirks.lock().refusal = store;
         world.broker.lock().quirks.read_refusal = log;
         let test = async { assert_eq!(world.bill(20).await.processed, 20) };
-        assert_eq!(warnings("", test).await.len(), 1);
+        let warnings = warnings("", test).await;
+        // The same table says whether the group has ordered ids.
+        let of_ids = warnings.iter().filter(|text| text.contains("ordered ids")).count();
+        assert_eq!(of_ids, usize::from(store == Some(ErrorKind::Denied)), "{warnings:?}");
+        assert_eq!(warnings.len() - of_ids, 1, "{warnings:?}");
         assert!(world.inbox().purge_delay().await.unwrap().is_zero());
     }
 }
