@@ -150,7 +150,7 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "inbox-cli", "cli", needs=STORES, needs_everything=True),
     ],
     "tls": [
-        Tests(CI, "inbox-tls-tests", "tls", "^redis", needs="redis openssl", threads=1, is_slow=True),
+        Tests(CI, "inbox-tls-tests", "tls", "^redis", needs="redis openssl", threads=1, load=COMPUTES),
         Tests(ALL, "inbox-tls-tests", "tls", needs=f"{SERVERS} {KAFKA} mongodb", threads=1, load=HEAVY),
     ],
     "replicated": [

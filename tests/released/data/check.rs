@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{Outbox, Publisher};
 use inbox_core::{
-    Answer, BoxError, Enqueued, Fingerprint, Inbox, Message, Outcome, Pending, PendingChange, PendingFilter,
+    Answer, BoxError, Enqueued, ErrorKind, Fingerprint, Inbox, Message, Outcome, Pending, PendingChange, PendingFilter,
     PendingMessage, PendingState, Result, SchemaVersion, Transactions, Upkeep, async_trait,
 };
 
@@ -47,7 +47,13 @@ async fn assert_is_whole<S: Transactions + Pending + Upkeep>(inbox: &Inbox<S>, v
     let found = inbox.store().schema_version().await.unwrap();
     assert_eq!(found, version.map(SchemaVersion::new));
     inbox.probe().await.unwrap();
-    let health = inbox.check().await.unwrap();
+    // A check gives up after two seconds, which a server that other tests share can need. The caller limits the total time.
+    let health = loop {
+        match inbox.check().await {
+            Err(error) if error.kind() == ErrorKind::Unavailable => eprintln!("{error}"),
+            checked => break checked.unwrap(),
+        }
+    };
     assert!(health.is_healthy(), "{health}");
 
     for name in DELIVERED {
