@@ -36,7 +36,7 @@ impl Subscriber for Logs {
         event.record(&mut fields);
         let text = |name| fields.0.get(name).map_or("", String::as_str);
         let number = |name| text(name).parse::<u64>().ok();
-        let is_of_checkpoints = ["checkpoints", "retention"]
+        let is_of_checkpoints = ["checkpoints", "age_check"]
             .iter()
             .any(|module| event.metadata().target().contains(module));
         if !is_of_checkpoints {
