@@ -53,7 +53,13 @@ async fn finish(tx: &mut Tx, (name, seen): (String, Progress)) -> Result<(), Box
     Ok(())
 }
 
-fn start(database: &Arc<Database>, longest_step: u64) -> (Link, JoinHandle<Result<ConsumerCounts>>) {
+struct Process {
+    link: Link,
+    task: JoinHandle<Result<ConsumerCounts>>,
+    has_cap: bool,
+}
+
+fn start(database: &Arc<Database>, longest_step: u64) -> Process {
     let link = Link::new(database);
     let consumer = Consumer::from_store(link.connect().remove(0))
         .attempts(1_000)
@@ -64,11 +70,14 @@ fn start(database: &Arc<Database>, longest_step: u64) -> (Link, JoinHandle<Resul
         database: Arc::clone(database),
         longest_step,
     };
-    let route = pick(&[None, Some(1)])
-        .into_iter()
-        .fold(Route::subject("job"), Route::concurrency);
+    let cap = pick(&[None, Some(1)]);
+    let route = cap.into_iter().fold(Route::subject("job"), Route::concurrency);
     let routes = Routes::new(application).on_prepared(route, step, finish);
-    (link, tokio::spawn(consumer.run_parallel(routes)))
+    Process {
+        link,
+        task: tokio::spawn(consumer.run_parallel(routes)),
+        has_cap: cap.is_some(),
+    }
 }
 
 /// The requests for `job-3` are all rolled back, and so are some others. A request can stay open across a whole run.
@@ -98,6 +107,7 @@ pub(crate) async fn run() -> Verdict {
     let database = Arc::new(Database::new(1, pick(&[1, 10, 50])));
     let (longest_step, longest_pause) = (pick(&[10, 500, 5_000]), pick(&[0, 300, 4_000]));
     let mut processes: Vec<_> = (0..3).map(|_| start(&database, longest_step)).collect();
+    let mut has_had_cap = false;
     let hazards = async {
         for _ in 0..fastrand::u32(..6) {
             sleep(millis(8_000)).await;
@@ -105,9 +115,10 @@ pub(crate) async fn run() -> Verdict {
                 database.storm_for(millis(10_000));
                 continue;
             }
-            let (link, task) = processes.swap_remove(fastrand::usize(..3));
-            link.cut();
-            task.abort();
+            let crashed = processes.swap_remove(fastrand::usize(..3));
+            crashed.link.cut();
+            crashed.task.abort();
+            has_had_cap |= crashed.has_cap;
             processes.push(start(&database, longest_step));
         }
     };
@@ -115,8 +126,12 @@ pub(crate) async fn run() -> Verdict {
         hazards,
         join_all((0..3).map(|_| keep_requesting(&database, longest_pause)))
     );
+    // This is a deployment that removes the cap. The guide says that its messages are then due within ten minutes.
+    if has_had_cap && !processes.iter().any(|process| process.has_cap) {
+        sleep(600 * SECOND).await;
+    }
     sleep(180 * SECOND).await;
-    assert!(processes.iter().all(|(_, task)| !task.is_finished()));
+    assert!(processes.iter().all(|process| !process.task.is_finished()));
     judge(&database.shards[0].store().state(Clone::clone))
 }
 
