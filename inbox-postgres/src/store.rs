@@ -2,6 +2,7 @@
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::panic::RefUnwindSafe;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
@@ -111,6 +112,9 @@ pub(crate) struct Shared {
     pub(crate) row_security_warning: Once,
     pub(crate) has_seen_connection_limits: AtomicBool,
 }
+
+// Only caches change here, and no answer depends on them. So the auto traits of a store depend only on those of its pool.
+impl RefUnwindSafe for Shared {}
 
 impl<P: Pool> PostgresInbox<P> {
     /// Returns the connection pool.
