@@ -39,7 +39,8 @@ impl Application {
         fs::write(folder.join("Cargo.toml"), manifest).unwrap();
         // With the same versions, the applications share most of their builds.
         fs::copy(repository().join("Cargo.lock"), folder.join("Cargo.lock")).unwrap();
-        let mut cargo = Command::new(env!("CARGO"));
+        // Through rustup, which then ignores the toolchain that the package of sqlx asks for.
+        let mut cargo = Command::new("cargo");
         cargo.current_dir(folder).args(["build", "--target-dir"]).arg(&target);
         assert!(cargo.status().unwrap().success(), "{name} does not build");
         Self(target.join("debug").join(name))
