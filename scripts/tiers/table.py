@@ -99,7 +99,7 @@ PARTS: dict[str, list[Row]] = {
     "simulation": [
         Tests(QUICK, "inbox-simulation", "simulation", settings=("INBOX_TEST_SEEDS=3",), is_extra=True, load=COMPUTES),
         Tests(ALL, "inbox-simulation", "simulation", load=COMPUTES),
-        Tests(CI, "inbox-simulation", "checkpoints", "^(losses|replays)::", load=COMPUTES),
+        Tests(CI, "inbox-simulation", "checkpoints", "^(losses|replays|truncations)::", load=COMPUTES),
         Tests(ALL, "inbox-simulation", "checkpoints", load=COMPUTES),
         Tests(CI, "inbox-simulation", "timers", load=COMPUTES),
     ],

@@ -108,7 +108,9 @@ async fn replay_whose_log_is_deleted_while_it_waits_is_reported() {
     sleep(2 * SECOND).await;
     world.replace_log();
     world.broker.lock().quirks.read_refusal = None;
-    assert_eq!(reported(world.settled()).await, [0]);
+    // The first message is an anchor, so it is known to be finished.
+    assert_eq!(reported(world.settled()).await, [1]);
+    assert_eq!(world.effects()["m0"], 1);
     process.stop().await;
 }
 

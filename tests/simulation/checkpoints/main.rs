@@ -56,6 +56,7 @@ mod resharding;
 mod seal;
 mod shards;
 mod survey;
+mod truncations;
 mod unversioned;
 
 use std::ops::Range;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
 
-use crate::checkpoints::ledger::{Recognition, end_of};
+use crate::checkpoints::ledger::{Recognition, anchors_of, end_of};
 use crate::checkpoints::servers::{Failure, Reader};
 
 /// What the log has at the position of an anchor.
@@ -46,10 +46,9 @@ pub(crate) async fn recognize(
 
     let mut confirmed = None;
     // An owner that had not noticed a change of the log can have added an anchor of the former one. So one is not enough.
-    let oldest_first = checkpoint.evidence.earlier_anchors.iter().chain(&checkpoint.anchor);
-    for anchor in oldest_first.filter(|anchor| anchor.position < first_fault) {
-        match probes.find(*anchor).await? {
-            Found::Same => confirmed = Some(*anchor),
+    for anchor in anchors_of(checkpoint).filter(|anchor| anchor.position < first_fault) {
+        match probes.find(anchor).await? {
+            Found::Same => confirmed = Some(anchor),
             Found::Another => break,
             Found::Nothing => {}
         }

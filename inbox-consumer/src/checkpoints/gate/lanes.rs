@@ -67,8 +67,8 @@ enum State {
     Closed,
     /// Each delivery needs a question, but nothing keeps the keeper from answering.
     Guarded,
-    /// The deliveries that are new to this checkpoint may pass.
-    Open(Box<Checkpoint>),
+    /// The deliveries that are new to this checkpoint may pass, except those that may be [stale](super::stale).
+    Open { row: Box<Checkpoint>, except: Vec<Anchor> },
 }
 
 impl Lanes {
@@ -87,8 +87,9 @@ impl Lanes {
         self.log = None;
     }
 
-    pub(crate) fn open(&mut self, partition: &Arc<str>, checkpoint: Checkpoint) {
-        self.lane(partition).state = State::Open(Box::new(checkpoint));
+    pub(crate) fn open(&mut self, partition: &Arc<str>, checkpoint: Checkpoint, except: Vec<Anchor>) {
+        let row = Box::new(checkpoint);
+        self.lane(partition).state = State::Open { row, except };
     }
 
     pub(crate) fn guard(&mut self, partition: &Arc<str>) {
@@ -119,7 +120,11 @@ impl Lanes {
         let Some(lane) = self.partitions.get_mut(partition) else {
             return false;
         };
-        let may_pass = matches!(&lane.state, State::Open(row) if is_new(row));
+        let is_this = |anchor: &Anchor| anchor.position == *position && *anchor == Anchor::new(*position, message);
+        let may_pass = match &lane.state {
+            State::Open { row, except } => is_new(row) && !except.iter().any(is_this),
+            State::Closed | State::Guarded => false,
+        };
         if may_pass {
             lane.note_passed(*position);
         }

@@ -5,6 +5,7 @@
 
 mod lanes;
 mod replay;
+mod stale;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use tokio::sync::mpsc;
 pub(crate) use self::lanes::News;
 pub(super) use self::lanes::{Answers, Lanes, Question, Questions};
 pub(super) use self::replay::{Replay, Waiting};
+pub(super) use self::stale::anchors_ahead;
 use crate::broker::{Log, LogPosition};
 use crate::engine::job::Job;
 use crate::engine::scheduler::Load;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use inbox_core::{Checkpoint, Delivery, Error, ErrorKind};
 
 use super::lanes::{Answers, Question};
+use super::stale;
 use crate::checkpoints::ledger::{Ledger, Past, doubtful_until};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader, Site};
@@ -76,9 +77,11 @@ impl Replay {
         let Waiting {
             site, log, partition, ..
         } = waiting;
+        let mut skipped = waiting.stale_and_finished().await?;
         let mut replayed = waiting.replayed().await?;
+        replayed.retain(|one| !skipped.contains(&one.place));
         if replayed.is_empty() {
-            return Ok(Some(Answers::default()));
+            return Ok(Some(Answers { skipped, following: 0 }));
         }
         let Some(confirmation) = waiting.shards.confirm(log, partition).await? else {
             return Ok(None);
@@ -101,8 +104,10 @@ impl Replay {
         }
         let last = replayed.last().filter(|last| last.place + 1 == waiting.questions.len());
         let following = |position| Some(waiting.checkpoint.covered_around(position)?.end - position - 1);
+        skipped.extend(replayed.iter().map(|one| one.place));
+        skipped.sort_unstable();
         Ok(Some(Answers {
-            skipped: replayed.iter().map(|one| one.place).collect(),
+            skipped,
             following: last.and_then(|last| following(last.question.position())).unwrap_or(0),
         }))
     }
@@ -141,6 +146,21 @@ impl Replay {
 }
 
 impl<'w> Waiting<'w, '_> {
+    /// Returns the places of the [stale] deliveries that are finished, although the checkpoint no longer says so.
+    async fn stale_and_finished(&self) -> Result<Vec<usize>, Failure> {
+        let mut places = Vec::new();
+        for (place, question) in self.questions.iter().enumerate() {
+            if self.checkpoint.covers(question.position()) {
+                continue;
+            }
+            if stale::is_finished(self.log, self.shards, self.round, self.partition, question).await? {
+                self.warn_of_skips(question.position());
+                places.push(place);
+            }
+        }
+        Ok(places)
+    }
+
     /// Leaves out the messages that were forgotten.
     async fn replayed(&self) -> Result<Vec<Replayed<'w>>, Failure> {
         let replayed = self.questions.iter().enumerate().filter_map(|(place, question)| {

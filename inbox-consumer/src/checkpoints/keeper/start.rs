@@ -6,7 +6,7 @@ use inbox_core::operators::{Anchor, Sharding};
 
 use super::crew::Crew;
 use crate::checkpoints::evidence::recognize;
-use crate::checkpoints::ledger::{Absence, Ledger, Look, Recognition, is_former_of};
+use crate::checkpoints::ledger::{Absence, Kind, Ledger, Look, Recognition, end_of, is_former_of};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader, Site};
 
@@ -103,8 +103,8 @@ impl<'f> FormerLogs<'f> {
                 }
             }
         }
-        let may_return = matches!(own, Recognition::Other { .. } | Recognition::Empty);
-        let is_replaced = may_return || (best.is_some() && own != Recognition::Same);
+        let is_needed = is_needed_later(log, look, ledger.row(), own).await?;
+        let is_replaced = is_needed || (best.is_some() && own != Recognition::Same);
         if is_replaced && !self.shelve(round, ledger, best.map(|(former, _)| former)).await? {
             return Ok(false);
         }
@@ -134,6 +134,26 @@ impl<'f> FormerLogs<'f> {
             round.remove(returned).await?;
         }
         Ok(())
+    }
+}
+
+/// Returns whether a checkpoint has to be shelved before it follows the log: because its own log may return, or because
+/// processes may still hold replayed messages that a truncation has taken.
+pub(super) async fn is_needed_later(
+    log: &Reader,
+    look: &Look<'_>,
+    row: &Checkpoint,
+    recognition: Recognition,
+) -> Result<bool, Failure> {
+    match recognition {
+        Recognition::Other { .. } | Recognition::Empty => Ok(true),
+        // A shared subscription stays beyond the new end, so that a truncation looks like a deletion.
+        Recognition::Deleted { has_older: true, .. } if look.kind != Kind::Owned => {
+            let first_unacked = row.next.min(look.progress.floor);
+            let may_replay = first_unacked < end_of(&row.finished) || row.tenure != look.progress.tenure;
+            Ok(may_replay && log.end(&row.partition).await? < row.recognized_until())
+        }
+        Recognition::Deleted { .. } | Recognition::Same => Ok(false),
     }
 }
 

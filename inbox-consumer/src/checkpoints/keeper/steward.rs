@@ -14,7 +14,7 @@ use super::partition::{Outcome, Partition, Urgency};
 use super::rounds::{After, Care};
 use super::start::FormerLogs;
 use super::turns::Reading;
-use crate::checkpoints::gate::{Answers, News, Question, Replay, Waiting};
+use crate::checkpoints::gate::{Answers, News, Question, Replay, Waiting, anchors_ahead};
 use crate::checkpoints::ledger::{Ledger, Past, is_spared};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader};
@@ -238,7 +238,8 @@ impl<'s> Steward<'_, 's> {
         if checkpoint.anchor.is_none() && self.has_former_logs {
             lanes.guard(&self.name);
         } else {
-            lanes.open(&self.name, checkpoint);
+            let except = anchors_ahead(round.stored(&self.name), &checkpoint);
+            lanes.open(&self.name, checkpoint, except);
         }
     }
 

@@ -33,7 +33,7 @@ pub(super) use self::anchors::{Recognition, thin};
 pub(super) use self::hidden_gap::{is_spared, needs_log_end, records_needed_since};
 pub(super) use self::look::{Kind, Look};
 pub(super) use self::origin::{Absence, is_former_of};
-pub(super) use self::past::{Past, doubtful_until, end_of, is_finished};
+pub(super) use self::past::{Past, anchors_of, doubtful_until, end_of, has_finished_anchor, is_finished};
 pub(super) use self::report::{Change, Reason, Report, Unchecked};
 pub(super) use self::row::Ledger;
 pub(super) use self::scans::{Fate, Findings};

@@ -1,7 +1,7 @@
 //! [`Past`]: what a checkpoint says about one message.
 
 use inbox_core::Checkpoint;
-use inbox_core::operators::FormerFilter;
+use inbox_core::operators::{Anchor, FormerFilter};
 
 use crate::broker::{Fetched, Log};
 
@@ -41,6 +41,23 @@ impl Past {
 pub(crate) fn is_finished(checkpoint: &Checkpoint, log: &dyn Log, fetched: &Fetched<u64>) -> bool {
     checkpoint.finished.around(fetched.receipt).is_some()
         || Past::of(checkpoint, log, fetched.receipt, &fetched.message.subject) == Past::Finished
+}
+
+/// Returns the anchors of a checkpoint, oldest first.
+pub(crate) fn anchors_of(checkpoint: &Checkpoint) -> impl Iterator<Item = Anchor> {
+    checkpoint
+        .evidence
+        .earlier_anchors
+        .iter()
+        .copied()
+        .chain(checkpoint.anchor)
+}
+
+/// Returns whether a message is one of a checkpoint's anchors, and finished. That does not depend on today's log.
+pub(crate) fn has_finished_anchor(checkpoint: &Checkpoint, log: &dyn Log, anchor: Anchor, subject: &str) -> bool {
+    // A checkpoint also covers the positions that its filter leaves out.
+    let is_selected = || checkpoint.filter.is_empty() || log.selects(&checkpoint.filter, subject) == Some(true);
+    checkpoint.covers(anchor.position) && anchors_of(checkpoint).any(|own| own == anchor) && is_selected()
 }
 
 /// Returns the position from which all messages are [new](Past::New) or finished.

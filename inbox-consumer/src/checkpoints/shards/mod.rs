@@ -20,6 +20,7 @@ use inbox_core::operators::Sharding;
 use inbox_core::{Checkpoint, Result};
 use tokio::sync::Mutex;
 
+use self::all_shards::AllShards;
 pub(super) use self::other_shards::OtherShards;
 pub(super) use self::placed::{Placed, Sorted};
 use self::resharding::Resharding;
@@ -158,6 +159,24 @@ impl Shards {
         }
         let (votes, shards) = (self.resharding.votes(log, partition).await?, self.several.count());
         Ok(votes.map(|votes| Confirmation::Votes { votes, shards }))
+    }
+
+    /// Returns `false` if the shards have to confirm a skip, and one of them has no checkpoint of the partition that `proves` it.
+    /// Those of former logs count too. Cancel safe.
+    pub(super) async fn confirm_by_any_checkpoint(
+        &self,
+        partition: &str,
+        proves: impl Fn(&Checkpoint) -> bool,
+    ) -> Result<bool, Failure> {
+        if !self.must_be_heard() {
+            return Ok(true);
+        }
+        let mut votes = 0;
+        for (_, table) in &AllShards::read(&self.several).await?.tables {
+            let rows = table.checkpoints()?;
+            votes += usize::from(rows.iter().any(|row| row.partition == partition && proves(row)));
+        }
+        Ok(votes == self.several.count())
     }
 
     /// Acts as if the version had been raised after the sharding `last`.

@@ -47,6 +47,8 @@ enum State {
 pub(crate) struct Quirks {
     /// A member has its partitions before its first fetch.
     pub(crate) assigns_at_once: bool,
+    /// Each fetch is empty.
+    pub(crate) delivers_nothing: bool,
     /// Acks seem to work, but do not count.
     pub(crate) drops_acks: bool,
     /// The error with which each request to read a log again fails at once.
@@ -289,6 +291,9 @@ impl Server {
     }
 
     pub(super) fn deliver(&mut self, client: usize, limit: usize) -> Vec<Delivery> {
+        if self.quirks.delivers_nothing {
+            return Vec::new();
+        }
         if self.kind != Kind::Owned {
             let subscription = self.clients[client].subscription.clone();
             self.durable(&subscription);

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use self::watch::Watch;
 use super::crew::Crew;
-use super::start::FormerLogs;
+use super::start::{FormerLogs, is_needed_later};
 use super::turns::Reading;
 use crate::broker::LogProgress;
 use crate::checkpoints::evidence::Ticket;
@@ -245,7 +245,7 @@ impl<'c, 's> Partition<'c, 's> {
         let turn = if needs_anchors {
             let reading = if has_gap { Reading::Gap } else { Reading::Anchors };
             LogTurn::wait(self.crew, visit.urgency, reading).await
-        } else if watch.is_due() {
+        } else if watch.is_due(look, stored) {
             LogTurn::if_free(self.crew)
         } else {
             LogTurn::None
@@ -260,7 +260,7 @@ impl<'c, 's> Partition<'c, 's> {
                 self.look_away();
                 return self.begin_in_log(visit, ledger, found.recognition).await;
             }
-            if found.recognition == Recognition::Empty {
+            if is_needed_later(self.log, look, ledger.row(), found.recognition).await? {
                 let former = FormerLogs::of(&self.log.subscription, round.stored(&self.name));
                 let is_shelved = former.shelve(round, &ledger, None).await?;
                 if !is_shelved {

@@ -14,6 +14,9 @@ use crate::checkpoints::servers::{Failure, Reader};
 /// How often the log is recognized without a reason.
 const RECOGNITION: Duration = Duration::from_secs(10 * 60);
 
+/// The same while purges wait for messages that are yet to be delivered. If the log loses those, no anchor shows it.
+const RECOGNITION_WHILE_PURGES_WAIT: Duration = Duration::from_secs(60);
+
 pub(super) struct Watch {
     pub(super) track: Track,
     /// `None` if deliveries have passed before the log was asked. The checkpoint then stays as it is.
@@ -40,8 +43,13 @@ enum BeforeFloor {
 
 impl Watch {
     /// Returns whether it is time to recognize the log without a reason.
-    pub(super) fn is_due(&self) -> bool {
-        self.recognized_at.is_none_or(|time| time.elapsed() >= RECOGNITION)
+    pub(super) fn is_due(&self, look: &Look<'_>, row: &Checkpoint) -> bool {
+        let interval = if awaits_deliveries(look, row) {
+            RECOGNITION_WHILE_PURGES_WAIT
+        } else {
+            RECOGNITION
+        };
+        self.recognized_at.is_none_or(|time| time.elapsed() >= interval)
     }
 
     /// Returns whether the log has to show its anchors before the checkpoint covers more.
@@ -73,7 +81,7 @@ impl Watch {
         }
         let recognition = recognize(log, row, &seen, look.unacked()).await?;
         let mut end = None;
-        if self.is_due() && row.unsurveyed.iter().any(|left| look.reach() < left.positions.end) {
+        if self.is_due(look, row) && awaits_deliveries(look, row) {
             end = Some(log.end(&row.partition).await?);
         }
         Ok(LogState {
@@ -101,4 +109,9 @@ impl Watch {
             ledger.take_reports();
         }
     }
+}
+
+/// Returns whether there are unsurveyed positions that the subscription has not reached.
+fn awaits_deliveries(look: &Look<'_>, row: &Checkpoint) -> bool {
+    row.unsurveyed.iter().any(|left| look.reach() < left.positions.end)
 }
