@@ -97,12 +97,19 @@ impl Encoded {
         Self { body, attributes }
     }
 
+    /// Gives the type `Binary` to texts that SNS would drop or refuse.
+    ///
     /// A filter policy of SNS reads each text as the inside of a JSON string. If one is invalid there, it drops the message, which
     /// SNS has confirmed by then. It ignores binary attributes, and [`decode`] gets the same bytes from both types.
-    pub(crate) fn safe_for_filters(mut self) -> Self {
+    ///
+    /// SNS refuses a text that needs surrogates in UTF-16, as most emoji do. Such a subject still stays text: policies select
+    /// it, and a dead letter is better than a message that they drop.
+    pub(crate) fn for_topic(mut self) -> Self {
         let is_unsafe = |character| matches!(character, '"' | '\\' | ..' ');
-        for (_, value) in &mut self.attributes {
-            if matches!(value, Value::Text(text) if text.contains(is_unsafe)) {
+        let needs_surrogates = |character: char| character.len_utf16() > 1;
+        for (name, value) in &mut self.attributes {
+            let Value::Text(text) = value else { continue };
+            if text.contains(is_unsafe) || (name != SUBJECT && text.contains(needs_surrogates)) {
                 *value = Value::Binary(value.bytes().into());
             }
         }

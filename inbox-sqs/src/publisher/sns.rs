@@ -25,7 +25,8 @@ use crate::repeat::BatchResult;
 /// [`unwrap_sns`](crate::Sqs::unwrap_sns).
 ///
 /// An attribute with a quote, a backslash, a tab or a line break has the type `Binary`, so no filter policy can select it. As a
-/// `String`, it would make any such policy drop the message.
+/// `String`, it would make any such policy drop the message. An id, key or header with a character above U+FFFF, such as an emoji,
+/// is `Binary` too, because SNS would refuse it. A subject with one stays a `String`, so its message becomes a dead letter.
 ///
 /// **SNS confirms a message even if no queue gets it**, for example without a subscription, or if the queue's policy refuses
 /// the topic. So subscribe before the first message, and give each subscription a dead-letter queue.
@@ -108,7 +109,7 @@ impl Destination for Topic {
     }
 
     fn encode(message: &Message) -> Encoded {
-        Encoded::new(message).safe_for_filters()
+        Encoded::new(message).for_topic()
     }
 
     async fn send(&self, entries: Vec<&Entry>, limit: Duration) -> BatchResult {

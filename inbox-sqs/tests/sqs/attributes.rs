@@ -1,7 +1,7 @@
 //! Attributes behind a filter policy, and those of SQS itself.
 
 use inbox_consumer::{IdSource, Publisher};
-use inbox_core::{Headers, Message};
+use inbox_core::{ErrorKind, Headers, Message};
 use inbox_sqs::{ID_HEADER, SnsPublisher, SqsPublisher, read_lambda_record};
 use serde_json::json;
 
@@ -34,6 +34,28 @@ async fn each_message_passes_a_filter_policy() {
     publish(&SnsPublisher::new(endpoint.sns(), ARN).unwrap(), &sent).await;
     assert_eq!(endpoint.state().messages.len(), sent.len());
     assert_unchanged(&fetch(&broker(&endpoint), sent.len()).await, &sent);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_emoji_in_a_header_key_or_id_passes_a_topic() {
+    let endpoint = Endpoint::default();
+    let sent = [
+        with_header("header", "Note", "thanks 🦀"),
+        with_header("key", Message::KEY_HEADER, "\u{10000}"),
+        with_header("packed", "a:b", "🦀"),
+        message("id 🦀", "250"),
+        message("payload", "🦀"),
+    ];
+    publish(&SnsPublisher::new(endpoint.sns(), ARN).unwrap(), &sent).await;
+    assert_unchanged(&fetch(&broker(&endpoint), sent.len()).await, &sent);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_subject_with_an_emoji_is_rejected_and_not_dropped_by_the_filter_policy() {
+    let (endpoint, mut sent) = (Endpoint::default(), message("a", "250"));
+    sent.subject = "reactions.🦀".into();
+    let results = SnsPublisher::new(endpoint.sns(), ARN).unwrap().publish(&[&sent]).await;
+    assert_eq!(results[0].as_ref().unwrap_err().kind(), ErrorKind::InvalidInput);
 }
 
 /// Version 0.1.4 sends the first form to both, and reads the bytes of either type.

@@ -10,7 +10,7 @@ use crate::endpoint::State;
 /// Answers `PublishBatch`. As SNS does, it also confirms the messages that the queue does not get.
 pub(crate) fn publish(request: &[u8], queue: &mut State) -> String {
     let form: HashMap<_, _> = form_urlencoded::parse(request).into_owned().collect();
-    let mut confirmed = String::new();
+    let (mut confirmed, mut failed) = (String::new(), String::new());
     for entry in 1..=10 {
         let field = |name: &str| {
             form.get(&format!("PublishBatchRequestEntries.member.{entry}.{name}"))
@@ -27,13 +27,23 @@ pub(crate) fn publish(request: &[u8], queue: &mut State) -> String {
             Some((part("Name")?.to_owned(), value))
         });
         let attributes: Map<_, _> = attributes.collect();
+        if attributes.values().any(has_surrogates) {
+            let error = "<Code>ParameterValueInvalid</Code><SenderFault>true</SenderFault>";
+            write!(failed, "<member><Id>{id}</Id>{error}</member>").unwrap();
+            continue;
+        }
         if is_delivered(&attributes) {
             queue.store(field("Message").unwrap(), attributes.into(), field("MessageGroupId"));
         }
         write!(confirmed, "<member><Id>{id}</Id></member>").unwrap();
     }
-    let result = format!("<PublishBatchResult><Successful>{confirmed}</Successful></PublishBatchResult>");
-    format!("<PublishBatchResponse>{result}</PublishBatchResponse>")
+    let result = format!("<Successful>{confirmed}</Successful><Failed>{failed}</Failed>");
+    format!("<PublishBatchResponse><PublishBatchResult>{result}</PublishBatchResult></PublishBatchResponse>")
+}
+
+fn has_surrogates(attribute: &Value) -> bool {
+    let text = attribute["StringValue"].as_str().unwrap_or_default();
+    text.encode_utf16().any(|unit| (0xd800..=0xdfff).contains(&unit))
 }
 
 fn is_delivered(attributes: &Map<String, Value>) -> bool {
