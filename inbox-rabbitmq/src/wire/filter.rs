@@ -56,6 +56,8 @@ pub(super) struct Filter {
     partial: Vec<u8>,
     /// The delivery whose content header comes next.
     delivery: Option<DeliveryTag>,
+    /// Whether the server has sent something else than a frame. Nobody then knows where a next one would begin.
+    is_other_protocol: bool,
 }
 
 impl Filter {
@@ -64,16 +66,22 @@ impl Filter {
             observed,
             partial: Vec::new(),
             delivery: None,
+            is_other_protocol: false,
         }
     }
 
     pub(super) fn pass(&mut self, input: &[u8], output: &mut VecDeque<u8>) {
+        if self.is_other_protocol {
+            output.extend(input);
+            return;
+        }
         let mut bytes = mem::take(&mut self.partial);
         bytes.extend_from_slice(input);
         let mut rest = &bytes[..];
         while let Some(&[kind, _, _, size @ ..]) = rest.first_chunk::<FRAME_START>() {
             if !matches!(kind, FRAME_METHOD | FRAME_HEADER | FRAME_BODY | FRAME_HEARTBEAT) {
-                // Another protocol. Its "size" means nothing, so do not wait for more.
+                // Its "size" means nothing, so do not wait for more.
+                self.is_other_protocol = true;
                 output.extend(mem::take(&mut rest));
                 break;
             }
@@ -81,6 +89,7 @@ impl Filter {
             let Some(frame) = rest.split_off(..length) else { break };
             let payload = &frame[FRAME_START..length - 1];
             let replacement = match kind {
+                _ if !frame.ends_with(&[FRAME_END]) => None,
                 FRAME_METHOD => self.method(payload),
                 FRAME_HEADER => self.content_header(payload, length),
                 _ => None,
@@ -156,6 +165,26 @@ mod tests {
         let method = frame(FRAME_METHOD, &[&BASIC_DELIVER, b"\x01c\0\0\0\0\0\0\0\x07\0\0", key]);
         let header = frame(FRAME_HEADER, &[b"\0\x3c\0\0\0\0\0\0\0\0\0\x01", properties]);
         [method, header, frame(FRAME_BODY, &[b"\xff"])].concat()
+    }
+
+    fn assert_unchanged(input: &[u8]) {
+        for size in 1..=input.len() {
+            let (mut filter, mut output) = (Filter::new(Arc::default()), VecDeque::new());
+            input.chunks(size).for_each(|chunk| filter.pass(chunk, &mut output));
+            assert_eq!(output, input, "in chunks of {size}");
+        }
+    }
+
+    #[test]
+    fn another_protocol_passes_whole() {
+        assert_unchanged(b"AMQP\0\0\x09\x01");
+    }
+
+    #[test]
+    fn frame_with_a_wrong_end_is_not_repaired() {
+        let bytes = delivery(b"\x01\xff", b"\x80\0\x01\xff").into_iter();
+        let broken: Vec<_> = bytes.map(|byte| if byte == FRAME_END { 0 } else { byte }).collect();
+        assert_unchanged(&broken);
     }
 
     #[test]
