@@ -26,7 +26,7 @@ pub(crate) fn body(request: &Request<Bytes>) -> Option<Vec<u8>> {
         (mime::MULTIPART, _, _) => multipart(body, format.get_param(mime::BOUNDARY)?.as_str()),
         (_, mime::JSON, _) | (_, _, Some(mime::JSON)) => json::canonical(body),
         // `curl -d` sends everything with this type.
-        (_, mime::WWW_FORM_URLENCODED, _) => json::canonical(body).or_else(|| Some(form(body))),
+        (_, mime::WWW_FORM_URLENCODED, _) => json::canonical(body).or_else(|| form_unlike_json(body)),
         _ => None,
     }
 }
@@ -42,15 +42,29 @@ pub(crate) fn form(text: &[u8]) -> Vec<u8> {
     fields.join(&b'&')
 }
 
+/// Returns `None` for a form such as `10,`, which could be the canonical form of JSON.
+fn form_unlike_json(body: &[u8]) -> Option<Vec<u8>> {
+    let form = form(body);
+    let resembles_json = match form[..] {
+        [b'{' | b'[' | b'"', .., b','] => true,
+        [.., b','] => !form.contains(&b'='),
+        _ => false,
+    };
+    (!resembles_json).then_some(form)
+}
+
 /// Leaves out the boundary, which clients choose at random. Each part keeps its position, headers and bytes.
 fn multipart(body: &[u8], boundary: &str) -> Option<Vec<u8>> {
     let delimiter = format!("\r\n--{boundary}");
     let finder = memmem::Finder::new(&delimiter);
     // The first boundary needs no line break before it.
-    let mut rest = match body.strip_prefix(delimiter.trim_start().as_bytes()) {
-        Some(rest) => rest,
-        None => &body[finder.find(body)? + delimiter.len()..],
-    };
+    let first = delimiter.trim_start().as_bytes();
+    let preamble = &body[..memmem::find(body, first)?];
+    // Parsers disagree on whether a part begins at a boundary in the middle of a line.
+    if !preamble.is_empty() && !preamble.ends_with(b"\r\n") {
+        return None;
+    }
+    let mut rest = &body[preamble.len() + first.len()..];
     let mut canonical = Vec::with_capacity(body.len());
     while let Some(end) = finder.find(rest) {
         push_with_length(&mut canonical, &rest[..end]);

@@ -43,6 +43,7 @@ async fn another_spelling_is_replayed() {
         (JSON, r#"{"ü":"😀/\n"}"#, r#"{"\u00fc":"\ud83d\ude00\/\u000a"}"#),
         ("Application/Merge-Patch+JSON; charset=utf-8", "[1e999]", "[ 1e999 ]"),
         (FORM, r#"{"a":1,"b":2}"#, r#"{"b":2, "a":1}"#),
+        (FORM, "a=1&b=2,", "b=2,&a=1"),
         (FORM, "a=1&b=2&a=3", "b=2&a=1&a=3"),
     ] {
         assert_same([(format, first), (format, second)], true).await;
@@ -65,6 +66,8 @@ async fn other_content_is_refused() {
         (JSON, r#"{"a":1,"a":2}"#, r#"{"a":2}"#),
         (JSON, r#"{"a":1,"a":2}"#, r#"{"a":2,"a":1}"#),
         (JSON, "{} 1", "{} 2"),
+        (FORM, "10", "10,"),
+        (FORM, r#"["a=1"]"#, r#"["a=1",],"#),
         (FORM, "a=1&a=2", "a=2&a=1"),
         (FORM, "a[][x]=1&a[][y]=2&a[][x]=3", "a[][x]=1&a[][x]=3&a[][y]=2"),
         ("application/octet-stream", "[1]", "[ 1]"),
@@ -101,6 +104,16 @@ async fn only_the_boundary_of_an_upload_may_change() {
         let mut changed = part.to_owned();
         changed.replace_range(position..=position, "\t");
         assert_same([first, (format, &upload("Other one", &changed))], false).await;
+    }
+}
+
+#[tokio::test]
+async fn first_part_of_an_upload_counts_whatever_precedes_it() {
+    let format = "multipart/form-data; boundary=b";
+    for start in ["\n", " ", "\u{feff}", "a note\r\n"] {
+        let [first, second] = [10, 90].map(|cents| format!("{start}--b\r\n\r\n{cents}\r\n--b--\r\n"));
+        assert_same([(format, &first), (format, &first)], true).await;
+        assert_same([(format, &first), (format, &second)], false).await;
     }
 }
 
