@@ -39,7 +39,7 @@ async fn handler_and_step_get_the_data_in_every_mode() {
     const DATA: &str = r#"{"id": "A-1", "cents": 12345678901234567890.10}"#;
     let json = event("paid", &format!(r#","data":{DATA}"#));
     let repeated = [STRUCTURED, ("ce_type", "paid"), ("ce_source", "/shop")];
-    let cases: [(&[_], Vec<u8>, &str); 12] = [
+    let cases: [(&[_], Vec<u8>, &str); 15] = [
         (&repeated[1..], DATA.into(), DATA),
         (&[], json.clone().into(), DATA),
         (&[STRUCTURED], json.clone().into(), DATA),
@@ -65,6 +65,13 @@ async fn handler_and_step_get_the_data_in_every_mode() {
             "\"a\"",
         ),
         (&[], event("paid", "").into(), ""),
+        (&[], event("paid", r#","data":null"#).into(), "null"),
+        (
+            &[],
+            event("paid", r#","datacontenttype":"text/plain","data":null"#).into(),
+            "",
+        ),
+        (&[], event("paid", r#","Source":"web","data":1"#).into(), "1"),
     ];
     for (headers, payload, data) in cases {
         let (route, step) = (Route::cloud_event("paid"), async |data: String| Result::Ok(data));
@@ -82,7 +89,7 @@ async fn handler_and_step_get_the_data_in_every_mode() {
 async fn event_that_cannot_be_read_is_not_ignored() {
     let routes = || Routes::new(()).on(Route::cloud_event("paid"), paid).ignore_unknown();
     let json = event("paid", r#","data":{"id":"A-1"}"#);
-    let cases: [(&[_], Vec<u8>, &str); 9] = [
+    let cases: [(&[_], Vec<u8>, &str); 10] = [
         (&[], format!("[{json}]").into(), "a batch of events"),
         (&[], utf_16(&json, u16::to_le_bytes), "UTF-16"),
         (&[], format!("\0\0\0\0\x07{json}").into(), "Confluent"),
@@ -96,6 +103,11 @@ async fn event_that_cannot_be_read_is_not_ignored() {
         ),
         (&[], event("paid", r#","data_base64":"?""#).into(), "not Base64"),
         (&[], event("paid", r#","data":1,"data_base64":"MQ==""#).into(), "both"),
+        (
+            &[],
+            event("paid", r#","datacontenttype":"text/plain","data":"a\ud83d""#).into(),
+            "surrogate",
+        ),
     ];
     for (headers, payload, cause) in cases {
         let read = outcome(routes(), headers, &payload).await;

@@ -22,6 +22,8 @@ async fn route_matches_exactly_its_field_and_value() {
         ("type", "paid", "\u{feff}{\"type\":\"paid\"}", true),
         ("type", "a/é", r#"{"\u0074ype":"a\/\u00e9"}"#, true),
         ("type", "paid", r#"{"n":1e999,"cut":"\ud83d","type":"paid"}"#, true),
+        ("type", "paid", r#"{"\ud83d":1,"type":"paid"}"#, true),
+        ("/data/type", "paid", r#"{"data":{"\ud83d":1,"type":"paid"}}"#, true),
         ("a.b/c", "paid", r#"{"a.b/c":"paid"}"#, true),
         ("/a~1b/1/~01", "paid", r#"{"a/b":[0,{"~1":"paid"}]}"#, true),
         ("/0", "paid", r#"["paid"]"#, true),

@@ -7,6 +7,7 @@ use inbox_core::{Inbox, Message, MessageId, PendingState, async_trait};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use crate::events::warnings;
 use crate::store::{Setup, handle};
 use crate::timers::MINUTE;
 
@@ -40,6 +41,19 @@ fn cloud_event_has_one_id_in_every_binding_and_mode() {
             id(&IdSource::cloud_events(), event),
             Ok(MessageId::from_parts(["/shop", "17"]).unwrap())
         );
+    }
+}
+
+#[tokio::test]
+async fn cloud_event_with_the_nil_uuid_keeps_its_id_and_warns() {
+    for (text, expected) in [
+        ("00000000-0000-0000-0000-000000000000", 1),
+        ("00000000-0000-0000-0000-000000000001", 0),
+    ] {
+        let event = message(&[("ce_source", "/shop"), ("ce_id", text)], "");
+        let released = MessageId::from_parts(["/shop", text]).unwrap();
+        let identify = async { assert_eq!(id(&IdSource::cloud_events(), event), Ok(released)) };
+        assert_eq!(warnings("nil UUID", identify).await.len(), expected);
     }
 }
 

@@ -100,7 +100,7 @@ impl<'m> CloudEvent<'m> {
         for name in CONTENT_TYPES {
             message.headers.remove(name);
         }
-        for name in envelope.0.keys() {
+        for name in envelope.names() {
             match envelope.attribute(name) {
                 Some(format) if name == "datacontenttype" => message.headers.push(CONTENT_TYPES[0], format),
                 Some(value) if values(&self.message.headers, name).next().is_none() => {
@@ -166,6 +166,14 @@ impl Envelope {
         serde_json::from_str(self.0.get(name)?.get()).ok()
     }
 
+    /// Leaves out a field such as `Source` beside `source`. As a header, it would pass for that attribute.
+    fn names(&self) -> impl Iterator<Item = &String> {
+        self.0.keys().filter(|name| {
+            let has_capitals = name.bytes().any(|byte| byte.is_ascii_uppercase());
+            !has_capitals || self.json(&name.to_ascii_lowercase()).is_none()
+        })
+    }
+
     /// Returns a field's JSON, unless it is null.
     fn json(&self, name: &str) -> Option<&str> {
         Some(self.0.get(name)?.get()).filter(|json| *json != "null")
@@ -202,7 +210,14 @@ impl Envelope {
             )),
             (None, Some(_)) => decode("data_base64"),
             (Some(_), None) if is_encoded => decode("data"),
-            (Some(json), None) if !is_json => Ok(self.text("data").unwrap_or_else(|| json.into()).into()),
+            (Some(json), None) if !is_json && json.starts_with('"') => {
+                self.text("data").map(Vec::from).ok_or_else(|| {
+                    invalid(
+                        "the field `data` of this CloudEvent has half a surrogate pair; correct the producer".into(),
+                    )
+                })
+            }
+            (None, None) if !is_json => Ok(Vec::new()),
             _ => Ok(self.0.get("data").map_or("", |json| json.get()).into()),
         }
     }

@@ -1,6 +1,7 @@
 //! Reads the id of a CloudEvent.
 
 use inbox_core::reading::{Envelope, unmarked};
+use inbox_core::uuid::Uuid;
 use inbox_core::{Message, MessageId, Result};
 
 use super::header::{NoId, header, invalid};
@@ -55,6 +56,14 @@ pub(super) fn read(message: &Message) -> Result<(MessageId, String), NoId> {
 }
 
 fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String), NoId> {
+    // Released versions have recorded this id. As a dead letter with another one, a redelivery could run a second time.
+    if Uuid::try_parse_ascii(id).is_ok_and(|uuid| uuid.is_nil()) {
+        tracing::warn!(
+            source = ?String::from_utf8_lossy(source),
+            "the id of this CloudEvent is the nil UUID, so all such events of its source but the first are skipped as \
+             duplicates; let the producer set a unique id"
+        );
+    }
     Ok((
         MessageId::from_parts([source, id]).map_err(NoId::Malformed)?,
         String::from_utf8_lossy(id).into_owned(),

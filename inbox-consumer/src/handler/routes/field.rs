@@ -4,12 +4,30 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use inbox_core::reading::{json_problem, unmarked};
+use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
+/// The name of a member. It is `None` if it has half a surrogate pair, which JSON allows, but no `String` can hold.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Name(Option<String>);
+
+impl From<String> for Name {
+    fn from(name: String) -> Self {
+        Self(Some(name))
+    }
+}
+
+impl<'j> Deserialize<'j> for Name {
+    fn deserialize<D: Deserializer<'j>>(json: D) -> Result<Self, D::Error> {
+        let quoted = <&RawValue>::deserialize(json)?;
+        Ok(Self(serde_json::from_str(quoted.get()).ok()))
+    }
+}
+
 /// The members of an object, or the elements of an array by their index. They are not parsed, so that a number of any size stays
-/// exact, and a strange value elsewhere does not hide the field.
+/// exact, and a strange name or value elsewhere does not hide the field.
 #[derive(Default)]
-pub(super) struct Members(BTreeMap<String, Box<RawValue>>);
+pub(super) struct Members(BTreeMap<Name, Box<RawValue>>);
 
 impl Members {
     /// A payload in another format has no members. Returns the problem of one that only begins like an object.
@@ -23,11 +41,11 @@ impl Members {
             return serde_json::from_slice(json).map(Self);
         }
         let elements: Vec<Box<RawValue>> = serde_json::from_slice(json).unwrap_or_default();
-        let indexes = (0_usize..).map(|index| index.to_string());
+        let indexes = (0_usize..).map(|index| Name::from(index.to_string()));
         Ok(Self(indexes.zip(elements).collect()))
     }
 
-    fn text_at(&self, path: &[String]) -> Option<String> {
+    fn text_at(&self, path: &[Name]) -> Option<String> {
         let (name, rest) = path.split_first()?;
         let json = self.0.get(name)?.get();
         if !rest.is_empty() {
@@ -45,7 +63,7 @@ impl Members {
 pub(super) struct Field {
     /// As the application has written it.
     pub(super) name: String,
-    path: Vec<String>,
+    path: Vec<Name>,
 }
 
 impl Field {
@@ -53,8 +71,8 @@ impl Field {
     pub(super) fn new(name: String) -> Self {
         let unescape = |part: &str| part.replace("~1", "/").replace("~0", "~");
         let path = match name.strip_prefix('/') {
-            Some(pointer) => pointer.split('/').map(unescape).collect(),
-            None => vec![name.clone()],
+            Some(pointer) => pointer.split('/').map(unescape).map(Name::from).collect(),
+            None => vec![name.clone().into()],
         };
         Self { name, path }
     }
