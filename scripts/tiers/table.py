@@ -190,6 +190,7 @@ PARTS: dict[str, list[Row]] = {
     "early": [
         Command(QUICK, "cargo fmt --all --check", load=COMPUTES),
         Command(QUICK, "cargo fmt --check --manifest-path examples/etcd-store/Cargo.toml", load=COMPUTES),
+        Command(QUICK, "cargo fmt --check --manifest-path tests/fuzz/Cargo.toml", load=COMPUTES),
         Command(QUICK, "rustfmt --check --edition 2024 tests/tls/applications/*.rs", load=COMPUTES),
         Command(QUICK, "python3 scripts/tiers/complete.py"),
         Command(QUICK, "scripts/import-cycles inbox-consumer/src"),
