@@ -13,6 +13,18 @@ pub(crate) const FORMER_REASON: &str = "it waits for the rate limit of its route
 /// do, because it includes its delay, and the time before an operator has retried it.
 pub(crate) const WAITS_FOR_ITS_TYPE: &str = "; it waits for a consumer that knows its type. Seconds so far: ";
 
+/// How the reasons of all messages begin that wait for a cap or a limit.
+pub(crate) const WAITS: &str = "it waits ";
+
+/// The reason of a message that waits in the store for the run that a rate limit has planned for it.
+pub(crate) const WAITS_FOR_ITS_TURN: &str = "it waits for its turn under a rate limit";
+
+/// The error of a message begins with this text from its first interruption to its next failure.
+pub(crate) const WAS_INTERRUPTED: &str = "an attempt was interrupted, perhaps by a crash. Before that: ";
+
+/// The error of a message that the store has taken over because of its many deliveries.
+pub(crate) const IS_SUSPECT: &str = "the broker has delivered it several times, so it may crash its process";
+
 /// How the origin of a named follow-up begins.
 pub(crate) const FOLLOW_UP_ORIGIN: &str = "follow-up of ";
 
@@ -74,6 +86,15 @@ mod tests {
             (
                 WAITS_FOR_ITS_TYPE,
                 "; it waits for a consumer that knows its type. Seconds so far: ",
+            ),
+            (WAITS_FOR_ITS_TURN, "it waits for its turn under a rate limit"),
+            (
+                WAS_INTERRUPTED,
+                "an attempt was interrupted, perhaps by a crash. Before that: ",
+            ),
+            (
+                IS_SUSPECT,
+                "the broker has delivered it several times, so it may crash its process",
             ),
             (FOLLOW_UP_ORIGIN, "follow-up of "),
             (&mails.scope(), r#"the route "mails.*""#),

@@ -119,6 +119,10 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         self.0.store().classify(error)
     }
 
+    fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
+        self.0.store().is_out_of_space(cause)
+    }
+
     fn longest_wait(&self) -> Duration {
         self.0.store().longest_wait()
     }

@@ -13,7 +13,18 @@ pub(crate) const DUPLICATE_KEY: i32 = 11_000;
 
 /// Returns the server's code of an error.
 pub(crate) fn code_of(error: &DriverError) -> Option<i32> {
-    match &*error.kind {
+    code_of_cause(&error.kind)
+}
+
+/// Accepts the driver's error from a handler, and the cause of one of ours.
+pub(crate) fn is_out_of_space(cause: &(dyn std::error::Error + 'static)) -> bool {
+    let of_handler = cause.downcast_ref().and_then(code_of);
+    let code = of_handler.or_else(|| cause.downcast_ref().and_then(code_of_cause));
+    code.map(Meaning::of_code) == Some(Meaning::OutOfSpace)
+}
+
+fn code_of_cause(cause: &Cause) -> Option<i32> {
+    match cause {
         Cause::Command(error) => Some(error.code),
         Cause::Write(WriteFailure::WriteError(error)) => Some(error.code),
         Cause::Write(WriteFailure::WriteConcernError(error)) => Some(error.code),
@@ -32,6 +43,7 @@ pub(crate) enum Meaning {
     /// The server no longer has the transaction.
     Aborted,
     NoAnswer,
+    OutOfSpace,
     Login,
     Privilege,
     TooLarge,
@@ -68,6 +80,8 @@ impl Meaning {
             6 | 7 | 64 | 89 | 91 | 133 | 134 | 189 | 9_001 | 10_058 | 10_107 | 11_600 | 11_602 | 13_435 | 13_436
             // The operation was interrupted, or ran out of time or cache.
             | 43 | 50 | 175 | 202 | 237 | 262 | 365 | 11_601 => Self::NoAnswer,
+            // OutOfDiskSpace
+            14_031 => Self::OutOfSpace,
             18 => Self::Login,
             13 => Self::Privilege,
             // The transaction or a document.
@@ -80,7 +94,7 @@ impl Meaning {
     pub(crate) const fn kind(self) -> ErrorKind {
         match self {
             Self::Conflict => ErrorKind::Conflict,
-            Self::Aborted | Self::NoAnswer => ErrorKind::Unavailable,
+            Self::Aborted | Self::NoAnswer | Self::OutOfSpace => ErrorKind::Unavailable,
             Self::Login | Self::Privilege => ErrorKind::Denied,
             Self::TooLarge | Self::Invalid => ErrorKind::InvalidInput,
             Self::Missing => ErrorKind::Schema,
@@ -99,6 +113,7 @@ impl Meaning {
                  ignores a failed write, or that takes longer than the server's transactionLifetimeLimitSeconds"
             }
             Self::NoAnswer => "check the hosts in the URL, and that a majority of each replica set is running",
+            Self::OutOfSpace => "free some space on the server's disk",
             Self::Login => "check the user, the password and `authSource` in the URL",
             Self::Privilege => {
                 "log in as a user with the role readWrite on this database; `inbox check` names what is missing"

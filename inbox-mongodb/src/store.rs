@@ -19,7 +19,7 @@ use mongodb::{Collection, Database};
 use parking_lot::Mutex;
 
 use crate::builder::DEFAULT_COLLECTION;
-use crate::error::{During, Meaning};
+use crate::error::{During, Meaning, is_out_of_space};
 use crate::record::{self, binary};
 use crate::{Builder, MongoTx};
 
@@ -183,6 +183,10 @@ impl Transactions for MongoInbox {
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         error.downcast_ref().map(|error| Meaning::of(error).kind())
+    }
+
+    fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
+        is_out_of_space(cause)
     }
 
     fn longest_wait(&self) -> Duration {

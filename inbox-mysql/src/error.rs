@@ -86,6 +86,14 @@ pub(crate) fn classify(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
     error.downcast_ref().map(kind_of)
 }
 
+/// The driver's error has the server's as its source.
+pub(crate) fn is_out_of_space(cause: &(dyn StdError + 'static)) -> bool {
+    let of_server = cause.downcast_ref::<Box<dyn DatabaseError>>();
+    let of_server = of_server.and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
+    // ER_DISK_FULL, ER_RECORD_FILE_FULL
+    of_server.is_some_and(|error| matches!(error.number(), 1021 | 1114))
+}
+
 fn kind_of_number(number: u16) -> ErrorKind {
     match number {
         // ER_LOCK_DEADLOCK (also a conflict with another node of Galera), ER_CHECKREAD (MariaDB: the row changed after

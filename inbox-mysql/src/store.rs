@@ -174,6 +174,10 @@ impl Transactions for MySqlInbox {
         error::classify(error)
     }
 
+    fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
+        error::is_out_of_space(cause)
+    }
+
     fn longest_wait(&self) -> Duration {
         Duration::from_secs(self.sessions.longest_wait)
     }

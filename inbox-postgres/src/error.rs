@@ -6,6 +6,8 @@ use inbox_core::{BoxError, EarlyEnd, Error, ErrorKind};
 
 use crate::driver::{Cause, Connection};
 
+pub(crate) const DISK_FULL: &str = "53100";
+
 /// Returns the kind of a driver error from any statement, including those of handlers. Returns `None` for other errors.
 pub(crate) fn kind_of<C: Connection>(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
     Some(match C::cause(error)? {

@@ -235,6 +235,10 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         error::kind_of::<P::Connection>(error)
     }
 
+    fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
+        error::code_of::<P::Connection>(cause).is_some_and(|code| code == error::DISK_FULL)
+    }
+
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         self.delete_finished(group, leases).await
     }

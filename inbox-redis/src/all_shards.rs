@@ -227,6 +227,10 @@ impl Transactions for Shards {
         self.stores()[0].classify(error)
     }
 
+    fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
+        self.stores()[0].is_out_of_space(cause)
+    }
+
     fn longest_wait(&self) -> Duration {
         self.stores()[0].longest_wait()
     }

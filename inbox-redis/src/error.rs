@@ -44,6 +44,11 @@ pub(crate) fn kind_of(error: &RedisError) -> ErrorKind {
     }
 }
 
+/// Redis answers `MISCONF` if it cannot write to its disk.
+pub(crate) fn is_out_of_space(error: &RedisError) -> bool {
+    matches!(error.code(), Some("OOM" | "MISCONF"))
+}
+
 /// Returns whether the code of an error does not tell its cause. It may come from a proxy, or concern one command.
 pub(crate) fn is_unknown(error: &RedisError) -> bool {
     kind_of(error) == ErrorKind::Store && !matches!(error.code(), Some("NOSCRIPT" | "EXECABORT"))

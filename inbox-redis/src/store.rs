@@ -122,6 +122,10 @@ impl Transactions for RedisInbox {
         error.downcast_ref().map(error::kind_of)
     }
 
+    fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
+        cause.downcast_ref().is_some_and(error::is_out_of_space)
+    }
+
     fn longest_wait(&self) -> Duration {
         let for_replicas = self.shared.wait_for.map_or(Duration::ZERO, WaitFor::within);
         self.shared

@@ -20,6 +20,12 @@ pub(crate) fn kind_of_cause(cause: &(dyn StdError + 'static)) -> Option<ErrorKin
     cause.downcast_ref().map(kind_of).or_else(of_source)
 }
 
+/// The driver's error has this one as its source.
+pub(crate) fn is_out_of_space(cause: &(dyn StdError + 'static)) -> bool {
+    let failure = cause.downcast_ref::<ffi::Error>();
+    failure.is_some_and(|failure| failure.code == ErrorCode::DiskFull)
+}
+
 const fn kind_of_failure(failure: ffi::Error) -> ErrorKind {
     match failure.code {
         ErrorCode::DatabaseBusy if failure.extended_code == ffi::SQLITE_BUSY_SNAPSHOT => ErrorKind::Conflict,

@@ -176,6 +176,10 @@ impl Transactions for SqliteInbox {
         error::kind_of_cause(error)
     }
 
+    fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
+        error::is_out_of_space(cause)
+    }
+
     fn longest_wait(&self) -> Duration {
         self.busy_timeout
     }

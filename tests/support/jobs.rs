@@ -15,10 +15,12 @@ pub(crate) async fn check<S: Transactions + Pending + Upkeep>(name: &str, store:
     let inbox = Inbox::new(store, "any").unwrap();
     inbox.setup().await.unwrap();
     let flood = std::env::var("INBOX_TEST_FLOOD").map_or(1_000, |text| text.parse().unwrap());
-    for keys in [3, 4] {
-        let group = inbox.for_group(format!("tenants-{keys}")).unwrap();
-        let overtakers = overtakers(&group, flood, keys).await;
-        println!("{name}: {overtakers} of {flood} messages under {keys} keys ran before another tenant's");
+    for (keys, has_step) in [(3, false), (4, false), (4, true)] {
+        let group = inbox.for_group(format!("tenants-{keys}-{has_step}")).unwrap();
+        let overtakers = overtakers(&group, flood, keys, has_step).await;
+        println!(
+            "{name}: {overtakers} of {flood} messages under {keys} keys ran before another tenant's (step: {has_step})"
+        );
         assert!(overtakers <= 200);
     }
     requests_without_a_pause(&inbox.for_group("requests").unwrap()).await;
@@ -47,7 +49,7 @@ async fn until(is_done: impl Fn() -> bool) {
 }
 
 /// Returns how many messages of a flood run before the one that another tenant has enqueued after them.
-async fn overtakers<S: Transactions + Pending>(inbox: &Inbox<S>, flood: usize, keys: usize) -> usize {
+async fn overtakers<S: Transactions + Pending>(inbox: &Inbox<S>, flood: usize, keys: usize, has_step: bool) -> usize {
     type Tenants = Arc<Mutex<Vec<String>>>;
     async fn note<Tx>(_: &mut Tx, tenant: String, tenants: &Tenants) -> Result<(), BoxError> {
         tenants.lock().unwrap().push(tenant);
@@ -69,7 +71,12 @@ async fn overtakers<S: Transactions + Pending>(inbox: &Inbox<S>, flood: usize, k
     }
     let tenants = Tenants::default();
     let position = || tenants.lock().unwrap().iter().position(|tenant| tenant == "small");
-    let routes = Routes::new(Arc::clone(&tenants)).on("work", note);
+    let routes = Routes::new(Arc::clone(&tenants));
+    let routes = if has_step {
+        routes.on_prepared("work", async |tenant: String| Ok::<_, BoxError>(tenant), note)
+    } else {
+        routes.on("work", note)
+    };
     beside(inbox, routes, until(|| position().is_some())).await;
     position().unwrap()
 }

@@ -11,6 +11,7 @@ mod billing;
     feature = "redis"
 ))]
 mod brokers;
+mod full_disk;
 #[cfg(feature = "nats")]
 mod jetstream;
 mod jobs;

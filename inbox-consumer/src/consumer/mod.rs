@@ -182,8 +182,9 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Makes a message a dead letter after this many failed attempts. The default is 10.
     ///
-    /// If a message crashes its process, its first two deliveries may not count. The attempt that finds the last crash
-    /// counts, although it does not run the handler.
+    /// If a message crashes its process, its first two deliveries may not count. Unless its step is leased, it runs alone before
+    /// a crash can make it a dead letter, even if that takes further attempts. The attempt that finds the last crash counts,
+    /// although it does not run the handler.
     pub fn attempts(mut self, attempts: u32) -> Self {
         let attempts = NonZeroU32::new(attempts).unwrap_or(NonZeroU32::MIN);
         self.options.retry = self.options.retry.with_attempts(attempts);

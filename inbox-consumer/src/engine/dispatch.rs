@@ -10,6 +10,7 @@ use inbox_core::{Error, Result};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use crate::engine::job::{Job, Place};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Batch, Scheduler};
@@ -110,7 +111,9 @@ impl<'p> Dispatcher<'p> {
         let is_paused = activity == Status::Paused;
         self.scheduler.hold_deliveries(is_paused);
         while let Some(batch) = self.scheduler.next_batch(now) {
-            if is_paused {
+            // Its step has had its last attempt.
+            let must_finish = |job: &Job| job.place == Place::Store && job.has_step_result();
+            if is_paused && !batch.jobs.iter().any(must_finish) {
                 self.store.give_back(batch, &mut self.scheduler);
             } else {
                 start(batch);

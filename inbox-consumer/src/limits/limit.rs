@@ -36,7 +36,7 @@ pub(super) const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 pub(super) enum Waited {
     /// It has not waited yet.
     NotYet,
-    /// It has waited in this process.
+    /// It has waited for its turn already, usually in this process.
     Here,
     /// It has waited in the store.
     InTheBacklog,

@@ -17,14 +17,14 @@ use tokio::time::Instant;
 
 pub(crate) use self::background::LimitTasks;
 use self::limit::{LONGEST_FALLBACK_OF_A_HOLD, Limit, Wait, Waited};
-use crate::engine::job::Job;
 use crate::engine::job::decision::{Again, Decision};
+use crate::engine::job::{Job, Place};
 use crate::engine::options::policy::Policy;
 use crate::engine::options::{Options, StepMode, TimeSource};
 use crate::engine::parts::limiter::Limiter;
 use crate::engine::store::AnyInbox;
 use crate::group::home::Home;
-use crate::stored_texts::{CONSUMER_SCOPE, FORMER_REASON};
+use crate::stored_texts::{CONSUMER_SCOPE, FORMER_REASON, WAITS, WAITS_FOR_ITS_TURN};
 
 pub(crate) struct Limits {
     home: Arc<Home>,
@@ -76,6 +76,30 @@ impl Limits {
         self.of_routes.get(policy?.limit?)
     }
 
+    /// Uses up a run of a limit, or says how the message waits so that others can pass.
+    async fn ask_route(&self, limit: &Limit, job: &Job) -> Option<Decision> {
+        let wait = match self.home.shards[0].store().pending() {
+            Some(_) => limit.ask(self.inbox(), waited(limit, job)).await?,
+            None => Wait::Here(limit.ask_here(self.inbox()).await?),
+        };
+        Some(match wait {
+            Wait::Here(turn) if job.waits_in() == Place::Store => {
+                Decision::Later(WAITS_FOR_ITS_TURN.into(), until(turn))
+            }
+            Wait::Here(turn) => Decision::Again(Again::RateLimited(turn)),
+            Wait::InTheStore(fallback_delay) => Decision::Defer(limit.reason.clone(), fallback_delay),
+        })
+    }
+
+    /// The same for the consumer's limit, which no message can pass.
+    async fn ask_consumer(&self, limit: &Limit, job: &Job) -> Option<Decision> {
+        if job.waits_in() == Place::Store {
+            return self.ask_route(limit, job).await;
+        }
+        let turn = limit.ask_here(self.inbox()).await?;
+        Some(Decision::Again(Again::After(until(turn))))
+    }
+
     /// Returns the shard that has the rows, once that is known.
     fn inbox(&self) -> Option<&AnyInbox> {
         self.home.known().map(|position| &self.home.shards[position])
@@ -88,32 +112,15 @@ impl Limiter for Limits {
         let has_used_its_run = |policy: &Policy| policy.has_step && job.prepared.is_some();
         let of_route = self.of_route(job.policy.as_deref().filter(|policy| !has_used_its_run(policy)));
         if let Some(limit) = of_route {
-            let waited = if job.pending.error == limit.reason || job.pending.error == FORMER_REASON {
-                Waited::InTheBacklog
-            } else if job.is_rate_limited {
-                Waited::Here
-            } else {
-                Waited::NotYet
-            };
-            let wait = match self.home.shards[0].store().pending() {
-                Some(_) => limit.ask(self.inbox(), waited).await,
-                None => limit.ask_here(self.inbox()).await.map(Wait::Here),
-            };
-            match wait {
-                Some(Wait::Here(time)) => return Some(Decision::Again(Again::RateLimited(time))),
-                Some(Wait::InTheStore(fallback_delay)) => {
-                    return Some(Decision::Defer(limit.reason.clone(), fallback_delay));
-                }
-                None => {}
+            if let Some(decision) = self.ask_route(limit, job).await {
+                return Some(decision);
             }
         }
-        let turn = self.of_consumer.as_ref()?.ask_here(self.inbox()).await?;
+        let decision = self.ask_consumer(self.of_consumer.as_ref()?, job).await?;
         if let Some(unused) = of_route {
             unused.give_back().await;
         }
-        Some(Decision::Again(Again::After(
-            turn.saturating_duration_since(Instant::now()),
-        )))
+        Some(decision)
     }
 
     async fn give_back(&self, policy: Option<&Policy>) {
@@ -130,5 +137,26 @@ impl Limiter for Limits {
         let limit = self.of_route(policy).or(self.of_consumer.as_ref())?;
         limit.hold(self.inbox()?, delay, why).await;
         Some((limit.reason.clone(), delay.min(LONGEST_FALLBACK_OF_A_HOLD)))
+    }
+}
+
+fn until(time: Instant) -> Duration {
+    time.saturating_duration_since(Instant::now())
+}
+
+fn waited(limit: &Limit, job: &Job) -> Waited {
+    let reason = job.pending.error.as_str();
+    let has_waited = match job.place {
+        Place::Any => job.has_awaited_its_turn(),
+        Place::Process => true,
+        // Otherwise, it would move between the backlogs of its cap and its limits.
+        Place::Store => reason.starts_with(WAITS),
+    };
+    if reason == limit.reason || reason == FORMER_REASON {
+        Waited::InTheBacklog
+    } else if has_waited {
+        Waited::Here
+    } else {
+        Waited::NotYet
     }
 }

@@ -116,6 +116,7 @@ impl Sender {
         let mut finished = Finished::new(reservation, started.elapsed());
         finished.unsettled = sending.unsettled;
         let mut worked = Worked {
+            postponed: Vec::new(),
             finished,
             due_times: sending.outcomes.settle(&self.parts, &self.destinations).await?,
             rest: None,

@@ -104,3 +104,30 @@ async fn second_group_runs_urgent_work_beside_a_backlog() {
     tokio::join!(work_off(&inbox), work_off(&urgent));
     assert!(overtakers(&inbox) <= 4, "{}", overtakers(&inbox));
 }
+
+#[tokio::test(start_paused = true)]
+async fn keys_of_a_flood_take_turns_although_they_have_a_step() {
+    async fn step(message: Message) -> Result<Message, BoxError> {
+        sleep(WORK / 10).await;
+        Ok(message)
+    }
+    for keys in [3, 4, 6] {
+        let inbox = billing();
+        let large = |number| {
+            message("work", &format!("{} {number:03}", number % keys)).ordering_key(key("large", number, keys))
+        };
+        enqueue(&inbox, (0..400).map(large).chain([message("work", "small")])).await;
+        let run = Consumer::from_store(inbox.clone())
+            .concurrency(4)
+            .until(sleep(20 * SECOND));
+        let counts = run.run_parallel(Routes::new(()).on_prepared("work", step, work)).await;
+        assert_eq!(counts.unwrap().processed, 401);
+        assert!(overtakers(&inbox) <= 200, "{keys} keys: {}", overtakers(&inbox));
+        assert!(
+            effects(&inbox)
+                .iter()
+                .filter(|effect| effect.starts_with("0 "))
+                .is_sorted()
+        );
+    }
+}

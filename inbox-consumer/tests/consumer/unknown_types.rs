@@ -1,12 +1,18 @@
 //! A rolling deployment that adds a type of message.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
-use inbox_consumer::{Consumer, Routes, TestKit};
+use inbox_consumer::{Consumer, Routes, Schedule, TestKit};
+use inbox_core::store::internal::Hooked;
 use inbox_core::{BoxError, Inbox, MemoryInbox, MessageId, NewMessage, Transactions};
-use tokio::time::sleep;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
+use crate::events::warnings;
+use crate::floods::Requests;
 use crate::store::{Setup, Tx};
+use crate::timers::{SECOND, billing};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -95,4 +101,59 @@ async fn test_kit_does_not_wait_for_another_replica() {
     enqueue(&inbox, [message("new")]).await;
     let delivered = TestKit::new(&inbox, old_routes(true)).deliver([]).await.unwrap();
     assert_eq!((delivered.dead_letters.len(), delivered.skipped), (1, Duration::ZERO));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_of_five_consumers_gets_its_messages_and_runs_within_a_few_polls() {
+    type Starts = Arc<Mutex<Vec<Instant>>>;
+    async fn start(_: &mut Tx, (): (), starts: &Starts) -> Result<(), BoxError> {
+        starts.lock().push(Instant::now());
+        Ok(())
+    }
+    async fn run(tx: &mut Tx, _: SystemTime, starts: &Starts) -> Result<(), BoxError> {
+        start(tx, (), starts).await
+    }
+    for is_schedule in [false, true] {
+        // All share their wake-ups, as on a store that can notify.
+        let (store, hook) = (billing().store().clone(), Requests::default());
+        let (inbox, starts) = (
+            Inbox::new(Hooked { store, hook }, "billing").unwrap(),
+            Starts::default(),
+        );
+        let consumer = || Consumer::from_store(inbox.clone()).until(sleep(105 * SECOND));
+        for _ in 0..4 {
+            tokio::spawn(consumer().run_parallel(old_routes(false)));
+        }
+        let mut routes = Routes::new(Arc::clone(&starts)).on("new", start);
+        if is_schedule {
+            routes = routes.schedule(Schedule::every("tick", 5 * SECOND).unwrap(), run);
+        } else {
+            let new = |number: u32| {
+                NewMessage::new(number.to_string(), "")
+                    .unwrap()
+                    .subject("new")
+                    .delay(5 * number * SECOND)
+            };
+            enqueue(&inbox, (1..=20).map(new).collect::<Vec<_>>()).await;
+        }
+        consumer().run_parallel(routes).await.unwrap();
+        let starts = starts.lock();
+        let gaps: Vec<_> = starts.windows(2).map(|pair| pair[1] - pair[0]).collect();
+        assert!(
+            starts.len() >= 20 && gaps.iter().all(|gap| *gap < 8 * SECOND),
+            "{gaps:?}"
+        );
+        println!("{gaps:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_that_nobody_knows_is_named_while_it_waits() {
+    let inbox = billing();
+    enqueue(&inbox, [message("new")]).await;
+    let run = Consumer::from_store(inbox)
+        .until(sleep(4 * MINUTE))
+        .run_parallel(old_routes(false));
+    let warnings = warnings("knows its type", async { assert_eq!(run.await.unwrap().dead, 0) }).await;
+    assert!((2..=3).contains(&warnings.len()), "{warnings:?}");
 }

@@ -306,6 +306,15 @@ pub trait Transactions: InboxStore {
         None
     }
 
+    /// Returns whether one cause of an error says that the database has no space left. A consumer then counts no attempt, even
+    /// if the inbox's own tables can still be written.
+    ///
+    /// The default implementation recognizes [`std::io::ErrorKind::StorageFull`].
+    fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
+        let kind = cause.downcast_ref().map(std::io::Error::kind);
+        kind == Some(std::io::ErrorKind::StorageFull)
+    }
+
     /// Returns how long [`begin`](Self::begin) and claims can wait, for example for a lock. The default is 5 seconds.
     ///
     /// If a call takes ten seconds longer, [`Inbox`](crate::Inbox) assumes that the connection is lost, and runs the

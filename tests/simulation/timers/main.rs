@@ -2,9 +2,12 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod database;
+#[path = "../../support/events.rs"]
+mod events;
 mod history;
 mod laws;
 mod process;
+mod progress;
 mod requests;
 mod world;
 
@@ -49,6 +52,12 @@ fn no_history_breaks_a_law_of_time() {
 #[test]
 fn no_history_breaks_a_law_of_requests() {
     search(|seed| run(seed, requests::run), &["one run at a time"]);
+}
+
+#[test]
+fn no_history_breaks_a_law_of_progress() {
+    let demands = ["a pass", "a pass after a kill", "an end", "a single begin"];
+    search(|seed| run(seed, progress::run), &demands);
 }
 
 /// Runs the seeds. Fails if one breaks a law, or if none has demanded one of the `kinds`.

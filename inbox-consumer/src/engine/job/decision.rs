@@ -17,6 +17,11 @@ const IN_FLIGHT_DELAY: Duration = Duration::from_secs(1);
 /// How long a message waits if the store refuses its transaction.
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
 
+/// How long a message waits for free space. It may fill the disk by itself, so that is also many times as long as it has run.
+const SPACE_DELAY: Duration = Duration::from_secs(5);
+const SPACE_DELAY_PER_RUN: u32 = 10;
+const LONGEST_SPACE_DELAY: Duration = Duration::from_secs(60);
+
 /// How the transaction of a batch ended.
 #[derive(Debug)]
 pub(crate) enum Ending {
@@ -36,6 +41,8 @@ pub(crate) enum Ending {
     Outage(Error),
     /// The store refused one of the inbox's own requests, for example for lack of a privilege.
     Refused(Error),
+    /// The store has no space for what the transaction writes.
+    Full(Error),
 }
 
 /// What a decision depends on, besides the job.
@@ -84,6 +91,10 @@ pub(crate) enum Decision {
     Postpone(Error, Duration),
     /// It waits in the store for this reason, until there is room, or else for this fallback delay. That is no attempt.
     Defer(String, Duration),
+    /// It waits in the store for this reason, and for just this time. That is no attempt.
+    Later(String, Duration),
+    /// It waits this long for free space in the store. That is no attempt.
+    AwaitSpace(Error, Duration),
     /// It waits in the store for an earlier message with its ordering key.
     Queue,
     /// The attempt failed, and the message becomes a dead letter.
@@ -118,12 +129,14 @@ pub(crate) enum Again {
     After(Duration),
     /// At this time, when the rate limit of its route may allow it. Other messages pass it meanwhile.
     RateLimited(Instant),
+    /// After this time, when the store may have free space. Other messages pass it meanwhile.
+    OutOfSpace(Duration),
     /// After a pause, and in a batch of at most this many messages, in case only one of them is refused.
     AfterRefusal(Duration, usize),
 }
 
 pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
-    use Ending::{Busy, Committed, Conflict, Failed, Locked, Outage, Refused, Stopped};
+    use Ending::{Busy, Committed, Conflict, Failed, Full, Locked, Outage, Refused, Stopped};
 
     match (&job.progress, &context.ending) {
         (Progress::Handled, Committed) => Decision::Done(Done::Processed),
@@ -134,9 +147,14 @@ pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
         (Progress::Stranded(error), _) => Decision::Rescue(error.clone()),
         (Progress::Mismatch(error), _) => Decision::Dead(error.clone()),
 
+        (Progress::Failed(error), Full(_)) if error.may_have_effects() => Decision::Dead(error.clone()),
+        (_, Full(_) | Busy(_)) if context.size > 1 => split(context),
+        (_, Full(error)) => {
+            let delay = context.took.saturating_mul(SPACE_DELAY_PER_RUN);
+            Decision::AwaitSpace(error.clone(), delay.clamp(SPACE_DELAY, LONGEST_SPACE_DELAY))
+        }
         (_, Refused(_)) => Decision::Again(Again::AfterRefusal(REFUSAL_DELAY, context.size.div_ceil(2))),
         // The message stays here, because a broker counts each return, and may give up on it.
-        (_, Busy(_)) if context.size > 1 => split(context),
         (_, Busy(_)) => Decision::Again(Again::Aside(context.took)),
         (progress, Conflict(error)) if Some(Suspicion::of(progress)) == context.suspicion => {
             conflict(job, error, context)
@@ -238,10 +256,11 @@ mod tests {
             Decision::Again(Again::AfterConflict(size)) => format!("conflict-{size}"),
             Decision::Again(Again::Aside(_)) => "aside".into(),
             Decision::Again(Again::AfterInterruption) => "interrupted".into(),
-            Decision::Again(Again::After(_) | Again::RateLimited(_)) => "later".into(),
+            Decision::Again(Again::After(_) | Again::RateLimited(_) | Again::OutOfSpace(_)) => "later".into(),
             Decision::Again(Again::AfterRefusal(_, size)) => format!("later-{size}"),
             Decision::Retry(..) => "retry".into(),
-            Decision::Postpone(..) | Decision::Defer(..) | Decision::Queue => "postpone".into(),
+            Decision::Postpone(..) | Decision::Defer(..) | Decision::Later(..) | Decision::Queue => "postpone".into(),
+            Decision::AwaitSpace(..) => "space".into(),
             Decision::Dead(_) => "dead".into(),
             Decision::Return(_) => "nack".into(),
             Decision::NotStored(_) => "not-stored".into(),
@@ -342,6 +361,17 @@ mod tests {
         assert_eq!(alone(Progress::Untouched, Ending::Busy(error()), |_| {}), "aside");
         assert_eq!(
             alone(failed(error()), Ending::Stopped, |job| job.pending.message.attempt = 10),
+            "dead"
+        );
+        assert_eq!(
+            alone(failed(error()), Ending::Full(error()), |job| job
+                .pending
+                .message
+                .attempt = 10),
+            "space"
+        );
+        assert_eq!(
+            alone(failed(error().with_possible_effects()), Ending::Full(error()), |_| {}),
             "dead"
         );
         assert_eq!(alone(failed(Error::poison("test")), Ending::Stopped, |_| {}), "dead");

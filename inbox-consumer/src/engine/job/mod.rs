@@ -16,6 +16,7 @@ use crate::broker::aliases::Aliases;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::options::policy::Policy;
 use crate::engine::outage::Outage;
+use crate::stored_texts::WAITS_FOR_ITS_TURN;
 
 /// A message that the consumer works on.
 ///
@@ -37,8 +38,10 @@ pub(crate) struct JobState {
     pub(crate) batch_limit: BatchLimit,
     /// The job, and later ones with its ordering key, wait until this time.
     pub(crate) not_before: Option<Instant>,
-    /// Whether it waits until then for the rate limit of its route.
-    pub(crate) is_rate_limited: bool,
+    /// What it waits for until then, if other messages should pass it.
+    pub(crate) awaits: Option<Awaited>,
+    /// Where it waits for a cap or a limit before its step has run.
+    pub(crate) place: Place,
     /// Whether it was delayed because its route is at its cap. If the route is still full afterwards, it goes to the backlog.
     pub(crate) waits_for_cap: bool,
     /// `None` if its route is like the consumer.
@@ -60,6 +63,26 @@ pub(crate) struct JobState {
 /// The result of a message's step, if it has one.
 #[derive(Debug, Default)]
 pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
+
+/// What a delayed job waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Awaited {
+    /// Its turn under the rate limit of its route.
+    Turn,
+    /// Free space in the store.
+    Space,
+}
+
+/// Where a message waits for a cap or a limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Place {
+    /// In the process for a short time, and otherwise in the store.
+    Any,
+    /// The store would forget the result of its step, or that it was interrupted.
+    Process,
+    /// It has its last attempt under a lease, which a crash would use up.
+    Store,
+}
 
 /// Where a message is from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -171,7 +194,8 @@ impl JobState {
             task: Task::Handle,
             batch_limit: BatchLimit::AtMost(batch),
             not_before: None,
-            is_rate_limited: false,
+            awaits: None,
+            place: Place::Any,
             waits_for_cap: false,
             policy: None,
             prepared: None,
@@ -202,6 +226,31 @@ impl JobState {
     pub(crate) fn timeout(&self, usual: Duration) -> Duration {
         let own = self.policy.as_ref().and_then(|policy| policy.overrides.handler_timeout);
         own.unwrap_or(usual)
+    }
+
+    pub(crate) const fn has_step_result(&self) -> bool {
+        matches!(self.prepared, Some(Stepped(Some(_))))
+    }
+
+    pub(crate) const fn waits_in(&self) -> Place {
+        if self.prepared.is_some() {
+            Place::Process
+        } else {
+            self.place
+        }
+    }
+
+    /// Returns whether a rate limit has let it wait for a run that it had planned for it.
+    pub(crate) fn has_awaited_its_turn(&self) -> bool {
+        self.awaits == Some(Awaited::Turn) || self.pending.error == WAITS_FOR_ITS_TURN
+    }
+
+    /// Lets nothing else run beside it, and says so, because all other messages wait.
+    pub(crate) fn isolate(&mut self) {
+        if self.batch_limit != BatchLimit::Alone {
+            tracing::warn!(parent: &self.span, "the message runs alone, because it may cause crashes; all others wait for it");
+        }
+        self.batch_limit = BatchLimit::Alone;
     }
 
     /// Returns the cap whose permit it needs for its task.

@@ -26,6 +26,8 @@ pub(crate) struct Policies {
     pub(crate) limits: Vec<(String, Rate)>,
     pub(crate) caps: Vec<Cap>,
     pub(crate) longest_timeout: Option<Duration>,
+    /// Whether a route has only one attempt.
+    pub(crate) has_single_attempts: bool,
 }
 
 #[derive(Debug)]
@@ -41,7 +43,7 @@ pub(crate) struct Options {
     /// Shortens the pauses after failed attempts, also those that a handler names.
     pub(crate) longest_retry_delay: Duration,
     pub(crate) patience: Patience,
-    /// Whether a message that was interrupted may have crashed the process. It then runs alone, and uses up its attempts.
+    /// Whether a message that was interrupted may have crashed the process, so that it uses up its attempts.
     pub(crate) blames_crashes: bool,
     /// Whether a dead letter holds back the later messages with its ordering key.
     pub(crate) blocks_keys: bool,
@@ -171,6 +173,11 @@ impl Options {
 
     pub(crate) const fn is_leased(&self) -> bool {
         matches!(self.step, StepMode::Leased)
+    }
+
+    /// Returns whether a crash can make a dead letter of a message that was taken for the first time.
+    pub(crate) const fn has_single_leases(&self) -> bool {
+        self.is_leased() && (self.retry.attempts() == 1 || self.policies.has_single_attempts)
     }
 
     /// Returns how many messages from the broker may wait for a worker.

@@ -5,6 +5,7 @@
 //! requests stays down.
 
 mod broker;
+mod space;
 mod store;
 
 use std::sync::Arc;
@@ -84,10 +85,10 @@ async fn with_alarm<F: Future + Unpin>(
 
 /// Lets a warning through at most once per interval.
 #[derive(Default)]
-struct LogInterval(Mutex<Option<Instant>>);
+pub(crate) struct LogInterval(Mutex<Option<Instant>>);
 
 impl LogInterval {
-    fn allows(&self, interval: Duration) -> bool {
+    pub(crate) fn allows(&self, interval: Duration) -> bool {
         let mut last = self.0.lock();
         let is_due = last.is_none_or(|last| last.elapsed() >= interval);
         if is_due {

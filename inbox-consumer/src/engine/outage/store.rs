@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use super::space::Space;
 use super::{LogInterval, OVERDUE, Outage, Outages, ends_run, with_alarm};
 use crate::engine::store::{AnyInbox, with_store_timeout};
 
@@ -35,6 +36,7 @@ pub(crate) struct StoreHealth {
     of_requests: Outages,
     /// Of messages, which are not repeated during a pause.
     of_messages: Outages,
+    pub(crate) space: Space,
     warnings: LogInterval,
     /// Separate, so that they do not hide the error that follows.
     silence_warnings: LogInterval,
@@ -50,6 +52,7 @@ impl StoreHealth {
             answered_at: Mutex::new(Instant::now()),
             of_requests: Outages::default(),
             of_messages: Outages::default(),
+            space: Space::default(),
             warnings: LogInterval::default(),
             silence_warnings: LogInterval::default(),
             shutdown,
@@ -73,7 +76,8 @@ impl StoreHealth {
 
     /// Returns whether it is unavailable or silent, or answers some requests but refuses others.
     pub(crate) fn is_down(&self, is_paused: bool) -> bool {
-        !self.is_available() || self.of_requests.any() || (!is_paused && self.of_messages.any())
+        let refuses_messages = self.space.is_exhausted() || self.of_messages.any();
+        !self.is_available() || self.of_requests.any() || (!is_paused && refuses_messages)
     }
 
     pub(crate) fn ends_run(&self, error: &Error) -> bool {

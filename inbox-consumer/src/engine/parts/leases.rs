@@ -25,6 +25,7 @@ pub(crate) struct Leases {
 struct Held {
     lease: Lease,
     ends: Instant,
+    is_spent: bool,
 }
 
 impl Leases {
@@ -41,9 +42,21 @@ impl Leases {
     pub(crate) fn hold(&self, leases: impl Iterator<Item = Lease>) {
         let (ends, mut held) = (Instant::now() + self.duration, self.held.lock());
         for lease in leases {
-            if held.insert(lease.id, Held { lease, ends }).is_some() {
+            let new = Held {
+                lease,
+                ends,
+                is_spent: false,
+            };
+            if held.insert(lease.id, new).is_some() {
                 self.changed.notify_waiters();
             }
+        }
+    }
+
+    /// Notes that the only attempt of a leased step begins. A release would let that step begin again, so the lease expires instead.
+    pub(crate) fn spend(&self, lease: Lease) {
+        if let Some(held) = self.held.lock().get_mut(&lease.id) {
+            held.is_spent = true;
         }
     }
 
@@ -86,6 +99,7 @@ impl Leases {
         .await;
         let leases: Vec<Lease> = mem::take(&mut *self.held.lock())
             .values()
+            .filter(|held| !held.is_spent)
             .map(|held| held.lease)
             .collect();
         if !leases.is_empty() {

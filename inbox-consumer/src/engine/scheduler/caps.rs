@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::engine::job::{BatchLimit, Job, Task};
+use crate::engine::job::{BatchLimit, Job, Place, Task};
 use crate::engine::options::policy::Cap;
 
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
@@ -38,6 +38,8 @@ struct CapState {
     per_run: Duration,
     /// Whether messages are thought to wait in the store.
     has_backlog: bool,
+    /// Whether the last message could have waited here. If not, more than the free permits would only go back.
+    can_wait: bool,
     /// How many messages were made due and have not come yet, and until when they are expected.
     expected: Option<(usize, Instant)>,
 }
@@ -62,6 +64,7 @@ impl Caps {
             waiters: BTreeMap::new(),
             per_run: Duration::ZERO,
             has_backlog: false,
+            can_wait: true,
             expected: None,
         };
         Self {
@@ -73,6 +76,7 @@ impl Caps {
     pub(super) fn arrive(&mut self, job: &Job) {
         let Some(cap) = job.cap() else { return };
         let route = &mut self.routes[cap];
+        route.can_wait = job.waits_in() != Place::Store;
         if job.pending.error == route.reason {
             route.has_backlog = true;
             route.expect_fewer(1);
@@ -90,9 +94,12 @@ impl Caps {
         let cap = job.cap()?;
         let route = &mut self.routes[cap];
         route.waiters.remove(&job.arrival);
-        // The store would not keep the result of its step.
-        let must_stay = !self.has_store || job.prepared.is_some();
-        job.waits_for_cap = must_stay || (!job.waits_for_cap && route.waiters.len() < route.most_waiters_for(job));
+        job.waits_for_cap = match job.waits_in() {
+            _ if !self.has_store => true,
+            Place::Process => true,
+            Place::Store => false,
+            Place::Any => !job.waits_for_cap && route.waiters.len() < route.most_waiters_for(job),
+        };
         if job.waits_for_cap {
             route.waiters.insert(job.arrival, now + LONGEST_WAIT);
             return Some(now + LONGEST_WAIT);
@@ -128,7 +135,11 @@ impl Caps {
         route.waiters.retain(|_, end| now < *end);
         route.expected.take_if(|(_, until)| *until <= now);
         let present = route.running() + route.waiters.len() + route.expected.map_or(0, |(count, _)| count);
-        let page = route.runs_in(SUPPLY).min(MOST_WAITERS / 2);
+        let page = if route.can_wait {
+            route.runs_in(SUPPLY).min(MOST_WAITERS / 2)
+        } else {
+            0
+        };
         let messages = route.most.saturating_add(page).saturating_sub(present);
         Room {
             messages: if messages > page / 2 { messages } else { 0 },
@@ -164,7 +175,7 @@ impl CapState {
 
     /// Returns the number of waiters at which this job goes to the backlog instead. A new one does not overtake the backlog.
     fn most_waiters_for(&self, job: &Job) -> usize {
-        if job.pending.error == self.reason || job.is_rate_limited {
+        if job.pending.error == self.reason || job.has_awaited_its_turn() {
             MOST_WAITERS
         } else if self.has_backlog {
             0

@@ -35,7 +35,7 @@ use self::load::BySource;
 pub(crate) use self::load::{Load, Source};
 use self::ready::{Entry, Key, Ready};
 use self::running::Running;
-use crate::engine::job::{BatchLimit, Job, Task};
+use crate::engine::job::{Awaited, BatchLimit, Job, Place, Task};
 use crate::engine::options::Options;
 
 /// Up to this many delayed jobs do not count as prefetched, so that other keys continue.
@@ -46,6 +46,9 @@ const DELAYED_ALLOWANCE: Load = Load {
 
 /// Fewer messages from the store, because a crash costs each of them an attempt.
 const DELAYED_FROM_THE_STORE: usize = 1_000;
+
+/// And only a few that wait for space. If there are more, further steps would have results that cannot be stored either.
+const DELAYED_WITHOUT_SPACE: usize = 8;
 
 /// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Reservation`], or a [`Draining`].
 pub(crate) struct Scheduler {
@@ -191,14 +194,21 @@ impl Scheduler {
 
     /// Returns the delayed jobs of a source that do not count as prefetched.
     fn allowance(&self, source: Source) -> Load {
-        let is_aside = |job: &Job| {
-            (job.conflicts.is_set_aside() || job.is_rate_limited || job.waits_for_cap) && Source::of(job) == source
+        let mut without_space = 0;
+        let mut is_aside = |job: &Job| match job.awaits {
+            _ if Source::of(job) != source => false,
+            Some(Awaited::Turn) => true,
+            Some(Awaited::Space) => {
+                without_space += 1;
+                without_space <= DELAYED_WITHOUT_SPACE
+            }
+            None => job.conflicts.is_set_aside() || job.waits_for_cap,
         };
         let loads = self.delayed.values().filter_map(|entry| match entry {
             Entry::Job(job) => is_aside(job).then(|| Load::of(job)),
             Entry::Key(key) => {
                 let queue = &self.keys[key];
-                (source == Source::Broker || queue.next().is_some_and(is_aside)).then(|| queue.load(source))
+                (source == Source::Broker || queue.next().is_some_and(&mut is_aside)).then(|| queue.load(source))
             }
         });
         let delayed: Load = loads.sum();
@@ -210,11 +220,6 @@ impl Scheduler {
             messages: delayed.messages.min(most),
             bytes: delayed.bytes.min(DELAYED_ALLOWANCE.bytes),
         }
-    }
-
-    /// Returns the jobs of a source that wait or run.
-    pub(crate) fn held(&self, source: Source) -> Load {
-        self.held[source]
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -356,6 +361,29 @@ impl Scheduler {
             }
         }
         followers
+    }
+
+    /// Removes the jobs from the store that wait for their first worker, and that another consumer could run as well.
+    pub(crate) fn remove_unstarted(&mut self) -> Vec<Job> {
+        let can_leave = |job: &Job| !job.is_begun && job.place != Place::Process;
+        let mut removed = Vec::new();
+        for mut ready in mem::take(&mut self.ready[Source::Store]).into_values() {
+            while let Some(entry) = ready.pop() {
+                match entry {
+                    Entry::Job(job) if can_leave(&job) => removed.push(job),
+                    Entry::Job(_) => self.offer(entry),
+                    Entry::Key(ref key) => {
+                        let queue = self.keys.get_mut(key);
+                        if let Some(queue) = queue.filter(|queue| queue.first(Source::Store).is_some_and(can_leave)) {
+                            removed.extend(queue.remove_after(0));
+                        }
+                        self.offer(entry);
+                    }
+                }
+            }
+        }
+        self.held[Source::Store] -= removed.iter().map(Load::of).sum();
+        removed
     }
 
     /// Returns the keys that wait for the answer to the next request to the store.

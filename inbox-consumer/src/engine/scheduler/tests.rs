@@ -40,6 +40,7 @@ enum Action {
     /// Ends a running batch. The second number chooses the job to which the result applies.
     Finish(usize, usize, Ending),
     Wait,
+    RemoveUnstarted,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -60,6 +61,7 @@ fn action() -> impl Strategy<Value = Action> {
         3 => Just(Action::Start),
         3 => (0..9_usize, 0..9_usize, ending).prop_map(|(batch, job, ending)| Action::Finish(batch, job, ending)),
         1 => Just(Action::Wait),
+        1 => Just(Action::RemoveUnstarted),
     ]
 }
 
@@ -91,7 +93,7 @@ impl Model {
             .filter(|job| job.0 == source)
             .map(|job| job.2)
             .sum();
-        assert_eq!(held, self.scheduler.held(source));
+        assert_eq!(held, self.scheduler.held[source]);
         if has_no_allowance {
             assert!(
                 held.messages <= self.scheduler.capacity[source].messages,
@@ -179,6 +181,17 @@ impl Model {
         }
     }
 
+    fn remove_unstarted(&mut self) {
+        let removed = self.scheduler.remove_unstarted();
+        for job in &removed {
+            assert!(self.inside.remove(&job.arrival).is_some(), "a job leaves once");
+        }
+        for key in removed.iter().filter_map(|job| job.key()) {
+            let mut left = self.inside.values();
+            assert!(!left.any(|job| job.0 == Source::Store && job.1.as_deref() == Some(key)));
+        }
+    }
+
     fn wait(&mut self) {
         self.now += Duration::from_secs(1);
         let draining = self.scheduler.draining();
@@ -209,6 +222,7 @@ fn promises_hold_for_random_jobs_and_results() {
                 Action::Start => model.start(),
                 Action::Finish(batch, job, ending) => model.finish(batch, job, ending),
                 Action::Wait => model.wait(),
+                Action::RemoveUnstarted => model.remove_unstarted(),
             }
         }
         // The remaining jobs leave although new ones keep coming from both sources.
@@ -262,7 +276,7 @@ fn jobs_behind_a_delayed_one_are_limited() {
             scheduler.add(job(Source::Broker, Some(0), 0, 1));
         }
     }
-    assert_eq!(scheduler.held(Source::Broker).messages, DELAYED_ALLOWANCE.messages + 2);
+    assert_eq!(scheduler.held[Source::Broker].messages, DELAYED_ALLOWANCE.messages + 2);
 }
 
 #[test]

@@ -15,12 +15,13 @@ use crate::broker::erased::AnyReceipt;
 use crate::broker::{DeliveryOrder, FetchLimit, Fetched};
 use crate::engine::acks::Reply;
 use crate::engine::acks::sightings::Sighting;
-use crate::engine::job::{BatchLimit, DeliveryNumber, Job, JobState, Origin, Parking, Task};
+use crate::engine::job::{DeliveryNumber, Job, JobState, Origin, Parking, Task};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Scheduler, Source};
 use crate::engine::source::sharding::{check_switch, shard_of};
 use crate::panics::without_panic;
+use crate::stored_texts::IS_SUSPECT;
 
 /// A message with more deliveries than this may have crashed its process each time.
 const TRUSTED_DELIVERIES: u32 = 2;
@@ -236,8 +237,11 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     let is_suspect = fetched.is_suspect || fetched.deliveries > TRUSTED_DELIVERIES;
     match invalid {
         Some(error) => job.task = Task::Fail(Error::poison(error)),
-        None if is_suspect && parts.keeps_pending() => job.task = Task::Park(Parking::Suspect),
-        None if is_suspect => job.batch_limit = BatchLimit::Alone,
+        None if is_suspect && parts.keeps_pending() => {
+            job.task = Task::Park(Parking::Suspect);
+            job.pending.error = IS_SUSPECT.into();
+        }
+        None if is_suspect => job.isolate(),
         None if options.is_leased() => job.task = Task::Park(Parking::Unattempted),
         None => {}
     }

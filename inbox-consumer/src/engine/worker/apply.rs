@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use inbox_core::for_consumers::{self};
-use inbox_core::{Delay, Error, Result, Transactions};
+use inbox_core::{Delay, Error, Lease, Result, Transactions};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -13,7 +13,7 @@ use super::early_end;
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Again, Decision, Done};
-use crate::engine::job::{BatchLimit, DeliveryNumber, Job, Origin, Parking, Task};
+use crate::engine::job::{Awaited, BatchLimit, DeliveryNumber, Job, Origin, Parking, Progress, Task};
 use crate::engine::options::{TimeSource, YEAR};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::{Finished, KeyPosition, Reservation};
@@ -23,8 +23,25 @@ use crate::engine::store::with_store_timeout;
 pub(crate) struct Worked {
     pub(crate) finished: Finished,
     pub(crate) due_times: DueTimes,
+    pub(crate) postponed: Vec<Postponed>,
     /// Work on unsettled messages that continues without a worker.
     pub(crate) rest: Option<BoxFuture<'static, Result<DueTimes>>>,
+}
+
+/// A message that has not run, and goes back to the store together with others. Its lease is still renewed.
+pub(crate) struct Postponed {
+    pub(crate) lease: Lease,
+    pub(crate) reason: String,
+    /// It may wait longer, as the others do.
+    pub(crate) delay: Duration,
+    pub(crate) taker: Taker,
+}
+
+/// Which consumer should take a postponed message next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Taker {
+    Any,
+    Another,
 }
 
 /// What a worker knows about the messages that it has left in the store.
@@ -55,6 +72,7 @@ pub(crate) struct Results<'p> {
     unsettled: Vec<KeyPosition>,
     aside_until: Option<Instant>,
     due_times: DueTimes,
+    postponed: Vec<Postponed>,
 }
 
 impl<'p> Results<'p> {
@@ -68,11 +86,15 @@ impl<'p> Results<'p> {
             unsettled: Vec::new(),
             aside_until: None,
             due_times: DueTimes::default(),
+            postponed: Vec::new(),
         }
     }
 
     /// Counts the processed messages, and queues the replies to the broker.
     pub(crate) fn report(&mut self) {
+        if self.processed > 0 {
+            self.shard.health.space.was_enough();
+        }
         self.parts
             .counts
             .processed(self.shard.inbox.group(), mem::take(&mut self.processed));
@@ -86,6 +108,7 @@ impl<'p> Results<'p> {
         Worked {
             finished,
             due_times: self.due_times,
+            postponed: self.postponed,
             rest: None,
         }
     }
@@ -104,7 +127,13 @@ impl<'p> Results<'p> {
                 Box::pin(self.fail(job, &error, Some(delay))).await?;
             }
             Decision::Postpone(error, delay) => Box::pin(self.postpone(job, &error, delay.min(YEAR))).await?,
-            Decision::Defer(reason, fallback_delay) => Box::pin(self.defer(job, reason, fallback_delay)).await?,
+            Decision::Defer(reason, delay) if job.origin == Origin::Store => {
+                self.pass_over(&job, reason, delay, Taker::Any);
+            }
+            Decision::Defer(reason, delay) | Decision::Later(reason, delay) => {
+                Box::pin(self.defer(job, reason, delay)).await?;
+            }
+            Decision::AwaitSpace(error, delay) => Box::pin(self.await_space(job, &error, delay)).await?,
             Decision::Queue => self.park(job, Parking::Unattempted),
             Decision::Dead(error) => Box::pin(self.fail(job, &error, None)).await?,
             Decision::Rescue(error) => Box::pin(self.rescue(job, error)).await?,
@@ -148,12 +177,16 @@ impl<'p> Results<'p> {
     }
 
     fn run_again(&mut self, mut job: Job, again: Again) {
-        job.is_rate_limited = matches!(again, Again::RateLimited(_));
+        job.awaits = match again {
+            Again::RateLimited(_) => Some(Awaited::Turn),
+            Again::OutOfSpace(_) => Some(Awaited::Space),
+            _ => None,
+        };
         match again {
             Again::Unchanged => {}
             Again::RateLimited(time) => job.not_before = Some(time),
             Again::AtMost(size) => job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(size)),
-            Again::After(delay) => job.not_before = Some(Instant::now() + delay.min(YEAR)),
+            Again::After(delay) | Again::OutOfSpace(delay) => job.not_before = Some(Instant::now() + delay.min(YEAR)),
             Again::AfterRefusal(delay, size) => {
                 job.not_before = Some(Instant::now() + delay);
                 job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(size));
@@ -167,7 +200,7 @@ impl<'p> Results<'p> {
                 job.interruptions += 1;
                 // Once is an ordinary outage. If it happens again, the message may be the cause.
                 if job.interruptions > 1 {
-                    job.batch_limit = BatchLimit::Alone;
+                    job.isolate();
                 }
             }
         }
@@ -223,6 +256,10 @@ impl<'p> Results<'p> {
     async fn postpone(&mut self, mut job: Job, reason: &Error, delay: Duration) -> Result<()> {
         job.pending.error = reason.stored_text();
         self.parts.counts.postponed(&job, delay);
+        if matches!(job.task, Task::PassOn(_)) {
+            self.pass_over(&job, reason.stored_text(), delay, Taker::Another);
+            return Ok(());
+        }
         if let Some(Delay::HoldBack(_)) = reason.delay() {
             if let Some(limits) = &self.parts.limits {
                 // It waits like the others, so that it comes back with them if an operator ends the hold.
@@ -239,6 +276,30 @@ impl<'p> Results<'p> {
         self.defer(job, reason.stored_text(), delay).await
     }
 
+    /// Leaves it to the consumer's loop to postpone a message from the store.
+    fn pass_over(&mut self, job: &Job, reason: String, delay: Duration, taker: Taker) {
+        self.unsettled.extend(KeyPosition::of(job));
+        self.postponed.push(Postponed {
+            lease: job.message().lease(),
+            reason,
+            delay,
+            taker,
+        });
+    }
+
+    /// Prefers the store, where operators can discard a message that fills the disk by itself. But no step runs again.
+    async fn await_space(&mut self, mut job: Job, error: &Error, delay: Duration) -> Result<()> {
+        self.shard.health.space.was_lacking(&job.pending, &job.span, error);
+        // Whether this is an outage depends on the other messages.
+        job.outage = None;
+        let can_be_stored = self.parts.keeps_pending() && !matches!(job.progress, Progress::Parked(_));
+        if can_be_stored && !job.has_step_result() {
+            return self.defer(job, error.stored_text(), delay).await;
+        }
+        self.run_again(job, Again::OutOfSpace(delay));
+        Ok(())
+    }
+
     /// Lets a message wait outside the consumer, without using an attempt.
     async fn defer(&mut self, mut job: Job, reason: String, delay: Duration) -> Result<()> {
         let inbox = &self.shard.inbox;
@@ -251,8 +312,6 @@ impl<'p> Results<'p> {
                 let postpone = || for_consumers::postpone(inbox, &lease, &job.pending.error, delay);
                 match self.shard.health.ask(postpone).await? {
                     0 => self.parts.counts.lost_lease(&job),
-                    // If this consumer asked at the right moment, it would always get the message back.
-                    _ if matches!(job.task, Task::PassOn(_)) => {}
                     _ => self.due_times.due.push(delay),
                 }
                 self.leave(job, Reply::None);
@@ -279,7 +338,7 @@ impl<'p> Results<'p> {
             // Otherwise, it would never run again, because each redelivery is a suspect.
             Task::Park(Parking::Suspect) if !options.is_leased() => {
                 job.task = Task::Handle;
-                job.batch_limit = BatchLimit::Alone;
+                job.isolate();
                 Duration::ZERO
             }
             _ if job.can_return() => return self.leave(job, Reply::Nack(longest_pause)),

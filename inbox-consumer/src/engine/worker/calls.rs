@@ -55,6 +55,9 @@ async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
         job.progress = Progress::LeaseLost;
         return;
     }
+    if parts.options.is_leased() && job.retry(parts.options.retry).attempts() == 1 {
+        shard.leases.spend(lease);
+    }
     let _time = meter::time(shard.inbox.group(), "prepare");
     let _running = parts.status.call();
     let timeout = job.timeout(parts.options.handler_timeout);

@@ -1,10 +1,12 @@
 //! Finds out why a transaction was not committed, and waits until another one can succeed.
 
+use std::error::Error as _;
+use std::iter::successors;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_core::for_consumers::{is_early_end, meter};
-use inbox_core::{Error, ErrorKind, Result, RetryPolicy};
+use inbox_core::{Error, ErrorKind, Result, RetryPolicy, Transactions};
 use tokio::time::sleep;
 
 use super::early_end;
@@ -13,7 +15,7 @@ use crate::engine::job::decision::{Ending, is_involved};
 use crate::engine::job::{Job, Progress};
 use crate::engine::outage::Outage;
 use crate::engine::parts::Shard;
-use crate::engine::store::with_store_timeout;
+use crate::engine::store::{AnyInbox, with_store_timeout};
 
 /// The pause after a conflict. Its jitter separates the transactions.
 const CONFLICT_PAUSE: RetryPolicy =
@@ -26,6 +28,7 @@ const OUTAGE_PAUSE: Duration = Duration::from_millis(50);
 pub(super) async fn diagnose(shard: &Shard, jobs: &mut [Job], abort: Abort) -> Result<Ending> {
     let Shard { inbox, health, .. } = shard;
     let is_conflict = abort.conflict().is_some();
+    let lack_of_space = lack_of_space(inbox, &abort).cloned();
     let ending = match abort {
         Abort::Messages => Ending::Stopped,
         Abort::Store(error) if is_early_end(&error) => early_end::read(shard, jobs, error).await?,
@@ -62,12 +65,36 @@ pub(super) async fn diagnose(shard: &Shard, jobs: &mut [Job], abort: Abort) -> R
         }
         _ => {}
     }
-    for job in jobs {
+    for job in &mut *jobs {
         if matches!(job.progress, Progress::LeaseLost) && is_processed(shard, job).await? {
             job.progress = Progress::AlreadySettled;
         }
     }
-    Ok(ending)
+    match (lack_of_space, ending) {
+        // A probe proves nothing here, because the inbox's tables can have free room while others cannot grow.
+        (Some(error), Ending::Stopped | Ending::Failed(_) | Ending::Outage(_)) if jobs.iter().any(has_written) => {
+            sleep(OUTAGE_PAUSE).await;
+            Ok(Ending::Full(error))
+        }
+        (_, ending) => Ok(ending),
+    }
+}
+
+/// A step runs outside the transaction, so its errors are those of another service.
+fn has_written(job: &Job) -> bool {
+    is_involved(job) && (job.prepared.is_some() || matches!(job.progress, Progress::Parked(_)))
+}
+
+/// Returns the error if the store had no space, unless the application has said what should happen to the message.
+fn lack_of_space<'a>(inbox: &AnyInbox, abort: &'a Abort) -> Option<&'a Error> {
+    let error = match abort {
+        Abort::Store(error) => error,
+        Abort::Application(error) | Abort::Unanswered(error) if has_temporary_cause(error) => error,
+        _ => return None,
+    };
+    let mut causes = successors(error.source(), |&cause| cause.source());
+    let is_full = causes.any(|cause| inbox.store().is_out_of_space(cause));
+    (is_full && error.delay().is_none() && !error.may_have_effects()).then_some(error)
 }
 
 /// Finds out whether an error of the store is about the store, or may be about a message.

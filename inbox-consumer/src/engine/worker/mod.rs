@@ -11,7 +11,7 @@ mod transaction;
 
 use inbox_core::Result;
 
-pub(crate) use self::apply::{DueTimes, Results, Worked};
+pub(crate) use self::apply::{DueTimes, Postponed, Results, Taker, Worked};
 use self::calls::{Application, run_handlers};
 use self::phases::Worker;
 use crate::engine::parts::Parts;

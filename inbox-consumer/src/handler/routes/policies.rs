@@ -1,5 +1,6 @@
 //! Turns the settings of routes into the [`Policies`] of their consumer.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use inbox_core::Message;
@@ -50,6 +51,7 @@ fn add(all: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, String>
         policy.limit = Some(add_limit(&mut all.limits, scope, rate)?);
     }
     all.longest_timeout = all.longest_timeout.max(route.overrides.handler_timeout);
+    all.has_single_attempts |= route.overrides.attempts == Some(NonZeroU32::MIN);
     let is_usual = policy.overrides == Overrides::default() && policy.cap.is_none() && policy.limit.is_none();
     Ok((!is_usual).then(|| Arc::new(policy)))
 }

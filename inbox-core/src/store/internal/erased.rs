@@ -128,6 +128,10 @@ forward! {
             self.0.classify(error)
         }
 
+        fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
+            self.0.is_out_of_space(cause)
+        }
+
         fn longest_wait(&self) -> Duration {
             self.0.longest_wait()
         }

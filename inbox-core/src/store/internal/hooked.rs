@@ -194,6 +194,10 @@ forward! {
         self.store.classify(error)
     }
 
+    fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
+        self.store.is_out_of_space(cause)
+    }
+
     fn longest_wait(&self) -> Duration {
         self.store.longest_wait()
     }

@@ -1,9 +1,13 @@
 //! [`StoreSource`]: takes due messages from the store, and turns them into jobs.
 
+mod crashes;
+mod intake;
+mod pages;
 mod polling;
 mod refill;
 mod requests;
 mod take_size;
+mod turns;
 mod unknown_type;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,31 +17,44 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll};
 use futures_util::{StreamExt, TryFutureExt};
-use inbox_core::for_consumers::timers::Slot;
 use inbox_core::for_consumers::{self, Wakeup};
-use inbox_core::{Error, ErrorKind, Lease, PendingMessage, PendingState, Result, Take};
+use inbox_core::{Lease, PendingState, Result, Take};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::intake::{Arrival, Intake};
+use self::pages::Pages;
 use self::polling::{Cause, Polling};
 use self::refill::Refill;
 use self::requests::Taken;
 pub(crate) use self::requests::{keep_listening, release};
 use self::take_size::TakeSize;
-use crate::engine::job::{BatchLimit, Job, JobState, Origin, Task};
-use crate::engine::options::Sources;
+use self::turns::Turns;
+use crate::engine::job::{BatchLimit, Job};
+use crate::engine::options::StepMode;
 use crate::engine::parts::Parts;
-use crate::engine::scheduler::{Batch, Caps, Draining, Finished, KeyPosition, Scheduler, Source};
-use crate::engine::source::sharding::shard_of;
-use crate::engine::worker::{DueTimes, Worked};
+use crate::engine::scheduler::{Batch, Caps, Draining, Finished, KeyPosition, Load, Scheduler, Source};
+use crate::engine::worker::{DueTimes, Taker, Worked};
 
 /// One take gets at most this share of the bytes, so that the next can run while its messages do.
 const TAKES_PER_BYTE_LIMIT: usize = 4;
+
+/// The last page of a flood can have more slow messages than there are workers. They go back after this time.
+const TIME_FOR_A_PAGE: Duration = Duration::from_millis(500);
 
 pub(crate) struct StoreSource<'p> {
     parts: &'p Parts,
     polling: Polling,
     take_size: TakeSize,
+    intake: Intake<'p>,
+    pages: Pages,
+    /// When the workers should have got through a take that was larger than their room.
+    page_ends: Option<Instant>,
+    turns: Turns,
+    /// The number of messages that are being released, for each shard.
+    releasing: Vec<usize>,
+    /// The last message that had to run alone, and its shard.
+    suspect: Option<(usize, Lease)>,
     requests: FuturesUnordered<BoxFuture<'p, Result<Event<'p>>>>,
     /// Those that are not in a request.
     refills: Vec<Refill<'p>>,
@@ -56,6 +73,12 @@ pub(crate) enum Event<'p> {
     Recovered(Taken),
     /// Messages are back in the store.
     Returned(DueTimes),
+    /// A page is back in this shard.
+    Postponed(usize, DueTimes),
+    Released {
+        shard: usize,
+        messages: usize,
+    },
     Woken(Wakeup),
     /// With how many fewer messages it has found than it wanted.
     Refilled(Refill<'p>, usize),
@@ -73,6 +96,12 @@ impl<'p> StoreSource<'p> {
             parts,
             polling: Polling::new(parts.options.poll_interval),
             take_size: TakeSize::new(&parts.options),
+            intake: Intake::new(parts),
+            pages: Pages::new(parts.shards.len()),
+            page_ends: None,
+            turns: Turns::new(parts.options.concurrency),
+            releasing: vec![0; parts.shards.len()],
+            suspect: None,
             requests: FuturesUnordered::new(),
             refills: Refill::all(parts),
             wakeups: wakeups.map(|shard| stream::unfold(shard, next).boxed()).collect(),
@@ -92,8 +121,11 @@ impl<'p> StoreSource<'p> {
         if self.is_taking {
             return None;
         }
+        if self.page_ends.take_if(|end| *end <= now).is_some() && self.room(scheduler).messages == 0 {
+            self.return_rest_of_page(scheduler);
+        }
         let draining = scheduler.draining();
-        let next = self.polling.next_take(scheduler.held(Source::Store).messages > 0, now);
+        let next = (!self.has_suspect(now)).then(|| self.polling.next_take(now));
         match self.limit(scheduler).filter(|_| is_active).zip(next) {
             Some((take, (time, cause))) if time <= now => {
                 self.polling.taking(now);
@@ -145,15 +177,28 @@ impl<'p> StoreSource<'p> {
                 }
                 self.polling.answered(cause, taken.messages.len(), now);
                 self.next_shard = taken.shard + 1;
-                self.add(taken, scheduler);
+                if taken.messages.is_empty() {
+                    self.pages.end_flood();
+                }
+                let is_full = taken.messages.len() == take.limit as usize;
+                self.add(taken, is_full, scheduler);
                 scheduler.resume(draining);
             }
             Event::Recovered(taken) => {
                 self.stalled.remove(&taken.shard);
                 self.polling.learn(DueTimes::now(), now);
-                self.add(taken, scheduler);
+                self.add(taken, false, scheduler);
             }
             Event::Returned(due_times) => self.polling.learn(due_times, now),
+            Event::Postponed(shard, due_times) => {
+                self.polling.learn(due_times, now);
+                self.pages.answered(shard);
+                self.postpone_a_page(shard);
+            }
+            Event::Released { shard, messages } => {
+                self.releasing[shard] -= messages;
+                self.polling.learn(DueTimes::now(), now);
+            }
             Event::Woken(wakeup) => self.polling.wake(wakeup, now),
             Event::Refilled(refill, missing) => {
                 scheduler.caps.refilled(refill.cap, missing);
@@ -167,16 +212,25 @@ impl<'p> StoreSource<'p> {
         let Worked {
             finished,
             mut due_times,
+            postponed,
             rest,
         } = worked;
         if finished.reservation.source == Source::Store {
             // The next messages of its keys are due now.
             due_times.due.push(Duration::ZERO);
             // The rest after a conflict would shrink the takes, and so add requests while the store is contended.
-            if !finished.again.iter().any(|job| job.conflicts.exist()) {
+            if postponed.is_empty() && !finished.again.iter().any(|job| job.conflicts.exist()) {
                 self.take_size.learn(finished.took);
+                self.pages.note_run();
             }
         }
+        for message in postponed {
+            if message.taker == Taker::Another {
+                self.polling.shift_poll(Instant::now());
+            }
+            self.pages.add(finished.reservation.shard, message);
+        }
+        self.postpone_a_page(finished.reservation.shard);
         self.polling.learn(due_times, Instant::now());
         if let Some(rest) = rest {
             self.requests.push(Box::pin(rest.map_ok(Event::Returned)));
@@ -192,24 +246,39 @@ impl<'p> StoreSource<'p> {
         self.release_all(jobs.into_iter().chain(followers));
     }
 
+    fn return_rest_of_page(&mut self, scheduler: &mut Scheduler) {
+        let rest = scheduler.remove_unstarted();
+        if !rest.is_empty() {
+            self.pages.end_flood();
+            self.release_all(rest);
+        }
+    }
+
     fn release_all(&mut self, jobs: impl IntoIterator<Item = Job>) {
         let mut by_shard: BTreeMap<usize, Vec<Lease>> = BTreeMap::new();
         for job in jobs {
             by_shard.entry(job.shard).or_default().push(job.message().lease());
         }
         for (shard, leases) in by_shard {
+            let messages = leases.len();
+            self.releasing[shard] += messages;
             let released = release(&self.parts.shards[shard], leases);
             self.requests
-                .push(Box::pin(released.map_ok(|()| Event::Returned(DueTimes::now()))));
+                .push(Box::pin(released.map_ok(move |()| Event::Released { shard, messages })));
         }
+    }
+
+    fn room(&self, scheduler: &Scheduler) -> Load {
+        let mut room = scheduler.room_with(Source::Store, 2 * self.take_size.more());
+        room.messages = room.messages.saturating_sub(self.returning());
+        room
     }
 
     /// Returns how much to take now, or `None` if a request is not worth its round trips yet.
     fn limit(&self, scheduler: &Scheduler) -> Option<Take> {
         let options = &self.parts.options;
-        let more = self.take_size.more();
-        let room = scheduler.room_with(Source::Store, 2 * more);
-        let size = options.take_size().saturating_add(more);
+        let room = self.room(scheduler);
+        let size = options.take_size().saturating_add(self.take_size.more());
         let enough = if scheduler.has_ready_jobs_of(Source::Store) {
             size.div_ceil(2)
         } else {
@@ -218,7 +287,13 @@ impl<'p> StoreSource<'p> {
         let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
         // Takes run one after another, so workers would starve if each got a take of its own.
         let for_idle_workers = scheduler.idle_workers().saturating_mul(options.store_batch());
-        let take = Take::new(count(room.messages.min(size.max(for_idle_workers))), options.lease)
+        let to_run = room.messages.min(size.max(for_idle_workers));
+        let to_pass = if options.has_single_leases() {
+            0
+        } else {
+            self.pages.take_size()
+        };
+        let take = Take::new(count(to_run.max(to_pass)), options.lease)
             .per_key(count(options.store_batch()))
             .bytes(room.bytes.min(options.prefetch_bytes / TAKES_PER_BYTE_LIMIT))
             .isolates_interrupted(options.blames_crashes);
@@ -237,61 +312,53 @@ impl<'p> StoreSource<'p> {
         ));
     }
 
-    fn add(&mut self, taken: Taken, scheduler: &mut Scheduler) {
-        for pending in taken.messages {
-            let job = job(self.parts, taken.shard, pending);
+    /// `is_full` says whether the take has got all that it has asked for.
+    fn add(&mut self, Taken { shard, messages, .. }: Taken, is_full: bool, scheduler: &mut Scheduler) {
+        if self.pages.take_size() > 0 && messages.len() > self.room(scheduler).messages {
+            self.page_ends = Some(Instant::now() + TIME_FOR_A_PAGE);
+        }
+        let counts_turns = is_full && self.parts.options.step != StepMode::None;
+        for pending in messages {
+            let job = match self.intake.receive(shard, pending) {
+                Arrival::Job(job) => job,
+                Arrival::Noted(postponed) => {
+                    self.pages.add(shard, postponed);
+                    continue;
+                }
+            };
+            if counts_turns && job.pending.state == PendingState::Waiting && self.turns.is_over(job.key()) {
+                self.release_all([job]);
+                continue;
+            }
             if job.batch_limit == BatchLimit::Alone {
-                self.polling.wait_for_suspect();
+                self.suspect = Some((shard, job.message().lease()));
             }
             scheduler.add(job);
         }
+        self.postpone_a_page(shard);
         scheduler.resume_supplied();
     }
-}
 
-fn job(parts: &Parts, shard: usize, mut pending: PendingMessage) -> Job {
-    let options = &parts.options;
-    pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_run(&pending);
-    let mut job = JobState::new(pending, Origin::Store, options.store_batch());
-    job.shard = shard;
-    job.policy = options.policy_of(job.message());
-    if let Some(task) = unknown_type::task(options, &job.pending) {
-        job.task = task;
-    }
-    let mut attempts = job.retry(options.retry).attempts();
-    if job.pending.state == PendingState::Running && options.blames_crashes {
-        job.batch_limit = BatchLimit::Alone;
-        if !options.is_leased() {
-            // It may only have waited for its turn when another message crashed the process.
-            attempts = attempts.max(2);
+    fn postpone_a_page(&mut self, shard: usize) {
+        if let Some((reason, page)) = self.pages.next(shard) {
+            let request = requests::postpone(&self.parts.shards[shard], reason, page);
+            let request = request.map_ok(move |due_times| Event::Postponed(shard, due_times));
+            self.requests.push(Box::pin(request));
         }
     }
-    if job.message().attempt > attempts && options.blames_crashes {
-        let text = format!(
-            "the last attempt did not finish; the process may have crashed. {}",
-            job.pending.error
-        );
-        job.task = Task::Fail(Error::new(ErrorKind::Handler, text));
-    }
-    // An enqueued message belongs to the shard of its transaction, and so does that of a timer.
-    let is_of_timer = || job.message().origin.is_empty() && job.message().due_at().is_some();
-    if options.sources == Sources::Store || is_of_timer() {
-        return job;
-    }
-    // In the wrong shard, a redelivery would not find the message's record.
-    match shard_of(parts.options.shard.as_ref(), parts.shards.len(), job.message()) {
-        Ok(right) if right == shard => {}
-        Ok(right) => {
-            let text = format!("it is stored in shard {shard} but belongs to shard {right}; publish it again");
-            job.task = Task::Fail(Error::poison(text));
-        }
-        Err(error) => job.task = Task::Fail(Error::poison(error)),
-    }
-    job
-}
 
-/// Returns whether a pending message is the run of a schedule.
-fn is_run(pending: &PendingMessage) -> bool {
-    let key = pending.ordering_key.as_ref();
-    key.is_some_and(|key| *key == Slot::runs_key(&pending.message.subject))
+    /// Returns the number of messages that are on their way back to a shard that works.
+    fn returning(&self) -> usize {
+        let shards = self.parts.shards.iter().enumerate();
+        let available = shards.filter(|(_, shard)| shard.health.is_available());
+        available
+            .map(|(position, _)| self.releasing[position] + self.pages.held(position))
+            .sum()
+    }
+
+    /// If a suspect crashes the process, other taken messages would lose an attempt.
+    fn has_suspect(&self, now: Instant) -> bool {
+        self.suspect
+            .is_some_and(|(shard, lease)| self.parts.shards[shard].leases.ends(lease, now).is_some())
+    }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use inbox_core::RetryPolicy;
 use inbox_core::for_consumers::Wakeup;
 use tokio::time::Instant;
 
@@ -34,8 +35,6 @@ enum Next {
     AfterLoneMessage(Instant),
     /// It had some messages, so there may be more.
     Now,
-    /// It had a suspect. If that crashes the process, other taken messages would lose an attempt.
-    AfterSuspect,
 }
 
 pub(super) struct Polling {
@@ -43,6 +42,8 @@ pub(super) struct Polling {
     next: Next,
     due: BTreeSet<Instant>,
     quiet_until: Option<Instant>,
+    /// A random time for the next poll.
+    shifted: Option<Instant>,
     /// The take that the last wake-up has asked for.
     woken_for: Option<Instant>,
     last_wakeup: Option<Instant>,
@@ -57,6 +58,7 @@ impl Polling {
             next: Next::Now,
             due: BTreeSet::new(),
             quiet_until: None,
+            shifted: None,
             woken_for: None,
             last_wakeup: None,
             last_find: None,
@@ -68,12 +70,11 @@ impl Polling {
         matches!(self.next, Next::Poll(_)) && self.woken_for.is_none() && self.due.first().is_none_or(|due| now < *due)
     }
 
-    /// Returns the time of the next take, or `None` if that waits until the consumer has no messages from the store.
-    pub(super) fn next_take(&self, has_messages: bool, now: Instant) -> Option<(Instant, Cause)> {
+    /// Returns the time of the next take.
+    pub(super) fn next_take(&self, now: Instant) -> (Instant, Cause) {
         let after_quiet = |time: Instant| self.quiet_until.map_or(time, |end| end.max(time));
         let (latest, cause) = match self.next {
-            Next::AfterSuspect if has_messages => return None,
-            Next::AfterSuspect | Next::Now => return Some((now, Cause::Hint)),
+            Next::Now => return (now, Cause::Hint),
             Next::AfterLoneMessage(time) => (time, Cause::Hint),
             Next::Poll(poll) => (after_quiet(poll), Cause::Poll),
         };
@@ -85,10 +86,10 @@ impl Polling {
             .into_iter()
             .chain(self.woken_for)
             .min();
-        Some(match hint {
+        match hint {
             Some(hint) if hint <= latest.max(now) => (hint, Cause::Hint),
             _ => (latest, cause),
-        })
+        }
     }
 
     /// Notes that a take begins.
@@ -102,15 +103,19 @@ impl Polling {
         if cause == Cause::Poll && messages > 0 {
             self.last_find = Some((now, self.last_find.map_or(YEAR, |(last, _)| now - last)));
         }
+        self.shifted.take_if(|time| *time <= now);
         self.next = match (messages, self.next) {
-            (0, _) => Next::Poll(now + self.pause(now)),
+            (0, _) => Next::Poll(self.shifted.unwrap_or(now + self.pause(now))),
             (1, Next::Poll(_)) => Next::AfterLoneMessage(now + SHORTEST_PAUSE),
             _ => Next::Now,
         };
     }
 
-    pub(super) const fn wait_for_suspect(&mut self) {
-        self.next = Next::AfterSuspect;
+    /// Notes that a message was for another consumer, whose polls may always come just after those of this one.
+    pub(super) fn shift_poll(&mut self, now: Instant) {
+        let half = self.interval / 2;
+        self.shifted = Some(now + RetryPolicy::never().with_pauses(half, half).pause_after(1));
+        self.last_find = None;
     }
 
     pub(super) fn learn(&mut self, due_times: DueTimes, now: Instant) {
@@ -132,6 +137,7 @@ impl Polling {
         };
         self.woken_for = Some(self.woken_for.map_or(time, |earlier| earlier.min(time)));
         self.last_wakeup = Some(now);
+        self.shifted = None;
     }
 
     /// Returns the pause after the store had nothing. It is short after a wake-up, because the commit may still follow, and

@@ -5,8 +5,10 @@ use std::time::Duration;
 use inbox_core::{Lease, PendingMessage, Result, Take, Transactions, for_consumers};
 use tokio::time::{Instant, sleep};
 
+use super::pages::Page;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, with_store_timeout};
+use crate::engine::worker::{DueTimes, Taker};
 
 /// The pause before listening again grows between these limits.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(500);
@@ -93,6 +95,21 @@ pub(crate) async fn release(shard: &Shard, leases: Vec<Lease>) -> Result<()> {
         shard.leases.forget(lease);
     }
     Ok(())
+}
+
+/// Like [`release`], but the messages wait for a reason.
+pub(super) async fn postpone(shard: &Shard, reason: String, page: Page) -> Result<DueTimes> {
+    let request = || for_consumers::postpone(&shard.inbox, &page.leases, &reason, page.delay);
+    shard.health.ask(request).await?;
+    for lease in page.leases {
+        shard.leases.forget(lease);
+    }
+    let mut due_times = DueTimes::default();
+    // If this consumer asked at the right moment, it would always get the messages back.
+    if page.taker == Taker::Any {
+        due_times.due.push(page.delay);
+    }
+    Ok(due_times)
 }
 
 /// Turns the store's hints of other processes' messages into wake-ups, for as long as it can listen.

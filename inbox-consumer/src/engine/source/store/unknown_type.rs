@@ -3,13 +3,16 @@
 //! In a rolling deployment, a new replica enqueues a new type while old ones still take messages. So such a message goes back
 //! to the store without using an attempt, and becomes a dead letter only if no replica has known it for an hour.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use inbox_core::{Error, Message, PendingMessage, RetryPolicy};
+use inbox_core::{Error, Message, MessageId, RetryPolicy};
+use tokio::time::Instant;
 
 use crate::broker::publisher::is_named_follow_up;
-use crate::engine::job::Task;
+use crate::engine::job::{Job, Task};
 use crate::engine::options::{Options, Sources};
+use crate::engine::outage::LogInterval;
 use crate::stored_texts::WAITS_FOR_ITS_TYPE;
 
 const PATIENCE: Duration = Duration::from_secs(60 * 60);
@@ -17,27 +20,67 @@ const PATIENCE: Duration = Duration::from_secs(60 * 60);
 const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);
 
-/// Returns the task for a message from the store, if it was enqueued and this consumer does not know its type.
-pub(super) fn task(options: &Options, pending: &PendingMessage) -> Option<Task> {
-    let (describe, message) = (options.unknown_type.as_ref()?, &pending.message);
-    if !is_enqueued(options, message) {
-        return None;
+/// At first, a message is due again almost at once. So the next poll of each replica finds it, also if only one knows its type.
+const QUICK_PAUSE: Duration = Duration::from_millis(20);
+
+/// A consumer does that for this long after it has first seen the message, and for only so many at a time.
+const QUICK_TIME: Duration = Duration::from_secs(5);
+const MOST_QUICK: usize = 32;
+
+/// A message gets a warning after this time, and a consumer logs one this often.
+const WORTH_A_WARNING: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct UnknownTypes {
+    first_seen: VecDeque<(MessageId, Instant)>,
+    warnings: LogInterval,
+}
+
+impl UnknownTypes {
+    /// Returns the task for a message from the store, if it was enqueued and this consumer does not know its type.
+    pub(super) fn task(&mut self, options: &Options, job: &Job) -> Option<Task> {
+        let (describe, message) = (options.unknown_type.as_ref()?, job.message());
+        if !is_enqueued(options, message) {
+            return None;
+        }
+        let problem = format!("no route matches this enqueued message with {}", describe.0(message)?);
+        let waited = waited(&job.pending.error).unwrap_or_default();
+        if waited >= options.patience.of(PATIENCE) {
+            let text = format!("{problem}; add one and retry it, or ignore its type with `Routes::ignore`");
+            return Some(Task::Fail(Error::poison(text)));
+        }
+        if waited >= WORTH_A_WARNING && self.warnings.allows(WORTH_A_WARNING) {
+            tracing::warn!(parent: &job.span, reason = problem, "the message waits for a consumer that knows its type");
+        }
+        let pause = if waited.is_zero() && self.is_new(message.id) {
+            QUICK_PAUSE
+        } else {
+            (waited / 4).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+        };
+        // Without jitter, it would always be due just before this consumer's next poll.
+        let pause = RetryPolicy::never().with_pauses(pause, pause).pause_after(1);
+        let reason = format!("{problem}{WAITS_FOR_ITS_TYPE}{}", (waited + pause).as_secs());
+        Some(Task::PassOn(Error::postpone(pause, reason)))
     }
-    let problem = format!("no route matches this enqueued message with {}", describe.0(message)?);
-    let seconds = pending
-        .error
-        .rsplit_once(WAITS_FOR_ITS_TYPE)
-        .and_then(|(_, seconds)| seconds.parse().ok());
-    let waited = Duration::from_secs(seconds.unwrap_or(0));
-    if waited >= options.patience.of(PATIENCE) {
-        let text = format!("{problem}; add one and retry it, or ignore its type with `Routes::ignore`");
-        return Some(Task::Fail(Error::poison(text)));
+
+    fn is_new(&mut self, id: MessageId) -> bool {
+        if let Some((_, time)) = self.first_seen.iter().find(|(other, _)| *other == id) {
+            return time.elapsed() < QUICK_TIME;
+        }
+        if self.first_seen.len() == MOST_QUICK {
+            if self.first_seen[0].1.elapsed() < QUICK_TIME {
+                return false;
+            }
+            self.first_seen.pop_front();
+        }
+        self.first_seen.push_back((id, Instant::now()));
+        true
     }
-    // Without jitter, it would always be due just before this consumer's next poll.
-    let pause = (waited / 4).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
-    let pause = RetryPolicy::never().with_pauses(pause, pause).pause_after(1);
-    let reason = format!("{problem}{WAITS_FOR_ITS_TYPE}{}", (waited + pause).as_secs());
-    Some(Task::PassOn(Error::postpone(pause, reason)))
+}
+
+fn waited(error: &str) -> Option<Duration> {
+    let (_, seconds) = error.rsplit_once(WAITS_FOR_ITS_TYPE)?;
+    seconds.parse().ok().map(Duration::from_secs)
 }
 
 /// Brokers give their messages a position or a time.

@@ -1,0 +1,105 @@
+//! [`judge`]: what earlier crashes mean for a message that was just taken. A pure function.
+//!
+//! An attempt is *interrupted* if its lease has expired. It stays counted, because nobody knows whether it had begun. One
+//! interruption is an ordinary crash or deployment. After a second, the message may be the cause, so it runs alone. Only if that
+//! is interrupted too can it become a dead letter, so the neighbours of such a message survive.
+//!
+//! A leased step never begins more often than it has attempts, so it may have fewer of these chances.
+
+use inbox_core::{PendingMessage, PendingState};
+
+use crate::stored_texts::{IS_SUSPECT, WAS_INTERRUPTED};
+
+/// The first attempt that can follow two interruptions.
+const THIRD: u32 = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// No interruption is known.
+    Run,
+    /// It was interrupted once, and runs beside others.
+    RunAgain,
+    /// The same, but its error has to say so first. Otherwise, the next consumer could not tell interruptions from failures.
+    Note,
+    RunAlone,
+    Dead,
+}
+
+/// `attempts` is the limit of the message's route.
+pub(super) fn judge(pending: &PendingMessage, attempts: u32, is_leased: bool) -> Verdict {
+    let attempt = pending.message.attempt;
+    let is_noted = pending.error.starts_with(WAS_INTERRUPTED);
+    if is_leased && attempt > attempts {
+        return Verdict::Dead;
+    }
+    if pending.state != PendingState::Running {
+        return if is_noted { Verdict::RunAgain } else { Verdict::Run };
+    }
+
+    // Older versions park a suspect without an error.
+    let is_suspect = pending.error == IS_SUSPECT || attempt == 1;
+    let has_only_crashed = pending.error.is_empty();
+    let last_attempt = if is_leased {
+        attempts
+    } else if is_suspect {
+        // It may only have waited for its turn when another suspect crashed the process.
+        attempts.max(2)
+    } else if has_only_crashed {
+        attempts.max(THIRD)
+    } else {
+        attempts.saturating_add(1).max(THIRD)
+    };
+    let has_crashed_before = is_suspect || is_noted || (has_only_crashed && attempt >= THIRD);
+    if attempt > last_attempt {
+        Verdict::Dead
+    } else if has_crashed_before || attempt == last_attempt {
+        Verdict::RunAlone
+    } else if has_only_crashed {
+        Verdict::RunAgain
+    } else {
+        Verdict::Note
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use inbox_core::{Message, MessageId};
+
+    use super::Verdict::{Dead, Note, Run, RunAgain, RunAlone};
+    use super::*;
+
+    /// Returns the verdicts on a message that fails so often, and then always crashes its process.
+    fn career(failures: u32, attempts: u32, is_leased: bool) -> Vec<Verdict> {
+        let message = Message::new(MessageId::new("killer").unwrap(), "");
+        let mut pending = PendingMessage::new("billing".try_into().unwrap(), message, PendingState::Waiting);
+        pending.message.attempt = failures + 1;
+        pending.error = "500".repeat(failures as usize);
+        let mut verdicts = Vec::new();
+        while verdicts.last() != Some(&Dead) {
+            verdicts.push(judge(&pending, attempts, is_leased));
+            if verdicts.last() == Some(&Note) {
+                pending.error = WAS_INTERRUPTED.into();
+                pending.state = PendingState::Waiting;
+            } else {
+                pending.message.attempt += 1;
+                pending.state = PendingState::Running;
+            }
+        }
+        verdicts
+    }
+
+    #[test]
+    fn message_runs_alone_after_two_crashes_and_before_it_is_dead() {
+        assert_eq!(career(0, 4, false), [Run, RunAgain, RunAlone, RunAlone, Dead]);
+        assert_eq!(career(0, 1, false), [Run, RunAgain, RunAlone, Dead]);
+        assert_eq!(career(2, 4, false), [Run, Note, RunAgain, RunAlone, Dead]);
+        assert_eq!(career(3, 4, false), [Run, RunAlone, Dead]);
+    }
+
+    #[test]
+    fn leased_step_gets_no_further_attempt() {
+        assert_eq!(career(0, 1, true), [Run, Dead]);
+        assert_eq!(career(0, 2, true), [Run, RunAlone, Dead]);
+        assert_eq!(career(1, 4, true), [Run, Note, RunAgain, RunAlone, Dead]);
+    }
+}

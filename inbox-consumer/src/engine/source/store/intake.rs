@@ -1,0 +1,103 @@
+//! [`Intake`]: turns a taken message into a job.
+
+use std::time::Duration;
+
+use inbox_core::for_consumers::timers::Slot;
+use inbox_core::{Error, ErrorKind, PendingMessage};
+
+use super::crashes::{Verdict, judge};
+use super::unknown_type::UnknownTypes;
+use crate::engine::job::{Job, JobState, Origin, Place, Task};
+use crate::engine::options::Sources;
+use crate::engine::parts::Parts;
+use crate::engine::source::sharding::shard_of;
+use crate::engine::worker::{Postponed, Taker};
+use crate::stored_texts::WAS_INTERRUPTED;
+
+pub(super) struct Intake<'p> {
+    parts: &'p Parts,
+    unknown_types: UnknownTypes,
+}
+
+pub(super) enum Arrival {
+    Job(Job),
+    /// It goes back at once. It was interrupted, so the take had no other message with its key.
+    Noted(Postponed),
+}
+
+impl<'p> Intake<'p> {
+    pub(super) fn new(parts: &'p Parts) -> Self {
+        Self {
+            parts,
+            unknown_types: UnknownTypes::default(),
+        }
+    }
+
+    pub(super) fn receive(&mut self, shard: usize, mut pending: PendingMessage) -> Arrival {
+        let options = &self.parts.options;
+        pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_run(&pending);
+        let mut job = JobState::new(pending, Origin::Store, options.store_batch());
+        job.shard = shard;
+        job.policy = options.policy_of(job.message());
+        if let Err(error) = self.check_shard(&job) {
+            job.task = Task::Fail(error);
+        } else if let Some(task) = self.unknown_types.task(options, &job) {
+            job.task = task;
+        } else if options.blames_crashes {
+            return self.consider_crashes(job);
+        }
+        Arrival::Job(job)
+    }
+
+    fn consider_crashes(&self, mut job: Job) -> Arrival {
+        let options = &self.parts.options;
+        let attempts = job.retry(options.retry).attempts();
+        let is_last_lease = options.is_leased() && job.message().attempt == attempts;
+        match judge(&job.pending, attempts, options.is_leased()) {
+            Verdict::Run | Verdict::RunAgain if is_last_lease => job.place = Place::Store,
+            Verdict::Run => {}
+            Verdict::RunAgain => job.place = Place::Process,
+            Verdict::RunAlone => {
+                job.place = Place::Process;
+                job.isolate();
+            }
+            Verdict::Note => {
+                return Arrival::Noted(Postponed {
+                    lease: job.message().lease(),
+                    reason: format!("{WAS_INTERRUPTED}{}", job.pending.error),
+                    delay: Duration::ZERO,
+                    taker: Taker::Any,
+                });
+            }
+            Verdict::Dead => {
+                let earlier = job.pending.error.trim_start_matches(WAS_INTERRUPTED);
+                let text = format!("the last attempt did not finish; the process may have crashed. {earlier}");
+                job.task = Task::Fail(Error::new(ErrorKind::Handler, text));
+            }
+        }
+        Arrival::Job(job)
+    }
+
+    /// In the wrong shard, a redelivery would not find the message's record.
+    fn check_shard(&self, job: &Job) -> Result<(), Error> {
+        let Parts { options, shards, .. } = self.parts;
+        // An enqueued message belongs to the shard of its transaction, and so does that of a timer.
+        let is_of_timer = || job.message().origin.is_empty() && job.message().due_at().is_some();
+        if options.sources == Sources::Store || is_of_timer() {
+            return Ok(());
+        }
+        let shard = job.shard;
+        let right = shard_of(options.shard.as_ref(), shards.len(), job.message()).map_err(Error::poison)?;
+        if right != shard {
+            let text = format!("it is stored in shard {shard} but belongs to shard {right}; publish it again");
+            return Err(Error::poison(text));
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a pending message is the run of a schedule.
+fn is_run(pending: &PendingMessage) -> bool {
+    let key = pending.ordering_key.as_ref();
+    key.is_some_and(|key| *key == Slot::runs_key(&pending.message.subject))
+}

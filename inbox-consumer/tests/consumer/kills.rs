@@ -1,0 +1,182 @@
+//! What a killed process costs the messages that it had, and their neighbours. The simulation tries many more histories.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use inbox_consumer::{Consumer, Route, Routes};
+use inbox_core::store::internal::{Call, Hook, Hooked};
+use inbox_core::{BoxError, Inbox, Message, PendingState, Result};
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use crate::events::warnings;
+use crate::route_policies::{enqueue, message, until};
+use crate::store::{Tx, handle};
+use crate::timers::{Billing, MINUTE, SECOND, billing, effects};
+
+const WORKERS: usize = 6;
+const LEASE: Duration = Duration::from_secs(30);
+
+/// The payload of each step that has begun.
+type Begun = Arc<Mutex<Vec<String>>>;
+
+/// Each request takes a millisecond, and none arrives after the kill.
+#[derive(Clone, Default)]
+struct Mortal(Arc<AtomicBool>);
+
+impl<S: Sync> Hook<S> for Mortal {
+    async fn around<T: Send>(&self, _: &S, _: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        sleep(SECOND / 1_000).await;
+        if self.0.load(Relaxed) {
+            std::future::pending::<()>().await;
+        }
+        work.await
+    }
+}
+
+/// Runs a process with a limit per second, and kills it when `life` ends.
+async fn live(inbox: &Billing, routes: Routes<Tx, Begun>, limit: Option<u32>, life: impl Future<Output = ()>) {
+    let (store, mortal) = (inbox.store().clone(), Mortal::default());
+    let hook = mortal.clone();
+    let mut consumer = Consumer::from_store(Inbox::new(Hooked { store, hook }, "billing").unwrap());
+    if let Some(runs) = limit {
+        consumer = consumer.rate_limit(runs, SECOND);
+    }
+    tokio::select! {
+        ended = consumer.concurrency(WORKERS).run_parallel(routes) => panic!("{ended:?}"),
+        () = life => mortal.0.store(true, Relaxed),
+    }
+}
+
+async fn step(text: String, begun: &Begun, message: &Message) -> Result<(), BoxError> {
+    begun.lock().push(text.clone());
+    if text.starts_with("flaky") && message.attempt == 1 {
+        return Err("500".into());
+    }
+    sleep(if message.subject == "videos" {
+        50 * SECOND
+    } else {
+        SECOND / 100
+    })
+    .await;
+    Ok(())
+}
+
+async fn write(tx: &mut Tx, message: Message) -> Result<(), BoxError> {
+    handle(tx, &message).await
+}
+
+async fn dead(inbox: &Billing) -> Vec<String> {
+    let dead = inbox.list_pending(PendingState::Dead, None, 999).await.unwrap();
+    dead.into_iter().map(|dead| dead.message.original_id).collect()
+}
+
+async fn finished(inbox: &Billing) {
+    let finish = async {
+        while inbox
+            .count_pending()
+            .await
+            .is_ok_and(|counts| counts.waiting + counts.running > 0)
+        {
+            sleep(SECOND).await;
+        }
+    };
+    timeout(60 * MINUTE, finish).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_routes_pass_slow_jobs_after_one_kill() {
+    for kind in ["sound", "flaky"] {
+        let inbox = billing();
+        let videos = Route::subject("videos").concurrency(2).attempts(3);
+        let routes = || {
+            Routes::new(Begun::default())
+                .on_step(videos.clone(), step)
+                .on("fast", write)
+        };
+        enqueue(
+            &inbox,
+            (0..6).map(|number| message("videos", &format!("{kind} {number}"))),
+        )
+        .await;
+        live(&inbox, routes(), None, sleep(10 * SECOND)).await;
+        let ask = async {
+            for number in 1..200 {
+                enqueue(&inbox, [message("fast", &number.to_string())]).await;
+                sleep(SECOND).await;
+                assert_eq!(effects(&inbox).len(), number, "{kind}");
+            }
+            finished(&inbox).await;
+        };
+        assert_eq!(
+            warnings("alone", Box::pin(live(&inbox, routes(), None, ask))).await,
+            [""; 0]
+        );
+        assert_eq!(dead(&inbox).await, [""; 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn enqueued_killer_runs_alone_and_says_so_and_its_neighbours_survive() {
+    for (attempts, is_leased) in [(1, false), (3, false), (10, false), (2, true), (10, true)] {
+        let (inbox, begun) = (billing(), Begun::default());
+        enqueue(&inbox, ["one", "kills", "two"].map(|text| message("videos", text))).await;
+        let restarts = async {
+            while dead(&inbox).await.is_empty() || inbox.count_pending().await.unwrap().running > 0 {
+                let routes = Routes::new(Arc::clone(&begun)).on_step(Route::subject("videos").attempts(attempts), step);
+                let routes = if is_leased { routes.leased(LEASE) } else { routes };
+                let kill = timeout(5 * MINUTE, until(|| begun.lock().drain(..).any(|text| text == "kills")));
+                live(&inbox, routes, None, async { drop(kill.await) }).await;
+            }
+        };
+        assert!(warnings("runs alone", restarts).await.len() >= 3);
+        assert_eq!(dead(&inbox).await, ["videos kills"], "{attempts} {is_leased}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_attempt_of_a_leased_step_waits_in_the_store() {
+    let mails = Route::subject("mails").attempts(1);
+    let limited = mails.clone().rate_limit(50, SECOND);
+    for (route, limit) in [
+        (limited.clone(), None),
+        (limited.clone().concurrency(2), None),
+        (limited, Some(60)),
+        (mails.clone(), Some(50)),
+        (mails.concurrency(1), None),
+    ] {
+        let (inbox, begun) = (billing(), Begun::default());
+        let routes = || {
+            Routes::new(Arc::clone(&begun))
+                .on_step(route.clone(), step)
+                .leased(LEASE)
+        };
+        enqueue(&inbox, (0..400).map(|number| message("mails", &number.to_string()))).await;
+        live(&inbox, routes(), limit, sleep(6 * SECOND)).await;
+        let before = begun.lock().len();
+        assert!(before >= 240, "{route:?} {limit:?}: only {before} have begun");
+        live(&inbox, routes(), limit, finished(&inbox)).await;
+
+        let (dead, mut begun) = (dead(&inbox).await, begun.lock().clone());
+        println!("{before} before the kill, and {} dead letters", dead.len());
+        assert!(dead.len() <= WORKERS, "{route:?} {limit:?}: {dead:?}");
+        begun.sort();
+        assert!(begun.windows(2).all(|pair| pair[0] != pair[1]));
+        assert!(begun.len() + dead.len() >= 400);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_attempt_of_a_leased_step_is_not_repeated_after_a_shutdown_has_cancelled_it() {
+    let (inbox, begun) = (billing(), Begun::default());
+    enqueue(&inbox, [message("videos", "one")]).await;
+    for life in [SECOND, 2 * MINUTE] {
+        let routes = Routes::new(Arc::clone(&begun)).on_step("videos", step).leased(LEASE);
+        let consumer = Consumer::from_store(inbox.clone()).attempts(1);
+        consumer.until(sleep(life)).run_parallel(routes).await.unwrap();
+    }
+    assert_eq!(dead(&inbox).await, ["videos one"]);
+    assert_eq!(*begun.lock(), ["one"]);
+}
