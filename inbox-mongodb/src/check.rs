@@ -1,8 +1,7 @@
 //! Checks the server, the collections, the privileges and the write concern.
 
-use inbox_core::store::internal::Consequence;
-use inbox_core::store::try_rollback;
-use inbox_core::{Checkpoints, ConsumerGroup, Health, Result, try_tables};
+use inbox_core::store::internal::{Consequence, require_rolled_back, unless_provided, write_test_message};
+use inbox_core::{Checkpoints, ConsumerGroup, Health, Result};
 use mongodb::bson::{Bson, Document, doc};
 
 use crate::MongoInbox;
@@ -44,9 +43,11 @@ impl MongoInbox {
     /// Finds what indexes do not show, such as a validator or a capped collection.
     async fn try_collections(&self) -> Result<()> {
         let mut tx = self.begin_own().await?;
-        let tried = try_tables(self, &mut tx).await;
-        tried.and(tx.roll_back().await)?;
-        try_rollback(self, &ConsumerGroup::internal()).await
+        let written = write_test_message(self, &mut tx).await;
+        let rolled_back = tx.roll_back().await;
+        let record = written?;
+        rolled_back?;
+        require_rolled_back(self, &record).await
     }
 
     async fn check_checkpoints(&self, topology: Topology, privileges: &Privileges) -> Result<()> {
@@ -81,7 +82,7 @@ impl MongoInbox {
         {
             Some(Bson::Boolean(false)) => health.fault(
                 "writeConcernMajorityJournalDefault is false, so a power failure can lose acknowledged effects",
-                "set it to true with `rs.reconfig`",
+                unless_provided("set it to true with `rs.reconfig`"),
             ),
             Some(_) => {}
             None => health.note("each replica set has writeConcernMajorityJournalDefault, as by default"),

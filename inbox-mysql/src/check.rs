@@ -1,13 +1,11 @@
 //! Reports settings and tables with which effects can be lost or repeated.
 
-use inbox_core::store::internal::{Consequence, answered};
-use inbox_core::store::try_rollback;
-use inbox_core::{ConsumerGroup, Health, Result, Transactions};
+use inbox_core::store::internal::{Consequence, answered, require_rolled_back, unless_provided};
+use inbox_core::{ErrorKind, Health, Result, Transactions};
 
 use crate::claim::MAX_BATCH;
-use crate::script::parse;
-use crate::server::Variables;
-use crate::setup::tables_of_other_engines;
+use crate::facts::Facts;
+use crate::server::{Features, Variables};
 use crate::store::{MySqlInbox, repeat_after_conflict};
 use crate::tx::MySqlTx;
 use crate::{error, trial, unfinished};
@@ -15,46 +13,60 @@ use crate::{error, trial, unfinished};
 /// A day, in milliseconds. A shorter wait for a replica may end before somebody has repaired it.
 const SHORTEST_REPLICA_TIMEOUT: u64 = 86_400_000;
 
-/// Counts the connections of replicas. MySQL has no variable for it, and shows them only with the privilege PROCESS.
-async fn count_replicas(tx: &mut MySqlTx) -> Result<usize> {
-    // MySQL 9 fails to read `information_schema.processlist` while any statement has a binary argument.
-    let connections = tx.script(vec!["SHOW PROCESSLIST".to_owned()]).await?.rows;
-    let commands: Vec<&str> = connections.iter().map(|row| parse(row, 4)).collect::<Result<_>>()?;
-    Ok(commands
-        .iter()
-        .filter(|command| command.starts_with("Binlog Dump"))
-        .count())
-}
-
-/// Returns the server's estimate of the bytes in the table of records and its indexes.
-async fn size_of_records(tx: &mut MySqlTx, store: &MySqlInbox) -> Result<u64> {
-    let table = tx.script(vec![store.sql.schema.size_of_records()]).await?.rows.pop();
-    table.map_or(Ok(0), |table| parse(&table, 0))
-}
-
 pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
-    let mut tx = store.begin().await?;
-    let settings = Variables::settings(&mut tx.conn).await.map_err(error::of_statement)?;
-    let status = Variables::status(&mut tx.conn).await.map_err(error::of_statement)?;
-    let replicas = count_replicas(&mut tx).await?;
-    let others = tables_of_other_engines(&mut tx).await?;
-    let size = size_of_records(&mut tx, store).await?;
-    let features = tx.session.features;
-    store.rollback(tx).await?;
+    repeat_after_conflict(|| check_once(store)).await
+}
 
+/// The trials share a transaction, which saves round trips. A refused statement does not end it.
+async fn check_once(store: &MySqlInbox) -> Result<Health> {
     let mut health = Health::new();
-    check_disk(&mut health, &settings);
-    check_buffer_pool(&mut health, &settings, size);
+    let mut tx = store.begin().await?;
+    let facts = Facts::read(&mut tx, &store.sql).await?;
+    check_server(&mut health, store, &facts, tx.session.features);
+    let tried = try_statements(store, tx, &facts, &mut health).await;
+    passes(tried, Consequence::NoClaims, &mut health)?;
+    Ok(health)
+}
+
+/// Fails if messages cannot be claimed, and adds other problems to `health`.
+async fn try_statements(store: &MySqlInbox, mut tx: MySqlTx, facts: &Facts, health: &mut Health) -> Result<()> {
+    if let Some(version) = facts.version {
+        version.require_current()?;
+    }
+    // Later, this would find the witness of the trial itself.
+    unfinished::report(store, &mut tx, health).await?;
+    let record = trial::try_claims(store, &mut tx, &facts.of_other_engines).await?;
+    let queue = trial::try_queue(store, &mut tx, facts.view.as_deref()).await;
+    if passes(queue, Consequence::NoQueue, health)? {
+        passes(trial::try_upkeep(store, &mut tx).await, Consequence::NoUpkeep, health)?;
+    }
+    let checkpoints = trial::try_checkpoints(&mut tx, &store.sql).await;
+    passes(checkpoints, Consequence::NoCheckpoints, health)?;
+    store.rollback(tx).await?;
+    require_rolled_back(store, &record).await
+}
+
+fn passes(tried: Result<()>, consequence: Consequence, health: &mut Health) -> Result<bool> {
+    match tried {
+        Err(error) if error.kind() == ErrorKind::Conflict => Err(error),
+        tried => consequence.unless(answered(tried, error::is_from_server), health),
+    }
+}
+
+fn check_server(health: &mut Health, store: &MySqlInbox, facts: &Facts, features: Features) {
+    let Facts { settings, status, .. } = facts;
+    check_disk(health, settings);
+    check_buffer_pool(health, settings, facts.size_of_records);
     if settings.is_on("wsrep_on") {
-        check_galera(&mut health, &settings, &status);
+        check_galera(health, settings, status);
     } else if !settings.get("group_replication_group_name").is_empty() {
         health.warning(
             "the server uses Group Replication, with which the inbox is not tested",
             "use a single primary, and set group_replication_consistency to BEFORE_ON_PRIMARY_FAILOVER",
         );
     } else if let Some(prefix) = settings.semi_sync() {
-        check_semi_sync(&mut health, prefix, &settings, &status);
-    } else if replicas > 0 || status.number("slaves_connected") > 0 {
+        check_semi_sync(health, prefix, settings, status);
+    } else if facts.has_replicas || status.number("slaves_connected") > 0 {
         health.warning(
             "commits do not wait for the server's replicas: a failover can lose the effects of acknowledged messages",
             "use semi-synchronous replication if a replica can become the primary",
@@ -67,7 +79,7 @@ pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
         );
     }
     if !features.uses_xa {
-        check_early_commits(&mut health, store);
+        check_early_commits(health, store);
     }
     if let Ok(limit @ ..=MAX_BATCH) = settings.get("sql_select_limit").parse() {
         health.fault(
@@ -75,36 +87,15 @@ pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
             "set it to DEFAULT for the store's connections",
         );
     }
-    if !others.is_empty() {
+    if !facts.of_other_engines.is_empty() {
         health.warning(
             format!(
                 "changes to these tables are not rolled back when a handler fails: {}",
-                others.join(", ")
+                facts.of_other_engines.join(", ")
             ),
             "run ALTER TABLE .. ENGINE = InnoDB on those that handlers write to",
         );
     }
-    let claims = async {
-        store.try_tables().await?;
-        try_rollback(store, &ConsumerGroup::internal()).await
-    };
-    let mut passes =
-        |tried, consequence: Consequence| consequence.unless(answered(tried, error::is_from_server), &mut health);
-    if !passes(claims.await, Consequence::NoClaims)? {
-        return Ok(health);
-    }
-    if passes(
-        repeat_after_conflict(|| trial::try_queue(store)).await,
-        Consequence::NoQueue,
-    )? {
-        passes(
-            repeat_after_conflict(|| trial::try_upkeep(store)).await,
-            Consequence::NoUpkeep,
-        )?;
-    }
-    passes(store.try_checkpoints().await, Consequence::NoCheckpoints)?;
-    unfinished::report(store, &mut health).await?;
-    Ok(health)
 }
 
 fn check_early_commits(health: &mut Health, store: &MySqlInbox) {
@@ -129,13 +120,13 @@ fn check_disk(health: &mut Health, settings: &Variables) {
         health.fault(
             "innodb_flush_log_at_trx_commit is not 1: a crash of the server can lose the effects of acknowledged \
              messages",
-            "set it to 1",
+            unless_provided("set it to 1"),
         );
     }
     if settings.is_on("log_bin") && settings.number("sync_binlog") != 1 {
         health.fault(
             "sync_binlog is not 1: a crash of the server can lose commits that are not in the binary log yet",
-            "set it to 1",
+            unless_provided("set it to 1"),
         );
     }
 }

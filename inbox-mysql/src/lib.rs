@@ -69,6 +69,7 @@ mod claim;
 mod connections;
 mod end;
 mod error;
+mod facts;
 #[cfg(feature = "http")]
 mod http;
 mod pending;

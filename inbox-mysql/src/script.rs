@@ -58,6 +58,23 @@ pub(crate) async fn run(conn: &mut MySqlConnection, statements: Vec<String>) -> 
     Sending::Together.run(conn, statements).await
 }
 
+/// Runs queries in one round trip, and returns the rows of each.
+pub(crate) async fn rows_of_each<const N: usize>(
+    conn: &mut MySqlConnection,
+    queries: [&str; N],
+) -> sqlx::Result<[Vec<MySqlRow>; N]> {
+    let mut replies = raw_sql(AssertSqlSafe(queries.join("; "))).fetch_many(conn);
+    let mut results = [const { Vec::new() }; N];
+    for rows in &mut results {
+        while let Some(Either::Right(row)) = replies.try_next().await? {
+            rows.push(row);
+        }
+    }
+    // The driver notes the end of the request only when it is asked for more.
+    while replies.try_next().await?.is_some() {}
+    Ok(results)
+}
+
 /// Whether statements that write may share a request.
 ///
 /// If another node of Galera aborts a transaction between two statements of a request, the server runs the remaining ones,

@@ -2,18 +2,19 @@
 
 use std::collections::HashMap;
 
+use sqlx::mysql::MySqlRow;
 use sqlx::{MySqlConnection, Row, raw_sql};
 
 use crate::error;
 
 /// Unlike `SELECT @@name`, this statement does not fail if the server lacks a variable.
-const SETTINGS: &str = "\
+pub(crate) const SETTINGS: &str = "\
 SHOW VARIABLES WHERE variable_name LIKE 'rpl_semi_sync%' OR variable_name IN (
     'innodb_flush_log_at_trx_commit', 'version', 'log_bin', 'sync_binlog', 'group_replication_group_name',
     'wsrep_on', 'wsrep_auto_increment_control', 'wsrep_provider_options', 'sql_select_limit',
     'innodb_buffer_pool_size')";
 
-const STATUS: &str = "\
+pub(crate) const STATUS: &str = "\
 SHOW GLOBAL STATUS WHERE variable_name LIKE 'Rpl_semi_sync%'
     OR variable_name IN ('wsrep_cluster_size', 'Slaves_connected')";
 
@@ -22,16 +23,12 @@ pub(crate) struct Variables(HashMap<String, String>);
 
 impl Variables {
     pub(crate) async fn settings(conn: &mut MySqlConnection) -> sqlx::Result<Self> {
-        Self::read(conn, SETTINGS).await
+        Self::of(&raw_sql(SETTINGS).fetch_all(conn).await?)
     }
 
-    pub(crate) async fn status(conn: &mut MySqlConnection) -> sqlx::Result<Self> {
-        Self::read(conn, STATUS).await
-    }
-
-    async fn read(conn: &mut MySqlConnection, show: &'static str) -> sqlx::Result<Self> {
+    pub(crate) fn of(rows: &[MySqlRow]) -> sqlx::Result<Self> {
         let mut variables = HashMap::new();
-        for row in raw_sql(show).fetch_all(conn).await? {
+        for row in rows {
             let name: &str = row.try_get_unchecked(0)?;
             let value: Option<String> = row.try_get_unchecked(1)?;
             variables.insert(name.to_lowercase(), value.unwrap_or_default());

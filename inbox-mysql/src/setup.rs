@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use inbox_core::store::try_rollback;
 use inbox_core::{
-    ConsumerGroup, Error, ErrorKind, InboxStore, Result, SchemaVersion, SetupProgress, Transactions, Upkeep, try_tables,
+    ConsumerGroup, Error, ErrorKind, InboxStore, Result, SchemaVersion, SetupProgress, Transactions, Upkeep,
 };
+use sqlx::mysql::MySqlRow;
 use sqlx::{AssertSqlSafe, raw_sql};
 
 use crate::claim::find_records;
@@ -16,7 +17,7 @@ use crate::tx::MySqlTx;
 use crate::{error, random, trial};
 
 /// The tables of the connection's database that do not take part in transactions.
-const OTHER_ENGINES: &str = "\
+pub(crate) const OTHER_ENGINES: &str = "\
 SELECT CONCAT('`', REPLACE(table_name, '`', '``'), '`') FROM information_schema.tables
 WHERE table_schema = DATABASE() AND table_type = 'BASE TABLE' AND engine <> 'InnoDB'";
 
@@ -110,18 +111,8 @@ impl MySqlInbox {
     }
 
     pub(crate) async fn read_version(&self, tx: &mut MySqlTx) -> Result<Option<SchemaVersion>> {
-        let Some(table) = tx.script(vec![self.sql.schema.version()]).await?.rows.pop() else {
-            return Ok(None);
-        };
-        let comment: Option<&str> = parse(&table, 0)?;
-        let number = comment.and_then(|comment| comment.strip_prefix(VERSION_COMMENT)?.parse().ok());
-        // Version 2 has no comment, and tools that copy tables may drop it.
-        let by_columns = if parse(&table, 1)? {
-            SchemaVersion::CURRENT
-        } else {
-            SchemaVersion::V2
-        };
-        Ok(Some(number.map_or(by_columns, SchemaVersion::new)))
+        let table = tx.script(vec![self.sql.schema.version()]).await?.rows.pop();
+        table.as_ref().map(version_of).transpose()
     }
 
     /// Begins a transaction, unless the tables have another version. Missing tables are left to its statements.
@@ -153,27 +144,30 @@ impl MySqlInbox {
     }
 
     /// Tries to claim and to park a message, and rolls back.
-    pub(crate) async fn try_tables(&self) -> Result<()> {
+    async fn try_tables(&self) -> Result<()> {
         repeat_after_conflict(|| async {
-            let schema = &self.sql.schema;
             let mut tx = self.begin_on_current_version().await?;
             let others = tables_of_other_engines(&mut tx).await?;
-            if let Some(table) = others
-                .iter()
-                .find(|table| [&schema.table, &schema.pending].contains(table))
-            {
-                let message = format!("the table {table} cannot roll back; run ALTER TABLE {table} ENGINE = InnoDB");
-                return Err(Error::new(ErrorKind::Schema, message));
-            }
-            try_tables(self, &mut tx).await?;
-            tx.script(vec![schema.try_locks()]).await?;
+            trial::try_claims(self, &mut tx, &others).await?;
             self.rollback(tx).await
         })
         .await
     }
 }
 
-pub(crate) async fn tables_of_other_engines(tx: &mut MySqlTx) -> Result<Vec<String>> {
+async fn tables_of_other_engines(tx: &mut MySqlTx) -> Result<Vec<String>> {
     let tables = tx.script(vec![OTHER_ENGINES.to_owned()]).await?;
     tables.rows.iter().map(|row| parse(row, 0)).collect()
+}
+
+pub(crate) fn version_of(table: &MySqlRow) -> Result<SchemaVersion> {
+    let comment: Option<&str> = parse(table, 0)?;
+    let number = comment.and_then(|comment| comment.strip_prefix(VERSION_COMMENT)?.parse().ok());
+    // Version 2 has no comment, and tools that copy tables may drop it.
+    let by_columns = if parse(table, 1)? {
+        SchemaVersion::CURRENT
+    } else {
+        SchemaVersion::V2
+    };
+    Ok(number.map_or(by_columns, SchemaVersion::new))
 }

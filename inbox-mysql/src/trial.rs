@@ -1,34 +1,50 @@
-//! Tries what the store will do later, in transactions that are rolled back.
+//! Tries what the store will do later, in a transaction that the caller rolls back.
 
 use std::time::Duration;
 
-use inbox_core::{Error, ErrorKind, Message, Pending, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::store::internal::write_test_message;
+use inbox_core::{Error, ErrorKind, Key, Message, Pending, PendingMessage, PendingState, Result};
 
-use crate::random;
 use crate::row::Entry;
-use crate::script::{get, parse};
+use crate::script::{self, get};
 use crate::sql::{Cursor, Statements};
 use crate::store::MySqlInbox;
 use crate::tx::MySqlTx;
+use crate::{error, random};
 
 /// Fails unless the user has the privileges that consumers need. Locks and changes nothing.
 pub(crate) async fn try_privileges(tx: &mut MySqlTx, sql: &Statements) -> Result<()> {
+    tx.script(needed_privileges(tx, sql)).await.map(drop)
+}
+
+fn needed_privileges(tx: &MySqlTx, sql: &Statements) -> Vec<String> {
     // With XA, only a purge deletes records.
     let deletes_records = !tx.session.features.uses_xa;
-    tx.script(sql.schema.try_privileges(deletes_records)).await.map(drop)
+    sql.schema.try_privileges(deletes_records)
+}
+
+/// Claims and parks a message, and returns its key. It writes nothing to a table of another engine.
+pub(crate) async fn try_claims(store: &MySqlInbox, tx: &mut MySqlTx, of_other_engines: &[String]) -> Result<Key> {
+    let schema = &store.sql.schema;
+    for table in [&schema.table, &schema.pending] {
+        if of_other_engines.contains(table) {
+            let message = format!("the table {table} cannot roll back; run ALTER TABLE {table} ENGINE = InnoDB");
+            return Err(Error::new(ErrorKind::Schema, message));
+        }
+    }
+    let record = write_test_message(store, tx).await?;
+    tx.script(vec![schema.try_locks()]).await?;
+    Ok(record)
 }
 
 /// Fails with [`ErrorKind::Schema`] if pending messages would be hidden, or get the wrong order.
-pub(crate) async fn try_queue(store: &MySqlInbox) -> Result<()> {
+pub(crate) async fn try_queue(store: &MySqlInbox, tx: &mut MySqlTx, view: Option<&str>) -> Result<()> {
     let schema = &store.sql.schema;
-    let mut tx = store.begin().await?;
-    try_privileges(&mut tx, &store.sql).await?;
-    if let Some(view) = tx.script(vec![schema.views()]).await?.rows.pop() {
-        let name: &str = parse(&view, 0)?;
+    if let Some(name) = view {
         let message = format!("{name} is a view, which can hide rows; use the table itself");
         return Err(Error::new(ErrorKind::Schema, message));
     }
-    if !new_message_is_last(store, &mut tx).await? {
+    if !new_message_is_last(store, tx).await? {
         let message = format!(
             "consumers would not find a new message in {}, or not after the older ones; compare its columns position \
              and blocked_key with `setup_sql`, and remove its triggers",
@@ -36,14 +52,17 @@ pub(crate) async fn try_queue(store: &MySqlInbox) -> Result<()> {
         );
         return Err(Error::new(ErrorKind::Schema, message));
     }
-    store.rollback(tx).await
+    Ok(())
 }
 
 /// Parks a message, and looks for it as a consumer would. Tools that copy tables can drop `AUTO_INCREMENT`, or turn
 /// `blocked_key` into a plain column. A trigger can change the row.
 async fn new_message_is_last(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<bool> {
     let (sql, key) = (&store.sql, random::key()?);
-    let last = tx.script(vec![sql.schema.last_position()]).await?.rows.pop();
+    // The trial of the privileges returns no rows, so it can share this request.
+    let mut statements = needed_privileges(tx, sql);
+    statements.push(sql.schema.last_position());
+    let last = tx.script(statements).await?.rows.pop();
     let last: i64 = last.map(|row| get(&row, 0)).transpose()?.unwrap_or_default();
     let (group, ordering_key) = (key.group(), key.id().to_string());
     let searches = vec![
@@ -56,10 +75,16 @@ async fn new_message_is_last(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<boo
 }
 
 /// Fails if the user or the tables do not allow purging and listing messages.
-pub(crate) async fn try_upkeep(store: &MySqlInbox) -> Result<()> {
-    let mut tx = store.begin().await?;
+pub(crate) async fn try_upkeep(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<()> {
     let mut statements = store.sql.schema.try_privileges(true);
     statements.extend(store.sql.schema.try_indexes());
-    tx.script(statements).await?;
-    store.rollback(tx).await
+    tx.script(statements).await.map(drop)
+}
+
+/// Fails unless the user can read and change the checkpoints.
+pub(crate) async fn try_checkpoints(tx: &mut MySqlTx, sql: &Statements) -> Result<()> {
+    let mut statements = vec![sql.checkpoints.timeline(tx.session.features.replication)];
+    statements.extend(sql.checkpoints.try_privileges());
+    let tried = script::run(&mut tx.conn, statements).await.map(drop);
+    tried.map_err(|error| error::of_checkpoints(error, &sql.schema.checkpoints))
 }

@@ -148,11 +148,10 @@ pub(crate) async fn mark_processed(store: &MySqlInbox, group: &ConsumerGroup, de
 }
 
 /// Reports the witnesses that are left. These are warnings, because other messages can be processed.
-pub(crate) async fn report(store: &MySqlInbox, health: &mut Health) -> Result<()> {
-    let (sql, mut tx) = (&store.sql.records, store.begin().await?);
+pub(crate) async fn report(store: &MySqlInbox, tx: &mut MySqlTx, health: &mut Health) -> Result<()> {
+    let sql = &store.sql.records;
     let all = sql.witnesses.oldest(Duration::ZERO, CHECKED_WITNESSES);
     let witnesses = read(&mut tx.conn, sql, vec![all]).await?;
-    store.rollback(tx).await?;
 
     let without_list = witnesses.iter().filter(|witness| witness.list.is_none()).count();
     if without_list > 0 {

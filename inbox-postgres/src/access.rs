@@ -2,9 +2,9 @@
 
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Health, Pending, Result};
 
-use crate::connection::one;
 use crate::driver::{Connection, Pool, Query};
-use crate::identity::HAS_STANDBYS;
+use crate::facts::Facts;
+use crate::guard::DECLARE;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 use crate::{error, standby};
@@ -20,29 +20,45 @@ fn row_security_problem(table: &str) -> String {
 
 impl<P: Pool> PostgresInbox<P> {
     /// Runs the statements that a single claim does not, but for no message. Roll back `tx` afterwards.
-    pub(crate) async fn try_privileges(&self, tx: &mut PostgresTx<P>) -> Result<()> {
+    pub(crate) async fn try_privileges(&self, tx: &mut PostgresTx<P>, has_standbys: bool) -> Result<()> {
         let group = ConsumerGroup::new("inbox check")?;
         self.park_nothing(tx, &group).await?;
         self.settle_batch(tx, &group, &[]).await?;
-        tx.add_messages(2).await?; // declares the guard
-        let status = format!("SELECT {HAS_STANDBYS}, pg_catalog.txid_status(txid_current_if_assigned())");
-        if one(tx.rows(Query::unprepared(status)).await?)?.take::<i64>(0)? != 0 {
-            let confirmed = tx.conn().run(&standby::confirmation()).await;
-            confirmed.map_err(error::of_statement::<P::Connection>)?;
-        }
-        Ok(())
+        self.try_guards(tx, has_standbys).await
+    }
+
+    /// Runs the statements that guard and confirm a commit. `tx` must have no guard yet. Roll it back afterwards.
+    pub(crate) async fn try_guards(&self, tx: &mut PostgresTx<P>, has_standbys: bool) -> Result<()> {
+        let confirmation = if has_standbys {
+            standby::confirmation()
+        } else {
+            String::new()
+        };
+        let statements =
+            format!("{DECLARE}; SELECT pg_catalog.txid_status(txid_current_if_assigned()); {confirmation}");
+        let tried = tx.conn().run(&statements).await;
+        tried.map_err(error::of_statement::<P::Connection>)
     }
 
     /// Reports what no failing statement would show.
-    pub(crate) async fn check_access(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
-        for table in self.tables_with_hidden_rows(tx).await? {
-            health.fault(row_security_problem(&table), ROW_SECURITY_REMEDY);
+    pub(crate) fn report_access(&self, facts: &Facts, health: &mut Health) {
+        let names = &self.sql.names;
+        for table in &facts.with_hidden_rows {
+            health.fault(row_security_problem(table), ROW_SECURITY_REMEDY);
         }
-        if !one(tx.rows(self.query(&self.sql.access.may_purge)).await?)?.take::<bool>(0)? {
-            let remedy = format!("grant DELETE on {}, unless another role purges", self.sql.names.table);
+        if !facts.may_purge {
+            let remedy = format!("grant DELETE on {}, unless another role purges", names.table);
             health.warning("this role cannot delete records: purges fail", remedy);
         }
-        Ok(())
+        for role in &facts.unintended_writers {
+            health.warning(
+                format!("{role} can write to the inbox's tables by default, and so can add, drop or repeat messages"),
+                format!(
+                    "unless your services depend on that, run REVOKE ALL ON {}, {}, {} FROM {role}",
+                    names.table, names.pending, names.checkpoints
+                ),
+            );
+        }
     }
 
     /// This is no error, because each tenant can have a consumer of its own.

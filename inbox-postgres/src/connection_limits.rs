@@ -16,7 +16,7 @@ const SPARES: i64 = 3;
 const SPARES_FOR_WAKEUPS: i64 = 2;
 
 /// Returns who has a limit, the limit, and the open connections that count towards it. Superusers have none.
-const LIMITS: &str = "\
+pub(crate) const LIMITS: &str = "\
 SELECT owner, allowed::bigint, used FROM (
     SELECT format('ROLE %I', rolname), rolconnlimit, (SELECT count(*) FROM pg_stat_activity WHERE usesysid = r.oid)
     FROM pg_roles r WHERE rolname = session_user

@@ -149,6 +149,7 @@ mod connection;
 mod connection_limits;
 pub mod driver;
 mod error;
+mod facts;
 mod guard;
 #[cfg(feature = "http")]
 mod http;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{Error, ErrorKind, Health, Result, SchemaVersion, SetupProgress, Transactions};
+use inbox_core::{Error, ErrorKind, Result, SchemaVersion, SetupProgress, Transactions};
 
 use crate::connection::one;
 use crate::driver::{Connection, Pool, Query};
@@ -83,17 +83,6 @@ impl<P: Pool> PostgresInbox<P> {
                 "cannot add the index of running messages; `check` says what to run"
             );
         }
-    }
-
-    pub(crate) async fn check_running_index(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
-        if self.is_needed(tx, &self.sql.schema.index_running).await? {
-            health.note(format!(
-                "{} lacks the index of running messages, so ordering keys slow down during a backup; call `setup` as the \
-                 table's owner, or run the output of `inbox setup --print-sql`",
-                self.sql.names.pending
-            ));
-        }
-        Ok(())
     }
 
     pub(crate) async fn complete(&self, step: &Step, progress: Progress<'_>) -> Result<()> {

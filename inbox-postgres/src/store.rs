@@ -221,9 +221,10 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         }
         self.require_current_version(&mut tx).await?;
         self.remember_tables(&mut tx).await?;
-        self.try_privileges(&mut tx).await?;
+        let has_standbys = state.take::<i64>(1)? != 0;
+        self.try_privileges(&mut tx, has_standbys).await?;
         self.warn_of_row_security(&mut tx).await?;
-        if state.take::<i64>(1)? != 0 {
+        if has_standbys {
             self.shared.spares.standbys.confirm(&self.pool, tx.conn()).await?;
         }
         self.warn_of_connection_limits(&mut tx).await;

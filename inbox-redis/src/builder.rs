@@ -6,13 +6,14 @@ use std::time::Duration;
 
 #[cfg(doc)]
 use inbox_core::ErrorKind;
-use inbox_core::{Error, Result, check_name};
+use inbox_core::{BoxError, Error, Result, check_name};
 use parking_lot::{Mutex, RwLock};
 use redis::IntoConnectionInfo;
 use tokio::sync::Semaphore;
 
 use crate::check::Fsync;
 use crate::connection::Pool;
+use crate::credentials::Credentials;
 use crate::durability::WaitFor;
 use crate::keys::{Keys, split_at_tag};
 use crate::retention::MAX_RETENTION;
@@ -51,6 +52,7 @@ pub struct Builder {
     pub(crate) timeout: Duration,
     pub(crate) permit_timeout: Duration,
     wait_for: Option<WaitFor>,
+    credentials: Option<Credentials>,
     pub(crate) required_fsync: Fsync,
 }
 
@@ -64,6 +66,7 @@ impl Default for Builder {
             timeout: Duration::from_secs(5),
             permit_timeout: Duration::from_secs(5),
             wait_for: None,
+            credentials: None,
             required_fsync: Fsync::Always,
         }
     }
@@ -115,6 +118,27 @@ impl Builder {
         self
     }
 
+    /// Gets the user and the password from `provide` instead of the URL, for passwords and tokens that expire. Sentinels keep
+    /// the credentials of the [URL](Servers). The user of a server without ACLs is `default`.
+    ///
+    /// The store calls `provide` for each new connection, so cache a token while it is valid. If the call fails or outlasts the
+    /// [timeout](Self::timeout), the error is [`ErrorKind::Unavailable`], and consumers try again. An open connection is used
+    /// until the server closes it or asks for a new login.
+    ///
+    /// ```
+    /// # async fn current_token() -> std::io::Result<String> { Ok(String::new()) }
+    /// let builder = inbox_redis::RedisInbox::builder().credentials(|| async {
+    ///     Ok(("billing".to_owned(), current_token().await?))
+    /// });
+    /// ```
+    pub fn credentials<F>(mut self, provide: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<(String, String), BoxError>> + Send + 'static,
+    {
+        self.credentials = Some(Credentials::new(provide));
+        self
+    }
+
     /// Connects to a server. See [`RedisInbox::connect`] for the URL.
     ///
     /// # Errors
@@ -161,7 +185,7 @@ impl Builder {
         RedisInbox {
             schema: Arc::new(Schema::new(&keys.prefix)),
             shared: Arc::new(Shared {
-                pool: Arc::new(Pool::new(servers, &keys, self.timeout)),
+                pool: Arc::new(Pool::new(servers, self.credentials.clone(), &keys, self.timeout)),
                 keys,
                 wait_for: self.wait_for.or(wait_of_url),
                 retention: self.retention,

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use inbox_core::store::internal::Consequence;
+use inbox_core::store::internal::{Consequence, unless_provided};
 use inbox_core::{ConsumerGroup, ErrorKind, Health, Result};
 use redis::{Cmd, InfoDict, Pipeline, RedisError, cmd};
 
@@ -10,8 +10,9 @@ use crate::connection::{Connection, Purpose, pipeline};
 use crate::durability::WaitFor;
 use crate::error::{self, server_error};
 use crate::schema::{SAMPLE, Schema};
-use crate::script;
 use crate::shared::Shared;
+use crate::store::RedisInbox;
+use crate::{listen, script};
 
 /// When the server writes a commit to its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +22,8 @@ pub(crate) enum Fsync {
     Always,
 }
 
-pub(crate) async fn check(shared: &Shared, schema: &Schema, required: Fsync) -> Result<Health> {
+pub(crate) async fn check(store: &RedisInbox) -> Result<Health> {
+    let (shared, schema, required) = (&*store.shared, &*store.schema, store.required_fsync);
     let mut health = Health::new();
     check_commands(shared, &mut health).await?;
     if health.is_healthy() {
@@ -30,6 +32,11 @@ pub(crate) async fn check(shared: &Shared, schema: &Schema, required: Fsync) -> 
     if health.is_healthy() {
         Consequence::NoClaims.unless(check_schema(shared, schema, &mut health).await, &mut health)?;
     }
+    if health.is_healthy() {
+        store.check_checkpoints(&mut health).await?;
+        listen::check(shared, &mut health).await?;
+    }
+    // The settings come last, because an unsafe one is no reason to skip a trial.
     match shared.run(&cmd("INFO"), "read the server's settings").await {
         Ok(info) => {
             check_memory(&info, &mut health);
@@ -37,15 +44,22 @@ pub(crate) async fn check(shared: &Shared, schema: &Schema, required: Fsync) -> 
             check_topology(shared, &info, &mut health);
         }
         Err(error) if error.is_retryable() => return Err(error),
-        Err(_) => health.warning(
+        Err(error) => health.warning(
             "the server rejects INFO, so its settings are unknown",
-            "allow this user to run it",
+            remedy_for_command(error.kind()),
         ),
     }
     if let Some(wait_for) = shared.wait_for {
         check_waiting(shared, wait_for, &mut health).await?;
     }
     Ok(health)
+}
+
+fn remedy_for_command(refusal: ErrorKind) -> &'static str {
+    match refusal {
+        ErrorKind::Denied => "allow this user to run it",
+        _ => "if you need that, use a server that offers this command",
+    }
 }
 
 /// Returns those of the settings that the server reveals. Managed services often reject `CONFIG`.
@@ -77,14 +91,14 @@ async fn check_commands(shared: &Shared, health: &mut Health) -> Result<()> {
     let results = COMMANDS.split(';').zip(&replies);
     let rejected = results.filter_map(|(command, reply)| Some((command.split(' ').next()?, server_error(reply)?)));
     let (optional, necessary): (Vec<_>, Vec<_>) = rejected.partition(|(name, _)| matches!(*name, "SCAN" | "DBSIZE"));
-    for (name, _) in optional {
+    for (name, error) in optional {
         let lost = if name == "SCAN" {
             "migrated, extended or counted"
         } else {
             "counted"
         };
         let problem = format!("the server rejects {name}, so records cannot be {lost}");
-        health.warning(problem, "allow this user to run it");
+        health.warning(problem, remedy_for_command(error::kind_of(&error)));
     }
     // A denied `EXEC` has the code of any aborted transaction. After a denied `MULTI`, others fail for that reason alone.
     let is_only_exec = matches!(&necessary[..], [("EXEC", _)]);
@@ -93,7 +107,7 @@ async fn check_commands(shared: &Shared, health: &mut Health) -> Result<()> {
     let (mut rejected, remedy) = if denied.is_empty() {
         (
             others,
-            format!("connect to the primary that serves keys with the prefix `{prefix}`"),
+            format!("connect to the primary that serves keys with the prefix `{prefix}`, and offers these commands"),
         )
     } else {
         (
@@ -109,7 +123,7 @@ async fn check_commands(shared: &Shared, health: &mut Health) -> Result<()> {
     Ok(())
 }
 
-/// Reports a kind of key that the user may not read or write.
+/// Reports a kind of key that the user may not read or write, and a server that restricts scripts.
 async fn check_keys(shared: &Shared, health: &mut Health) -> Result<()> {
     let (keys, group) = (&shared.keys, ConsumerGroup::new("check")?);
     let call = shared.script(&script::PERMISSIONS, &group);
@@ -119,11 +133,16 @@ async fn check_keys(shared: &Shared, health: &mut Health) -> Result<()> {
             let cause = error
                 .downcast_ref::<RedisError>()
                 .map_or_else(|| error.to_string(), ToString::to_string);
-            let remedy = format!(
-                "allow this user to read and write all keys that start with `{}:`",
-                keys.prefix
-            );
-            health.fault(format!("the server rejects a key: {cause}"), remedy);
+            if error.kind() == ErrorKind::Denied {
+                let remedy = format!(
+                    "allow this user to read and write all keys that start with `{}:`",
+                    keys.prefix
+                );
+                health.fault(format!("the server rejects a key: {cause}"), remedy);
+            } else {
+                health.fault(format!("the server cannot run the store's scripts, so no consumer starts: {cause}"),
+"use a server, or a setting of it, that lets scripts call TIME and use keys that they have not declared");
+            }
             Ok(())
         }
         checked => checked,
@@ -155,7 +174,7 @@ async fn check_disk(shared: &Shared, info: &InfoDict, required: Fsync, health: &
     }
     if info.get("aof_enabled") == Some(0_u8) {
         let problem = "appendonly is off: a restart loses records and effects";
-        health.fault(problem, "set it to yes");
+        health.fault(problem, unless_provided("set it to yes"));
     }
     let settings = read_settings(shared, &["appendfsync", "no-appendfsync-on-rewrite"]).await?;
     let fsync = match settings.get("appendfsync").map(String::as_str) {
@@ -176,14 +195,14 @@ async fn check_disk(shared: &Shared, info: &InfoDict, required: Fsync, health: &
     }
     if fsync < required {
         let problem = "appendfsync is not always: a power failure loses the effects of the last second";
-        health.fault(problem, "set it to always");
+        health.fault(problem, unless_provided("set it to always"));
     }
     if settings
         .get("no-appendfsync-on-rewrite")
         .is_some_and(|value| value == "yes")
     {
         let problem = "no-appendfsync-on-rewrite is yes: a power failure during a rewrite loses records and effects";
-        health.fault(problem, "set it to no");
+        health.fault(problem, unless_provided("set it to no"));
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use inbox_core::store::internal::Consequence;
 use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Health, Key, Result, async_trait};
 use redis::RedisError;
 
+use crate::error::NO_TIMELINE_REMEDY;
 use crate::store::RedisInbox;
 use crate::{record, script};
 
@@ -50,16 +51,16 @@ impl RedisInbox {
         };
         match tried.await {
             Err(error) if !error.is_retryable() => {
-                let cause = error
-                    .downcast_ref::<RedisError>()
-                    .map_or_else(|| error.to_string(), ToString::to_string);
-                health.warning(
-                    format!("{}: {cause}", Consequence::NoCheckpoints),
-                    format!(
+                let reply = error.downcast_ref::<RedisError>();
+                let cause = reply.map_or_else(|| error.to_string(), ToString::to_string);
+                let remedy = match reply.and_then(RedisError::code) {
+                    Some("NOPERM") => format!(
                         "allow this user to run INFO, and to read and write all keys that start with `{}:`",
                         self.shared.keys.prefix
                     ),
-                );
+                    _ => NO_TIMELINE_REMEDY.into(),
+                };
+                health.warning(format!("{}: {cause}", Consequence::NoCheckpoints), remedy);
                 Ok(())
             }
             tried => tried.map(drop),

@@ -6,6 +6,10 @@ use redis::{RedisError, ServerErrorKind, Value as Reply};
 pub(crate) const SAME_HASH_TAG: &str = "in a cluster, use the same hash tag in the inbox's prefix and in the keys of \
                                         your effects; `RedisTx::tagged` adds it";
 
+/// The code with which the script for checkpoints says that the server is to blame, and not the user's permissions.
+pub(crate) const NO_TIMELINE: &str = "NOTIMELINE";
+pub(crate) const NO_TIMELINE_REMEDY: &str = "for checkpoints, use a server that gives scripts the whole answer of INFO";
+
 /// Why a server does not serve the store for the moment.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refusal {
@@ -39,7 +43,7 @@ pub(crate) fn kind_of(error: &RedisError) -> ErrorKind {
         // During a failover, the sentinels name no primary.
         Driver::Io | Driver::MasterNameNotFoundBySentinel => ErrorKind::Unavailable,
         _ if Refusal::of(error).is_some() => ErrorKind::Unavailable,
-        _ if matches!(error.code(), Some("NOAUTH" | "WRONGPASS")) => ErrorKind::Denied,
+        _ if matches!(error.code(), Some("NOAUTH" | "WRONGPASS" | NO_TIMELINE)) => ErrorKind::Denied,
         _ => ErrorKind::Store,
     }
 }
@@ -47,6 +51,11 @@ pub(crate) fn kind_of(error: &RedisError) -> ErrorKind {
 /// Redis answers `MISCONF` if it cannot write to its disk.
 pub(crate) fn is_out_of_space(error: &RedisError) -> bool {
     matches!(error.code(), Some("OOM" | "MISCONF"))
+}
+
+/// Returns whether the credentials are missing, wrong or expired.
+pub(crate) fn needs_login(error: &RedisError) -> bool {
+    error.kind() == redis::ErrorKind::AuthenticationFailed || matches!(error.code(), Some("NOAUTH" | "WRONGPASS"))
 }
 
 /// Returns whether the code of an error does not tell its cause. It may come from a proxy, or concern one command.
@@ -68,6 +77,8 @@ pub(crate) fn of_command(what: &str, error: RedisError) -> Error {
     let kind = kind_of(&error);
     let remedy = match kind {
         ErrorKind::Unavailable => "nothing was written, try again",
+        ErrorKind::Denied if error.code() == Some(NO_TIMELINE) => NO_TIMELINE_REMEDY,
+        ErrorKind::Denied if needs_login(&error) => "check the password; if it expires, use `Builder::credentials`",
         ErrorKind::Denied => "`Inbox::check` lists the commands that this user needs",
         ErrorKind::InvalidInput if error.code() == Some("CROSSSLOT") => SAME_HASH_TAG,
         _ => return Error::new(kind, format!("could not {what}: {error}")).with_source(error),

@@ -76,6 +76,7 @@ mod checkpoints;
 mod claim;
 mod commit;
 mod connection;
+mod credentials;
 mod deprecated;
 mod durability;
 mod enqueue;

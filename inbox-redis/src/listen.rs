@@ -101,6 +101,10 @@ pub(crate) async fn listen(shared: &Shared, group: &ConsumerGroup, wake: &(dyn F
     let subscriber = Subscriber::of(shared).await.map_err(failed)?;
     let channel = shared.keys.channel(group);
     match subscriber.follow(&channel, shared.pool.timeout, wake).await {
+        Err(expired) if error::needs_login(&expired) => {
+            subscriber.reader.abort();
+            Err(failed(closed()))
+        }
         Err(refusal) if error::kind_of(&refusal) != ErrorKind::Unavailable => {
             // A proxy that cannot reach its server can answer with any error, but then refuses other commands too.
             let _: Option<String> = shared.run(cmd("GET").arg(&shared.keys.absent), LISTEN).await?;

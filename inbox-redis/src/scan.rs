@@ -9,8 +9,8 @@ use crate::connection::Connection;
 use crate::record;
 use crate::shared::Shared;
 
-/// The number of keys that one step looks at, so that it blocks the server for about a millisecond.
-pub(crate) const STEP: u64 = 500;
+/// The usual step, which blocks the server for about a millisecond.
+const STEP: u64 = 500;
 
 /// Returns each key that exists during the whole scan at least once. Fails if the keys move to another server.
 pub(crate) struct Scan<'a> {
@@ -18,6 +18,8 @@ pub(crate) struct Scan<'a> {
     /// What is changed on this connection is changed on the server that is scanned.
     pub(crate) connection: Connection,
     pattern: String,
+    /// The number of keys that one step looks at.
+    pub(crate) step: u64,
     /// `None` after the last step.
     cursor: Option<u64>,
 }
@@ -29,6 +31,7 @@ impl<'a> Scan<'a> {
             shared,
             connection: shared.connection().await?,
             pattern: literal.chain(['*']).collect(),
+            step: STEP,
             cursor: Some(0),
         })
     }
@@ -39,7 +42,7 @@ impl<'a> Scan<'a> {
         let mut commands = Pipeline::with_capacity(2);
         commands
             .cmd("SCAN")
-            .arg((cursor, "MATCH", &self.pattern, "COUNT", STEP));
+            .arg((cursor, "MATCH", &self.pattern, "COUNT", self.step));
         commands.cmd("GET").arg(&self.shared.keys.absent);
         let ((next, keys), _): ((u64, Vec<Vec<u8>>), Reply) = self.connection.send(&commands, "list keys").await?;
         self.cursor = (next != 0).then_some(next);

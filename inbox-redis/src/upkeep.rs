@@ -11,7 +11,7 @@ use redis::cmd;
 
 use crate::statistics::Statistics;
 use crate::store::RedisInbox;
-use crate::{check, listen, record, retention, script};
+use crate::{check, record, retention, script};
 
 #[async_trait]
 impl Upkeep for RedisInbox {
@@ -41,12 +41,7 @@ impl Upkeep for RedisInbox {
     }
 
     async fn check(&self) -> Result<Health> {
-        let mut health = check::check(&self.shared, &self.schema, self.required_fsync).await?;
-        if health.is_healthy() {
-            self.check_checkpoints(&mut health).await?;
-            listen::check(&self.shared, &mut health).await?;
-        }
-        Ok(health)
+        check::check(self).await
     }
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {

@@ -5,6 +5,7 @@ pub(crate) mod cancel;
 mod contention;
 mod enqueue;
 pub(crate) mod handover;
+pub(crate) mod managed;
 mod rollback;
 
 use std::sync::Arc;

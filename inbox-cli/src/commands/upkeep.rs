@@ -79,21 +79,14 @@ pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
 async fn health<S: Store>(session: &Session<S>) -> inbox::Result<Health> {
     let group = session.group.as_ref().unwrap_or(session.inbox.group());
     let inbox = session.inbox.for_group(group.clone())?;
-    let mut health = if session.timeout.is_some() {
-        // `Inbox::check` has a short limit of its own.
-        let mut health = inbox.store().check().await?;
-        if health.is_healthy() {
-            inbox.check_consumers(&mut health).await?;
-            inbox.check_clock(&mut health).await;
-        }
-        health
-    } else {
-        inbox.check().await?
-    };
-    if session.group.is_none() && health.is_healthy() {
+    // The session limits each call of the store.
+    let mut health = inbox.check_without_limit().await?;
+    if session.group.is_none() {
         let groups = match inbox.groups().await {
             // Consumers do not need this privilege, so the store is healthy without it.
             Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
+            // The fault says more than the error that it causes.
+            Err(_) if !health.is_healthy() => Vec::new(),
             groups => groups?,
         };
         for other in groups.into_iter().filter(|other| other != group) {

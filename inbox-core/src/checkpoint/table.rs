@@ -84,6 +84,16 @@ impl<'s> CheckpointTable<'s> {
         })
     }
 
+    /// Finds the same among all rows of the group.
+    pub(crate) fn within(store: &'s dyn Checkpoints, group: &'s ConsumerGroup, all: &CheckpointRows) -> Self {
+        Self {
+            store,
+            group,
+            read: all.starting_with(STATE),
+            parts: CheckpointParts::default(),
+        }
+    }
+
     /// Reads the parts that the checkpoints name, and drops the others. Returns whether none is missing.
     async fn read_parts(&mut self) -> Result<bool> {
         loop {

@@ -38,6 +38,13 @@ pub struct Rows<R> {
 }
 
 impl<R> Rows<R> {
+    pub(super) fn within(all: &CheckpointRows, prefix: &str) -> Self {
+        Self {
+            read: all.starting_with(prefix),
+            kind: PhantomData,
+        }
+    }
+
     /// Returns the store's time of the request.
     pub const fn now(&self) -> SystemTime {
         self.read.now

@@ -118,49 +118,6 @@ impl<S: InboxStore> Inbox<S> {
         Ok(())
     }
 
-    /// Adds what the group's consumers have noted in the store to the result of a check. [`check`](Self::check) does this
-    /// for its own group. Cancel safe.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error only if it is [retryable](Error::is_retryable). The store's own check reports the others.
-    pub async fn check_consumers(&self, health: &mut Health) -> Result<()> {
-        let shards = Shards::of(self.store());
-        let tables = match shards.tables(&self.group).await {
-            Ok(tables) if !tables.is_empty() => tables,
-            Err(error) if error.is_retryable() => return Err(error),
-            Ok(_) | Err(_) => return Ok(()),
-        };
-        if let Ok(Some(since)) = self.paused_since().await {
-            let since = humantime::format_rfc3339_seconds(since);
-            health.warning(
-                format!("the group {} is paused since {since}, so its messages wait", self.group),
-                "when the reason is gone, run `inbox resume` with this `--group`",
-            );
-        }
-        self.check_holds_and_timers(health).await;
-        if let Some(neglect) = neglect(&tables, &self.group) {
-            health.warning(neglect, NEGLECT_REMEDY);
-        }
-        let mut sources = BTreeSet::new();
-        for table in &tables {
-            let notes = table.notes().unwrap_or_default();
-            sources.extend(notes.current_sources(table.now()).map(String::from));
-        }
-        if sources.len() > 1 {
-            health.warning(
-                format!(
-                    "consumers of the group {} read different sources ({}), so each retries the other's messages with its \
-                     own handler",
-                    self.group,
-                    Vec::from_iter(sources).join("; ")
-                ),
-                "unless the handlers are the same, give each a group of its own",
-            );
-        }
-        Ok(())
-    }
-
     /// Says why a group's records pile up. The purge itself reports a store that fails.
     pub(super) async fn warn_of_neglect(&self, group: &ConsumerGroup) {
         let shards = Shards::of(self.store());
@@ -228,6 +185,28 @@ async fn mark_forgotten(table: &CheckpointTable<'_>, id: MessageId) -> Result<()
         }
     }
     Err(keeps_changing())
+}
+
+/// Adds what the checkpoints of all shards say about a group's consumers to the result of a check.
+pub(super) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, health: &mut Health) {
+    if let Some(neglect) = neglect(tables, group) {
+        health.warning(neglect, NEGLECT_REMEDY);
+    }
+    let mut sources = BTreeSet::new();
+    for table in tables {
+        let notes = table.notes().unwrap_or_default();
+        sources.extend(notes.current_sources(table.now()).map(String::from));
+    }
+    if sources.len() > 1 {
+        health.warning(
+            format!(
+                "consumers of the group {group} read different sources ({}), so each retries the other's messages with its \
+                 own handler",
+                Vec::from_iter(sources).join("; ")
+            ),
+            "unless the handlers are the same, give each a group of its own",
+        );
+    }
 }
 
 /// Describes the oldest checkpoint that purges wait for, if it is [`NEGLECTED`].

@@ -2,9 +2,8 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use super::checkpoints::Shards;
 use crate::group_state::CLOCK;
-use crate::{Checkpoints, ConsumerGroup, Health, Inbox, InboxStore};
+use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Health, Result};
 
 /// Clocks that are synchronized differ by far less.
 const NOTABLE_OFFSET: Duration = Duration::from_secs(60);
@@ -18,36 +17,34 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// For clocks that move in ticks.
 const SLACK: Duration = Duration::from_millis(20);
 
-impl<S: InboxStore> Inbox<S> {
-    /// The part of [`check`](Self::check) that concerns the clock. It leaves out one that it cannot read, because the
-    /// store's own check says why. Cancel safe.
-    #[doc(hidden)]
-    pub async fn check_clock(&self, health: &mut Health) {
-        let shards = Shards::of(self.store());
-        let mut readings = Vec::new();
-        for shard in shards.each() {
-            readings.extend(Reading::of(shard, &self.group).await);
-        }
-        if let Some(worst) = readings.iter().max_by_key(|reading| reading.offset) {
-            worst.report_offset(health);
-        }
-        for reading in readings {
-            if reading.has_wrong_speed(&self.group).await {
-                health.warning(
-                    "the store's clock runs at another speed than this machine's, or in coarse steps, so delays and \
-                     leases have the wrong length",
-                    "let the store read a real clock each time, in milliseconds or finer",
-                );
-                return;
-            }
+/// Reports the shard whose clock differs most.
+pub(super) fn report_offset(readings: &[Reading<'_>], health: &mut Health) {
+    let real = readings.iter().filter(|reading| reading.is_real());
+    if let Some(worst) = real.max_by_key(|reading| reading.offset) {
+        worst.report_offset(health);
+    }
+}
+
+/// Reads each clock again. It leaves out one that it cannot read.
+pub(super) async fn check_speed(readings: Vec<Reading<'_>>, group: &ConsumerGroup, health: &mut Health) {
+    for reading in readings {
+        if reading.is_real() && reading.has_wrong_speed(group).await {
+            health.warning(
+                "the store's clock runs at another speed than this machine's, or in coarse steps, so delays and leases \
+                 have the wrong length",
+                "let the store read a real clock each time, in milliseconds or finer",
+            );
+            return;
         }
     }
 }
 
+/// Some rows of a shard, with the time.
+///
 /// The store has read its clock at some moment between the question and the answer, so a slow call causes no finding.
-struct Reading<'s> {
-    shard: &'s dyn Checkpoints,
-    time: SystemTime,
+pub(super) struct Reading<'s> {
+    pub(super) shard: &'s dyn Checkpoints,
+    pub(super) rows: CheckpointRows,
     asked: Instant,
     answered: Instant,
     /// The least by which the clocks differ.
@@ -56,22 +53,23 @@ struct Reading<'s> {
 }
 
 impl<'s> Reading<'s> {
-    async fn of(shard: &'s dyn Checkpoints, group: &ConsumerGroup) -> Option<Self> {
+    pub(super) async fn of(shard: &'s dyn Checkpoints, group: &ConsumerGroup, prefix: &str) -> Result<Self> {
         let (asked, before) = (Instant::now(), SystemTime::now());
-        let rows = shard.read_checkpoints(group, CLOCK).await.ok()?;
-        if rows.simulated_time == Some(rows.now) {
-            return None;
-        }
+        let rows = shard.read_checkpoints(group, prefix).await?;
         let ahead = rows.now.duration_since(SystemTime::now()).ok();
         let behind = before.duration_since(rows.now).ok();
-        Some(Self {
+        Ok(Self {
             shard,
-            time: rows.now,
+            rows,
             asked,
             answered: Instant::now(),
             offset: ahead.or(behind).unwrap_or_default(),
             is_ahead: ahead.is_some(),
         })
+    }
+
+    fn is_real(&self) -> bool {
+        self.rows.simulated_time != Some(self.rows.now)
     }
 
     fn report_offset(&self, health: &mut Health) {
@@ -96,10 +94,10 @@ impl<'s> Reading<'s> {
     async fn has_wrong_speed(mut self, group: &ConsumerGroup) -> bool {
         for _ in 0..3 {
             tokio::time::sleep(PAUSE.saturating_sub(self.answered.elapsed())).await;
-            let Some(next) = Self::of(self.shard, group).await else {
+            let Ok(next) = Self::of(self.shard, group, CLOCK).await else {
                 return false;
             };
-            let passed = next.time.duration_since(self.time).unwrap_or_default();
+            let passed = next.rows.now.duration_since(self.rows.now).unwrap_or_default();
             let least = (next.asked - self.answered).saturating_sub(SLACK);
             let most = next.answered - self.asked + SLACK;
             if (least..=most).contains(&passed) {

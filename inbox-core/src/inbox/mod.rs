@@ -3,6 +3,7 @@
 pub(crate) mod answer;
 mod cancellation;
 mod cancels;
+mod check;
 mod checkpoints;
 mod claim;
 mod clock;

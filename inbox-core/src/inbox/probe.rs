@@ -4,7 +4,8 @@ use crate::{Claim, Delivery, Inbox, MessageId, Processed, Result, Transactions};
 
 impl<S: Transactions> Inbox<S> {
     /// Checks that messages can be processed now: claims a message that does not exist, and rolls back. This fails, for
-    /// example, if the database is unavailable or read-only.
+    /// example, if the database is unavailable or read-only. Unlike [`check`](Self::check), it ignores unsafe settings, and has
+    /// no time limit. Cancel safe.
     ///
     /// # Errors
     ///

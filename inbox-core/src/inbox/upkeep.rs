@@ -1,11 +1,7 @@
-//! Sets up and checks the store, and finds and deletes single records.
-
-use std::time::Duration;
-
-use tokio::time::{Instant, timeout_at};
+//! Sets up the store, and finds and deletes single records.
 
 use super::checkpoints::warn_if_denied;
-use crate::{Error, ErrorKind, Health, Inbox, MessageId, Record, Result, Upkeep};
+use crate::{Inbox, MessageId, Record, Result, Upkeep};
 
 impl<S: Upkeep> Inbox<S> {
     /// Creates the inbox's table if it does not exist, and migrates older data. You can call this at every start, even
@@ -16,38 +12,6 @@ impl<S: Upkeep> Inbox<S> {
     /// Returns the errors of [`Upkeep::setup`].
     pub async fn setup(&self) -> Result<()> {
         self.store.setup().await
-    }
-
-    /// Checks that messages can be claimed, and that the database's settings do not break [the exactly-once
-    /// guarantee](crate#the-guarantee). Returns within two seconds, so you can call it from a readiness probe. See
-    /// [`Upkeep::check`].
-    ///
-    /// If the store keeps [checkpoints](crate::Checkpoints), this also compares its clock with this machine's, which takes a
-    /// tenth of a second. A difference of more than ten minutes is a fault. One of more than a minute, or another speed, is a
-    /// warning.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorKind::Unavailable`] if the store does not answer, and the errors of [`Upkeep::check`].
-    pub async fn check(&self) -> Result<Health> {
-        const LIMIT: Duration = Duration::from_millis(1_900);
-        let check = async {
-            let mut health = self.store.check().await?;
-            if health.is_healthy() {
-                self.check_consumers(&mut health).await?;
-            }
-            Ok(health)
-        };
-        let deadline = Instant::now() + LIMIT;
-        let mut health = timeout_at(deadline, check).await.unwrap_or_else(|_| {
-            let message = format!("the store did not answer within {LIMIT:?}; check that the database is running");
-            Err(Error::new(ErrorKind::Unavailable, message))
-        })?;
-        if health.is_healthy() {
-            // The store has answered, so it is no outage if the time ends here.
-            let _ = timeout_at(deadline, self.check_clock(&mut health)).await;
-        }
-        Ok(health)
     }
 
     /// Returns this group's record of a message, or `None` if there is no record.

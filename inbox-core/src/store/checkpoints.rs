@@ -105,6 +105,16 @@ impl CheckpointRows {
         }
     }
 
+    /// Returns what a read with a longer prefix would have found.
+    pub(crate) fn starting_with(&self, prefix: &str) -> Self {
+        let rows = self.rows.iter().filter(|(name, _)| name.starts_with(prefix));
+        Self {
+            rows: rows.map(|(name, text)| (name.clone(), text.clone())).collect(),
+            timeline: self.timeline.clone(),
+            ..*self
+        }
+    }
+
     /// Returns the swap that gives a row the text `new`, or deletes it, if nothing has changed since this read.
     pub fn swap<'s>(&'s self, name: &'s str, new: Option<&'s str>) -> CheckpointSwap<'s> {
         CheckpointSwap {

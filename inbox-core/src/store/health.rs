@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::{ConsumerGroup, Error, ErrorKind, Message, MessageId, Pending, PendingMessage, PendingState, Result};
+use crate::{ConsumerGroup, Error, ErrorKind, Key, Message, MessageId, Pending, PendingMessage, PendingState, Result};
 
 /// The result of [`Upkeep::check`](crate::Upkeep::check). Prints `healthy`, or one line per problem.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -117,6 +117,15 @@ pub enum Severity {
 /// Returns the errors of [`InboxStore::try_claim`](crate::InboxStore::try_claim) and [`Pending::park`], and
 /// [`ErrorKind::Schema`] if the first claim is not new, or if the second one is.
 pub async fn try_tables<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<()> {
+    write_test_message(store, tx).await.map(drop)
+}
+
+/// Like [`try_tables`], but returns the key of the record that it has written.
+///
+/// # Errors
+///
+/// Returns the same errors.
+pub async fn write_test_message<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<Key> {
     let (id, group) = (MessageId::random(), ConsumerGroup::new("inbox check")?);
     let first = store.try_claim(tx, &group, id.into()).await?;
     let second = store.try_claim(tx, &group, id.into()).await?;
@@ -132,5 +141,6 @@ pub async fn try_tables<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<()> {
         let problem = "the table of pending messages drops a new row; remove its triggers";
         return Err(Error::new(ErrorKind::Schema, problem));
     }
-    store.settle(tx, &pending.key(), 0).await.map(drop)
+    store.settle(tx, &pending.key(), 0).await?;
+    Ok(pending.key())
 }

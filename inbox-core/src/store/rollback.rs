@@ -1,6 +1,6 @@
 //! [`try_rollback`], which proves that a database undoes a transaction.
 
-use crate::{Claim, ConsumerGroup, Error, ErrorKind, MessageId, Result, Transactions};
+use crate::{Claim, ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, Transactions};
 
 /// How often a claim is tried. A cluster can abort even a transaction that shares no row with others.
 const ATTEMPTS: u32 = 5;
@@ -19,21 +19,21 @@ const ATTEMPTS: u32 = 5;
 /// Returns [`ErrorKind::Schema`] if the record has outlived its rollback, and the errors of [`Transactions`] and
 /// [`InboxStore::try_claim`](crate::InboxStore::try_claim).
 pub async fn try_rollback<S: Transactions>(store: &S, group: &ConsumerGroup) -> Result<()> {
-    for _ in 1..ATTEMPTS {
-        match claim_twice(store, group).await {
-            Err(error) if error.kind() == ErrorKind::Conflict => {}
-            tried => return tried,
-        }
+    let key = Key::new(group.clone(), MessageId::random());
+    if claim_despite_conflicts(store, &key).await?.is_new() {
+        require_rolled_back(store, &key).await?;
     }
-    claim_twice(store, group).await
+    Ok(())
 }
 
-async fn claim_twice<S: Transactions>(store: &S, group: &ConsumerGroup) -> Result<()> {
-    let id = MessageId::random();
+/// The second half of [`try_rollback`], for a caller that has claimed `key` and rolled back.
+///
+/// # Errors
+///
+/// Returns the same errors.
+pub async fn require_rolled_back<S: Transactions>(store: &S, key: &Key) -> Result<()> {
     // A claim that is still in flight is no evidence, because it loses no message.
-    if claim_and_roll_back(store, group, id).await?.is_new()
-        && claim_and_roll_back(store, group, id).await?.is_duplicate()
-    {
+    if claim_despite_conflicts(store, key).await?.is_duplicate() {
         return Err(Error::new(
             ErrorKind::Schema,
             "the database does not roll back: it has kept the record of a transaction that was rolled back, so a \
@@ -44,9 +44,19 @@ async fn claim_twice<S: Transactions>(store: &S, group: &ConsumerGroup) -> Resul
     Ok(())
 }
 
-async fn claim_and_roll_back<S: Transactions>(store: &S, group: &ConsumerGroup, id: MessageId) -> Result<Claim> {
+async fn claim_despite_conflicts<S: Transactions>(store: &S, key: &Key) -> Result<Claim> {
+    for _ in 1..ATTEMPTS {
+        match claim_and_roll_back(store, key).await {
+            Err(error) if error.kind() == ErrorKind::Conflict => {}
+            claim => return claim,
+        }
+    }
+    claim_and_roll_back(store, key).await
+}
+
+async fn claim_and_roll_back<S: Transactions>(store: &S, key: &Key) -> Result<Claim> {
     let mut tx = store.begin().await?;
-    let claim = store.try_claim(&mut tx, group, id.into()).await;
+    let claim = store.try_claim(&mut tx, key.group(), key.id().into()).await;
     let rolled_back = store.rollback(tx).await;
     let claim = claim?;
     rolled_back.map(|()| claim)

@@ -6,9 +6,12 @@ mod cluster;
 mod conformance;
 mod consumer;
 mod contention;
+#[path = "../../../tests/support/distant_check.rs"]
+mod distant_check;
 mod held_documents;
 mod limits;
 mod majority;
+mod managed;
 mod place;
 mod privileges;
 mod queues;

@@ -10,10 +10,13 @@ mod conformance;
 mod connections;
 mod consumer;
 mod database;
+#[path = "../../../tests/support/distant_check.rs"]
+mod distant_check;
 mod early_ends;
 mod gateway;
 mod limits;
 mod locks;
+mod managed;
 mod messages;
 mod migration;
 mod moved;

@@ -24,6 +24,7 @@ use inbox_core::{
 
 pub(crate) use self::count::CountStarts;
 pub(crate) use self::park::MAX_PAYLOAD_BYTES;
+pub(crate) use self::renew::COPY_SESSION;
 use self::row::{attempt, read, stored_key, text, ticks};
 use crate::driver::{Pool, Query, Row};
 use crate::store::PostgresInbox;

@@ -13,7 +13,7 @@ use crate::tx::PostgresTx;
 const POOL_PATIENCE: Duration = Duration::from_millis(50);
 
 /// Returns a statement that gives another transaction the same tables and privileges as this one.
-const COPY_SESSION: &str = "\
+pub(crate) const COPY_SESSION: &str = "\
 SELECT format('SELECT set_config(''search_path'', %L, true), set_config(''role'', %L, true)',
               current_setting('search_path'), current_setting('role'))";
 

@@ -11,6 +11,8 @@ mod conformance;
 mod connections;
 mod consumer;
 mod database;
+#[path = "../../../tests/support/distant_check.rs"]
+mod distant_check;
 mod drivers;
 mod enqueue;
 mod functions;
@@ -18,6 +20,7 @@ mod gateway;
 mod handlers;
 #[cfg(feature = "diesel-async")]
 mod language;
+mod managed;
 mod migration;
 mod moved;
 mod optimistic;

@@ -17,12 +17,14 @@ use redis::{
 };
 use tokio::time::timeout;
 
+use crate::credentials::Credentials;
 use crate::error::timed_out;
 use crate::keys::is_among;
 use crate::servers::{Servers, Topology};
 
 pub(super) struct Locator {
     servers: Servers,
+    credentials: Option<Credentials>,
     pub(super) slot: Slot,
     /// Also set if the URL names a single server that turns out to be the node of a cluster.
     is_cluster: AtomicBool,
@@ -32,11 +34,12 @@ pub(super) struct Locator {
 }
 
 impl Locator {
-    pub(super) fn new(servers: &Servers, slot: Slot, timeout: Duration) -> Self {
+    pub(super) fn new(servers: &Servers, credentials: Option<Credentials>, slot: Slot, timeout: Duration) -> Self {
         #[cfg(feature = "tls")]
         provide_cryptography(servers);
         Self {
             servers: servers.clone(),
+            credentials,
             slot,
             is_cluster: matches!(servers.topology, Topology::Cluster).into(),
             known: Mutex::new(servers.addresses.clone().into()),
@@ -63,10 +66,23 @@ impl Locator {
     }
 
     async fn primary(&self) -> RedisResult<ConnectionInfo> {
+        let login = self.login().await?;
         match &self.servers.topology {
-            Topology::Sentinel { name, primary } => self.ask_sentinels(name, primary).await,
-            _ if self.is_single() => Ok(self.servers.addresses[0].clone()),
-            _ => self.ask_nodes().await,
+            Topology::Sentinel { name, .. } => self.ask_sentinels(name, &login).await,
+            _ if self.is_single() => Ok(self.servers.addresses[0].clone().set_redis_settings(login)),
+            _ => self.ask_nodes(&login).await,
+        }
+    }
+
+    /// Returns the current settings for a connection to the primary, or to any node of a cluster.
+    async fn login(&self) -> RedisResult<RedisConnectionInfo> {
+        let of_url = match &self.servers.topology {
+            Topology::Sentinel { primary, .. } => primary.clone(),
+            Topology::Single | Topology::Cluster => self.servers.addresses[0].redis_settings().clone(),
+        };
+        match &self.credentials {
+            Some(credentials) => credentials.apply(of_url).await,
+            None => Ok(of_url),
         }
     }
 
@@ -91,9 +107,10 @@ impl Locator {
         }
     }
 
-    async fn ask_nodes(&self) -> RedisResult<ConnectionInfo> {
+    async fn ask_nodes(&self, login: &RedisConnectionInfo) -> RedisResult<ConnectionInfo> {
         let mut last_error = timed_out();
         for node in self.next_turn() {
+            let node = node.set_redis_settings(login.clone());
             // A silent node must leave time to ask others.
             match timeout(self.timeout / 4, self.ask_node(&node)).await {
                 Ok(Ok(primary)) => return Ok(primary),

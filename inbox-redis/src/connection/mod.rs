@@ -186,6 +186,8 @@ impl Connection {
             .await;
         self.state = State::Bound;
         match replies.as_deref().map(|replies| self.refusal(replies)) {
+            // Only a new connection gets new credentials.
+            Ok(None) if replies.as_deref().is_ok_and(is_logged_out) => {}
             Ok(None | Some(Refusal::SlotMoving | Refusal::Overloaded)) => return replies,
             Ok(Some(Refusal::SlotMoved)) => self.pool.locator.note_cluster(),
             Ok(Some(Refusal::NotPrimary)) => self.pool.pause(),
@@ -224,6 +226,13 @@ impl Drop for Connection {
             self.pool.put_back(socket);
         }
     }
+}
+
+fn is_logged_out(replies: &[Reply]) -> bool {
+    replies
+        .iter()
+        .filter_map(server_error)
+        .any(|error| error::needs_login(&error))
 }
 
 fn unknown_error(replies: &[Reply]) -> Option<RedisError> {

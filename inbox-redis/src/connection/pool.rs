@@ -11,6 +11,7 @@ use redis::{Pipeline, RedisResult, Value as Reply};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::locator::Locator;
+use crate::credentials::Credentials;
 use crate::error::{self, timed_out};
 use crate::keys::Keys;
 use crate::servers::Servers;
@@ -32,9 +33,9 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    pub(crate) fn new(servers: &Servers, keys: &Keys, timeout: Duration) -> Self {
+    pub(crate) fn new(servers: &Servers, credentials: Option<Credentials>, keys: &Keys, timeout: Duration) -> Self {
         Self {
-            locator: Locator::new(servers, keys.slot(), timeout),
+            locator: Locator::new(servers, credentials, keys.slot(), timeout),
             timeout,
             absent_key: keys.absent.clone(),
             idle: Mutex::default(),

@@ -4,12 +4,19 @@
 local names = key('checkpoints')
 local function row(name) return key('checkpoint:' .. name) end
 
+local function why_no_timeline(info)
+  if type(info) == 'string' then return 'NOTIMELINE INFO lacks run_id or master_replid' end
+  local can_tell, is_allowed = pcall(redis.acl_check_cmd, 'INFO')
+  if can_tell and not is_allowed then return 'NOPERM INFO is rejected for this user' end
+  return 'NOTIMELINE the server refuses INFO in scripts: ' .. tostring(info.err)
+end
+
 -- Each start gives a server a new run id, and each promotion a new replication id.
 local function timeline()
   local info = redis.pcall('INFO', 'server', 'replication')
   local function field(name) return type(info) == 'string' and string.match(info, '\n' .. name .. ':(%w+)') end
   local run, history = field('run_id'), field('master_replid')
-  if not (run and history) then error({err = 'NOPERM INFO is rejected, or does not name the server'}) end
+  if not (run and history) then error({err = why_no_timeline(info)}) end
   if field('role') ~= 'master' then error({err = 'READONLY the server is a replica'}) end
   return run .. '-' .. history
 end

@@ -8,3 +8,5 @@ need('SMEMBERS', prefix .. ':groups') need('ZCARD', key(order('k')))
 for _, state in ipairs({'waiting', 'running', 'leased', 'dead', 'discarded'}) do
   need('ZCARD', key(state)) need('ZCARD', key('created-' .. state))
 end
+-- Some servers refuse each key that the call has not declared, whatever the user may do.
+call('EXISTS', key('created'))

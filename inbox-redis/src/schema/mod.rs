@@ -13,11 +13,13 @@ use parking_lot::Mutex;
 use redis::cmd;
 
 pub(crate) use self::v1::OldKeys;
-use crate::scan;
 use crate::shared::Shared;
 
 /// The number of keys that a quick survey looks at.
 pub(crate) const SAMPLE: u64 = 20_000;
+
+/// Larger than usual, so that a check of a distant server gets its sample in time.
+const SURVEY_STEP: u64 = SAMPLE / 8;
 
 pub(crate) struct Schema {
     /// `None` if version 1 could not have this prefix.
@@ -118,7 +120,8 @@ impl Schema {
         let mut survey = Survey::default();
         let Some(old) = &self.old_keys else { return Ok(survey) };
         let mut scan = old.scan(shared).await?;
-        for _ in 0..limit / scan::STEP {
+        scan.step = SURVEY_STEP;
+        for _ in 0..limit / SURVEY_STEP {
             let names = match scan.next().await {
                 Err(error) if error.kind() == ErrorKind::Denied => {
                     survey.is_denied = true;

@@ -7,8 +7,11 @@ mod commit;
 mod conformance;
 mod connection;
 mod consumer;
+#[path = "../../../tests/support/distant_check.rs"]
+mod distant_check;
 mod enqueue;
 mod listen;
+mod managed;
 mod outages;
 mod pending;
 mod permissions;

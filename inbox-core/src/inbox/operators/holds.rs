@@ -4,9 +4,9 @@ use std::time::SystemTime;
 
 #[cfg(doc)]
 use crate::Checkpoints;
-use crate::group_state::GroupState;
+use crate::group_state::{GroupState, LimitRow, Rows};
 use crate::inbox::checkpoints::Shards;
-use crate::{Error, ErrorKind, Health, Inbox, InboxStore, Result};
+use crate::{Error, ErrorKind, Inbox, InboxStore, Result};
 
 /// How often a change is tried beside the consumers.
 const ATTEMPTS: usize = 10;
@@ -25,6 +25,26 @@ pub struct Hold {
     pub reason: String,
 }
 
+impl Hold {
+    pub(crate) fn all_in(limits: &Rows<LimitRow>) -> Vec<Self> {
+        let mut holds = Vec::new();
+        for (id, row) in limits.all() {
+            let Some(until) = row.hold(limits.now()) else { continue };
+            holds.push(Self {
+                id,
+                scope: if row.scope.is_empty() {
+                    "a rate limit".into()
+                } else {
+                    row.scope
+                },
+                until,
+                reason: row.held_for,
+            });
+        }
+        holds
+    }
+}
+
 impl<S: InboxStore> Inbox<S> {
     /// Returns the group's holds. There are none if the store, or this database, keeps no checkpoints. Cancel safe.
     ///
@@ -38,19 +58,7 @@ impl<S: InboxStore> Inbox<S> {
                 Err(error) if error.kind() == ErrorKind::Schema => continue,
                 read => read?,
             };
-            for (id, row) in read.all() {
-                let Some(until) = row.hold(read.now()) else { continue };
-                holds.push(Hold {
-                    id,
-                    scope: if row.scope.is_empty() {
-                        "a rate limit".into()
-                    } else {
-                        row.scope
-                    },
-                    until,
-                    reason: row.held_for,
-                });
-            }
+            holds.extend(Hold::all_in(&read));
         }
         Ok(holds)
     }
@@ -71,25 +79,6 @@ impl<S: InboxStore> Inbox<S> {
             };
         }
         Ok(has_ended)
-    }
-
-    /// Adds the holds, and a pause of the timers, to the result of a check.
-    pub(crate) async fn check_holds_and_timers(&self, health: &mut Health) {
-        let group = self.group();
-        for Hold { scope, until, .. } in self.holds().await.unwrap_or_default() {
-            let until = humantime::format_rfc3339_seconds(until);
-            health.warning(
-                format!("a handler of the group {group} holds {scope} back until {until}, so its messages wait"),
-                "if that is too long, `inbox holds` says how to end it",
-            );
-        }
-        if let Ok(Some(since)) = self.timers_paused_since().await {
-            let since = humantime::format_rfc3339_seconds(since);
-            health.warning(
-                format!("the timers and schedules of the group {group} are paused since {since}"),
-                "when the reason is gone, run `inbox timers resume` with this `--group`",
-            );
-        }
     }
 }
 

@@ -12,7 +12,9 @@ pub use self::erased::{AnyStore, AnyUpkeep, Erased};
 pub use self::hooked::{Call, CallKind, Hook, Hooked};
 pub use self::purge::purge_in_steps;
 pub use self::single_forms::{lease_of, only};
-pub use self::trial::{Consequence, answered};
+pub use self::trial::{Consequence, answered, unless_provided};
+pub use super::health::write_test_message;
+pub use super::rollback::require_rolled_back;
 pub use crate::with_single_forms;
 
 /// Returns how many of the `wanted` messages [fit](crate::Transactions::largest_batch) into one transaction.

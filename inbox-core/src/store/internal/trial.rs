@@ -51,6 +51,11 @@ pub fn answered(tried: Result<()>, is_from_server: fn(&Error) -> bool) -> Result
     }
 }
 
+/// Completes the remedy for a setting of the disk, which the customers of a managed service may be unable to change.
+pub fn unless_provided(remedy: &str) -> String {
+    format!("{remedy}; on a managed service, ask whether the provider keeps commits safe in another way")
+}
+
 impl fmt::Display for Consequence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
