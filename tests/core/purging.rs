@@ -4,8 +4,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use inbox_core::{
-    Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, InboxStore, Key, Purge, Purged, Record, RecordAges,
-    Result, Upkeep, async_trait,
+    Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, InboxStore, Key, Purge, PurgeCursor, Purged, Record,
+    RecordAges, Result, Upkeep, async_trait,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -19,10 +19,23 @@ struct Table {
     time_per_record: Duration,
     /// A larger step fails.
     limit: u32,
+    paging: Paging,
     state: Mutex<State>,
 }
 
+/// What steps do that begin at the same cursor.
+#[derive(Clone, Copy)]
+enum Paging {
+    NoCursors,
+    SameRecords,
+    OtherRecords,
+}
+
 struct State {
+    /// The steps that have deleted records.
+    pages: u32,
+    /// The steps that have found their records deleted.
+    repeats: u32,
     oldest: Instant,
     steps: usize,
     most_steps: usize,
@@ -34,6 +47,8 @@ struct State {
 impl Table {
     fn new(span_of_step: Duration) -> Self {
         let state = Mutex::new(State {
+            pages: 0,
+            repeats: 0,
             oldest: Instant::now(),
             steps: 0,
             most_steps: 0,
@@ -44,6 +59,7 @@ impl Table {
             span_of_step,
             time_per_record: STEP_TIME / 1_000,
             limit: u32::MAX,
+            paging: Paging::NoCursors,
             state,
         }
     }
@@ -88,8 +104,19 @@ impl Upkeep for Table {
         if state.oldest.elapsed() < purge.older_than + self.span_of_step {
             return Ok(Purged::new(0, false));
         }
+        let position = purge.cursor.map_or(0, |cursor| cursor.position) + 1;
+        let next = PurgeCursor { time: 0, position };
+        let purged = match self.paging {
+            Paging::NoCursors => Purged::new(1_000, true),
+            Paging::SameRecords if position <= state.pages.into() => {
+                state.repeats += 1;
+                return Ok(Purged::new(0, true).continued_at(next));
+            }
+            Paging::SameRecords | Paging::OtherRecords => Purged::new(1_000, true).continued_at(next),
+        };
         state.oldest += self.span_of_step;
-        Ok(Purged::new(1_000, true))
+        state.pages += 1;
+        Ok(purged)
     }
 
     async fn record_ages(&self, _: &ConsumerGroup) -> Result<RecordAges> {
@@ -150,5 +177,19 @@ async fn steps_of_a_purge_that_is_behind_grow_while_they_are_quick_and_allowed()
             .await
             .unwrap_err();
         assert_eq!(inbox.store().state.lock().unwrap().last_size, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn steps_keep_running_at_once_only_if_they_delete_different_records() {
+    for (paging, most_steps) in [(Paging::SameRecords, 2), (Paging::OtherRecords, 4)] {
+        let mut table = Table::new(STEP_TIME / 100);
+        table.paging = paging;
+        let inbox = Inbox::new(table, "billing").unwrap();
+        let purging = inbox.purge_every(MINUTE, Purge::older_than(MINUTE)).unwrap();
+        timeout(30 * MINUTE, purging).await.unwrap_err();
+        let state = inbox.store().state.lock().unwrap();
+        assert_eq!(state.most_steps, most_steps);
+        assert!(state.repeats < state.pages / 10, "{} of {}", state.repeats, state.pages);
     }
 }

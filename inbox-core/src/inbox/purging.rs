@@ -36,7 +36,7 @@ impl<S: Upkeep> Inbox<S> {
     /// half of `interval` to all of it, so that processes do not purge together. A purge begins by using the database for a
     /// tenth of the time. It works harder the longer it is behind, and without pauses after half of `interval`. While it
     /// is more than `interval` behind and still loses ground, it adds steps that run at once, up to four, each on a connection
-    /// of its own. It logs errors, and tries again after the next pause.
+    /// of its own, and ends those that only repeat another. It logs errors, and tries again after the next pause.
     ///
     /// While it works without pauses, steps of the [default size](Purge::step) grow to at most 16,000 records, for as long as they
     /// take less than a tenth of a second.
@@ -190,14 +190,19 @@ impl Purging {
             let (inbox, interval) = (self.inbox.clone(), self.interval);
             async move {
                 let purged = in_time(interval, inbox.purge_step(&mut lane, delay)).await?;
-                Ok(purged.more.then_some(lane))
+                Ok((lane, purged))
             }
         };
         let mut steps: JoinSet<Result<_>> = lanes.into_iter().map(step).collect();
-        let mut unfinished = Vec::new();
+        let (mut unfinished, mut removed) = (Vec::new(), 0);
         while let Some(ended) = steps.join_next().await {
             let failed = |cause| Error::new(ErrorKind::Store, "a step of the purge has failed").with_source(cause);
-            unfinished.extend(ended.map_err(failed)??);
+            let (lane, purged) = ended.map_err(failed)??;
+            removed += purged.removed;
+            unfinished.extend(purged.more.then_some(lane));
+        }
+        if have_shared_a_page(&unfinished, removed) {
+            unfinished.truncate(1);
         }
         Ok(unfinished)
     }
@@ -209,6 +214,13 @@ impl Purging {
         meter::oldest_record(self.group(), oldest, self.purge.older_than);
         Some(oldest)
     }
+}
+
+/// A store that reads its pages without locks gives all lanes the same one. Further lanes then only multiply its cost.
+fn have_shared_a_page(lanes: &[Purge], removed: u64) -> bool {
+    let Some(first) = lanes.first() else { return false };
+    let are_level = first.cursor.is_some() && lanes.iter().all(|lane| lane.cursor == first.cursor);
+    are_level && removed <= u64::from(first.step.get())
 }
 
 /// Keeps a connection that hangs from stopping all later purges.
