@@ -1,14 +1,22 @@
 //! Deletes old records, one page of the index `by_age` after the other.
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Purge, PurgeCursor, Purged, Result, Transactions};
+use inbox_core::{ConsumerGroup, ErrorKind, Purge, PurgeCursor, Purged, Result, Transactions};
 
 use crate::script::{get, parse};
 use crate::store::{MySqlInbox, repeat_after_conflict};
+use crate::tx::MySqlTx;
 use crate::unfinished;
 
 /// The time of a cursor that has not reached the records yet. Its position counts the steps.
 const BEFORE_RECORDS: i64 = i64::MIN;
+
+/// An old record, as it was read without a lock.
+struct Entry {
+    cursor: PurgeCursor,
+    /// Whether it has no pending message.
+    is_free: bool,
+}
 
 /// Looks at no more than [`Purge::step`] rows of each table.
 pub(crate) async fn step(
@@ -43,29 +51,27 @@ async fn delete_page(
     purge: &Purge,
     after: Option<PurgeCursor>,
 ) -> Result<Purged> {
-    let (sql, mut tx) = (&store.sql.old, store.begin().await?);
-    let page = tx.script(vec![sql.page(group, purge, after)]).await?.rows;
-    let mut free: Vec<Uuid> = Vec::new();
-    for row in &page {
-        if parse(row, 2)? {
-            free.push(get(row, 0)?);
+    let mut tx = store.begin().await?;
+    let mut page = read_page(store, &mut tx, group, purge, after).await?;
+    if let Some((first, last)) = as_range(&page, purge)
+        && tx.session.features.can_write_without_waiting
+    {
+        match delete(&mut tx, store.sql.old.delete_range(group, first, last)).await {
+            Ok(removed) if removed <= purge.step.get().into() => {
+                store.commit(tx).await?;
+                return Ok(Purged::new(removed, true).continued_at(last));
+            }
+            Err(error) if error.kind() != ErrorKind::Busy => return Err(error),
+            // A late commit has made the range too large, or a record is locked.
+            Ok(_) | Err(_) => store.rollback(tx).await?,
         }
+        tx = store.begin().await?;
+        page = read_page(store, &mut tx, group, purge, after).await?;
     }
-    // Neighbours in the table then go together.
-    free.sort_unstable();
-    // Another purge skips what this one has locked, so it locks only what it will delete.
-    let locked: Vec<Uuid> = tx.script(sql.lock_records(group, purge, &free)).await?.ids()?;
-    let removed = tx
-        .script(sql.delete_records(group, &locked))
-        .await?
-        .changed
-        .iter()
-        .sum();
-    let purged = if let Some(last) = page.get(purge.step.get() as usize - 1) {
-        Purged::new(removed, true).continued_at(PurgeCursor {
-            time: get(last, 1)?,
-            position: get::<Uuid>(last, 0)?.as_u128(),
-        })
+
+    let removed = delete_unlocked(store, &mut tx, group, purge, &page).await?;
+    let purged = if let Some(last) = last_if_full(&page, purge) {
+        Purged::new(removed, true).continued_at(last)
     } else {
         // Last, because a witness is needed as long as one of its records exists.
         unfinished::purge(&mut tx, &store.sql.records, purge).await?;
@@ -73,4 +79,58 @@ async fn delete_page(
     };
     store.commit(tx).await?;
     Ok(purged)
+}
+
+async fn read_page(
+    store: &MySqlInbox,
+    tx: &mut MySqlTx,
+    group: &ConsumerGroup,
+    purge: &Purge,
+    after: Option<PurgeCursor>,
+) -> Result<Vec<Entry>> {
+    let rows = tx.script(vec![store.sql.old.page(group, purge, after)]).await?.rows;
+    let entry = |row| {
+        Ok(Entry {
+            cursor: PurgeCursor {
+                time: get(row, 1)?,
+                position: get::<Uuid>(row, 0)?.as_u128(),
+            },
+            is_free: parse(row, 2)?,
+        })
+    };
+    rows.iter().map(entry).collect()
+}
+
+fn last_if_full(page: &[Entry], purge: &Purge) -> Option<PurgeCursor> {
+    page.get(purge.step.get() as usize - 1).map(|last| last.cursor)
+}
+
+/// Returns the ends of a full page that has no record to keep. A range is cheaper to delete than a list of ids.
+fn as_range(page: &[Entry], purge: &Purge) -> Option<(PurgeCursor, PurgeCursor)> {
+    let ends = (page.first()?.cursor, last_if_full(page, purge)?);
+    page.iter().all(|entry| entry.is_free).then_some(ends)
+}
+
+async fn delete_unlocked(
+    store: &MySqlInbox,
+    tx: &mut MySqlTx,
+    group: &ConsumerGroup,
+    purge: &Purge,
+    page: &[Entry],
+) -> Result<u64> {
+    let free = page.iter().filter(|entry| entry.is_free);
+    let mut free: Vec<Uuid> = free.map(|entry| Uuid::from_u128(entry.cursor.position)).collect();
+    // Neighbours in the table then go together.
+    free.sort_unstable();
+    // Another purge skips what this one has locked, so it locks only what it will delete.
+    let locked: Vec<Uuid> = tx
+        .script(store.sql.old.lock_records(group, purge, &free))
+        .await?
+        .ids()?;
+    delete(tx, store.sql.old.delete_records(group, &locked)).await
+}
+
+/// Returns the number of deleted rows.
+async fn delete(tx: &mut MySqlTx, statements: Vec<String>) -> Result<u64> {
+    Ok(tx.script(statements).await?.changed.iter().sum())
 }

@@ -97,6 +97,8 @@ pub(crate) struct Features {
     /// This is only harmless on MariaDB without a binary log. With one, a crash leaves such transactions prepared, with
     /// their locks, until an administrator ends them. MySQL refuses temporary tables in them, and Galera has none.
     pub(crate) uses_xa: bool,
+    /// Whether `innodb_lock_wait_timeout` can be 0. MySQL waits for at least a second.
+    pub(crate) can_write_without_waiting: bool,
 }
 
 impl Features {
@@ -108,10 +110,12 @@ impl Features {
             Err(error) if error::kind_of(&error).is_retryable() => return Err(error),
             Err(_) => false,
         };
+        let is_mariadb = settings.get("version").contains("MariaDB");
         Ok(Self {
             replication: settings.replication(),
             has_named_locks,
-            uses_xa: settings.replication() == Replication::None && settings.get("version").contains("MariaDB"),
+            uses_xa: settings.replication() == Replication::None && is_mariadb,
+            can_write_without_waiting: is_mariadb,
         })
     }
 }

@@ -3,7 +3,7 @@
 //! Prepared statements are fields, and are built once per store. Statements that share a round trip cannot be prepared,
 //! so methods build them with their values. These are numbers and hexadecimal literals, never users' text.
 //!
-//! A statement that locks rows selects them by their primary key, see [`for_ids`].
+//! A statement that can wait for locks selects its rows by their primary key, see [`for_ids`].
 
 mod bring_forward;
 mod checkpoints;

@@ -3,7 +3,7 @@
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Purge, PurgeCursor, duration_to_micros};
 
-use super::fragments::{EPOCH, NOW, are_messages, is_group, literal, time};
+use super::fragments::{EPOCH, NOW, are_messages, is_group, is_message, literal, time};
 use super::schema::Schema;
 
 const IDS_PER_DELETE: usize = 1_000;
@@ -56,10 +56,7 @@ impl Old {
     /// message. Every index ends with the primary key, so `by_age` has this order.
     pub(crate) fn page(&self, group: &ConsumerGroup, purge: &Purge, after: Option<PurgeCursor>) -> String {
         let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
-        let is_next = after.map_or("TRUE".into(), |last| {
-            let (time, id) = (time(last.time), literal(last.position.to_be_bytes()));
-            format!("(processed_at > {time} OR (processed_at = {time} AND event_id > {id}))")
-        });
+        let is_next = after.map_or("TRUE".into(), is_after);
         format!(
             "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), {is_free} \
              FROM {table} r FORCE INDEX (by_age) WHERE {is_group} AND processed_at < {} AND {is_next} \
@@ -91,6 +88,44 @@ impl Old {
     pub(crate) fn delete_records(&self, group: &ConsumerGroup, ids: &[Uuid]) -> Vec<String> {
         delete(&self.table, group, ids, &self.is_free)
     }
+
+    /// Like [`delete_records`](Self::delete_records), for all from `first` to `last`. On MariaDB, these statements fail at
+    /// once if they meet a lock, and so does the rest of the transaction.
+    pub(crate) fn delete_range(&self, group: &ConsumerGroup, first: PurgeCursor, last: PurgeCursor) -> Vec<String> {
+        let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
+        // A scan also locks the record at which it stops. So the ends are deleted by their ids.
+        let between = format!(
+            "DELETE r FROM {table} r FORCE INDEX (by_age) WHERE {is_group} AND {} AND {} AND {is_free}",
+            is_after(first),
+            is_before(last)
+        );
+        let end = |record: PurgeCursor| {
+            format!(
+                "DELETE r FROM {table} r FORCE INDEX (PRIMARY) WHERE {} AND processed_at = {} AND {is_free}",
+                is_message(group, Uuid::from_u128(record.position)),
+                time(record.time)
+            )
+        };
+        vec![
+            "SET innodb_lock_wait_timeout = 0".into(),
+            end(first),
+            between,
+            end(last),
+        ]
+    }
+}
+
+fn is_after(record: PurgeCursor) -> String {
+    compare_by_age('>', record)
+}
+
+fn is_before(record: PurgeCursor) -> String {
+    compare_by_age('<', record)
+}
+
+fn compare_by_age(operator: char, record: PurgeCursor) -> String {
+    let (time, id) = (time(record.time), literal(record.position.to_be_bytes()));
+    format!("(processed_at {operator} {time} OR (processed_at = {time} AND event_id {operator} {id}))")
 }
 
 fn cutoff(purge: &Purge) -> String {

@@ -23,6 +23,7 @@ mod moved;
 mod outages;
 mod place;
 mod privileges;
+mod purges;
 mod queues;
 mod released;
 mod settings;
