@@ -166,6 +166,9 @@ impl<'l, L: Ledger> Run<'l, L> {
         );
         drop(brake);
         produced?;
+        let sent = BACKLOG + self.processed().iter().sum::<u64>();
+        let left = sent.saturating_sub(self.destination.count());
+        println!("  in {time:?}, the outbox has gone from {BACKLOG} messages to {left}");
 
         let verified = timeout(TIME_LIMIT, self.verify(&inbox, orders.sent())).await;
         let (published, all) = (self.destination.count(), BACKLOG + orders.sent());

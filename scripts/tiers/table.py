@@ -14,8 +14,8 @@ SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
 SLOW_CONSUMERS = "^chaos::each_message|^failing_messages_do_not|^rate_limits::three_|^schedules::(deployment|policy)_"
 SLOW_SYSTEMS = "^(on_each_broker|jetstream|leases|orders_api|shards|status)::"
-MYSQL_LAWS = "^conformance::(?!without_binary_log)|^locks::|^released::"
-MONGODB_LAWS = "^conformance::(?!cluster)|^released::|^transactions::"
+MYSQL_LAWS = "^conformance::(?!without_binary_log)|^locks::|^purges::|^released::"
+MONGODB_LAWS = "^conformance::(?!cluster)|^released::|^transactions::|^contention::take_(costs|fills)"
 SERVICE = ("http", "json", "nats", "postgres", "service")
 
 

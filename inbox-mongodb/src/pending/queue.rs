@@ -42,48 +42,60 @@ pub(super) fn as_first() -> Document {
     }
 }
 
-/// Returns the steps that select the first `depth` messages in some stages.
-pub(super) fn first(depth: u32, stages: &[Stage]) -> Vec<Document> {
-    vec![
-        doc! { "$match": { "state": Stage::any_of(stages) } },
-        doc! { "$sort": { "position": 1, "_id.id": 1 } },
-        doc! { "$limit": depth },
-    ]
-}
-
 impl Work<'_, '_> {
-    /// Returns the messages that each of `selections` finds in each queue. Leaves out some or all empty queues.
-    pub(super) async fn fronts(&mut self, queues: &[&str], selections: &[Vec<Document>]) -> Result<Vec<Front>> {
+    /// Returns the first `depth` messages in some stages of each queue. Leaves out some or all empty queues.
+    ///
+    /// The server plans a query for each queue, which costs as much as reading 50 messages.
+    pub(super) async fn fronts(&mut self, queues: &[&str], depth: u32, stages: &[Stage]) -> Result<Vec<Front>> {
         let pending = &self.store.0.pending;
         let mut fields = Brief::fields();
         fields.remove("queue");
+        let first = [
+            doc! { "$match": { "state": Stage::any_of(stages) } },
+            doc! { "$sort": { "position": 1, "_id.id": 1 } },
+            doc! { "$limit": depth },
+            doc! { "$project": fields },
+        ];
         let mut fronts = Vec::new();
         for queues in queues.chunks(QUEUES_PER_COMMAND) {
             // Any one message is replaced by the names of the queues.
-            let mut pipeline = vec![
+            let pipeline = vec![
                 doc! { "$match": { "queue": { "$in": queues }, "state": Stage::any_of(&Stage::QUEUED) } },
                 doc! { "$limit": 1 },
-                doc! { "$project": { "_id": 0, "queue": { "$literal": queues }, "rows": { "$literal": [] } } },
+                doc! { "$project": { "_id": 0, "queue": { "$literal": queues } } },
                 doc! { "$unwind": "$queue" },
-            ];
-            for selection in selections {
-                let steps = [selection.as_slice(), &[doc! { "$project": &fields }]].concat();
-                pipeline.push(doc! { "$lookup": {
+                doc! { "$lookup": {
                     "from": pending.name(), "localField": "queue", "foreignField": "queue",
-                    "pipeline": steps, "as": "found",
-                } });
-                pipeline.push(doc! { "$project": { "queue": 1, "rows": { "$concatArrays": ["$rows", "$found"] } } });
-            }
+                    "pipeline": first.as_slice(), "as": "rows",
+                } },
+            ];
             let found: Vec<Front> = self.read(pending, by_queue(), pipeline).await.during(READ)?;
             fronts.extend(found);
         }
         Ok(fronts)
     }
 
+    /// Returns all running messages of some queues, in no order.
+    pub(super) async fn running(&mut self, queues: &[&str]) -> Result<Vec<Brief>> {
+        let mut rows = Vec::new();
+        for queues in queues.chunks(QUEUES_PER_COMMAND) {
+            let pipeline = vec![
+                doc! { "$match": { "queue": { "$in": queues }, "state": Stage::Running } },
+                doc! { "$project": Brief::fields() },
+            ];
+            let found: Vec<Brief> = self
+                .read(&self.store.0.pending, by_queue(), pipeline)
+                .await
+                .during(READ)?;
+            rows.extend(found);
+        }
+        Ok(rows)
+    }
+
     pub(super) async fn blocked_keys(&mut self, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
         let queues: Vec<String> = keys.iter().map(|key| queue_of(group, key)).collect();
         let names: Vec<&str> = queues.iter().map(String::as_str).collect();
-        let fronts = self.fronts(&names, &[first(1, &Stage::QUEUED)]).await?;
+        let fronts = self.fronts(&names, 1, &Stage::QUEUED).await?;
         let blocked = fronts.iter().filter(|front| !front.rows.is_empty());
         let blocked: HashSet<&String> = blocked.map(|front| &front.queue).collect();
         let keys = keys.iter().zip(&queues).filter(|(_, queue)| blocked.contains(queue));
@@ -94,9 +106,7 @@ impl Work<'_, '_> {
     pub(super) async fn hand_over(&mut self, group: &ConsumerGroup, removed: &[&Brief]) -> Result<()> {
         let in_line = removed.iter().filter(|row| row.state.is_in_line());
         let queues: HashSet<&str> = in_line.filter_map(|row| row.queue.as_deref()).collect();
-        let fronts = self
-            .fronts(&Vec::from_iter(queues), &[first(1, &Stage::IN_LINE)])
-            .await?;
+        let fronts = self.fronts(&Vec::from_iter(queues), 1, &Stage::IN_LINE).await?;
         let firsts: Vec<MessageId> = fronts.iter().flat_map(|front| &front.rows).map(Brief::id).collect();
         self.set(group, &firsts, &as_first()).await
     }

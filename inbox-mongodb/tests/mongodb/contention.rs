@@ -116,6 +116,45 @@ async fn take_outlasts_the_turn_of_a_crashed_process_and_passes_over_its_message
     assert_eq!(pending.count_documents(doc! {}).await.unwrap(), 2);
 }
 
+/// Counts the queries for pending messages, including each statement of an update, and each run of a `$lookup`.
+async fn queries(place: &Place) -> i64 {
+    let sum = doc! { "$group": { "_id": null, "queries": { "$sum": "$accesses.ops" } } };
+    let pending = place.collection("inbox_pending");
+    let mut sums = pending.aggregate([doc! { "$indexStats": {} }, sum]).await.unwrap();
+    assert!(sums.advance().await.unwrap());
+    sums.current().get_i64("queries").unwrap()
+}
+
+/// The takes of a group run one after another, so their cost limits all its relays together.
+#[tokio::test]
+async fn take_costs_one_query_per_free_key_and_none_per_busy_key() {
+    const KEYS: usize = 100;
+    let place = Place::new().await;
+    let inbox = place.inbox().await;
+    enqueue(&inbox, 4 * KEYS, Some(KEYS)).await;
+    let (pending, waiting) = (place.collection("inbox_pending"), doc! { "state": "waiting" });
+    let store = MongoInbox::builder(place.database.clone()).longest_wait(HOUR);
+    let store = store.build().unwrap();
+    for (messages, expected) in [(KEYS, 100..120), (0, 1..10)] {
+        // As after single enqueues.
+        let unmark = pending.update_many(doc! { "state": "behind" }, doc! { "$set": &waiting });
+        assert!(unmark.await.unwrap().modified_count >= 2 * KEYS as u64);
+        let before = queries(&place).await;
+        assert_eq!(store.take(inbox.group(), 500, HOUR).await.unwrap().len(), messages);
+        let queries = queries(&place).await - before;
+        assert!(expected.contains(&queries), "{queries} queries for {messages} messages");
+    }
+}
+
+#[tokio::test]
+async fn take_fills_up_from_the_free_keys_while_most_are_busy() {
+    let inbox = Place::new().await.inbox().await;
+    enqueue(&inbox, 400, Some(20)).await;
+    assert_eq!(inbox.store().take(inbox.group(), 18, HOUR).await.unwrap().len(), 18);
+    let taken = inbox.store().take_batch(inbox.group(), Take::new(40, HOUR).per_key(40));
+    assert_eq!(taken.await.unwrap().len(), 40);
+}
+
 /// A relay cancels a take that lasts too long, and then has nothing to publish.
 #[tokio::test]
 async fn take_on_a_slow_server_is_content_with_the_first_free_keys() {

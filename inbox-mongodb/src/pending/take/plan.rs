@@ -3,11 +3,10 @@
 use std::collections::{HashMap, HashSet};
 
 use inbox_core::{ConsumerGroup, MessageId, Result};
-use mongodb::bson::{DateTime, doc};
+use mongodb::bson::DateTime;
 
 use super::Search;
 use super::candidates::Candidates;
-use crate::pending::queue::first;
 use crate::pending::row::{Brief, Stage};
 use crate::work::Work;
 
@@ -19,6 +18,19 @@ const FIRST_QUEUES: usize = 32;
 pub(super) enum Name {
     Queue(String),
     Alone(MessageId),
+}
+
+impl Name {
+    pub(super) fn of(row: &Brief) -> Self {
+        row.queue.clone().map_or(Self::Alone(row.id()), Self::Queue)
+    }
+
+    fn queue(&self) -> Option<&str> {
+        match self {
+            Self::Queue(queue) => Some(queue),
+            Self::Alone(_) => None,
+        }
+    }
 }
 
 /// The front of a queue, and what a round does with it.
@@ -60,11 +72,15 @@ impl Queue {
             .collect()
     }
 
-    fn can_be_taken(&self, search: &Search, now: DateTime) -> bool {
+    fn is_busy(&self, search: &Search, now: DateTime) -> bool {
         // A message that was parked as running has no holder, and no token.
         let is_busy =
             |row: &Brief| (row.is_held(now) && row.token != 0) || (row.state.has_lease() && !search.takes_expired());
-        self.rows.first().is_some_and(|first| first.is_due(now)) && !self.rows.iter().any(is_busy)
+        self.rows.iter().any(is_busy)
+    }
+
+    fn can_be_taken(&self, search: &Search, now: DateTime) -> bool {
+        self.rows.first().is_some_and(|first| first.is_due(now)) && !self.is_busy(search, now)
     }
 }
 
@@ -153,15 +169,44 @@ impl Room {
     }
 }
 
-/// Reads the queues of the candidates, in their order. Also returns how many messages of each may be leased.
+/// Reads those queues of the candidates that the round may write, the free ones first and in their order. Also returns how
+/// many messages of each may be leased.
 ///
-/// A late take stops when it has found a free one. The rest then have no rows, so the round leaves them alone.
+/// A late take stops when it has found one to lease, and leaves the rest out.
 async fn read(
     work: &mut Work<'_, '_>,
     group: &ConsumerGroup,
     search: &Search,
     candidates: &Candidates,
 ) -> Result<(Vec<Queue>, u32)> {
+    let now = candidates.now;
+    let queues = read_running(work, candidates).await?.into_iter();
+    let (mut busy, mut queues): (Vec<Queue>, Vec<Queue>) = queues.partition(|queue| queue.is_busy(search, now));
+    let keyed = queues.iter().filter_map(|queue| queue.name.queue()).count();
+    // Enough to fill the take if half of the queues are short.
+    let share = (2 * search.take.limit).div_ceil(u32::try_from(keyed.max(1)).unwrap_or(u32::MAX));
+    let depth = search.take.per_key.min(search.take.limit).min(share).max(1);
+    // Messages without a key are cheap to read.
+    let first = if keyed == 0 { queues.len() } else { FIRST_QUEUES };
+    let mut done = 0;
+    while done < queues.len() {
+        let end = queues.len().min(first.max(2 * done));
+        read_lines(work, group, &mut queues[done..end], depth + 1).await?;
+        done = end;
+        if search.is_late() && queues[..done].iter().any(|queue| queue.can_be_taken(search, now)) {
+            queues.truncate(done);
+            return Ok((queues, depth));
+        }
+    }
+    // A busy queue is worth marking only if its followers may hide other queues.
+    busy.retain(|queue| candidates.fill_the_window && queue.candidates.len() > 1);
+    read_lines(work, group, &mut busy, 1).await?;
+    queues.extend(busy);
+    Ok((queues, depth))
+}
+
+/// Returns the queues of the candidates, in their order. Those of ordering keys have their running messages.
+async fn read_running(work: &mut Work<'_, '_>, candidates: &Candidates) -> Result<Vec<Queue>> {
     let mut queues: Vec<Queue> = Vec::new();
     let mut places = HashMap::new();
     for candidate in &candidates.all {
@@ -176,28 +221,17 @@ async fn read(
         }
         queues[place].candidates.push(candidate.id.0);
     }
-    let keyed = queues
-        .iter()
-        .filter(|queue| matches!(queue.name, Name::Queue(_)))
-        .count();
-    // Enough to fill the take if half of the queues are busy or short.
-    let share = (2 * search.take.limit).div_ceil(u32::try_from(keyed.max(1)).unwrap_or(u32::MAX));
-    let depth = search.take.per_key.min(search.take.limit).min(share).max(1);
-    // Messages without a key are cheap to read.
-    let first = if keyed == 0 { queues.len() } else { FIRST_QUEUES };
-    let mut done = 0;
-    while done < queues.len() {
-        let end = queues.len().min(first.max(2 * done));
-        read_rows(work, group, &mut queues[done..end], depth).await?;
-        done = end;
-        if search.is_late() && queues.iter().any(|queue| queue.can_be_taken(search, candidates.now)) {
-            break;
+    let keyed: Vec<&str> = queues.iter().filter_map(|queue| queue.name.queue()).collect();
+    for row in work.running(&keyed).await? {
+        if let Some(place) = places.get(&Name::of(&row)) {
+            queues[*place].rows.push(row);
         }
     }
-    Ok((queues, depth))
+    Ok(queues)
 }
 
-async fn read_rows(work: &mut Work<'_, '_>, group: &ConsumerGroup, queues: &mut [Queue], depth: u32) -> Result<()> {
+/// Adds the first `depth` messages of each line.
+async fn read_lines(work: &mut Work<'_, '_>, group: &ConsumerGroup, queues: &mut [Queue], depth: u32) -> Result<()> {
     let (mut keyed, mut alone) = (Vec::new(), Vec::new());
     for queue in &*queues {
         match &queue.name {
@@ -205,17 +239,14 @@ async fn read_rows(work: &mut Work<'_, '_>, group: &ConsumerGroup, queues: &mut 
             Name::Alone(id) => alone.push(*id),
         }
     }
-    let running = vec![doc! { "$match": { "state": Stage::Running } }];
-    let fronts = work
-        .fronts(&keyed, &[running, first(depth + 1, &Stage::IN_LINE)])
-        .await?;
+    let fronts = work.fronts(&keyed, depth, &Stage::IN_LINE).await?;
     let fronts = fronts.into_iter().map(|front| (Name::Queue(front.queue), front.rows));
     let mut alone = work.rows(group, &alone).await?;
     alone.retain(|row| row.queue.is_none() && Stage::QUEUED.contains(&row.state));
     let alone = alone.into_iter().map(|row| (Name::Alone(row.id()), vec![row]));
     let mut rows: HashMap<Name, Vec<Brief>> = fronts.chain(alone).collect();
     for queue in queues {
-        queue.rows = rows.remove(&queue.name).unwrap_or_default();
+        queue.rows.extend(rows.remove(&queue.name).unwrap_or_default());
         queue.rows.sort_by_key(Brief::place);
     }
     Ok(())

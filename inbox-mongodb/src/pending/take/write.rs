@@ -10,7 +10,7 @@ use super::plan::{Name, Plan, Queue};
 use crate::error::{DUPLICATE_KEY, During, Meaning};
 use crate::pending::lease::revocation;
 use crate::pending::queue::as_first;
-use crate::pending::row::{self, Brief, Row, Stage};
+use crate::pending::row::{Brief, Row, Stage};
 use crate::record::some;
 use crate::schema::by_id;
 use crate::time::from_now;
@@ -25,7 +25,8 @@ pub(super) async fn write(
     plan: &Plan,
     lease: Duration,
 ) -> Result<Vec<PendingMessage>> {
-    let (updates, pending) = (updates(group, plan, lease), &work.store.0.pending);
+    let marks = marks(work, group, plan).await?;
+    let (updates, pending) = (updates(group, plan, marks, lease), &work.store.0.pending);
     if updates.is_empty() {
         return Ok(Vec::new());
     }
@@ -51,15 +52,13 @@ pub(super) async fn write(
     taken.collect()
 }
 
-fn updates(group: &ConsumerGroup, plan: &Plan, lease: Duration) -> Vec<Document> {
+fn updates(group: &ConsumerGroup, plan: &Plan, marks: Vec<MessageId>, lease: Duration) -> Vec<Document> {
     let (mut revoked, mut followers, mut heads, mut next) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let mut marks = Vec::new();
     for queue in &plan.queues {
         revoked.extend(queue.revoked().map(Brief::id));
         heads.extend(queue.leased().first().map(Brief::id));
         followers.extend(queue.leased().iter().skip(1).map(Brief::id));
         next.extend(queue.next().map(Brief::id));
-        marks.extend(mark(group, queue));
     }
     // Two takes with different snapshots can choose different messages of one queue. The unique index of `holds` lets
     // only one of them commit. It also needs the old holder to go first.
@@ -68,10 +67,11 @@ fn updates(group: &ConsumerGroup, plan: &Plan, lease: Duration) -> Vec<Document>
         (followers, leasing(lease, "$$REMOVE")),
         (heads, leasing(lease, "$queue")),
         (next, as_first()),
+        (marks, doc! { "state": Stage::Behind }),
     ];
     let changes = changes.into_iter().filter(|(ids, _)| !ids.is_empty());
     let changes = changes.map(|(ids, fields)| statement(some(group, &ids), fields));
-    changes.chain(marks).collect()
+    changes.collect()
 }
 
 fn leasing(lease: Duration, holds: &str) -> Document {
@@ -84,15 +84,19 @@ fn leasing(lease: Duration, holds: &str) -> Document {
     }
 }
 
-fn mark(group: &ConsumerGroup, queue: &Queue) -> Option<Document> {
-    let (Name::Queue(name), ids) = (&queue.name, queue.marks()) else {
-        return None;
-    };
-    // The candidates may have changed since they were read.
-    let mut filter = row::after(queue.next().filter(|_| !ids.is_empty())?.place());
-    filter.extend(some(group, &ids));
-    filter.extend(doc! { "queue": name, "state": Stage::Waiting });
-    Some(statement(filter, doc! { "state": Stage::Behind }))
+/// Returns the candidates that wait behind the next message of their queue. They may have changed before the transaction, so
+/// it reads them again. That costs less than a conditional update for each queue.
+async fn marks(work: &mut Work<'_, '_>, group: &ConsumerGroup, plan: &Plan) -> Result<Vec<MessageId>> {
+    let ids: Vec<MessageId> = plan.queues.iter().flat_map(Queue::marks).collect();
+    let rows = work.rows(group, &ids).await?;
+    let next = plan
+        .queues
+        .iter()
+        .filter_map(|queue| Some((&queue.name, queue.next()?)));
+    let next: HashMap<&Name, &Brief> = next.collect();
+    let follows = |row: &Brief| next.get(&Name::of(row)).is_some_and(|next| next.place() < row.place());
+    let marks = rows.iter().filter(|row| row.state == Stage::Waiting && follows(row));
+    Ok(marks.map(Brief::id).collect())
 }
 
 fn statement(filter: Document, fields: Document) -> Document {
