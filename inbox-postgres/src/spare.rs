@@ -15,8 +15,9 @@ use crate::driver::{Row, SpareConnection};
 pub(crate) struct Spare(Arc<Mutex<Option<SpareConnection>>>);
 
 impl Spare {
-    /// Short, so that the connection neither goes stale nor outlives a closed pool for long.
-    const LIFETIME: Duration = Duration::from_secs(5);
+    /// Short, so that the connection neither goes stale nor outlives a closed pool for long. `DROP DATABASE` waits five
+    /// seconds for it.
+    const LIFETIME: Duration = Duration::from_secs(3);
 
     /// How long an errand may take, including its wait for earlier ones.
     const PATIENCE: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{CHANNEL, Topic, in_time, open_spare};
 use crate::any_pool::AnyPool;
@@ -40,7 +40,7 @@ type Subscribers = Mutex<HashMap<String, watch::Sender<()>>>;
 enum State {
     Opening,
     Listening,
-    /// The driver or a pooler does not pass notifications on.
+    /// The driver or a pooler does not pass notifications on, or the pool is closed.
     Impossible,
     Failed(Arc<Error>),
 }
@@ -84,14 +84,22 @@ impl Listeners {
         let (subscribers, mut task) = (Arc::<Subscribers>::default(), JoinSet::new());
         let to_wake = Arc::clone(&subscribers);
         task.spawn(async move {
-            states.send_replace(match open(&*pool, opener).await {
-                Ok(Some(mut conn)) => {
-                    states.send_replace(State::Listening);
-                    State::Failed(Arc::new(receive(&*pool, &mut *conn, &to_wake).await))
+            let listen = async {
+                match open(&*pool, opener).await {
+                    Ok(Some(mut conn)) => {
+                        states.send_replace(State::Listening);
+                        State::Failed(Arc::new(receive(&*pool, &mut *conn, &to_wake).await))
+                    }
+                    Ok(None) => State::Impossible,
+                    Err(error) => State::Failed(Arc::new(error)),
                 }
-                Ok(None) => State::Impossible,
-                Err(error) => State::Failed(Arc::new(error)),
-            });
+            };
+            let last = tokio::select! {
+                biased;
+                () = closed(&*pool) => State::Impossible,
+                last = listen => last,
+            };
+            states.send_replace(last);
         });
         let session = Arc::new(Session {
             subscribers,
@@ -113,6 +121,14 @@ impl Session {
         subscribers.retain(|_, sender| !sender.is_closed());
         let sender = subscribers.entry(topic.to_string());
         sender.or_insert_with(|| watch::Sender::new(())).subscribe()
+    }
+}
+
+/// Completes soon after the application has closed the pool. A consumer may still run then, as at the end of a test, but its
+/// connection would make `DROP DATABASE` fail.
+async fn closed(pool: &dyn AnyPool) {
+    while !pool.has_closed() {
+        sleep(Duration::from_secs(1)).await;
     }
 }
 

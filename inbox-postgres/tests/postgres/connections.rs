@@ -214,10 +214,10 @@ async fn stores_on_one_pool_share_their_spare_connections() {
 
     drop(busy);
     shared.close().await;
-    for listening in &listeners {
-        listening.task.abort();
-    }
     eventually("all are closed", async || database.number(&count).await == 0).await;
+    for listening in listeners {
+        listening.task.await.unwrap().unwrap();
+    }
 }
 
 /// The pooler has one connection to the server, and the first enqueue of the store has it.
