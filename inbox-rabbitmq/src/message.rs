@@ -21,7 +21,8 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
     let mut fetched = ids.unwrap_or(&PROPERTY).identify(message, receipt);
 
     if ids.is_none() && fetched.invalid.is_some() && fetched.message.headers.get_bytes(MESSAGE_ID_HEADER).is_none() {
-        let text = "the message has no property message_id; configure the producer to set it to a unique id; \
+        let text = "the message has no property message_id; read the id from a field of the payload with \
+                    `RabbitMq::ids`, as \"RabbitMQ\" in the guide shows, or let the producer set the property; \
                     nothing links this message to a copy, so retry it only if no copy has run or will run";
         fetched.invalid = Some(Error::new(ErrorKind::InvalidInput, text));
     }

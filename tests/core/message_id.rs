@@ -70,6 +70,7 @@ fn missing_ids_are_refused() {
     MessageId::from_parts::<&str>([]).unwrap_err();
     let error = MessageId::from_parts(["orders", "3", " "]).unwrap_err();
     assert!(error.to_string().contains("part 3 is blank"), "{error}");
+    assert!(error.to_string().contains("idempotency key"), "{error}");
     let error = MessageId::new(" ".repeat(1024 * 1024)).unwrap_err();
     assert!(error.to_string().len() < 1_000, "the error quotes a long text in full");
 }

@@ -162,8 +162,8 @@ fn missing(why: fmt::Arguments<'_>) -> Error {
     Error::new(
         ErrorKind::InvalidInput,
         format!(
-            "missing message id: {why}; change the producer to set an id, or create one from fields that identify the \
-             message"
+            "missing message id: {why}; send each message with an id and each request with an idempotency key, or \
+             create the id from other fields"
         ),
     )
 }

@@ -125,6 +125,25 @@ async fn redelivery_without_an_id_says_that_it_may_be_a_copy() {
     assert_says(&error, "may be a copy");
     assert!(error.may_have_effects());
     assert_says(&error, "no property message_id");
+    assert_says(&error, "from a field of the payload with `RabbitMq::ids`");
+}
+
+#[tokio::test]
+async fn an_id_from_the_payload_can_follow_the_property() {
+    let orders = Orders::new(Queue::classic).await;
+    orders.send(BasicProperties::default(), b"5").await;
+    orders
+        .send(BasicProperties::default().with_message_id("a".into()), b"6")
+        .await;
+    let payload = IdSource::from_text_fn(|message| Ok::<_, BoxError>(number(message).to_string()));
+    let broker = orders
+        .broker()
+        .await
+        .ids(IdSource::header("Amqp-Message-Id").or(payload));
+    let fetched = fetch(&broker, 2).await;
+    assert!(fetched.iter().all(|fetched| fetched.invalid.is_none()));
+    let ids: Vec<_> = fetched.iter().map(|fetched| fetched.message.id).collect();
+    assert_eq!(ids, ["5", "a"].map(|text| text.parse().unwrap()));
 }
 
 #[tokio::test]
