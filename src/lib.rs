@@ -51,6 +51,7 @@
 //! | --- | --- |
 //! | `sqlite-bundled` (default) | `sqlite`, with its own copy of SQLite |
 //! | `sqlite` | `sqlite`, with the SQLite library of your system |
+//! | `sqlite-sqlx` | `sqlite`, which also claims in transactions of sqlx 0.9 |
 //! | `postgres` | `postgres`, with sqlx 0.9 |
 //! | `postgres-sqlx-0_8` | `postgres`, with sqlx 0.8 |
 //! | `tokio-postgres` | `postgres`, with tokio-postgres |

@@ -33,6 +33,12 @@ impl Files {
         )
     }
 
+    /// Returns the path of the database, unless it is in memory.
+    #[cfg(feature = "sqlx")]
+    pub(crate) fn database(&self) -> Option<&Path> {
+        self.0.first().map(|(path, _)| path.as_path())
+    }
+
     pub(crate) fn ensure_in_place(&self) -> Result<()> {
         self.0.iter().try_for_each(|(path, id)| match file_id(path) {
             Ok(found) if found == *id => Ok(()),

@@ -25,6 +25,7 @@
 //! | --- | --- |
 //! | is async | [`SqliteInbox`] in an [`Inbox`](inbox_core::Inbox). Handlers receive a [`SqliteTx`] |
 //! | is synchronous, or begins its own [`rusqlite::Transaction`] | [`SqliteTable`] |
+//! | begins its own transaction with sqlx 0.9 | [`Inbox::is_duplicate`](inbox_core::Inbox::is_duplicate), with the feature `sqlx` (`sqlite-sqlx` in `inbox-pattern`) |
 //!
 //! # How it works
 //!
@@ -58,6 +59,8 @@ mod renewals;
 mod row;
 mod schema;
 mod sql;
+#[cfg(feature = "sqlx")]
+mod sqlx;
 mod store;
 mod table;
 mod take;

@@ -72,6 +72,7 @@ PARTS: dict[str, list[Row]] = {
     "sqlite": [
         Tests(QUICK, "inbox-sqlite", "lib"),
         Tests(QUICK, "inbox-sqlite", "sqlite"),
+        Tests(CI, "inbox-system-tests", "sqlite_sqlx", features=("sqlite-sqlx",)),
     ],
     "postgres-drivers": [
         Tests(CI, "inbox-postgres", "postgres", OTHER_DRIVERS, needs=POSTGRES, needs_everything=True, is_slow=True),
@@ -209,6 +210,7 @@ PARTS: dict[str, list[Row]] = {
         release(CI, "api old-examples"),
         release(ALL, "docs oldest-rust oldest-examples oldest-api packages install weight"),
         Command(ALL, "scripts/check-release diesel", needs=POSTGRES, load=HEAVY),
+        Command(ALL, "scripts/check-release resolution recipes", needs=STORES, needs_everything=True, load=HEAVY),
         Command(CI, "scripts/check-release old-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
         Command(ALL, "scripts/check-release oldest-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
     ],

@@ -1,4 +1,7 @@
 //! Claims in the caller's transaction.
+//!
+//! For a transaction that does not fit, the compiler often reports mismatched types, without the notes of [`ClaimIn`]. But it
+//! quotes the line with the method's name, so a comment there has the advice.
 
 use crate::{Claim, ClaimIn, Delivery, Error, ErrorKind, Inbox, InboxStore, Processed, Result};
 
@@ -19,7 +22,12 @@ impl<S: InboxStore> Inbox<S> {
     /// Returns the errors of [`InboxStore::try_claim`], and [`ErrorKind::PayloadMismatch`] if the message was already
     /// processed with a different payload. After any error, roll back `tx`. If the error [is
     /// retryable](Error::is_retryable), run the whole transaction again.
-    pub async fn try_claim<T>(&self, tx: &mut T, delivery: impl Into<Delivery>) -> Result<Claim>
+    #[rustfmt::skip]
+    pub async fn try_claim<T>( // Enable `mysql` or `sqlite-sqlx` for sqlx 0.9, or see docs/src/other-drivers.md.
+        &self,
+        tx: &mut T,
+        delivery: impl Into<Delivery>,
+    ) -> Result<Claim>
     where
         T: Send,
         S: ClaimIn<T>,
@@ -37,7 +45,12 @@ impl<S: InboxStore> Inbox<S> {
     /// # Errors
     ///
     /// Returns the same errors as [`try_claim`](Self::try_claim) if the whole batch fails.
-    pub async fn try_claim_batch<T>(&self, tx: &mut T, deliveries: &[Delivery]) -> Result<Vec<Result<Claim>>>
+    #[rustfmt::skip]
+    pub async fn try_claim_batch<T>( // Enable `mysql` or `sqlite-sqlx` for sqlx 0.9, or see docs/src/other-drivers.md.
+        &self,
+        tx: &mut T,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Result<Claim>>>
     where
         T: Send,
         S: ClaimIn<T>,
@@ -87,7 +100,12 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// Returns the same errors as [`try_claim`](Self::try_claim), and [`ErrorKind::InFlight`], which is retryable, if
     /// another consumer is processing the message.
-    pub async fn is_duplicate<T>(&self, tx: &mut T, delivery: impl Into<Delivery>) -> Result<bool>
+    #[rustfmt::skip]
+    pub async fn is_duplicate<T>( // Enable `mysql` or `sqlite-sqlx` for sqlx 0.9, or see docs/src/other-drivers.md.
+        &self,
+        tx: &mut T,
+        delivery: impl Into<Delivery>,
+    ) -> Result<bool>
     where
         T: Send,
         S: ClaimIn<T>,

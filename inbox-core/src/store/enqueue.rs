@@ -200,7 +200,8 @@ impl Enqueued {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot enqueue messages on `{T}`",
     label = "not a transaction that this store supports",
-    note = "begin a transaction with the database driver, and pass it as `&mut tx`"
+    note = "begin a transaction with the database driver, and pass it as `&mut tx`",
+    note = "for sqlx 0.9, enable the feature `postgres` or `mysql`; sqlx 0.8 has only `postgres-sqlx-0_8`"
 )]
 #[async_trait]
 pub trait EnqueueIn<T: Send>: InboxStore {

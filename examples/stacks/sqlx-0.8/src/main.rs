@@ -7,16 +7,19 @@ mod telemetry;
 #[cfg(test)]
 mod tests;
 
+use std::env::var;
+
 use actix_web::error::{
     ErrorBadRequest, ErrorConflict, ErrorInternalServerError, ErrorServiceUnavailable, ErrorUnprocessableEntity,
 };
 use actix_web::web::{Data, Path, ServiceConfig};
 use actix_web::{App, HttpRequest, HttpResponse, HttpServer, get, post};
 use inbox::postgres::{PostgresInbox, PostgresTx};
-use inbox::{Answer, BoxError, Consumer, ErrorKind, Inbox, MessageId, NewMessage, Routes};
+use inbox::{Answer, BoxError, Consumer, ErrorKind, Inbox, MessageId, NewMessage, Routes, Service};
 use metrics_exporter_prometheus::PrometheusHandle;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use sqlx::{Executor, PgPool};
+use tokio::net::TcpListener;
 
 struct Shop {
     pool: PgPool,
@@ -104,12 +107,10 @@ impl Shop {
             metrics,
         }))
     }
+}
 
-    async fn consume_mails(&self, until: impl Future<Output = ()> + Send + 'static) -> inbox::Result<()> {
-        let consumer = Consumer::from_store(self.mails.clone()).until(until);
-        consumer.run_parallel(Routes::new(()).on("mail", store_mail)).await?;
-        Ok(())
-    }
+fn routes() -> Routes<PostgresTx<PgPool>> {
+    Routes::new(()).on("mail", store_mail)
 }
 
 fn endpoints(config: &mut ServiceConfig) {
@@ -123,12 +124,18 @@ fn endpoints(config: &mut ServiceConfig) {
 async fn main() -> Result<(), BoxError> {
     // Add your exporter here.
     let traces = SdkTracerProvider::builder().build();
-    let url = std::env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL")?;
+    let url = var("DATABASE_URL").map_err(|_| "set DATABASE_URL")?;
     let shop = Shop::open(&url, &traces).await?;
     let data = shop.clone();
     let server = HttpServer::new(move || App::new().app_data(data.clone()).configure(endpoints));
-    let server = actix_web::rt::spawn(server.bind("127.0.0.1:8080")?.run());
-    // The server ends at Ctrl-C.
-    shop.consume_mails(async { _ = server.await }).await?;
+    let server = server.bind(var("ADDRESS").unwrap_or("127.0.0.1:8080".into()))?;
+    let listener = TcpListener::bind(var("PAGE_ADDRESS").unwrap_or("127.0.0.1:8081".into())).await?;
+    let password = var("PAGE_PASSWORD").ok();
+    Service::new()
+        .consumer(Consumer::from_store(shop.mails.clone()), routes())
+        .server(|stop| server.shutdown_signal(stop).run())
+        .server(|stop| inbox::ui::serve(shop.mails.clone(), listener, password, stop))
+        .run()
+        .await?;
     Ok(())
 }

@@ -5,7 +5,7 @@ use actix_web::rt::time::{sleep, timeout};
 use actix_web::test::{TestRequest, call_and_read_body, call_service, init_service, read_body};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider};
 
-use crate::{Shop, endpoints, orders};
+use crate::{Shop, endpoints, orders, routes};
 
 /// One test, because the recorder and the subscriber are global.
 #[actix_web::test]
@@ -47,7 +47,8 @@ async fn repeated_requests_have_one_effect_with_metrics_and_one_trace() {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    let consumed = timeout(Duration::from_secs(60), shop.consume_mails(all_are_done)).await;
+    let consumer = inbox::Consumer::from_store(shop.mails.clone()).until(all_are_done);
+    let consumed = timeout(Duration::from_secs(60), consumer.run_parallel(routes())).await;
     consumed.unwrap().unwrap();
     let counts = "SELECT count(*), sum(payments), (SELECT count(*) FROM mails) FROM orders";
     let counts: (i64, i64, i64) = sqlx::query_as(counts).fetch_one(&shop.pool).await.unwrap();

@@ -1,0 +1,143 @@
+//! Claims messages in the application's own transaction of sqlx.
+
+use std::path::Path;
+
+use inbox_core::{
+    Claim, ClaimIn, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, Processed, Result, async_trait, from_ticks,
+};
+use rusqlite::ffi;
+use sqlx_core::connection::Connection;
+use sqlx_core::query::query;
+use sqlx_core::query_as::query_as;
+use sqlx_core::sql_str::AssertSqlSafe;
+use sqlx_core::transaction::Transaction;
+use sqlx_sqlite::{Sqlite, SqliteConnection};
+
+use crate::sql::MILLISECOND;
+use crate::{SqliteInbox, error};
+
+/// Claims messages in a transaction of sqlx 0.9, whose pool has opened **the same file** as the store.
+///
+/// Claim before you read, or begin with `BEGIN IMMEDIATE`. A transaction that has read cannot wait for another writer, so
+/// its claim then fails with a retryable error. Keep `synchronous` at `FULL`, and on macOS turn `fullfsync` on.
+///
+/// After some errors, SQLite rolls back the **whole** transaction, and commits each later statement by itself. So if a claim
+/// or one of your statements fails, do not continue: run the transaction again.
+///
+/// # Errors
+///
+/// A claim also returns [`ErrorKind::TransactionEnded`] after such a rollback, and [`ErrorKind::Schema`] if the transaction
+/// is on another file or in memory. It has written nothing then.
+#[async_trait]
+impl<'c> ClaimIn<Transaction<'c, Sqlite>> for SqliteInbox {
+    async fn claim_in(
+        &self,
+        tx: &mut Transaction<'c, Sqlite>,
+        group: &ConsumerGroup,
+        delivery: Delivery,
+    ) -> Result<Claim> {
+        Ok(self.claim_batch_in(tx, group, &[delivery]).await?.remove(0))
+    }
+
+    async fn claim_batch_in(
+        &self,
+        tx: &mut Transaction<'c, Sqlite>,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
+        ensure_same_file(self, tx).await?;
+        ensure_open(tx).await?;
+        let mut claims = Vec::with_capacity(deliveries.len());
+        for delivery in deliveries {
+            claims.push(claim(self, tx, group, delivery).await.map_err(of_claim)?);
+        }
+        // The store does not see the commit, so this is its last chance.
+        self.files.ensure_in_place()?;
+        Ok(claims)
+    }
+}
+
+async fn claim(
+    store: &SqliteInbox,
+    tx: &mut SqliteConnection,
+    group: &ConsumerGroup,
+    delivery: &Delivery,
+) -> sqlx_core::Result<Claim> {
+    let sql = &store.table.sql.claims;
+    let (id, fingerprint) = (delivery.id(), delivery.fingerprint());
+    let insert = query(AssertSqlSafe(sql.claim.as_str()))
+        .bind(id.as_bytes().as_slice())
+        .bind(group.as_str())
+        .bind(fingerprint.map(|fingerprint| fingerprint.as_bytes().to_vec()));
+    if insert.execute(&mut *tx).await?.rows_affected() == 1 {
+        return Ok(Claim::New);
+    }
+    let find = query_as(AssertSqlSafe(sql.find.as_str()))
+        .bind(id.as_bytes().as_slice())
+        .bind(group.as_str());
+    let (time, stored): (i64, Option<Vec<u8>>) = find.fetch_one(tx).await?;
+    let stored = stored.as_deref().map(<[u8; 16]>::try_from).transpose();
+    let stored = stored.map_err(|error| sqlx_core::Error::Decode(error.into()))?;
+    let record = Processed::new(from_ticks(time, MILLISECOND), stored.map(Fingerprint::from_bytes));
+    Ok(Claim::Duplicate(record))
+}
+
+/// In another database, the store's own claims, look-ups and purges would miss the record.
+async fn ensure_same_file(store: &SqliteInbox, tx: &mut SqliteConnection) -> Result<()> {
+    // A SELECT would begin to read, and a deferred transaction could then no longer wait for the write lock.
+    let main_database = query_as("PRAGMA database_list").fetch_one(tx);
+    let (_, _, file): (i64, String, String) = main_database.await.map_err(of_claim)?;
+    let of_tx = (!file.is_empty()).then(|| Path::new(&file));
+    let of_store = store.files.database();
+    if of_tx.zip(of_store).is_some_and(|(one, other)| is_same(one, other)) {
+        return Ok(());
+    }
+    let [of_tx, of_store] = [of_tx, of_store].map(|file| file.map_or("memory".into(), Path::to_string_lossy));
+    let message = format!(
+        "the transaction's database in {of_tx} is not the store's database in {of_store}; open the pool and the store \
+         on one file, which in tests can be a temporary one"
+    );
+    Err(Error::new(ErrorKind::Schema, message))
+}
+
+fn is_same(one: &Path, other: &Path) -> bool {
+    one == other || matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
+}
+
+/// Without an open transaction, the record would be committed before the effects.
+async fn ensure_open(tx: &mut SqliteConnection) -> Result<()> {
+    // sqlx only counts its own calls. But SQLite refuses a BEGIN inside a transaction, which changes nothing.
+    if tx.is_in_transaction() {
+        match query("BEGIN; ROLLBACK").execute(tx).await {
+            Err(error) if code_of(&error) == Some(ffi::SQLITE_ERROR) => return Ok(()),
+            Err(error) => return Err(of_claim(error)),
+            Ok(_) => {}
+        }
+    }
+    Err(Error::new(
+        ErrorKind::TransactionEnded,
+        "could not claim the message, because the transaction has already ended: SQLite has rolled back after an error, \
+         or a statement was COMMIT or ROLLBACK; after an error, run the whole transaction again",
+    ))
+}
+
+/// Returns SQLite's extended result code.
+fn code_of(error: &sqlx_core::Error) -> Option<i32> {
+    error.as_database_error()?.code()?.parse().ok()
+}
+
+/// Gives the error the same kind and advice as with rusqlite.
+fn of_claim(error: sqlx_core::Error) -> Error {
+    const WHAT: &str = "claim the message";
+    let converted = if let Some(code) = code_of(&error) {
+        let failure = rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(error.to_string()));
+        error::of_statement(WHAT, failure)
+    } else {
+        let kind = match error {
+            sqlx_core::Error::WorkerCrashed | sqlx_core::Error::Io(_) => ErrorKind::Unavailable,
+            _ => ErrorKind::Schema,
+        };
+        Error::new(kind, format!("could not {WHAT}: {error}"))
+    };
+    converted.with_source(error)
+}
