@@ -65,7 +65,16 @@ impl<S: Transactions> Transactions for MovableStore<S> {
     }
 
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(Self::Tx, bool)> {
-        let mut begin = self.0.store().begin_with_claim(group, delivery);
+        let (tx, is_new) = self.0.store().begin_with_claim(group, delivery).await?;
+        Ok((Some(tx), is_new))
+    }
+
+    async fn begin_limited(
+        &self,
+        idle_limit: Duration,
+        claim: Option<(&ConsumerGroup, Delivery)>,
+    ) -> Result<(Self::Tx, bool)> {
+        let mut begin = self.0.store().begin_limited(idle_limit, claim);
         // SQLite yields before each transaction, so that a loop lets other tasks run. A server already yields between
         // requests, and another yield would start a timer and wake a second thread. So poll once more before waiting.
         let (tx, is_new) = match (&mut begin).now_or_never() {
@@ -73,6 +82,10 @@ impl<S: Transactions> Transactions for MovableStore<S> {
             None => begin.await?,
         };
         Ok((Some(tx), is_new))
+    }
+
+    async fn keep_open(&self, tx: &mut Self::Tx) -> Result<()> {
+        self.0.store().keep_open(tx.as_mut().ok_or_else(kept)?).await
     }
 
     async fn commit(&self, tx: Self::Tx) -> Result<()> {

@@ -20,7 +20,7 @@ pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
 /// The trials share a transaction, which saves round trips. A refused statement does not end it.
 async fn check_once(store: &MySqlInbox) -> Result<Health> {
     let mut health = Health::new();
-    let mut tx = store.begin().await?;
+    let mut tx = store.begin_own().await?;
     let facts = Facts::read(&mut tx, &store.sql).await?;
     check_server(&mut health, store, &facts, tx.session.features);
     let tried = try_statements(store, tx, &facts, &mut health).await;

@@ -27,7 +27,7 @@ impl Checkpoints for MySqlInbox {
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
         repeat_after_conflict(|| async {
-            let (sql, mut tx) = (&self.sql.checkpoints, self.begin().await?);
+            let (sql, mut tx) = (&self.sql.checkpoints, self.begin_own().await?);
             let statements = vec![sql.timeline(tx.session.features.replication), sql.swap(group, swap)];
             let is_swapped = match script::run(&mut tx.conn, statements).await {
                 Ok(replies) => replies.changed[1] > 0 && timeline(&replies.rows[0])? == swap.timeline,
@@ -47,7 +47,7 @@ impl Checkpoints for MySqlInbox {
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
         let [expected, new] = [expected, new].map(|time| to_ticks(time, MICROSECOND));
         repeat_after_conflict(|| async {
-            let mut tx = self.begin().await?;
+            let mut tx = self.begin_own().await?;
             let replies = script::run(&mut tx.conn, self.sql.records.redate(key, expected, new).into()).await;
             let replies = replies.map_err(error::of_statement)?;
             self.commit(tx).await?;
@@ -61,7 +61,7 @@ impl Checkpoints for MySqlInbox {
 
     async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
         let ids: Vec<_> = ids.iter().map(MessageId::as_uuid).collect();
-        let mut tx = self.begin().await?;
+        let mut tx = self.begin_own().await?;
         let found = find_records(&mut tx.conn, &self.sql.records, group, &ids, ReadLock::None).await?;
         self.rollback(tx).await?;
         found.records.into_keys().map(MessageId::from_uuid).collect()
@@ -78,7 +78,7 @@ impl MySqlInbox {
 
     /// Runs statements in a transaction that is rolled back. Returns the timeline, and their rows.
     async fn with_timeline(&self, statements: &[String]) -> Result<(String, Vec<MySqlRow>)> {
-        let mut tx = self.begin().await?;
+        let mut tx = self.begin_own().await?;
         let first = self.sql.checkpoints.timeline(tx.session.features.replication);
         let replies = script::run(&mut tx.conn, [&[first], statements].concat()).await;
         let replies = replies.map_err(|error| error::of_checkpoints(error, &self.sql.schema.checkpoints));

@@ -343,7 +343,7 @@ impl InboxStore for MySqlInbox {
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
-        let mut tx = self.begin().await?;
+        let mut tx = self.begin_own().await?;
         let rows = keyed(&self.sql.records.find_answer, key).fetch_all(&mut *tx.conn).await;
         let rows = rows.map_err(|error| error::of_answer(error, &self.sql.schema.table))?;
         let mut answer = None;

@@ -72,6 +72,7 @@ mod error;
 mod facts;
 #[cfg(feature = "http")]
 mod http;
+mod idle;
 mod pending;
 mod purge;
 mod random;

@@ -38,7 +38,7 @@ pub(crate) async fn step(
 
 /// Deletes discarded messages and leases that are old. Returns whether there may be more.
 async fn delete_ended(store: &MySqlInbox, group: &ConsumerGroup, purge: &Purge) -> Result<bool> {
-    let (sql, mut tx) = (&store.sql.old, store.begin().await?);
+    let (sql, mut tx) = (&store.sql.old, store.begin_own().await?);
     let ended: Vec<Uuid> = tx.script(vec![sql.lock_ended(group, purge)]).await?.ids()?;
     tx.script(sql.delete_pending(group, &ended)).await?;
     store.commit(tx).await?;
@@ -51,7 +51,7 @@ async fn delete_page(
     purge: &Purge,
     after: Option<PurgeCursor>,
 ) -> Result<Purged> {
-    let mut tx = store.begin().await?;
+    let mut tx = store.begin_own().await?;
     let mut page = read_page(store, &mut tx, group, purge, after).await?;
     if let Some((first, last)) = as_range(&page, purge)
         && tx.session.features.can_write_without_waiting
@@ -65,7 +65,7 @@ async fn delete_page(
             // A late commit has made the range too large, or a record is locked.
             Ok(_) | Err(_) => store.rollback(tx).await?,
         }
-        tx = store.begin().await?;
+        tx = store.begin_own().await?;
         page = read_page(store, &mut tx, group, purge, after).await?;
     }
 

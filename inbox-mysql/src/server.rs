@@ -6,13 +6,14 @@ use sqlx::mysql::MySqlRow;
 use sqlx::{MySqlConnection, Row, raw_sql};
 
 use crate::error;
+use crate::idle::{self, IdleVariables};
 
 /// Unlike `SELECT @@name`, this statement does not fail if the server lacks a variable.
 pub(crate) const SETTINGS: &str = "\
 SHOW VARIABLES WHERE variable_name LIKE 'rpl_semi_sync%' OR variable_name IN (
     'innodb_flush_log_at_trx_commit', 'version', 'log_bin', 'sync_binlog', 'group_replication_group_name',
     'wsrep_on', 'wsrep_auto_increment_control', 'wsrep_provider_options', 'sql_select_limit',
-    'innodb_buffer_pool_size')";
+    'innodb_buffer_pool_size', 'wait_timeout') OR variable_name LIKE 'idle%transaction_timeout'";
 
 pub(crate) const STATUS: &str = "\
 SHOW GLOBAL STATUS WHERE variable_name LIKE 'Rpl_semi_sync%'
@@ -99,6 +100,7 @@ pub(crate) struct Features {
     pub(crate) uses_xa: bool,
     /// Whether `innodb_lock_wait_timeout` can be 0. MySQL waits for at least a second.
     pub(crate) can_write_without_waiting: bool,
+    pub(crate) idle_variables: IdleVariables,
 }
 
 impl Features {
@@ -116,6 +118,7 @@ impl Features {
             has_named_locks,
             uses_xa: settings.replication() == Replication::None && is_mariadb,
             can_write_without_waiting: is_mariadb,
+            idle_variables: IdleVariables(idle::VARIABLES.map(|name| settings.number(name) > 0)),
         })
     }
 }

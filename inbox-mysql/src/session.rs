@@ -109,15 +109,17 @@ pub(crate) struct Session {
     pub(crate) lock: Uuid,
     /// Whether the connection returns to the pool's database afterwards, in case a handler has sent `USE`.
     pub(crate) restores_database: bool,
+    idle_limit: Option<Duration>,
 }
 
 impl Session {
-    pub(crate) fn new(shared: &Arc<Sessions>) -> Self {
+    pub(crate) fn new(shared: &Arc<Sessions>, idle_limit: Option<Duration>) -> Self {
         Self {
             shared: Arc::clone(shared),
             features: Features::default(),
             lock: Uuid::new_v4(),
             restores_database: false,
+            idle_limit,
         }
     }
 
@@ -136,6 +138,9 @@ impl Session {
                  @inbox_wait = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = {wait}, \
                  @inbox_table_wait = @@lock_wait_timeout, lock_wait_timeout = {wait}"
         );
+        if let Some(limit) = self.idle_limit {
+            sql += &features.idle_variables.lower_to(limit);
+        }
         if !features.uses_xa {
             sql = format!("{sql}, {}", witness_variables(self.lock));
         }
@@ -183,6 +188,9 @@ impl Session {
         let mut sql = "SET autocommit = @inbox_autocommit, innodb_lock_wait_timeout = @inbox_wait, \
                        lock_wait_timeout = @inbox_table_wait"
             .to_owned();
+        if self.idle_limit.is_some() {
+            sql += &features.idle_variables.restore();
+        }
         if features.has_named_locks {
             sql = format!("{sql}, @inbox_lock = RELEASE_LOCK('{}')", self.lock);
         }

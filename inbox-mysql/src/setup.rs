@@ -117,7 +117,7 @@ impl MySqlInbox {
 
     /// Begins a transaction, unless the tables have another version. Missing tables are left to its statements.
     async fn begin_on_current_version(&self) -> Result<MySqlTx> {
-        let mut tx = self.begin().await?;
+        let mut tx = self.begin_own().await?;
         if let Some(version) = self.read_version(&mut tx).await? {
             version.require_current()?;
         }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::store::{UnfinishedEnqueues, internal};
 use inbox_core::{
     ConsumerGroup, Delivery, Enqueued, ErrorKind, Lease, Pending, PendingMessage, Result, Transactions, async_trait,
     check_name,
@@ -87,9 +87,39 @@ impl MySqlInbox {
         &self.pool
     }
 
+    /// Begins a transaction for a task of the store itself.
+    pub(crate) async fn begin_own(&self) -> Result<MySqlTx> {
+        internal::begin_own(self).await
+    }
+
+    async fn begin_for_caller(
+        &self,
+        idle_limit: Option<Duration>,
+        claim: Option<(&ConsumerGroup, Delivery)>,
+    ) -> Result<(MySqlTx, bool)> {
+        if let Some((group, delivery)) = claim {
+            let conn = self.pool.acquire().await.map_err(error::of_begin)?;
+            match MySqlTx::open(
+                &self.sessions,
+                conn,
+                idle_limit,
+                Some((&self.sql.records, group, delivery)),
+            )
+            .await
+            {
+                // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
+                Err(error) if error::is_from_server(&error) => {}
+                opened => return opened,
+            }
+        }
+        let conn = self.pool.acquire().await.map_err(error::of_begin)?;
+        let (tx, _) = MySqlTx::open(&self.sessions, conn, idle_limit, None).await?;
+        Ok((tx, false))
+    }
+
     /// Runs a query in a separate transaction.
     pub(crate) async fn read(&self, query: MySqlQuery) -> Result<Vec<MySqlRow>> {
-        let mut tx = self.begin().await?;
+        let mut tx = self.begin_own().await?;
         let rows = tx.rows(query).await?;
         self.rollback(tx).await?;
         Ok(rows)
@@ -98,7 +128,7 @@ impl MySqlInbox {
     /// Runs a statement in a separate transaction. Returns whether it changed a row.
     pub(crate) async fn change(&self, query: impl Fn() -> MySqlQuery) -> Result<bool> {
         repeat_after_conflict(|| async {
-            let mut tx = self.begin().await?;
+            let mut tx = self.begin_own().await?;
             let is_changed = tx.change(query()).await?;
             self.commit(tx).await?;
             Ok(is_changed)
@@ -127,17 +157,24 @@ where
 #[async_trait]
 impl Transactions for MySqlInbox {
     async fn begin(&self) -> Result<MySqlTx> {
-        let conn = self.pool.acquire().await.map_err(error::of_begin)?;
-        MySqlTx::open(&self.sessions, conn).await
+        Ok(self.begin_for_caller(None, None).await?.0)
     }
 
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(MySqlTx, bool)> {
-        let conn = self.pool.acquire().await.map_err(error::of_begin)?;
-        match MySqlTx::open_with(&self.sessions, conn, Some((&self.sql.records, group, delivery))).await {
-            // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
-            Err(error) if error::is_from_server(&error) => Ok((self.begin().await?, false)),
-            opened => opened,
-        }
+        self.begin_for_caller(None, Some((group, delivery))).await
+    }
+
+    async fn begin_limited(
+        &self,
+        idle_limit: Duration,
+        claim: Option<(&ConsumerGroup, Delivery)>,
+    ) -> Result<(MySqlTx, bool)> {
+        self.begin_for_caller(Some(idle_limit), claim).await
+    }
+
+    async fn keep_open(&self, tx: &mut MySqlTx) -> Result<()> {
+        // sqlx's `ping` is not cancel safe.
+        tx.script(vec!["DO 0".into()]).await.map(drop)
     }
 
     async fn commit(&self, tx: MySqlTx) -> Result<()> {
@@ -156,7 +193,7 @@ impl Transactions for MySqlInbox {
     }
 
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
-        let mut tx = self.begin().await?;
+        let mut tx = self.begin_own().await?;
         tx.traces = None; // no handler runs
         self.settle_batch(&mut tx, group, leases).await?;
         self.commit(tx).await

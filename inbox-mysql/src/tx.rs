@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::store::internal::IDLE_MARGIN;
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Delivery, ErrorKind, Result};
 use sqlx::mysql::MySqlRow;
@@ -70,27 +71,24 @@ pub(crate) enum State {
 }
 
 impl MySqlTx {
-    /// Begins a transaction.
-    pub(crate) async fn open(sessions: &Arc<Sessions>, conn: PoolConnection<MySql>) -> Result<Self> {
-        let (tx, _) = Self::open_with(sessions, conn, None).await?;
-        Ok(tx)
-    }
-
-    /// Begins a transaction, even if handlers occupy the whole pool.
+    /// Begins a transaction for a task of the store itself, even if handlers occupy the whole pool.
     pub(crate) async fn open_urgently(sessions: &Arc<Sessions>) -> Result<Self> {
-        let conn = sessions.connections.acquire_urgently().await;
-        Self::open(sessions, conn.map_err(error::of_begin)?).await
+        let conn = sessions.connections.acquire_urgently().await.map_err(error::of_begin)?;
+        let idle_limit = Duration::from_secs(sessions.longest_wait) + IDLE_MARGIN;
+        let (tx, _) = Self::open(sessions, conn, Some(idle_limit), None).await?;
+        Ok(tx)
     }
 
     /// Begins a transaction, and claims a message in it. Returns `false` if that has changed nothing, because there is
     /// a record.
-    pub(crate) async fn open_with(
+    pub(crate) async fn open(
         sessions: &Arc<Sessions>,
         conn: PoolConnection<MySql>,
+        idle_limit: Option<Duration>,
         claim: Option<(&Records, &ConsumerGroup, Delivery)>,
     ) -> Result<(Self, bool)> {
         let mut tx = Self {
-            session: Session::new(sessions),
+            session: Session::new(sessions, idle_limit),
             conn,
             written: HashMap::new(),
             traces: None,

@@ -125,7 +125,7 @@ pub(crate) async fn purge(tx: &mut MySqlTx, sql: &Records, purge: &Purge) -> Res
 
 /// Erases the [traces](crate::witness) of messages whose handlers have succeeded.
 pub(crate) async fn mark_processed(store: &MySqlInbox, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
-    let (sql, mut tx) = (&store.sql, store.begin().await?);
+    let (sql, mut tx) = (&store.sql, store.begin_own().await?);
     let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
     let found = find_records(&mut tx.conn, &sql.records, group, &ids, ReadLock::Exclusive).await?;
     let mut statements = Vec::new();

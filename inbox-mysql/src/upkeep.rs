@@ -22,7 +22,7 @@ const MAX_COUNT: u64 = 200_000;
 impl MySqlInbox {
     async fn delete_record(&self, key: &Key) -> Result<bool> {
         let (group, id) = (key.group(), key.id().as_uuid());
-        let mut tx = self.begin().await?;
+        let mut tx = self.begin_own().await?;
         tx.change(keyed(&self.sql.pending.forget_discarded, key)).await?;
         let found = find_records(&mut tx.conn, &self.sql.records, group, &[id], ReadLock::Exclusive).await?;
         let deleted = tx.script(vec![self.sql.records.delete(group, id)]).await?.changed;
@@ -77,7 +77,7 @@ impl Upkeep for MySqlInbox {
 
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
         repeat_after_conflict(|| async {
-            let mut tx = self.begin().await?;
+            let mut tx = self.begin_own().await?;
             let version = self.read_version(&mut tx).await?;
             self.rollback(tx).await?;
             Ok(version)
@@ -94,7 +94,7 @@ impl Upkeep for MySqlInbox {
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {
         let (group, id) = (key.group(), key.id().as_uuid());
-        let mut tx = self.begin().await?;
+        let mut tx = self.begin_own().await?;
         let found = find_records(&mut tx.conn, &self.sql.records, group, &[id], ReadLock::None).await?;
         self.rollback(tx).await?;
         Ok(found
@@ -119,7 +119,7 @@ impl Upkeep for MySqlInbox {
     }
 
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
-        let mut tx = self.begin().await?;
+        let mut tx = self.begin_own().await?;
         let rows = tx.script(vec![self.sql.old.ages(group)]).await?.rows;
         self.rollback(tx).await?;
         let age = |column| -> Result<Duration> {
@@ -146,7 +146,7 @@ impl Upkeep for MySqlInbox {
 
     /// Counts exactly if the group has at most 200,000 records.
     async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
-        let mut tx = self.begin().await?;
+        let mut tx = self.begin_own().await?;
         let counts = self.count(&mut tx, group).await?;
         self.rollback(tx).await?;
         Ok(counts)

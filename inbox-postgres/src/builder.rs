@@ -13,7 +13,8 @@ use crate::caches::first_minute::FirstMinutes;
 use crate::caches::places::Places;
 use crate::caches::table_size::TableSize;
 use crate::driver::Pool;
-use crate::guard::{self, Guard};
+use crate::guard::Guard;
+use crate::idle::ServerLimit;
 use crate::pending::CountStarts;
 use crate::spares::Spares;
 use crate::sql::{Names, PLAN_WITH_INDEXES, Statements, install_functions};
@@ -198,12 +199,9 @@ impl<P> Builder<P> {
         let lock_timeout = self.longest_wait.as_millis().clamp(1, i32::MAX as u128);
         let setup = format!("SET LOCAL lock_timeout = {lock_timeout}; SAVEPOINT inbox");
         let read_committed = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {setup}");
-        let (setup, guard) = match self.strictness {
-            Strictness::Off => (setup, Guard::NoMessage),
-            Strictness::On => (
-                format!("{}; {}; {setup}", guard::READ_ONLY_OUTSIDE, guard::DECLARE),
-                Guard::Strict,
-            ),
+        let guard = match self.strictness {
+            Strictness::Off => Guard::NoMessage,
+            Strictness::On => Guard::Strict,
             Strictness::Unsupported => {
                 let message = "this driver cannot close connections, so strict transactions could leave read-only \
                                sessions in its pool; remove `strict_transactions`, or use another driver";
@@ -218,6 +216,7 @@ impl<P> Builder<P> {
                 with_indexes: format!("{read_committed}; {PLAN_WITH_INDEXES}"),
                 read_committed,
                 setup,
+                server_limit: ServerLimit::default(),
                 functions,
                 session: OnceLock::new(),
                 qualified: OnceLock::new(),

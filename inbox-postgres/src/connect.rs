@@ -1,10 +1,14 @@
 //! [`PostgresInbox::connect`], which opens a pool with the options that suit a consumer.
 
-use std::time::Duration;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use inbox_core::{Error, ErrorKind, Result};
+use parking_lot::Mutex;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection, PgConnection, PgPool};
+use tokio::time::timeout;
 
 use crate::error;
 use crate::store::PostgresInbox;
@@ -15,12 +19,16 @@ const CONNECTIONS: u32 = 20;
 /// The pool has tested a connection when it came back, so another test is only worth its round trip after this time.
 const TRUSTED: Duration = Duration::from_secs(1);
 
+/// If a connection was only slow, replacing it does no harm.
+const PING_TIME: Duration = Duration::from_secs(1);
+
 impl PostgresInbox<PgPool> {
     /// Connects to a URL such as `postgres://user:password@host/database`, and creates a store like [`new`](Self::new). Use
     /// its [`pool`](Self::pool) for your own statements, or to pass it to the [builder](Self::builder).
     ///
     /// The pool opens up to 20 connections. Unlike sqlx's default, it does not test one again that it has tested within the
-    /// last second, which saves a round trip in each transaction.
+    /// last second, which saves a round trip in each transaction. If a test has no answer within a second, the pool replaces
+    /// its idle connections.
     ///
     /// # Errors
     ///
@@ -35,16 +43,40 @@ impl PostgresInbox<PgPool> {
             return Err(Error::new(ErrorKind::InvalidInput, error::INVALID_URL));
         }
         let options = PgPoolOptions::new().max_connections(CONNECTIONS);
-        let options = options.test_before_acquire(false).before_acquire(|connection, usage| {
-            Box::pin(async move {
-                if usage.idle_for > TRUSTED {
-                    connection.ping().await?;
-                }
-                Ok(true)
-            })
-        });
+        let pings = Pings::default();
+        let options = options
+            .test_before_acquire(false)
+            .before_acquire(move |connection, usage| Box::pin(pings.clone().test(connection, usage.idle_for)));
         let pool = options.connect(url).await;
         pool.map(Self::new)
             .map_err(|error| error::of_connect::<PgConnection>(error.into()))
+    }
+}
+
+/// Tests the idle connections of one pool.
+#[derive(Clone, Default)]
+struct Pings {
+    /// When the last ping without an answer was sent.
+    unanswered: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Pings {
+    /// Returns an error instead of `false`, because the pool then closes the connection without sending anything.
+    async fn test(self, connection: &mut PgConnection, idle_for: Duration) -> sqlx::Result<bool> {
+        if idle_for <= TRUSTED {
+            return Ok(true);
+        }
+        let silent = || io::Error::new(io::ErrorKind::TimedOut, "an idle connection did not answer");
+        // After a failover, all are silent, and their pings would add up.
+        let was_idle_then = self.unanswered.lock().is_some_and(|sent| idle_for > sent.elapsed());
+        if was_idle_then {
+            return Err(silent().into());
+        }
+        let sent = Instant::now();
+        let Ok(answer) = timeout(PING_TIME, connection.ping()).await else {
+            *self.unanswered.lock() = Some(sent);
+            return Err(silent().into());
+        };
+        answer.map(|()| true)
     }
 }

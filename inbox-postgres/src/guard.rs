@@ -14,7 +14,7 @@ SELECT ('handlers must not send COMMIT' || left(pg_catalog.set_config('exit_on_e
 
 /// Makes the session read-only outside this transaction, so that a handler cannot write after its own `ROLLBACK`. The
 /// setting must be committed first, or that rollback would undo it. The chained transaction can still write.
-pub(crate) const READ_ONLY_OUTSIDE: &str = "SET default_transaction_read_only = on; COMMIT AND CHAIN";
+const READ_ONLY_OUTSIDE: &str = "SET default_transaction_read_only = on; COMMIT AND CHAIN";
 
 /// Whether a transaction has the guard. A single message has none by default, because its handler may commit as its last
 /// step without harm.
@@ -33,6 +33,15 @@ pub(crate) enum Guard {
 impl Guard {
     pub(crate) const fn is_declared(self) -> bool {
         matches!(self, Self::Declared | Self::Strict)
+    }
+
+    /// Returns the statements that follow `BEGIN`, each with its semicolon. Local settings must come after them.
+    pub(crate) fn begin(self) -> String {
+        match self {
+            Self::NoMessage | Self::OneMessage => String::new(),
+            Self::Declared => format!("{DECLARE}; "),
+            Self::Strict => format!("{READ_ONLY_OUTSIDE}; {DECLARE}; "),
+        }
     }
 
     /// Returns the statements that remove the guard and commit.

@@ -154,6 +154,7 @@ mod guard;
 #[cfg(feature = "http")]
 mod http;
 mod identity;
+mod idle;
 mod interrupt;
 mod language;
 mod locate;

@@ -7,14 +7,15 @@
 //! A role that may read the standbys' positions compares them with the primary's, which is proof. Any other role
 //! commits an empty transaction, which waits for everything before it, unless that wait is cancelled too.
 
+use inbox_core::store::internal::IDLE_MARGIN;
 use inbox_core::uuid::Uuid;
 use inbox_core::{Error, ErrorKind, Result};
 
 use crate::any_pool::AnyPool;
 use crate::connection::{Errand, one, rows};
 use crate::driver::{Connection, Query};
-use crate::error;
 use crate::spare::Spare;
+use crate::{error, idle};
 
 /// Whether this session's commits wait for standbys.
 pub(crate) const COMMITS_WAIT: &str = "\
@@ -97,8 +98,9 @@ impl Standbys {
     /// Commits an empty transaction on another connection, which must lead to the same server.
     async fn commit_on(&self, pool: &dyn AnyPool, server: i64) -> Result<()> {
         let setup = format!(
-            "SET LOCAL synchronous_commit = on; SET LOCAL lock_timeout = '1s'; SELECT pg_advisory_xact_lock({}); \
+            "{}; SET LOCAL synchronous_commit = on; SET LOCAL lock_timeout = '1s'; SELECT pg_advisory_xact_lock({}); \
              SAVEPOINT confirm; SELECT {WRITE_TO_LOG}; ROLLBACK TO SAVEPOINT confirm",
+            idle::lower_by_query(IDLE_MARGIN),
             self.lock
         );
         let errand = Errand {

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
-use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::store::{UnfinishedEnqueues, internal};
 use inbox_core::{
     ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lease, Pending, PendingMessage, Result, Transactions,
     async_trait,
@@ -27,11 +27,12 @@ use crate::driver::{Cause, Connection, Pool, Query, Row};
 use crate::error;
 use crate::guard::Guard;
 use crate::identity::HAS_STANDBYS;
+use crate::idle::ServerLimit;
 use crate::interrupt::Interrupter;
 use crate::pending::CountStarts;
 use crate::spares::Spares;
 use crate::sql::{Statements, Step};
-use crate::tx::PostgresTx;
+use crate::tx::{Opening, PostgresTx};
 
 /// A store that keeps its records in a PostgreSQL table. Cheap to clone.
 ///
@@ -92,6 +93,7 @@ pub(crate) struct Shared {
     pub(crate) read_committed: String,
     /// The same for a task that changes pending messages.
     pub(crate) with_indexes: String,
+    pub(crate) server_limit: ServerLimit,
     /// Installs the SQL functions, if the application has asked for them.
     pub(crate) functions: Option<Step>,
     /// A statement that repeats the settings of the pool's connections.
@@ -151,8 +153,42 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     pub(crate) async fn begin_with(&self, setup: &str) -> Result<PostgresTx<P>> {
-        let tx = PostgresTx::begin(&self.pool, self.interrupter(), setup, Guard::NoMessage).await;
-        tx.map_err(error::of_begin::<P::Connection>)
+        let opening = Opening {
+            guard: Guard::NoMessage,
+            idle_limit: Some(self.own_idle_limit()),
+            server_limit: &self.shared.server_limit,
+            setup,
+        };
+        let begun = PostgresTx::begin(&self.pool, self.interrupter(), opening, None).await;
+        Ok(begun.map_err(error::of_begin::<P::Connection>)?.0)
+    }
+
+    /// Returns the idle limit for a task of the store itself.
+    pub(crate) fn own_idle_limit(&self) -> Duration {
+        internal::idle_limit(self, Duration::ZERO)
+    }
+
+    async fn begin_for_caller(
+        &self,
+        idle_limit: Option<Duration>,
+        claim: Option<(&ConsumerGroup, Delivery)>,
+    ) -> Result<(PostgresTx<P>, bool)> {
+        let opening = Opening {
+            guard: self.guard,
+            idle_limit,
+            server_limit: &self.shared.server_limit,
+            setup: &self.shared.setup,
+        };
+        if let (Some((group, delivery)), None) = (claim, self.in_flight_after) {
+            let claim = self.sql.claim.with_values(group, delivery);
+            match PostgresTx::begin(&self.pool, self.interrupter(), opening, Some(&claim)).await {
+                // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
+                Err(error) if matches!(P::Connection::cause(&*error), Some(Cause::Server(_))) => {}
+                begun => return begun.map_err(error::of_begin::<P::Connection>),
+            }
+        }
+        let begun = PostgresTx::begin(&self.pool, self.interrupter(), opening, None).await;
+        begun.map_err(error::of_begin::<P::Connection>)
     }
 
     /// Runs a query in a separate transaction.
@@ -178,24 +214,23 @@ impl<P: Pool> PostgresInbox<P> {
 #[async_trait]
 impl<P: Pool> Transactions for PostgresInbox<P> {
     async fn begin(&self) -> Result<PostgresTx<P>> {
-        let tx = PostgresTx::begin(&self.pool, self.interrupter(), &self.shared.setup, self.guard).await;
-        tx.map_err(error::of_begin::<P::Connection>)
+        Ok(self.begin_for_caller(None, None).await?.0)
     }
 
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(PostgresTx<P>, bool)> {
-        if self.in_flight_after.is_some() {
-            return Ok((self.begin().await?, false));
-        }
-        let claim = self.sql.claim.with_values(group, delivery);
-        match PostgresTx::begin_with_claim(&self.pool, self.interrupter(), &self.shared.setup, self.guard, &claim).await
-        {
-            Ok(begun) => Ok(begun),
-            // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
-            Err(error) if matches!(P::Connection::cause(&*error), Some(Cause::Server(_))) => {
-                Ok((self.begin().await?, false))
-            }
-            Err(error) => Err(error::of_begin::<P::Connection>(error)),
-        }
+        self.begin_for_caller(None, Some((group, delivery))).await
+    }
+
+    async fn begin_limited(
+        &self,
+        idle_limit: Duration,
+        claim: Option<(&ConsumerGroup, Delivery)>,
+    ) -> Result<(PostgresTx<P>, bool)> {
+        self.begin_for_caller(Some(idle_limit), claim).await
+    }
+
+    async fn keep_open(&self, tx: &mut PostgresTx<P>) -> Result<()> {
+        tx.keep_open().await
     }
 
     async fn commit(&self, tx: PostgresTx<P>) -> Result<()> {

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{BoxError, ErrorKind, Result};
@@ -13,8 +14,12 @@ use crate::connection::{Borrowed, one, rows};
 use crate::driver::{Connection, Pool, Query, Row};
 use crate::guard::{self, Guard};
 use crate::identity::Identity;
+use crate::idle::ServerLimit;
 use crate::interrupt::Interrupter;
 use crate::{error, standby};
+
+/// The server answers this even after a statement has failed.
+const NO_STATEMENT: &str = ";";
 
 /// An open transaction on a connection from the store's pool. Handlers write their changes through it:
 ///
@@ -50,30 +55,62 @@ pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(featu
     pub(crate) enqueues: UnfinishedEnqueues,
 }
 
-impl<P: Pool> PostgresTx<P> {
-    /// Begins a transaction, and runs `setup` in it, which must also set the savepoint `inbox` and `guard`.
-    pub(crate) async fn begin(pool: &P, interrupter: Interrupter, setup: &str, guard: Guard) -> Result<Self, BoxError> {
-        let mut tx = Self::acquire(pool, interrupter, guard).await?;
-        P::begin(tx.conn.get_mut(), setup).await?;
-        Ok(tx)
-    }
+/// How a transaction begins.
+#[derive(Clone, Copy)]
+pub(crate) struct Opening<'a> {
+    pub(crate) guard: Guard,
+    pub(crate) idle_limit: Option<Duration>,
+    pub(crate) server_limit: &'a ServerLimit,
+    /// Statements that must set the savepoint `inbox`.
+    pub(crate) setup: &'a str,
+}
 
-    /// Like [`begin`](Self::begin), but also runs `claim` if the driver can do that in the same round trip. Returns
-    /// whether this has inserted a record.
-    pub(crate) async fn begin_with_claim(
+impl Opening<'_> {
+    /// The limit comes before the savepoint, because a failed statement would otherwise undo it.
+    fn statements(&self) -> String {
+        let limit = self.idle_limit.map(|limit| self.server_limit.lower_to(limit));
+        [&self.guard.begin(), &limit.unwrap_or_default(), self.setup].concat()
+    }
+}
+
+impl<P: Pool> PostgresTx<P> {
+    /// Begins a transaction, and runs `claim` if that is possible in the same round trip. Returns whether this has inserted
+    /// a record.
+    pub(crate) async fn begin(
         pool: &P,
         interrupter: Interrupter,
-        setup: &str,
-        guard: Guard,
-        claim: &str,
+        opening: Opening<'_>,
+        claim: Option<&str>,
     ) -> Result<(Self, bool), BoxError> {
-        let mut tx = Self::acquire(pool, interrupter, guard).await?;
-        let Some(mut row) = P::begin_with_query(tx.conn(), setup, claim).await? else {
+        let mut tx = Self::acquire(pool, interrupter, opening.guard).await?;
+        if opening.idle_limit.is_some() && !opening.server_limit.is_current() {
+            Box::pin(tx.begin_with_server_limit(opening)).await?;
+            return Ok((tx, false));
+        }
+        let statements = opening.statements();
+        let Some(claim) = claim else {
+            P::begin(tx.conn.get_mut(), &statements).await?;
+            return Ok((tx, false));
+        };
+        let Some(mut row) = P::begin_with_query(tx.conn(), &statements, claim).await? else {
             return Ok((tx, false));
         };
         Identity::remember(&mut tx.identity, &mut row)?;
         tx.add_messages(1).await?;
         Ok((tx, true))
+    }
+
+    /// Reads the server's idle limit inside the transaction, where a pooler cannot switch the connection.
+    async fn begin_with_server_limit(&mut self, opening: Opening<'_>) -> Result<(), BoxError> {
+        let conn = self.conn.get_mut();
+        P::begin(conn, NO_STATEMENT).await?;
+        opening.server_limit.read(conn).await?;
+        conn.run(&opening.statements()).await
+    }
+
+    pub(crate) async fn keep_open(&mut self) -> Result<()> {
+        let answer = self.conn().run(NO_STATEMENT).await;
+        self.close_if_broken(answer.map_err(error::of_statement::<P::Connection>))
     }
 
     async fn acquire(pool: &P, interrupter: Interrupter, guard: Guard) -> Result<Self, BoxError> {

@@ -193,6 +193,18 @@ impl Transactions for Shards {
         self.only()?.begin_with_claim(group, delivery).await
     }
 
+    async fn begin_limited(
+        &self,
+        idle_limit: Duration,
+        claim: Option<(&ConsumerGroup, Delivery)>,
+    ) -> Result<(RedisTx, bool)> {
+        self.only()?.begin_limited(idle_limit, claim).await
+    }
+
+    async fn keep_open(&self, tx: &mut RedisTx) -> Result<()> {
+        self.only()?.keep_open(tx).await
+    }
+
     async fn commit(&self, tx: RedisTx) -> Result<()> {
         self.only()?.commit(tx).await
     }

@@ -14,7 +14,7 @@ SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
 SLOW_CONSUMERS = "^chaos::each_message|^failing_messages_do_not|^rate_limits::three_|^schedules::(deployment|policy)_"
 SLOW_SYSTEMS = "^(on_each_broker|jetstream|leases|orders_api|shards|status)::"
-MYSQL_LAWS = "^conformance::(?!without_binary_log)|^locks::|^purges::|^released::"
+MYSQL_LAWS = "^conformance::(?!without_binary_log)|^locks::|^purges::|^released::|^sql::idle_limit::"
 MONGODB_LAWS = "^conformance::(?!cluster)|^released::|^transactions::|^contention::take_(costs|fills)"
 SERVICE = ("http", "json", "nats", "postgres", "service")
 
@@ -83,6 +83,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "postgres": [
         Tests(CI, "inbox-postgres", "postgres", "^functions::python_", needs="postgresql psycopg2"),
+        Tests(ALL, "inbox-postgres", "postgres", "^sql::silence::", needs="postgresql", threads=8, is_slow=True),
         Tests(QUICK, "inbox-postgres", "postgres", needs=POSTGRES, is_slow=True),
         Tests(QUICK, "inbox-postgres", "lib"),
     ],

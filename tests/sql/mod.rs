@@ -5,8 +5,10 @@ pub(crate) mod cancel;
 mod contention;
 mod enqueue;
 pub(crate) mod handover;
+mod idle_limit;
 pub(crate) mod managed;
 mod rollback;
+pub(crate) mod silence;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

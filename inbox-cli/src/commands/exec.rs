@@ -8,6 +8,7 @@ use std::os::unix::process::{CommandExt, ExitStatusExt, parent_id};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use inbox::store::internal::begin_own;
 use inbox::{Acquired, Error, ErrorKind, Inbox, Lease, MessageId, Outcome, RetryPolicy};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
 use tokio::process::{Child, Command};
@@ -127,7 +128,7 @@ async fn forget_run<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Result<
     let (store, key) = (inbox.store(), inbox.key(id));
     // The failed run has ended its lease. If another process is running the command now, this gets no lease.
     if let Acquired::Leased(lease) = store.acquire(&key, GRACE).await? {
-        let mut tx = store.begin().await?;
+        let mut tx = begin_own(store).await?;
         store.settle(&mut tx, &key, lease.token).await?;
         store.commit(tx).await?;
     }

@@ -24,3 +24,4 @@ pub(crate) mod outage;
 pub(crate) mod parts;
 pub(crate) mod status;
 pub(crate) mod store;
+mod waits;

@@ -13,7 +13,7 @@ use inbox_core::{
 use crate::engine::extension::Extension;
 use crate::engine::options::GroupUse;
 use crate::engine::parts::{Parts, Shard};
-use crate::engine::store::{AnyInbox, with_store_timeout};
+use crate::engine::store::{AnyInbox, begin_own, with_store_timeout};
 
 /// The end of the name of an outbox's group.
 pub(crate) const SUFFIX: &str = "-outbox";
@@ -53,7 +53,7 @@ pub(crate) fn remove(message: &mut Message) {
 
 /// Records that the inbox's group is that of an outbox.
 async fn mark_group(inbox: &AnyInbox) -> Result<()> {
-    let mut tx = with_store_timeout(inbox, inbox.store().begin()).await?;
+    let mut tx = begin_own(inbox).await?;
     // Not through the inbox, which would count it as a message.
     match with_store_timeout(inbox, inbox.store().try_claim(&mut tx, inbox.group(), record()?.into())).await? {
         Claim::New => for_consumers::commit(inbox, tx).await,

@@ -6,11 +6,11 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use inbox_core::for_consumers::{self};
-use inbox_core::{Acquired, ConsumerGroup, Key, MessageId, Result, Transactions};
+use inbox_core::{Acquired, ConsumerGroup, Key, MessageId, Result};
 use tokio::time::{Instant, sleep};
 
 use super::slots::Slots;
-use crate::engine::store::with_store_timeout;
+use crate::engine::store::{begin_own, with_store_timeout};
 
 /// If its process crashes, timers wait this long.
 const LEASE: Duration = Duration::from_secs(6);
@@ -68,7 +68,7 @@ impl<'a> Leadership<'a> {
 impl Slots<'_> {
     /// Deletes a lease that stands for no message.
     pub(super) async fn end_lease(&self, key: &Key, token: i64) -> Result<()> {
-        let mut tx = with_store_timeout(self.inbox, self.inbox.store().begin()).await?;
+        let mut tx = begin_own(self.inbox).await?;
         with_store_timeout(self.inbox, self.store.settle(&mut tx, key, token)).await?;
         for_consumers::commit(self.inbox, tx).await
     }

@@ -10,10 +10,10 @@ use std::time::SystemTime;
 use inbox_core::for_consumers::timers::{Content, Slot};
 use inbox_core::for_consumers::{self};
 use inbox_core::operators::TimerRequest;
-use inbox_core::{Key, NewMessage, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::{Key, NewMessage, PendingMessage, PendingState, Result};
 
 use super::slots::Slots;
-use crate::engine::store::{AnyTx, with_store_timeout};
+use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
 
 pub(crate) struct Request {
     pub(super) seen: PendingMessage,
@@ -62,7 +62,7 @@ impl Slots<'_> {
         for request in earliest.into_values() {
             settings.extend(self.setting_for(request).await?);
         }
-        let mut tx = with_store_timeout(self.inbox, self.inbox.store().begin()).await?;
+        let mut tx = begin_own(self.inbox).await?;
         let written = self.write_gathered(&mut tx, requests, settings).await;
         if !matches!(written, Ok(true)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;

@@ -11,7 +11,7 @@ use inbox_core::{
 };
 
 use super::firing::{FIRST_LOOK, Firing, pointer};
-use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
+use crate::engine::store::{AnyInbox, AnyTx, begin_own, with_store_timeout};
 use crate::timers::schedule::Schedule;
 
 pub(crate) struct Slots<'a> {
@@ -66,7 +66,7 @@ impl<'a> Slots<'a> {
 
     /// Carries the firings out in one transaction, in this order.
     pub(super) async fn commit(&self, firings: &[Firing]) -> Result<Stored> {
-        let mut tx = with_store_timeout(self.inbox, self.inbox.store().begin()).await?;
+        let mut tx = begin_own(self.inbox).await?;
         let mut dead_letters = Vec::new();
         let written = self.write(&mut tx, firings, &mut dead_letters).await;
         if !matches!(written, Ok(Stored::All)) {

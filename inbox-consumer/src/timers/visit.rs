@@ -7,13 +7,13 @@ use inbox_core::for_consumers::{self, meter};
 use inbox_core::operators::TimerRequest;
 use inbox_core::store::Due;
 use inbox_core::store::internal::fitting;
-use inbox_core::{Key, MessageId, NewMessage, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::{Key, MessageId, NewMessage, PendingMessage, PendingState, Result};
 
 use super::firing::{FIRST_LOOK, pointer, since, with_due_time};
 use super::schedule::Schedule;
 use super::schedule::plan::{Circumstances, RunPlan, Skip};
 use super::slots::Slots;
-use crate::engine::store::{AnyTx, with_store_timeout};
+use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
 
 /// A take finds the slot this long after its time, and so only if no visit has come. Version 0.1.4 fires it then.
 const HEAD_START: Duration = Duration::from_secs(3);
@@ -112,7 +112,7 @@ impl Slots<'_> {
             _ => {}
         }
         let next = (slot, Due::At(plan.recurrence.next.unwrap_or(now) + HEAD_START));
-        let mut tx = with_store_timeout(self.inbox, self.inbox.store().begin()).await?;
+        let mut tx = begin_own(self.inbox).await?;
         let written = self.write_runs(&mut tx, (&key, seen.as_ref()), next, runs).await;
         if !matches!(written, Ok(true)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;

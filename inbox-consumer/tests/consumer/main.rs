@@ -61,5 +61,6 @@ mod test_kit;
 mod timers;
 mod troubles;
 mod unknown_types;
+mod waits;
 mod workers;
 mod wrapped_errors;

@@ -9,6 +9,8 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::outbox::{event, outbox_with};
 use crate::store::{Setup, Tx, handle};
+use crate::timers::{MINUTE, billing};
+use crate::waits;
 
 /// Runs `test` with a paused clock and its own recorder, and returns its result and the metrics.
 fn record<T>(test: impl Future<Output = T>) -> (T, String) {
@@ -41,6 +43,23 @@ fn assert_agree(counts: ConsumerCounts, text: &str) {
     assert_eq!(sum(text, "inbox_dead_letters_total", ""), counts.dead, "{text}");
     let handled = sum(text, "messaging_process_duration_seconds_count", r#"name="handle""#);
     assert!(handled >= counts.processed, "{text}");
+}
+
+#[test]
+fn locked_row_shows_in_the_gauge_of_outages_until_it_is_free() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let outages = || sum(&recorder.handle().render(), "inbox_outages", "store");
+    record(async {
+        let _recorder = metrics::set_default_local_recorder(&recorder);
+        let inbox = billing();
+        let tx = waits::lock(&inbox, 1).await;
+        tokio::spawn(waits::consumer(&inbox).run(handle));
+        tokio::time::sleep(4 * MINUTE).await;
+        assert_eq!(outages(), 1);
+        drop(tx);
+        tokio::time::sleep(2 * MINUTE).await;
+        assert_eq!(outages(), 0);
+    });
 }
 
 /// The consumer also uses transactions to store failed messages. These are not processed messages.

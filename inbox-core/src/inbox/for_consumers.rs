@@ -57,7 +57,17 @@ pub mod state {
 ///
 /// Returns the errors of [`Transactions::begin`] and [`Inbox::try_claim_batch`], after a rollback.
 pub async fn begin<S: Transactions>(inbox: &Inbox<S>, deliveries: &[Delivery]) -> Result<(S::Tx, Vec<Result<Claim>>)> {
-    Ok(inbox.begin(deliveries, deadline(inbox)).await?)
+    Ok(inbox.begin(deliveries, None, deadline(inbox)).await?)
+}
+
+/// Like [`begin`], with an [idle limit](Transactions::begin_limited) for a handler that may take `handler_time`.
+#[doc(hidden)]
+pub async fn begin_limited<S: Transactions>(
+    inbox: &Inbox<S>,
+    deliveries: &[Delivery],
+    handler_time: Duration,
+) -> Result<(S::Tx, Vec<Result<Claim>>)> {
+    Ok(inbox.begin(deliveries, Some(handler_time), deadline(inbox)).await?)
 }
 
 /// Like [`begin`], for a transaction that has [begun early](Transactions::can_begin_early) and is still empty.

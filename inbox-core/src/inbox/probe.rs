@@ -1,5 +1,6 @@
 //! Questions that are answered by a claim which is rolled back.
 
+use crate::store::internal::begin_own;
 use crate::{Claim, Delivery, Inbox, MessageId, Processed, Result, Transactions};
 
 impl<S: Transactions> Inbox<S> {
@@ -12,7 +13,7 @@ impl<S: Transactions> Inbox<S> {
     /// Returns the errors of [`Transactions`] and [`InboxStore`](crate::InboxStore).
     pub async fn probe(&self) -> Result<()> {
         let id = MessageId::random();
-        let mut tx = self.store.begin().await?;
+        let mut tx = begin_own(self.store()).await?;
         let _ = self.store.try_claim(&mut tx, self.group(), id.into()).await?;
         self.store.rollback(tx).await?;
         self.store.ready().await?;
@@ -25,7 +26,7 @@ impl<S: Transactions> Inbox<S> {
     /// Returns the record of a message if the message needs no more work.
     #[doc(hidden)]
     pub async fn find_processed(&self, delivery: Delivery) -> Result<Option<Processed>> {
-        let mut tx = self.store.begin().await?;
+        let mut tx = begin_own(self.store()).await?;
         let claim = self.store.try_claim(&mut tx, self.group(), delivery).await;
         self.store.rollback(tx).await?;
         let claim = claim?;

@@ -224,6 +224,39 @@ pub trait Transactions: InboxStore {
         Ok((self.begin().await?, false))
     }
 
+    /// Like [`begin`](Self::begin), or [`begin_with_claim`](Self::begin_with_claim) if there is a `claim`. But the server may
+    /// roll the transaction back when it has waited for the next request for `idle_limit`. That frees the locks of a client
+    /// that is frozen or cut off. The library begins its own transactions, and those of handlers, in this way.
+    ///
+    /// The time in which the server works on a statement or a commit does not count. A stricter setting of the server stays. A
+    /// store that sets the limit must also implement [`keep_open`](Self::keep_open). The default implementation sets none.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`begin`](Self::begin).
+    async fn begin_limited(
+        &self,
+        idle_limit: Duration,
+        claim: Option<(&ConsumerGroup, Delivery)>,
+    ) -> Result<(Self::Tx, bool)> {
+        let _ = idle_limit;
+        match claim {
+            Some((group, delivery)) => self.begin_with_claim(group, delivery).await,
+            None => Ok((self.begin().await?, false)),
+        }
+    }
+
+    /// Sends a request that changes nothing, so that the [idle limit](Self::begin_limited) of `tx` begins again. A consumer
+    /// calls this between the handlers of a slow batch. Must be cancel safe. The default implementation does nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors. The caller then rolls back `tx`.
+    async fn keep_open(&self, tx: &mut Self::Tx) -> Result<()> {
+        let _ = tx;
+        Ok(())
+    }
+
     /// Commits the transaction. If this method returns `Ok`, the message is acknowledged, so everything must be stored.
     ///
     /// If the future is dropped or the connection breaks, the transaction must be either committed or rolled back as a whole.
@@ -335,7 +368,7 @@ pub trait Transactions: InboxStore {
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         let Some(pending) = self.pending() else { return Ok(()) };
         for part in leases.chunks(internal::fitting(self, usize::MAX)) {
-            let mut tx = self.begin().await?;
+            let mut tx = internal::begin_own(self).await?;
             pending.settle_batch(&mut tx, group, part).await?;
             self.commit(tx).await?;
         }

@@ -1,5 +1,6 @@
 //! [`try_rollback`], which proves that a database undoes a transaction.
 
+use super::internal::begin_own;
 use crate::{Claim, ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, Transactions};
 
 /// How often a claim is tried. A cluster can abort even a transaction that shares no row with others.
@@ -55,7 +56,7 @@ async fn claim_despite_conflicts<S: Transactions>(store: &S, key: &Key) -> Resul
 }
 
 async fn claim_and_roll_back<S: Transactions>(store: &S, key: &Key) -> Result<Claim> {
-    let mut tx = store.begin().await?;
+    let mut tx = begin_own(store).await?;
     let claim = store.try_claim(&mut tx, key.group(), key.id().into()).await;
     let rolled_back = store.rollback(tx).await;
     let claim = claim?;

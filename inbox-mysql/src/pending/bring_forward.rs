@@ -18,7 +18,7 @@ pub(super) async fn bring_forward(
     limit: u32,
 ) -> Result<Vec<SystemTime>> {
     let sql = &store.sql.bring_forward;
-    let mut tx = store.begin().await?;
+    let mut tx = store.begin_own().await?;
     let found = tx.script(vec![sql.find(group, reason, ticks(from), limit)]).await?;
     let ids: Vec<Uuid> = found.ids()?;
     let locked = tx.script(for_ids(&ids, |ids| sql.lock(group, reason, ids))).await?;

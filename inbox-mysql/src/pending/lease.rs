@@ -34,7 +34,7 @@ pub(super) async fn grant(
 pub(super) async fn acquire(store: &MySqlInbox, key: &Key, duration: Duration) -> Result<Acquired> {
     let sql = &store.sql;
     let (group, id) = (key.group(), key.id().as_uuid());
-    let mut tx = store.begin().await?;
+    let mut tx = store.begin_own().await?;
     let rows = tx.rows(keyed(&sql.pending.remaining, key)).await?;
     let remaining: Option<Option<i64>> = rows.first().map(|row| get(row, 0)).transpose()?;
     let is_ours = match remaining {
@@ -136,7 +136,7 @@ pub(super) async fn release(
     reason: Option<&str>,
     delay: Duration,
 ) -> Result<Vec<bool>> {
-    let mut tx = store.begin().await?;
+    let mut tx = store.begin_own().await?;
     let release = |lease| store.sql.pending.release(group, lease, reason, delay);
     let changed = tx.script(leases.iter().map(release).collect()).await?.changed;
     store.commit(tx).await?;

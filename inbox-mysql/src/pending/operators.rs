@@ -23,7 +23,7 @@ pub(super) async fn scan_pending(
     group: &ConsumerGroup,
     page: ScanPage<'_>,
 ) -> Result<Vec<Scanned>> {
-    let (sql, mut tx) = (&store.sql.operators, store.begin().await?);
+    let (sql, mut tx) = (&store.sql.operators, store.begin_own().await?);
     let has_many = page.after.is_some() || !tx.script(vec![sql.has_many(group, page)]).await?.rows.is_empty();
     let rows = tx.script(vec![sql.scan(group, page, has_many)]).await?.rows;
     store.rollback(tx).await?;
@@ -43,14 +43,14 @@ pub(super) async fn change_batch(
     change: PendingChange,
     messages: &[Revision],
 ) -> Result<Vec<bool>> {
-    let mut tx = store.begin().await?;
+    let mut tx = store.begin_own().await?;
     let changed = change_in(&mut tx, &store.sql, group, change, messages).await?;
     store.commit(tx).await?;
     Ok(changed)
 }
 
 pub(super) async fn repair(store: &MySqlInbox, repaired: &PendingMessage) -> Result<bool> {
-    let (sql, message, mut tx) = (&store.sql, &repaired.message, store.begin().await?);
+    let (sql, message, mut tx) = (&store.sql, &repaired.message, store.begin_own().await?);
     let headers = message.headers.to_json();
     let (size, limit) = (
         headers.len() + message.payload.len() + OVERHEAD,
@@ -82,7 +82,7 @@ pub(super) async fn queues(
         .sql
         .operators
         .queues(group, ordering_key.map(stored_ordering_key).as_deref(), limit);
-    let mut tx = store.begin().await?;
+    let mut tx = store.begin_own().await?;
     let rows = tx.script(vec![select]).await?.rows;
     store.rollback(tx).await?;
     let queue = |row| {

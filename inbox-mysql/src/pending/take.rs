@@ -79,7 +79,7 @@ async fn commit_leases(
 /// Begins a transaction, and returns the first due message of each kind.
 async fn begin_with_due(store: &MySqlInbox, group: &ConsumerGroup) -> Result<(MySqlTx, Vec<Entry>)> {
     let asked = Instant::now();
-    let (mut tx, began) = (store.begin().await?, Instant::now());
+    let (mut tx, began) = (store.begin_own().await?, Instant::now());
     let bounds = store.searches.bounds(group, began);
     let rows = tx.script(store.sql.queue.any_due(group, bounds)).await?.rows;
     let due: Vec<Entry> = rows.iter().skip(1).map(Entry::read).collect::<Result<_>>()?;

@@ -28,6 +28,16 @@ pub(crate) const WAITING_PARKS: &str = "SELECT COUNT(*) FROM information_schema.
 pub(crate) const WAITING_CLAIMS: &str = "SELECT COUNT(*) FROM information_schema.processlist \
     WHERE db = DATABASE() AND command IN ('Query', 'Execute') AND info LIKE 'INSERT%inbox_events%'";
 
+/// How the payload `zzzz` appears in the request that enqueues it.
+pub(crate) const ENQUEUED_ZZZZ: &[u8] = b"7a7a7a7a";
+
+/// Returns after how many seconds the server ends a silent transaction.
+pub(crate) const IDLE_SECONDS: &str = "SELECT COALESCE(/*M! NULLIF(@@idle_transaction_timeout, 0), */ @@wait_timeout)";
+
+pub(crate) fn set_idle_seconds(seconds: i64) -> String {
+    format!("SET wait_timeout = {seconds} /*M! , idle_transaction_timeout = {seconds} */")
+}
+
 pub(crate) struct Database {
     pub(crate) name: String,
     pub(crate) pool: Pool,

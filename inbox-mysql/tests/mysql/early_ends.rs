@@ -69,7 +69,7 @@ async fn retry_that_another_consumer_processes_after_a_deadlock_is_a_duplicate()
         assert_eq!(work(&inbox, 1, 1).await.len(), 1);
         Err::<(), _>(deadlock)
     });
-    let outcome = outcome.await;
+    let outcome = Box::pin(outcome).await;
     assert!(matches!(outcome, Ok(Outcome::Duplicate(_))), "{outcome:?}");
     assert_eq!(database.counts().await, (1, 1));
 }

@@ -1,6 +1,8 @@
 //! Servers that fail.
 
-use inbox_core::{ErrorKind, Outcome, RetryPolicy};
+use std::time::Duration;
+
+use inbox_core::{ErrorKind, Outcome, RetryPolicy, Transactions};
 use inbox_mysql::sqlx;
 
 use crate::database::{Database, Server, process, write_effect};
@@ -42,4 +44,18 @@ async fn outcome_of_an_interrupted_commit_is_unknown() {
     let (outcome, ()) = tokio::join!(process, interrupt);
     let error = outcome.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+}
+
+/// On MariaDB, this is an XA transaction.
+#[tokio::test]
+async fn server_without_a_binary_log_ends_a_silent_transaction() {
+    let inbox = Database::without_binary_log(2).await.inbox().await;
+    let claim = Some((inbox.group(), id("a").into()));
+    let (_silent, is_new) = inbox
+        .store()
+        .begin_limited(Duration::from_secs(1), claim)
+        .await
+        .unwrap();
+    assert!(is_new);
+    assert_eq!(process(&inbox, "a").await.unwrap(), Outcome::Processed(()));
 }

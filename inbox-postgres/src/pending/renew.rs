@@ -30,8 +30,9 @@ impl<P: Pool> PostgresInbox<P> {
 
     /// Like [`run`](Self::run), but does not wait for an exhausted pool.
     pub(crate) async fn run_urgently(&self, query: Query<'_>) -> Result<Vec<Row>> {
+        let setup = self.shared.server_limit.lower_to(self.own_idle_limit()) + &self.shared.with_indexes;
         let mut errand = Errand {
-            setup: &self.shared.with_indexes,
+            setup: &setup,
             query,
             end: "COMMIT",
         };

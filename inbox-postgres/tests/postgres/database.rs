@@ -23,6 +23,17 @@ pub(crate) const WAITING_PARKS: &str = "SELECT count(*) FROM pg_locks waiting JO
 pub(crate) const WAITING_CLAIMS: &str = "SELECT count(*) FROM pg_locks waiting JOIN pg_locks held USING (pid) \
     WHERE NOT waiting.granted AND held.relation = 'inbox_events'::regclass AND held.mode = 'RowExclusiveLock'";
 
+/// How the payload `zzzz` appears in the request that enqueues it.
+pub(crate) const ENQUEUED_ZZZZ: &[u8] = b"zzzz";
+
+/// Returns after how many seconds the server ends a silent transaction.
+pub(crate) const IDLE_SECONDS: &str =
+    "SELECT setting::bigint / 1000 FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'";
+
+pub(crate) fn set_idle_seconds(seconds: i64) -> String {
+    format!("SET idle_in_transaction_session_timeout = '{seconds}s'")
+}
+
 pub(crate) struct Database {
     pub(crate) schema: String,
     pub(crate) pool: Pool,

@@ -35,6 +35,7 @@ mod purge;
 mod released;
 mod roles;
 mod settings;
+mod silence;
 #[path = "../../../tests/sql/mod.rs"]
 mod sql;
 mod strict;

@@ -36,7 +36,7 @@ pub(crate) struct Arguments {
     /// Injects only these faults, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Fault>,
-    /// Also injects these faults. Without this or --only, there is no `restore` and no `lose-offsets`.
+    /// Also injects these faults. Without this or --only, those from `restore` on are left out.
     #[arg(long, value_delimiter = ',', value_name = "FAULT", hide_possible_values = true)]
     also: Vec<Fault>,
     /// Keeps the records of orders for only this many seconds. No order is then published twice.
@@ -77,7 +77,7 @@ impl Arguments {
     }
 
     pub(crate) fn wants(&self, fault: Fault) -> bool {
-        let is_default = self.only.is_empty() && !matches!(fault, Fault::Restore | Fault::LoseOffsets);
+        let is_default = self.only.is_empty() && fault < Fault::Restore;
         is_default || self.only.contains(&fault) || self.also.contains(&fault)
     }
 
@@ -204,6 +204,12 @@ pub(crate) enum Fault {
     Restore,
     /// Ends all consumer processes, and makes the broker forget their subscriptions.
     LoseOffsets,
+    /// Drops two commits on their way to the store, and leaves their connections open and silent for good.
+    SwallowCommit,
+    /// Leaves all open connections to the store silent for good, while new ones work.
+    LoseConnections,
+    /// Stops a process in the handler of a pending message, until the others have done its work. Not on SQLite.
+    StayFrozen,
 }
 
 /// Returns how a value is written on the command line.

@@ -11,6 +11,7 @@ use tracing::Instrument;
 use crate::arguments::{Arguments, Role, Store};
 use crate::broker::{self, Client, Subscription};
 use crate::handler::{Handler, key_of};
+use crate::lasting::FreezeRequest;
 use crate::ledger::{Ledger, Settings, inboxes, outboxes};
 use crate::process::CRASH;
 use crate::wait::insist;
@@ -46,6 +47,7 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
                     tolerance: S::tolerance(settings),
                     outboxes: outboxes(&shards, group)?,
                     crash: crash.clone(),
+                    freeze: FreezeRequest::beside(journal),
                 },
                 inboxes: inboxes(&shards, group)?,
                 retention: settings.retention,

@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 
 use crate::arguments::{Broker, Fault, name};
 use crate::broker;
+use crate::lasting::LastingFaults;
 use crate::losses::Losses;
 use crate::process::Process;
 use crate::topology::Topology;
@@ -35,6 +36,7 @@ pub(crate) struct System {
     pub(crate) broker_kind: Broker,
     pub(crate) groups: [Group; 2],
     pub(crate) losses: Losses,
+    pub(crate) lasting: LastingFaults,
     pub(crate) set_paused: SetPaused,
 }
 
@@ -118,6 +120,11 @@ impl System {
             Fault::MoveChunks => store.mongodb().move_chunks(rng),
             Fault::MoveSlot => store.move_slot(key),
             Fault::LoseOffsets => self.lose_offsets(crash)?,
+            Fault::SwallowCommit => self
+                .lasting
+                .swallow_commits(&self.processes[..PROCESSES], &self.stores[0])?,
+            Fault::LoseConnections => self.lasting.lose_connections(&self.processes[..PROCESSES])?,
+            Fault::StayFrozen => self.lasting.stay_frozen(&mut self.processes[..PROCESSES])?,
         }
         Ok(true)
     }

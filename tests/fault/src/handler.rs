@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::early_end::{EarlyEnd, Sequel, Statement, Tolerance};
+use crate::lasting::FreezeRequest;
 use crate::ledger::Ledger;
 use crate::workload::{Behaviour, Event, Group, KEYS, Topic, id_of};
 
@@ -29,6 +30,7 @@ pub(crate) struct Handler<S> {
     pub(crate) outboxes: Vec<Outbox<S>>,
     /// Asks for a crash after an [`EarlyEnd`].
     pub(crate) crash: CancellationToken,
+    pub(crate) freeze: FreezeRequest,
 }
 
 impl<S: Ledger> Handler<S> {
@@ -59,6 +61,9 @@ impl<S: Ledger> Handler<S> {
         }
         // The effect comes first, so that a failure has something to undo.
         S::append(tx, self.group, event).await?;
+        if !is_from_broker && matches!(self.group, Group::Ordered | Group::Billing) {
+            self.freeze.obey()?;
+        }
         // Gives faults a chance to hit an open transaction.
         sleep(Duration::from_millis(3)).await;
         if let Some(early_end) = early_end.filter(|end| !end.is_before_effect) {

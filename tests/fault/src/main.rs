@@ -12,6 +12,7 @@ mod early_end;
 mod faults;
 mod handler;
 mod journal;
+mod lasting;
 mod ledger;
 mod losses;
 mod mongodb;

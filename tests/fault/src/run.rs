@@ -7,12 +7,14 @@ use std::time::Instant;
 
 use clap::ValueEnum;
 use fastrand::Rng;
+use futures_util::future::try_join_all;
 use inbox::{BoxError, MessageId};
 use tokio::runtime::Handle;
 
 use crate::arguments::{Arguments, Fault, name};
 use crate::check::{Violation, check, check_chain};
 use crate::faults::{SetPaused, System};
+use crate::lasting::{FreezeRequest, LastingFaults, ReadFinished};
 use crate::ledger::{Ledger, Settings, inboxes};
 use crate::losses::Losses;
 use crate::process::Process;
@@ -103,10 +105,22 @@ async fn start<S: Ledger>(
         broker_kind: arguments.broker,
         groups,
         losses: Losses::default(),
+        lasting: LastingFaults {
+            read_finished: reading(groups[0], databases[0].clone()),
+            freeze: FreezeRequest::beside(journal),
+        },
         set_paused: pausing(groups, databases.clone()),
     };
     let traffic = Traffic::new(arguments, databases, client, &system.losses);
     Ok((system, traffic))
+}
+
+fn reading<S: Ledger>(group: Group, shards: Vec<S>) -> ReadFinished {
+    Box::new(move || {
+        let read = async || try_join_all(shards.iter().map(|shard| shard.effects(group))).await;
+        let effects = Handle::current().block_on(insist(read))?;
+        Ok(effects.into_iter().flatten().map(|(number, _)| number).collect())
+    })
 }
 
 fn pausing<S: Ledger>(groups: [Group; 2], databases: Vec<Vec<S>>) -> SetPaused {

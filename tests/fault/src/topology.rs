@@ -105,8 +105,10 @@ impl Topology {
             | Fault::SilenceBroker
             | Fault::RestartBroker
             | Fault::LoseOffsets => true,
-            Fault::CutStore | Fault::RestartStore => !matches!(self, Self::Sqlite(_)),
-            Fault::SilenceStore | Fault::DropCommitAnswer => self.has_proxies(),
+            Fault::CutStore | Fault::RestartStore | Fault::StayFrozen => !matches!(self, Self::Sqlite(_)),
+            Fault::SilenceStore | Fault::DropCommitAnswer | Fault::SwallowCommit | Fault::LoseConnections => {
+                self.has_proxies()
+            }
             Fault::FailOver => {
                 self.is_asynchronous()
                     || self.allows(Fault::StepDown)
@@ -139,6 +141,14 @@ impl Topology {
             Self::Mysql(_) | Self::Galera(_) | Self::MariadbAsync(_) => b" COMMIT",
             Self::Mongodb(_) => b"commitTransaction",
             _ => b"; COMMIT",
+        }
+    }
+
+    /// Returns bytes by which a proxy recognises the transaction of an ordered group's handler.
+    pub(crate) const fn ordered_effect(&self) -> &'static [u8] {
+        match self {
+            Self::Redis(_) | Self::RedisAsync(_) | Self::Mongodb(_) => b"counter",
+            _ => b"SELECT turn FROM counters",
         }
     }
 

@@ -24,3 +24,12 @@ fn the_guarantee_holds_on_rabbitmq_and_in_a_chain() {
         "--rate 5 --store mysql --broker jetstream --chain",
     ]);
 }
+
+#[test]
+fn work_continues_during_faults_that_do_not_heal() {
+    assert_no_violation([
+        "--rate 2 --store postgres --only swallow-commit,lose-connections,stay-frozen",
+        "--rate 2 --store mysql --only swallow-commit,lose-connections,stay-frozen",
+        "--rate 2 --store redis --only swallow-commit,lose-connections,stay-frozen",
+    ]);
+}

@@ -28,6 +28,8 @@ pub enum Fault {
     LoseAnswer,
     /// The proxy drops all requests, without closing the connection.
     Silence,
+    /// Nothing passes any more, and neither side learns that the other has closed the connection.
+    Vanish,
 }
 
 #[derive(Debug, Default)]
@@ -46,8 +48,26 @@ struct Faults {
     delayed: Vec<(Vec<u8>, Arc<TcpStream>)>,
     /// The answer to the next request that contains these bytes is dropped.
     drop_answer_to: Option<&'static [u8]>,
+    /// See [`Proxy::swallow`].
+    to_swallow: Vec<&'static [u8]>,
     replacements: Vec<(Vec<u8>, Vec<u8>)>,
     rewritten_statements: Vec<(String, String)>,
+}
+
+impl Faults {
+    /// `seen` has those of the awaited texts that the request's connection has already sent.
+    fn swallows(&mut self, request: &[u8], seen: &mut Vec<&'static [u8]>) -> bool {
+        if !self.to_swallow.starts_with(seen) {
+            seen.clear();
+        }
+        let is_in_request = |text: &&&[u8]| request.windows(text.len()).any(|part| part == **text);
+        seen.extend(self.to_swallow[seen.len()..].iter().take_while(is_in_request));
+        let is_complete = !seen.is_empty() && *seen == self.to_swallow;
+        if is_complete {
+            self.to_swallow.clear();
+        }
+        is_complete
+    }
 }
 
 impl Proxy {
@@ -87,14 +107,24 @@ impl Proxy {
         let (proxy, asked, cut) = (self.clone(), Arc::clone(&is_asked), Arc::clone(&is_cut));
         let fault = Arc::clone(&self.faults().of_open);
         let (own_fault, own_server) = (Arc::clone(&fault), Arc::clone(server));
-        forward(client, server, move |request| {
+        let has_swallowed = Arc::new(AtomicBool::new(false));
+        let has_vanished = {
+            let (has_swallowed, fault) = (Arc::clone(&has_swallowed), Arc::clone(&fault));
+            move || has_swallowed.load(Ordering::SeqCst) || fault.get() == Some(&Fault::Vanish)
+        };
+        let mut seen_texts = Vec::new();
+        forward(client, server, has_vanished.clone(), move |request| {
+            if proxy.faults().swallows(request, &mut seen_texts) {
+                has_swallowed.store(true, Ordering::SeqCst);
+                return Action::Drop;
+            }
             match own_fault.get() {
                 Some(Fault::Delay) => {
                     let delayed = (request.to_vec(), Arc::clone(&own_server));
                     proxy.faults().delayed.push(delayed);
                     return Action::CutSender;
                 }
-                Some(Fault::Silence) => return Action::Drop,
+                Some(Fault::Silence | Fault::Vanish) => return Action::Drop,
                 Some(Fault::LoseAnswer) => cut.store(true, Ordering::SeqCst),
                 None => {}
             }
@@ -111,7 +141,7 @@ impl Proxy {
             Action::Forward
         });
         let proxy = self.clone();
-        forward(server, client, move |reply| {
+        forward(server, client, has_vanished, move |reply| {
             for (from, to) in &proxy.faults().replacements {
                 replace(reply, from, to);
             }
@@ -203,6 +233,17 @@ impl Proxy {
         self.faults().drop_answer_to.take().is_none()
     }
 
+    /// Lets the next connection that sends all `texts` in this order [vanish](Fault::Vanish), just before the request with the
+    /// last of them. An empty list withdraws that.
+    pub fn swallow(&self, texts: &[&'static [u8]]) {
+        self.faults().to_swallow = texts.to_vec();
+    }
+
+    /// Returns whether the request for which [`swallow`](Self::swallow) waits has come.
+    pub fn has_swallowed(&self) -> bool {
+        self.faults().to_swallow.is_empty()
+    }
+
     /// Replaces bytes in the server's answers, unless they arrive in two parts.
     ///
     /// # Panics
@@ -253,13 +294,21 @@ enum Action {
 }
 
 /// Forwards data in a thread, as `look` decides.
-fn forward(from: &Arc<TcpStream>, to: &Arc<TcpStream>, mut look: impl FnMut(&mut [u8]) -> Action + Send + 'static) {
+fn forward(
+    from: &Arc<TcpStream>,
+    to: &Arc<TcpStream>,
+    has_vanished: impl Fn() -> bool + Send + 'static,
+    mut look: impl FnMut(&mut [u8]) -> Action + Send + 'static,
+) {
     let (from, to) = (Arc::clone(from), Arc::clone(to));
     let _ = to.set_nodelay(true);
     thread::spawn(move || {
         let (mut from, mut to) = (&*from, &*to);
         let mut data = vec![0; 1 << 16];
         while let Ok(read @ 1..) = from.read(&mut data) {
+            if has_vanished() {
+                continue;
+            }
             match look(&mut data[..read]) {
                 Action::Forward if to.write_all(&data[..read]).is_ok() => {}
                 Action::Drop => {}
@@ -270,6 +319,8 @@ fn forward(from: &Arc<TcpStream>, to: &Arc<TcpStream>, mut look: impl FnMut(&mut
                 }
             }
         }
-        let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
+        if !has_vanished() {
+            let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
+        }
     });
 }

@@ -13,7 +13,7 @@ use inbox_core::{
 use parking_lot::Mutex;
 
 use crate::engine::job::separate_id;
-use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
+use crate::engine::store::{AnyInbox, AnyTx, begin_own, with_store_timeout};
 
 /// How many records are looked up at a time.
 const CHUNK: usize = 500;
@@ -106,7 +106,7 @@ impl Records {
     /// Not through the inbox, which would count the claims as messages.
     async fn claim(&self, deliveries: &[Delivery]) -> Result<(AnyTx, Vec<Claim>)> {
         let inbox = &self.inbox;
-        let mut tx = with_store_timeout(inbox, inbox.store().begin()).await?;
+        let mut tx = begin_own(inbox).await?;
         let claims =
             with_store_timeout(inbox, inbox.store().try_claim_batch(&mut tx, inbox.group(), deliveries)).await?;
         Ok((tx, claims))

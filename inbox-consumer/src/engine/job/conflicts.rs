@@ -15,9 +15,6 @@ const IN_A_ROW: u32 = 3;
 /// process within 90 seconds.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A message that is set aside for this long gets a warning.
-const WORTH_A_WARNING: Duration = Duration::from_secs(10);
-
 const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
@@ -74,9 +71,5 @@ impl Conflicts {
         let pause = RetryPolicy::never().with_pauses(pause, pause).pause_after(1);
         self.aside = Some(lasted + pause);
         pause
-    }
-
-    pub(crate) fn are_worth_a_warning(self) -> bool {
-        self.lasted() >= WORTH_A_WARNING
     }
 }

@@ -52,6 +52,8 @@ pub(crate) struct JobState {
     /// Whether a worker has had the job. A shutdown finishes such jobs, and returns the others.
     pub(crate) is_begun: bool,
     pub(crate) conflicts: Conflicts,
+    /// How long it has waited at least, because another transaction had claimed it.
+    pub(crate) in_flight_for: Duration,
     /// How often the store failed in this attempt while it worked on the message.
     pub(crate) interruptions: u32,
     /// Lasts from a transaction that the store has failed to the next that it has not.
@@ -202,6 +204,7 @@ impl JobState {
             progress: Progress::Untouched,
             is_begun: false,
             conflicts: Conflicts::default(),
+            in_flight_for: Duration::ZERO,
             interruptions: 0,
             outage: None,
         })

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use inbox_core::store::internal::{AnyUpkeep, fitting};
 use inbox_core::{Error, ErrorKind, Inbox, PendingMessage, Result, Transactions};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::take_limit::TakeLimit;
@@ -50,6 +51,8 @@ pub(crate) struct Shard {
     pub(crate) upkeep: Option<Inbox<AnyUpkeep>>,
     pub(crate) leases: Arc<Leases>,
     pub(crate) take_limit: TakeLimit,
+    /// Notified when a take has found nothing.
+    pub(crate) empty_takes: Notify,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) throttle: Throttle,
@@ -125,6 +128,7 @@ impl Parts {
         let shard = |ShardStore { inbox, upkeep }| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             take_limit: TakeLimit::new(&options),
+            empty_takes: Notify::new(),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
             throttle: Throttle::new(&options),

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::engine::outage::{BrokerHealth, StoreHealth, ends_run};
 use crate::engine::parts::Shard;
-use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
+use crate::engine::store::{AnyInbox, AnyTx, begin_own, with_store_timeout};
 
 /// How often a consumer that stands by asks for the lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -118,7 +118,7 @@ impl Election {
     async fn resign(&mut self, store: &dyn Pending<Tx = AnyTx>) {
         let Some(token) = self.token.take() else { return };
         let delete = async {
-            let mut tx = self.inbox.store().begin().await?;
+            let mut tx = begin_own(&self.inbox).await?;
             store.settle(&mut tx, &self.key, token).await?;
             self.inbox.store().commit(tx).await
         };

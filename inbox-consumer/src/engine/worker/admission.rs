@@ -11,7 +11,7 @@ use crate::engine::job::decision::{Again, Decision};
 use crate::engine::job::{Job, Origin, Task};
 use crate::engine::parts::Shard;
 use crate::engine::parts::limiter::Limiter;
-use crate::engine::store::{AnyInbox, with_store_timeout};
+use crate::engine::store::{AnyInbox, begin_own, with_store_timeout};
 
 /// A message in the backlog of a cap is due after this time if no refill finds it, as after a deployment has removed the cap.
 const FALLBACK_DELAY: Duration = Duration::from_secs(10 * 60);
@@ -82,7 +82,7 @@ async fn blocked_keys(shard: &AnyInbox, keys: &[String]) -> Result<Vec<String>> 
     let Some(store) = shard.store().pending().filter(|_| !keys.is_empty()) else {
         return Ok(Vec::new());
     };
-    let mut tx = with_store_timeout(shard, shard.store().begin()).await?;
+    let mut tx = begin_own(shard).await?;
     let blocked = with_store_timeout(shard, store.blocked_keys(&mut tx, shard.group(), keys)).await;
     let _ = for_consumers::roll_back(shard, tx).await;
     blocked

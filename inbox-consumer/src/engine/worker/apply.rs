@@ -18,6 +18,7 @@ use crate::engine::options::{TimeSource, YEAR};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::{Finished, KeyPosition, Reservation};
 use crate::engine::store::with_store_timeout;
+use crate::engine::waits::own_transactions;
 
 /// What a worker returns to the consumer's loop.
 pub(crate) struct Worked {
@@ -186,7 +187,10 @@ impl<'p> Results<'p> {
             Again::Unchanged => {}
             Again::RateLimited(time) => job.not_before = Some(time),
             Again::AtMost(size) => job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(size)),
-            Again::After(delay) | Again::OutOfSpace(delay) => job.not_before = Some(Instant::now() + delay.min(YEAR)),
+            Again::After(delay) | Again::OutOfSpace(delay) => {
+                job.not_before = Some(Instant::now() + delay.min(YEAR));
+                own_transactions::note_delay(&mut job, delay, &self.parts.options);
+            }
             Again::AfterRefusal(delay, size) => {
                 job.not_before = Some(Instant::now() + delay);
                 job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(size));
@@ -210,13 +214,11 @@ impl<'p> Results<'p> {
 
     /// Lets other messages run before the job's next transaction, and keeps it from rolling their work back again.
     fn set_aside(&mut self, job: &mut Job, took: Duration) {
-        let (now, has_warned) = (Instant::now(), job.conflicts.are_worth_a_warning());
+        let (now, lasted) = (Instant::now(), job.conflicts.lasted());
         job.not_before = Some(now + job.conflicts.set_aside(took));
         job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
         self.aside_until = Some(now + took);
-        if job.conflicts.are_worth_a_warning() && !has_warned {
-            tracing::warn!(parent: &job.span, "the message keeps conflicting with another transaction; trying again");
-        }
+        own_transactions::note_conflict(job, lasted);
     }
 
     /// Ends a failed attempt. Without `retry_after`, the message becomes a dead letter.

@@ -8,6 +8,7 @@ use inbox_core::{BoxError, FailedAt, Message, MessageId, Transactions};
 use tokio::time::Instant;
 use tracing::Span;
 
+use super::idle::IdleTime;
 use super::transaction::{Abort, claimed};
 use crate::engine::job::{Job, Origin, Progress, Stepped};
 use crate::engine::parts::{Parts, Shard};
@@ -80,7 +81,11 @@ pub(super) async fn run_handlers(
     jobs: &mut [Job],
 ) -> Result<(), Abort> {
     let cancels = Cancels::default();
+    let mut idle_time = IdleTime::default();
     for jobs in claimed(jobs).chunks_mut(application.messages_per_call()) {
+        if idle_time.needs_reset() {
+            idle_time.reset(inbox, tx).await?;
+        }
         let call = HandlerCall::new(parts, inbox, &cancels, tx, jobs)?;
         let _time = meter::time(inbox.group(), "handle");
         let _running = parts.status.call();

@@ -127,7 +127,7 @@ async fn park(
     let mut deliveries = vec![pending.message.id.into()];
     deliveries.extend(aliases.deliveries(None));
     let park = || async {
-        let (mut tx, claims) = for_consumers::begin(inbox, &deliveries).await?;
+        let (mut tx, claims) = for_consumers::begin_limited(inbox, &deliveries, Duration::ZERO).await?;
         if claims.iter().any(|claim| matches!(claim, Ok(Claim::InFlight(_)))) {
             return Err(Error::new(
                 ErrorKind::Conflict,

@@ -6,6 +6,7 @@ pub(crate) mod calls;
 mod early_end;
 mod ending;
 pub(crate) mod guard;
+mod idle;
 mod phases;
 mod transaction;
 

@@ -57,7 +57,7 @@ pub(super) async fn begin_and_claim(
     }
     let (tx, mut claims) = match early_begin.take().await {
         Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
-        None => for_consumers::begin(inbox, &deliveries).await?,
+        None => for_consumers::begin_limited(inbox, &deliveries, longest_call(options, jobs)).await?,
     };
     let mut claims_of_aliases = claims.split_off(jobs.len()).into_iter();
     for (position, (job, claim)) in jobs.iter_mut().zip(claims).enumerate() {
@@ -101,6 +101,15 @@ pub(super) async fn begin_and_claim(
     } else {
         Err(roll_back(inbox, tx, Abort::Messages).await)
     }
+}
+
+/// Returns the longest time limit of the handlers that can run in the transaction.
+fn longest_call(options: &Options, jobs: &[Job]) -> Duration {
+    let to_handle = jobs.iter().filter(|job| matches!(job.task, Task::Handle));
+    to_handle
+        .map(|job| job.timeout(options.handler_timeout))
+        .max()
+        .unwrap_or_default()
 }
 
 /// Gives a message whose id is taken an id of its own, which is the same for all its deliveries. This is part of the stored

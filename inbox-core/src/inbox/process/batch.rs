@@ -211,7 +211,7 @@ impl<S: Transactions> Inbox<S> {
             return Ok(Vec::new());
         }
         let deliveries: Vec<Delivery> = part.iter().map(|(_, delivery)| *delivery).collect();
-        let (mut tx, claims) = self.begin(&deliveries, deadline).await?;
+        let (mut tx, claims) = self.begin(&deliveries, Some(deadline.time_left()), deadline).await?;
         let claimed = part.iter().zip(&claims);
         let new = claimed.filter(|(_, claim)| matches!(claim, Ok(Claim::New)));
         let new: Vec<usize> = new.map(|((position, _), _)| *position).collect();

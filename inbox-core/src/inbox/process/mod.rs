@@ -85,7 +85,7 @@ impl<S: Transactions> Inbox<S> {
         F: AsyncFnOnce(&mut S::Tx) -> Result<T, E>,
         E: Into<BoxError> + 'static,
     {
-        let (mut tx, mut claims) = self.begin(&[delivery], deadline).await?;
+        let (mut tx, mut claims) = self.begin(&[delivery], Some(deadline.time_left()), deadline).await?;
         match claims.remove(0) {
             Ok(Claim::New) => {
                 self.store.limit_statements(&mut tx, deadline.time_left());

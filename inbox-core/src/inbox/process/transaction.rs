@@ -6,21 +6,28 @@ use std::time::Duration;
 use super::attempts::Deadline;
 use super::failure::Failure;
 use crate::early_end::HandlerProgress;
+use crate::store::internal::idle_limit;
 use crate::{
     Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Lease, Outcome, PendingState, Result, Transactions, meter,
 };
 
 impl<S: Transactions> Inbox<S> {
-    /// Begins a transaction and claims the messages in it.
+    /// Begins a transaction and claims the messages in it. Without a `handler_time`, the server may wait for ever.
     pub(crate) async fn begin(
         &self,
         deliveries: &[Delivery],
+        handler_time: Option<Duration>,
         deadline: Deadline,
     ) -> Result<(S::Tx, Vec<Result<Claim>>), Failure> {
+        let claim = match deliveries {
+            &[delivery] if delivery.token().is_none() => Some((self.group(), delivery)),
+            _ => None,
+        };
         let begin = async {
-            match deliveries {
-                &[delivery] if delivery.token().is_none() => self.store.begin_with_claim(self.group(), delivery).await,
-                _ => Ok((self.store.begin().await?, false)),
+            match (handler_time, claim) {
+                (Some(time), _) => self.store.begin_limited(idle_limit(self.store(), time), claim).await,
+                (None, Some((group, delivery))) => self.store.begin_with_claim(group, delivery).await,
+                (None, None) => Ok((self.store.begin().await?, false)),
             }
         };
         let answer = deadline.answer(begin, ErrorKind::Busy).await;

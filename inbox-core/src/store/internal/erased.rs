@@ -91,6 +91,9 @@ forward! {
         begin() -> AnyTx => AnyTx::new;
         begin_with_claim(group: &ConsumerGroup, delivery: Delivery) -> (AnyTx, bool)
             => |(tx, is_new)| (AnyTx::new(tx), is_new);
+        begin_limited(idle_limit: Duration, claim: Option<(&ConsumerGroup, Delivery)>) -> (AnyTx, bool)
+            => |(tx, is_new)| (AnyTx::new(tx), is_new);
+        keep_open(tx.get: &mut AnyTx) -> ();
         ready() -> ();
         enqueue(tx.get: &mut AnyTx, message: &PendingMessage, delay: Duration) -> Enqueued;
         enqueue_batch(tx.get: &mut AnyTx, messages: &[(&PendingMessage, Duration)]) -> Vec<Result<Enqueued>>;

@@ -157,6 +157,8 @@ forward! {
         Plain ready() -> ();
         Plain begin() -> S::Tx;
         Plain begin_with_claim(group: &ConsumerGroup, delivery: Delivery) -> (S::Tx, bool);
+        Plain begin_limited(idle_limit: Duration, claim: Option<(&ConsumerGroup, Delivery)>) -> (S::Tx, bool);
+        Plain keep_open(tx: &mut S::Tx) -> ();
         Plain enqueue(tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Enqueued;
         Plain enqueue_batch(tx: &mut S::Tx, messages: &[(&PendingMessage, Duration)]) -> Vec<Result<Enqueued>>;
         Plain rollback(tx: S::Tx) -> ();

@@ -3,6 +3,7 @@
 mod any_tx;
 mod erased;
 mod hooked;
+mod idle;
 mod purge;
 mod single_forms;
 mod trial;
@@ -10,6 +11,7 @@ mod trial;
 pub use self::any_tx::AnyTx;
 pub use self::erased::{AnyStore, AnyUpkeep, Erased};
 pub use self::hooked::{Call, CallKind, Hook, Hooked};
+pub use self::idle::{IDLE_MARGIN, begin_own, idle_limit};
 pub use self::purge::purge_in_steps;
 pub use self::single_forms::{lease_of, only};
 pub use self::trial::{Consequence, answered, unless_provided};

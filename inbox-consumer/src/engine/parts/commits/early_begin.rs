@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_core::for_consumers::roll_back;
+use inbox_core::store::internal::idle_limit;
 use inbox_core::{Result, Transactions};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -56,13 +57,15 @@ impl EarlyBegin {
         tx.await.ok()
     }
 
-    /// Begins and offers transactions, in an endless loop.
-    pub(crate) async fn keep_offering(&self, inbox: &AnyInbox) {
+    /// Begins and offers transactions, in an endless loop. Any route can get one, so each has room for the `longest_timeout`.
+    pub(crate) async fn keep_offering(&self, inbox: &AnyInbox, longest_timeout: Duration) {
+        let limit = idle_limit(inbox.store(), longest_timeout);
         loop {
             self.commits.notified().await;
             let (offer, taker) = oneshot::channel();
             *self.offer.lock() = Some(offer);
-            let tx = with_store_timeout(inbox, inbox.store().begin()).await;
+            let begun = with_store_timeout(inbox, inbox.store().begin_limited(limit, None)).await;
+            let tx = begun.map(|(tx, _)| tx);
             let taker = timeout(LIFETIME, taker).await;
             let unused = match taker {
                 Ok(Ok(taker)) => taker.send(tx).err(),

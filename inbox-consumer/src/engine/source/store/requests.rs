@@ -28,7 +28,7 @@ pub(super) async fn take(parts: &Parts, shards: Vec<usize>, take: Take) -> Resul
     let mut taken = Taken::default();
     for shard in shards {
         match request(&parts.shards[shard], take).await {
-            Ok(messages) if messages.is_empty() => {}
+            Ok(messages) if messages.is_empty() => parts.shards[shard].empty_takes.notify_waiters(),
             Ok(messages) => {
                 (taken.shard, taken.messages) = (shard, hold(parts, shard, messages)?);
                 break;

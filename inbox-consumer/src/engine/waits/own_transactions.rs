@@ -1,0 +1,44 @@
+//! Warns of a message that this consumer has, and whose transactions keep waiting for another.
+
+use std::time::Duration;
+
+use inbox_core::ErrorKind;
+use inbox_core::for_consumers::meter;
+
+use crate::engine::job::{Job, Progress};
+use crate::engine::options::Options;
+
+/// A message gets its first warning when it has waited this much longer than it should.
+const NOTABLE: Duration = Duration::from_secs(10);
+
+/// The time between two warnings of one message. Thousands of messages can wait for the same lock.
+const REPETITION: Duration = Duration::from_secs(120);
+
+/// Notes that a job was set aside once more. Until then, its conflicts had lasted for `before`.
+pub(crate) fn note_conflict(job: &Job, before: Duration) {
+    let waited = job.conflicts.lasted();
+    if warnings_within(waited) > warnings_within(before) {
+        tracing::warn!(parent: &job.span, ?waited, "the message keeps conflicting with another transaction; trying again");
+    }
+}
+
+/// Notes that a job runs again after `delay`. Some stores do not wait for a lock, but answer that the message is in flight.
+pub(crate) fn note_delay(job: &mut Job, delay: Duration, options: &Options) {
+    if !matches!(job.progress, Progress::InFlight(_)) {
+        return;
+    }
+    meter::retry(&job.pending.group, ErrorKind::InFlight);
+    // Another consumer may take this long.
+    let permitted = job.timeout(options.handler_timeout);
+    let before = job.in_flight_for.saturating_sub(permitted);
+    // A long delay is only the store's estimate, and must not cause a warning by itself.
+    job.in_flight_for += delay.min(NOTABLE);
+    if warnings_within(job.in_flight_for.saturating_sub(permitted)) > warnings_within(before) {
+        tracing::warn!(parent: &job.span, "the message stays in flight in another transaction; trying again");
+    }
+}
+
+fn warnings_within(wait: Duration) -> u64 {
+    let since_first = wait.checked_sub(NOTABLE);
+    since_first.map_or(0, |time| 1 + time.as_secs() / REPETITION.as_secs())
+}
