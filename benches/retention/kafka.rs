@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox::kafka::rdkafka::ClientConfig;
 use inbox::kafka::{Kafka, KafkaPublisher};
-use inbox::{BoxError, Consumer, IdSource, LiveCounts, Message, MessageId, Outbox, Publisher};
+use inbox::{BoxError, Consumer, IdSource, LiveCounts, MemoryBroker, Message, MessageId, Outbox, Publisher};
 use inbox_test_servers::{shared_kafka, unique_name};
 use tokio::time::sleep;
 
@@ -33,6 +33,11 @@ async fn rate(ids: Ids, records: u32) -> Result<f64> {
         Ids::Random => (IdSource::position(), outbox),
         Ids::Ordered => (IdSource::position().ordered().into(), outbox.ordered_ids_from(0)),
     };
+    // Only a group without records can begin with ordered ids.
+    let first = MemoryBroker::new().ids(source.clone());
+    first.publish("orders", "first", "250");
+    let start = Consumer::new(first.clone(), inbox.clone()).until(async move { first.drained().await });
+    Box::pin(start.run(async |_, _| Ok::<_, BoxError>(()))).await?;
     tokio::try_join!(ids.fill(&inbox, records / 2), ids.fill(outbox.inbox(), records / 2))?;
 
     let mut config = ClientConfig::new();

@@ -143,7 +143,8 @@ async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
         Ok(diagnosis::root_cause(law, &cx).await)
     });
     // The other laws name mistakes in the large traits, which the author of such a store has not written.
-    let is_about_database = problem.is_general || matches!(law, Law::KeyValue | Law::Time | Law::Network | Law::Setup);
+    let is_about_database =
+        problem.is_general || matches!(law, Law::KeyValue | Law::Time | Law::Network | Law::Setup | Law::Sizes);
     let likely_cause = match diagnosis.await {
         Ok(Some(root_cause)) => root_cause,
         _ if cx.fixture().is_key_value() && !is_about_database => {

@@ -53,4 +53,8 @@ impl<K: KeyValue> Checkpoints for KeyValueInbox<K> {
         }
         Ok(found)
     }
+
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        Ok(self.oldest_processed(Keys(group)).await?.is_some())
+    }
 }

@@ -28,7 +28,7 @@ pub type Write = (Vec<u8>, Option<Vec<u8>>);
 /// 4. **Keys are bytes**, and ordered as such, without a sign.
 ///
 /// A key has 1 to 400 bytes, and begins with the byte 0 or 1, so you can keep other keys in the same map. A value is never empty,
-/// and has at most the size of a message or an answer, plus a few bytes.
+/// and has at most the size of a message or an answer, plus a few bytes. Store it whole, or refuse it.
 ///
 /// # Errors
 ///

@@ -75,17 +75,24 @@ impl<K: KeyValue> KeyValueInbox<K> {
     pub(crate) async fn ages(&self, keys: Keys<'_>) -> Result<RecordAges> {
         let now = self.clock(None).await?.now;
         let newest = self.newest_age(keys, now).await?;
+        let oldest = self.oldest_processed(keys).await?;
+        let oldest = oldest.map_or(Ok(Duration::ZERO), |entry| age_of(&entry, now))?;
+        Ok(RecordAges::new(oldest, newest))
+    }
+
+    /// Returns the entry in [`Index::Age`] of the oldest record without a pending message.
+    pub(crate) async fn oldest_processed(&self, keys: Keys<'_>) -> Result<Option<Vec<u8>>> {
         // Usually, it is the first.
         let mut pages = self.pages(keys.index(Index::Age), 1);
         while let Some(page) = pages.next().await? {
             for (key, _) in self.likely_done(keys, page).await? {
                 if self.peek(keys.part(id_in(&key)?, Part::Row)).await?.is_none() {
-                    return Ok(RecordAges::new(age_of(&key, now)?, newest));
+                    return Ok(Some(key));
                 }
             }
             pages.resize(LARGEST_PAGE);
         }
-        Ok(RecordAges::new(Duration::ZERO, newest))
+        Ok(None)
     }
 
     pub(crate) async fn visit_since(

@@ -63,6 +63,11 @@ impl Checkpoints for MongoInbox {
         let result = self.0.records.update_one(filter, change).await;
         Ok((result.during("change the time of a record")?.matched_count == 1).then_some(new))
     }
+
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        self.require_setup().await?;
+        Ok(self.oldest_without_message(group).await?.is_some())
+    }
 }
 
 async fn write(work: Work<'_, '_>, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {

@@ -66,6 +66,13 @@ impl Checkpoints for MySqlInbox {
         self.rollback(tx).await?;
         found.records.into_keys().map(MessageId::from_uuid).collect()
     }
+
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        let mut tx = self.begin_own().await?;
+        let rows = tx.script(vec![self.sql.old.any_processed(group)]).await?.rows;
+        self.rollback(tx).await?;
+        Ok(!rows.is_empty())
+    }
 }
 
 impl MySqlInbox {

@@ -117,6 +117,11 @@ impl<P: Pool> Checkpoints for PostgresInbox<P> {
         self.rollback(tx).await?;
         found.into_iter().map(|found| MessageId::from_uuid(found.id)).collect()
     }
+
+    /// Without the [index for purging](PostgresInbox::setup_sql), it reads at most 500,000 records, and never returns `false`.
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        self.finds_processed(group).await
+    }
 }
 
 impl<P: Pool> PostgresInbox<P> {

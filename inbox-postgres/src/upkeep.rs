@@ -45,6 +45,28 @@ impl<P: Pool> PostgresInbox<P> {
         }
         Ok(counts)
     }
+
+    pub(crate) async fn finds_processed(&self, group: &ConsumerGroup) -> Result<bool> {
+        let mut tx = self.begin_in_index_order().await?;
+        let has_index = self.has_purge_index(&mut tx).await?;
+        let sql = if has_index {
+            &self.sql.upkeep.any_processed
+        } else {
+            &self.sql.upkeep.any_processed_in_sample
+        };
+        let found = tx.rows(Query::unprepared(sql).bind(group.as_str())).await?;
+        self.rollback(tx).await?;
+        if found.is_empty() && !has_index {
+            return Err(self.no_purge_index());
+        }
+        Ok(!found.is_empty())
+    }
+
+    fn no_purge_index(&self) -> Error {
+        let table = &self.sql.names.table;
+        let message = format!("{table} has no index for purging; create the one in `setup_sql`");
+        Error::new(ErrorKind::Unsupported, message)
+    }
 }
 
 #[async_trait]
@@ -129,9 +151,7 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         let mut tx = self.begin_in_index_order().await?;
         if !self.has_purge_index(&mut tx).await? {
             self.rollback(tx).await?;
-            let table = &self.sql.names.table;
-            let message = format!("{table} has no index for purging; create the one in `setup_sql`");
-            return Err(Error::new(ErrorKind::Unsupported, message));
+            return Err(self.no_purge_index());
         }
         let ages = Query::unprepared(&self.sql.purge.ages).bind(group.as_str());
         let mut row = one(tx.rows(ages.bind(first_minute)).await?)?;

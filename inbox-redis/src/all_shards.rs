@@ -151,6 +151,11 @@ impl Checkpoints for Shards {
         let shards = self.stores().iter();
         shards.map(|store| Box::new(Shard(store)) as _).collect()
     }
+
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        let answers = self.each(|store| store.has_processed_messages(group)).await?;
+        Ok(answers.contains(&true))
+    }
 }
 
 /// The checkpoints of one shard. Unlike its store, whose consumers gain nothing from that, it looks records up.
@@ -180,6 +185,10 @@ impl Checkpoints for Shard<'_> {
 
     fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
         Vec::new()
+    }
+
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        self.0.has_processed_messages(group).await
     }
 }
 

@@ -15,6 +15,7 @@ use crate::check::Fsync;
 use crate::connection::Pool;
 use crate::credentials::Credentials;
 use crate::durability::WaitFor;
+use crate::eviction::EvictionWatch;
 use crate::keys::{Keys, split_at_tag};
 use crate::retention::MAX_RETENTION;
 use crate::schema::Schema;
@@ -192,6 +193,7 @@ impl Builder {
                 group_retentions: RwLock::default(),
                 undos: Mutex::default(),
                 has_transactions: false.into(),
+                evictions: EvictionWatch::default(),
                 subscriber: tokio::sync::Mutex::default(),
             }),
             last_estimates: Arc::default(),

@@ -9,6 +9,7 @@ use redis::{Cmd, InfoDict, Pipeline, RedisError, cmd};
 use crate::connection::{Connection, Purpose, pipeline};
 use crate::durability::WaitFor;
 use crate::error::{self, server_error};
+use crate::eviction::unsafe_policy;
 use crate::schema::{SAMPLE, Schema};
 use crate::shared::Shared;
 use crate::store::RedisInbox;
@@ -161,8 +162,7 @@ async fn check_schema(shared: &Shared, schema: &Schema, health: &mut Health) -> 
 }
 
 fn check_memory(info: &InfoDict, health: &mut Health) {
-    let policy: String = info.get("maxmemory_policy").unwrap_or_default();
-    if policy != "noeviction" && info.get("maxmemory") != Some(0_u64) {
+    if let Some(policy) = unsafe_policy(info) {
         let problem = format!("maxmemory-policy is {policy}: Redis deletes records when its memory is full");
         health.fault(problem, "set it to noeviction");
     }

@@ -11,7 +11,7 @@ use redis::RedisError;
 
 use crate::error::NO_TIMELINE_REMEDY;
 use crate::store::RedisInbox;
-use crate::{record, script};
+use crate::{record, script, statistics};
 
 #[async_trait]
 impl Checkpoints for RedisInbox {
@@ -21,6 +21,8 @@ impl Checkpoints for RedisInbox {
         let (now, timeline, rows): (_, String, Vec<(String, String)>) =
             self.shared.call(&read, "read the checkpoints").await?;
         self.shared.pool.note_timeline(&timeline);
+        // An idle consumer begins no transactions, but keeps reading these rows.
+        self.shared.watch_evictions().await;
         Ok(CheckpointRows::new(rows, record::time(now), timeline))
     }
 
@@ -36,6 +38,11 @@ impl Checkpoints for RedisInbox {
         let call = call.arg(("redate", key.id().to_string(), record::at(expected), record::at(new)));
         let is_changed: bool = self.shared.call(&call, "change the time of a record").await?;
         Ok(is_changed.then_some(new))
+    }
+
+    /// Scans at most 200,000 keys of the database, for at most five seconds.
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        statistics::finds_processed(&self.shared, group).await
     }
 }
 

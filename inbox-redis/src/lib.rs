@@ -81,6 +81,7 @@ mod deprecated;
 mod durability;
 mod enqueue;
 mod error;
+mod eviction;
 mod keys;
 mod listen;
 mod message;

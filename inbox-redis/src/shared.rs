@@ -11,6 +11,7 @@ use redis::{Cmd, FromRedisValue, cmd};
 
 use crate::connection::{Connection, Pool, Purpose, pipeline};
 use crate::durability::WaitFor;
+use crate::eviction::EvictionWatch;
 use crate::keys::Keys;
 use crate::listen::Subscriber;
 use crate::script::{Call, Script};
@@ -27,6 +28,7 @@ pub(crate) struct Shared {
     pub(crate) undos: Mutex<HashMap<Key, Call>>,
     /// Whether the server is known to accept `MULTI`. If it does not, it runs the commands of a commit one by one.
     pub(crate) has_transactions: AtomicBool,
+    pub(crate) evictions: EvictionWatch,
     /// Locked while it connects, so that listeners that start together share one connection.
     pub(crate) subscriber: tokio::sync::Mutex<Weak<Subscriber>>,
 }
@@ -74,6 +76,16 @@ impl Shared {
         let result: Result<()> = connection.send(&empty, "run a transaction").await;
         self.has_transactions.store(result.is_ok(), Ordering::Relaxed);
         result.inspect(|()| connection.unbind())
+    }
+
+    /// Asks the server about evictions, if that is due. It never fails: `check` reports a user who may not ask, and the caller's
+    /// next command an outage.
+    pub(crate) async fn watch_evictions(&self) {
+        if self.evictions.take_turn()
+            && let Ok(info) = Box::pin(self.run(&cmd("INFO"), "look for evictions")).await
+        {
+            self.evictions.look(&info, &self.keys.prefix);
+        }
     }
 
     /// Waits until everything that a connection has read or written is as durable as a commit.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
-use inbox_core::{ConsumerGroup, RecordCounts, Result};
+use inbox_core::{ConsumerGroup, Error, ErrorKind, RecordCounts, Result};
 use parking_lot::Mutex;
 use redis::cmd;
 
@@ -16,6 +16,10 @@ const MAX_KEYS: u64 = 50_000;
 
 /// How long estimates are used again. Operators ask for every group, and repeatedly.
 const REUSE: Duration = Duration::from_secs(10);
+
+/// A search for one record of a group gives up after this many keys, or this time.
+const SEARCHED_KEYS: u64 = 200_000;
+const LONGEST_SEARCH: Duration = Duration::from_secs(5);
 
 /// The records of all groups.
 #[derive(Clone, Default)]
@@ -59,4 +63,30 @@ impl Statistics {
         last_estimates.lock().clone_from(&statistics);
         Ok(statistics)
     }
+}
+
+/// Returns whether the group has a record without a pending message.
+pub(crate) async fn finds_processed(shared: &Shared, group: &ConsumerGroup) -> Result<bool> {
+    let start = Instant::now();
+    let mut scan = Scan::starting_with(shared, &shared.keys.prefix).await?;
+    for _ in 0..SEARCHED_KEYS / scan.step {
+        let Some(names) = scan.next().await? else {
+            return Ok(false);
+        };
+        let records = names.iter().filter_map(|name| shared.keys.parse_record(name));
+        let of_group = records.filter(|record| record.group() == group);
+        let messages: Vec<String> = of_group.map(|record| shared.keys.pending(group, record.id())).collect();
+        if !messages.is_empty() {
+            let count = cmd("EXISTS").arg(&messages).take();
+            let pending: usize = scan.connection.run(&count, "look for pending messages").await?;
+            if pending < messages.len() {
+                return Ok(true);
+            }
+        }
+        if start.elapsed() > LONGEST_SEARCH {
+            break;
+        }
+    }
+    let text = format!("the database has too many keys to tell whether the group {group} has processed messages");
+    Err(Error::new(ErrorKind::Unsupported, text))
 }

@@ -93,6 +93,7 @@ impl Transactions for RedisInbox {
         if !self.shared.has_transactions.load(Ordering::Relaxed) {
             Box::pin(self.shared.try_transaction()).await?;
         }
+        self.shared.watch_evictions().await;
         let connection = Connection::open(&self.shared.pool, Purpose::Transaction).await?;
         Ok(RedisTx::new(connection, Some(permit), Arc::clone(&self.shared)))
     }

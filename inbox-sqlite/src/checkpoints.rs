@@ -62,6 +62,14 @@ impl Checkpoints for SqliteInbox {
         })
         .await
     }
+
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        let group = group.clone();
+        self.read("look for a processed message", move |table, connection| {
+            connection.query_row(&table.sql.upkeep.has_processed, [group.as_str()], |row| row.get(0))
+        })
+        .await
+    }
 }
 
 /// An open database loses commits only if a backup or a dump is restored into it. Both change SQLite's own counter of

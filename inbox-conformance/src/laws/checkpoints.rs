@@ -7,6 +7,8 @@ use inbox_core::{
     CheckpointRows, CheckpointSwap, Checkpoints, Claim, ErrorKind, Key, MessageId, Processed, Purge, to_ticks,
 };
 
+use super::can_test;
+use crate::Law;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Problem, Tasks, describe, expect};
 use crate::pending::HOUR;
@@ -24,6 +26,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     upkeep(cx, &one.of_group("upkeep")).await?;
     redating(cx, &one.of_group("seal"), &other.of_group("seal")).await?;
     recorded_ids(cx, &one.of_group("old"), &other.of_group("old")).await?;
+    processed_messages(cx, &one.of_group("new")).await?;
     clock(cx, &one.of_group("clock")).await
 }
 
@@ -260,6 +263,43 @@ async fn recorded_ids(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         "each id with a record",
         format!("none of {missed:?}"),
     )
+}
+
+async fn processed_messages(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "a new group that gets waiting messages, and then processes one",
+        "`has_processed_messages` counts another group or a pending message, so a new group cannot have ordered ids",
+    );
+    consumer.of_group("New").process_all(&[cx.new_id()]).await?;
+    expect_processed(consumer, false).await?;
+    let add_waiting = || async {
+        if consumer.store.pending().is_none() || !can_test(Law::Park, cx) {
+            return Ok(());
+        }
+        consumer.park(&consumer.messages(&[None; 10]), HOUR).await
+    };
+    add_waiting().await?;
+    expect_processed(consumer, false).await?;
+    consumer.process_all(&[cx.new_id()]).await?;
+    add_waiting().await?;
+    let found = expect_processed(consumer, true).await;
+    found.because("`has_processed_messages` misses a record, so a change to ordered ids repeats its effect")
+}
+
+/// A store may always say that it cannot tell.
+async fn expect_processed(consumer: &Consumer, expected: bool) -> Check {
+    let table = consumer.checkpoints()?;
+    consumer.cx.step("asked whether the group has processed messages");
+    let ask = || async {
+        match table.has_processed_messages(&consumer.group).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
+            answer => answer.map(Some),
+        }
+    };
+    let answer = consumer.cx.retry(ask).await?;
+    answer.map_or(Ok(()), |answer| {
+        expect(answer == expected, expected.to_string(), answer)
+    })
 }
 
 async fn clock(cx: &Context, consumer: &Consumer) -> Check {

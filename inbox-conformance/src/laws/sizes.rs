@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_core::PendingState::Waiting;
 use inbox_core::store::Due;
-use inbox_core::{MessageId, PendingMessage};
+use inbox_core::{ErrorKind, MessageId, PendingMessage};
 
 use super::enqueue::enqueue;
 use super::enqueue_batch::try_alone;
@@ -41,7 +41,50 @@ pub(super) async fn law(cx: &Context) -> Check {
             }
         }
     }
+    // These are just above the usual limits of 1, 4 and 16 MiB.
+    for bytes in [1_100_001, 5_000_001, 17_000_001] {
+        if !is_stored_whole(&single, bytes).await? {
+            break;
+        }
+    }
     Ok(())
+}
+
+/// Returns `false` if the store refuses a payload of this size. Any error will do, because some servers only hang up.
+async fn is_stored_whole(consumer: &Consumer, bytes: usize) -> Check<bool> {
+    let (cx, store) = (&consumer.cx, &consumer.store);
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, whose payload has {bytes} bytes"),
+        "the database cuts a large value, or cannot return it; it must store it whole, or refuse it",
+    );
+    let mut sent = consumer.message(id, Waiting);
+    sent.message.payload = b"0123456789\xff".repeat(bytes / 10);
+    sent.message.payload.truncate(bytes);
+    let attempt = || async {
+        let mut tx = store.begin().await?;
+        let stored = match store.enqueue(&mut tx, &sent, NOW).await {
+            Ok(_) => store.commit(tx).await,
+            Err(error) => Err(error),
+        };
+        match stored {
+            Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Busy) => Err(error),
+            stored => Ok(stored.is_ok()),
+        }
+    };
+    cx.step("enqueued it, and looked it up");
+    let is_accepted = cx.retry(attempt).await?;
+    let key = sent.key();
+    if !is_accepted && cx.retry(|| store.find(&key)).await?.is_none() {
+        return Ok(false);
+    }
+    let got = find(consumer, id).await?.message.payload;
+    expect(
+        got == sent.message.payload,
+        "the same payload, or an error",
+        format!("another one, of {} bytes", got.len()),
+    )?;
+    Ok(is_accepted)
 }
 
 fn announce(consumer: &Consumer, operation: Operation, part: &str, bytes: usize) -> MessageId {

@@ -65,4 +65,13 @@ impl Checkpoints for Store {
         };
         Ok(ids.iter().copied().take(most).collect())
     }
+
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        let group = &self.group(group)?;
+        match self.mistake {
+            Mistake::WaitingCountsAsProcessed => Ok(self.memory.count_records(group).await?.total > 0),
+            Mistake::FindsNothingProcessed => Ok(false),
+            _ => self.memory.has_processed_messages(group).await,
+        }
+    }
 }

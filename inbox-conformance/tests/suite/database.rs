@@ -28,6 +28,8 @@ pub(crate) enum Kind {
     SwallowsConflicts,
     CallsConflictsOutages,
     OrdersWithSign,
+    /// At so many MiB.
+    CutsValues(usize),
     /// Scans miss the latest commit.
     StaleScans,
     /// By so many seconds.
@@ -110,7 +112,12 @@ impl KeyValue for Database {
             .unwrap_or(stored.and_then(|(_, value)| value)))
     }
 
-    async fn write(&self, tx: &mut Tx, writes: Vec<Write>) -> Result<()> {
+    async fn write(&self, tx: &mut Tx, mut writes: Vec<Write>) -> Result<()> {
+        if let Kind::CutsValues(limit) = self.kind {
+            for value in writes.iter_mut().filter_map(|(_, value)| value.as_mut()) {
+                value.truncate(limit << 20);
+            }
+        }
         tx.writes.extend(writes);
         Ok(())
     }

@@ -43,6 +43,9 @@ async fn broken_database_fails_a_law_that_says_why() {
         (Kind::StaleScans, Law::KeyValue, "stale replica"),
         (Kind::StaleScans, Law::Answers, "stale replica"),
         (Kind::StaleScans, Law::Take, "stale replica"),
+        (Kind::CutsValues(1), Law::Sizes, "cuts a large value"),
+        (Kind::CutsValues(4), Law::Sizes, "cuts a large value"),
+        (Kind::CutsValues(16), Law::Sizes, "cuts a large value"),
         (Kind::ClockInSeconds, Law::Time, "whole seconds"),
     ] {
         let outcome = run_law(law, &Options::new(), async || fixture(kind)).await;

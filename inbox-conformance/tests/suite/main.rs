@@ -108,6 +108,8 @@ broken_stores! {
     swap_that_looks_first: SwapLooksFirst breaks Checkpoints, "reads the row before it writes";
     redating_that_compares_nothing: RedateIgnoresTime breaks Checkpoints, "the old time is not compared";
     look_up_with_a_limit: LookUpStopsEarly breaks Checkpoints, "misses a record";
+    waiting_message_as_processed: WaitingCountsAsProcessed breaks Checkpoints, "or a pending message";
+    group_that_always_seems_new: FindsNothingProcessed breaks Checkpoints, "a change to ordered ids";
     rows_of_any_prefix: ReadIgnoresPrefix breaks Checkpoints, "the prefix or the group is ignored";
     rows_of_groups_without_case: GroupsIgnoreCase breaks Checkpoints, "the prefix or the group is ignored";
     truncated_text: TextIsTruncated breaks Checkpoints, "the column is too small";

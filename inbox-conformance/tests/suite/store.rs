@@ -71,6 +71,8 @@ pub(crate) enum Mistake {
     SwapLooksFirst,
     RedateIgnoresTime,
     LookUpStopsEarly,
+    WaitingCountsAsProcessed,
+    FindsNothingProcessed,
     ReadIgnoresPrefix,
     TextIsTruncated,
     PurgeDeletesCheckpoints,

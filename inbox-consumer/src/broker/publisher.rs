@@ -13,6 +13,11 @@ pub fn is_named_follow_up(message: &Message) -> bool {
     message.origin.starts_with(FOLLOW_UP_ORIGIN)
 }
 
+/// Returns whether a message seems to be the application's own. Brokers give theirs a position or a time.
+pub(crate) fn looks_enqueued(message: &Message) -> bool {
+    (message.origin.is_empty() && message.published_at.is_none()) || is_named_follow_up(message)
+}
+
 /// Publishes the messages of an outbox to a broker.
 #[async_trait]
 pub trait Publisher: Send + Sync + 'static {

@@ -38,7 +38,7 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
         }),
         Box::new(LimitTasks { home, limits }),
         Box::new(OutboxGuard),
-        Box::new(IdGuard),
+        Box::new(IdGuard::new(&parts)?),
         Box::new(FollowPauses),
         Box::new(Purges::new(&parts)),
     ];

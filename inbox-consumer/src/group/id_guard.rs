@@ -10,16 +10,18 @@
 //! | ordered | is refused | starts with the same first number | starts with the same numbers, or notes a later end |
 
 use async_trait::async_trait;
-use inbox_core::for_consumers::CheckpointTable;
+use futures_util::future::join_all;
 use inbox_core::for_consumers::ordered::IdOrder;
 use inbox_core::for_consumers::state::{GroupState, IdOrderRow, Rows, is_refusal};
-use inbox_core::{Error, ErrorKind, InboxStore, Result, Transactions};
+use inbox_core::{Error, ErrorKind, Result, Transactions};
+use tokio::sync::OnceCell;
 
 use crate::broker::ids::OrderedIds;
 use crate::engine::extension::Extension;
 use crate::engine::options::{GroupUse, Sources};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, with_store_timeout};
+use crate::group::past::Past;
 use crate::group::retention::Retention;
 
 const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.switched_during(..)` one retention later. If \
@@ -30,24 +32,90 @@ const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.s
 const PAGE: u32 = 1_000;
 
 /// Refuses a consumer whose ids do not fit those of its group, and otherwise notes them.
-pub(crate) struct IdGuard;
+pub(crate) struct IdGuard {
+    /// `None` for a consumer without a broker.
+    ids: Option<Ids>,
+    /// Whether any of several shards was found to have run with unordered ids.
+    has_used_shard: OnceCell<bool>,
+}
+
+impl IdGuard {
+    pub(crate) fn new(parts: &Parts) -> Result<Self> {
+        Ok(Self {
+            ids: Ids::of(parts)?,
+            has_used_shard: OnceCell::new(),
+        })
+    }
+
+    async fn check_ordered(&self, parts: &Parts, shard: &Shard, ids: &OrderedIds) -> Result<()> {
+        let inbox = &shard.inbox;
+        let read = match GroupState::of(inbox).ids().await {
+            Err(error) if is_refusal(&error) => {
+                let text = format!("ordered ids need the table of checkpoints: {error}");
+                return Err(Error::new(error.kind(), text).with_source(error));
+            }
+            read => read?,
+        };
+        let own = ids.order();
+        match (read.get()?.order, own) {
+            (noted, own) if noted == own => return Ok(()),
+            (IdOrder::Ordered { first, end }, _) if own.first() != Some(first) => {
+                return Err(other_ids(inbox, first, end));
+            }
+            (IdOrder::Ordered { .. }, IdOrder::Switching { .. }) => return Ok(()),
+            (IdOrder::Ordered { first, end: noted }, IdOrder::Ordered { end, .. }) => {
+                if end < noted {
+                    return Err(other_ids(inbox, first, noted));
+                }
+                end_switch(inbox, ids, end).await?;
+            }
+            (IdOrder::Unordered, IdOrder::Ordered { .. }) => self.check_that_it_is_new(parts, shard, own).await?,
+            (IdOrder::Switching { first }, IdOrder::Ordered { end, .. }) => {
+                check_numbers(inbox, first, own)?;
+                check_age_of_switch(inbox, &read, first, Retention::of(&parts.options, shard).as_ref())?;
+                end_switch(inbox, ids, end).await?;
+            }
+            _ => tracing::warn!(
+                group = %inbox.group(), first = own.first(),
+                "the group begins its switch to ordered ids; all its processes need this setting before messages reach that \
+                 number, or checkpoints begin again, and a restore can repeat follow-ups"
+            ),
+        }
+        note(inbox, &read, own).await
+    }
+
+    async fn check_that_it_is_new(&self, parts: &Parts, shard: &Shard, own: IdOrder) -> Result<()> {
+        let group = shard.inbox.group();
+        let past = unordered_past(parts, shard).await?;
+        if past == Past::HasRun || *self.has_used_shard.get_or_init(|| finds_used_shard(parts)).await {
+            return Err(refusal(format!(
+                "the group {group} has run with unordered ids, so this consumer would process redelivered messages again; \
+                 {HOW_TO_SWITCH}"
+            )));
+        }
+        if past == Past::Unknown {
+            tracing::warn!(
+                %group,
+                "the group uses ordered ids from now on, and cannot tell whether it has records. If it is not new, redelivered \
+                 messages are processed again; then add `.switching_at({})` for as long as they can come",
+                own.first().unwrap_or_default()
+            );
+        }
+        Ok(())
+    }
+}
 
 #[async_trait]
 impl Extension for IdGuard {
-    fn check_settings(&self, parts: &Parts) -> Result<()> {
-        Ids::of(parts).map(drop)
-    }
-
     /// A check fails with a conflict, and so runs again, if another process has changed the row meanwhile.
     async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
         let shard @ Shard { inbox, health, .. } = &parts.shards[position];
         if let GroupUse::Outbox(follow_ups) = parts.options.group {
             return health.ask(|| check_relay(inbox, follow_ups)).await;
         }
-        let retention = Retention::of(&parts.options, shard);
-        match Ids::of(parts)? {
+        match &self.ids {
             Some(Ids::Unordered) => health.ask(|| check_unordered(inbox)).await,
-            Some(Ids::Ordered(ids)) => health.ask(|| check_ordered(inbox, &ids, retention.as_ref())).await,
+            Some(Ids::Ordered(ids)) => health.ask(|| self.check_ordered(parts, shard, ids)).await,
             None => Ok(()),
         }
     }
@@ -99,40 +167,6 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
     }
 }
 
-async fn check_ordered(inbox: &AnyInbox, ids: &OrderedIds, retention: Option<&Retention<'_>>) -> Result<()> {
-    let read = match GroupState::of(inbox).ids().await {
-        Err(error) if is_refusal(&error) => {
-            let text = format!("ordered ids need the table of checkpoints: {error}");
-            return Err(Error::new(error.kind(), text).with_source(error));
-        }
-        read => read?,
-    };
-    let own = ids.order();
-    match (read.get()?.order, own) {
-        (noted, own) if noted == own => return Ok(()),
-        (IdOrder::Ordered { first, end }, _) if own.first() != Some(first) => return Err(other_ids(inbox, first, end)),
-        (IdOrder::Ordered { .. }, IdOrder::Switching { .. }) => return Ok(()),
-        (IdOrder::Ordered { first, end: noted }, IdOrder::Ordered { end, .. }) => {
-            if end < noted {
-                return Err(other_ids(inbox, first, noted));
-            }
-            end_switch(inbox, ids, end).await?;
-        }
-        (IdOrder::Unordered, IdOrder::Ordered { .. }) => check_that_it_is_new(inbox, own, retention).await?,
-        (IdOrder::Switching { first }, IdOrder::Ordered { end, .. }) => {
-            check_numbers(inbox, first, own)?;
-            check_age_of_switch(inbox, &read, first, retention)?;
-            end_switch(inbox, ids, end).await?;
-        }
-        _ => tracing::warn!(
-            group = %inbox.group(), first = own.first(),
-            "the group begins its switch to ordered ids; all its processes need this setting before messages reach that \
-             number, or checkpoints begin again, and a restore can repeat follow-ups"
-        ),
-    }
-    note(inbox, &read, own).await
-}
-
 /// Warns if the ids of an outbox's follow-ups have changed. A refusal would not help, because consumers create them.
 async fn check_relay(inbox: &AnyInbox, own: IdOrder) -> Result<()> {
     let group = inbox.group();
@@ -164,40 +198,25 @@ async fn check_relay(inbox: &AnyInbox, own: IdOrder) -> Result<()> {
     }
 }
 
-async fn check_that_it_is_new(inbox: &AnyInbox, own: IdOrder, retention: Option<&Retention<'_>>) -> Result<()> {
-    let group = inbox.group();
-    let has_records = match retention {
-        Some(retention) => retention.finds_records(inbox).await?,
-        None => None,
-    };
-    if has_records == Some(true) || has_had_consumers(inbox).await? {
-        // The evidence may be from a process that has started beside this one.
-        let read = GroupState::of(inbox).ids().await?;
-        if read.get()?.order != IdOrder::Unordered {
-            return Err(changed());
-        }
-        return Err(refusal(format!(
-            "the group {group} has run with unordered ids, so this consumer would process redelivered messages again; \
-             {HOW_TO_SWITCH}"
-        )));
+/// Fails with a conflict if the shard has other than unordered ids by now.
+async fn unordered_past(parts: &Parts, shard: &Shard) -> Result<Past> {
+    let past = Past::of(&shard.inbox, Retention::of(&parts.options, shard).as_ref()).await?;
+    // The evidence may be from a process that has started beside this one.
+    let read = GroupState::of(&shard.inbox).ids().await?;
+    if read.get()?.order != IdOrder::Unordered {
+        return Err(changed());
     }
-    if has_records.is_none() {
-        tracing::warn!(
-            %group,
-            "the group uses ordered ids from now on, and cannot tell whether it has records. If it is not new, redelivered \
-             messages are processed again; then add `.switching_at({})` for as long as they can come",
-            own.first().unwrap_or_default()
-        );
-    }
-    Ok(())
+    Ok(past)
 }
 
-async fn has_had_consumers(inbox: &AnyInbox) -> Result<bool> {
-    let Some(store) = inbox.store().checkpoints() else {
-        return Ok(false);
-    };
-    let table = with_store_timeout(inbox, CheckpointTable::read(store, inbox.group())).await?;
-    Ok(!table.checkpoints()?.is_empty() || !table.notes()?.sources.is_empty())
+/// If an empty shard noted ordered ids before another one refuses them, it would refuse the rollback. A shard that does not
+/// answer now is checked when it does.
+async fn finds_used_shard(parts: &Parts) -> bool {
+    if parts.shards.len() == 1 {
+        return false;
+    }
+    let answers = join_all(parts.shards.iter().map(|shard| unordered_past(parts, shard))).await;
+    answers.iter().any(|past| matches!(past, Ok(Past::HasRun)))
 }
 
 fn check_numbers(inbox: &AnyInbox, first: u64, own: IdOrder) -> Result<()> {

@@ -3,5 +3,6 @@
 pub(crate) mod home;
 pub(crate) mod id_guard;
 pub(crate) mod outbox_mark;
+mod past;
 pub(crate) mod pause;
 pub(crate) mod retention;

@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use inbox_core::for_consumers::state::is_refusal;
 use inbox_core::for_consumers::{CheckpointTable, purge_from_start};
 use inbox_core::store::internal::AnyUpkeep;
-use inbox_core::{Inbox, InboxStore, Purge, RecordAges, Result, Upkeep};
+use inbox_core::{Inbox, InboxStore, Purge, Result, Upkeep};
 
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::{Checkpointing, Options};
@@ -98,11 +98,11 @@ impl<'s> Retention<'s> {
         self.duration
     }
 
-    /// Returns whether the group has records, if the store tells that.
-    pub(crate) async fn finds_records(&self, inbox: &AnyInbox) -> Result<Option<bool>> {
+    /// Returns whether the group has a record without a pending message, if the store tells that.
+    pub(crate) async fn finds_processed(&self, inbox: &AnyInbox) -> Result<Option<bool>> {
         match with_store_timeout(inbox, self.upkeep.store().record_ages(inbox.group())).await {
             Err(error) if is_refusal(&error) => Ok(None),
-            ages => Ok(Some(ages? != RecordAges::default())),
+            ages => Ok(Some(!ages?.oldest.is_zero())),
         }
     }
 

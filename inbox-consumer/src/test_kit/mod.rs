@@ -53,7 +53,8 @@ type Configure<S> = dyn Fn(Consumer<MemoryBroker, S>) -> Consumer<MemoryBroker, 
 /// ```
 ///
 /// **The kit is hostile**, as production is. It delivers each message twice, and rolls back the first transaction in which its
-/// handler succeeds. So an effect that is not written through the transaction happens twice, and your assertion fails.
+/// handler succeeds. So an effect that is not written through the transaction happens twice, and your assertion fails. Each step
+/// also runs twice, even for an enqueued message or under a lease, as it does if a process ends before its commit.
 ///
 /// Give each test a group or a database of its own, because the kit works off all pending messages of the group and its outbox.
 #[must_use = "a kit does nothing until it delivers"]
@@ -103,7 +104,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         self
     }
 
-    /// Delivers each message once, and rolls nothing back.
+    /// Delivers each message once, repeats no step, and rolls nothing back.
     pub const fn friendly(mut self) -> Self {
         self.is_hostile = false;
         self
@@ -177,7 +178,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
                 "a broker's message has no delay; enqueue it in the inbox, and deliver no message",
             ));
         }
-        let runs = Arc::new(Runs::new(self.is_hostile));
+        let runs = Arc::new(Runs::new(self.is_hostile, &messages));
         let inbox = for_consumers::erase(&self.inbox);
         let outbox = Outbox::new(&self.inbox)?;
         let unsent = for_consumers::erase(outbox.inbox());
@@ -251,6 +252,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         let hostile = Hostile {
             handler: erased::single(Arc::clone(&self.handler)),
             runs: Arc::clone(runs),
+            is_leased: run.parts.options.is_leased(),
         };
         let counts = erased::run(run, Arc::new(hostile), Workers::InOwnTasks).await?;
         if pause.is_on() {

@@ -208,7 +208,7 @@ impl Timeline {
             };
             row.created_at = self.time();
             if let Some(request) = Request::of(&row) {
-                slots.gather(&[request]).await?;
+                slots.gather(&[request], row.created_at).await?;
             }
         }
         Ok(())

@@ -3,11 +3,13 @@
 //! Each request has a slot of its own, which is due at once. In a shared one, requests would wait for each other, and a take would
 //! pass over it for as long as they keep it locked. A round deletes them, and sets the timer in the job's slot, unless a run is
 //! waiting. It looks for that run after the requests have committed, so the run starts after them.
+//!
+//! The job's slot has room for one timer. A request that this timer cannot serve is dropped, with a warning.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use inbox_core::for_consumers::timers::{Content, Slot};
+use inbox_core::for_consumers::timers::{Content, Slot, whole};
 use inbox_core::for_consumers::{self};
 use inbox_core::operators::TimerRequest;
 use inbox_core::{Key, NewMessage, PendingMessage, PendingState, Result};
@@ -17,8 +19,38 @@ use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
 
 pub(crate) struct Request {
     pub(super) seen: PendingMessage,
-    message: NewMessage,
+    run: Run,
+}
+
+/// The run that a request asks for, or that the timer of a job will start.
+#[derive(Clone)]
+struct Run {
+    /// With a delay, an earlier run will do. Without one, `due` is also the earliest time.
+    message: Box<NewMessage>,
     due: SystemTime,
+}
+
+/// What the slot of a job holds for new requests.
+enum Next {
+    Nothing,
+    Timer(Run),
+    /// A message that waits for its first attempt.
+    Waiting {
+        subject: String,
+    },
+}
+
+/// What a round changes, besides deleting the requests.
+#[derive(Default)]
+struct Changes<'r> {
+    settings: Vec<Setting>,
+    dropped: Vec<Dropped<'r>>,
+}
+
+struct Dropped<'r> {
+    name: &'r str,
+    run: Run,
+    next_subject: String,
 }
 
 /// A new timer for a job.
@@ -32,14 +64,17 @@ struct Setting {
 impl Request {
     /// Returns `None` for any other slot.
     pub(crate) fn of(row: &PendingMessage) -> Option<Self> {
-        let Content::Timer { message, at } = Slot::read(row).ok()?.content else {
+        let Content::Timer { mut message, at } = Slot::read(row).ok()?.content else {
             return None;
         };
         let is_request = Slot::of_request(&Slot::owner(&row.group)?, message.message.id).ok()? == row.key();
+        if at.is_some() {
+            message.delay = Duration::ZERO;
+        }
+        let due = whole(at.unwrap_or(row.created_at + message.delay));
         is_request.then(|| Self {
-            due: at.unwrap_or(row.created_at + message.delay),
             seen: row.clone(),
-            message: *message,
+            run: Run { message, due },
         })
     }
 
@@ -48,46 +83,116 @@ impl Request {
     }
 }
 
+impl Run {
+    fn subject(&self) -> &str {
+        &self.message.message.subject
+    }
+
+    /// Returns whether a run with this subject, which does not begin before `start`, makes this one needless.
+    fn is_served_by(&self, subject: &str, start: SystemTime) -> bool {
+        self.subject() == subject && (self.due <= whole(start) || !self.message.delay.is_zero())
+    }
+
+    /// Of two runs that are due together, the timer keeps the one that must not be brought forward.
+    const fn rank(&self) -> (SystemTime, Duration) {
+        (self.due, self.message.delay)
+    }
+}
+
 impl Slots<'_> {
     /// Gathers requests in one transaction. It does nothing if one of the slots has changed meanwhile.
-    pub(crate) async fn gather(&self, requests: &[Request]) -> Result<()> {
-        let mut earliest: BTreeMap<&str, &Request> = BTreeMap::new();
+    pub(crate) async fn gather(&self, requests: &[Request], now: SystemTime) -> Result<()> {
+        let mut jobs: BTreeMap<&str, Vec<&Run>> = BTreeMap::new();
         for request in requests {
-            let first = earliest.entry(request.name()).or_insert(request);
-            if request.due < first.due {
-                *first = request;
-            }
+            jobs.entry(request.name()).or_default().push(&request.run);
         }
-        let mut settings = Vec::new();
-        for request in earliest.into_values() {
-            settings.extend(self.setting_for(request).await?);
+        let mut changes = Changes::default();
+        for (name, wanted) in jobs {
+            self.plan_job(name, wanted, now, &mut changes).await?;
         }
         let mut tx = begin_own(self.inbox).await?;
-        let written = self.write_gathered(&mut tx, requests, settings).await;
+        let written = self.write_gathered(&mut tx, requests, changes.settings).await;
         if !matches!(written, Ok(true)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;
             return written.map(drop);
         }
+        // Before the commit, because a crash or a lost answer would leave no trace of them.
+        for Dropped {
+            name,
+            run,
+            next_subject,
+        } in changes.dropped
+        {
+            tracing::warn!(
+                group = %self.inbox.group(), name, subject = run.subject(), next_subject,
+                due = %humantime::format_rfc3339_millis(run.due),
+                "dropping a request for a run, because the next run of its name has another subject or an earlier time; give \
+                 each subject and each time a name of its own"
+            );
+        }
         for_consumers::commit(self.inbox, tx).await
     }
 
-    /// Returns `None` if a run that has not started serves the request.
-    async fn setting_for(&self, request: &Request) -> Result<Option<Setting>> {
-        let key = Slot::of_job(self.inbox.group(), request.name())?;
+    /// Makes the earliest run that is still wanted the job's timer.
+    async fn plan_job<'r>(
+        &self,
+        name: &'r str,
+        mut wanted: Vec<&Run>,
+        now: SystemTime,
+        changes: &mut Changes<'r>,
+    ) -> Result<()> {
+        let key = Slot::of_job(self.inbox.group(), name)?;
         let seen = with_store_timeout(self.inbox, self.store.find_pending(&key)).await?;
-        let present = seen.as_ref().map(Slot::read).transpose()?;
-        let is_served = match present.map(|slot| (slot.content, slot.request)) {
-            Some((Content::Timer { .. }, Some(TimerRequest::Cancel)) | (Content::Schedule(_), _)) | None => false,
-            Some((Content::Timer { .. }, Some(_))) => true,
-            Some((Content::Timer { at, .. }, None)) => at.is_some_and(|at| at <= request.due),
-            Some((Content::Fired { id, .. }, _)) => self.state_of(id).await? == Some(PendingState::Waiting),
+        let mut timer = None;
+        match self.next_run(seen.as_ref()).await? {
+            Next::Nothing => {}
+            Next::Timer(run) => timer = Some(run),
+            Next::Waiting { subject } => wanted.retain(|run| !run.is_served_by(&subject, now)),
+        }
+        let runs = timer.iter().chain(wanted);
+        let Some(next) = runs.clone().min_by_key(|run| run.rank()) else {
+            return Ok(());
         };
-        let timer = Content::Timer {
-            message: Box::new(request.message.clone()),
-            at: Some(request.due),
+        let dropped = runs.filter(|run| !run.is_served_by(next.subject(), next.due.max(now)));
+        changes.dropped.extend(dropped.map(|run| Dropped {
+            name,
+            run: run.clone(),
+            next_subject: next.subject().into(),
+        }));
+        if timer.as_ref().is_none_or(|timer| next.rank() < timer.rank()) {
+            let content = Content::Timer {
+                message: next.message.clone(),
+                at: Some(next.due),
+            };
+            let slot = Slot::new(name.into(), content);
+            changes.settings.push(Setting { key, seen, slot });
+        }
+        Ok(())
+    }
+
+    async fn next_run(&self, row: Option<&PendingMessage>) -> Result<Next> {
+        // No round takes a slot that somebody has discarded.
+        let Some(row) = row.filter(|row| matches!(row.state, PendingState::Waiting | PendingState::Running)) else {
+            return Ok(Next::Nothing);
         };
-        let slot = Slot::new(request.name().into(), timer);
-        Ok((!is_served).then_some(Setting { key, seen, slot }))
+        let slot = Slot::read(row)?;
+        Ok(match (slot.content, slot.request) {
+            (Content::Timer { .. }, Some(TimerRequest::Cancel)) | (Content::Schedule(_), _) => Next::Nothing,
+            (Content::Timer { message, at }, request) => {
+                // One that an operator has asked to run is due already.
+                let due = at.filter(|_| request.is_none()).unwrap_or(row.created_at);
+                Next::Timer(Run { message, due })
+            }
+            (Content::Fired { id, .. }, _) => {
+                match with_store_timeout(self.inbox, self.store.find_pending(&self.inbox.key(id))).await? {
+                    // An operator who discards a failed run does not know of requests that came after its failure.
+                    Some(run) if run.state == PendingState::Waiting && run.message.attempt == 0 => Next::Waiting {
+                        subject: run.message.subject,
+                    },
+                    _ => Next::Nothing,
+                }
+            }
+        })
     }
 
     /// Returns `false` if a slot has changed.

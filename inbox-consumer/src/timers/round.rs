@@ -84,10 +84,15 @@ impl Slots<'_> {
     async fn gather_requests_among(&self, mut rows: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
         let mut requests = Vec::new();
         rows.retain(|row| Request::of(row).map(|request| requests.push(request)).is_none());
-        if !requests.is_empty() && self.gather(&requests).await.is_err() {
+        // A request for now must not count as one for later, even if the clock has stepped back.
+        let time = |request: &Request| taken_at(&request.seen).max(request.seen.created_at);
+        let Some(now) = requests.iter().map(time).max() else {
+            return Ok(rows);
+        };
+        if self.gather(&requests, now).await.is_err() {
             // One at a time, so that one job holds no other up.
             for request in &requests {
-                if let Err(error) = self.gather(slice::from_ref(request)).await {
+                if let Err(error) = self.gather(slice::from_ref(request), now).await {
                     self.fail(&request.seen, &error).await?;
                 }
             }

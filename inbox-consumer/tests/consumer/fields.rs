@@ -1,9 +1,12 @@
 //! Routes by a field of the payload.
 
-use inbox_consumer::{Route, Routes};
-use inbox_core::{BoxError, ErrorKind, Message};
+use inbox_consumer::{Route, Routes, TestKit};
+use inbox_core::{BoxError, ErrorKind, Message, NewMessage, Timer, Transactions};
+use tracing::Level;
 
+use crate::events::events;
 use crate::store::{Setup, Tx};
+use crate::timers::billing;
 
 async fn note(tx: &mut Tx, (): (), _: &String, message: &Message) -> Result<(), BoxError> {
     let id = message.original_id.clone();
@@ -81,4 +84,35 @@ async fn second_route_for_one_value_is_refused() {
     let routes = routes("type", "paid").on(Route::json_field("/type", "paid"), note);
     let error = Setup::new().consumer().run_parallel(routes).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
+}
+
+#[tokio::test]
+async fn route_that_takes_the_timers_of_a_later_one_warns_once() {
+    const EVENT: &str = r#"{"type":"paid"}"#;
+    let by_field = || Route::json_field("type", "paid");
+    for (first, second, is_hidden) in [
+        (by_field(), "receipt".into(), true),
+        (Route::header("Type", "paid"), "receipt".into(), true),
+        ("receipt".into(), by_field(), false),
+        (by_field(), ">".into(), false),
+        (by_field(), "events".into(), false),
+    ] {
+        let inbox = billing();
+        let mut tx = inbox.store().begin().await.unwrap();
+        for name in ["first", "second"] {
+            let timer = Timer::new(name, EVENT).unwrap().id(name).header("Type", "paid");
+            inbox.set_timer(&mut tx, timer.subject("receipt")).await.unwrap();
+        }
+        inbox.store().commit(tx).await.unwrap();
+        let expected = is_hidden.then(|| [first.to_string(), second.to_string()]);
+        let kit = TestKit::new(&inbox, Routes::new(String::new()).on(first, note).on(second, note));
+        let event = NewMessage::new("event", EVENT).unwrap().header("Type", "paid");
+        let run = async { assert_eq!(kit.deliver([event.subject("events")]).await.unwrap().processed, 3) };
+        let warnings = events(Level::WARN, "a later route", Box::pin(run)).await;
+        let named: Vec<_> = warnings
+            .iter()
+            .map(|fields| ["route", "later_route"].map(|name| fields[name].clone()))
+            .collect();
+        assert_eq!(named, expected.as_slice());
+    }
 }

@@ -5,7 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use inbox_consumer::{Broker, Consumer, IdSource, MemoryBroker, OrderedIds, Outbox};
-use inbox_core::{BoxError, Checkpoints, ErrorKind, Inbox, MemoryInbox, Message, MessageId, PendingState, Timer};
+use inbox_core::store::internal::{Call, Hook, Hooked};
+use inbox_core::{
+    BoxError, Checkpoints, Error, ErrorKind, Inbox, MemoryInbox, Message, MessageId, NewMessage, PendingState, Timer,
+    Transactions,
+};
 use tokio::time::{sleep, timeout};
 
 use crate::events::warnings;
@@ -246,6 +250,110 @@ async fn processes_of_a_new_group_start_together_without_a_warning() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn group_that_has_run_is_refused_with_and_without_a_retention_and_can_roll_back() {
+    for retention in [None, Some(RETENTION)] {
+        // The second leaves only a dead letter. With shards, the first has no record.
+        for (order, shards) in [("order-17", 1), ("bad-17", 1), ("order-17", 2)] {
+            let shards: Vec<_> = (0..shards).map(|_| billing()).collect();
+            let last = shards.len() - 1;
+            let run = async |ids: IdSource| {
+                let consumer = process(&shards[0], ids, &[order]).sharded(shards.clone(), move |_| last);
+                let consumer = retention.into_iter().fold(consumer, Consumer::retention);
+                consumer.attempts(1).run(handle).await
+            };
+            run(unordered()).await.unwrap();
+            let refusal = run(ordered().into()).await.unwrap_err();
+            assert!(refusal.to_string().contains("has run with unordered ids"), "{refusal}");
+            for shard in &shards {
+                let read = shard.store().read_checkpoints(shard.group(), "ids").await.unwrap();
+                assert!(read.rows.is_empty(), "{read:?}");
+            }
+            assert_eq!(run(unordered()).await.unwrap().duplicates, 1);
+        }
+    }
+}
+
+/// What a store does when it is asked for processed messages.
+#[derive(Clone, Copy)]
+enum Search {
+    Takes(Duration),
+    IsUnsupported,
+}
+
+impl<S: Sync> Hook<S> for Search {
+    async fn around<T: Send>(
+        &self,
+        _: &S,
+        call: Call,
+        work: impl Future<Output = Result<T, Error>> + Send,
+    ) -> Result<T, Error> {
+        match self {
+            _ if call.name != "has_processed_messages" => {}
+            Self::Takes(time) => sleep(*time).await,
+            Self::IsUnsupported => return Err(Error::new(ErrorKind::Unsupported, "cannot tell")),
+        }
+        work.await
+    }
+}
+
+async fn start_ordered(inbox: &Billing, hook: Search, retention: Option<Duration>) -> Result<(), Error> {
+    let store = inbox.store().clone();
+    let consumer = Consumer::new(
+        MemoryBroker::new().ids(ordered()),
+        Inbox::new(Hooked { store, hook }, "billing")?,
+    );
+    let consumer = retention.into_iter().fold(consumer, Consumer::retention);
+    consumer.until(sleep(20 * SECOND)).run(handle).await.map(drop)
+}
+
+async fn with_enqueued(messages: usize) -> Billing {
+    let inbox = billing();
+    let mut tx = inbox.store().begin().await.unwrap();
+    for number in 0..messages {
+        let job = NewMessage::new(format!("job-{number}"), "job").unwrap();
+        inbox.enqueue(&mut tx, job).await.unwrap();
+    }
+    inbox.store().commit(tx).await.unwrap();
+    inbox.store().advance_clock(SECOND);
+    inbox
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_group_starts_with_enqueued_messages_also_while_another_process_finishes_them() {
+    for retention in [None, Some(RETENTION)] {
+        let inbox = with_enqueued(3).await;
+        let start = |time| start_ordered(&inbox, Search::Takes(time), retention);
+        let both = async {
+            tokio::try_join!(start(SECOND / 10), start(2 * SECOND)).unwrap();
+        };
+        assert_eq!(warnings("ordered ids", Box::pin(both)).await, [""; 0]);
+        assert_eq!(inbox.store().state(Vec::len), 3);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_that_cannot_tell_whether_the_group_is_new_keeps_the_warning() {
+    for (search, enqueued) in [(Search::IsUnsupported, 1), (Search::Takes(RETENTION), 1_000)] {
+        let inbox = with_enqueued(enqueued).await;
+        let start = async { start_ordered(&inbox, search, None).await.unwrap() };
+        assert_eq!(
+            warnings("cannot tell whether it has records", Box::pin(start))
+                .await
+                .len(),
+            1
+        );
+        assert_eq!(inbox.store().state(Vec::len), enqueued);
+    }
+    // With a retention, the ages of its records tell.
+    let inbox = billing();
+    deploy(&inbox, unordered()).await.unwrap();
+    let refusal = start_ordered(&inbox, Search::IsUnsupported, Some(RETENTION))
+        .await
+        .unwrap_err();
+    assert!(refusal.to_string().contains("has run with unordered ids"), "{refusal}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_shard_is_checked() {
     let shards = [billing(), billing()];
     deploy(&shards[1], unordered()).await.unwrap();
@@ -257,16 +365,6 @@ async fn each_shard_is_checked() {
 
 #[tokio::test(start_paused = true)]
 async fn what_cannot_be_checked_is_a_warning() {
-    let without_a_retention = async {
-        process(&billing(), ordered(), &[]).run(handle).await.unwrap();
-    };
-    assert_eq!(
-        warnings("cannot tell whether it has records", without_a_retention)
-            .await
-            .len(),
-        1
-    );
-
     let by_a_function = async {
         let ids = IdSource::from_fn(|message| MessageId::ordered(17, String::from_utf8_lossy(&message.payload)));
         process(&billing(), ids, &["a", "b"]).run(handle).await.unwrap();

@@ -1,14 +1,16 @@
-//! Requested runs of a job. `tests/simulation/timers/requests.rs` checks their laws.
+//! Requested runs of a job. `tests/simulation/timers/requests` checks their laws.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{MemoryBroker, Routes, TestKit};
 use inbox_core::operators::TimerRequest;
-use inbox_core::{BoxError, Cancellation, ErrorKind, Timer, Transactions};
+use inbox_core::{BoxError, Cancellation, ErrorKind, Message, PendingState, Timer, Transactions};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
+use tracing::Level;
 
+use crate::events::{Fields, events};
 use crate::route_policies::message;
 use crate::store::Tx;
 use crate::timers::{Billing, MINUTE, SECOND, assert_nothing_is_left, billing, effects, process};
@@ -159,4 +161,93 @@ async fn kit_gathers_requests_until_their_delay_has_passed() {
         runs.push(effects(&inbox).len());
     }
     assert_eq!(runs, [0, 1, 1, 2]);
+}
+
+/// Runs a process beside `script`, and returns its warnings of dropped requests. A run's effect is its subject.
+async fn dropped(inbox: &Billing, subjects: &[&str], script: impl Future<Output = ()>) -> Vec<Fields> {
+    async fn note(tx: &mut Tx, payload: String, _: &Billing, run: &Message) -> Result<(), BoxError> {
+        if payload == "bad" {
+            return Err("test failure".into());
+        }
+        let subject = run.subject.clone();
+        tx.apply(|effects| effects.push(subject));
+        Ok(())
+    }
+    let routes = subjects
+        .iter()
+        .fold(Routes::new(inbox.clone()), |routes, subject| routes.on(*subject, note));
+    let consumer = process(inbox, &MemoryBroker::new()).backoff(MINUTE, MINUTE);
+    let run = consumer.until(sleep(5 * MINUTE)).run_parallel(routes);
+    let both = async {
+        tokio::join!(run, script).0.unwrap();
+    };
+    events(Level::WARN, "dropping a request", Box::pin(both)).await
+}
+
+/// Returns the warnings after two requests. Without a pause, one round gathers both.
+async fn dropped_of(inbox: &Billing, [first, second]: [Timer; 2], pause: Duration) -> Vec<Fields> {
+    let script = async {
+        request(inbox, first).await;
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        request(inbox, second).await;
+    };
+    dropped(inbox, &["reindex", "thumbnail"], script).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_for_another_subject_is_dropped_with_a_warning() {
+    let early = || job().after(MINUTE);
+    let late = || job().subject("thumbnail").after(2 * MINUTE);
+    for pause in [Duration::ZERO, 5 * SECOND] {
+        for jobs in [[early(), late()], [late(), early()]] {
+            let inbox = billing();
+            let warnings = dropped_of(&inbox, jobs, pause).await;
+            assert_eq!(effects(&inbox), ["reindex"]);
+            assert_eq!(warnings.len(), 1);
+            let named = ["name", "subject", "next_subject"].map(|field| &*warnings[0][field]);
+            assert_eq!(named, ["reindex-17", "thumbnail", "reindex"]);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_for_a_later_time_is_dropped_with_a_warning_but_a_delay_is_served() {
+    let start = SystemTime::UNIX_EPOCH + 1_800_000_000 * SECOND;
+    let later = || job().at(start + 2 * MINUTE);
+    for pause in [Duration::ZERO, 5 * SECOND] {
+        for (jobs, is_dropped) in [
+            ([later(), job()], true),
+            ([job().after(MINUTE), later()], true),
+            ([job().after(SECOND).at(start + 2 * MINUTE), job()], true),
+            ([later(), later()], false),
+            ([job().after(2 * MINUTE), job()], false),
+        ] {
+            let inbox = billing();
+            inbox.store().set_clock(start);
+            let warnings = dropped_of(&inbox, jobs, pause).await;
+            let times: Vec<_> = warnings.iter().map(|warning| &*warning["due"]).collect();
+            assert_eq!(times, is_dropped.then_some("2027-01-15T08:02:00.000Z").as_slice());
+            assert_eq!(effects(&inbox), ["reindex"]);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn newer_requests_outlast_a_run_that_has_failed_or_has_lost_its_route() {
+    let failing = Timer::new("reindex-17", "bad").unwrap().subject("reindex");
+    for stuck in [failing, job().subject("former")] {
+        let inbox = billing();
+        let script = async {
+            for job in [stuck, job(), job(), job()] {
+                request(&inbox, job).await;
+                sleep(5 * SECOND).await;
+            }
+            let waiting = inbox.list_pending(PendingState::Waiting, None, 9).await.unwrap();
+            assert!(inbox.discard(waiting[0].message.id).await.unwrap());
+        };
+        assert_eq!(dropped(&inbox, &["reindex"], script).await, []);
+        assert_eq!(effects(&inbox), ["reindex"]);
+    }
 }

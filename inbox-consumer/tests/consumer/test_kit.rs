@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use inbox_consumer::{Outbox, Routes, TestKit};
-use inbox_core::{BoxError, Error, ErrorKind, Inbox, Message, NewMessage};
+use inbox_core::{BoxError, Error, ErrorKind, Inbox, Message, NewMessage, Timer, Transactions};
 
 use crate::store::{Setup, Store, Tx, handle};
+use crate::timers::{MINUTE, billing};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -115,5 +116,37 @@ async fn key_behind_a_blocking_dead_letter_is_left_and_endless_work_is_an_error(
             kit.deliver([mistake]).await.unwrap_err().kind(),
             ErrorKind::InvalidInput
         );
+    }
+}
+
+#[tokio::test]
+async fn step_runs_twice_wherever_its_message_is_from_unless_the_kit_is_friendly() {
+    type Mails = Arc<parking_lot::Mutex<Vec<String>>>;
+    async fn send(mail: String, mails: &Mails) -> Result<(), BoxError> {
+        mails.lock().push(mail);
+        Ok(())
+    }
+    for (lease, runs) in [(None, 2), (Some(MINUTE), 2), (None, 1)] {
+        let (inbox, mails) = (billing(), Mails::default());
+        let timer = |name| Timer::new(name, name).unwrap().subject("orders");
+        let mut tx = inbox.store().begin().await.unwrap();
+        inbox.enqueue(&mut tx, message("enqueued")).await.unwrap();
+        inbox.set_timer(&mut tx, timer("timer").id("timer")).await.unwrap();
+        inbox.request_run(&mut tx, timer("requested")).await.unwrap();
+        inbox.store().commit(tx).await.unwrap();
+
+        let routes = Routes::new(Arc::clone(&mails)).on_step("orders", send);
+        let routes = lease.into_iter().fold(routes, Routes::leased);
+        let kit = TestKit::new(&inbox, routes).consumer(|consumer| consumer.attempts(1));
+        let kit = if runs == 1 { kit.friendly() } else { kit };
+        let delivered = kit.deliver([message("delivered")]).await.unwrap();
+        assert_eq!((delivered.processed, delivered.failed), (4, 0));
+        for mail in ["delivered", "enqueued", "timer", "requested"] {
+            assert_eq!(
+                mails.lock().iter().filter(|sent| *sent == mail).count(),
+                runs,
+                "{mail}, {lease:?}"
+            );
+        }
     }
 }

@@ -52,13 +52,16 @@ impl<S: InboxStore> Inbox<S> {
     /// Asks for one more run of a job, such as `reindex-17`. If `tx` commits, a run of that name starts afterwards, and sees the
     /// commit.
     ///
-    /// A run that is waiting serves this request too. One that is running finishes, and one more follows. Runs have the name as
-    /// their ordering key, so they never commit side by side. A run gets the payload of only one of its requests, so let that say
-    /// what to work on, and read the latest state from your database.
+    /// A run that waits for its first attempt serves this request too. After one that is running or has failed, one more follows.
+    /// Runs have the name as their ordering key, so they never commit side by side. A run gets the payload and headers of only one of
+    /// its requests, so let these say what to work on, and read the latest state from your database.
     ///
-    /// A [delay](Timer::after) gathers more requests into one run. Unlike with [`set_timer`](Self::set_timer), a later request does
-    /// not put that run off. Requests take no lock that another one waits for, and cannot be cancelled. The names of jobs are
-    /// separate from those of timers.
+    /// A [delay](Timer::after) gathers more requests into one run, and an earlier run serves them too. Unlike with
+    /// [`set_timer`](Self::set_timer), a later request does not put that run off. Requests take no lock that another one waits for,
+    /// and cannot be cancelled. The names of jobs are separate from those of timers.
+    ///
+    /// **Give each subject, and each [time](Timer::at), a name of its own.** A name has one next run, which is that of its earliest
+    /// request. A consumer drops requests for another subject or a later time, and logs a warning for each.
     ///
     /// ```
     /// use inbox_core::{Inbox, MemoryInbox, Timer, Transactions};

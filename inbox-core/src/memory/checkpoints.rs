@@ -40,4 +40,10 @@ impl<W: Send + 'static> Checkpoints for MemoryInbox<W> {
             _ => Ok(None),
         }
     }
+
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        let state = self.shared.lock();
+        let is_processed = |key: &Key| key.group() == group && !state.pending.contains_key(key);
+        Ok(state.records.keys().any(is_processed))
+    }
 }

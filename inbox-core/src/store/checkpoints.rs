@@ -6,13 +6,13 @@ use std::time::SystemTime;
 use async_trait::async_trait;
 
 #[cfg(doc)]
-use crate::{Checkpoint, ErrorKind, Inbox, InboxStore, Upkeep};
-use crate::{ConsumerGroup, Key, MessageId, Result};
+use crate::{Checkpoint, Inbox, InboxStore, Upkeep};
+use crate::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
 
 /// A store that keeps [checkpoints](Checkpoint). Return it from [`InboxStore::checkpoints`].
 ///
 /// It is a table of texts by group and name, which the store does not interpret. A name has at most 64 characters of
-/// `a-z`, `0-9`, `-` and `/`. A text is JSON in ASCII, of less than 64 KiB. Two more methods concern records.
+/// `a-z`, `0-9`, `-` and `/`. A text is JSON in ASCII, of less than 64 KiB. Three more methods concern records.
 ///
 /// # Rules
 ///
@@ -64,6 +64,23 @@ pub trait Checkpoints: Send + Sync {
     async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
         let _ = group;
         Ok(ids.to_vec())
+    }
+
+    /// Returns whether the group has a committed record without a pending message. Cancel safe.
+    ///
+    /// A consumer asks before a group begins with ordered ids, by which it would not recognize such a record. The time of a call
+    /// may grow with the group's pending messages, but not with the other records.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return [`ErrorKind::Unsupported`] if they cannot tell within a few seconds, as the default implementation
+    /// always does. The consumer then warns, and starts.
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        let _ = group;
+        Err(Error::new(
+            ErrorKind::Unsupported,
+            "this store cannot tell whether a group has processed messages",
+        ))
     }
 
     /// Returns the checkpoints of each shard, if this store joins several for operators. The default implementation returns

@@ -42,6 +42,12 @@ impl Old {
         )
     }
 
+    /// Selects a row if the group has a record without a pending message.
+    pub(crate) fn any_processed(&self, group: &ConsumerGroup) -> String {
+        let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
+        format!("SELECT 1 FROM {table} r WHERE {is_group} AND {is_free} ORDER BY processed_at LIMIT 1")
+    }
+
     /// Locks discarded messages, and leases of messages that were never redelivered.
     pub(crate) fn lock_ended(&self, group: &ConsumerGroup, purge: &Purge) -> String {
         let (pending, is_group, cutoff, limit) = (&self.pending, is_group(group), cutoff(purge), purge.step);

@@ -8,6 +8,10 @@ pub(crate) struct UpkeepSql {
     pub(crate) forget_discarded: String,
     pub(crate) forget: String,
     pub(crate) count_old: String,
+    /// Returns a row if the group has a record without a pending message. Needs the index for purging.
+    pub(crate) any_processed: String,
+    /// The same without that index, among some of the table's records.
+    pub(crate) any_processed_in_sample: String,
     pub(crate) groups: String,
     pub(crate) count: String,
     pub(crate) count_by_minute: String,
@@ -25,6 +29,11 @@ impl UpkeepSql {
     ) -> Self {
         let (record_parts, pending_parts) = (parts(table), parts(pending));
         let scale = format!("(SELECT greatest(1, sum(pg_relation_size(relid)) / 8e6) FROM ({record_parts}) AS parts)");
+        // For `NOT EXISTS`, the server may read all pending messages.
+        let is_processed = format!(
+            "consumer_group = $1
+             AND (SELECT 1 FROM {pending} WHERE event_id = record.event_id AND consumer_group = $1) IS NULL"
+        );
         Self {
             unlogged: format!(
                 "SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
@@ -50,6 +59,13 @@ impl UpkeepSql {
                                      AND (state <> 'discarded'
                                          OR available_at >= now() - $2 * interval '1 microsecond'))
                    AND {MINUTE} <= date_trunc('minute', (now() - $2 * interval '1 microsecond') AT TIME ZONE 'UTC')"
+            ),
+            any_processed: format!(
+                "SELECT event_id FROM {table} AS record WHERE {is_processed} ORDER BY {MINUTE} LIMIT 1"
+            ),
+            any_processed_in_sample: format!(
+                "SELECT event_id FROM (SELECT event_id, consumer_group FROM {table} LIMIT 500000) AS record
+                 WHERE {is_processed} LIMIT 1"
             ),
             // Jumps from each group to the next one in the index for purging.
             groups: format!(

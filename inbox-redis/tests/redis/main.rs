@@ -10,8 +10,10 @@ mod consumer;
 #[path = "../../../tests/support/distant_check.rs"]
 mod distant_check;
 mod enqueue;
+mod eviction;
 mod listen;
 mod managed;
+mod ordered_ids;
 mod outages;
 mod pending;
 mod permissions;

@@ -9,6 +9,7 @@ pub(crate) struct Upkeep {
     /// Takes the id, the group and the age.
     pub(crate) delete_old: String,
     pub(crate) count_old: String,
+    pub(crate) has_processed: String,
     pub(crate) ages: String,
     pub(crate) groups: String,
     pub(crate) count: String,
@@ -32,6 +33,9 @@ impl Upkeep {
             delete_old: format!(
                 "DELETE FROM {table} WHERE event_id = ?1 AND consumer_group = ?2 AND processed_at < {NOW} - ?3
                      AND NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2)"
+            ),
+            has_processed: format!(
+                "SELECT EXISTS (SELECT 1 FROM {table} record WHERE consumer_group = ?1 AND {is_not_pending})"
             ),
             ages: format!(
                 "SELECT {NOW} - (SELECT processed_at FROM {table} record WHERE consumer_group = ?1 AND {is_not_pending}

@@ -272,10 +272,15 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// Returns `None` for a message that is ignored.
     fn endpoint<'a>(&'a self, message: &'a Message) -> Result<Option<Chosen<'a, Tx>>> {
         let candidate = Candidate::new(message);
-        match self.table.iter().find(|(route, _)| route.matches(&candidate)) {
-            Some((route, Some(endpoint))) => Ok(Some((&**endpoint, route.read(&candidate)?))),
-            Some((_, None)) => Ok(None),
-            None => self.unknown(&candidate).map(|()| None),
+        let mut entries = self.table.iter();
+        let Some((route, endpoint)) = entries.find(|(route, _)| route.matches(&candidate)) else {
+            return self.unknown(&candidate).map(|()| None);
+        };
+        let mut later = entries.filter_map(|(route, endpoint)| endpoint.is_some().then_some(route));
+        route.warn_if_it_hides(&mut later, &candidate);
+        match endpoint {
+            Some(endpoint) => Ok(Some((&**endpoint, route.read(&candidate)?))),
+            None => Ok(None),
         }
     }
 

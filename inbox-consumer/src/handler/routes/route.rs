@@ -14,6 +14,7 @@ use inbox_core::{Message, Result};
 use super::Payload;
 use super::candidate::Candidate;
 use super::field::Field;
+use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::Selector;
 use crate::engine::options::policy::Overrides;
 use crate::engine::options::rate::Rate;
@@ -49,6 +50,8 @@ pub struct Route {
     pub(super) has_step: bool,
     /// Whether the log has said that this route gets envelopes of CloudEvents.
     has_warned: Arc<AtomicBool>,
+    /// Whether the log has said that an earlier route takes messages with this route's subject.
+    is_known_as_hidden: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,10 +96,17 @@ impl Route {
     /// [JSON Pointer](https://www.rfc-editor.org/rfc/rfc6901). Names and values are case-sensitive. A number or a boolean is
     /// compared as the producer wrote it, and `null` matches nothing.
     ///
+    /// It also matches timers and enqueued messages, whatever their subject. **So put the routes for their subjects first.** If one
+    /// comes later, other than `">"`, the consumer warns once. The same holds for routes by a header or a CloudEvent's type.
+    ///
     /// ```
-    /// # use inbox_consumer::Route;
-    /// let paid = Route::json_field("type", "invoice.paid");
-    /// let stopped = Route::json_field("/detail/state", "stopped");
+    /// # use inbox_consumer::{Route, Routes};
+    /// # async fn book(_: &mut (), (): ()) -> Result<(), inbox_core::BoxError> { Ok(()) }
+    /// # let send_receipt = book;
+    /// let routes = Routes::new(())
+    ///     .on("receipt", send_receipt) // for a timer that `book` sets, with the event as its payload
+    ///     .on(Route::json_field("type", "invoice.paid"), book)
+    ///     .ignore(Route::json_field("/detail/state", "stopped"));
     /// ```
     pub fn json_field(field: impl Into<String>, value: impl Into<String>) -> Self {
         Self::new(Matcher::Field {
@@ -204,6 +214,7 @@ impl Route {
             limit_name: None,
             has_step: false,
             has_warned: Arc::default(),
+            is_known_as_hidden: Arc::default(),
         }
     }
 
@@ -241,6 +252,33 @@ impl Route {
             );
         }
         Ok(Cow::Borrowed(message))
+    }
+
+    /// Warns if this route takes a message by its content, although the application has given it the subject of a `later` route.
+    /// A handler that passes its payload on would get it back, again and again.
+    pub(super) fn warn_if_it_hides(&self, mut later: &mut dyn Iterator<Item = &Self>, candidate: &Candidate<'_>) {
+        if self.subject_pattern().is_some() || !looks_enqueued(candidate.message) {
+            return;
+        }
+        let is_meant =
+            |route: &&Self| route.subject_pattern().is_some_and(|pattern| pattern != ">") && route.matches(candidate);
+        let Some(hidden) = (&mut later).find(is_meant) else {
+            return;
+        };
+        if !hidden.is_known_as_hidden.swap(true, Relaxed) {
+            tracing::warn!(
+                message_id = candidate.message.original_id, route = %self, later_route = %hidden,
+                "a route takes an enqueued message or a timer by its content, although a later route is for its subject; if \
+                 the message is meant for that one, move it up"
+            );
+        }
+    }
+
+    fn subject_pattern(&self) -> Option<&str> {
+        match &self.matcher {
+            Matcher::Subject(pattern) | Matcher::Pattern(pattern) => Some(pattern),
+            _ => None,
+        }
     }
 
     pub(super) const fn is_for_cloud_events(&self) -> bool {

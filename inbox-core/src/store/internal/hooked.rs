@@ -126,6 +126,7 @@ macro_rules! forward_checkpoints {
             impl[S: InboxStore] Checkpoints for $type, |$this| $rows; {
                 Plain read_checkpoints(group: &ConsumerGroup, prefix: &str) -> CheckpointRows;
                 Plain may_have_records(group: &ConsumerGroup, ids: &[MessageId]) -> Vec<MessageId>;
+                Plain has_processed_messages(group: &ConsumerGroup) -> bool;
                 Commit swap_checkpoint(group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> bool;
                 Commit redate_record(key: &Key, expected: SystemTime, new: SystemTime) -> Option<SystemTime>;
             }

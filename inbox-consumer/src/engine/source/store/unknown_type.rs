@@ -9,7 +9,7 @@ use std::time::Duration;
 use inbox_core::{Error, Message, MessageId, RetryPolicy};
 use tokio::time::Instant;
 
-use crate::broker::publisher::is_named_follow_up;
+use crate::broker::publisher::looks_enqueued;
 use crate::engine::job::{Job, Task};
 use crate::engine::options::{Options, Sources};
 use crate::engine::outage::LogInterval;
@@ -83,9 +83,6 @@ fn waited(error: &str) -> Option<Duration> {
     seconds.parse().ok().map(Duration::from_secs)
 }
 
-/// Brokers give their messages a position or a time.
 fn is_enqueued(options: &Options, message: &Message) -> bool {
-    options.sources == Sources::Store
-        || (message.origin.is_empty() && message.published_at.is_none())
-        || is_named_follow_up(message)
+    options.sources == Sources::Store || looks_enqueued(message)
 }

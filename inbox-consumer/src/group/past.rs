@@ -1,0 +1,84 @@
+//! [`Past`]: whether a group has run before. An enqueued message has a record too, but is no evidence until a consumer takes it.
+
+use std::time::Duration;
+
+use inbox_core::for_consumers::CheckpointTable;
+use inbox_core::for_consumers::state::is_refusal;
+use inbox_core::{Checkpoints, InboxStore, PendingMessage, Result, Transactions};
+use tokio::time::timeout;
+
+use crate::broker::publisher::looks_enqueued;
+use crate::engine::store::{AnyInbox, with_store_timeout};
+use crate::group::retention::Retention;
+
+/// So many of the oldest pending messages are read.
+const SAMPLE: u32 = 1_000;
+
+/// The store gets this long to find a processed message among the records of a larger backlog.
+const LONGEST_SEARCH: Duration = Duration::from_secs(8);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Past {
+    New,
+    Unknown,
+    HasRun,
+}
+
+impl Past {
+    /// Reads one shard, and writes nothing.
+    pub(super) async fn of(inbox: &AnyInbox, retention: Option<&Retention<'_>>) -> Result<Self> {
+        let Some(store) = inbox.store().checkpoints() else {
+            return Ok(Self::Unknown);
+        };
+        let pending = oldest_pending(inbox).await?;
+        if pending.iter().any(was_attempted) || has_read_a_log(inbox, store).await? {
+            return Ok(Self::HasRun);
+        }
+        let has_backlog = pending.len() >= SAMPLE as usize;
+        let search = finds_processed(inbox, store, retention);
+        let has_processed = if has_backlog {
+            timeout(LONGEST_SEARCH, search).await.unwrap_or(Ok(None))?
+        } else {
+            search.await?
+        };
+        // Any other may be a delivery that was parked, or a copy of another group's message.
+        let are_all_enqueued = !has_backlog && pending.iter().all(|pending| looks_enqueued(&pending.message));
+        Ok(match has_processed {
+            Some(true) => Self::HasRun,
+            Some(false) if are_all_enqueued => Self::New,
+            _ => Self::Unknown,
+        })
+    }
+}
+
+async fn oldest_pending(inbox: &AnyInbox) -> Result<Vec<PendingMessage>> {
+    match inbox.store().pending() {
+        Some(store) => with_store_timeout(inbox, store.list_pending(inbox.group(), None, None, SAMPLE)).await,
+        None => Ok(Vec::new()),
+    }
+}
+
+/// A postponement leaves only its reason.
+fn was_attempted(pending: &PendingMessage) -> bool {
+    pending.message.attempt > 0 || !pending.error.is_empty()
+}
+
+async fn has_read_a_log(inbox: &AnyInbox, store: &dyn Checkpoints) -> Result<bool> {
+    let table = with_store_timeout(inbox, CheckpointTable::read(store, inbox.group())).await?;
+    Ok(!table.checkpoints()?.is_empty() || !table.notes()?.sources.is_empty())
+}
+
+/// Returns `None` if the store cannot tell.
+async fn finds_processed(
+    inbox: &AnyInbox,
+    store: &dyn Checkpoints,
+    retention: Option<&Retention<'_>>,
+) -> Result<Option<bool>> {
+    match with_store_timeout(inbox, store.has_processed_messages(inbox.group())).await {
+        Err(error) if is_refusal(&error) => match retention {
+            Some(retention) => retention.finds_processed(inbox).await,
+            None => Ok(None),
+        },
+        found => found.map(Some),
+    }
+}
