@@ -1,8 +1,9 @@
-//! Timers, a schedule and a backlog behind a limit go through an upgrade and a rollback, and work beside a released process.
+//! Timers, requests, a schedule and a backlog behind a limit go through an upgrade and a rollback, and work beside a released
+//! process.
 
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox::for_consumers::timers::Slot;
+use inbox::for_consumers::timers::{Content, Slot, TimerChange};
 use inbox::{Inbox, MessageId, NewMessage, Pending, PendingState, Timer, Transactions, Upkeep};
 use tokio::time::sleep;
 
@@ -60,6 +61,7 @@ async fn upgrade_and_roll_back<S: Transactions + Pending + Upkeep + Clone>(inbox
     // The released version stores a backlog whose times are hours away.
     let slow = released(SLOW);
     add_work(&inbox, "old").await;
+    let mut runs = request_runs(&inbox, "old").await;
     wait_for(async || waiting(&inbox).await == MESSAGES - 1).await;
     let has_begun = async || {
         inbox
@@ -77,6 +79,7 @@ async fn upgrade_and_roll_back<S: Transactions + Pending + Upkeep + Clone>(inbox
     let fast = released(FAST);
     let began = Instant::now();
     add_work(&inbox, "both").await;
+    runs.extend(request_runs(&inbox, "both").await);
     with_today(TICK, std::pin::pin!(finish(&inbox, "both"))).await;
     assert!(began.elapsed() >= Duration::from_millis(FAST * (MESSAGES as u64 - 4)));
     drop(fast);
@@ -84,11 +87,15 @@ async fn upgrade_and_roll_back<S: Transactions + Pending + Upkeep + Clone>(inbox
     // Today's version leaves a backlog, and a slot with two versions of the schedule.
     let leave_work = async {
         add_work(&inbox, "new").await;
+        runs.extend(request_runs(&inbox, "new").await);
         wait_for(async || waiting(&inbox).await > 0).await;
     };
     with_today(TICK / 2, std::pin::pin!(leave_work)).await;
     let _rolled_back = released(FAST);
     finish(&inbox, "new").await;
+    for run in runs {
+        wait_for(async || is_processed(&inbox, &run).await).await;
+    }
 
     let (mut time, end) = (first, SystemTime::now());
     while time < end {
@@ -111,6 +118,26 @@ async fn add_work<S: Transactions>(inbox: &Inbox<S>, name: &str) {
             .unwrap();
     }
     inbox.store().commit(tx).await.unwrap();
+}
+
+/// Does what `request_run` does, but returns the ids of the runs. With their delays, one version fires what the other has gathered.
+async fn request_runs<S: Transactions + Pending>(inbox: &Inbox<S>, name: &str) -> Vec<String> {
+    let mut ids = Vec::new();
+    let mut tx = inbox.store().begin().await.unwrap();
+    for seconds in 0..6 {
+        let job = Timer::new(format!("job-{name}-{seconds}"), "")
+            .unwrap()
+            .subject("remind");
+        let request = TimerChange::request(inbox.group(), job.after(Duration::from_secs(seconds))).unwrap();
+        let row = request.replacement();
+        inbox.store().replace(&mut tx, &request.slot, row).await.unwrap();
+        let Content::Timer { message, .. } = Slot::read(row.unwrap().0).unwrap().content else {
+            panic!("a request is stored as a timer");
+        };
+        ids.push(message.message.original_id);
+    }
+    inbox.store().commit(tx).await.unwrap();
+    ids
 }
 
 async fn finish<S: Pending + Upkeep>(inbox: &Inbox<S>, name: &str) {

@@ -42,19 +42,30 @@ pub(crate) enum Effect {
         time: Time,
     },
     Call(String),
-    Request(String),
-    /// A requested run, and what it has seen at its start.
+    Request(Request),
+    /// A requested run, and how many runs of its name had committed at its start.
     Served {
-        name: String,
-        seen: Progress,
+        start: Trace,
+        earlier_runs: usize,
     },
 }
 
-/// How many requests and how many runs of a job have committed.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Progress {
-    pub(crate) requests: usize,
-    pub(crate) runs: usize,
+#[derive(Debug, Clone)]
+pub(crate) struct Request {
+    pub(crate) name: &'static str,
+    pub(crate) subject: &'static str,
+    pub(crate) at: Option<Time>,
+}
+
+/// Something that accounts for earlier requests of its name and subject, such as the start of a run.
+#[derive(Debug, Clone)]
+pub(crate) struct Trace {
+    pub(crate) name: String,
+    pub(crate) subject: String,
+    /// How many effects had committed.
+    pub(crate) effects: usize,
+    /// It does not account for a request for a later time.
+    pub(crate) time: Time,
 }
 
 pub(crate) fn millis(most: u64) -> Duration {

@@ -51,7 +51,12 @@ fn no_history_breaks_a_law_of_time() {
 
 #[test]
 fn no_history_breaks_a_law_of_requests() {
-    search(|seed| run(seed, requests::run), &["one run at a time"]);
+    let demands = [
+        "one run at a time",
+        "a run after the last request",
+        "a trace of each request",
+    ];
+    search(|seed| run(seed, requests::run), &demands);
 }
 
 #[test]
