@@ -229,6 +229,7 @@ impl<P> Builder<P> {
                 records_size: TableSize::default(),
                 pending_size: TableSize::default(),
                 places: Places::default(),
+                could_read_checkpoints: false.into(),
                 forecast: self.is_optimistic.then(Default::default),
                 row_security_warning: Once::new(),
                 has_seen_connection_limits: false.into(),

@@ -1,5 +1,6 @@
 //! Keeps checkpoints in a table beside the records.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::store::internal::Consequence;
@@ -9,9 +10,10 @@ use inbox_core::{
 };
 
 use crate::access::ROW_SECURITY_REMEDY;
-use crate::connection::one;
-use crate::driver::Pool;
+use crate::connection::{first_and_rest, one};
+use crate::driver::{Pool, Row};
 use crate::pending::row::{ticks, time};
+use crate::script::End;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
@@ -23,6 +25,25 @@ struct State {
     may_change: bool,
     now: Duration,
     timeline: String,
+}
+
+impl State {
+    fn read(mut row: Row) -> Result<Self> {
+        let obstacles = [
+            (Obstacle::Standby, row.take(0)?),
+            (Obstacle::NoTable, !row.take::<bool>(1)?),
+            (Obstacle::NoPrivilege, !row.take::<bool>(2)?),
+            (Obstacle::RowSecurity, row.take(4)?),
+        ];
+        Ok(Self {
+            no_reads: obstacles
+                .into_iter()
+                .find_map(|(obstacle, applies)| applies.then_some(obstacle)),
+            may_change: row.take(3)?,
+            now: Duration::from_micros(row.take::<i64>(5)?.unsigned_abs()),
+            timeline: row.take(6)?,
+        })
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,19 +89,17 @@ impl Obstacle {
 #[async_trait]
 impl<P: Pool> Checkpoints for PostgresInbox<P> {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
-        let mut tx = self.begin_read_committed().await?;
-        // Before the rows, so that no swap succeeds if a dump is restored in between.
-        let state = self.checkpoints_state(&mut tx).await?;
+        let (state, rows) = match self.read_in_script(group, prefix).await? {
+            Some(read) => read,
+            None => self.read_unless_refused(group, prefix).await?,
+        };
+        self.shared
+            .could_read_checkpoints
+            .store(state.no_reads.is_none(), Ordering::Relaxed);
         if let Some(obstacle) = state.no_reads {
-            // Otherwise the connection is closed, so that the next one can reach the primary.
-            if obstacle != Obstacle::Standby {
-                self.rollback(tx).await?;
-            }
             let (problem, remedy) = obstacle.problem_and_remedy(&self.sql.names.checkpoints);
             return Err(Error::new(obstacle.kind(), format!("{problem}; {remedy}")));
         }
-        let rows = self.checkpoint_rows(&mut tx, group.as_str(), prefix).await?;
-        self.rollback(tx).await?;
         Ok(CheckpointRows::new(rows, UNIX_EPOCH + state.now, state.timeline))
     }
 
@@ -125,6 +144,46 @@ impl<P: Pool> Checkpoints for PostgresInbox<P> {
 }
 
 impl<P: Pool> PostgresInbox<P> {
+    /// Reads the state before the rows, so that no swap succeeds if a dump is restored in between.
+    async fn read_unless_refused(&self, group: &ConsumerGroup, prefix: &str) -> Result<(State, NamesAndValues)> {
+        let mut tx = self.begin_read_committed().await?;
+        let state = self.checkpoints_state(&mut tx).await?;
+        let rows = match state.no_reads {
+            None => self.checkpoint_rows(&mut tx, group.as_str(), prefix).await?,
+            Some(_) => Vec::new(),
+        };
+        // Otherwise the connection is closed, so that the next one can reach the primary.
+        if state.no_reads != Some(Obstacle::Standby) {
+            self.rollback(tx).await?;
+        }
+        Ok((state, rows))
+    }
+
+    /// The same in one request, if that is unlikely to fail. The rows only count if the state has no obstacle.
+    async fn read_in_script(&self, group: &ConsumerGroup, prefix: &str) -> Result<Option<(State, NamesAndValues)>> {
+        if !self.shared.could_read_checkpoints.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let sql = &self.sql.checkpoints;
+        let queries = [
+            self.query(&sql.state),
+            self.query(&sql.read).bind(group.as_str()).bind(prefix),
+        ];
+        let script = self.try_script_and_hold(&self.shared.read_committed, &queries, End::Rollback);
+        let (rows, mut conn) = match script.await {
+            Ok(Some(answer)) => answer,
+            Err(error) if error.is_retryable() => return Err(error),
+            // The state alone names the obstacle.
+            Ok(None) | Err(_) => return Ok(None),
+        };
+        let (state, rows) = first_and_rest(rows)?;
+        let state = State::read(state)?;
+        if state.no_reads != Some(Obstacle::Standby) {
+            conn.give_back();
+        }
+        Ok(Some((state, names_and_values(rows)?)))
+    }
+
     /// Creates the table if the server lets this role do so. The store works without it.
     pub(crate) async fn set_up_checkpoints(&self) -> Result<()> {
         match self.complete(&self.sql.schema.create_checkpoints, &|_| {}).await {
@@ -166,34 +225,21 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     async fn checkpoints_state(&self, tx: &mut PostgresTx<P>) -> Result<State> {
-        let mut row = one(tx.rows(self.query(&self.sql.checkpoints.state)).await?)?;
-        let obstacles = [
-            (Obstacle::Standby, row.take(0)?),
-            (Obstacle::NoTable, !row.take::<bool>(1)?),
-            (Obstacle::NoPrivilege, !row.take::<bool>(2)?),
-            (Obstacle::RowSecurity, row.take(4)?),
-        ];
-        Ok(State {
-            no_reads: obstacles
-                .into_iter()
-                .find_map(|(obstacle, applies)| applies.then_some(obstacle)),
-            may_change: row.take(3)?,
-            now: Duration::from_micros(row.take::<i64>(5)?.unsigned_abs()),
-            timeline: row.take(6)?,
-        })
+        State::read(one(tx.rows(self.query(&self.sql.checkpoints.state)).await?)?)
     }
 
-    async fn checkpoint_rows(
-        &self,
-        tx: &mut PostgresTx<P>,
-        group: &str,
-        prefix: &str,
-    ) -> Result<Vec<(String, String)>> {
+    async fn checkpoint_rows(&self, tx: &mut PostgresTx<P>, group: &str, prefix: &str) -> Result<NamesAndValues> {
         let rows = tx
             .rows(self.query(&self.sql.checkpoints.read).bind(group).bind(prefix))
             .await?;
-        rows.into_iter()
-            .map(|mut row| Ok((row.take(0)?, row.take(1)?)))
-            .collect()
+        names_and_values(rows)
     }
+}
+
+type NamesAndValues = Vec<(String, String)>;
+
+fn names_and_values(rows: Vec<Row>) -> Result<NamesAndValues> {
+    rows.into_iter()
+        .map(|mut row| Ok((row.take(0)?, row.take(1)?)))
+        .collect()
 }

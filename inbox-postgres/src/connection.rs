@@ -16,6 +16,12 @@ pub(crate) fn one(rows: Vec<Row>) -> Result<Row> {
     row.ok_or_else(|| Error::new(ErrorKind::Store, "the database returned no row"))
 }
 
+/// Separates the row of such a query from those of the next one.
+pub(crate) fn first_and_rest(mut rows: Vec<Row>) -> Result<(Row, Vec<Row>)> {
+    let rest = rows.split_off(rows.len().min(1));
+    Ok((one(rows)?, rest))
+}
+
 /// A connection from the pool that may be in a transaction. Dropping it closes the connection.
 pub(crate) struct Borrowed<P: Pool>(Option<P::Connection>);
 

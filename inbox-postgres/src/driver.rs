@@ -71,6 +71,10 @@ pub trait Pool: Clone + Send + Sync + 'static {
     /// [Strict transactions](crate::Builder::strict_transactions) need that.
     const ALWAYS_CLOSES: bool = true;
 
+    /// Whether the driver implements `run_script`.
+    #[doc(hidden)]
+    const RUNS_SCRIPTS: bool = false;
+
     /// Waits for a free connection.
     fn acquire(&self) -> impl Future<Output = Result<Self::Connection, BoxError>> + Send;
 
@@ -132,6 +136,15 @@ pub trait Pool: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Option<Row>, BoxError>> + Send {
         let _ = query;
         async move { Self::begin(conn, setup).await.map(|()| None) }
+    }
+
+    /// Sends the statements of a whole transaction as one simple query. Returns the rows of each, if all have succeeded.
+    #[doc(hidden)]
+    fn run_script(
+        _conn: &mut Self::Connection,
+        _script: &str,
+    ) -> impl Future<Output = Result<Vec<Vec<TextRow>>, BoxError>> + Send {
+        async { Err(Error::new(ErrorKind::Unsupported, "this driver returns no rows of a simple query").into()) }
     }
 
     /// Opens a connection with the pool's options that does not count towards the pool's limit. The store uses it to
@@ -332,20 +345,37 @@ impl Value<'_> {
 
 /// A row of a result. To create it, collect the values of its columns.
 #[derive(Debug, Clone)]
-pub struct Row(Vec<Value<'static>>);
+pub struct Row(Columns);
+
+#[derive(Debug, Clone)]
+enum Columns {
+    Typed(Vec<Value<'static>>),
+    Texts(TextRow),
+}
+
+/// The columns of a row in PostgreSQL's text format. Not every driver tells their types.
+pub(crate) type TextRow = Vec<Option<String>>;
 
 impl FromIterator<Value<'static>> for Row {
     fn from_iter<I: IntoIterator<Item = Value<'static>>>(columns: I) -> Self {
-        Self(columns.into_iter().collect())
+        Self(Columns::Typed(columns.into_iter().collect()))
     }
 }
 
 impl Row {
+    pub(crate) const fn from_texts(texts: TextRow) -> Self {
+        Self(Columns::Texts(texts))
+    }
+
     /// Moves the value of a column out of the row.
     pub(crate) fn take<T: Column>(&mut self, column: usize) -> Result<T> {
-        let value = self.0.get_mut(column);
-        let value = value.map(|value| std::mem::replace(value, Value::BigInt(None)));
-        value.and_then(T::read).ok_or_else(|| {
+        let value = match &mut self.0 {
+            Columns::Typed(values) => values
+                .get_mut(column)
+                .and_then(|value| T::read(std::mem::replace(value, Value::BigInt(None)))),
+            Columns::Texts(texts) => texts.get_mut(column).and_then(|text| T::parse(text.take())),
+        };
+        value.ok_or_else(|| {
             let message = "a column of the inbox's tables has the wrong type; compare them with `setup_sql`";
             Error::new(ErrorKind::Schema, message)
         })
@@ -355,6 +385,9 @@ impl Row {
 /// A Rust type for the values of a column.
 pub(crate) trait Column: Sized {
     fn read(value: Value<'static>) -> Option<Self>;
+
+    /// Reads a column of a [`TextRow`].
+    fn parse(text: Option<String>) -> Option<Self>;
 }
 
 impl<T: Column> Column for Option<T> {
@@ -364,12 +397,23 @@ impl<T: Column> Column for Option<T> {
         }
         T::read(value).map(Some)
     }
+
+    fn parse(text: Option<String>) -> Option<Self> {
+        if text.is_none() {
+            return Some(None);
+        }
+        T::parse(text).map(Some)
+    }
 }
 
 /// A `boolean` that was cast to `text`.
 impl Column for bool {
     fn read(value: Value<'static>) -> Option<Self> {
         String::read(value)?.parse().ok()
+    }
+
+    fn parse(text: Option<String>) -> Option<Self> {
+        text?.parse().ok()
     }
 }
 
@@ -379,10 +423,20 @@ impl Column for Vec<Uuid> {
         let bytes = Option::<Vec<u8>>::read(value)?.unwrap_or_default();
         bytes.chunks(16).map(|id| Uuid::from_slice(id).ok()).collect()
     }
+
+    fn parse(text: Option<String>) -> Option<Self> {
+        Self::read(Option::<Vec<u8>>::parse(text)?.into())
+    }
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digits = text.strip_prefix(r"\x")?;
+    let byte = |start: usize| u8::from_str_radix(digits.get(start..start + 2)?, 16).ok();
+    (0..digits.len()).step_by(2).map(byte).collect()
 }
 
 macro_rules! convert {
-    ($($variant:ident: $type:ty,)*) => {$(
+    ($($variant:ident: $type:ty = |$text:ident| $parse:expr,)*) => {$(
         impl From<$type> for Value<'_> {
             fn from(value: $type) -> Self {
                 Some(value).into()
@@ -402,15 +456,20 @@ macro_rules! convert {
                     _ => None,
                 }
             }
+
+            fn parse(text: Option<String>) -> Option<Self> {
+                let $text = text?;
+                $parse
+            }
         }
     )*};
 }
 
 convert! {
-    Uuid: Uuid,
-    BigInt: i64,
-    Text: String,
-    Bytes: Vec<u8>,
+    Uuid: Uuid = |text| text.parse().ok(),
+    BigInt: i64 = |text| text.parse().ok(),
+    Text: String = |text| Some(text),
+    Bytes: Vec<u8> = |text| from_hex(&text),
 }
 
 impl<'a> From<&'a str> for Value<'a> {

@@ -163,6 +163,7 @@ mod pending;
 mod positions;
 mod purge;
 mod record;
+mod script;
 mod setup;
 mod spare;
 mod spares;

@@ -109,6 +109,8 @@ pub(crate) struct Shared {
     pub(crate) records_size: TableSize,
     pub(crate) pending_size: TableSize,
     pub(crate) places: Places,
+    /// Whether the last look at the table of checkpoints has found no obstacle.
+    pub(crate) could_read_checkpoints: AtomicBool,
     /// `None` without optimistic batches.
     pub(crate) forecast: Option<Mutex<Forecast>>,
     pub(crate) row_security_warning: Once,
@@ -148,8 +150,12 @@ impl<P: Pool> PostgresInbox<P> {
 
     /// Opens a transaction whose statements read indexes in their order, whatever the statistics say.
     pub(crate) async fn begin_in_index_order(&self) -> Result<PostgresTx<P>> {
-        let setup = format!("{}; SET LOCAL enable_sort = off", self.shared.with_indexes);
-        self.begin_with(&setup).await
+        self.begin_with(&self.in_index_order()).await
+    }
+
+    /// Returns the setup of such a transaction.
+    pub(crate) fn in_index_order(&self) -> String {
+        format!("{}; SET LOCAL enable_sort = off", self.shared.with_indexes)
     }
 
     pub(crate) async fn begin_with(&self, setup: &str) -> Result<PostgresTx<P>> {

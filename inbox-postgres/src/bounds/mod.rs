@@ -32,10 +32,13 @@ use self::survey::Survey;
 use crate::driver::{Pool, Query};
 use crate::store::PostgresInbox;
 
-/// Without bounds, a survey is due once searches have taken this long. So an idle consumer hardly pays for surveys.
+/// Without bounds, a survey is due once searches have taken this long.
 const WORTH_A_SURVEY: Duration = Duration::from_millis(20);
 
-/// With bounds, it is due once they have taken this many times as long as the last survey, or else after [`SLOW`].
+/// Idle polls may take this many times as long. Most of their time is the way to the server, and no message waits for them.
+const IDLE_DISCOUNT: u32 = 10;
+
+/// With bounds, a survey is due once they have taken this many times as long as the last survey, or else after [`SLOW`].
 const SEARCHES_PER_SURVEY: u32 = 4;
 
 /// The shortest time between two surveys, without and with bounds.
@@ -171,6 +174,10 @@ impl Surveyor {
         Ok(self.state.lock().bounds.clone())
     }
 
+    pub(crate) fn has_bounds(&self) -> bool {
+        self.state.lock().bounds.is_some()
+    }
+
     fn is_survey_due(&self) -> bool {
         let (state, now) = (self.state.lock(), Instant::now());
         let is_outdated = state.bounds.is_some() && state.next_survey + SLOW <= now;
@@ -182,6 +189,11 @@ impl Surveyor {
         let mut state = self.state.lock();
         state.budget = state.budget.saturating_sub(time);
         state.searched += time;
+    }
+
+    /// The same for the poll of an idle consumer.
+    pub(crate) fn spent_idly(&self, time: Duration) {
+        self.spent(if self.has_bounds() { time } else { time / IDLE_DISCOUNT });
     }
 
     /// Notes the keys and positions of the messages that a take with `bounds` has got.

@@ -12,6 +12,7 @@ use super::writers::{Searches, Writers};
 use super::{Bounds, State};
 use crate::connection::one;
 use crate::driver::{Pool, Row};
+use crate::script::End;
 use crate::sql::server_row;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
@@ -40,6 +41,9 @@ impl Survey {
         group: &ConsumerGroup,
         state: &Mutex<State>,
     ) -> Result<Option<(Bounds, Duration)>> {
+        if self.still_has_no_need(store, state).await? {
+            return Ok(None);
+        }
         let (mut tx, began) = (store.begin_in_index_order().await?, Instant::now());
         let found = self.move_on(store, &mut tx, group, state).await?;
         let took = began.elapsed();
@@ -62,6 +66,22 @@ impl Survey {
             self.rest = Rest::after(began.elapsed(), SHORTEST_REST);
         }
         Ok(Some((bounds, took)))
+    }
+
+    /// Most surveys end here, after one request.
+    async fn still_has_no_need<P: Pool>(&mut self, store: &PostgresInbox<P>, state: &Mutex<State>) -> Result<bool> {
+        if self.need.exists() {
+            return Ok(false);
+        }
+        let server = [store.query(&store.sql.bounds.server)];
+        let Some(rows) = store
+            .try_script(&store.in_index_order(), &server, End::Rollback)
+            .await?
+        else {
+            return Ok(false);
+        };
+        self.note_server(&mut one(rows)?, state)?;
+        Ok(!self.need.exists())
     }
 
     /// Notes a [`server_row`], and forgets the bounds if they no longer hold or are no longer needed.

@@ -15,12 +15,47 @@ pub(crate) struct Glance {
     pub(crate) has_keys: bool,
 }
 
+/// What a take will probably find.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Prospect {
+    Nothing,
+    /// The group was idle, and the server has just told of a new message. The last ones had no ordering key.
+    NewMessage,
+    /// Any messages.
+    Work,
+}
+
+/// An older wake-up does not show that the server still answers.
+const FRESH: Duration = Duration::from_millis(100);
+
 #[derive(Default)]
 pub(crate) struct Backlog {
     groups: Mutex<HashMap<ConsumerGroup, Group>>,
 }
 
 impl Backlog {
+    /// Returns the prospect of a take that begins now. A wake-up counts only for one.
+    pub(crate) fn start_take(&self, group: &ConsumerGroup) -> Prospect {
+        self.with(group, |group| {
+            let is_idle = group.busy_since.is_none() && !group.was_due;
+            let Some(woken_at) = group.woken_at.take() else {
+                return if is_idle { Prospect::Nothing } else { Prospect::Work };
+            };
+            if is_idle && !group.uses_keys && woken_at.elapsed() < FRESH {
+                return Prospect::NewMessage;
+            }
+            group.busy_since.get_or_insert(woken_at);
+            Prospect::Work
+        })
+    }
+
+    /// Ignores a group from which this store has never taken.
+    pub(crate) fn note_wakeup(&self, group: &ConsumerGroup) {
+        if let Some(group) = self.groups.lock().get_mut(group) {
+            group.woken_at = Some(Instant::now());
+        }
+    }
+
     /// Returns what the next take can assume, or `None` if it should begin with a glance.
     pub(crate) fn guess(&self, group: &ConsumerGroup) -> Option<Glance> {
         self.with(group, |group| {
@@ -35,6 +70,10 @@ impl Backlog {
     pub(crate) fn note_glance(&self, group: &ConsumerGroup, glance: Glance) {
         self.with(group, |group| {
             (group.busy_since, group.has_keys) = (glance.due.map(|_| Instant::now()), glance.has_keys);
+            group.was_due = glance.due.is_some();
+            if group.was_due || group.has_keys {
+                group.uses_keys = group.has_keys;
+            }
         });
     }
 
@@ -74,6 +113,10 @@ struct Group {
     busy_since: Option<Instant>,
     /// As of the last glance.
     has_keys: bool,
+    was_due: bool,
+    /// As of the last glance that has seen a message.
+    uses_keys: bool,
+    woken_at: Option<Instant>,
     sweep: Sweep,
 }
 

@@ -12,7 +12,7 @@ use deadpool_postgres::tokio_postgres::{self, Client, Error, SimpleQueryMessage,
 use deadpool_postgres::{ClientWrapper, Object, PoolError, StatementCache};
 use inbox_core::{BoxError, ErrorKind};
 
-use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value};
+use super::{Cause, Connection, Pool, Query, Row, SpareConnection, TextRow, Transaction, Value};
 
 /// A client with an open transaction.
 ///
@@ -31,6 +31,8 @@ impl Deref for PoolClient {
 
 impl Pool for deadpool_postgres::Pool {
     type Connection = PoolClient;
+
+    const RUNS_SCRIPTS: bool = true;
 
     async fn acquire(&self) -> Result<PoolClient, BoxError> {
         Ok(PoolClient(self.get().await?))
@@ -71,6 +73,19 @@ impl Pool for deadpool_postgres::Pool {
         };
         let number = |column| row.get(column).map(str::parse).transpose().map(Value::BigInt);
         Ok(Some((0..row.len()).map(number).collect::<Result<_, _>>()?))
+    }
+
+    async fn run_script(conn: &mut PoolClient, script: &str) -> Result<Vec<Vec<TextRow>>, BoxError> {
+        let mut results = Vec::new();
+        let mut rows = Vec::new();
+        for message in conn.simple_query(script).await? {
+            match message {
+                SimpleQueryMessage::Row(row) => rows.push(texts(&row)?),
+                SimpleQueryMessage::CommandComplete(_) => results.push(std::mem::take(&mut rows)),
+                _ => {}
+            }
+        }
+        Ok(results)
     }
 
     fn close(conn: PoolClient) {
@@ -164,6 +179,12 @@ fn argument<'a>(value: &'a Value<'_>) -> (&'a (dyn ToSql + Sync), Type) {
         Value::Uuids(uuids) => (uuids, Type::UUID_ARRAY),
         Value::Texts(texts) => (texts, Type::TEXT_ARRAY),
     }
+}
+
+fn texts(row: &tokio_postgres::SimpleQueryRow) -> Result<TextRow, Error> {
+    (0..row.len())
+        .map(|column| Ok(row.try_get(column)?.map(str::to_owned)))
+        .collect()
 }
 
 fn read(row: &tokio_postgres::Row) -> Result<Row, Error> {

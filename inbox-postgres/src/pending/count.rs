@@ -35,9 +35,11 @@ impl<P: Pool> PostgresInbox<P> {
     pub(super) async fn count_all(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
         let surveyor = self.shared.surveyors.of(group);
         let (bounds, began) = (surveyor.bounds(self, group).await?, Instant::now());
-        let rows = match bounds {
-            Some(bounds) => self.count_within(group, &bounds).await?,
-            None => self.inspect(self.on_pending(&self.sql.pending.count, group)).await?,
+        let rows = if let Some(bounds) = bounds {
+            self.count_within(group, &bounds).await?
+        } else {
+            let count = self.on_pending(&self.sql.pending.count, group);
+            self.inspect_often(&self.shared.read_committed, count).await?
         };
         surveyor.spent(began.elapsed());
         let mut counts = PendingCounts::default();

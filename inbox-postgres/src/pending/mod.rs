@@ -26,7 +26,9 @@ pub(crate) use self::count::CountStarts;
 pub(crate) use self::park::MAX_PAYLOAD_BYTES;
 pub(crate) use self::renew::COPY_SESSION;
 use self::row::{attempt, read, stored_key, text, ticks};
+use crate::connection::first_and_rest;
 use crate::driver::{Pool, Query, Row};
+use crate::script::End;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
@@ -177,7 +179,8 @@ with_single_forms!(
                 .bind(states)
                 .bind(time)
                 .bind(id);
-            let rows = self.inspect_page(list.bind(i64::from(limit))).await?;
+            let list = list.bind(i64::from(limit));
+            let rows = self.inspect_often(&self.in_index_order(), list).await?;
             rows.into_iter().map(|row| read(row, group)).collect()
         }
 
@@ -258,6 +261,21 @@ impl<P: Pool> PostgresInbox<P> {
     /// sort the whole group for each page.
     async fn inspect_page(&self, query: Query<'_>) -> Result<Vec<Row>> {
         self.inspect_in(self.begin_in_index_order().await?, query).await
+    }
+
+    /// Like [`inspect`](Self::inspect), for a query without payloads that idle consumers repeat.
+    async fn inspect_often(&self, setup: &str, query: Query<'_>) -> Result<Vec<Row>> {
+        let queries = [self.query(&self.sql.schema.version), query.clone()];
+        if let Some(rows) = self.try_script(setup, &queries, End::Rollback).await? {
+            let (mut version, rows) = first_and_rest(rows)?;
+            let number = version
+                .take::<Option<i64>>(0)?
+                .and_then(|number| number.try_into().ok());
+            if number.map(SchemaVersion::new) == Some(SchemaVersion::CURRENT) {
+                return Ok(rows);
+            }
+        }
+        self.inspect_in(self.begin_with(setup).await?, query).await
     }
 
     async fn inspect_in(&self, mut tx: PostgresTx<P>, query: Query<'_>) -> Result<Vec<Row>> {

@@ -8,6 +8,7 @@ mod claim;
 mod enqueue;
 mod fragments;
 mod functions;
+mod inline;
 mod named;
 mod names;
 mod operators;
@@ -25,6 +26,7 @@ pub(crate) use bounds::{MOST_STRAGGLERS, PREPARED, RECENT_TRANSACTIONS, server_r
 pub(crate) use claim::{Inserts, fingerprint};
 pub(crate) use enqueue::{Enqueues, REFUSAL_CODE};
 pub(crate) use functions::install_functions;
+pub(crate) use inline::with_arguments;
 pub(crate) use names::Names;
 pub(crate) use pending::PARKED_TEXTS;
 pub(crate) use schema::{SETUP_LOCK, Step};

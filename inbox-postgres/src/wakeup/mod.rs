@@ -26,6 +26,8 @@ impl<P: Pool> PostgresInbox<P> {
     /// Wakes the group's consumers when the transaction has ended. It must have evaluated [`HOLD_LOCK`], and the store's
     /// statements must be the qualified ones.
     pub(crate) fn announce(&self, identity: Option<Identity>, group: &ConsumerGroup) {
+        // The consumers of this process do not wait for the notification.
+        self.shared.backlog.note_wakeup(group);
         if let Some(identity) = identity.filter(|_| self.shared.has_wakeups) {
             let topic = Topic::of(&self.sql.names, group);
             Announcer::watch(&self.shared.spares, identity.transaction, topic);
@@ -38,7 +40,7 @@ impl<P: Pool> PostgresInbox<P> {
         }
         let topic = Topic::of(&self.statements_of_pool().await?.names, group);
         let wake = || {
-            self.shared.backlog.set_busy(group, true);
+            self.shared.backlog.note_wakeup(group);
             wake();
         };
         let spares = &self.shared.spares;

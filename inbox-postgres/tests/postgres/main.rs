@@ -33,6 +33,7 @@ mod pooler;
 mod privileges;
 mod purge;
 mod released;
+mod requests;
 mod roles;
 mod settings;
 mod silence;

@@ -2,7 +2,7 @@
 
 use inbox_core::{BoxError, async_trait};
 use inbox_postgres::driver::Pool;
-use inbox_postgres::{PostgresTx, sqlx};
+use inbox_postgres::{Builder, PostgresTx, sqlx};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, PgPool, raw_sql};
 
@@ -24,6 +24,12 @@ pub(crate) trait Driver: Pool {
 
     /// Opens a pool. The options are server settings in the form `name=value`.
     async fn connect(url: &str, options: &[String], connections: u32) -> Result<Self, BoxError>;
+
+    /// Lets a store receive wake-ups.
+    #[allow(dead_code, reason = "not every test program needs it")]
+    fn listening(store: Builder<Self>, _url: &str) -> Builder<Self> {
+        store
+    }
 
     /// Runs a statement as a handler does.
     async fn run(tx: &mut PostgresTx<Self>, sql: &str) -> Result<(), BoxError>;
@@ -79,6 +85,10 @@ mod with_tokio_postgres {
     #[async_trait]
     impl Driver for TokioPostgres {
         const CAN_LISTEN: bool = false;
+
+        fn listening(store: Builder<Self>, url: &str) -> Builder<Self> {
+            store.listen_with(url.parse().unwrap(), NoTls)
+        }
 
         async fn connect(url: &str, options: &[String], connections: u32) -> Result<Self, BoxError> {
             let mut config: Config = url.parse()?;

@@ -52,6 +52,8 @@ struct Faults {
     to_swallow: Vec<&'static [u8]>,
     replacements: Vec<(Vec<u8>, Vec<u8>)>,
     rewritten_statements: Vec<(String, String)>,
+    /// `None` until somebody asks for them.
+    requests: Option<Vec<Vec<u8>>>,
 }
 
 impl Faults {
@@ -129,6 +131,9 @@ impl Proxy {
                 None => {}
             }
             asked.store(true, Ordering::SeqCst);
+            if let Some(requests) = &mut proxy.faults().requests {
+                requests.push(request.to_vec());
+            }
             proxy.wait_while_silent();
             for (from, to) in &proxy.faults().rewritten_statements {
                 replace(request, from.as_bytes(), to.as_bytes());
@@ -268,6 +273,11 @@ impl Proxy {
     /// Sets whether to cut a connection when the server answers the commit of a store's transaction.
     pub fn cut_at_commit(&self, cut: bool) {
         self.cut_at_commit.store(cut, Ordering::SeqCst);
+    }
+
+    /// Returns what clients have sent since the last call. The first call begins the recording. A long request can have several parts.
+    pub fn requests(&self) -> Vec<Vec<u8>> {
+        self.faults().requests.replace(Vec::new()).unwrap_or_default()
     }
 
     /// Returns the number of round trips since the last call.

@@ -1,5 +1,7 @@
 //! Leases due messages. The module `sql::take` explains how they are found.
 
+mod idle;
+
 use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
@@ -12,9 +14,9 @@ use inbox_core::{
 
 use super::row::read;
 use crate::bounds::Bounds;
-use crate::caches::backlog::Glance;
+use crate::caches::backlog::{Glance, Prospect};
 use crate::connection::one;
-use crate::driver::{Pool, Row};
+use crate::driver::{Pool, Query, Row};
 use crate::sql::signatures::{
     GiveWayArguments, HintsArguments, TakeArguments, WithoutKeysArguments, glance_row, leased_row, sweep_row, take_row,
     without_keys_row,
@@ -71,12 +73,27 @@ impl Round {
 impl<P: Pool> PostgresInbox<P> {
     pub(super) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
         let surveyor = self.shared.surveyors.of(group);
+        let prospect = self.shared.backlog.start_take(group);
+        if prospect == Prospect::NewMessage {
+            let taken = self.take_new(group, take, &surveyor).await?;
+            if !taken.is_empty() {
+                return Ok(taken);
+            }
+        }
         let mut search = Search {
             bounds: surveyor.bounds(self, group).await?,
             take,
             busy: Vec::new(),
             reach: i64::from(take.limit) + LOOKAHEAD,
         };
+        if prospect != Prospect::Work {
+            let began = Instant::now();
+            let is_idle = self.is_still_idle(group, search.bounds.as_deref()).await?;
+            surveyor.spent_idly(began.elapsed());
+            if is_idle {
+                return Ok(Vec::new());
+            }
+        }
         loop {
             let began = Instant::now();
             let mut round = self.commit_leases(group, &mut search).await?;
@@ -184,9 +201,16 @@ impl<P: Pool> PostgresInbox<P> {
 
     async fn glance(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, search: &Search) -> Result<Glance> {
         let bounds = search.bounds.as_deref();
-        let mut row = one(tx
-            .rows(self.on_pending(&self.sql.take.glance, group).bind_times(bounds))
-            .await?)?;
+        let rows = tx.rows(self.glance_query(group, bounds)).await?;
+        self.read_glance(rows, group, bounds)
+    }
+
+    fn glance_query<'a>(&self, group: &'a ConsumerGroup, bounds: Option<&Bounds>) -> Query<'a> {
+        self.on_pending(&self.sql.take.glance, group).bind_times(bounds)
+    }
+
+    fn read_glance(&self, rows: Vec<Row>, group: &ConsumerGroup, bounds: Option<&Bounds>) -> Result<Glance> {
+        let mut row = one(rows)?;
         let glance = Glance {
             due: optional_state(&mut row, glance_row::DUE_STATE)?,
             has_keys: row.take(glance_row::HAS_KEYS)? || bounds.is_some_and(|bounds| bounds.has_keys),
@@ -210,15 +234,27 @@ impl<P: Pool> PostgresInbox<P> {
             }
             _ => return Ok(Round::default()),
         };
+        let query = self.without_keys_query(sql, group, *take, bounds.as_deref());
+        self.read_without_keys(tx.rows(query).await?, group, state)
+    }
+
+    fn without_keys_query<'a>(
+        &self,
+        sql: &str,
+        group: &'a ConsumerGroup,
+        take: Take,
+        bounds: Option<&Bounds>,
+    ) -> Query<'a> {
         let arguments = WithoutKeysArguments {
             limit: i64::from(take.limit),
             lease_micros: duration_to_micros(take.lease),
             most_bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
         };
-        let query = arguments
-            .bind(self.on_pending(sql, group))
-            .bind_times(bounds.as_deref());
-        let (mut round, mut rows) = (Round::default(), tx.rows(query).await?);
+        arguments.bind(self.on_pending(sql, group)).bind_times(bounds)
+    }
+
+    fn read_without_keys(&self, mut rows: Vec<Row>, group: &ConsumerGroup, state: PendingState) -> Result<Round> {
+        let mut round = Round::default();
         if let Some(first) = rows.first_mut() {
             self.shared.pending_size.set(first.take(without_keys_row::TABLE_SIZE)?);
         }
@@ -271,11 +307,20 @@ impl<P: Pool> PostgresInbox<P> {
 
     /// Continues the sweep unless it rests. Returns whether a first message had the hint.
     pub(crate) async fn sweep(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<bool> {
-        let Some(first_key) = self.shared.backlog.start_sweep(group) else {
-            return Ok(false);
-        };
+        match self.start_sweep(group) {
+            Some(query) => self.end_sweep(tx.rows(query).await?, group),
+            None => Ok(false),
+        }
+    }
+
+    fn start_sweep<'a>(&self, group: &'a ConsumerGroup) -> Option<Query<'a>> {
+        let first_key = self.shared.backlog.start_sweep(group)?;
         let query = self.on_pending(&self.sql.take.sweep, group);
-        let mut row = one(tx.rows(query.bind(first_key).bind(KEYS_PER_SWEEP)).await?)?;
+        Some(query.bind(first_key).bind(KEYS_PER_SWEEP))
+    }
+
+    fn end_sweep(&self, rows: Vec<Row>, group: &ConsumerGroup) -> Result<bool> {
+        let mut row = one(rows)?;
         let next_key: Option<String> = row.take(sweep_row::NEXT_KEY)?;
         let has_repaired = row.take::<i64>(sweep_row::CLEARED_HINTS)? > 0;
         self.shared
