@@ -12,6 +12,7 @@
 
 mod by_hand;
 mod consumers;
+#[path = "../support/latency.rs"]
 mod latency;
 mod memory;
 mod overhead;
@@ -137,7 +138,8 @@ async fn main() {
     }
     if is_wanted("latency") {
         println!("with 1 ms of latency to the database\n");
-        let remote = Setup::connect(&nats.url(), &latency::url_of(&postgres)).await;
+        let proxy = ([127, 0, 0, 1], latency::before(postgres.port())).into();
+        let remote = Setup::connect(&nats.url(), &inbox_test_servers::with_address(&postgres.url(), proxy)).await;
         compare(&remote, ROUNDS, 60_000, &pipelines).await;
         // A consumer's start takes many round trips, so the short rounds show what that costs.
         for (batch, messages) in [(100, 5_000), (1, 1_000), (100, 500), (1, 100)] {

@@ -1,10 +1,7 @@
 //! The commands that run a consumer.
 
-use std::io::stdin;
 use std::time::Duration;
 
-use inbox::kafka::Kafka;
-use inbox::kafka::rdkafka::ClientConfig;
 use inbox::postgres::PostgresInbox;
 use inbox::{Broker, Consumer, Message};
 use tokio::sync::oneshot;
@@ -15,7 +12,6 @@ use crate::measure::{EFFECTS, commits, now, report};
 use crate::{Billing, Order, Result};
 
 pub(crate) const ONE: &str = "INSERT INTO effects (n) VALUES ($1)";
-const SLOW: &str = "INSERT INTO effects (n) SELECT $1 FROM pg_sleep(0.01)";
 
 pub(crate) async fn when_idle<P: Driver>(inbox: Billing<P>, total: u32) -> Result {
     let consumer = Consumer::from_store(inbox).concurrency(16);
@@ -50,42 +46,8 @@ pub(crate) async fn in_batches<P: Driver>(inbox: Billing<P>, total: u32, size: u
     report(EFFECTS, total, rate.await?).await
 }
 
-/// Reads the topic once for each Kafka group on the standard input.
-pub(crate) async fn for_each_group(address: &str, topic: &str, read: impl AsyncFn(Kafka) -> Result) -> Result {
-    println!("ready");
-    for group in stdin().lines() {
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", address).set("group.id", group?);
-        read(Kafka::new(&config, &[topic])?).await?;
-    }
-    Ok(())
-}
-
-pub(crate) async fn kafka_in_batches<P: Driver>(kafka: Kafka, inbox: Billing<P>, total: u32, size: usize) -> Result {
-    let consumer = Consumer::new(kafka, inbox)
-        .batch(size)
-        .concurrency(3)
-        .prefetch(4 * size);
-    let (consumer, rate) = timed(consumer, total);
-    let run = consumer.run_batches(async |tx, batch| P::many(tx, batch.iter().map(|m| from_digits(m)).collect()).await);
-    run.await?;
-    report(EFFECTS, total, rate.await?).await
-}
-
-pub(crate) async fn kafka_in_order<P: Driver>(kafka: Kafka, inbox: Billing<P>, total: u32) -> Result {
-    let consumer = Consumer::new(kafka, inbox)
-        .in_order_of_keys()
-        .concurrency(16)
-        .prefetch(200);
-    let (consumer, rate) = timed(consumer, total);
-    consumer
-        .run(async |tx, message| P::one(tx, SLOW, from_digits(message)).await)
-        .await?;
-    report(EFFECTS, total, rate.await?).await
-}
-
 /// Stops the consumer after `total` commits, and sends their rate.
-fn timed<B: Broker, P: Driver>(
+pub(crate) fn timed<B: Broker, P: Driver>(
     consumer: Consumer<B, PostgresInbox<P>>,
     total: u32,
 ) -> (Consumer<B, PostgresInbox<P>>, oneshot::Receiver<f64>) {
@@ -96,8 +58,4 @@ fn timed<B: Broker, P: Driver>(
 
 pub(crate) fn from_json(message: &Message) -> i64 {
     serde_json::from_slice::<Order>(&message.payload).unwrap().n.into()
-}
-
-fn from_digits(message: &Message) -> i64 {
-    std::str::from_utf8(&message.payload[..10]).unwrap().parse().unwrap()
 }

@@ -1,14 +1,18 @@
 //! Our side of the comparison with other libraries. `benches/peers/run` starts it, and describes its commands.
 //!
 //! The first argument is the driver: `sqlx` with the pool of `PostgresInbox::connect`, `sqlx-default` with sqlx's default
-//! pool, or `tokio-postgres`. The database is in `DATABASE_URL`.
+//! pool, or `tokio-postgres`. The database is in `DATABASE_URL`. With `proxy PORT`, it is the proxy for all contenders.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
 mod consume;
 mod driver;
 mod enqueue;
+#[cfg(feature = "kafka")]
+mod kafka;
 mod lasting;
+#[path = "../support/latency.rs"]
+mod latency;
 mod measure;
 #[path = "../support/producer.rs"]
 mod producer;
@@ -39,6 +43,10 @@ async fn main() -> Result {
         ["sqlx", command @ ..] if !is_cargo => run(PgPool::open, command).await,
         ["sqlx-default", command @ ..] if !is_cargo => run(async |url| Ok(PgPool::connect(url).await?), command).await,
         ["tokio-postgres", command @ ..] if !is_cargo => run(deadpool_postgres::Pool::open, command).await,
+        ["proxy", port] if !is_cargo => {
+            println!("port {}", latency::before(port.parse()?));
+            std::future::pending().await
+        }
         _ => {
             println!("To compare the library with its peers, use benches/peers/run.");
             Ok(())
@@ -67,15 +75,17 @@ async fn run<P: Driver>(open: impl AsyncFn(&str) -> Result<P>, command: &[&str])
         }
         ["relay", seconds, keys] => lasting::relay(inbox, Duration::from_secs(seconds.parse()?), keys.parse()?).await,
         ["batch", total, size] => consume::in_batches(inbox, total.parse()?, size.parse()?).await,
+        #[cfg(feature = "kafka")]
         ["kafka-batch", address, topic, total, size] => {
             let (total, size) = (total.parse()?, size.parse()?);
-            let read = async |kafka| consume::kafka_in_batches(kafka, inbox.clone(), total, size).await;
-            consume::for_each_group(address, topic, read).await
+            let read = async |kafka| kafka::in_batches(kafka, inbox.clone(), total, size).await;
+            kafka::for_each_group(address, topic, read).await
         }
+        #[cfg(feature = "kafka")]
         ["kafka-keys", address, topic, total, _] => {
             let total = total.parse()?;
-            let read = async |kafka| consume::kafka_in_order(kafka, inbox.clone(), total).await;
-            consume::for_each_group(address, topic, read).await
+            let read = async |kafka| kafka::in_order(kafka, inbox.clone(), total).await;
+            kafka::for_each_group(address, topic, read).await
         }
         _ => Err(format!("unknown command {command:?}; see benches/peers/run").into()),
     }

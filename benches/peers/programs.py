@@ -19,10 +19,11 @@ AWA = BUILD / "awa/target/release/peer"
 RIVER_RUST = BUILD / "river-rust/target/release/peer"
 
 
-def ours() -> str:
+def ours(*more_features: str) -> str:
     if path := os.environ.get("OURS"):
         return path
-    options = ["--no-run", "--message-format=json-render-diagnostics", "--features=kafka,postgres,tokio-postgres"]
+    features = ",".join(["postgres", "tokio-postgres", *more_features])
+    options = ["--no-run", "--message-format=json-render-diagnostics", f"--features={features}"]
     messages = map(json.loads, call("cargo", "bench", "--bench=peers", *options, cwd=ROOT).splitlines())
     return next(message["executable"] for message in messages if message.get("executable"))
 
@@ -48,9 +49,13 @@ def copy(name: str) -> Path:
 
 
 def build() -> None:
+    build_queues()
+    build_java(copy("java"))
+
+
+def build_queues() -> None:
     build_river(copy("river"))
     build_pg_boss(copy("pg-boss"))
-    build_java(copy("java"))
 
 
 def build_river(folder: Path) -> None:

@@ -27,7 +27,7 @@ def free_ports(count: int) -> list[int]:
 class Postgres:
     """Has the default settings, including fsync, except that it makes no checkpoint during a measurement."""
 
-    def __init__(self, stack: ExitStack) -> None:
+    def __init__(self, stack: ExitStack, more_settings: str = "") -> None:
         self.bin = Path(call("pg_config", "--bindir"))
         self.numbers = itertools.count()
         (self.port,) = free_ports(1)
@@ -38,13 +38,21 @@ class Postgres:
             shutil.chown(folder, "postgres")
             options["user"] = "postgres"
         call(self.bin / "initdb", "-D", "data", "-A", "trust", "-U", "postgres", "-E", "UTF8", "--no-sync", **options)
-        settings = f"-p {self.port} -k '' -c listen_addresses=127.0.0.1 -c max_wal_size=4GB"
+        settings = f"-p {self.port} -k '' -c listen_addresses=127.0.0.1 -c max_wal_size=4GB {more_settings}"
         call(self.bin / "pg_ctl", "-D", "data", "-o", settings, "-l", "log", "-w", "start", **options)
         stack.callback(call, self.bin / "pg_ctl", "-D", "data", "-m", "immediate", "stop", **options)
 
+    def move_away(self, stack: ExitStack, ours: str) -> None:
+        """From now on, clients connect through a proxy that holds each request back for 1 ms."""
+        proxy = start(stack, ours, "proxy", self.port, stdout=subprocess.PIPE)
+        self.port = int(wait_for(proxy, "port"))
+
     def sql(self, database: str, *statements: str) -> str:
+        return self.sql_in(self.env(database), *statements)
+
+    def sql_in(self, env: dict[str, str], *statements: str) -> str:
         commands = [f"--command={statement}" for statement in statements]
-        return call(self.bin / "psql", "-XAtq", "-v", "ON_ERROR_STOP=1", self.env(database)["DATABASE_URL"], *commands)
+        return call(self.bin / "psql", "-XAtq", "-v", "ON_ERROR_STOP=1", env["DATABASE_URL"], *commands)
 
     def create(self, template: str = EMPTY, effects: str = "n bigint") -> str:
         """Returns the name of a new database that has the table `effects`."""

@@ -1,20 +1,14 @@
-//! A proxy that adds a millisecond to each round trip.
+//! A proxy that adds a millisecond to each round trip, by holding back the requests.
 
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use inbox_test_servers::Postgres;
-
-/// Starts a proxy that runs until the process ends, and returns the URL of the database behind it.
-pub(crate) fn url_of(postgres: &Postgres) -> String {
+/// Starts a proxy for the server on a local port, and returns its own port. It runs until the process ends.
+pub(crate) fn before(port: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = postgres.port();
-    let url = postgres.url().replace(
-        &format!(":{port}"),
-        &format!(":{}", listener.local_addr().unwrap().port()),
-    );
+    let own_port = listener.local_addr().unwrap().port();
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let server = TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -24,7 +18,7 @@ pub(crate) fn url_of(postgres: &Postgres) -> String {
             }
         }
     });
-    url
+    own_port
 }
 
 fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
@@ -34,5 +28,5 @@ fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Resul
         thread::sleep(delay);
         to.write_all(&data[..read])?;
     }
-    Ok(())
+    to.shutdown(Shutdown::Both)
 }
