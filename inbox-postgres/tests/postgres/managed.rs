@@ -138,6 +138,8 @@ async fn sqlx_0_8_without_a_cache_leaks_only_prepared_statements() {
                 .take(inbox.group(), 1, std::time::Duration::from_secs(1))
                 .await
                 .unwrap();
+            // An empty take prepares nothing.
+            store.find_pending(&inbox.key(crate::database::id("a"))).await.unwrap();
         }
         let leaked = pool.fetch_all("SELECT name FROM pg_prepared_statements").await.unwrap();
         assert!(expected.contains(&leaked.len()), "{} statements", leaked.len());
