@@ -83,6 +83,15 @@ async fn expired_lease_on_a_locked_row_is_named_while_it_lasts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn locked_row_is_also_named_if_no_take_is_empty() {
+    let inbox = billing();
+    let _tx = lock(&inbox, 1).await;
+    enqueue(&inbox, (0..100).map(|number| message("backlog", &number.to_string()))).await;
+    start(consumer(&inbox), 5 * SECOND);
+    assert_eq!(warnings_within(4 * MINUTE).await.count("locked 0"), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn own_wait_for_a_lock_is_named_while_it_lasts() {
     for (wait, words) in [
         (WaitPolicy::Wait, "keeps conflicting"),

@@ -51,8 +51,8 @@ pub(crate) struct Shard {
     pub(crate) upkeep: Option<Inbox<AnyUpkeep>>,
     pub(crate) leases: Arc<Leases>,
     pub(crate) take_limit: TakeLimit,
-    /// Notified when a take has found nothing.
-    pub(crate) empty_takes: Notify,
+    /// Notified when a take has found no interrupted message that it could return.
+    pub(crate) no_expired_lease: Notify,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) throttle: Throttle,
@@ -128,7 +128,7 @@ impl Parts {
         let shard = |ShardStore { inbox, upkeep }| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             take_limit: TakeLimit::new(&options),
-            empty_takes: Notify::new(),
+            no_expired_lease: Notify::new(),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
             throttle: Throttle::new(&options),

@@ -2,7 +2,7 @@
 //!
 //! An expired lease alone means nothing. Nobody can renew it while a handler's transaction locks the row. And after a crash, the
 //! message can wait for a worker, for the end of a pause, or for an earlier one with its ordering key. So a message is only
-//! *stuck* if it is the first of its key, has not changed for longer than handlers may take, and a take has just found nothing.
+//! *stuck* if it is the first of its key, has not changed for longer than handlers may take, and a take has just skipped it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub(crate) async fn keep_watching(parts: Arc<Parts>, shard: usize) {
     let mut pause = INTERVAL;
     loop {
         sleep(pause).await;
-        while timeout(INTERVAL, shard.empty_takes.notified()).await.is_err() {
+        while timeout(INTERVAL, shard.no_expired_lease.notified()).await.is_err() {
             gauge = None;
         }
         let began = Instant::now();

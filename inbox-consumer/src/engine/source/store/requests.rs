@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{Lease, PendingMessage, Result, Take, Transactions, for_consumers};
+use inbox_core::{Lease, PendingMessage, PendingState, Result, Take, Transactions, for_consumers};
 use tokio::time::{Instant, sleep};
 
 use super::pages::Page;
@@ -28,7 +28,7 @@ pub(super) async fn take(parts: &Parts, shards: Vec<usize>, take: Take) -> Resul
     let mut taken = Taken::default();
     for shard in shards {
         match request(&parts.shards[shard], take).await {
-            Ok(messages) if messages.is_empty() => parts.shards[shard].empty_takes.notify_waiters(),
+            Ok(messages) if messages.is_empty() => {}
             Ok(messages) => {
                 (taken.shard, taken.messages) = (shard, hold(parts, shard, messages)?);
                 break;
@@ -74,7 +74,19 @@ async fn request(shard: &Shard, mut take: Take) -> Result<Vec<PendingMessage>> {
         Ok(messages) => shard.take_limit.answered(messages.len(), began.elapsed()),
         Err(_) => shard.take_limit.failed(take.limit, began.elapsed()),
     }
+    if answer
+        .as_ref()
+        .is_ok_and(|messages| finds_no_expired_lease(take, messages))
+    {
+        shard.no_expired_lease.notify_waiters();
+    }
     answer
+}
+
+/// Interrupted messages only come first if the take isolates them.
+fn finds_no_expired_lease(take: Take, messages: &[PendingMessage]) -> bool {
+    let first = messages.first();
+    first.is_none_or(|first| take.isolates_interrupted && first.state == PendingState::Waiting)
 }
 
 /// Keeps the leases of taken messages. If they belong to a relay, the error stops the consumer, which releases them.
