@@ -20,7 +20,7 @@ pub(crate) const WAITS: &str = "it waits ";
 pub(crate) const WAITS_FOR_ITS_TURN: &str = "it waits for its turn under a rate limit";
 
 /// The error of a message begins with this text from its first interruption to its next failure.
-pub(crate) const WAS_INTERRUPTED: &str = "an attempt was interrupted, perhaps by a crash. Before that: ";
+pub(crate) const WAS_INTERRUPTED: &str = "an attempt was interrupted, perhaps by a crash. ";
 
 /// The error of a message that the store has taken over because of its many deliveries.
 pub(crate) const IS_SUSPECT: &str = "the broker has delivered it several times, so it may crash its process";
@@ -88,10 +88,7 @@ mod tests {
                 "; it waits for a consumer that knows its type. Seconds so far: ",
             ),
             (WAITS_FOR_ITS_TURN, "it waits for its turn under a rate limit"),
-            (
-                WAS_INTERRUPTED,
-                "an attempt was interrupted, perhaps by a crash. Before that: ",
-            ),
+            (WAS_INTERRUPTED, "an attempt was interrupted, perhaps by a crash. "),
             (
                 IS_SUSPECT,
                 "the broker has delivered it several times, so it may crash its process",

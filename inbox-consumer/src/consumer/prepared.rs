@@ -70,7 +70,7 @@ impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
     ///
     /// The consumer renews the lease while the step runs. If the process is frozen or the store is unavailable for
     /// longer than `lease`, the lease is lost, and the step is cancelled. If a process crashes, other consumers can
-    /// process its messages after `lease`.
+    /// process its messages after `lease`, and a third of it more.
     ///
     /// The store first takes each message over from the broker. The consumers of the group then take the messages from
     /// the store.

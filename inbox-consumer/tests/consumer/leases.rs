@@ -64,7 +64,7 @@ async fn each_attempt_of_a_leased_step_has_a_greater_token() {
     assert_eq!((calls.len(), &*of_bad), (5, &[1, 2, 3][..]));
 }
 
-/// Others wait until the lease of the crashed consumer expires, and no longer.
+/// Others wait until the lease of the crashed consumer expires.
 #[tokio::test(start_paused = true)]
 async fn message_of_a_crashed_consumer_is_processed_after_its_lease_expires() {
     let setup = Setup::new();

@@ -86,11 +86,15 @@ impl Leases {
         }
     }
 
+    pub(crate) fn renewal_interval(&self) -> Duration {
+        (self.duration / 3).max(Duration::from_millis(1))
+    }
+
     /// Renews the leases until `stop`, and then releases them.
     pub(crate) async fn keep_renewing(self: Arc<Self>, stop: CancellationToken) {
         stop.run_until_cancelled(async {
             loop {
-                sleep((self.duration / 3).max(Duration::from_millis(1))).await;
+                sleep(self.renewal_interval()).await;
                 if let Ok(Err(error)) = timeout(self.duration, self.renew()).await {
                     tracing::debug!(%error, "cannot renew leases; trying again");
                 }

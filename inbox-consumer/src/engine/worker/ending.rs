@@ -71,6 +71,8 @@ pub(super) async fn diagnose(shard: &Shard, jobs: &mut [Job], abort: Abort) -> R
         }
     }
     match (lack_of_space, ending) {
+        // The worker has waited for the store, which may have space again.
+        (_, ending @ Ending::Outage(_)) if jobs.iter().all(|job| job.interruptions == 0) => Ok(ending),
         // A probe proves nothing here, because the inbox's tables can have free room while others cannot grow.
         (Some(error), Ending::Stopped | Ending::Failed(_) | Ending::Outage(_)) if jobs.iter().any(has_written) => {
             sleep(OUTAGE_PAUSE).await;

@@ -99,7 +99,7 @@ impl World {
         self.check_last_attempts().await;
         self.note(&format!("{hazard:?}"));
         self.strike(hazard).await;
-        for _ in 0..pick(&[1, 11, 11]) {
+        for _ in 0..pick(&[1, 13, 13]) {
             self.check_pass().await;
         }
     }

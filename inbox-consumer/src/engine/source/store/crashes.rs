@@ -4,7 +4,8 @@
 //! interruption is an ordinary crash or deployment. After a second, the message may be the cause, so it runs alone. Only if that
 //! is interrupted too can it become a dead letter, so the neighbours of such a message survive.
 //!
-//! A leased step never begins more often than it has attempts, so it may have fewer of these chances.
+//! A leased step never begins more often than it has attempts, so one crash can leave it only its last. It then waits for a turn
+//! alone, and a second crash during that wait would cost it that attempt. So the other leased messages of the crash let it go first.
 
 use inbox_core::{PendingMessage, PendingState};
 
@@ -19,7 +20,7 @@ pub(super) enum Verdict {
     Run,
     /// It was interrupted once, and runs beside others.
     RunAgain,
-    /// The same, but its error has to say so first. Otherwise, the next consumer could not tell interruptions from failures.
+    /// The same, but it returns to the store first, with an error that tells this interruption from earlier failures.
     Note,
     RunAlone,
     Dead,
@@ -54,7 +55,7 @@ pub(super) fn judge(pending: &PendingMessage, attempts: u32, is_leased: bool) ->
         Verdict::Dead
     } else if has_crashed_before || attempt == last_attempt {
         Verdict::RunAlone
-    } else if has_only_crashed {
+    } else if has_only_crashed && !is_leased {
         Verdict::RunAgain
     } else {
         Verdict::Note
@@ -100,6 +101,7 @@ mod tests {
     fn leased_step_gets_no_further_attempt() {
         assert_eq!(career(0, 1, true), [Run, Dead]);
         assert_eq!(career(0, 2, true), [Run, RunAlone, Dead]);
+        assert_eq!(career(0, 3, true), [Run, Note, RunAgain, RunAlone, Dead]);
         assert_eq!(career(1, 4, true), [Run, Note, RunAgain, RunAlone, Dead]);
     }
 }

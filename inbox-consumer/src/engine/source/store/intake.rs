@@ -62,10 +62,16 @@ impl<'p> Intake<'p> {
                 job.isolate();
             }
             Verdict::Note => {
+                // After this time, all leases of the crashed process have expired.
+                let delay = if options.is_leased() {
+                    self.parts.shards[job.shard].leases.renewal_interval()
+                } else {
+                    Duration::ZERO
+                };
                 return Arrival::Noted(Postponed {
                     lease: job.message().lease(),
                     reason: format!("{WAS_INTERRUPTED}{}", job.pending.error),
-                    delay: Duration::ZERO,
+                    delay,
                     taker: Taker::Any,
                 });
             }
