@@ -188,7 +188,7 @@ impl<'s> Steward<'_, 's> {
             }
             // The partition has moved to another consumer, and the workers drop its deliveries.
             Outcome::Over if questions.is_some() => self.answer(Answers::default()),
-            Outcome::Over | Outcome::Contended(None) => {}
+            Outcome::Over | Outcome::Yielded | Outcome::Contended(None) => {}
         }
         if self.contention >= LONG_CONTENTION {
             let text = "no checkpoint can be written, because the database changes each time; connect to one primary, or set \

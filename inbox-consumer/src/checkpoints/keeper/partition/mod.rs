@@ -30,6 +30,9 @@ use crate::engine::acks::sightings::Sighting;
 /// A member that was expelled from its group learns of that within this time.
 const DISPLACEMENT: Duration = Duration::from_secs(60);
 
+/// A member that works on a gap writes its checkpoint at least this often.
+const REPAIR_STEP: Duration = Duration::from_secs(20);
+
 pub(super) enum Outcome {
     /// Deliveries may pass, if this checkpoint spares their records and does not cover them.
     Settled(Box<Checkpoint>),
@@ -37,6 +40,8 @@ pub(super) enum Outcome {
     Contended(Option<Box<Checkpoint>>),
     /// There is more to do at once.
     Behind,
+    /// Another member works on the gap, and deliveries wait for that.
+    Yielded,
     /// This consumer has lost the partition.
     Over,
 }
@@ -59,6 +64,8 @@ pub(super) struct Partition<'c, 's> {
     sightings: Vec<Sighting>,
     /// What the broker said when another owner took the checkpoint over.
     displaced: Option<(LogProgress, Instant)>,
+    /// The end of the gap that it has taken over, and when.
+    yielded_gap: Option<(u64, Instant)>,
     has_had_checkpoint: bool,
     /// Whether that has ended the last track, and no other has begun since.
     has_failed_over: bool,
@@ -136,6 +143,7 @@ impl<'c, 's> Partition<'c, 's> {
             watch: None,
             sightings: Vec::new(),
             displaced: None,
+            yielded_gap: None,
             has_had_checkpoint: false,
             has_failed_over: false,
             found_open: None,
@@ -199,6 +207,8 @@ impl<'c, 's> Partition<'c, 's> {
         let is_own = |row: &&Checkpoint| sharding.is_some() && (!progress.is_over || row.tenure == progress.tenure);
         match (stored.filter(is_own), &mut self.watch) {
             (Some(row), Some(watch)) if watch.track.is_displaced(&visit.look, row) => {
+                let gap = Ledger::new(row.clone()).gap(&visit.look, &watch.track);
+                self.yielded_gap = gap.map(|gap| (gap.end, Instant::now()));
                 self.look_away();
                 self.displaced = Some((progress.clone(), Instant::now()));
             }
@@ -212,6 +222,10 @@ impl<'c, 's> Partition<'c, 's> {
             }
             _ => self.look_away(),
         }
+        if stored.is_some_and(|row| self.yields_to(row, &visit.look)) {
+            return Ok(Outcome::Yielded);
+        }
+        self.yielded_gap = None;
         // A member that has lost its partition without knowing it gets nothing more, and must not disturb the next owner.
         let is_still = |(last, since): &(LogProgress, Instant)| last == progress && since.elapsed() < DISPLACEMENT;
         let has_work = !visit.questions().is_empty() || stored.is_some_and(|row| row.next < progress.floor);
@@ -230,6 +244,13 @@ impl<'c, 's> Partition<'c, 's> {
                 Ok(Outcome::Behind)
             }
         }
+    }
+
+    /// During a gap, neither of two members fetches, so neither learns who the owner is. Each would interrupt the other's repair.
+    fn yields_to(&self, row: &Checkpoint, look: &Look<'_>) -> bool {
+        let is_other_at_work = row.is_open && look.now < row.written_at + REPAIR_STEP;
+        let remains = |(end, since): (u64, Instant)| row.next < end && since.elapsed() < DISPLACEMENT;
+        is_other_at_work && !look.progress.is_over && self.yielded_gap.is_some_and(remains)
     }
 
     /// Continues a track.
