@@ -89,7 +89,8 @@ impl Row {
         }
         let config = Config {
             durable_name: Some("billing".into()),
-            ack_wait: Duration::from_secs(1),
+            // On a busy machine, an ordered consumer could lose so short a lease, and would have to start again.
+            ack_wait: Duration::from_secs(if self.is_ordered() { 30 } else { 1 }),
             ..Config::default()
         };
         let info = stream
