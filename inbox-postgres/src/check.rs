@@ -132,8 +132,9 @@ impl<P: Pool> PostgresInbox<P> {
             // The trial would wait for them too.
             return Ok(None);
         }
-        let record = write_test_message(self, tx).await?;
+        // First, because the trial would take a missing privilege for standbys that do not answer.
         self.try_guards(tx, facts.has_standbys).await?;
+        let record = write_test_message(self, tx).await?;
         self.check_positions(tx, health).await?;
         if facts.lacks_running_index {
             health.note(format!(
