@@ -16,7 +16,7 @@ async fn until(is_done: impl Fn() -> bool) {
     }
 }
 
-/// `write` is told whether the disk is full. It is until each message has failed twice, and the status shows that.
+/// `write` is told whether the disk is full. The disk stays full for two runs per message.
 async fn check<S: Transactions + Upkeep>(store: S, write: impl AsyncFn(&mut S::Tx, bool) -> Result<(), BoxError>) {
     let (inbox, broker) = (Inbox::new(store, "billing").unwrap(), MemoryBroker::new());
     inbox.setup().await.unwrap();
