@@ -4,6 +4,7 @@ use inbox_core::ErrorKind;
 use tokio::time::sleep;
 
 use crate::by_hand::id;
+use crate::events::warnings;
 use crate::script::Process;
 use crate::{Kind, SECOND, World};
 
@@ -79,6 +80,22 @@ async fn lost_anchor_runs_if_it_was_forgotten() {
     world.settled().await;
     process.stop().await;
     assert_eq!((world.tally(), world.effects()["m19"]), ([0, 19, 1], 2));
+}
+
+/// Without an anchor or a record, such a delivery looks like those of the next test.
+#[tokio::test(start_paused = true)]
+async fn truncation_during_a_replay_warns_of_repeated_effects() {
+    let history = async {
+        let mut world = World::new(Kind::Shared);
+        world.bill(60).await;
+        let process = hold_replay(&world, 20).await;
+        cut(&world, 20).await;
+        refuse_reads(&world, false);
+        world.settled().await;
+        process.stop().await;
+        assert_eq!(world.tally()[0], 0);
+    };
+    assert_eq!(warnings("their effects can be repeated", history).await.len(), 1);
 }
 
 /// This is why a covered position is not enough to skip a message that the log has lost.

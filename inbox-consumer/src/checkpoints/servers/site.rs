@@ -115,7 +115,8 @@ impl Site {
             Change::OtherLog => tracing::warn!(
                 %group, partition,
                 "the log was created again or truncated, or the ids are read differently; its checkpoint begins again \
-                 after the last message that it recognizes, and the former one stays in case its log returns"
+                 after the last message that it recognizes, and the former one stays in case its log returns. If later \
+                 messages are delivered again after a purge of their records, their effects can be repeated"
             ),
             Change::FormerLog => {
                 tracing::warn!(%group, partition, "a former log has returned; continuing its checkpoint");
