@@ -9,6 +9,7 @@ use inbox_core::{BoxError, Error, ErrorKind, Message, MessageId, NewMessage};
 use parking_lot::Mutex;
 
 use crate::engine::job::Stepped;
+use crate::engine::parts::Parts;
 use crate::engine::store::AnyTx;
 use crate::handler::erased::AnyHandler;
 
@@ -59,8 +60,19 @@ impl Runs {
 pub(super) struct Hostile {
     pub(super) handler: Arc<dyn AnyHandler>,
     pub(super) runs: Arc<Runs>,
-    /// Under a lease, no step runs for a duplicate.
-    pub(super) is_leased: bool,
+    pub(super) parts: Arc<Parts>,
+}
+
+impl Hostile {
+    /// Returns whether production can repeat the step, although the kit's duplicate will not.
+    fn needs_second_step(&self, message: &Message) -> bool {
+        let options = &self.parts.options;
+        if options.is_leased() {
+            !options.begins_step_once(options.policy_of(message).as_deref())
+        } else {
+            !self.runs.delivered.contains(&message.original_id)
+        }
+    }
 }
 
 #[async_trait]
@@ -69,8 +81,7 @@ impl AnyHandler for Hostile {
         self.runs.messages.lock().entry(message.id).or_default().steps += 1;
         let stepped = self.handler.step(message).await?;
         let has_step = stepped.0.is_some();
-        let runs_for_duplicate = !self.is_leased && self.runs.delivered.contains(&message.original_id);
-        if has_step && !runs_for_duplicate && self.runs.is_step_repeated(message.id) {
+        if has_step && self.needs_second_step(message) && self.runs.is_step_repeated(message.id) {
             return Err(run_again("the test kit repeats this step on purpose"));
         }
         Ok(stepped)

@@ -54,7 +54,7 @@ type Configure<S> = dyn Fn(Consumer<MemoryBroker, S>) -> Consumer<MemoryBroker, 
 ///
 /// **The kit is hostile**, as production is. It delivers each message twice, and rolls back the first transaction in which its
 /// handler succeeds. So an effect that is not written through the transaction happens twice, and your assertion fails. Each step
-/// also runs twice, even for an enqueued message or under a lease, as it does if a process ends before its commit.
+/// also runs twice, as it does if a process ends before its commit, unless it has a lease and only one attempt.
 ///
 /// Give each test a group or a database of its own, because the kit works off all pending messages of the group and its outbox.
 #[must_use = "a kit does nothing until it delivers"]
@@ -252,7 +252,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         let hostile = Hostile {
             handler: erased::single(Arc::clone(&self.handler)),
             runs: Arc::clone(runs),
-            is_leased: run.parts.options.is_leased(),
+            parts: Arc::clone(&run.parts),
         };
         let counts = erased::run(run, Arc::new(hostile), Workers::InOwnTasks).await?;
         if pause.is_on() {

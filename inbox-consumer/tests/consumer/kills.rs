@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, Route, Routes};
 use inbox_core::store::internal::{Call, Hook, Hooked};
-use inbox_core::{BoxError, Inbox, Message, PendingState, Result};
+use inbox_core::{BoxError, ErrorKind, Inbox, Message, PendingState, Result};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::events::warnings;
 use crate::route_policies::{enqueue, message, until};
-use crate::store::{Tx, handle};
+use crate::store::{DriverError, Setup, Tx, handle};
 use crate::timers::{Billing, MINUTE, SECOND, billing, effects};
 
 const WORKERS: usize = 6;
@@ -179,4 +179,40 @@ async fn only_attempt_of_a_leased_step_is_not_repeated_after_a_shutdown_has_canc
     }
     assert_eq!(dead(&inbox).await, ["videos one"]);
     assert_eq!(*begun.lock(), ["one"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_attempt_of_a_leased_step_is_not_repeated_after_any_error() {
+    use ErrorKind::{Busy, Conflict, Denied, Handler, InFlight, OutcomeUnknown, Unavailable};
+
+    for kind in [Busy, Conflict, Denied, Handler, InFlight, OutcomeUnknown, Unavailable] {
+        for (batch, has_outage) in [(1, false), (3, false), (1, true), (3, true)] {
+            let (setup, begun) = (Setup::new(), Begun::default());
+            setup.publish(["fails", "neighbour", "passes"]);
+            let step = async |message: &Message| -> Result<(), BoxError> {
+                begun.lock().push(message.original_id.clone());
+                match message.original_id.as_str() {
+                    "fails" => {
+                        setup.store().set_down(has_outage);
+                        Err(DriverError(kind).into())
+                    }
+                    "neighbour" => Err("500".into()),
+                    _ => Ok(()),
+                }
+            };
+            let consumer = setup.consumer().attempts(1).batch(batch).prepare(step).leased(LEASE);
+            let run = consumer.run(async |tx, message, &()| handle(tx, message).await);
+            let heal = async {
+                sleep(5 * SECOND).await;
+                setup.store().set_down(false);
+            };
+            let (ended, ()) = tokio::join!(timeout(60 * MINUTE, run), heal);
+
+            let case = format!("{kind:?}, {batch}, {has_outage}");
+            begun.lock().sort();
+            assert_eq!(*begun.lock(), ["fails", "neighbour", "passes"], "{case}");
+            assert_eq!(ended.unwrap().unwrap().processed, 1, "{case}");
+            assert_eq!(setup.pending().await.dead, 2, "{case}");
+        }
+    }
 }

@@ -120,13 +120,18 @@ async fn key_behind_a_blocking_dead_letter_is_left_and_endless_work_is_an_error(
 }
 
 #[tokio::test]
-async fn step_runs_twice_wherever_its_message_is_from_unless_the_kit_is_friendly() {
+async fn step_runs_twice_wherever_production_can_repeat_it_unless_the_kit_is_friendly() {
     type Mails = Arc<parking_lot::Mutex<Vec<String>>>;
     async fn send(mail: String, mails: &Mails) -> Result<(), BoxError> {
         mails.lock().push(mail);
         Ok(())
     }
-    for (lease, runs) in [(None, 2), (Some(MINUTE), 2), (None, 1)] {
+    for (lease, attempts, is_friendly, runs) in [
+        (None, 1, false, 2),
+        (Some(MINUTE), 2, false, 2),
+        (Some(MINUTE), 1, false, 1),
+        (None, 1, true, 1),
+    ] {
         let (inbox, mails) = (billing(), Mails::default());
         let timer = |name| Timer::new(name, name).unwrap().subject("orders");
         let mut tx = inbox.store().begin().await.unwrap();
@@ -137,8 +142,8 @@ async fn step_runs_twice_wherever_its_message_is_from_unless_the_kit_is_friendly
 
         let routes = Routes::new(Arc::clone(&mails)).on_step("orders", send);
         let routes = lease.into_iter().fold(routes, Routes::leased);
-        let kit = TestKit::new(&inbox, routes).consumer(|consumer| consumer.attempts(1));
-        let kit = if runs == 1 { kit.friendly() } else { kit };
+        let kit = TestKit::new(&inbox, routes).consumer(move |consumer| consumer.attempts(attempts));
+        let kit = if is_friendly { kit.friendly() } else { kit };
         let delivered = kit.deliver([message("delivered")]).await.unwrap();
         assert_eq!((delivered.processed, delivered.failed), (4, 0));
         for mail in ["delivered", "enqueued", "timer", "requested"] {

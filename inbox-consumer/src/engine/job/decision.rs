@@ -146,6 +146,7 @@ pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
         (Progress::LeaseLost | Progress::Revoked, _) => Decision::Abandon,
         (Progress::Stranded(error), _) => Decision::Rescue(error.clone()),
         (Progress::Mismatch(error), _) => Decision::Dead(error.clone()),
+        (Progress::Failed(error), _) if !job.can_run_again() => fail(job, error, context.retry),
 
         (Progress::Failed(error), Full(_)) if error.may_have_effects() => Decision::Dead(error.clone()),
         (_, Full(_) | Busy(_)) if context.size > 1 => split(context),

@@ -48,6 +48,8 @@ pub(crate) struct JobState {
     pub(crate) policy: Option<Arc<Policy>>,
     /// Kept if the transaction has to run again, because the step can be slow or have effects.
     pub(crate) prepared: Option<Stepped>,
+    /// Cleared when a step begins that must not begin twice.
+    pub(crate) may_begin_step: bool,
     pub(crate) progress: Progress,
     /// Whether a worker has had the job. A shutdown finishes such jobs, and returns the others.
     pub(crate) is_begun: bool,
@@ -201,6 +203,7 @@ impl JobState {
             waits_for_cap: false,
             policy: None,
             prepared: None,
+            may_begin_step: true,
             progress: Progress::Untouched,
             is_begun: false,
             conflicts: Conflicts::default(),
@@ -233,6 +236,11 @@ impl JobState {
 
     pub(crate) const fn has_step_result(&self) -> bool {
         matches!(self.prepared, Some(Stepped(Some(_))))
+    }
+
+    /// Returns whether another transaction would have or get a result of its step.
+    pub(crate) const fn can_run_again(&self) -> bool {
+        self.prepared.is_some() || self.may_begin_step
     }
 
     pub(crate) const fn waits_in(&self) -> Place {

@@ -180,6 +180,12 @@ impl Options {
         self.is_leased() && (self.retry.attempts() == 1 || self.policies.has_single_attempts)
     }
 
+    /// Returns whether the step of a message with this policy must not begin twice.
+    pub(crate) fn begins_step_once(&self, policy: Option<&Policy>) -> bool {
+        let retry = policy.map_or(self.retry, |policy| policy.overrides.retry(self.retry));
+        self.is_leased() && retry.attempts() == 1
+    }
+
     /// Returns how many messages from the broker may wait for a worker.
     pub(crate) fn prefetch(&self) -> usize {
         self.prefetch.unwrap_or(self.batch)

@@ -56,7 +56,8 @@ async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
         job.progress = Progress::LeaseLost;
         return;
     }
-    if parts.options.is_leased() && job.retry(parts.options.retry).attempts() == 1 {
+    if parts.options.begins_step_once(job.policy.as_deref()) {
+        job.may_begin_step = false;
         shard.leases.spend(lease);
     }
     let _time = meter::time(shard.inbox.group(), "prepare");
