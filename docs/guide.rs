@@ -34,7 +34,6 @@ pages! {
     Outbox: "outbox.md",
     Testing: "testing.md",
     Retention: "retention.md",
-    Browser: "browser.md",
     Monitoring: "monitoring.md",
     Deploying: "deploying.md",
     OwnTransaction: "own-transaction.md",
@@ -58,7 +57,6 @@ pages! {
     Stores: "stores.md",
     StoresPostgresDrivers: "stores/postgres-drivers.md",
     StoresRedis: "stores/redis.md",
-    StoresRedisCluster: "stores/redis-cluster.md",
     StoresMongodb: "stores/mongodb.md",
     StoresMongodbTransactions: "stores/mongodb-transactions.md",
     StoresMongodbSharding: "stores/mongodb-sharding.md",
@@ -66,7 +64,6 @@ pages! {
     BrokersRabbitmq: "brokers/rabbitmq.md",
     BrokersSqs: "brokers/sqs.md",
     WritingAStore: "writing-a-store.md",
-    InternalsStoreTests: "internals/store-tests.md",
     WritingABroker: "writing-a-broker.md",
 }
 
