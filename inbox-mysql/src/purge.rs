@@ -2,6 +2,7 @@
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, ErrorKind, Purge, PurgeCursor, Purged, Result, Transactions};
+use sqlx::mysql::MySqlRow;
 
 use crate::script::{get, parse};
 use crate::store::{MySqlInbox, repeat_after_conflict};
@@ -52,9 +53,8 @@ async fn delete_page(
     after: Option<PurgeCursor>,
 ) -> Result<Purged> {
     let mut tx = store.begin_own().await?;
-    let mut page = read_page(store, &mut tx, group, purge, after).await?;
-    if let Some((first, last)) = as_range(&page, purge)
-        && tx.session.features.can_write_without_waiting
+    if tx.session.features.can_write_without_waiting
+        && let Some((first, last)) = read_range(store, &mut tx, group, purge, after).await?
     {
         match delete(&mut tx, store.sql.old.delete_range(group, first, last)).await {
             Ok(removed) if removed <= purge.step.get().into() => {
@@ -66,9 +66,9 @@ async fn delete_page(
             Ok(_) | Err(_) => store.rollback(tx).await?,
         }
         tx = store.begin_own().await?;
-        page = read_page(store, &mut tx, group, purge, after).await?;
     }
 
+    let page = read_page(store, &mut tx, group, purge, after).await?;
     let removed = delete_unlocked(store, &mut tx, group, purge, &page).await?;
     let purged = if let Some(last) = last_if_full(&page, purge) {
         Purged::new(removed, true).continued_at(last)
@@ -91,14 +91,18 @@ async fn read_page(
     let rows = tx.script(vec![store.sql.old.page(group, purge, after)]).await?.rows;
     let entry = |row| {
         Ok(Entry {
-            cursor: PurgeCursor {
-                time: get(row, 1)?,
-                position: get::<Uuid>(row, 0)?.as_u128(),
-            },
+            cursor: cursor_of(row)?,
             is_free: parse(row, 2)?,
         })
     };
     rows.iter().map(entry).collect()
+}
+
+fn cursor_of(row: &MySqlRow) -> Result<PurgeCursor> {
+    Ok(PurgeCursor {
+        time: get(row, 1)?,
+        position: get::<Uuid>(row, 0)?.as_u128(),
+    })
 }
 
 fn last_if_full(page: &[Entry], purge: &Purge) -> Option<PurgeCursor> {
@@ -106,9 +110,19 @@ fn last_if_full(page: &[Entry], purge: &Purge) -> Option<PurgeCursor> {
 }
 
 /// Returns the ends of a full page that has no record to keep. A range is cheaper to delete than a list of ids.
-fn as_range(page: &[Entry], purge: &Purge) -> Option<(PurgeCursor, PurgeCursor)> {
-    let ends = (page.first()?.cursor, last_if_full(page, purge)?);
-    page.iter().all(|entry| entry.is_free).then_some(ends)
+async fn read_range(
+    store: &MySqlInbox,
+    tx: &mut MySqlTx,
+    group: &ConsumerGroup,
+    purge: &Purge,
+    after: Option<PurgeCursor>,
+) -> Result<Option<(PurgeCursor, PurgeCursor)>> {
+    let sql = &store.sql.old;
+    let ends = tx.script(sql.ends_of_page(group, purge, after)).await?.rows;
+    let [first, last] = &ends[..] else { return Ok(None) };
+    let (first, last) = (cursor_of(first)?, cursor_of(last)?);
+    let kept = tx.script(vec![sql.any_to_keep(group, first, last)]).await?.rows;
+    Ok(kept.is_empty().then_some((first, last)))
 }
 
 async fn delete_unlocked(

@@ -59,16 +59,36 @@ impl Old {
     }
 
     /// Selects the next old records: their ids, their times in microseconds since 1970, and whether they have no pending
-    /// message. Every index ends with the primary key, so `by_age` has this order.
+    /// message.
     pub(crate) fn page(&self, group: &ConsumerGroup, purge: &Purge, after: Option<PurgeCursor>) -> String {
-        let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
+        let (is_free, records, limit) = (&self.is_free, self.in_order(group, purge, after), purge.step);
+        format!("SELECT {}, {is_free} FROM {records} LIMIT {limit}", cursor())
+    }
+
+    /// Selects the id and the time of the first record of a [page](Self::page), and those of the last if it is full.
+    pub(crate) fn ends_of_page(&self, group: &ConsumerGroup, purge: &Purge, after: Option<PurgeCursor>) -> Vec<String> {
+        let records = self.in_order(group, purge, after);
+        let at = |offset: u32| format!("SELECT {} FROM {records} LIMIT 1 OFFSET {offset}", cursor());
+        vec![at(0), at(purge.step.get() - 1)]
+    }
+
+    /// Every index ends with the primary key, so `by_age` has this order.
+    fn in_order(&self, group: &ConsumerGroup, purge: &Purge, after: Option<PurgeCursor>) -> String {
+        let (table, is_group, cutoff) = (&self.table, is_group(group), cutoff(purge));
         let is_next = after.map_or("TRUE".into(), is_after);
         format!(
-            "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), {is_free} \
-             FROM {table} r FORCE INDEX (by_age) WHERE {is_group} AND processed_at < {} AND {is_next} \
-             ORDER BY processed_at, event_id LIMIT {}",
-            cutoff(purge),
-            purge.step
+            "{table} r FORCE INDEX (by_age) WHERE {is_group} AND processed_at < {cutoff} AND {is_next} \
+             ORDER BY processed_at, event_id"
+        )
+    }
+
+    /// Selects a row if a record from `first` to `last` has a pending message.
+    pub(crate) fn any_to_keep(&self, group: &ConsumerGroup, first: PurgeCursor, last: PurgeCursor) -> String {
+        let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
+        format!(
+            "SELECT 1 FROM {table} r FORCE INDEX (by_age) WHERE {is_group} AND {} AND {} AND NOT ({is_free}) LIMIT 1",
+            compare_by_age(">", ">=", first),
+            compare_by_age("<", "<=", last)
         )
     }
 
@@ -121,17 +141,21 @@ impl Old {
     }
 }
 
+fn cursor() -> String {
+    format!("event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at)")
+}
+
 fn is_after(record: PurgeCursor) -> String {
-    compare_by_age('>', record)
+    compare_by_age(">", ">", record)
 }
 
 fn is_before(record: PurgeCursor) -> String {
-    compare_by_age('<', record)
+    compare_by_age("<", "<", record)
 }
 
-fn compare_by_age(operator: char, record: PurgeCursor) -> String {
+fn compare_by_age(for_time: &str, for_id: &str, record: PurgeCursor) -> String {
     let (time, id) = (time(record.time), literal(record.position.to_be_bytes()));
-    format!("(processed_at {operator} {time} OR (processed_at = {time} AND event_id {operator} {id}))")
+    format!("(processed_at {for_time} {time} OR (processed_at = {time} AND event_id {for_id} {id}))")
 }
 
 fn cutoff(purge: &Purge) -> String {

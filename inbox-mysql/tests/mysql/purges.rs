@@ -34,15 +34,19 @@ async fn full_page_costs_few_reads_per_record() {
     let (database, _turn) = Database::alone().await;
     let inbox = database.inbox().await;
     fill(&database, 70).await;
-    // A range reads each record and its pending message twice. A list also locks the record, and is itself a table.
-    let most_reads = if database.is_mariadb().await { 5 } else { 9 };
+    // A range reads each record three times, and its pending message twice. A list is itself a table.
+    let most_reads = if database.is_mariadb().await {
+        5 * STEP + 50
+    } else {
+        9 * STEP
+    };
     let mut purge = in_steps_of(&inbox, STEP);
     for _ in 0..3 {
         let before = database.rows_read().await;
         let step = inbox.store().purge(&purge).await.unwrap();
         let reads = database.rows_read().await - before;
         assert_eq!(step.removed, u64::from(STEP));
-        assert!(reads < most_reads * step.removed, "{reads} reads");
+        assert!(reads < u64::from(most_reads), "{reads} reads");
         purge.cursor = step.cursor;
     }
     assert_eq!(database.number("SELECT @@innodb_lock_wait_timeout > 0").await, 1);
