@@ -1,5 +1,6 @@
 //! Takes and purges that want the same documents.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -144,6 +145,28 @@ async fn take_costs_one_query_per_free_key_and_none_per_busy_key() {
         let queries = queries(&place).await - before;
         assert!(expected.contains(&queries), "{queries} queries for {messages} messages");
     }
+}
+
+#[tokio::test]
+async fn take_costs_no_query_for_further_keys_once_it_is_full() {
+    let place = Place::new().await;
+    let inbox = place.inbox().await;
+    enqueue(&inbox, 96 * 10, Some(96)).await;
+    let store = MongoInbox::builder(place.database.clone()).longest_wait(HOUR);
+    let store = store.build().unwrap();
+    let mut keys = HashSet::new();
+    for _ in 0..2 {
+        let before = queries(&place).await;
+        let taken = store
+            .take_batch(inbox.group(), Take::new(320, HOUR).per_key(10))
+            .await
+            .unwrap();
+        let queries = queries(&place).await - before;
+        assert_eq!(taken.len(), 320);
+        assert!((32..48).contains(&queries), "{queries} queries");
+        keys.extend(taken.into_iter().map(|pending| pending.ordering_key));
+    }
+    assert_eq!(keys.len(), 64);
 }
 
 #[tokio::test]

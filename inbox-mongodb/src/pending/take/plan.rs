@@ -10,8 +10,8 @@ use super::candidates::Candidates;
 use crate::pending::row::{Brief, Stage};
 use crate::work::Work;
 
-/// How many queues a round reads before it looks at its budget. Each further read has as many as all before it.
-const FIRST_QUEUES: usize = 32;
+/// How many queues a round reads before it asks whether they are enough. Each further read has as many as all before it.
+const FIRST_QUEUES: u32 = 32;
 
 /// A message without an ordering key is a queue of its own.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -99,7 +99,11 @@ impl Plan {
         search: &Search,
         candidates: &Candidates,
     ) -> Result<Self> {
-        let (mut queues, depth) = read(work, group, search, candidates).await?;
+        let Fronts {
+            mut queues,
+            depth,
+            are_enough,
+        } = read(work, group, search, candidates).await?;
         let (take, now) = (search.take, candidates.now);
         let is_isolated = |row: &Brief| take.isolates_interrupted && row.state == Stage::Running;
         let mut free: Vec<&mut Queue> = queues
@@ -108,7 +112,8 @@ impl Plan {
             .collect();
         let wanted = take.limit as usize;
         // The messages of one busy key can fill the window, and must not hold the other keys up.
-        let looks_further = candidates.fill_the_window && free.len() < wanted && search.wants_more_queues();
+        let looks_further =
+            candidates.fill_the_window && free.len() < wanted && !are_enough && search.wants_more_queues();
 
         if let Some(interrupted) = free.iter_mut().find(|queue| is_isolated(&queue.rows[0])) {
             interrupted.leases = 1;
@@ -169,40 +174,78 @@ impl Room {
     }
 }
 
-/// Reads those queues of the candidates that the round may write, the free ones first and in their order. Also returns how
-/// many messages of each may be leased.
-///
-/// A late take stops when it has found one to lease, and leaves the rest out.
+/// The queues that a round may write, the free ones first and in their order.
+struct Fronts {
+    queues: Vec<Queue>,
+    /// How many messages of each may be leased.
+    depth: u32,
+    /// Whether further queues are not worth reading.
+    are_enough: bool,
+}
+
+/// Reads the queues of the candidates, until they are enough.
 async fn read(
     work: &mut Work<'_, '_>,
     group: &ConsumerGroup,
     search: &Search,
     candidates: &Candidates,
-) -> Result<(Vec<Queue>, u32)> {
+) -> Result<Fronts> {
     let now = candidates.now;
     let queues = read_running(work, candidates).await?.into_iter();
     let (mut busy, mut queues): (Vec<Queue>, Vec<Queue>) = queues.partition(|queue| queue.is_busy(search, now));
     let keyed = queues.iter().filter_map(|queue| queue.name.queue()).count();
     // Enough to fill the take if half of the queues are short.
     let share = (2 * search.take.limit).div_ceil(u32::try_from(keyed.max(1)).unwrap_or(u32::MAX));
+    // Long queues fill it from the first read.
+    let share = share.max(search.take.limit.div_ceil(FIRST_QUEUES));
     let depth = search.take.per_key.min(search.take.limit).min(share).max(1);
     // Messages without a key are cheap to read.
-    let first = if keyed == 0 { queues.len() } else { FIRST_QUEUES };
+    let first = if keyed == 0 {
+        queues.len()
+    } else {
+        FIRST_QUEUES as usize
+    };
     let mut done = 0;
     while done < queues.len() {
         let end = queues.len().min(first.max(2 * done));
         read_lines(work, group, &mut queues[done..end], depth + 1).await?;
         done = end;
-        if search.is_late() && queues[..done].iter().any(|queue| queue.can_be_taken(search, now)) {
+        if are_enough(&queues[..done], depth, search, now) {
             queues.truncate(done);
-            return Ok((queues, depth));
+            return Ok(Fronts {
+                queues,
+                depth,
+                are_enough: true,
+            });
         }
     }
     // A busy queue is worth marking only if its followers may hide other queues.
     busy.retain(|queue| candidates.fill_the_window && queue.candidates.len() > 1);
     read_lines(work, group, &mut busy, 1).await?;
     queues.extend(busy);
-    Ok((queues, depth))
+    Ok(Fronts {
+        queues,
+        depth,
+        are_enough: false,
+    })
+}
+
+/// A queue costs the server as much as several messages. So a take is content with some that fill it, or with any if it is late.
+fn are_enough(queues: &[Queue], depth: u32, search: &Search, now: DateTime) -> bool {
+    let free: Vec<&Queue> = queues.iter().filter(|queue| queue.can_be_taken(search, now)).collect();
+    if search.is_late() {
+        return !free.is_empty();
+    }
+    let due = |queue: &&Queue| {
+        queue
+            .rows
+            .iter()
+            .take(depth as usize)
+            .take_while(|row| row.is_due(now))
+            .count()
+    };
+    let messages: usize = free.iter().map(due).sum();
+    free.len() >= FIRST_QUEUES as usize && messages >= search.take.limit as usize
 }
 
 /// Returns the queues of the candidates, in their order. Those of ordering keys have their running messages.
