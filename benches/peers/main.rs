@@ -1,7 +1,9 @@
 //! Our side of the comparison with other libraries. `benches/peers/run` starts it, and describes its commands.
 //!
-//! The first argument is the driver: `sqlx` with the pool of `PostgresInbox::connect`, `sqlx-default` with sqlx's default
-//! pool, or `tokio-postgres`. The database is in `DATABASE_URL`. With `proxy PORT`, it is the proxy for all contenders.
+//! The first argument is the driver: `sqlx` with the pool of `PostgresInbox::connect`, `sqlx-large` with more connections,
+//! `sqlx-default` with sqlx's default pool, or `tokio-postgres`. The database is in `DATABASE_URL`.
+//!
+//! With `proxy PORT`, it is the proxy for all contenders.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
@@ -42,6 +44,7 @@ async fn main() -> Result {
     match &arguments[..] {
         ["sqlx", command @ ..] if !is_cargo => run(PgPool::open, command).await,
         ["sqlx-default", command @ ..] if !is_cargo => run(async |url| Ok(PgPool::connect(url).await?), command).await,
+        ["sqlx-large", command @ ..] if !is_cargo => run(large_pool, command).await,
         ["tokio-postgres", command @ ..] if !is_cargo => run(deadpool_postgres::Pool::open, command).await,
         ["proxy", port] if !is_cargo => {
             println!("port {}", latency::before(port.parse()?));
@@ -52,6 +55,12 @@ async fn main() -> Result {
             Ok(())
         }
     }
+}
+
+/// With the two connections for wake-ups, that makes as many as Awa has.
+async fn large_pool(url: &str) -> Result<PgPool> {
+    let options = PgPool::open(url).await?.options().clone();
+    Ok(options.max_connections(26).connect(url).await?)
 }
 
 async fn run<P: Driver>(open: impl AsyncFn(&str) -> Result<P>, command: &[&str]) -> Result {

@@ -123,7 +123,8 @@ def work_singly(queue: Queue, ours: str, count: int) -> Comparison:
         "Awa, defaults": queue.work([AWA, "default:record"], awa_filler, *single),
         "Awa, 256 workers": queue.work([AWA, "256:record"], awa_filler, *single),
     }
-    own = {name: queue.work(program, [ours, "sqlx"], *single) for name, program in drivers(ours).items()}
+    programs = drivers(ours) | {"ours, sqlx, 28": [ours, "sqlx-large"]}
+    own = {name: queue.work(program, [ours, "sqlx"], *single) for name, program in programs.items()}
     return Comparison("work, 1 per transaction, 16 at once", contenders(own), contenders(peers))
 
 

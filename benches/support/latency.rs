@@ -24,7 +24,8 @@ pub(crate) fn before(port: u16) -> u16 {
 fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
     to.set_nodelay(true)?;
     let mut data = vec![0; 1 << 20];
-    while let read @ 1.. = from.read(&mut data)? {
+    // A client that exits with unread answers resets its connection, which must end the session too.
+    while let Ok(read @ 1..) = from.read(&mut data) {
         thread::sleep(delay);
         to.write_all(&data[..read])?;
     }
