@@ -148,7 +148,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Runs up to this many transactions at the same time. The default is 1.
     ///
     /// New messages and retries share these workers evenly. Give the pool one more connection than this, so that the
-    /// consumer can ask for due retries, or open its next transaction, meanwhile.
+    /// consumer can ask for due retries, or open its next transaction, meanwhile. If the pool is larger, a busy consumer on
+    /// PostgreSQL opens up to a third of this number in advance.
     ///
     /// While many transactions conflict, the consumer runs fewer of them at once.
     ///

@@ -90,11 +90,10 @@ impl Engine {
             sleep(9 * tenth).await;
         };
         let early_begin = &parts.commits.early_begin;
-        let longest_timeout = parts.options.longest_timeout();
         tokio::select! {
             biased;
             result = work => result.unwrap_or_else(&stop),
-            () = early_begin.keep_offering(&parts.shards[0].inbox, longest_timeout), if begins_early(&parts) => {}
+            () = early_begin.keep_offering(&parts.shards[0].inbox, &parts.options), if begins_early(&parts) => {}
             () = time_is_up => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
         }
 

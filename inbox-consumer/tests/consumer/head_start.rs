@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use inbox_core::{BoxError, ErrorKind};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::store::{Commit, Setup, Store, handle, write};
@@ -47,4 +48,32 @@ async fn unused_transaction_is_rolled_back() {
     let (counts, open) = tokio::join!(setup.consumer().run(handle), during_the_hanging_commit);
     assert_eq!((counts.unwrap().processed, open), (4, 0));
     assert_eq!(setup.store().effects(), ["a", "b", "c", "d"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn further_transactions_begin_early_only_if_the_pool_of_ten_has_room() {
+    for (workers, early) in [(1, 1), (6, 2), (9, 1)] {
+        let (setup, has_run) = (remote(), Notify::new());
+        setup.publish((0..100).map(|n| n.to_string()));
+        // This store does not count a transaction whose commit hangs as open.
+        setup.store().next_commits(vec![Commit::Hangs; workers]);
+        let consumer = setup.consumer().concurrency(workers).prefetch(50);
+        let run = consumer.run(async |tx, message| {
+            has_run.notify_one();
+            handle(tx, message).await
+        });
+        let during_the_commits = async {
+            has_run.notified().await;
+            sleep(3 * LATENCY).await;
+            let offered = setup.store().open.load(Ordering::Relaxed);
+            sleep(20 * LATENCY).await;
+            (offered, setup.store().open.load(Ordering::Relaxed))
+        };
+        let (counts, open) = tokio::join!(run, during_the_commits);
+        assert_eq!(
+            (counts.unwrap().processed, open),
+            (100, (early, 0)),
+            "{workers} workers"
+        );
+    }
 }

@@ -3,37 +3,44 @@
 //! Getting a connection and beginning take two of a message's five round trips, and a commit mostly waits for the disk.
 //! Nothing is claimed early, so handlers still see all earlier commits.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use inbox_core::for_consumers::roll_back;
 use inbox_core::store::internal::idle_limit;
 use inbox_core::{Result, Transactions};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use crate::engine::options::Options;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// A transaction that no worker takes in this time is rolled back, because others may need its connection.
 const LIFETIME: Duration = Duration::from_millis(50);
+
+/// A quick worker spends one of its three round trips on the commit.
+const WORKERS_PER_OFFER: usize = 3;
 
 /// Where a worker waits for the transaction.
 type Taker = oneshot::Sender<Result<AnyTx>>;
 
 pub(crate) struct EarlyBegin {
     is_wanted: AtomicBool,
-    commits: Notify,
-    /// Set from the moment that a transaction begins. At most one worker can accept it.
-    offer: Mutex<Option<oneshot::Sender<Taker>>>,
+    /// Each lets one more transaction begin.
+    starters: Mutex<Vec<oneshot::Sender<()>>>,
+    /// One for each transaction from the moment that it begins, the oldest first.
+    offers: Mutex<VecDeque<oneshot::Sender<Taker>>>,
 }
 
 impl EarlyBegin {
     pub(super) fn new() -> Self {
         Self {
             is_wanted: AtomicBool::new(false),
-            commits: Notify::new(),
-            offer: Mutex::new(None),
+            starters: Mutex::default(),
+            offers: Mutex::default(),
         }
     }
 
@@ -44,29 +51,41 @@ impl EarlyBegin {
 
     /// Says that a worker is about to commit.
     pub(super) fn committing(&self) {
-        if self.is_wanted.load(Ordering::Relaxed) {
-            self.commits.notify_waiters();
+        if !self.is_wanted.load(Ordering::Relaxed) {
+            return;
+        }
+        if let Some(starter) = self.starters.lock().pop() {
+            let _ = starter.send(());
         }
     }
 
-    /// Returns the transaction that has begun early, if there is one.
+    /// Returns a transaction that has begun early, if there is one.
     pub(crate) async fn take(&self) -> Option<Result<AnyTx>> {
-        let offer = self.offer.lock().take()?;
+        let offer = self.offers.lock().pop_front()?;
         let (taker, tx) = oneshot::channel();
         offer.send(taker).ok()?;
         tx.await.ok()
     }
 
-    /// Begins and offers transactions, in an endless loop. Any route can get one, so each has room for the `longest_timeout`.
-    pub(crate) async fn keep_offering(&self, inbox: &AnyInbox, longest_timeout: Duration) {
-        let limit = idle_limit(inbox.store(), longest_timeout);
+    /// Begins and offers transactions, in an endless loop.
+    pub(crate) async fn keep_offering(&self, inbox: &AnyInbox, options: &Options) {
+        // Any route can get one.
+        let limit = idle_limit(inbox.store(), options.longest_timeout());
+        let at_once = at_once(options.concurrency, inbox.store().pool_size());
+        join_all((0..at_once).map(|_| self.offer_one_at_a_time(inbox, limit))).await;
+    }
+
+    async fn offer_one_at_a_time(&self, inbox: &AnyInbox, limit: Duration) {
         loop {
-            self.commits.notified().await;
+            let (starter, commit) = oneshot::channel();
+            self.starters.lock().push(starter);
+            let _ = commit.await;
             let (offer, taker) = oneshot::channel();
-            *self.offer.lock() = Some(offer);
+            self.offers.lock().push_back(offer);
             let begun = with_store_timeout(inbox, inbox.store().begin_limited(limit, None)).await;
             let tx = begun.map(|(tx, _)| tx);
             let taker = timeout(LIFETIME, taker).await;
+            self.offers.lock().retain(|offer| !offer.is_closed());
             let unused = match taker {
                 Ok(Ok(taker)) => taker.send(tx).err(),
                 _ => Some(tx),
@@ -76,4 +95,10 @@ impl EarlyBegin {
             }
         }
     }
+}
+
+/// Returns how many transactions may begin early at once. Further ones need connections beyond those of the workers and takes.
+fn at_once(workers: usize, pool_size: Option<usize>) -> usize {
+    let spare = pool_size.unwrap_or(0).saturating_sub(workers).saturating_sub(1);
+    (workers / WORKERS_PER_OFFER).min(spare).max(1)
 }
