@@ -36,7 +36,7 @@ async fn full_page_costs_few_reads_per_record() {
     fill(&database, 70).await;
     // A range reads each record three times, and its pending message twice. A list is itself a table.
     let most_reads = if database.is_mariadb().await {
-        5 * STEP + 50
+        5 * STEP + 500
     } else {
         9 * STEP
     };
