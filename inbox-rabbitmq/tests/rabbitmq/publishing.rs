@@ -139,8 +139,11 @@ async fn full_queue_does_not_make_the_relay_flood_its_neighbour() {
     let counts = relay.counts();
     tokio::spawn(relay.run());
 
-    // The first attempt of each event, and three probes.
-    eventually(async || (copies().await >= EVENTS + 3).then_some(())).await;
+    // Up to three takes, and then probes. Events that are taken after the first rejection get no attempt yet.
+    let mut seen = 0;
+    for _ in 0..6 {
+        seen = eventually(async || Some(copies().await).filter(|copies| *copies > seen)).await;
+    }
     assert_eq!(counts.get().processed, 0);
     full.delete().await;
     eventually(async || (counts.get().processed == u64::from(EVENTS)).then_some(())).await;
