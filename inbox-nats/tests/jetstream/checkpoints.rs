@@ -219,8 +219,16 @@ async fn messages_that_a_filter_left_out_are_neither_skipped_nor_read_again() {
 
     server.configure(json!({})).await;
     server.publish_both(20..30).await;
-    let counts = server.consume(&inbox).await;
-    assert_eq!((counts.reread, counts.unchecked), (0, 0));
+    // After the removal of a filter, nats-server 2.15 reports no pending messages. So this waits for the checkpoint alone.
+    let seen = inbox.clone();
+    let has_all = async move {
+        while !seen.checkpoints().await.unwrap().iter().any(|one| one.covers(30)) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let until = async { tokio::time::timeout(Duration::from_secs(120), has_all).await.unwrap() };
+    let counts = run(Consumer::new(server.broker().await, inbox.clone()).until(until)).await;
+    assert_eq!((counts.processed, counts.reread, counts.unchecked), (10, 0, 0));
 
     purge(&inbox).await;
     server.create_again(json!({})).await;
