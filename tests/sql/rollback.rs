@@ -19,8 +19,8 @@ async fn server_that_does_not_roll_back_is_refused() {
     let database = Database::new(1).await;
     database.inbox().await;
     let (proxy, options) = proxy(&database);
-    // These are the rollbacks of PostgreSQL and of MySQL.
-    proxy.rewrite_statement("ROLLBACK TO SAVEPOINT inbox;", "CLOSE ALL; COMMIT AND CHAIN;");
+    // These are the rollbacks of PostgreSQL and of MySQL. Early versions of PostgreSQL 12 do not chain within a savepoint.
+    proxy.rewrite_statement("ROLLBACK TO SAVEPOINT inbox;", "CLOSE ALL; COMMIT; BEGIN;");
     proxy.rewrite_statement("RELEASE SAVEPOINT inbox; ROLLBACK", "COMMIT");
     let inbox = Inbox::new(Store::new(pool(options, 2).await), "billing").unwrap();
 

@@ -32,7 +32,7 @@ async fn storage_of_a_provider_stops_neither_the_trials_nor_the_probe() {
     assert!(pause.problem.contains("is paused"), "{health}");
 
     let (proxy, options) = proxy(&database);
-    proxy.rewrite_statement("ROLLBACK TO SAVEPOINT inbox;", "CLOSE ALL; COMMIT AND CHAIN;");
+    proxy.rewrite_statement("ROLLBACK TO SAVEPOINT inbox;", "CLOSE ALL; COMMIT; BEGIN;");
     let health = Store::new(pool(options, 1).await).check().await.unwrap();
     assert!(health.to_string().contains("does not roll back"), "{health}");
 }
