@@ -80,7 +80,7 @@ mod tests {
     use super::COMPILED;
     use super::markdown::{anchors, is_stub, targets};
 
-    const WORD_LIMIT: usize = 102_000;
+    const WORD_LIMIT: usize = 99_000;
     const MANUAL_WORD_LIMIT: usize = 10_000;
 
     fn read(page: &str) -> String {
