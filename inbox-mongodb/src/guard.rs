@@ -9,6 +9,7 @@ use inbox_core::{ConsumerGroup, Error, ErrorKind};
 use mongodb::bson::{self, Timestamp, doc};
 use mongodb::error::ErrorKind as Cause;
 use mongodb::{ClientSession, ClusterTime};
+use serde::Deserialize;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
@@ -102,7 +103,9 @@ fn unreadable_time() -> Option<ClusterTime> {
         time: u32::MAX,
         increment: u32::MAX,
     };
-    bson::from_document(doc! { "clusterTime": end, "signature": {} }).ok()
+    let time = doc! { "clusterTime": end, "signature": {} };
+    // The function for this has different names in bson 2 and 3.
+    ClusterTime::deserialize(bson::Deserializer::new(time.into())).ok()
 }
 
 /// Makes the server refuse every further command of a session, and frees the locks of its transaction.
