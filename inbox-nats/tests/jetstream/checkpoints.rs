@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Checkpointing, Consumer, ConsumerCounts, IdSource, OrderedIds};
-use inbox_core::{Inbox, MessageId};
+use inbox_core::{Checkpoint, Inbox, MessageId};
 use inbox_nats::JetStream;
 use inbox_nats::async_nats::jetstream::consumer::PullConsumer;
 use inbox_nats::async_nats::jetstream::{self, Context, stream};
@@ -126,6 +126,16 @@ async fn run(consumer: Consumer<JetStream, Store>) -> ConsumerCounts {
     Box::pin(consumer.run(write)).await.unwrap()
 }
 
+/// Waits until the inbox has such a checkpoint.
+async fn has_checkpoint(inbox: Inbox<Store>, is_wanted: fn(&Checkpoint) -> bool) {
+    let wait = async {
+        while !inbox.checkpoints().await.unwrap().iter().any(is_wanted) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), wait).await.unwrap();
+}
+
 pub(crate) async fn purge(inbox: &Inbox<Store>) {
     inbox.store().advance_clock(2 * DAY);
     assert!(inbox.purge(DAY).await.unwrap() > 0);
@@ -220,13 +230,7 @@ async fn messages_that_a_filter_left_out_are_neither_skipped_nor_read_again() {
     server.configure(json!({})).await;
     server.publish_both(20..30).await;
     // After the removal of a filter, nats-server 2.15 reports no pending messages. So this waits for the checkpoint alone.
-    let seen = inbox.clone();
-    let has_all = async move {
-        while !seen.checkpoints().await.unwrap().iter().any(|one| one.covers(30)) {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let until = async { tokio::time::timeout(Duration::from_secs(120), has_all).await.unwrap() };
+    let until = has_checkpoint(inbox.clone(), |one| one.covers(30));
     let counts = run(Consumer::new(server.broker().await, inbox.clone()).until(until)).await;
     assert_eq!((counts.processed, counts.reread, counts.unchecked), (10, 0, 0));
 
@@ -245,19 +249,7 @@ async fn messages_from_before_the_first_checkpoint_are_skipped_after_their_purge
     server.publish_both(0..40).await;
     let older = server.until_caught_up(server.broker().await, &inbox);
     assert_eq!(run(older.checkpoints(Checkpointing::Off)).await.processed, 20);
-    let seen = inbox.clone();
-    let surveyed = async move {
-        while !seen
-            .checkpoints()
-            .await
-            .unwrap()
-            .iter()
-            .any(|one| one.covers(1) && one.unsurveyed.is_none())
-        {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let until = async { tokio::time::timeout(Duration::from_secs(120), surveyed).await.unwrap() };
+    let until = has_checkpoint(inbox.clone(), |one| one.covers(1) && one.unsurveyed.is_none());
     run(Consumer::new(server.broker().await, inbox.clone()).until(until)).await;
 
     purge(&inbox).await;
