@@ -48,6 +48,7 @@ impl From<[u8; 16]> for Fingerprint {
     }
 }
 
+/// # Deprecated: retries
 impl<S: Transactions> Inbox<S> {
     /// Returns an inbox that also retries a transaction if `is_transient` returns `true` for the handler's error.
     #[deprecated(note = "return `Error::transient` from the handler")]
@@ -303,6 +304,7 @@ pub trait DeadLetters: Pending {
 
 impl<S: Pending + ?Sized> DeadLetters for S {}
 
+/// # Deprecated: dead letters
 impl<S: DeadLetters> Inbox<S> {
     /// Returns at most `limit` dead letters that follow the position `after`, oldest first.
     ///

@@ -56,7 +56,6 @@
 
 mod checkpoint;
 mod delay;
-mod deprecated;
 mod early_end;
 mod error;
 mod group_state;
@@ -72,6 +71,9 @@ mod retry;
 pub mod store;
 mod telemetry;
 mod timer;
+
+// Comes last, so that the documentation of `Inbox` ends with the deprecated methods.
+mod deprecated;
 
 pub use async_trait::async_trait;
 pub use delay::Delay;

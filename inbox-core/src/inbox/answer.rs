@@ -21,6 +21,7 @@ pub enum Answer {
     InFlight(InFlight),
 }
 
+/// # For applications: stored answers
 impl<S: Transactions> Inbox<S> {
     /// The maximum size of an answer: 1 MiB.
     pub const MAX_ANSWER_BYTES: usize = 1 << 20;

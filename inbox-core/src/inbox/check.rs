@@ -17,6 +17,7 @@ const LIMIT: Duration = Duration::from_millis(1_900);
 /// With less time left, the clock's speed is not measured, because a request that is cut off costs a connection.
 const TIME_FOR_SPEED: Duration = Duration::from_millis(500);
 
+/// # For health checks: the store
 impl<S: Upkeep> Inbox<S> {
     /// Checks that messages can be claimed, and that the database's settings do not break [the exactly-once
     /// guarantee](crate#the-guarantee). Returns within two seconds, which usually suffices for a server 50 ms away if two
@@ -74,6 +75,7 @@ impl<S: Upkeep> Inbox<S> {
     }
 }
 
+/// # For health checks: the consumers
 impl<S: InboxStore> Inbox<S> {
     /// Adds what the group's consumers have noted in the store to the result of a check. [`check`](Self::check) does this
     /// for its own group. Cancel safe.

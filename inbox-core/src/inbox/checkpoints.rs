@@ -46,6 +46,7 @@ impl<'s> Shards<'s> {
     }
 }
 
+/// # For operators: checkpoints
 impl<S: InboxStore> Inbox<S> {
     /// Returns the group's checkpoints, by subscription and partition. There are none if the store, or this database, keeps
     /// no checkpoints. Cancel safe.

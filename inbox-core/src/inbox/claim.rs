@@ -5,6 +5,7 @@
 
 use crate::{Claim, ClaimIn, Delivery, Error, ErrorKind, Inbox, InboxStore, Processed, Result};
 
+/// # Claims in your own transaction
 impl<S: InboxStore> Inbox<S> {
     /// Claims a message in your open transaction.
     ///
@@ -12,6 +13,35 @@ impl<S: InboxStore> Inbox<S> {
     /// record. After any other answer, `tx` contains no new record, and you can continue to use it.
     ///
     /// Most stores claim a new message in one round trip.
+    ///
+    /// # Examples
+    ///
+    /// This transaction comes from the store. Most stores also [accept one of your driver](ClaimIn), such as the result
+    /// of `pool.begin()` in sqlx.
+    ///
+    /// ```
+    /// use inbox_core::{Claim, Inbox, MemoryInbox, MessageId, Transactions};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// let inbox = Inbox::new(MemoryInbox::with_state(Vec::<&str>::new()), "billing")?;
+    /// let id = MessageId::new("order-17")?;
+    ///
+    /// for _delivery in 0..2 {
+    ///     let mut tx = inbox.store().begin().await?;
+    ///     let claim = inbox.try_claim(&mut tx, id).await?;
+    ///     if claim.is_new() {
+    ///         tx.apply(|invoices| invoices.push("invoice for order 17"));
+    ///     }
+    ///     inbox.store().commit(tx).await?;
+    ///
+    ///     match claim {
+    ///         Claim::New | Claim::Duplicate(_) => { /* acknowledge the message */ }
+    ///         Claim::InFlight(_) => { /* do not acknowledge it, because the other consumer may still fail */ }
+    ///     }
+    /// }
+    /// assert_eq!(inbox.store().state(Vec::len), 1);
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Cancel safety
     ///
@@ -94,7 +124,8 @@ impl<S: InboxStore> Inbox<S> {
     /// Claims a message in your open transaction, and returns `true` if the message was already processed. If this
     /// method returns `false`, process the message in `tx`.
     ///
-    /// This is a simpler form of [`try_claim`](Self::try_claim).
+    /// This is a simpler form of [`try_claim`](Self::try_claim). Despite its name, it **writes the record** of a new
+    /// message. To look a message up without claiming it, call [`find`](Self::find).
     ///
     /// # Errors
     ///

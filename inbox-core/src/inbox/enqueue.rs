@@ -7,6 +7,7 @@ use super::conflicts::{Enqueuing, OnConflict};
 use super::wakeups::Wakeup;
 use crate::{EnqueueIn, Enqueued, Error, ErrorKind, Inbox, InboxStore, NewMessage, Result};
 
+/// # For applications: work for later
 impl<S: InboxStore> Inbox<S> {
     /// Enqueues a message for this inbox's group. If `tx` commits, a consumer of the group processes the message.
     ///

@@ -13,6 +13,7 @@ use crate::{
     Transactions, meter,
 };
 
+/// # For applications: effects outside the database
 impl<S: Transactions> Inbox<S> {
     /// Processes a message in two steps: runs `work` under a lease and outside a transaction, then runs `handler` with
     /// the result in a transaction.

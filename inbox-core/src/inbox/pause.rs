@@ -8,6 +8,7 @@ use crate::Checkpoints;
 use crate::group_state::{GroupState, Pause};
 use crate::{Error, ErrorKind, Inbox, InboxStore, Result};
 
+/// # For operators: pauses
 impl<S: InboxStore> Inbox<S> {
     /// Pauses the group's consumers, or its relays, in all processes. Returns `false` if it was paused already. Cancel safe.
     ///

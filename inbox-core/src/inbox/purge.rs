@@ -6,6 +6,7 @@ use super::checkpoints::{Shards, warn_if_denied};
 use crate::checkpoint::{CheckpointTable, Obstacle};
 use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Purged, Result, Upkeep, meter};
 
+/// # For applications: purging once
 impl<S: Upkeep> Inbox<S> {
     /// Deletes this group's records that are older than `older_than`, and returns the number of deleted records. To do
     /// this regularly, use [`purge_every`](Self::purge_every).

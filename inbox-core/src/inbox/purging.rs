@@ -19,6 +19,7 @@ const METER_INTERVAL: Duration = Duration::from_secs(15);
 /// The most steps that run at the same time. Each needs a connection, and has to pass over the records of the others.
 const MOST_LANES: usize = 4;
 
+/// # For applications: purging regularly
 impl<S: Upkeep> Inbox<S> {
     /// Deletes old records regularly. Returns a future that purges about every `interval` until you drop it.
     ///

@@ -9,6 +9,7 @@ use crate::store::Due;
 use crate::timer::change::{Rest, TimerChange};
 use crate::{Cancellation, EnqueueIn, Inbox, InboxStore, Key, MessageId, PendingMessage, Result, Timer};
 
+/// # For applications: timers
 impl<S: InboxStore> Inbox<S> {
     /// Sets a timer of this inbox's group, or moves it if its name is set already. If `tx` commits, a consumer of the group
     /// processes the timer's message once it is due.

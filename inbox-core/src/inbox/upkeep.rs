@@ -3,6 +3,7 @@
 use super::checkpoints::warn_if_denied;
 use crate::{Inbox, MessageId, Record, Result, Upkeep};
 
+/// # For applications: tables and records
 impl<S: Upkeep> Inbox<S> {
     /// Creates the inbox's table if it does not exist, and migrates older data. You can call this at every start, even
     /// from several processes at once. See [`Upkeep::setup`].

@@ -6,9 +6,12 @@
 //! | --- | --- |
 //! | **required** | [`InboxStore::try_claim`]; [`begin`](Transactions::begin), [`commit`](Transactions::commit) and [`rollback`](Transactions::rollback); [`setup`](Upkeep::setup), [`find`](Upkeep::find), [`forget`](Upkeep::forget) and [`purge`](Upkeep::purge) |
 //! | a remote server | [`classify`](Transactions::classify), [`ready`](Transactions::ready), [`longest_wait`](Transactions::longest_wait), [`pool_size`](Transactions::pool_size), [`largest_batch`](Transactions::largest_batch) |
+//! | freeing the locks of a frozen client | [`begin_limited`](Transactions::begin_limited), [`keep_open`](Transactions::keep_open) |
+//! | handlers that commit by mistake | [`mark_processed`](Transactions::mark_processed) |
 //! | the caller's own transactions | [`ClaimIn`], [`EnqueueIn`] |
 //! | stored answers | [`write_answer`](InboxStore::write_answer), [`find_answer`](InboxStore::find_answer) |
 //! | retries, dead letters, leases, order and the outbox | [`Pending`], returned by [`Transactions::pending`] |
+//! | **losing no message** if an enqueue is cancelled | [`unfinished_enqueues`](Transactions::unfinished_enqueues) |
 //! | dead letters that block their key | [`can_block_keys`](Pending::can_block_keys), [`block`](Pending::block) |
 //! | timers, schedules and cancels | [`can_replace`](Pending::can_replace), [`replace`](Pending::replace) |
 //! | restores, replays, pauses and rate limits | [`Checkpoints`], returned by [`InboxStore::checkpoints`] |

@@ -14,6 +14,7 @@ pub struct BlockedKey {
     pub behind: u64,
 }
 
+/// # For operators: blocked ordering keys
 impl<S: Pending> Inbox<S> {
     /// Returns the `limit` ordering keys with the most messages that wait for an earlier one. If `ordering_key` is given,
     /// looks only at that key.

@@ -9,7 +9,7 @@ use crate::{Inbox, MessageId, Pending, PendingChange, PendingFilter, PendingStat
 /// The most messages that one transaction changes. Consumers may have to wait for it.
 const LARGEST_BATCH: usize = 1_000;
 
-/// Methods for operators, to change many messages.
+/// # For operators: changing many messages
 impl<S: Pending> Inbox<S> {
     /// Selects the messages that match now. Changes nothing, so this is also the dry run of a change.
     ///

@@ -44,6 +44,7 @@ pub struct ErrorGroups {
     pub left_out: u64,
 }
 
+/// # For operators: messages by error
 impl<S: Pending> Inbox<S> {
     /// Groups the dead letters by error, the most frequent error first. Returns all groups, however many there are.
     ///

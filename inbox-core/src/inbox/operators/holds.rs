@@ -45,6 +45,7 @@ impl Hold {
     }
 }
 
+/// # For operators: holds of rate limits
 impl<S: InboxStore> Inbox<S> {
     /// Returns the group's holds. There are none if the store, or this database, keeps no checkpoints. Cancel safe.
     ///

@@ -31,7 +31,7 @@ use crate::{
     Revision,
 };
 
-/// Methods for operators, to inspect and retry pending messages of the inbox's group.
+/// # For operators: inspecting and retrying pending messages
 impl<S: Pending> Inbox<S> {
     /// Returns a page of pending messages, oldest first, without headers and payloads.
     ///

@@ -63,6 +63,7 @@ impl fmt::Display for RetryOutcome {
     }
 }
 
+/// # For operators: the outcome of a retry
 impl<S: Pending> Inbox<S> {
     /// Returns what has happened to these messages since they were [retried](Self::retry_checked).
     ///

@@ -29,6 +29,7 @@ impl PendingMessage {
     }
 }
 
+/// # For operators: repairing a payload
 impl<S: Pending> Inbox<S> {
     /// Replaces the payload of a waiting, dead or discarded message, retries it, and logs a line. Returns `false` and
     /// changes nothing if the message is no longer as it was `shown`.

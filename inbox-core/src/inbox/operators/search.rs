@@ -107,7 +107,9 @@ impl<S> fmt::Debug for Scan<S> {
     }
 }
 
-/// Methods for operators, to find messages. They may read all pending messages of the group, but not all at once.
+/// # For operators: finding messages
+///
+/// These methods may read all pending messages of the group, but not all at once.
 impl<S: Pending> Inbox<S> {
     /// Reads the messages that match, without headers and payloads.
     pub fn scan(&self, filter: &PendingFilter) -> Scan<S> {

@@ -39,6 +39,7 @@ impl GroupStats {
     }
 }
 
+/// # For operators: statistics
 impl<S: Upkeep + Pending> Inbox<S> {
     /// Counts the records and pending messages of **every group** in the store. The groups are in alphabetical order.
     ///

@@ -104,6 +104,7 @@ impl ScheduleRuns {
     }
 }
 
+/// # For operators: groups
 impl<S: Upkeep> Inbox<S> {
     /// Returns all groups of the store that have records, pending messages, timers or schedules, in alphabetical order.
     ///
@@ -119,6 +120,7 @@ impl<S: Upkeep> Inbox<S> {
     }
 }
 
+/// # For operators: timers and schedules
 impl<S: Pending> Inbox<S> {
     /// Returns the group's schedules and then its timers, each with the next one first, and at most `limit` in all. To find
     /// them, it reads the names and times of all timers, or of the `look_at` that were set first. One that fires or is removed

@@ -8,6 +8,7 @@ use crate::early_end::Remains;
 use crate::store::internal::fitting;
 use crate::{BoxError, Claim, Delivery, Error, Inbox, Outcome, Result, Transactions, boxed, meter};
 
+/// # Processing a batch
 impl<S: Transactions> Inbox<S> {
     /// Processes several messages in one transaction: claims all of them at once, runs `handler` once with the new
     /// ones, and commits once. More than the store's [largest batch](Transactions::largest_batch) are processed in parts.

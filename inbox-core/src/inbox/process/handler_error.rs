@@ -3,6 +3,7 @@
 use crate::error::{chain, own_kind};
 use crate::{BoxError, Error, ErrorKind, Inbox, Transactions};
 
+/// # For authors of consumers: errors of handlers
 impl<S: Transactions> Inbox<S> {
     /// Wraps a handler's error in an [`Error`], as [`process`](Self::process) returns it. If one of its causes is an
     /// inbox error or a temporary driver error, the result has the same kind. Otherwise, the kind is

@@ -1,0 +1,112 @@
+//! Creating an inbox, and its options.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::wakeups::Wakeup;
+#[cfg(doc)]
+use crate::ErrorKind;
+use crate::{ConsumerGroup, Counts, Error, Inbox, InboxStore, Key, MessageId, Result, RetryPolicy, meter};
+
+/// # For applications: creating an inbox
+impl<S: InboxStore> Inbox<S> {
+    /// Creates an inbox for a consumer group. Pass a [`ConsumerGroup`] or its name.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the name is not valid for a [`ConsumerGroup`].
+    pub fn new<G>(store: S, group: G) -> Result<Self>
+    where
+        G: TryInto<ConsumerGroup>,
+        Error: From<G::Error>,
+    {
+        let group = group.try_into()?;
+        meter::start(&group);
+        Ok(Self {
+            store: Arc::new(store),
+            group,
+            retry: RetryPolicy::default(),
+            time_limit: Duration::from_secs(60),
+            counters: Arc::default(),
+            wakeups: Arc::default(),
+            relatives: Arc::default(),
+        })
+    }
+
+    /// Creates an inbox for another group in the same store. The new inbox has its own counts.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the name is not valid for a [`ConsumerGroup`].
+    pub fn for_group<G>(&self, group: G) -> Result<Self>
+    where
+        G: TryInto<ConsumerGroup>,
+        Error: From<G::Error>,
+    {
+        Ok(Self {
+            group: group.try_into()?,
+            counters: Arc::default(),
+            ..self.clone()
+        })
+    }
+
+    /// Creates an inbox that uses another store, with the same group, options and counts.
+    ///
+    /// For crates that wrap stores.
+    pub fn with_store<T: InboxStore>(&self, store: T) -> Inbox<T> {
+        self.with_shared_store(Arc::new(store))
+    }
+
+    /// Sets the retry policy.
+    #[must_use]
+    pub fn with_retry(mut self, retry: RetryPolicy) -> Self {
+        self.retry = retry;
+        self
+    }
+
+    /// Sets the time limit of [`process`](Self::process) and [`process_batch`](Self::process_batch). The default is 60
+    /// seconds.
+    ///
+    /// The limit applies to the whole call: waiting for a connection and for locks, running the handler, committing,
+    /// and all retries.
+    #[must_use]
+    pub fn with_time_limit(mut self, limit: Duration) -> Self {
+        self.time_limit = limit;
+        self
+    }
+
+    /// Returns the inbox as it is.
+    #[doc(hidden)]
+    #[must_use]
+    #[deprecated = "has no effect; pass `BatchOptions` to `process_batch_with`"]
+    pub fn for_consumer(self, _is_ordered: bool) -> Self {
+        self
+    }
+
+    /// Returns the store.
+    pub fn store(&self) -> &S {
+        &self.store
+    }
+
+    /// Returns the consumer group.
+    pub const fn group(&self) -> &ConsumerGroup {
+        &self.group
+    }
+
+    /// Returns the key of a message of this group in the store.
+    pub fn key(&self, id: MessageId) -> Key {
+        Key::new(self.group.clone(), id)
+    }
+
+    /// Makes the group's consumers look for due messages now, if their inboxes share an origin with this one through
+    /// `clone` or [`for_group`](Self::for_group). Call it after you have committed an enqueued message with your database
+    /// driver. Without the call, the message is found a little later.
+    pub fn wake_consumers(&self) {
+        self.wakeups.send(&self.group, Wakeup::Committed);
+    }
+
+    /// Returns how many claims this inbox and its clones have made so far.
+    pub fn counts(&self) -> Counts {
+        self.counters.read()
+    }
+}
