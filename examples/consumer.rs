@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! export DATABASE_URL=postgres://localhost/billing NATS_URL=nats://localhost
-//! cargo run --example consumer --features nats,postgres
+//! cargo run --example consumer --features nats,postgres,service
 //! nats pub billing.orders 250 --header Nats-Msg-Id:order-17
 //! ```
 
 use inbox::nats::JetStream;
 use inbox::nats::async_nats::{self, jetstream};
 use inbox::postgres::{PostgresInbox, PostgresTx, sqlx};
-use inbox::{BoxError, Consumer, Inbox, Message, Routes};
+use inbox::{BoxError, Consumer, Inbox, Message, Routes, Service};
 
 async fn write_invoice(tx: &mut PostgresTx, cents: String, (): &(), order: &Message) -> Result<(), BoxError> {
     let cents: i64 = cents.parse()?;
@@ -42,10 +42,10 @@ async fn main() -> Result<(), BoxError> {
     let stream = jetstream.get_or_create_stream(stream).await?;
     let orders = JetStream::new(stream.get_or_create_consumer("billing", durable).await?)?;
 
-    let counts = Consumer::new(orders.context(jetstream), inbox)
-        .until(async { tokio::signal::ctrl_c().await.unwrap_or_default() })
-        .run_parallel(Routes::new(()).on("billing.orders", write_invoice))
-        .await?;
-    println!("{} messages processed", counts.processed);
+    let consumer = Consumer::new(orders.context(jetstream), inbox);
+    let counts = consumer.counts();
+    let routes = Routes::new(()).on("billing.orders", write_invoice);
+    Service::new().consumer(consumer, routes).run().await?;
+    println!("{} messages processed", counts.get().processed);
     Ok(())
 }
