@@ -75,10 +75,8 @@ async fn without_a_flaw_the_same_broker_obeys_all_laws() {
 }
 
 #[test]
-fn each_law_has_a_flaw_and_is_in_the_readme() {
+fn each_law_has_a_flaw() {
     for law in Law::ALL {
         assert!(FLAWS.iter().any(|(_, finder, _)| finder == law), "{law}");
-        let row = format!("| `{law}` | {} |", law.promise());
-        assert!(include_str!("../../README.md").contains(&row), "{row}");
     }
 }

@@ -229,12 +229,3 @@ async fn report_includes_a_store_that_panics() {
     assert_eq!(report.failures().count(), 2);
     assert!(report.to_string().contains("a bug in the store"), "{report}");
 }
-
-#[test]
-fn readme_lists_the_laws() {
-    let readme = include_str!("../../README.md");
-    for law in Law::ALL {
-        let row = format!("| `{law}` | {} |", law.promise());
-        assert!(readme.contains(&row), "{row}");
-    }
-}

@@ -144,3 +144,12 @@ fn guide_lists_each_capability_with_its_laws() {
             .1;
     }
 }
+
+#[test]
+fn readme_lists_the_required_laws() {
+    let readme = include_str!("../../README.md");
+    for law in required_laws() {
+        let row = format!("| `{law}` | {} |", law.promise());
+        assert!(readme.contains(&row), "{row}");
+    }
+}
