@@ -57,7 +57,6 @@ pages! {
     Stores: "stores.md",
     StoresPostgresDrivers: "stores/postgres-drivers.md",
     StoresRedis: "stores/redis.md",
-    StoresMongodb: "stores/mongodb.md",
     StoresMongodbTransactions: "stores/mongodb-transactions.md",
     StoresMongodbSharding: "stores/mongodb-sharding.md",
     BrokersKafka: "brokers/kafka.md",
