@@ -56,7 +56,6 @@ pages! {
     Migrating: "migrating.md",
     Stores: "stores.md",
     StoresPostgresDrivers: "stores/postgres-drivers.md",
-    StoresRedis: "stores/redis.md",
     StoresMongodbTransactions: "stores/mongodb-transactions.md",
     StoresMongodbSharding: "stores/mongodb-sharding.md",
     BrokersKafka: "brokers/kafka.md",
