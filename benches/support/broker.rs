@@ -1,7 +1,8 @@
 //! What the benchmarks of Kafka, RabbitMQ and SQS share. Each program writes one row per message to PostgreSQL.
 //!
-//! The cases are `pipeline`, `replay`, `order` and `memory`. The programs of a comparison take turns on the same servers, and each
-//! figure is the median over all rounds. The variable `ROUNDS` sets their number.
+//! The cases are `pipeline`, `payloads`, `replay`, `order` and `memory`. The programs of a comparison take turns on the
+//! same servers, and each figure is the median over all rounds. The variable `ROUNDS` sets their number, and `PAYLOAD` the
+//! bytes of a payload.
 
 use std::collections::HashSet;
 use std::process::Command;
@@ -65,7 +66,8 @@ pub(crate) trait Bench {
 /// Returns a message whose payload is its number. It has one of 1,000 keys.
 pub(crate) fn order(subject: &str, number: u32) -> Message {
     let id = format!("order-{number}");
-    let mut message = Message::new(MessageId::new(&id).unwrap(), number.to_string());
+    let bytes = std::env::var("PAYLOAD").map_or(0, |bytes| bytes.parse().unwrap());
+    let mut message = Message::new(MessageId::new(&id).unwrap(), format!("{number:0bytes$}"));
     message.original_id = id;
     message.subject = subject.into();
     message.headers.push(Message::KEY_HEADER, (number % 1_000).to_string());
@@ -87,6 +89,12 @@ pub(crate) async fn main<B: Bench, S>(start: impl FnOnce() -> (S, String)) {
     if is_wanted("pipeline") {
         let programs = [Program::Pipeline, Program::BatchConsumer].map(|program| (program, B::MESSAGES));
         compare(&bench, &database, 15, programs).await;
+    }
+    if is_wanted("payloads") {
+        let batches = [Program::UncomparedBatches, Program::BatchConsumer];
+        compare(&bench, &database, 9, batches.map(|program| (program, B::MESSAGES))).await;
+        let singles = [Program::UncomparedSingles, Program::Singles];
+        compare(&bench, &database, 15, singles.map(|program| (program, 5_000))).await;
     }
     if is_wanted("replay") && B::IS_LOG {
         let programs = [Program::BatchConsumer, Program::Replay].map(|program| (program, B::MESSAGES));
@@ -125,6 +133,11 @@ enum Program {
     BatchConsumer,
     /// The same, after another subscriber has processed the backlog.
     Replay,
+    /// The consumer of batches with `ignore_payloads`.
+    UncomparedBatches,
+    /// Sixteen workers with one message per transaction.
+    Singles,
+    UncomparedSingles,
     Loop,
     OrderedConsumer,
 }
@@ -145,6 +158,9 @@ async fn compare(bench: &impl Bench, database: &Database, rounds: usize, program
                 Program::Replay => {
                     whole_batches(bench.broker(&backlog).await, messages, database).await;
                     whole_batches(bench.broker(&backlog).await, messages, database).await
+                }
+                Program::UncomparedBatches | Program::Singles | Program::UncomparedSingles => {
+                    consume(program, bench.broker(&backlog).await, messages, database).await
                 }
                 Program::Loop => bench.sequential(&backlog, messages, database).await,
                 Program::OrderedConsumer => in_order(bench.broker(&backlog).await, messages, database).await,
@@ -224,8 +240,19 @@ fn consumer<B: Broker>(
 }
 
 async fn whole_batches(broker: impl Broker, messages: u32, database: &Database) -> Duration {
+    consume(Program::BatchConsumer, broker, messages, database).await
+}
+
+async fn consume(program: Program, broker: impl Broker, messages: u32, database: &Database) -> Duration {
     let (consumer, time) = consumer(broker, messages, database);
-    let consumer = consumer.batch(BATCH).concurrency(CONCURRENCY).prefetch(PREFETCH);
+    let consumer = match program {
+        Program::Singles | Program::UncomparedSingles => consumer.concurrency(16),
+        _ => consumer.batch(BATCH).concurrency(CONCURRENCY).prefetch(PREFETCH),
+    };
+    let consumer = match program {
+        Program::UncomparedBatches | Program::UncomparedSingles => consumer.ignore_payloads(),
+        _ => consumer,
+    };
     let run = consumer.run_batches(async |tx, messages| {
         write_effects(tx, messages.iter().map(|message| number(&message.payload)).collect()).await
     });

@@ -226,6 +226,20 @@ tests:
         exp_samples:
           - { labels: '{alertname="InboxIdConflicts"}', value: 1 }
 
+  - name: a duplicate has another payload
+    interval: 1m
+    input_series:
+      - series: inbox_differing_duplicates_total{messaging_consumer_group_name="billing"}
+        values: 0+0x20 1+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 19m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 23m
+        exp_samples:
+          - { labels: '{alertname="InboxDifferingDuplicates"}', value: 1 }
+
   - name: the purge stops after two hours, and catches up four hours later
     interval: 1m
     input_series:

@@ -27,6 +27,8 @@ mod payments;
 mod program;
 #[cfg(feature = "nats")]
 mod publish;
+#[cfg(feature = "metrics")]
+mod reused_ids;
 #[cfg(all(feature = "nats", feature = "redis"))]
 mod shards;
 #[cfg(feature = "json")]

@@ -11,8 +11,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 const ALERT_CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/system/alerts.yml");
 
 /// Returns the value of the first line that starts with `metric` and contains `labels`.
-#[cfg(any(feature = "http", feature = "nats"))]
-fn value(text: &str, metric: &str, labels: &str) -> u64 {
+pub(crate) fn value(text: &str, metric: &str, labels: &str) -> u64 {
     let mut lines = text
         .lines()
         .filter(|line| line.starts_with(metric) && line.contains(labels));

@@ -174,6 +174,20 @@ groups:
             The later ones were not enqueued or sent. First, read the warnings "dropping a message whose id is taken".
             Then give each message its own id.
 
+      - alert: InboxDifferingDuplicates
+        expr: >-
+          sum by (messaging_consumer_group_name) (
+            (inbox_differing_duplicates_total unless inbox_differing_duplicates_total offset 15m)
+            or increase(inbox_differing_duplicates_total[15m])
+          ) > 0
+        labels:
+          severity: warning
+        annotations:
+          runbook: runbooks/differing-duplicates.md
+          summary: "{{ $labels.messaging_consumer_group_name }}: skipped duplicates have another payload"
+          description: >-
+            If the producer reuses ids, their effects are missing. First, read the warnings "skipped a message".
+
       - alert: InboxPurgeBehind
         # Records may outlive the retention by half of it, but by at least an hour and at most a day. The shards of a
         # process report in turns, so the rule takes the maximum of the last minutes.

@@ -1,6 +1,6 @@
 //! [`Aliases`]: the other ids of a message.
 
-use inbox_core::{Claim, Delivery, Fingerprint, MessageId, Result};
+use inbox_core::{Claim, Delivery, MessageId, Result};
 
 /// The ids that a process with another [source](crate::IdSource) gives to a message. They are claimed together with its own.
 #[derive(Debug, Clone, Copy)]
@@ -18,15 +18,12 @@ impl Aliases {
     };
 
     pub(crate) fn count(self) -> usize {
-        self.deliveries(None).count()
+        self.deliveries(Delivery::new).count()
     }
 
-    /// Returns what the other process claims, if it has the same `fingerprint`.
-    pub(crate) fn deliveries(self, fingerprint: Option<Fingerprint>) -> impl Iterator<Item = Delivery> {
-        let other_form = self.other_form.map(|id| match fingerprint {
-            Some(fingerprint) => Delivery::new(id).with_fingerprint(fingerprint),
-            None => Delivery::new(id),
-        });
+    /// Returns what the other process claims, if it makes the same `delivery` of a valid id.
+    pub(crate) fn deliveries(self, delivery: impl FnOnce(MessageId) -> Delivery) -> impl Iterator<Item = Delivery> {
+        let other_form = self.other_form.map(delivery);
         self.position.map(Delivery::new).into_iter().chain(other_form)
     }
 }

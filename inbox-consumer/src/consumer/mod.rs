@@ -18,7 +18,7 @@ use crate::broker::erased::erase;
 use crate::broker::none::NoBroker;
 use crate::engine::counts::{ConsumerCounts, LiveCounts};
 use crate::engine::options::rate::Rate;
-use crate::engine::options::{Checkpointing, Options, Selector, Sources, YEAR};
+use crate::engine::options::{Checkpointing, Comparison, Options, Selector, Sources, YEAR};
 use crate::engine::parts::{Parts, ShardStore};
 use crate::engine::run::Engine;
 use crate::engine::status::LiveStatus;
@@ -245,15 +245,26 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Makes a dead letter of a delivery whose id was processed with another payload. By default, it is a duplicate.
+    /// Makes a dead letter of a delivery whose id was processed with another payload. By default, it is skipped as a
+    /// duplicate, with a warning and the metric `inbox.differing_duplicates`, unless its id is a placeholder such as `null`.
     ///
-    /// Records then have a [fingerprint](inbox_core::Fingerprint); those without one are not compared. The dead letter keeps
+    /// Records without a [fingerprint](inbox_core::Fingerprint) are not compared. The dead letter keeps
     /// its [`original_id`](Message::original_id) but gets a new [`id`](Message::id), so a retry applies its effect once,
     /// beside that of the first message.
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn compare_payloads(mut self) -> Self {
-        self.options.compares_payloads = true;
+        self.options.comparison = Comparison::DeadLetter;
+        self
+    }
+
+    /// Skips duplicates without looking at their payloads, and stores no [fingerprints](inbox_core::Fingerprint). Use this
+    /// if the copies of one message differ, for example in the time at which they were sent.
+    ///
+    /// If the producer then gives one id to two messages, the second is lost without a warning. Of this method and
+    /// [`compare_payloads`](Self::compare_payloads), the last call counts.
+    pub fn ignore_payloads(mut self) -> Self {
+        self.options.comparison = Comparison::Off;
         self
     }
 

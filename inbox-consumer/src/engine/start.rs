@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use inbox_core::for_consumers::{self, Reading, meter};
+use inbox_core::store::internal::try_rollback_with_fingerprint;
 use inbox_core::store::try_rollback;
 use inbox_core::{Error, ErrorKind, Pending, Result, Transactions};
 use tokio::sync::watch;
 
 use crate::broker::DeliveryOrder;
 use crate::engine::extension::{Background, Extension};
-use crate::engine::options::Sources;
+use crate::engine::options::{Comparison, Options, Sources};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::source::standby::{Election, Role};
 use crate::engine::source::store::keep_listening;
@@ -22,7 +23,7 @@ pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<
     let options = &parts.options;
     let needs_pending = options.ordering_key.is_some()
         || options.is_leased()
-        || options.compares_payloads
+        || options.comparison == Comparison::DeadLetter
         || options.sources == Sources::Store;
     if needs_pending && !parts.keeps_pending() {
         let message = "enqueued messages, ordering keys, leases and comparing payloads require a store that keeps pending \
@@ -85,13 +86,30 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
 pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], position: usize) -> Result<()> {
     let shard @ Shard { inbox, health, .. } = &parts.shards[position];
     health.wait_for(inbox).await?;
-    let proof = || with_store_timeout(inbox, try_rollback(inbox.store(), inbox.group()));
-    health.ask(proof).await?;
+    try_claims(shard, &parts.options).await?;
     for extension in extensions {
         extension.check_shard(parts, position).await?;
     }
     shard.set_started();
     Ok(())
+}
+
+/// Proves that the store undoes a claim. The same claim shows whether it accepts fingerprints that nobody has asked for.
+async fn try_claims(shard: &Shard, options: &Options) -> Result<()> {
+    let Shard { inbox, health, .. } = shard;
+    let plain = || with_store_timeout(inbox, try_rollback(inbox.store(), inbox.group()));
+    if options.comparison != Comparison::Warn || options.sources == Sources::Store {
+        return health.ask(plain).await;
+    }
+    let with_fingerprint = || with_store_timeout(inbox, try_rollback_with_fingerprint(inbox.store(), inbox.group()));
+    match health.ask(with_fingerprint).await {
+        Err(refusal) if health.ends_run(&refusal) => {
+            health.ask(plain).await?;
+            shard.reused_ids.turn_off(inbox.group(), &refusal);
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 /// Returns the consumer's role, which changes only if the broker needs a single active consumer.

@@ -12,6 +12,7 @@ mod cloud_events;
 mod contention;
 mod delays;
 mod destinations;
+mod differing_duplicates;
 mod early_ends;
 mod enqueued;
 #[path = "../../../tests/support/events.rs"]

@@ -26,6 +26,8 @@ const CONTENT_MARK: &[u8] = b"enq1";
 pub struct Delivery {
     id: MessageId,
     fingerprint: Option<Fingerprint>,
+    /// Whether a record with another fingerprint makes the claim fail.
+    is_verified: bool,
     token: Option<i64>,
 }
 
@@ -35,6 +37,7 @@ impl Delivery {
         Self {
             id,
             fingerprint: None,
+            is_verified: false,
             token: None,
         }
     }
@@ -43,6 +46,16 @@ impl Delivery {
     #[must_use]
     pub const fn with_fingerprint(mut self, fingerprint: Fingerprint) -> Self {
         self.fingerprint = Some(fingerprint);
+        self.is_verified = true;
+        self
+    }
+
+    /// Adds a fingerprint that a new record stores, but that changes no answer of a claim.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_unverified_fingerprint(mut self, fingerprint: Fingerprint) -> Self {
+        self.fingerprint = Some(fingerprint);
+        self.is_verified = false;
         self
     }
 
@@ -64,6 +77,11 @@ impl Delivery {
     /// Returns the payload's fingerprint, if there is one.
     pub const fn fingerprint(&self) -> Option<Fingerprint> {
         self.fingerprint
+    }
+
+    /// Returns the fingerprint that an existing record must not contradict.
+    pub(crate) fn fingerprint_to_verify(&self) -> Option<Fingerprint> {
+        self.fingerprint.filter(|_| self.is_verified)
     }
 
     /// Returns the fencing token of the lease, if there is one.
@@ -135,7 +153,8 @@ impl Fingerprint {
 
     /// Returns whether two fingerprints prove that their messages differ. One of a payload and one of an enqueued message
     /// do not.
-    pub(crate) fn contradicts(self, other: Self) -> bool {
+    #[doc(hidden)]
+    pub fn contradicts(self, other: Self) -> bool {
         self != other && self.0.starts_with(CONTENT_MARK) == other.0.starts_with(CONTENT_MARK)
     }
 
@@ -158,7 +177,7 @@ impl From<Fingerprint> for [u8; 16] {
 
 impl fmt::Display for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        write!(f, "{:032x}", u128::from_be_bytes(self.0))
     }
 }
 

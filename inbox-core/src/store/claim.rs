@@ -50,7 +50,7 @@ impl Claim {
             return Ok(self);
         };
         let id = delivery.id();
-        match (processed.fingerprint, delivery.fingerprint()) {
+        match (processed.fingerprint, delivery.fingerprint_to_verify()) {
             (Some(stored), Some(given)) if stored.contradicts(given) => Err(Error::new(
                 ErrorKind::PayloadMismatch,
                 format!(

@@ -31,6 +31,7 @@ mod on {
     const OUT_OF_ORDER: &str = "inbox.out_of_order";
     const NOT_STORED: &str = "inbox.not_stored";
     const ID_CONFLICTS: &str = "inbox.id_conflicts";
+    const DIFFERING_DUPLICATES: &str = "inbox.differing_duplicates";
     const CANCELLED_ENQUEUES: &str = "inbox.cancelled_enqueues";
     const OUTAGES: &str = "inbox.outages";
     const RELAYS: &str = "inbox.relays";
@@ -92,6 +93,7 @@ mod on {
             describe_counter!(OUT_OF_ORDER, Count, "Times that the order of messages could not be kept");
             describe_counter!(NOT_STORED, Count, "Times that the store refused to take a message over");
             describe_counter!(ID_CONFLICTS, Count, "Messages that were not enqueued or sent, because a different one has their id");
+            describe_counter!(DIFFERING_DUPLICATES, Count, "Skipped duplicates with another payload than the first");
             describe_counter!(CANCELLED_ENQUEUES, Count, "Calls of enqueue or send that were cancelled before they had finished");
             describe_gauge!(OUTAGES, Count, "Above 0 while a consumer waits for its store or broker");
             describe_gauge!(PAUSED, Count, "Consumers and relays that an operator has paused");
@@ -136,6 +138,7 @@ mod on {
             OUT_OF_ORDER,
             NOT_STORED,
             ID_CONFLICTS,
+            DIFFERING_DUPLICATES,
             CANCELLED_ENQUEUES,
             PURGED,
             SKIPPED,
@@ -194,6 +197,12 @@ mod on {
     /// Counts a message that the store refused to take over from the broker.
     pub fn not_stored(group: &ConsumerGroup) {
         counter!(NOT_STORED, GROUP => name(group)).increment(1);
+    }
+
+    /// Counts a duplicate that was skipped, although its record is that of another payload.
+    #[doc(hidden)]
+    pub fn differing_duplicate(group: &ConsumerGroup) {
+        counter!(DIFFERING_DUPLICATES, GROUP => name(group)).increment(1);
     }
 
     /// Counts leases that ended while a consumer worked on their messages.
@@ -447,6 +456,8 @@ mod off {
     pub fn retry(_: &ConsumerGroup, _: ErrorKind) {}
     pub fn out_of_order(_: &ConsumerGroup) {}
     pub fn not_stored(_: &ConsumerGroup) {}
+    #[doc(hidden)]
+    pub fn differing_duplicate(_: &ConsumerGroup) {}
     pub fn lost_leases(_: &ConsumerGroup, _: usize) {}
     pub fn skipped(_: &ConsumerGroup, _: u64) {}
     pub fn reread(_: &ConsumerGroup, _: u64) {}

@@ -409,6 +409,36 @@ async fn dead_letter_of_a_reused_id_is_no_lost_commit() {
 }
 
 #[tokio::test]
+async fn skipped_payload_is_no_lost_commit_but_the_dead_letter_of_a_placeholder_can_be() {
+    for (id, lost_dead_letters) in [("order", 0), ("null", 1)] {
+        let server = Server::with_durable(json!({})).await;
+        let restored = inbox();
+        let start = async |inbox: &Inbox<Store>| {
+            let process = Process::start(Consumer::new(server.broker().await.id_header("Id"), inbox.clone()));
+            process.until_caught_up(&server, inbox).await;
+            process
+        };
+        server.publish(&[("Id", id)], "0").await;
+        start(&restored).await.stop().await;
+
+        // These go to a database that is then thrown away.
+        server.publish(&[("Id", id)], "other payload").await;
+        server.publish(&[("Id", "next")], "1").await;
+        server.publish(&[("Id", "next")], "1").await;
+        let thrown_away = Consumer::new(server.broker().await.id_header("Id"), inbox());
+        let thrown_away = thrown_away.until(Server::drained(server.context.clone()));
+        thrown_away.run(async |_, _| Result::<()>::Ok(())).await.unwrap();
+
+        let logs = Logs::collect();
+        let counts = start(&restored).await.stop().await;
+        assert_eq!(counts.reread, 2 + lost_dead_letters, "{id}");
+        assert_eq!(counts.dead, lost_dead_letters, "{id}");
+        assert_eq!(logs.count(&["skipped a message"]), 0, "{id}");
+        assert_orders(&restored, 0..2);
+    }
+}
+
+#[tokio::test]
 async fn clean_restarts_on_a_work_queue_report_no_loss() {
     let (server, inbox, logs) = (Server::start().await, inbox(), Logs::collect());
     server.replace_stream(stream::RetentionPolicy::WorkQueue).await;

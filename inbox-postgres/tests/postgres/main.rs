@@ -44,5 +44,6 @@ mod strict;
 mod support;
 mod transactions;
 mod upkeep;
+mod without_fingerprints;
 mod without_keys;
 mod wrapped_errors;

@@ -60,8 +60,8 @@ fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String), NoId> {
     if Uuid::try_parse_ascii(id).is_ok_and(|uuid| uuid.is_nil()) {
         tracing::warn!(
             source = ?String::from_utf8_lossy(source),
-            "the id of this CloudEvent is the nil UUID, so all such events of its source but the first are skipped as \
-             duplicates; let the producer set a unique id"
+            "the id of this CloudEvent is the nil UUID, so it counts as a duplicate of the first such event of its \
+             source, or becomes a dead letter; let the producer set a unique id"
         );
     }
     Ok((

@@ -14,9 +14,9 @@ use super::store::Records;
 use crate::broker::Log;
 use crate::checkpoints::ledger::{Change, Report, Unchecked};
 use crate::engine::counts::LiveCounts;
-use crate::engine::job::delivery_from_broker;
-use crate::engine::options::Checkpointing;
+use crate::engine::options::{Checkpointing, Comparison};
 use crate::engine::outage::StoreHealth;
+use crate::engine::parts::reused_ids::ReusedIds;
 use crate::engine::parts::{Parts, Pause};
 
 pub(crate) struct Site {
@@ -33,7 +33,7 @@ pub(crate) struct Site {
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) counts: LiveCounts,
-    compares_payloads: bool,
+    reused_ids: Arc<ReusedIds>,
     has_keeper: AtomicBool,
     /// Scans take turns, because a look-up is a claim, and claims of the same messages conflict.
     turn: Mutex<()>,
@@ -56,7 +56,7 @@ impl Site {
             health: Arc::clone(&own.health),
             pause: Arc::clone(&own.pause),
             counts: parts.counts.clone(),
-            compares_payloads: options.compares_payloads,
+            reused_ids: Arc::clone(&own.reused_ids),
             turn: Mutex::new(()),
         }
     }
@@ -74,9 +74,12 @@ impl Site {
         self.has_keeper.store(false, Ordering::Relaxed);
     }
 
-    /// Returns what a worker would claim for a message.
+    /// Returns what a record must match to show that a message is finished.
     pub(crate) fn delivery(&self, message: &Message) -> Delivery {
-        delivery_from_broker(message, self.compares_payloads)
+        match self.reused_ids.comparison(message) {
+            Comparison::Off | Comparison::Warn => Delivery::new(message.id),
+            Comparison::DeadLetter => message.id.with_payload(&message.payload),
+        }
     }
 
     /// Returns the deliveries that have a record. No worker may have these.

@@ -53,7 +53,7 @@ impl Records {
         for delivery in deliveries {
             match (claims.get(&delivery.id()).and_then(finished), delivery.fingerprint()) {
                 (None, _) => drop(missing.insert(*delivery)),
-                (Some(record), Some(own)) if record.fingerprint.is_some_and(|other| other != own) => {
+                (Some(record), Some(own)) if record.fingerprint.is_some_and(|other| other.contradicts(own)) => {
                     reused.push((*delivery, separate_id(delivery.id(), own)?));
                 }
                 (Some(_), _) => {}

@@ -140,7 +140,7 @@ pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
 
     match (&job.progress, &context.ending) {
         (Progress::Handled, Committed) => Decision::Done(Done::Processed),
-        (Progress::Duplicate, Committed) | (Progress::AlreadySettled, _) => Decision::Done(Done::Duplicate),
+        (Progress::Duplicate(_), Committed) | (Progress::AlreadySettled, _) => Decision::Done(Done::Duplicate),
         (Progress::Parked(why), Committed) => Decision::Done(Done::Parked(*why)),
         (Progress::InFlight(delay), _) => wait(job, delay.unwrap_or(IN_FLIGHT_DELAY)),
         (Progress::LeaseLost | Progress::Revoked, _) => Decision::Abandon,
@@ -228,6 +228,7 @@ mod tests {
     use inbox_core::{ConsumerGroup, Message, MessageId, PendingMessage, PendingState};
 
     use super::*;
+    use crate::engine::job::Payloads::Same;
     use crate::engine::job::{DeliveryNumber, JobState, Origin};
 
     /// Describes the decision for a new message from the broker, in a batch of `size`.
@@ -288,7 +289,7 @@ mod tests {
         let table = [
             //                        committed stopped failed  conflict busy    locked  outage      refused
             (Untouched,              "again     again   of-4    conflict of-4    again   again       later-4"),
-            (Duplicate,              "duplicate again   of-4    conflict of-4    again   again       later-4"),
+            (Duplicate(Same),        "duplicate again   of-4    conflict of-4    again   again       later-4"),
             (Claimed,                "again     again   of-4    conflict of-4    again   again       later-4"),
             (Parked(Parking::Dead),  "parked    again   of-4    conflict of-4    again   interrupted later-4"),
             (Started,                "again     again   of-4    conflict of-4    again   interrupted later-4"),

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::for_consumers::HandlerProgress;
-use inbox_core::{Delivery, Error, Fingerprint, Message, MessageId, PendingMessage, RetryPolicy};
+use inbox_core::{Delivery, Error, Fingerprint, Message, MessageId, PendingMessage, Processed, RetryPolicy};
 use tokio::time::Instant;
 use tracing::Span;
 
 use crate::broker::aliases::Aliases;
 use crate::engine::job::conflicts::Conflicts;
+use crate::engine::options::Comparison;
 use crate::engine::options::policy::Policy;
 use crate::engine::outage::Outage;
 use crate::stored_texts::WAITS_FOR_ITS_TURN;
@@ -148,7 +149,7 @@ pub(crate) enum BatchLimit {
 pub(crate) enum Progress {
     Untouched,
     /// The claim found a record, which may be one of this transaction.
-    Duplicate,
+    Duplicate(Payloads),
     /// Another consumer is processing the message, perhaps for this long.
     InFlight(Option<Duration>),
     Claimed,
@@ -181,6 +182,25 @@ impl Progress {
             Self::Started | Self::Failed(_) => Some(HandlerProgress::Started),
             Self::Handled => Some(HandlerProgress::Succeeded),
             _ => None,
+        }
+    }
+}
+
+/// What the fingerprints of a duplicate and its record show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Payloads {
+    Same,
+    Different,
+    /// One has no fingerprint, or the record is that of an enqueued message.
+    NotCompared,
+}
+
+impl Payloads {
+    pub(crate) fn of(duplicate: Delivery, record: Processed) -> Self {
+        match duplicate.fingerprint().zip(record.fingerprint) {
+            Some((own, stored)) if own == stored => Self::Same,
+            Some((own, stored)) if own.contradicts(stored) => Self::Different,
+            _ => Self::NotCompared,
         }
     }
 }
@@ -269,10 +289,10 @@ impl JobState {
         self.policy.as_ref()?.cap.filter(|_| matches!(self.task, Task::Handle))
     }
 
-    pub(crate) fn delivery(&self, compares_payloads: bool) -> Delivery {
+    pub(crate) fn delivery(&self, comparison: Comparison) -> Delivery {
         let message = self.message();
         match self.origin {
-            Origin::Broker(_) => delivery_from_broker(message, compares_payloads),
+            Origin::Broker(_) => comparison.delivery(message.id, &message.payload),
             Origin::Store => Delivery::new(message.id).with_lease(message.token),
         }
     }
@@ -280,14 +300,6 @@ impl JobState {
     /// Returns whether the broker may redeliver the message later. With an ordering key, others would overtake it.
     pub(crate) fn can_return(&self) -> bool {
         self.origin != Origin::Store && self.key().is_none()
-    }
-}
-
-pub(crate) fn delivery_from_broker(message: &Message, compares_payloads: bool) -> Delivery {
-    if compares_payloads {
-        message.id.with_payload(&message.payload)
-    } else {
-        Delivery::new(message.id)
     }
 }
 

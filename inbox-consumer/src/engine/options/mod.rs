@@ -1,6 +1,7 @@
 //! The settings of a consumer, and the limits that follow from them.
 
 mod checkpointing;
+mod comparison;
 mod durations;
 pub(crate) mod policy;
 pub(crate) mod rate;
@@ -13,6 +14,7 @@ use inbox_core::for_consumers::ordered::IdOrder;
 use inbox_core::{Message, RetryPolicy};
 
 pub use self::checkpointing::Checkpointing;
+pub(crate) use self::comparison::Comparison;
 pub(crate) use self::durations::YEAR;
 use crate::engine::options::policy::{Cap, Policy};
 use crate::engine::options::rate::Rate;
@@ -54,7 +56,7 @@ pub(crate) struct Options {
     /// The duration of the leases on messages from the store.
     pub(crate) lease: Duration,
     pub(crate) step: StepMode,
-    pub(crate) compares_payloads: bool,
+    pub(crate) comparison: Comparison,
     pub(crate) checkpointing: Checkpointing,
     /// How long this consumer's purge keeps records.
     pub(crate) retention: Option<Duration>,
@@ -146,7 +148,7 @@ impl Default for Options {
             poll_interval: Duration::from_millis(500),
             lease: Duration::from_secs(30),
             step: StepMode::None,
-            compares_payloads: false,
+            comparison: Comparison::Warn,
             checkpointing: Checkpointing::On,
             retention: None,
             ordering_key: None,

@@ -3,6 +3,7 @@
 pub(crate) mod commits;
 mod leases;
 pub(crate) mod limiter;
+pub(crate) mod reused_ids;
 mod take_limit;
 pub(crate) mod throttle;
 
@@ -14,6 +15,7 @@ use inbox_core::{Error, ErrorKind, Inbox, PendingMessage, Result, Transactions};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use self::reused_ids::ReusedIds;
 use self::take_limit::TakeLimit;
 use self::throttle::Throttle;
 use crate::broker::erased::AnyBroker;
@@ -55,6 +57,7 @@ pub(crate) struct Shard {
     pub(crate) no_expired_lease: Notify,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
+    pub(crate) reused_ids: Arc<ReusedIds>,
     pub(crate) throttle: Throttle,
     start: Latch,
 }
@@ -131,6 +134,7 @@ impl Parts {
             no_expired_lease: Notify::new(),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
+            reused_ids: Arc::new(ReusedIds::new(options.comparison, inbox.store().pending().is_some())),
             throttle: Throttle::new(&options),
             start: Latch::default(),
             inbox,

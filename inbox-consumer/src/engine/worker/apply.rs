@@ -169,7 +169,10 @@ impl<'p> Results<'p> {
     fn done(&mut self, job: Job, done: Done) {
         match done {
             Done::Processed => self.processed += 1,
-            Done::Duplicate => self.parts.counts.duplicate(&job),
+            Done::Duplicate => {
+                self.shard.reused_ids.check_skipped(&job);
+                self.parts.counts.duplicate(&job);
+            }
             Done::Parked(Parking::Dead) => self.parts.counts.dead(&job),
             Done::Parked(Parking::Retry(delay) | Parking::Postponed(delay)) => self.due_times.due.push(delay),
             Done::Parked(Parking::Suspect | Parking::Unattempted) => self.due_times.due.push(Duration::ZERO),

@@ -12,6 +12,7 @@ use crate::broker::aliases::Aliases;
 use crate::engine::counts::LiveCounts;
 use crate::engine::job::decision::Ending;
 use crate::engine::job::{Job, Origin, Parking, Progress};
+use crate::engine::options::Comparison;
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyTx, with_store_timeout};
 
@@ -31,8 +32,8 @@ pub(super) async fn read(shard: &Shard, jobs: &mut [Job], error: Error) -> Resul
         job.progress = match Remains::of(end, progress) {
             Remains::Undone => continue,
             Remains::Processed => {
-                processed.push(job.delivery(false));
-                processed.extend(job.aliases.deliveries(None));
+                processed.push(job.delivery(Comparison::Off));
+                processed.extend(job.aliases.deliveries(Delivery::new));
                 continue;
             }
             Remains::NotRun => Progress::Stranded(not_run()),
@@ -55,7 +56,7 @@ pub(super) async fn read(shard: &Shard, jobs: &mut [Job], error: Error) -> Resul
 
 /// Once a message is a dead letter, the records of its other ids are no longer unfinished. They would make a second one.
 pub(super) async fn account_for(shard: &Shard, aliases: Aliases) -> Result<()> {
-    let deliveries: Vec<_> = aliases.deliveries(None).collect();
+    let deliveries: Vec<_> = aliases.deliveries(Delivery::new).collect();
     mark_processed(shard, &deliveries).await
 }
 
@@ -125,7 +126,7 @@ async fn park(
 ) -> Result<Result<()>> {
     let inbox = &shard.inbox;
     let mut deliveries = vec![pending.message.id.into()];
-    deliveries.extend(aliases.deliveries(None));
+    deliveries.extend(aliases.deliveries(Delivery::new));
     let park = || async {
         let (mut tx, claims) = for_consumers::begin_limited(inbox, &deliveries, Duration::ZERO).await?;
         if claims.iter().any(|claim| matches!(claim, Ok(Claim::InFlight(_)))) {

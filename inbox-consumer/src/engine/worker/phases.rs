@@ -77,7 +77,8 @@ impl<'p> Worker<'p> {
             self.pass = Some(self.shard.throttle.enter().await);
             let Parts { options, commits, .. } = self.parts;
             let inbox = &self.shard.inbox;
-            let mut tx = transaction::begin_and_claim(inbox, options, &commits.early_begin, &mut self.jobs).await?;
+            let mut tx =
+                transaction::begin_and_claim(self.shard, options, &commits.early_begin, &mut self.jobs).await?;
             match transaction::park(inbox, &mut tx, &mut self.jobs).await {
                 Ok(()) => Ok(tx),
                 Err(abort) => Err(transaction::roll_back(inbox, tx, abort).await),

@@ -9,10 +9,11 @@ use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, PendingMessage,
 use crate::broker::aliases;
 use crate::engine::job::conflicts::is_caused_by_a_rival;
 use crate::engine::job::decision::Ending;
-use crate::engine::job::{BatchLimit, Job, Origin, Parking, Progress, Task, separate_id};
+use crate::engine::job::{BatchLimit, Job, Origin, Parking, Payloads, Progress, Task, separate_id};
 use crate::engine::options::Options;
 use crate::engine::parts::Shard;
 use crate::engine::parts::commits::EarlyBegin;
+use crate::engine::parts::reused_ids::ReusedIds;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// Why a transaction was not committed.
@@ -45,16 +46,12 @@ impl From<Error> for Abort {
 
 /// Claims messages from the broker, and settles messages from the store. From then on, the transaction guards them.
 pub(super) async fn begin_and_claim(
-    inbox: &AnyInbox,
+    Shard { inbox, reused_ids, .. }: &Shard,
     options: &Options,
     early_begin: &EarlyBegin,
     jobs: &mut [Job],
 ) -> Result<AnyTx, Abort> {
-    let mut deliveries: Vec<Delivery> = jobs.iter().map(|job| job.delivery(options.compares_payloads)).collect();
-    for (position, job) in jobs.iter().enumerate() {
-        let fingerprint = deliveries[position].fingerprint();
-        deliveries.extend(job.aliases.deliveries(fingerprint));
-    }
+    let deliveries = deliveries(reused_ids, jobs);
     let (tx, mut claims) = match early_begin.take().await {
         Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
         None => for_consumers::begin_limited(inbox, &deliveries, longest_call(options, jobs)).await?,
@@ -70,7 +67,7 @@ pub(super) async fn begin_and_claim(
         let claim = others.fold(claim, aliases::combine);
         job.progress = match claim {
             Ok(Claim::New) => Progress::Claimed,
-            Ok(Claim::Duplicate(_)) => Progress::Duplicate,
+            Ok(Claim::Duplicate(record)) => Progress::Duplicate(Payloads::of(deliveries[position], record)),
             Ok(Claim::InFlight(_)) if job.origin == Origin::Store => Progress::LeaseLost,
             Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
             // Its record is unfinished, so this transaction makes it a dead letter.
@@ -91,7 +88,7 @@ pub(super) async fn begin_and_claim(
         };
     }
     let lets_others_run = |job: &Job| match job.progress {
-        Progress::Claimed | Progress::Duplicate => true,
+        Progress::Claimed | Progress::Duplicate(_) => true,
         // The commit would store the claims of its other ids.
         Progress::InFlight(_) => job.can_return() && job.aliases.count() == 0,
         _ => false,
@@ -101,6 +98,20 @@ pub(super) async fn begin_and_claim(
     } else {
         Err(roll_back(inbox, tx, Abort::Messages).await)
     }
+}
+
+/// Returns what to claim for each job, followed by the aliases of all jobs.
+fn deliveries(reused_ids: &ReusedIds, jobs: &[Job]) -> Vec<Delivery> {
+    let mut deliveries = Vec::with_capacity(jobs.len());
+    let mut aliases = Vec::new();
+    for job in jobs {
+        let message = job.message();
+        let comparison = reused_ids.comparison(message);
+        deliveries.push(job.delivery(comparison));
+        aliases.extend(job.aliases.deliveries(|id| comparison.delivery(id, &message.payload)));
+    }
+    deliveries.extend(aliases);
+    deliveries
 }
 
 /// Returns the longest time limit of the handlers that can run in the transaction.

@@ -1,0 +1,122 @@
+//! [`ReusedIds`]: notices that a producer has given one id to different messages.
+
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use inbox_core::for_consumers::meter;
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, Error, Message, MessageId};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::engine::job::{Job, Payloads, Progress};
+use crate::engine::options::Comparison;
+
+/// What Java, JavaScript and Python make of a missing id when they convert it to text.
+const PLACEHOLDERS: [&str; 3] = ["null", "undefined", "None"];
+
+/// More than one, because only its warning tells an operator which message was skipped.
+const WARNINGS_PER_INTERVAL: u32 = 60;
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Each shard has its own, because their tables can differ.
+pub(crate) struct ReusedIds {
+    setting: Comparison,
+    keeps_dead_letters: bool,
+    stores_fingerprints: AtomicBool,
+    warnings: Mutex<RecentWarnings>,
+}
+
+impl ReusedIds {
+    pub(crate) fn new(setting: Comparison, keeps_dead_letters: bool) -> Self {
+        Self {
+            setting,
+            keeps_dead_letters,
+            stores_fingerprints: AtomicBool::new(true),
+            warnings: Mutex::new(RecentWarnings::none()),
+        }
+    }
+
+    /// Turns the comparison off, because the store accepts only records without a fingerprint.
+    pub(crate) fn turn_off(&self, group: &ConsumerGroup, refusal: &Error) {
+        self.stores_fingerprints.store(false, Ordering::Relaxed);
+        tracing::warn!(
+            %group, error = refusal.details(),
+            "cannot store the fingerprints of payloads, so two messages with one id go unnoticed; add or grant the column \
+             `fingerprint` and restart, or call `ignore_payloads`"
+        );
+    }
+
+    /// Returns how a message from the broker is compared with its record.
+    pub(crate) fn comparison(&self, message: &Message) -> Comparison {
+        match self.setting {
+            _ if !self.stores_fingerprints.load(Ordering::Relaxed) => Comparison::Off,
+            Comparison::Warn if self.keeps_dead_letters && has_placeholder_id(message) => Comparison::DeadLetter,
+            setting => setting,
+        }
+    }
+
+    /// Reports a skipped duplicate if something shows that it is no copy. Call this only after its transaction, because
+    /// its record can be that of a message in the same batch.
+    pub(crate) fn check_skipped(&self, job: &Job) {
+        let group = &job.pending.group;
+        let message = job.message();
+        match job.progress {
+            Progress::Duplicate(Payloads::Different) => {
+                meter::differing_duplicate(group);
+                if self.warnings.lock().allow_another() {
+                    tracing::warn!(
+                        %group, id = message.original_id, subject = message.subject, origin = message.origin,
+                        "skipped a message that has the id of an earlier one, but another payload. Unless it is a copy, its \
+                         effect is missing; give each message its own id, and call `compare_payloads` to keep such messages \
+                         as dead letters. If the producer's copies differ, call `ignore_payloads`"
+                    );
+                }
+            }
+            Progress::Duplicate(Payloads::NotCompared)
+                if has_placeholder_id(message) && self.warnings.lock().allow_another() =>
+            {
+                tracing::warn!(
+                    %group, id = message.original_id, subject = message.subject, origin = message.origin,
+                    "skipped a message whose id is a placeholder, and cannot compare its payload with that of the earlier \
+                     one. Its effect is probably missing; let the producer set a unique id"
+                );
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Returns whether the producer has sent a placeholder instead of an id. Such a message keeps its id, because released
+/// versions have recorded it, and would have its effect again under another one.
+fn has_placeholder_id(message: &Message) -> bool {
+    // `IdSource::from_fn` leaves no text.
+    static IDS: LazyLock<[Option<MessageId>; 3]> = LazyLock::new(|| PLACEHOLDERS.map(|text| MessageId::new(text).ok()));
+    let text = message.original_id.as_str();
+    // Only a CloudEvent gets this far with the nil UUID.
+    let is_nil = Uuid::try_parse(text).is_ok_and(|uuid| uuid.is_nil());
+    is_nil || PLACEHOLDERS.contains(&text) || IDS.contains(&Some(message.id))
+}
+
+struct RecentWarnings {
+    since: Instant,
+    count: u32,
+}
+
+impl RecentWarnings {
+    fn none() -> Self {
+        Self {
+            since: Instant::now(),
+            count: 0,
+        }
+    }
+
+    fn allow_another(&mut self) -> bool {
+        if self.since.elapsed() >= WARNING_INTERVAL {
+            *self = Self::none();
+        }
+        self.count = self.count.saturating_add(1);
+        self.count <= WARNINGS_PER_INTERVAL
+    }
+}
