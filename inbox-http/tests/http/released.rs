@@ -30,6 +30,11 @@ async fn answers_of_83baed9_are_replayed_only_for_the_same_requests() {
     assert_replays(include_str!("../fixtures/83baed9.sql")).await;
 }
 
+#[tokio::test]
+async fn answers_of_45e2041_are_replayed_only_for_the_same_requests() {
+    assert_replays(include_str!("../fixtures/45e2041.sql")).await;
+}
+
 async fn assert_replays(dump: &'static str) {
     let store = SqliteInbox::builder().on_connect(|connection| connection.execute_batch(dump));
     let inbox = Inbox::new(store.open(":memory:").await.unwrap(), "api").unwrap();

@@ -2,6 +2,8 @@
 
 #[path = "../../../tests/released/data/check.rs"]
 mod check;
+#[path = "../../../tests/released/data/check_notes.rs"]
+mod check_notes;
 #[path = "../../../tests/released/data/check_states.rs"]
 mod check_states;
 #[path = "../../../tests/released/data/check_timers.rs"]
@@ -78,4 +80,35 @@ async fn timers_of_83baed9_open_whole_and_continue() {
 async fn states_of_83baed9_open_whole_and_continue() {
     let store = load(include_str!("../fixtures/83baed9.sql")).await;
     check_states::open_whole_and_continue(store).await;
+}
+
+#[tokio::test]
+async fn data_of_45e2041_opens_whole_and_is_worked_off() {
+    let store = load(include_str!("../fixtures/45e2041.sql")).await;
+    check::opens_whole_and_is_worked_off(store, Some(3)).await;
+}
+
+#[tokio::test]
+async fn checkpoints_of_45e2041_open_whole_and_skip_a_replay() {
+    let first = load(include_str!("../fixtures/45e2041.sql")).await;
+    let second = load(include_str!("../fixtures/45e2041-shard-1.sql")).await;
+    checkpoints::open_whole_and_skip_a_replay(first.clone(), &[first, second]).await;
+}
+
+#[tokio::test]
+async fn timers_of_45e2041_open_whole_and_continue() {
+    let store = load(include_str!("../fixtures/45e2041.sql")).await;
+    check_timers::open_whole_and_continue(store).await;
+}
+
+#[tokio::test]
+async fn states_of_45e2041_open_whole_and_continue() {
+    let store = load(include_str!("../fixtures/45e2041.sql")).await;
+    check_states::open_whole_and_continue(store).await;
+}
+
+#[tokio::test]
+async fn notes_of_45e2041_open_whole_and_continue() {
+    let store = load(include_str!("../fixtures/45e2041.sql")).await;
+    check_notes::open_whole_and_continue(store).await;
 }

@@ -123,7 +123,7 @@ async fn work_off<S: Transactions + Pending>(inbox: &Inbox<S>) {
 }
 
 /// Ends the delays and leases that have not ended yet. This machine's clock may be behind the one that wrote them.
-async fn make_due<S: Pending>(inbox: &Inbox<S>) {
+pub(crate) async fn make_due<S: Pending>(inbox: &Inbox<S>) {
     for pending in inbox.list_pending(None, None, 100).await.unwrap() {
         if pending.available_at.is_some_and(|due| due > SystemTime::now()) {
             let (store, key) = (inbox.store(), pending.key());

@@ -1,5 +1,5 @@
-//! Adds ordered ids, requests, paused timers, holds, limits and caps to the fixtures `83baed9.*`. It compiles as an example of
-//! that commit: see README.md.
+//! Adds ordered ids, requests, paused timers, holds, limits and caps to the fixtures from 83baed9 on. It compiles as an
+//! example of these commits: see README.md.
 
 mod states;
 
