@@ -6,6 +6,8 @@ mod answer;
 mod batch;
 mod checkpoints;
 mod claim;
+#[cfg(feature = "opentelemetry")]
+mod cloud_event_traces;
 mod deprecated;
 mod errors;
 mod group;

@@ -68,8 +68,18 @@ impl<'m> CloudEvent<'m> {
 
     /// Returns whether the message is in structured mode. For most other messages, this parses nothing.
     pub fn is_structured(message: &'m Message) -> bool {
-        std::str::from_utf8(&unmarked(&message.payload)).is_ok_and(|text| text.contains(VERSION))
+        mentions(&message.payload, VERSION)
             && Self::of(message).is_ok_and(|event| event.is_some_and(|event| event.envelope.is_some()))
+    }
+
+    /// Returns the event if it has this attribute. For most other messages, this parses nothing.
+    pub(crate) fn with_attribute(message: &'m Message, name: &str) -> Option<Self> {
+        let is_header = values(&message.headers, name).next().is_some();
+        let may_have_it = is_header || [VERSION, name].iter().all(|word| mentions(&message.payload, word));
+        if !may_have_it {
+            return None;
+        }
+        Self::of(message).ok()?.filter(|event| event.attribute(name).is_some())
     }
 
     /// Returns the text of an attribute.
@@ -230,6 +240,10 @@ fn values<'h>(headers: &'h Headers, attribute: &'h str) -> impl Iterator<Item = 
         let is_known = PREFIXES.iter().any(|known| known.eq_ignore_ascii_case(prefix));
         (is_known && own.eq_ignore_ascii_case(attribute)).then_some(value)
     })
+}
+
+fn mentions(payload: &[u8], word: &str) -> bool {
+    std::str::from_utf8(&unmarked(payload)).is_ok_and(|text| text.contains(word))
 }
 
 fn declares_envelope(headers: &Headers) -> bool {

@@ -3,6 +3,7 @@
 use tracing::{Span, field};
 
 use super::propagation::{self, Fields};
+use crate::reading::CloudEvent;
 use crate::{ConsumerGroup, Headers, Message};
 
 /// The header that says which trace a message is part of: <https://www.w3.org/TR/trace-context/>.
@@ -18,7 +19,7 @@ impl Message {
     ///
     /// Its fields are `message_id` (as the producer wrote it), `group`, `subject`, `attempt`, `origin` and
     /// `traceparent`. With [`propagate_traces`](crate::propagate_traces) or the feature `opentelemetry`, the producer's span
-    /// is its parent.
+    /// is its parent. A CloudEvent without the header `traceparent` continues the trace of its attribute with that name.
     pub fn span(&self, group: &ConsumerGroup) -> Span {
         let span = tracing::info_span!(
             "message",
@@ -30,10 +31,11 @@ impl Message {
             traceparent = field::Empty,
         );
         if !span.is_disabled() {
-            if let Some(traceparent) = text(&self.headers, TRACEPARENT) {
-                span.record(TRACEPARENT, traceparent);
+            let trace = trace_of(self);
+            if let Some(traceparent) = trace.get(TRACEPARENT) {
+                span.record(TRACEPARENT, traceparent.as_str());
                 if let Some(propagation) = propagation::current() {
-                    (propagation.adopt)(&span, &fields(&self.headers));
+                    (propagation.adopt)(&span, &trace);
                 }
             }
         }
@@ -44,7 +46,7 @@ impl Message {
     /// `traceparent`.
     ///
     /// With [`propagate_traces`](crate::propagate_traces) or the feature `opentelemetry`, the current span becomes the
-    /// message's parent. If there is none, the message gets the headers of `cause`, the message that led to it.
+    /// message's parent. If there is none, the message gets the trace of `cause`, the message that led to it.
     pub fn continue_trace(&mut self, cause: Option<&Self>) {
         if let (None, Some(propagation)) = (text(&self.headers, TRACEPARENT), propagation::current()) {
             let mut injected = Fields::new();
@@ -53,13 +55,23 @@ impl Message {
             add(&mut self.headers, &injected);
         }
         if let (None, Some(cause)) = (text(&self.headers, TRACEPARENT), cause) {
-            add(&mut self.headers, &fields(&cause.headers));
+            add(&mut self.headers, &trace_of(cause));
         }
     }
 }
 
-fn fields(headers: &Headers) -> Fields {
-    let field = |name: &str| Some((name.to_owned(), text(headers, name)?.to_owned()));
+/// The header wins, because it names the latest sender, whereas a CloudEvent's attribute names the first.
+fn trace_of(message: &Message) -> Fields {
+    if text(&message.headers, TRACEPARENT).is_none() {
+        if let Some(event) = CloudEvent::with_attribute(message, TRACEPARENT) {
+            return fields(|name| event.attribute(name));
+        }
+    }
+    fields(|name| text(&message.headers, name).map(Into::into))
+}
+
+fn fields(read: impl Fn(&str) -> Option<String>) -> Fields {
+    let field = |name: &str| Some((name.to_owned(), read(name)?));
     [TRACEPARENT, TRACESTATE].into_iter().filter_map(field).collect()
 }
 
