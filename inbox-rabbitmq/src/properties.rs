@@ -149,6 +149,14 @@ fn to_json(value: &AMQPValue) -> Value {
     }
 }
 
+/// Returns the header `Content-Type`, if a property can hold it.
+fn content_type(headers: &Headers) -> Option<&str> {
+    let (_, value) = headers
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case("Content-Type"))?;
+    str::from_utf8(value).ok().filter(|text| is_sendable_short_string(text))
+}
+
 /// Returns the properties with which a message is published.
 pub(crate) fn from_message(message: &Message) -> Result<BasicProperties> {
     // The receiver's inbox derives the same id from both texts.
@@ -160,6 +168,10 @@ pub(crate) fn from_message(message: &Message) -> Result<BasicProperties> {
     let mut properties = BasicProperties::default()
         .with_message_id(id.into())
         .with_delivery_mode(PERSISTENT);
+    // Other clients choose their decoder by the property. The header `Amqp-Content-Type` replaces this value.
+    if let Some(content_type) = content_type(&message.headers) {
+        properties = properties.with_content_type(content_type.into());
+    }
     let mut headers: BTreeMap<&str, Vec<AMQPValue>> = BTreeMap::new();
     for (name, value) in message.headers.iter() {
         if let Some((.., set)) = TEXTS.iter().find(|(property, ..)| property.eq_ignore_ascii_case(name)) {

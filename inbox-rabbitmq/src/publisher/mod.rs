@@ -27,7 +27,7 @@ const SUSPICION: Duration = Duration::from_mins(10);
 ///
 /// Messages are persistent. The subject is the routing key, and the id is the property `message_id`. An id of more than
 /// 255 bytes is sent as its UUID. The [headers for properties](crate#messages) set these, except for the id, the user
-/// and the timestamp.
+/// and the timestamp. Without `Amqp-Content-Type`, the header `Content-Type` also sets the property `content_type`.
 ///
 /// A message that no queue is bound for, or that is too large, becomes a dead letter. If the exchange or a permission is
 /// missing, or a queue is full and rejects messages, they wait in the outbox.
