@@ -27,7 +27,6 @@ pub struct Readme;
 // The pages that have Rust code.
 pages! {
     Claim: "claim.md",
-    Ids: "ids.md",
     Service: "service.md",
     Retries: "retries.md",
     Order: "order.md",
@@ -41,6 +40,7 @@ pages! {
     Consumer: "consumer.md",
     Throughput: "throughput.md",
     SlowWork: "slow-work.md",
+    Producers: "producers.md",
     OrderedIds: "ordered-ids.md",
     Payloads: "payloads.md",
     Cloudevents: "cloudevents.md",

@@ -36,6 +36,7 @@ mod consumer;
 mod engine;
 mod group;
 mod handler;
+mod json_field;
 mod limits;
 mod outbox;
 mod panics;

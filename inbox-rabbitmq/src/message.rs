@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::sync::LazyLock;
 
 use inbox_consumer::{Fetched, IdSource};
+use inbox_core::reading::outline_of_headers;
 use inbox_core::{Error, ErrorKind, Message};
 use lapin::types::DeliveryTag;
 
@@ -21,9 +22,12 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
     let mut fetched = ids.unwrap_or(&PROPERTY).identify(message, receipt);
 
     if ids.is_none() && fetched.invalid.is_some() && fetched.message.headers.get_bytes(MESSAGE_ID_HEADER).is_none() {
-        let text = "the message has no property message_id; read the id from a field of the payload with \
-                    `RabbitMq::ids`, as \"RabbitMQ\" in the guide shows, or let the producer set the property; \
-                    nothing links this message to a copy, so retry it only if no copy has run or will run";
+        let text = format!(
+            "the message has no property message_id; read the id from a header or from a field of the payload with \
+             `RabbitMq::ids`, as \"Producers\" in the guide shows, or let the producer set the property; {}; \
+             nothing links this message to a copy, so retry it only if no copy has run or will run",
+            outline_of_headers(&fetched.message.headers)
+        );
         fetched.invalid = Some(Error::new(ErrorKind::InvalidInput, text));
     }
     let has_id = fetched.invalid.is_none();

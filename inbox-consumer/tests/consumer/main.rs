@@ -18,6 +18,8 @@ mod enqueued;
 #[path = "../../../tests/support/events.rs"]
 mod events;
 mod failures;
+#[cfg(feature = "json")]
+mod field_ids;
 mod fields;
 mod floods;
 mod full_disk;

@@ -1,7 +1,7 @@
 //! A route finds the value that `serde_json` finds. The input is `field|payload`.
 #![no_main]
 
-#[path = "../../../inbox-consumer/src/handler/routes/field.rs"]
+#[path = "../../../inbox-consumer/src/json_field.rs"]
 mod field;
 
 use inbox_fuzz::{CUT, parts, reference_json};
@@ -32,7 +32,12 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 });
 
 fn find(name: &str, payload: &[u8]) -> Result<Option<String>, String> {
-    Ok(Field::new(name.into()).value_in(&Members::of_payload(payload)?))
+    let field = Field::new(name.into());
+    let members = Members::of_payload(payload)?;
+    let value = field.value_in(&members);
+    let id = field.text_or_integer_in(&members);
+    assert!(id.is_none() || id == value);
+    Ok(value)
 }
 
 fn as_pointer(name: &str) -> String {

@@ -1,5 +1,6 @@
 //! Reads an id, or a part of one, from a header.
 
+use inbox_core::reading::outline_of_headers;
 use inbox_core::{Error, ErrorKind, Headers, Result};
 
 /// Why a source has no id for a message.
@@ -17,8 +18,14 @@ impl NoId {
     }
 
     /// The error of the dead letter. It warns the operator, because without an id, the inbox cannot recognize a copy.
-    pub(super) fn into_warning(self) -> Error {
-        let error = self.into_error();
+    pub(super) fn into_warning(self, headers: &Headers) -> Error {
+        let error = match self {
+            Self::Absent(error) => invalid(format!(
+                "{error:#}; if the id is elsewhere, say where with `.ids(..)`, as \"Producers\" in the guide shows; {}",
+                outline_of_headers(headers)
+            )),
+            Self::Malformed(error) => error,
+        };
         let warning = "nothing links this message to a copy, so retry it only if no copy has run or will run";
         match std::error::Error::source(&error) {
             None => Error::new(error.kind(), format!("{error}; {warning}")),

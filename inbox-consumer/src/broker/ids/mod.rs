@@ -1,6 +1,7 @@
 //! [`IdSource`]: where a broker finds the id of a message.
 
 mod cloud_events;
+mod field;
 mod header;
 mod ordered;
 
@@ -15,6 +16,7 @@ use inbox_core::{BoxError, Message, MessageId, Result};
 use self::header::{NoId, header, invalid};
 use crate::broker::Fetched;
 use crate::broker::aliases::Aliases;
+use crate::json_field::Field;
 use crate::panics::without_panic;
 
 /// Says where a broker finds the id of a message. A message without a usable id becomes a dead letter that says why.
@@ -55,6 +57,7 @@ pub struct OrderedIds {
 #[derive(Clone)]
 enum Method {
     Header(String),
+    Field(Field),
     CloudEvents,
     Position,
     Function(Arc<Derive>),
@@ -76,6 +79,22 @@ impl IdSource {
     /// be the same.
     pub fn header(name: impl Into<String>) -> Self {
         Self(Method::Header(name.into()))
+    }
+
+    /// Reads the id from a field of a JSON payload. As in [`Route::json_field`](crate::Route::json_field), `field` is a name
+    /// in the outermost object, or a JSON Pointer if it begins with `/`. **Choose the id of the event**, not that of an order or
+    /// a customer, whose later events would be skipped.
+    ///
+    /// A text gives `MessageId::new(text)`, as with [`from_text_fn`](Self::from_text_fn). An integer of any size counts as its
+    /// text, so `17` and `"17"` are one id. Anything else is a missing id, such as `null`, `17.0` or a payload that is not JSON.
+    ///
+    /// ```
+    /// use inbox_consumer::IdSource;
+    ///
+    /// let ids = IdSource::json_field("event_id").or(IdSource::json_field("/data/event_id"));
+    /// ```
+    pub fn json_field(field: impl Into<String>) -> Self {
+        Self(Method::Field(Field::new(field.into())))
     }
 
     /// Reads the attributes `source` and `id` of a CloudEvent. The id is `MessageId::from_parts([source, id])`.
@@ -137,9 +156,9 @@ impl IdSource {
     /// Reads the id from `fallback` if this source finds none. Use it if the producers of a topic put their ids in different
     /// places. Messages for which this source finds an id keep it.
     ///
-    /// A source finds none if its header is missing or blank, or if the message is no CloudEvent. A malformed id still makes a
-    /// dead letter, such as a header with several values or an incomplete CloudEvent. So does the error of a function, because
-    /// it may work for the next delivery, which would then get another id. Put a function last.
+    /// A source finds none if its header or field is missing or blank, or if the message is no CloudEvent. A malformed id still
+    /// makes a dead letter, such as a header with several values or an incomplete CloudEvent. So does the error of a function,
+    /// because it may work for the next delivery, which would then get another id. Put a function last.
     ///
     /// Before you added the fallback, its messages became dead letters with an id from their position. So the consumer also
     /// records that id, and skips a redelivery of such a dead letter.
@@ -180,7 +199,7 @@ impl IdSource {
         let mut fetched = Fetched::new(message, receipt);
         let message = &mut fetched.message;
         let found = self.read(message).unwrap_or_else(|why| {
-            fetched.invalid = Some(why.into_warning());
+            fetched.invalid = Some(why.into_warning(&message.headers));
             without_text(position(message)).into()
         });
         // Without a time, a position may repeat, or differ in each delivery.
@@ -203,6 +222,7 @@ impl IdSource {
                 let id = MessageId::from_bytes(value).map_err(NoId::Absent)?;
                 Ok((id, String::from_utf8_lossy(value).into_owned()).into())
             }
+            Method::Field(field) => field::read(field, &message.payload).map(Found::from),
             Method::CloudEvents => cloud_events::read(message).map(Found::from),
             Method::Position if message.published_at.is_none() => {
                 let text = "the message has no timestamp, so its position may repeat; read the id from a header";

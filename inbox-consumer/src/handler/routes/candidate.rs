@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 
-use inbox_core::reading::CloudEvent;
+use inbox_core::reading::{CloudEvent, other_format, outline_of_headers, outline_of_json, unmarked};
 use inbox_core::{Error, Message, Result};
 
-use super::field::{Field, Members};
+use crate::json_field::{Field, Members};
 
 /// A message that is read as a CloudEvent, and as JSON, at most once, however many routes look at it.
 pub(super) struct Candidate<'m> {
@@ -64,6 +64,14 @@ impl<'m> Candidate<'m> {
             }
         }
         facts.join(" and ")
+    }
+
+    /// Names the places in which a route could look.
+    pub(super) fn outline(&self) -> String {
+        let payload = unmarked(&self.message.payload);
+        let mut facts = vec![outline_of_headers(&self.message.headers)];
+        facts.extend(other_format(&payload).or_else(|| outline_of_json(&payload)));
+        facts.join("; ")
     }
 
     /// Includes the name in another case, which may be why no route matches.

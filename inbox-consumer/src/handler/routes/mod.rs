@@ -2,12 +2,12 @@
 
 mod candidate;
 mod endpoint;
-mod field;
 mod functions;
 mod keys;
 mod payload;
 mod policies;
 mod route;
+mod untyped;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -27,6 +27,7 @@ pub use self::payload::Json;
 pub use self::payload::Payload;
 pub use self::route::Route;
 use self::route::{KeyFn, key_fn};
+use self::untyped::UntypedWarning;
 use crate::engine::job::Stepped;
 use crate::engine::options::Selector;
 use crate::handler::Handler;
@@ -90,6 +91,7 @@ pub struct Routes<Tx, State = ()> {
     wrappers: Vec<Box<dyn for<'a> WrapperFn<'a, Tx>>>,
     key: Option<KeyFn>,
     ignores_unknown: bool,
+    untyped: UntypedWarning,
     has_steps: bool,
     lease: Option<Duration>,
     schedules: Vec<Schedule>,
@@ -104,6 +106,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
             wrappers: Vec::new(),
             key: None,
             ignores_unknown: false,
+            untyped: UntypedWarning::default(),
             has_steps: false,
             lease: None,
             schedules: Vec::new(),
@@ -241,7 +244,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// [Ignores](Self::ignore) all messages that match no route. A route that you add later does not get them again.
     ///
     /// If a route is for [CloudEvents](Route::cloud_event), an event whose type cannot be read still becomes a dead letter. So does
-    /// a malformed JSON object, if a route is for a [field](Route::json_field).
+    /// a malformed JSON object, if a route is for a [field](Route::json_field). If routes look for a header, a field or a
+    /// CloudEvent's type, and an ignored message has none of these, the consumer warns once.
     ///
     /// [Enqueued](inbox_core::Inbox::enqueue) messages are not ignored. They wait for a consumer that knows their type,
     /// as in a rolling deployment, and become dead letters after an hour.
@@ -288,6 +292,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     fn unknown(&self, candidate: &Candidate<'_>) -> Result<()> {
         candidate.require_readable()?;
         if self.ignores_unknown {
+            let mut routes = self.table.iter().map(|(route, _)| route);
+            self.untyped.check(&mut routes, candidate);
             return Ok(());
         }
         let facts = candidate.describe(self.table.iter().flat_map(|(route, _)| route.facts(candidate)));

@@ -119,13 +119,27 @@ impl<T: serde::de::DeserializeOwned + Send + 'static> Payload for Json<T> {
         serde_json::from_slice(&json).map(Self).map_err(|error| {
             let again = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(&json));
             let field = again.err().and_then(|traced| field_at(traced.path()));
-            let mut problem = inbox_core::reading::json_problem(&json, &error, field.as_deref());
-            if inbox_core::reading::CloudEvent::is_structured(message) {
-                problem += "; the payload is the envelope of a CloudEvent, and only `Route::cloud_event` with its type \
-                            gets the data";
-            }
-            problem.into()
+            explain(message, &json, &error, field.as_deref()).into()
         })
+    }
+}
+
+/// Says why a message's JSON does not fit a type. `field` is where the parser has stopped.
+#[cfg(feature = "json")]
+fn explain(message: &Message, json: &[u8], error: &serde_json::Error, field: Option<&str>) -> String {
+    use inbox_core::reading::{CloudEvent, json_problem, outline_of_json};
+
+    let problem = json_problem(json, error, field);
+    if CloudEvent::is_structured(message) {
+        return format!(
+            "{problem}; the payload is the envelope of a CloudEvent, and only `Route::cloud_event` with its type gets the data"
+        );
+    }
+    // serde also reads a struct from an array, and then blames an element.
+    let may_be_envelope = field.is_none() || json.trim_ascii_start().starts_with(b"[");
+    match outline_of_json(json) {
+        Some(outline) if may_be_envelope => format!("{problem}; {outline}"),
+        _ => problem,
     }
 }
 

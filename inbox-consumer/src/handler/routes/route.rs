@@ -13,11 +13,11 @@ use inbox_core::{Message, Result};
 
 use super::Payload;
 use super::candidate::Candidate;
-use super::field::Field;
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::Selector;
 use crate::engine::options::policy::Overrides;
 use crate::engine::options::rate::Rate;
+use crate::json_field::Field;
 use crate::stored_texts::RouteName;
 
 /// Reads an ordering key. Returns `None` if the payload cannot be decoded.
@@ -238,6 +238,16 @@ impl Route {
         }
     }
 
+    /// Returns whether the message has any value in the place that this route compares.
+    pub(super) fn finds_a_value(&self, candidate: &Candidate<'_>) -> bool {
+        match &self.matcher {
+            Matcher::Subject(_) | Matcher::Pattern(_) => true,
+            Matcher::Header { name, .. } => candidate.message.headers.get(name).is_some(),
+            Matcher::Field { field, .. } => candidate.field(field).is_some(),
+            Matcher::CloudEvent(_) => candidate.event().is_some(),
+        }
+    }
+
     /// Returns a message that matches as the functions of this route get it.
     pub(super) fn read<'m>(&self, candidate: &Candidate<'m>) -> Result<Cow<'m, Message>> {
         if self.is_for_cloud_events() {
@@ -274,7 +284,7 @@ impl Route {
         }
     }
 
-    fn subject_pattern(&self) -> Option<&str> {
+    pub(super) fn subject_pattern(&self) -> Option<&str> {
         match &self.matcher {
             Matcher::Subject(pattern) | Matcher::Pattern(pattern) => Some(pattern),
             _ => None,

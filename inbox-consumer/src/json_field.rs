@@ -1,4 +1,4 @@
-//! [`Field`]: a place in a JSON payload, by whose value a route matches.
+//! [`Field`]: a place in a JSON payload, which has a message's type or id.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,11 +27,11 @@ impl<'j> Deserialize<'j> for Name {
 /// The members of an object, or the elements of an array by their index. They are not parsed, so that a number of any size stays
 /// exact, and a strange name or value elsewhere does not hide the field.
 #[derive(Default)]
-pub(super) struct Members(BTreeMap<Name, Box<RawValue>>);
+pub(crate) struct Members(BTreeMap<Name, Box<RawValue>>);
 
 impl Members {
     /// A payload in another format has no members. Returns the problem of one that only begins like an object.
-    pub(super) fn of_payload(payload: &[u8]) -> Result<Self, String> {
+    pub(crate) fn of_payload(payload: &[u8]) -> Result<Self, String> {
         let json = unmarked(payload);
         Self::parse(&json).map_err(|error| json_problem(&json, &error, None))
     }
@@ -45,30 +45,27 @@ impl Members {
         Ok(Self(indexes.zip(elements).collect()))
     }
 
-    fn text_at(&self, path: &[Name]) -> Option<String> {
+    /// Passes the JSON at a path to `read`.
+    fn read_at(&self, path: &[Name], read: fn(&str) -> Option<String>) -> Option<String> {
         let (name, rest) = path.split_first()?;
         let json = self.0.get(name)?.get();
         if !rest.is_empty() {
-            return Self::parse(json.as_bytes()).ok()?.text_at(rest);
+            return Self::parse(json.as_bytes()).ok()?.read_at(rest, read);
         }
-        match json.as_bytes() {
-            [b'"', ..] => serde_json::from_str(json).ok(),
-            [b'{' | b'[', ..] | b"null" => None,
-            _ => Some(json.into()),
-        }
+        read(json)
     }
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Field {
+pub(crate) struct Field {
     /// As the application has written it.
-    pub(super) name: String,
+    pub(crate) name: String,
     path: Vec<Name>,
 }
 
 impl Field {
     /// Takes the name of a member, or a JSON Pointer.
-    pub(super) fn new(name: String) -> Self {
+    pub(crate) fn new(name: String) -> Self {
         let unescape = |part: &str| part.replace("~1", "/").replace("~0", "~");
         let path = match name.strip_prefix('/') {
             Some(pointer) => pointer.split('/').map(unescape).map(Name::from).collect(),
@@ -78,8 +75,20 @@ impl Field {
     }
 
     /// Returns `None` unless the field is a text, a number or a boolean.
-    pub(super) fn value_in(&self, payload: &Members) -> Option<String> {
-        payload.text_at(&self.path)
+    pub(crate) fn value_in(&self, payload: &Members) -> Option<String> {
+        payload.read_at(&self.path, |json| match json.as_bytes() {
+            [b'"', ..] => serde_json::from_str(json).ok(),
+            [b'{' | b'[', ..] | b"null" => None,
+            _ => Some(json.into()),
+        })
+    }
+
+    /// Ids derive from this, so it is stored format. Other numbers have several spellings, and may be rounded.
+    pub(crate) fn text_or_integer_in(&self, payload: &Members) -> Option<String> {
+        payload.read_at(&self.path, |json| match json.as_bytes() {
+            [b'"', ..] => serde_json::from_str(json).ok(),
+            [b'-', digits @ ..] | digits => digits.iter().all(u8::is_ascii_digit).then(|| json.into()),
+        })
     }
 }
 
