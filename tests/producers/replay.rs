@@ -1,0 +1,83 @@
+//! [`Replay`]: consumes a capture from its broker.
+
+use inbox::kafka::Kafka;
+use inbox::nats::JetStream;
+use inbox::rabbitmq::RabbitMq;
+use inbox::{Broker, Consumer, IdSource, Inbox, MemoryInbox, PendingState, Routes};
+use inbox_test_servers::{Warnings, collect_logs};
+
+use crate::brokers;
+use crate::captures::{BrokerKind, CAPTURES, Capture};
+use crate::eventually;
+use crate::recipes::Tx;
+
+/// How the warning of two messages with one id begins.
+pub(crate) const REUSED_ID: &str = "skipped a message that has the id of an earlier one, but another payload";
+
+pub(crate) struct Replay {
+    capture: &'static Capture,
+    routes: Routes<Tx>,
+    ids: Option<IdSource>,
+    pub(crate) ignores_payloads: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Seen {
+    /// Sorted.
+    pub(crate) effects: Vec<String>,
+    /// Their errors.
+    pub(crate) dead_letters: Vec<String>,
+    pub(crate) warnings: Warnings,
+}
+
+impl Replay {
+    /// Without `ids`, the broker has its default source.
+    pub(crate) fn new(capture: &str, ids: Option<IdSource>, routes: Routes<Tx>) -> Self {
+        Self {
+            capture: &CAPTURES[capture],
+            routes,
+            ids,
+            ignores_payloads: false,
+        }
+    }
+
+    /// Uses only this thread, so that the warnings are those of one consumer.
+    #[tokio::main(flavor = "current_thread")]
+    pub(crate) async fn run(self) -> Seen {
+        let capture = self.capture;
+        match capture.messages[0].broker {
+            BrokerKind::Kafka => self.consume(brokers::kafka(capture).await, Kafka::ids).await,
+            BrokerKind::Nats => self.consume(brokers::jetstream(capture).await, JetStream::ids).await,
+            BrokerKind::RabbitMq => self.consume(brokers::rabbitmq(capture).await, RabbitMq::ids).await,
+        }
+    }
+
+    async fn consume<B: Broker>(self, mut broker: B, with_ids: fn(B, IdSource) -> B) -> Seen {
+        let warnings = Warnings::default();
+        let _logs = collect_logs(warnings.clone());
+        if let Some(ids) = self.ids {
+            broker = with_ids(broker, ids);
+        }
+        let inbox = Inbox::new(MemoryInbox::with_state(Vec::new()), "billing").unwrap();
+        let mut consumer = Consumer::new(broker, inbox.clone());
+        if self.ignores_payloads {
+            consumer = consumer.ignore_payloads();
+        }
+        let counts = consumer.counts();
+        let messages = self.capture.messages.len() as u64;
+        let end = eventually("all messages", async move || {
+            let counts = counts.get();
+            counts.processed + counts.duplicates + counts.dead >= messages
+        });
+        consumer.until(end).run_parallel(self.routes).await.unwrap();
+
+        let mut effects = inbox.store().state(Clone::clone);
+        effects.sort();
+        let dead = inbox.list_pending(PendingState::Dead, None, 100).await.unwrap();
+        Seen {
+            effects,
+            dead_letters: dead.into_iter().map(|dead| dead.error).collect(),
+            warnings,
+        }
+    }
+}
