@@ -60,7 +60,8 @@
 //! | `diesel-async-0_8` | `postgres`, with diesel-async 0.8 |
 //! | `mysql` | `mysql`, for MySQL and MariaDB |
 //! | `redis` | `redis` |
-//! | `redis-tls` | `redis` with TLS |
+//! | `redis-tls` | `redis` with TLS, by rustls with the provider ring |
+//! | `redis-tls-no-provider` | the same with the provider that your program already has |
 //! | `mongodb` | `mongodb`, with TLS |
 //! | `http` | `http`, a layer for axum that answers each repeated request with the first response |
 //! | `nats` | `nats`, which connects the [`Consumer`] to NATS JetStream |

@@ -20,7 +20,10 @@ pub(crate) fn guide(page: &str, feature: &str) -> String {
         .into()
 }
 
-pub(crate) struct Application(PathBuf);
+pub(crate) struct Application {
+    program: PathBuf,
+    variable: Option<&'static str>,
+}
 
 impl Application {
     /// Each application is a workspace of its own, so that it gets no feature from ours.
@@ -43,13 +46,23 @@ impl Application {
         let mut cargo = Command::new("cargo");
         cargo.current_dir(folder).args(["build", "--target-dir"]).arg(&target);
         assert!(cargo.status().unwrap().success(), "{name} does not build");
-        Self(target.join("debug").join(name))
+        Self {
+            program: target.join("debug").join(name),
+            variable: None,
+        }
+    }
+
+    /// Also sets this variable in its environment.
+    pub(crate) const fn with_variable(mut self, name: &'static str) -> Self {
+        self.variable = Some(name);
+        self
     }
 
     /// The application trusts the file `ca.pem` in its folder.
     fn run(&self, url: &str, trusted: &Certificates) -> Output {
-        let mut command = Command::new(&self.0);
+        let mut command = Command::new(&self.program);
         command.env_clear().env("URL", url).current_dir(trusted.folder());
+        command.envs(self.variable.map(|name| (name, "1")));
         // The others have an option for it.
         if url.starts_with("rediss:") {
             command.env("SSL_CERT_FILE", "ca.pem");

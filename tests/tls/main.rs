@@ -13,9 +13,24 @@ use inbox_test_servers::{Kafka, MongoDb, MySql, Nats, Postgres, RabbitMq, Redis,
 use application::{Application, guide};
 use certificates::Certificates;
 
+const RUSTLS_WITH_RING: &str = "rustls = { version = '0.23', default-features = false, features = ['ring'] }";
+
+/// It has the provider aws-lc-rs, which takes minutes to build. CI only runs the tests whose names begin with `redis`.
+const DEFAULT_RUSTLS: &str = "rustls = '0.23'";
+
 fn works_on_redis(name: &str, source: &str, further_dependency: &str) {
     let dependencies = guide("stores/redis.md", "redis-tls") + further_dependency;
+    connects_to_redis(&Application::build(name, source, &dependencies));
+}
+
+fn keeps_its_own_tls(name: &str, source: &str, feature: &str, rustls: &str) {
+    let dependencies = guide("stores/redis.md", "redis-tls").replace("redis-tls", feature) + rustls;
     let application = Application::build(name, source, &dependencies);
+    connects_to_redis(&application);
+    connects_to_redis(&application.with_variable("STORE_FIRST"));
+}
+
+fn connects_to_redis(application: &Application) {
     let certificates = Certificates::new();
     let both = certificates.path("both.pem");
     let port = free_port().to_string();
@@ -36,14 +51,32 @@ fn redis() {
 
 #[test]
 fn redis_keeps_the_provider_of_the_application() {
-    let rustls = "rustls = { version = '0.23', default-features = false, features = ['ring'] }";
-    works_on_redis("own-provider", "own_provider.rs", rustls);
+    works_on_redis("own-provider", "own_provider.rs", RUSTLS_WITH_RING);
 }
 
-/// The default features of rustls add aws-lc-rs.
+#[test]
+fn redis_works_beside_own_tls_with_ring() {
+    keeps_its_own_tls("ring", "ring.rs", "redis-tls", RUSTLS_WITH_RING);
+}
+
+#[test]
+fn own_ring_serves_redis_without_a_provider() {
+    keeps_its_own_tls("own-ring", "ring.rs", "redis-tls-no-provider", RUSTLS_WITH_RING);
+}
+
+#[test]
+fn default_rustls_serves_redis_without_a_provider() {
+    keeps_its_own_tls(
+        "default-rustls",
+        "aws_lc_rs.rs",
+        "redis-tls-no-provider",
+        DEFAULT_RUSTLS,
+    );
+}
+
 #[test]
 fn two_providers_do_not_confuse_redis() {
-    works_on_redis("two-providers", "redis.rs", "rustls = '0.23'");
+    works_on_redis("two-providers", "redis.rs", DEFAULT_RUSTLS);
 }
 
 fn postgres_that_demands_tls(certificates: &Certificates) -> Postgres {
