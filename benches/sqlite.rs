@@ -1,19 +1,20 @@
 //! Compares the SQLite store with handwritten rusqlite code that does the same work: `cargo bench --bench sqlite`.
 //!
 //! Both run alternately on the same file. With `-- large`, it measures a table of 10 million records instead. This
-//! takes a few minutes and 1 GB of disk space.
+//! takes a few minutes and 1 GB of disk space. With `-- gaps`, it measures what a consumer pays for leaving the write lock
+//! to others.
 
 #![allow(clippy::expect_used, reason = "a benchmark may panic")]
 
 mod support;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use inbox::sqlite::rusqlite::{self, Connection, TransactionBehavior, params};
 use inbox::sqlite::{SqliteInbox, SqliteTable, SqliteTx};
-use inbox::{BoxError, ConsumerGroup, Delivery, Inbox};
+use inbox::{BoxError, Consumer, ConsumerGroup, Delivery, Inbox, MemoryBroker, Message};
 use support::{Ids, compare, timed};
 use tokio::runtime::Runtime;
 
@@ -71,6 +72,10 @@ fn main() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     if std::env::args().any(|argument| argument == "large") {
         large(&runtime, folder.path());
+        return;
+    }
+    if std::env::args().any(|argument| argument == "gaps") {
+        runtime.block_on(gaps(folder.path()));
         return;
     }
     let path = folder.path().join("bench.db");
@@ -133,6 +138,53 @@ fn main() {
             },
         );
     }
+}
+
+/// Compares a consumer that has the file to itself with one whose busy timeout is too short for gaps.
+async fn gaps(folder: &Path) {
+    const ROUNDS: u32 = 3;
+    let mut with_gaps = 0.0;
+    let mut without_gaps = 0.0;
+    for round in 0..ROUNDS {
+        let file = |name| folder.join(format!("{name}-{round}.db"));
+        with_gaps += consumer_rate(&file("with"), Duration::from_secs(5)).await;
+        without_gaps += consumer_rate(&file("without"), Duration::from_millis(499)).await;
+    }
+    println!(
+        "batches of 20 handlers of 5 ms: {:.1} per second with gaps, {:.1} without, ratio {:.3} (target 0.9)",
+        with_gaps / f64::from(ROUNDS),
+        without_gaps / f64::from(ROUNDS),
+        with_gaps / without_gaps
+    );
+}
+
+/// Returns how many messages of a backlog a consumer handles per second.
+async fn consumer_rate(path: &Path, busy_timeout: Duration) -> f64 {
+    const WARM_UP: Duration = Duration::from_secs(1);
+    /// A multiple of the time between two gaps.
+    const MEASURED: Duration = Duration::from_secs(6);
+    let store = SqliteInbox::builder().busy_timeout(busy_timeout).open(path).await;
+    let inbox = Inbox::new(store.expect("a store"), "billing").expect("an inbox");
+    inbox.setup().await.expect("setup");
+    let broker = MemoryBroker::new();
+    for number in 0..2_000 {
+        broker.publish("orders", &number.to_string(), "");
+    }
+    let start = Instant::now() + WARM_UP;
+    let count = Cell::new(0_u32);
+    let handler = async |_: &mut SqliteTx, _: &Message| {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        if (start..start + MEASURED).contains(&Instant::now()) {
+            count.set(count.get() + 1);
+        }
+        Ok::<_, BoxError>(())
+    };
+    let consumer = Consumer::new(broker, inbox)
+        .batch(20)
+        .concurrency(1)
+        .until(tokio::time::sleep(WARM_UP + MEASURED));
+    Box::pin(consumer.run(handler)).await.expect("a run");
+    f64::from(count.get()) / MEASURED.as_secs_f64()
 }
 
 /// Fills a table with 10 million records from the last week, and measures how fast it is.

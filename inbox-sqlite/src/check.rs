@@ -7,7 +7,7 @@ use inbox_core::store::internal::Consequence;
 use inbox_core::store::try_rollback;
 use inbox_core::{ConsumerGroup, ErrorKind, Health, Result, Transactions, blocking, try_tables};
 
-use crate::{SqliteInbox, SqliteTable, log};
+use crate::{SqliteInbox, SqliteTable, log, url};
 
 /// How long a check waits for the write lock. If somebody holds it for longer, the database is evidently writable.
 const LOCK_PATIENCE: Duration = Duration::from_millis(100);
@@ -19,6 +19,9 @@ impl SqliteInbox {
     pub(crate) async fn health(&self) -> Result<Health> {
         let mut health = Health::new();
         Consequence::NoClaims.unless(self.examine(&mut health).await, &mut health)?;
+        if let Some(path) = self.files.database() {
+            url::check(path, &mut health);
+        }
         // A file system can hang.
         let files = Arc::clone(&self.files);
         match blocking(move || Ok(files.log_size())).await? {

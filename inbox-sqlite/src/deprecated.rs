@@ -126,6 +126,7 @@ impl SqliteTable {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Result<Claim>>> {
+        self.attached.check_connection(tx);
         let claims = self.claim(tx, group, deliveries)?.into_iter().zip(deliveries);
         Ok(claims.map(|(claim, delivery)| claim.verified(delivery)).collect())
     }

@@ -34,7 +34,6 @@ impl Files {
     }
 
     /// Returns the path of the database, unless it is in memory.
-    #[cfg(feature = "sqlx")]
     pub(crate) fn database(&self) -> Option<&Path> {
         self.0.first().map(|(path, _)| path.as_path())
     }

@@ -44,12 +44,14 @@
 //! SQLite 3.37 or later, and rusqlite 0.32 to 0.43. [`SqliteInbox`] also needs a tokio runtime. The feature `bundled`
 //! builds its own copy of SQLite.
 
+mod attached;
 mod check;
 mod checkpoints;
 mod claim;
 mod deprecated;
 mod error;
 mod files;
+mod gaps;
 mod hooks;
 mod log;
 mod park;
@@ -67,6 +69,7 @@ mod take;
 mod timers;
 mod tx;
 mod upkeep;
+mod url;
 
 /// The database driver, re-exported so that you can use the same version as this crate.
 #[doc(no_inline)]

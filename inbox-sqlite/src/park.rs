@@ -18,6 +18,7 @@ impl SqliteTable {
     ///
     /// Returns the same errors as [`Inbox::enqueue`](inbox_core::Inbox::enqueue).
     pub fn enqueue_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, message: NewMessage) -> Result<Enqueued> {
+        self.attached.check_connection(tx);
         let new = Enqueuing::new(message, group.clone(), OnConflict::Warn);
         new.finish(self.enqueue(tx, &new.pending, new.delay))
     }
@@ -33,6 +34,7 @@ impl SqliteTable {
         group: &ConsumerGroup,
         message: NewMessage,
     ) -> Result<Enqueued> {
+        self.attached.check_connection(tx);
         let new = Enqueuing::new(message, group.clone(), OnConflict::Fail);
         new.finish(self.enqueue(tx, &new.pending, new.delay))
     }

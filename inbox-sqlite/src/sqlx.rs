@@ -13,6 +13,7 @@ use sqlx_core::sql_str::AssertSqlSafe;
 use sqlx_core::transaction::Transaction;
 use sqlx_sqlite::{Sqlite, SqliteConnection};
 
+use crate::attached::LIST_DATABASES;
 use crate::sql::MILLISECOND;
 use crate::{SqliteInbox, error};
 
@@ -20,6 +21,8 @@ use crate::{SqliteInbox, error};
 ///
 /// Claim before you read, or begin with `BEGIN IMMEDIATE`. A transaction that has read cannot wait for another writer, so
 /// its claim then fails with a retryable error. Keep `synchronous` at `FULL`, and on macOS turn `fullfsync` on.
+///
+/// Write the effects to that file too. An attached file commits separately, so the store logs one warning if it finds one.
 ///
 /// After some errors, SQLite rolls back the **whole** transaction, and commits each later statement by itself. So if a claim
 /// or one of your statements fails, do not continue: run the transaction again.
@@ -45,7 +48,7 @@ impl<'c> ClaimIn<Transaction<'c, Sqlite>> for SqliteInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        ensure_same_file(self, tx).await?;
+        check_files(self, tx).await?;
         ensure_open(tx).await?;
         let mut claims = Vec::with_capacity(deliveries.len());
         for delivery in deliveries {
@@ -82,12 +85,22 @@ async fn claim(
     Ok(Claim::Duplicate(record))
 }
 
+async fn check_files(store: &SqliteInbox, tx: &mut SqliteConnection) -> Result<()> {
+    // Names and paths need not be UTF-8.
+    let databases: Vec<(i64, Vec<u8>, Vec<u8>)> = query_as(LIST_DATABASES).fetch_all(tx).await.map_err(of_claim)?;
+    for (_, name, file) in &databases {
+        store
+            .table
+            .attached
+            .check(&String::from_utf8_lossy(name), &String::from_utf8_lossy(file));
+    }
+    let main_file = databases.first().map(|(_, _, file)| String::from_utf8_lossy(file));
+    ensure_same_file(store, &main_file.unwrap_or_default())
+}
+
 /// In another database, the store's own claims, look-ups and purges would miss the record.
-async fn ensure_same_file(store: &SqliteInbox, tx: &mut SqliteConnection) -> Result<()> {
-    // A SELECT would begin to read, and a deferred transaction could then no longer wait for the write lock.
-    let main_database = query_as("PRAGMA database_list").fetch_one(tx);
-    let (_, _, file): (i64, String, String) = main_database.await.map_err(of_claim)?;
-    let of_tx = (!file.is_empty()).then(|| Path::new(&file));
+fn ensure_same_file(store: &SqliteInbox, file: &str) -> Result<()> {
+    let of_tx = (!file.is_empty()).then(|| Path::new(file));
     let of_store = store.files.database();
     if of_tx.zip(of_store).is_some_and(|(one, other)| is_same(one, other)) {
         return Ok(());

@@ -12,11 +12,12 @@ use rusqlite::limits::Limit;
 use tokio::sync::Mutex;
 
 use crate::files::Files;
+use crate::gaps::Gaps;
 use crate::hooks::Hooks;
 use crate::renewals::Renewals;
 use crate::table::{DEFAULT_NAME, SqliteTable};
 use crate::tx::{Session, SqliteTx};
-use crate::{error, log};
+use crate::{error, log, url};
 
 /// A store that keeps its records in a SQLite database. See the [crate's page](crate) for an example.
 ///
@@ -24,8 +25,11 @@ use crate::{error, log};
 /// connection in the order in which they ask for it, without blocking a thread of the async runtime. Statements run on
 /// the thread that calls them. If the disk is slow, commits run on a separate thread.
 ///
+/// A store that holds the write lock most of the time leaves it to other connections every two seconds: for 125 ms, and
+/// up to five times as long while they write.
+///
 /// A [lease](inbox_core::Lease) cannot be renewed while another process writes. If several processes share the file,
-/// make leases longer than your longest transaction.
+/// make leases several seconds longer than your longest transaction.
 ///
 /// The store sets WAL mode, `synchronous = FULL` and `fullfsync`, so that a power failure cannot undo the commit of an
 /// acknowledged message. Keep the file on a local disk, because WAL mode does not work on network file systems.
@@ -45,6 +49,8 @@ pub struct SqliteInbox {
 
 impl SqliteInbox {
     /// Opens a database file, and creates it if it does not exist. For tests, `:memory:` opens a database in memory.
+    ///
+    /// Pass a path, not a URL: `sqlite:app.db` opens a file with that whole name, and logs a warning.
     ///
     /// # Errors
     ///
@@ -86,20 +92,7 @@ impl SqliteInbox {
     pub(crate) async fn lock(&self) -> Result<SqliteTx> {
         // On a fast disk, a transaction has no other point at which it lets other tasks run.
         tokio::task::yield_now().await;
-        let begin = async {
-            let tx = SqliteTx::on(Arc::clone(&self.writer).lock_owned().await);
-            let mut pause = Duration::from_millis(1);
-            loop {
-                match tx.begin() {
-                    Ok(()) => return Ok(tx),
-                    Err(error) if error::kind_of(&error) != ErrorKind::Busy => {
-                        return Err(error::of_statement("begin a transaction", error));
-                    }
-                    Err(_) => tokio::time::sleep(pause).await, // another process is writing
-                }
-                pause = (2 * pause).min(Duration::from_millis(10));
-            }
-        };
+        let begin = async { SqliteTx::begin_on(Arc::clone(&self.writer).lock_owned().await).await };
         self.wait(begin).await?
     }
 
@@ -226,6 +219,8 @@ impl Builder {
 
     /// Sets how long to wait for other transactions, in this process or in others. After that, a call fails with
     /// [`ErrorKind::Busy`]. The default is 5 seconds.
+    ///
+    /// A busy store pauses for other connections for at most a quarter of this time, and not at all if it is below 500 ms.
     pub fn busy_timeout(mut self, timeout: Duration) -> Self {
         self.busy_timeout = timeout;
         self
@@ -249,6 +244,7 @@ impl Builder {
     /// invalid.
     pub async fn open(self, path: impl AsRef<Path>) -> Result<SqliteInbox> {
         let path = path.as_ref().to_owned();
+        url::warn_of(&path);
         blocking(move || {
             let table = SqliteTable::new(self.table.clone())?;
             let hooks = Hooks::default();
@@ -273,7 +269,14 @@ impl Builder {
     ) -> SqliteInbox {
         let files = Arc::new(Files::of(&writer));
         let renewals = Arc::new(Renewals::new(table.sql.pending.renew.clone()));
-        let session = |connection, hooks| Arc::new(Mutex::new(Session::new(connection, hooks, Arc::clone(&renewals))));
+        let session = |connection, hooks| {
+            let gaps = if files.is_in_memory() {
+                Gaps::default()
+            } else {
+                Gaps::within(self.busy_timeout)
+            };
+            Arc::new(Mutex::new(Session::new(connection, hooks, Arc::clone(&renewals), gaps)))
+        };
         let writer = session(writer, hooks);
         SqliteInbox {
             table: Arc::new(table),

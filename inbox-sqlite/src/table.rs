@@ -5,6 +5,7 @@ use inbox_core::{
 };
 use rusqlite::{Connection, OptionalExtension, Transaction, params};
 
+use crate::attached::AttachedFiles;
 use crate::error;
 use crate::sql::{MILLISECOND, Statements};
 
@@ -45,10 +46,11 @@ pub(crate) const DEFAULT_NAME: &str = "inbox_events";
 /// - Keep `synchronous` at `FULL`, the default. Otherwise, a power failure can undo the commit of an acknowledged
 ///   message. On macOS, also turn `fullfsync` on.
 /// - Write your changes to the same database file that contains the inbox. SQLite does not commit several attached
-///   files together.
+///   files together. The table logs one warning if it finds an attached file.
 #[derive(Debug)]
 pub struct SqliteTable {
     pub(crate) sql: Statements,
+    pub(crate) attached: AttachedFiles,
 }
 
 impl SqliteTable {
@@ -64,6 +66,7 @@ impl SqliteTable {
         check_name("table name", &name, 63)?;
         Ok(Self {
             sql: Statements::new(&name),
+            attached: AttachedFiles::default(),
         })
     }
 
@@ -80,6 +83,7 @@ impl SqliteTable {
         group: &ConsumerGroup,
         delivery: impl Into<Delivery>,
     ) -> Result<Claim> {
+        self.attached.check_connection(tx);
         let delivery = delivery.into();
         self.claim(tx, group, &[delivery])?.remove(0).verified(&delivery)
     }
@@ -158,6 +162,7 @@ impl Default for SqliteTable {
     fn default() -> Self {
         Self {
             sql: Statements::new(DEFAULT_NAME),
+            attached: AttachedFiles::default(),
         }
     }
 }

@@ -44,11 +44,13 @@ impl SqliteTable {
     ///
     /// Returns the same errors as [`Inbox::cancel`](inbox_core::Inbox::cancel).
     pub fn cancel_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, id: MessageId) -> Result<Cancellation> {
+        self.attached.check_connection(tx);
         let deleted = self.replace(tx, &Key::new(group.clone(), id), None)?;
         Ok(Cancellation::of(deleted.as_ref()))
     }
 
     fn change_timer(&self, tx: &Transaction<'_>, change: &TimerChange) -> Result<Cancellation> {
+        self.attached.check_connection(tx);
         let previous = self.replace(tx, &change.slot, change.replacement())?;
         match change.next(previous.as_ref())? {
             Rest::Nothing(answer) => Ok(answer),

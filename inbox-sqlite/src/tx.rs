@@ -2,15 +2,22 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{Result, blocking};
+use inbox_core::{ErrorKind, Result, blocking};
 use rusqlite::Connection;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::error;
+use crate::gaps::{Gaps, Locked};
 use crate::hooks::{Hooks, State};
 use crate::renewals::{Deferred, Renewals};
+
+const BEGIN: &str = "begin a transaction";
+
+/// The pauses between two tries to get the write lock from another connection.
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
+const LONGEST_PAUSE: Duration = Duration::from_millis(10);
 
 /// A connection, and what SQLite's hooks have reported since the current transaction began.
 #[derive(Debug)]
@@ -21,10 +28,11 @@ pub(crate) struct Session {
     /// The renewals of the transaction that is ending, until they are committed.
     unwritten: Deferred,
     last_commit: Duration,
+    gaps: Gaps,
 }
 
 impl Session {
-    pub(crate) fn new(mut connection: Connection, hooks: Hooks, renewals: Arc<Renewals>) -> Self {
+    pub(crate) fn new(mut connection: Connection, hooks: Hooks, renewals: Arc<Renewals>, gaps: Gaps) -> Self {
         hooks.watch_ends(&mut connection);
         Self {
             connection,
@@ -32,6 +40,7 @@ impl Session {
             renewals,
             unwritten: Deferred::new(),
             last_commit: Duration::MAX,
+            gaps,
         }
     }
 }
@@ -51,13 +60,46 @@ impl Session {
 pub struct SqliteTx(OwnedMutexGuard<Session>);
 
 impl SqliteTx {
-    /// Prepares a transaction on this connection. Call [`begin`](Self::begin) to begin it.
-    pub(crate) const fn on(session: OwnedMutexGuard<Session>) -> Self {
-        Self(session)
+    /// Begins a transaction on this connection. Waits for the write lock without a time limit.
+    pub(crate) async fn begin_on(session: OwnedMutexGuard<Session>) -> Result<Self> {
+        let mut tx = Self(session);
+        loop {
+            if let Some(gap) = tx.0.gaps.ask(Instant::now()) {
+                tokio::time::sleep(gap).await;
+            }
+            // A gap begins with the lock, because only then is it certain that no other store has it.
+            let locked = tx.wait_for_lock().await?;
+            if tx.may_keep_lock(locked) {
+                return Ok(tx);
+            }
+            tx.0.hooks.close();
+            tx.execute_batch("ROLLBACK")
+                .map_err(|error| error::of_statement(BEGIN, error))?;
+        }
+    }
+
+    async fn wait_for_lock(&mut self) -> Result<Locked> {
+        let mut locked = Locked::AtOnce;
+        let mut pause = FIRST_PAUSE;
+        while let Err(error) = self.begin() {
+            if error::kind_of(&error) != ErrorKind::Busy {
+                return Err(error::of_statement(BEGIN, error));
+            }
+            locked = Locked::AfterWaiting;
+            tokio::time::sleep(pause).await;
+            pause = (2 * pause).min(LONGEST_PAUSE);
+        }
+        Ok(locked)
+    }
+
+    fn may_keep_lock(&mut self, locked: Locked) -> bool {
+        let Session { connection, gaps, .. } = &mut *self.0;
+        let data_version = || connection.query_row("PRAGMA data_version", [], |row| row.get(0)).ok();
+        gaps.may_keep(locked, Instant::now(), SystemTime::now(), data_version)
     }
 
     /// Begins the transaction. Fails immediately if another connection holds the write lock.
-    pub(crate) fn begin(&self) -> rusqlite::Result<()> {
+    fn begin(&self) -> rusqlite::Result<()> {
         if !self.is_autocommit() {
             self.execute_batch("ROLLBACK")?; // the rollback of the previous transaction failed
         }
@@ -154,5 +196,6 @@ impl Drop for SqliteTx {
             // If this fails, the next `begin` tries again.
             let _ = self.execute_batch("ROLLBACK");
         }
+        self.0.gaps.finish(Instant::now());
     }
 }

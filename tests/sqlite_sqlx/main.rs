@@ -2,8 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+#[path = "../support/events.rs"]
+mod events;
 mod laws;
+mod mistakes;
 mod processes;
+mod sharing;
 mod transactions;
 
 use std::path::{Path, PathBuf};

@@ -1,0 +1,226 @@
+//! [`Gaps`]: when a busy store leaves the write lock to other connections.
+//!
+//! SQLite has no queue for the lock, and does not say whether anybody waits. A waiting connection tries every 100 ms, so it
+//! hardly ever finds the moment between two of our transactions. A busy store therefore leaves a gap in each period. Periods
+//! follow the wall clock, because two stores on one file would otherwise fill each other's gaps.
+
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// Two gaps fit into the five seconds for which sqlx and rusqlite wait by default.
+const PERIOD: Duration = Duration::from_secs(2);
+
+/// Each waiting connection tries at least once in this time.
+const GAP: Duration = Duration::from_millis(125);
+
+/// A store that has waited for the lock returns before the one that had it, so that they take turns.
+const GAP_AFTER_WAITING: Duration = Duration::from_millis(105);
+
+/// Waiting connections also get in each other's way. So a gap in which somebody has written is followed by another.
+const MOST_IN_A_ROW: u32 = 5;
+
+/// The store's own tasks wait during the gaps, for at most their busy timeout divided by this.
+const TIMEOUT_DIVISOR: u32 = 4;
+
+/// A store with this load is busy. With less, other connections find the lock free often enough.
+const BUSY_LOAD: Duration = Duration::from_millis(500);
+const HIGHEST_LOAD: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(crate) struct Gaps {
+    /// With the default of 0, there are no gaps.
+    most_in_a_row: u32,
+    /// The time with the lock, less the time without a need for it. Waiting does not change it.
+    load: Duration,
+    activity: Activity,
+    period: u64,
+    /// It is kept here, so that the next task continues the gap of one that is cancelled.
+    current: Option<Gap>,
+}
+
+#[derive(Debug, Default)]
+enum Activity {
+    #[default]
+    Waiting,
+    WritingSince(Instant),
+    IdleSince(Instant),
+}
+
+#[derive(Debug)]
+struct Gap {
+    start: Instant,
+    length: Duration,
+    number: u32,
+    data_version: Option<i64>,
+}
+
+/// How the store has got the lock.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Locked {
+    AtOnce,
+    AfterWaiting,
+}
+
+impl Gaps {
+    pub(crate) fn within(busy_timeout: Duration) -> Self {
+        let fits = |count: &u32| *count * GAP <= busy_timeout / TIMEOUT_DIVISOR;
+        Self {
+            most_in_a_row: (1..=MOST_IN_A_ROW).rfind(fits).unwrap_or(0),
+            ..Self::default()
+        }
+    }
+
+    /// Notes that a task wants the lock. Returns the rest of the current gap, for which it must wait first.
+    pub(crate) fn ask(&mut self, now: Instant) -> Option<Duration> {
+        self.switch_to(Activity::Waiting, now);
+        let gap = self.current.as_ref()?;
+        gap.length.checked_sub(now - gap.start)
+    }
+
+    /// Returns whether the store may keep the lock that it has just got. Otherwise, a gap begins.
+    ///
+    /// `data_version` reads a number that changes when another connection commits.
+    pub(crate) fn may_keep(
+        &mut self,
+        locked: Locked,
+        now: Instant,
+        wall_clock: SystemTime,
+        data_version: impl FnOnce() -> Option<i64>,
+    ) -> bool {
+        let period = wall_clock.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / PERIOD.as_secs();
+        let is_new_period = std::mem::replace(&mut self.period, period) != period;
+        self.current = match self.current.take() {
+            _ if self.most_in_a_row == 0 || self.load < BUSY_LOAD => None,
+            _ if is_new_period => Some(Gap::first(locked, now, data_version())),
+            Some(last) if last.number < self.most_in_a_row => last.again_if_used(now, data_version()),
+            _ => None,
+        };
+        if self.current.is_some() {
+            return false;
+        }
+        self.switch_to(Activity::WritingSince(now), now);
+        true
+    }
+
+    /// Notes that the task has ended its transaction, or has stopped waiting.
+    pub(crate) fn finish(&mut self, now: Instant) {
+        self.switch_to(Activity::IdleSince(now), now);
+    }
+
+    fn switch_to(&mut self, activity: Activity, now: Instant) {
+        self.load = match std::mem::replace(&mut self.activity, activity) {
+            Activity::Waiting => self.load,
+            Activity::WritingSince(start) => (self.load + (now - start)).min(HIGHEST_LOAD),
+            Activity::IdleSince(start) => self.load.saturating_sub(now - start),
+        };
+    }
+}
+
+impl Gap {
+    const fn first(locked: Locked, start: Instant, data_version: Option<i64>) -> Self {
+        let length = match locked {
+            Locked::AtOnce => GAP,
+            Locked::AfterWaiting => GAP_AFTER_WAITING,
+        };
+        Self {
+            start,
+            length,
+            number: 1,
+            data_version,
+        }
+    }
+
+    fn again_if_used(&self, start: Instant, data_version: Option<i64>) -> Option<Self> {
+        (data_version != self.data_version).then_some(Self {
+            start,
+            length: self.length,
+            number: self.number + 1,
+            data_version,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MILLISECOND: Duration = Duration::from_millis(1);
+    const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+    const PERIODS: u32 = 10;
+
+    /// A store on a simulated clock.
+    struct Store {
+        gaps: Gaps,
+        start: Instant,
+        time: Duration,
+        data_version: i64,
+        others_write: bool,
+    }
+
+    impl Store {
+        fn new(busy_timeout: Duration) -> Self {
+            Self {
+                gaps: Gaps::within(busy_timeout),
+                start: Instant::now(),
+                time: Duration::ZERO,
+                data_version: 0,
+                others_write: false,
+            }
+        }
+
+        fn now(&self) -> Instant {
+            self.start + self.time
+        }
+
+        fn may_keep(&mut self, locked: Locked) -> bool {
+            self.gaps
+                .may_keep(locked, self.now(), UNIX_EPOCH + self.time, || Some(self.data_version))
+        }
+
+        /// Runs transactions of 10 ms with this pause, and returns the length of the gaps per period.
+        fn work(&mut self, pause: Duration) -> Duration {
+            let end = self.time + PERIODS * PERIOD + PERIOD / 2;
+            let mut total = Duration::ZERO;
+            while self.time < end {
+                if let Some(gap) = self.gaps.ask(self.now()) {
+                    self.time += gap;
+                    total += gap;
+                    self.data_version += i64::from(self.others_write);
+                }
+                if self.may_keep(Locked::AtOnce) {
+                    self.time += 10 * MILLISECOND;
+                    self.gaps.finish(self.now());
+                    self.time += pause;
+                }
+            }
+            total / PERIODS
+        }
+    }
+
+    #[test]
+    fn only_a_busy_store_leaves_gaps() {
+        let mut store = Store::new(BUSY_TIMEOUT);
+        assert_eq!(store.work(MILLISECOND), GAP);
+        store.time += HIGHEST_LOAD;
+        assert_eq!(store.work(10 * MILLISECOND), Duration::ZERO);
+    }
+
+    #[test]
+    fn used_gaps_repeat_within_a_part_of_the_busy_timeout() {
+        for (busy_timeout, gaps) in [(Duration::MAX, 5), (BUSY_TIMEOUT, 5), (8 * GAP, 2), (3 * GAP, 0)] {
+            let mut store = Store::new(busy_timeout);
+            store.others_write = true;
+            assert_eq!(store.work(Duration::ZERO), gaps * GAP);
+        }
+    }
+
+    #[test]
+    fn busy_store_does_not_fill_the_gap_of_another_even_if_a_task_is_cancelled() {
+        let mut store = Store::new(BUSY_TIMEOUT);
+        store.work(Duration::ZERO);
+        assert_eq!(store.gaps.ask(store.now()), None);
+        store.time += PERIOD;
+        assert!(!store.may_keep(Locked::AfterWaiting));
+        store.gaps.finish(store.now());
+        assert_eq!(store.gaps.ask(store.now()), Some(GAP_AFTER_WAITING));
+    }
+}

@@ -1,0 +1,27 @@
+//! Notices a URL, such as sqlx's `sqlite:app.db`, in the place of a path.
+//!
+//! The store still opens a file of that name, because it may have records by now.
+
+use std::path::Path;
+
+use inbox_core::Health;
+
+const PROBLEM: &str = "the path of the database looks like a URL, so `sqlite:` becomes part of the file's name";
+const REMEDY: &str =
+    "pass the path without `sqlite:`; if the file already has records, move them first, or effects can repeat";
+
+fn is_url(path: &Path) -> bool {
+    path.iter().any(|part| part.as_encoded_bytes().starts_with(b"sqlite:"))
+}
+
+pub(crate) fn warn_of(path: &Path) {
+    if is_url(path) {
+        tracing::warn!(path = %path.display(), "{PROBLEM}; {REMEDY}");
+    }
+}
+
+pub(crate) fn check(path: &Path, health: &mut Health) {
+    if is_url(path) {
+        health.warning(PROBLEM, REMEDY);
+    }
+}
