@@ -22,6 +22,8 @@ mod metrics;
 mod migrating;
 #[cfg(feature = "http")]
 mod orders_api;
+#[cfg(all(feature = "mysql", feature = "postgres", target_os = "linux"))]
+mod own_faults;
 mod packages;
 mod payments;
 mod program;

@@ -24,6 +24,7 @@ mod fields;
 mod floods;
 mod full_disk;
 mod head_start;
+mod idle_caps;
 mod ids;
 mod kills;
 mod leases;
@@ -36,6 +37,7 @@ mod order;
 mod ordered_ids;
 mod outages;
 mod outbox;
+mod own_faults;
 mod pause;
 #[cfg(feature = "json")]
 mod payloads;

@@ -1,5 +1,6 @@
 //! [`Database`]: the shards, their clock, and the network in front of them.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
@@ -7,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use inbox_core::store::internal::{Call, CallKind, Hook, Hooked};
 use inbox_core::{Error, ErrorKind, Inbox, MemoryInbox, MemoryTx, Result};
 use parking_lot::Mutex;
+use tokio::task;
 use tokio::time::{Instant, sleep};
 
 pub(crate) type Shard = MemoryInbox<Vec<Effect>>;
@@ -98,6 +100,8 @@ struct State {
     latest: Time,
     storm_ends: Instant,
     is_down: bool,
+    /// The workers whose next request is lost.
+    cut_workers: HashSet<task::Id>,
 }
 
 impl Database {
@@ -108,6 +112,7 @@ impl Database {
             latest: 0,
             storm_ends: Instant::now(),
             is_down: false,
+            cut_workers: HashSet::new(),
         };
         let database = Self {
             shards: (0..shards).map(shard).collect(),
@@ -141,6 +146,11 @@ impl Database {
 
     pub(crate) fn storm_for(&self, time: Duration) {
         self.state.lock().storm_ends = Instant::now() + time;
+    }
+
+    /// Ends the connection of the calling handler, which must run in a task of its own.
+    pub(crate) fn cut_own_connection(&self) {
+        self.state.lock().cut_workers.insert(task::id());
     }
 
     /// Fails all requests until no transaction is open anymore, and then restores a shard.
@@ -192,7 +202,8 @@ impl Link {
 
 impl Hook<Shard> for Link {
     async fn around<T: Send>(&self, _: &Shard, call: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
-        if !self.carry().await {
+        let is_cut = task::try_id().is_some_and(|id| self.database.state.lock().cut_workers.remove(&id));
+        if is_cut || !self.carry().await {
             return Err(Error::new(ErrorKind::Unavailable, "simulation: the request is lost"));
         }
         let answer = work.await;

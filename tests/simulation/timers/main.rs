@@ -61,7 +61,13 @@ fn no_history_breaks_a_law_of_requests() {
 
 #[test]
 fn no_history_breaks_a_law_of_progress() {
-    let demands = ["a pass", "a pass after a kill", "an end", "a single begin"];
+    let demands = [
+        "a pass",
+        "a pass after a kill",
+        "an end",
+        "a single begin",
+        "an end of reports",
+    ];
     search(|seed| run(seed, progress::run), &demands);
 }
 

@@ -1,5 +1,6 @@
 //! The laws of progress, which are checked while a fault lasts.
 
+mod reports;
 mod service;
 
 use std::collections::BTreeSet;
@@ -53,7 +54,7 @@ pub(crate) async fn run() -> Verdict {
         world.finish().await;
     };
     let mut warnings = Box::pin(warnings("", history)).await;
-    for wait in world.waits {
+    for &wait in &world.waits {
         let is_named = warnings.iter().any(|warning| warning.contains(wait));
         world.verdict.demand("a name for a wait", is_named, || wait.into());
     }
@@ -63,6 +64,7 @@ pub(crate) async fn run() -> Verdict {
             .verdict
             .demand("no alarm", warnings.is_empty(), || format!("{warnings:?}"));
     }
+    world.check_reports().await;
     world.verdict
 }
 

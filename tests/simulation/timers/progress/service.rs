@@ -1,11 +1,11 @@
-//! The simulated service: slow videos under a cap, mails under a limit, and fast messages.
+//! The simulated service: slow videos under a cap, mails under a limit, reports that always fail, and fast messages.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_consumer::{Consumer, Route, Routes};
+use inbox_consumer::{Consumer, LiveStatus, Route, Routes};
 use inbox_core::{BoxError, Error, Message, PendingState};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -16,6 +16,7 @@ use crate::SECOND;
 use crate::database::{Database, Effect, Link, Tx, millis, pick};
 
 pub(super) const WORKERS: usize = 6;
+pub(super) const ATTEMPTS_OF_REPORTS: u32 = 2;
 pub(super) const LEASE: Duration = Duration::from_secs(30);
 
 /// What stays the same in a history.
@@ -93,6 +94,7 @@ pub(super) struct Service {
 pub(super) struct Process {
     pub(super) stop: CancellationToken,
     pub(super) kill: CancellationToken,
+    pub(super) status: LiveStatus,
     pub(super) task: JoinHandle<()>,
 }
 
@@ -110,6 +112,7 @@ impl Service {
             .concurrency(WORKERS)
             .batch(pick(&[1, 4]))
             .until(stop.clone().cancelled_owned());
+        let status = consumer.status();
         let running = consumer.run_parallel(self.routes(policy, crash.clone()));
         let killed = kill.clone().cancelled_owned();
         let task = tokio::spawn(async move {
@@ -122,7 +125,12 @@ impl Service {
             link.cut();
             service.note_crash(is_from_outside).await;
         });
-        Process { stop, kill, task }
+        Process {
+            stop,
+            kill,
+            status,
+            task,
+        }
     }
 
     fn routes(self: &Arc<Self>, policy: Policy, crash: CancellationToken) -> Routes<Tx, Application> {
@@ -138,6 +146,8 @@ impl Service {
         let routes = Routes::new(Application { service, crash })
             .on_prepared(videos, step, write)
             .on_prepared(mails, step, write)
+            .on_prepared(Route::subject("report").attempts(ATTEMPTS_OF_REPORTS), step, write)
+            .on(Route::subject("query").attempts(ATTEMPTS_OF_REPORTS), write)
             .on("fast", write);
         if self.setting.is_leased {
             routes.leased(LEASE)
@@ -190,10 +200,17 @@ async fn step(message: Message, application: &Application) -> Result<(), BoxErro
 }
 
 async fn write(tx: &mut Tx, (): (), application: &Application, message: &Message) -> Result<(), BoxError> {
-    if application.service.truth.lock().is_disk_full {
+    let id = &message.original_id;
+    if id.contains("cutting") {
+        application.service.database.cut_own_connection();
+    }
+    if id.contains("transient") {
+        return Err(Error::transient(io::Error::from(io::ErrorKind::OutOfMemory)).into());
+    }
+    if id.contains("huge") || application.service.truth.lock().is_disk_full {
         return Err(Error::transient(io::Error::from(io::ErrorKind::StorageFull)).into());
     }
-    let effect = Effect::Call(message.original_id.clone());
+    let effect = Effect::Call(id.clone());
     tx.apply(|effects| effects.push(effect));
     Ok(())
 }
