@@ -17,6 +17,9 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 const PAUSE_PER_SEARCH: u32 = 20;
 
+/// A backlog that is [polled](Backlog::polled) still pauses for so many times as long as a search, once it stays empty.
+const PAUSE_PER_IDLE_SEARCH: u32 = 50;
+
 pub(crate) struct Backlog<'a> {
     shard: &'a AnyInbox,
     reason: &'a str,
@@ -25,6 +28,7 @@ pub(crate) struct Backlog<'a> {
     /// The end of the last search that has found too little, and the shortest pause after it.
     exhausted: Option<(Instant, Duration)>,
     backoff: Duration,
+    longest_backoff: Duration,
 }
 
 impl<'a> Backlog<'a> {
@@ -35,7 +39,14 @@ impl<'a> Backlog<'a> {
             from: None,
             exhausted: None,
             backoff: SHORTEST_PAUSE,
+            longest_backoff: LONGEST_PAUSE,
         }
+    }
+
+    /// Lets it be searched at this interval, also while it is empty.
+    pub(crate) fn polled(mut self, interval: Duration) -> Self {
+        self.longest_backoff = interval.max(SHORTEST_PAUSE);
+        self
     }
 
     /// Notes that the backlog has probably got more messages.
@@ -61,7 +72,8 @@ impl<'a> Backlog<'a> {
         });
         self.exhausted = (found < wanted).then(|| (Instant::now(), began.elapsed() * PAUSE_PER_SEARCH));
         self.backoff = if found == 0 {
-            LONGEST_PAUSE.min(2 * self.backoff)
+            let longest = self.longest_backoff.max(began.elapsed() * PAUSE_PER_IDLE_SEARCH);
+            (2 * self.backoff).min(longest).min(LONGEST_PAUSE)
         } else {
             SHORTEST_PAUSE
         };

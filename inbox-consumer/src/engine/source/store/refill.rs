@@ -6,6 +6,9 @@ use crate::engine::backlog::Backlog;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::Room;
 
+/// A cap is local, so nothing tells this process that a full one has left messages in the backlog. It has to look.
+const POLLS_PER_SEARCH: u32 = 2;
+
 pub(crate) struct Refill<'p> {
     /// The position of its cap.
     pub(super) cap: usize,
@@ -15,9 +18,10 @@ pub(crate) struct Refill<'p> {
 impl<'p> Refill<'p> {
     /// Returns one for each cap.
     pub(super) fn all(parts: &'p Parts) -> Vec<Self> {
+        let interval = parts.options.poll_interval.saturating_mul(POLLS_PER_SEARCH);
         let mut refills = Vec::new();
         for (position, cap) in parts.options.policies.caps.iter().enumerate() {
-            let backlog = |shard: &'p Shard| (shard, Backlog::new(&shard.inbox, &cap.reason));
+            let backlog = |shard: &'p Shard| (shard, Backlog::new(&shard.inbox, &cap.reason).polled(interval));
             refills.push(Self {
                 cap: position,
                 backlogs: parts.shards.iter().map(backlog).collect(),
