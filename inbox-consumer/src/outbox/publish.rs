@@ -224,7 +224,7 @@ impl Sender {
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
         let _time = meter::time(self.parts.shards[0].inbox.group(), "prepare");
         let call = async { Ok(self.publisher.publish(messages).await) };
-        let cause: BoxError = match guarded(self.parts.options.handler_timeout, Span::none(), call).await {
+        let cause: BoxError = match guarded(self.parts.options.handler_timeout, "", Span::none(), call).await {
             Ok(results) if results.len() == messages.len() => return results,
             Ok(results) => format!("it returned {} results for {} messages", results.len(), messages.len()).into(),
             Err(error) => error,

@@ -118,7 +118,8 @@ async fn messages_that_are_too_large_become_dead_letters_while_others_pass() {
 async fn slow_messages_that_are_too_large_share_a_single_worker() {
     let application = Application::new(Fault::NoSpaceAfter(SECOND), 14);
     let consumer = application.consumer().attempts(1);
-    application.run_with_traffic(consumer, Steps::Leased, 75).await;
+    let counts = application.run_with_traffic(consumer, Steps::Leased, 100).await;
+    assert_eq!(counts.dead, 14);
 }
 
 #[tokio::test(start_paused = true)]

@@ -41,7 +41,7 @@ pub(crate) enum Ending {
     Outage(Error),
     /// The store refused one of the inbox's own requests, for example for lack of a privilege.
     Refused(Error),
-    /// The store has no space for what the transaction writes.
+    /// The store has no space for what the transaction writes, and that is not known to be the fault of a message.
     Full(Error),
 }
 
@@ -56,6 +56,10 @@ pub(crate) struct Context {
     pub(crate) suspicion: Option<Suspicion>,
     /// The time that the worker has spent on the batch.
     pub(crate) took: Duration,
+    /// The part of that since its transaction began.
+    pub(crate) transaction_took: Duration,
+    /// Whether other effects have committed shortly before that.
+    pub(crate) others_commit: bool,
     pub(crate) retry: RetryPolicy,
     pub(crate) patience: Patience,
 }
@@ -93,8 +97,12 @@ pub(crate) enum Decision {
     Defer(String, Duration),
     /// It waits in the store for this reason, and for just this time. That is no attempt.
     Later(String, Duration),
-    /// It waits this long for free space in the store. That is no attempt.
-    AwaitSpace(Error, Duration),
+    /// It waits for free space in the store, after a transaction that `took` this long. That is no attempt.
+    AwaitSpace {
+        error: Error,
+        delay: Duration,
+        took: Duration,
+    },
     /// It waits in the store for an earlier message with its ordering key.
     Queue,
     /// The attempt failed, and the message becomes a dead letter.
@@ -151,10 +159,15 @@ pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
         (Progress::Failed(error), Full(_)) if error.may_have_effects() => Decision::Dead(error.clone()),
         (_, Full(_) | Busy(_)) if context.size > 1 => split(context),
         (_, Full(error)) => {
-            let delay = context.took.saturating_mul(SPACE_DELAY_PER_RUN);
-            Decision::AwaitSpace(error.clone(), delay.clamp(SPACE_DELAY, LONGEST_SPACE_DELAY))
+            let took = context.transaction_took.min(LONGEST_SPACE_DELAY);
+            Decision::AwaitSpace {
+                error: error.clone(),
+                delay: (took * SPACE_DELAY_PER_RUN).clamp(SPACE_DELAY, LONGEST_SPACE_DELAY),
+                took,
+            }
         }
         (_, Refused(_)) => Decision::Again(Again::AfterRefusal(REFUSAL_DELAY, context.size.div_ceil(2))),
+        (progress, Busy(error)) if progress.has_run() && context.others_commit => conflict(job, error, context),
         // The message stays here, because a broker counts each return, and may give up on it.
         (_, Busy(_)) => Decision::Again(Again::Aside(context.took)),
         (progress, Conflict(error)) if Some(Suspicion::of(progress)) == context.suspicion => {
@@ -245,6 +258,8 @@ mod tests {
             handled: 1,
             suspicion: Some(Suspicion::of(progress)),
             took: Duration::ZERO,
+            transaction_took: Duration::ZERO,
+            others_commit: false,
             retry: RetryPolicy::default(),
             patience: Patience::Usual,
         };
@@ -262,7 +277,7 @@ mod tests {
             Decision::Again(Again::AfterRefusal(_, size)) => format!("later-{size}"),
             Decision::Retry(..) => "retry".into(),
             Decision::Postpone(..) | Decision::Defer(..) | Decision::Later(..) | Decision::Queue => "postpone".into(),
-            Decision::AwaitSpace(..) => "space".into(),
+            Decision::AwaitSpace { .. } => "space".into(),
             Decision::Dead(_) => "dead".into(),
             Decision::Return(_) => "nack".into(),
             Decision::NotStored(_) => "not-stored".into(),

@@ -41,6 +41,8 @@ pub(crate) struct JobState {
     pub(crate) not_before: Option<Instant>,
     /// What it waits for until then, if other messages should pass it.
     pub(crate) awaits: Option<Awaited>,
+    /// Whether it counts as prefetched while it waits for space.
+    pub(crate) prefetch: Prefetch,
     /// Where it waits for a cap or a limit before its step has run.
     pub(crate) place: Place,
     /// Whether it was delayed because its route is at its cap. If the route is still full afterwards, it goes to the backlog.
@@ -52,6 +54,8 @@ pub(crate) struct JobState {
     /// Cleared when a step begins that must not begin twice.
     pub(crate) may_begin_step: bool,
     pub(crate) progress: Progress,
+    /// Its time limit, if its handler has blocked the thread beyond that in the current transaction.
+    pub(crate) blocked_beyond: Option<Duration>,
     /// Whether a worker has had the job. A shutdown finishes such jobs, and returns the others.
     pub(crate) is_begun: bool,
     pub(crate) conflicts: Conflicts,
@@ -76,6 +80,13 @@ pub(crate) enum Awaited {
     Turn,
     /// Free space in the store.
     Space,
+}
+
+/// Whether a job that waits for space keeps another message from beginning.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Prefetch {
+    Counted,
+    Exempt,
 }
 
 /// Where a message waits for a cap or a limit.
@@ -219,12 +230,14 @@ impl JobState {
             batch_limit: BatchLimit::AtMost(batch),
             not_before: None,
             awaits: None,
+            prefetch: Prefetch::Counted,
             place: Place::Any,
             waits_for_cap: false,
             policy: None,
             prepared: None,
             may_begin_step: true,
             progress: Progress::Untouched,
+            blocked_beyond: None,
             is_begun: false,
             conflicts: Conflicts::default(),
             in_flight_for: Duration::ZERO,
@@ -274,6 +287,11 @@ impl JobState {
     /// Returns whether a rate limit has let it wait for a run that it had planned for it.
     pub(crate) fn has_awaited_its_turn(&self) -> bool {
         self.awaits == Some(Awaited::Turn) || self.pending.error == WAITS_FOR_ITS_TURN
+    }
+
+    /// Returns whether it keeps trying in vain, and so has to leave half of the time to the others.
+    pub(crate) fn gives_way(&self) -> bool {
+        self.conflicts.is_set_aside() || self.awaits == Some(Awaited::Space)
     }
 
     /// Lets nothing else run beside it, and says so, because all other messages wait.

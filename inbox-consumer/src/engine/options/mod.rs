@@ -63,6 +63,8 @@ pub(crate) struct Options {
     pub(crate) ordering_key: Option<Selector<Option<String>>>,
     /// If the handler consists of routes, this describes a message that matches none.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
+    /// Set if routes ignore some messages, or have only a step for them.
+    pub(crate) has_handler: Option<Selector<bool>>,
     pub(crate) shard: Option<Selector<usize>>,
     pub(crate) shard_version: Option<u32>,
     pub(crate) rate: Option<Rate>,
@@ -153,6 +155,7 @@ impl Default for Options {
             retention: None,
             ordering_key: None,
             unknown_type: None,
+            has_handler: None,
             shard: None,
             shard_version: None,
             rate: None,

@@ -5,6 +5,7 @@
 //! requests stays down.
 
 mod broker;
+mod effects;
 mod space;
 mod store;
 
@@ -17,6 +18,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::broker::BrokerHealth;
+pub(crate) use self::effects::Evidence;
+pub(crate) use self::space::Cost;
 pub(crate) use self::store::StoreHealth;
 
 /// A request is overdue after this time. It goes on until its own time limit, which can be much longer.

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use super::effects::Effects;
 use super::space::Space;
 use super::{LogInterval, OVERDUE, Outage, Outages, ends_run, with_alarm};
 use crate::engine::store::{AnyInbox, with_store_timeout};
@@ -36,6 +37,7 @@ pub(crate) struct StoreHealth {
     of_requests: Outages,
     /// Of messages, which are not repeated during a pause.
     of_messages: Outages,
+    pub(crate) effects: Effects,
     pub(crate) space: Space,
     warnings: LogInterval,
     /// Separate, so that they do not hide the error that follows.
@@ -52,6 +54,7 @@ impl StoreHealth {
             answered_at: Mutex::new(Instant::now()),
             of_requests: Outages::default(),
             of_messages: Outages::default(),
+            effects: Effects::default(),
             space: Space::default(),
             warnings: LogInterval::default(),
             silence_warnings: LogInterval::default(),

@@ -8,7 +8,7 @@
 //! - no batch has to wait for the claim of a [copy](copies) in another one;
 //! - a job that must run [alone](BatchLimit::Alone) does so;
 //! - the broker and the store share the workers evenly while both have jobs;
-//! - jobs that are [set aside](crate::engine::job::conflicts) leave half of the time to the others;
+//! - jobs that are [set aside](crate::engine::job::conflicts) or wait for space leave half of the time to the others;
 //! - a shard that is unavailable gets no new batch, and its running ones hold no other shard up;
 //! - the number and size of its jobs are limited, if the sources respect [`Scheduler::room_with`].
 
@@ -35,7 +35,7 @@ use self::load::BySource;
 pub(crate) use self::load::{Load, Source};
 use self::ready::{Entry, Key, Ready};
 use self::running::Running;
-use crate::engine::job::{Awaited, BatchLimit, Job, Place, Task};
+use crate::engine::job::{Awaited, BatchLimit, Job, Place, Prefetch, Task};
 use crate::engine::options::Options;
 
 /// Up to this many delayed jobs do not count as prefetched, so that other keys continue.
@@ -46,9 +46,6 @@ const DELAYED_ALLOWANCE: Load = Load {
 
 /// Fewer messages from the store, because a crash costs each of them an attempt.
 const DELAYED_FROM_THE_STORE: usize = 1_000;
-
-/// And only a few that wait for space. If there are more, further steps would have results that cannot be stored either.
-const DELAYED_WITHOUT_SPACE: usize = 8;
 
 /// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Reservation`], or a [`Draining`].
 pub(crate) struct Scheduler {
@@ -63,7 +60,7 @@ pub(crate) struct Scheduler {
     /// For each shard that has any.
     ready: BySource<BTreeMap<usize, Ready>>,
     delayed: BTreeMap<(Instant, u64), Entry<Job>>,
-    /// No job that is set aside starts before this time.
+    /// No job that gives way starts before this time.
     aside_until: Option<Instant>,
     draining: Draining,
     running: Running,
@@ -118,7 +115,7 @@ pub(crate) struct Finished {
     pub(crate) again: Vec<Job>,
     /// Jobs from the store that are not processed. Later jobs with their keys must go back there.
     pub(crate) unsettled: Vec<KeyPosition>,
-    /// Set if a job was set aside. Others have waited for its transaction, so they get the workers until this time.
+    /// Set if a job gives way. Others have waited for its transaction, so they get the workers until this time.
     pub(crate) aside_until: Option<Instant>,
 }
 
@@ -194,21 +191,22 @@ impl Scheduler {
 
     /// Returns the delayed jobs of a source that do not count as prefetched.
     fn allowance(&self, source: Source) -> Load {
-        let mut without_space = 0;
-        let mut is_aside = |job: &Job| match job.awaits {
+        let is_aside = |job: &Job| match job.awaits {
             _ if Source::of(job) != source => false,
             Some(Awaited::Turn) => true,
-            Some(Awaited::Space) => {
-                without_space += 1;
-                without_space <= DELAYED_WITHOUT_SPACE
-            }
+            Some(Awaited::Space) => job.prefetch == Prefetch::Exempt,
             None => job.conflicts.is_set_aside() || job.waits_for_cap,
         };
         let loads = self.delayed.values().filter_map(|entry| match entry {
             Entry::Job(job) => is_aside(job).then(|| Load::of(job)),
             Entry::Key(key) => {
                 let queue = &self.keys[key];
-                (source == Source::Broker || queue.next().is_some_and(&mut is_aside)).then(|| queue.load(source))
+                let next = queue.next()?;
+                let is_exempt = match source {
+                    Source::Broker => next.awaits != Some(Awaited::Space) || next.prefetch == Prefetch::Exempt,
+                    Source::Store => is_aside(next),
+                };
+                is_exempt.then(|| queue.load(source))
             }
         });
         let delayed: Load = loads.sum();
@@ -332,8 +330,8 @@ impl Scheduler {
         }
 
         for mut job in finished.again {
-            // It goes behind the others, as a key does. Otherwise, it would take each turn of the jobs that are set aside.
-            if job.conflicts.is_set_aside() && job.key().is_none() {
+            // It goes behind the others, as a key does. Otherwise, it would take each turn of the jobs that give way.
+            if job.gives_way() && job.key().is_none() {
                 self.arrivals += 1;
                 job.arrival = self.arrivals;
             }
@@ -513,7 +511,7 @@ impl Scheduler {
                 Entry::Key(key) => self.keys.get_mut(key)?.first_mut(source)?,
             };
             let delay = match aside_until {
-                Some(time) if job.conflicts.is_set_aside() => Some(time),
+                Some(time) if job.gives_way() => Some(time),
                 _ if self.caps.is_full(job) => self.caps.make_wait(job, now),
                 _ => None,
             };

@@ -13,7 +13,7 @@ use super::early_end;
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Again, Decision, Done};
-use crate::engine::job::{Awaited, BatchLimit, DeliveryNumber, Job, Origin, Parking, Progress, Task};
+use crate::engine::job::{Awaited, BatchLimit, DeliveryNumber, Job, Origin, Parking, Prefetch, Progress, Task};
 use crate::engine::options::{TimeSource, YEAR};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::{Finished, KeyPosition, Reservation};
@@ -93,9 +93,6 @@ impl<'p> Results<'p> {
 
     /// Counts the processed messages, and queues the replies to the broker.
     pub(crate) fn report(&mut self) {
-        if self.processed > 0 {
-            self.shard.health.space.was_enough();
-        }
         self.parts
             .counts
             .processed(self.shard.inbox.group(), mem::take(&mut self.processed));
@@ -134,7 +131,7 @@ impl<'p> Results<'p> {
             Decision::Defer(reason, delay) | Decision::Later(reason, delay) => {
                 Box::pin(self.defer(job, reason, delay)).await?;
             }
-            Decision::AwaitSpace(error, delay) => Box::pin(self.await_space(job, &error, delay)).await?,
+            Decision::AwaitSpace { error, delay, took } => Box::pin(self.await_space(job, &error, delay, took)).await?,
             Decision::Queue => self.park(job, Parking::Unattempted),
             Decision::Dead(error) => Box::pin(self.fail(job, &error, None)).await?,
             Decision::Rescue(error) => Box::pin(self.rescue(job, error)).await?,
@@ -293,13 +290,17 @@ impl<'p> Results<'p> {
     }
 
     /// Prefers the store, where operators can discard a message that fills the disk by itself. But no step runs again.
-    async fn await_space(&mut self, mut job: Job, error: &Error, delay: Duration) -> Result<()> {
-        self.shard.health.space.was_lacking(&job.pending, &job.span, error);
-        // Whether this is an outage depends on the other messages.
-        job.outage = None;
+    async fn await_space(&mut self, mut job: Job, error: &Error, delay: Duration, took: Duration) -> Result<()> {
+        self.shard.health.space.warn(&job.span, error);
         let can_be_stored = self.parts.keeps_pending() && !matches!(job.progress, Progress::Parked(_));
         if can_be_stored && !job.has_step_result() {
             return self.defer(job, error.stored_text(), delay).await;
+        }
+        if job.prefetch == Prefetch::Counted && self.shard.health.space.admit_another(job.message().id) {
+            job.prefetch = Prefetch::Exempt;
+        }
+        if job.gives_way() {
+            self.aside_until = Some(Instant::now() + took);
         }
         self.run_again(job, Again::OutOfSpace(delay));
         Ok(())

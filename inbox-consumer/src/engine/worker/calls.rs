@@ -1,5 +1,6 @@
 //! Calls the application's steps and handlers, with their time limits. Each closure compiles the generic functions here again.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -8,12 +9,13 @@ use inbox_core::{BoxError, FailedAt, Message, MessageId, Transactions};
 use tokio::time::Instant;
 use tracing::Span;
 
+use super::blocking;
 use super::idle::IdleTime;
 use super::transaction::{Abort, claimed};
 use crate::engine::job::{Job, Origin, Progress, Stepped};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, AnyTx};
-use crate::engine::worker::guard::{classify, guarded};
+use crate::engine::worker::guard::{RAISE_THE_LIMIT, classify, guarded};
 
 /// The application's code. Its futures are `Send` if those of the application are, which a trait object could not express.
 pub(crate) trait Application {
@@ -65,7 +67,7 @@ async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
     let timeout = job.timeout(parts.options.handler_timeout);
     tokio::select! {
         biased;
-        result = guarded(timeout, job.span.clone(), step.run(job.message())) => match result {
+        result = guarded(timeout, RAISE_THE_LIMIT, job.span.clone(), step.run(job.message())) => match result {
             Ok(prepared) => job.prepared = Some(prepared),
             Err(error) => job.progress = Progress::Failed(classify(&shard.inbox, error)),
         },
@@ -92,7 +94,12 @@ pub(super) async fn run_handlers(
         let _running = parts.status.call();
         let handler = application.handle(tx, &call.messages, call.stepped);
         let handler = for_consumers::handling(inbox.group(), call.ids, cancels.watch(handler));
-        let result = guarded(call.timeout, call.span, handler).await;
+        let handler = guarded(call.timeout, RAISE_THE_LIMIT, call.span, handler);
+        let mut blocked_beyond = None;
+        let result = blocking::watch(pin!(handler), call.timeout, &mut blocked_beyond).await;
+        for job in &mut *jobs {
+            job.blocked_beyond = blocked_beyond;
+        }
         note_result(inbox, jobs, result)?;
     }
     Ok(())

@@ -9,11 +9,11 @@ use inbox_core::for_consumers::{is_early_end, meter};
 use inbox_core::{Error, ErrorKind, Result, RetryPolicy, Transactions};
 use tokio::time::sleep;
 
-use super::early_end;
 use super::transaction::{Abort, failed, has_temporary_cause, is_processed};
+use super::{blocking, early_end};
 use crate::engine::job::decision::{Ending, is_involved};
 use crate::engine::job::{Job, Progress};
-use crate::engine::outage::Outage;
+use crate::engine::outage::{Cost, Evidence, Outage};
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, with_store_timeout};
 
@@ -25,7 +25,7 @@ const CONFLICT_PAUSE: RetryPolicy =
 const OUTAGE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Returns an error if the consumer has to stop.
-pub(super) async fn diagnose(shard: &Shard, jobs: &mut [Job], abort: Abort) -> Result<Ending> {
+pub(super) async fn diagnose(shard: &Shard, jobs: &mut [Job], abort: Abort, evidence: Evidence) -> Result<Ending> {
     let Shard { inbox, health, .. } = shard;
     let is_conflict = abort.conflict().is_some();
     let lack_of_space = lack_of_space(inbox, &abort).cloned();
@@ -41,13 +41,17 @@ pub(super) async fn diagnose(shard: &Shard, jobs: &mut [Job], abort: Abort) -> R
         },
         Abort::Store(error) => of_the_store(shard, jobs, error).await?,
     };
+    let ending = blame_blocking(inbox, jobs, ending).await;
     for job in &mut *jobs {
+        // If the store has failed just now instead, a probe or a later transaction shows that.
+        let may_be_the_cause = job.progress.has_run() && evidence.has_recent_effect();
         job.outage = match &ending {
             Ending::Refused(error) => Some(health.report(error)),
+            Ending::Busy(_) if may_be_the_cause => None,
             // After the claim, it is not another consumer with the same message that is in the way.
             Ending::Busy(error) if is_involved(job) && job.conflicts.is_set_aside() => Some(health.report(error)),
             // A single lost connection is no outage, and a probe finds most others.
-            Ending::Outage(error) if job.outage.is_some() => Some(health.report(error)),
+            Ending::Outage(error) if job.outage.is_some() && !may_be_the_cause => Some(health.report(error)),
             Ending::Outage(_) => Some(Outage::only_in(meter::store_outage(inbox.group()))),
             _ => None,
         };
@@ -76,9 +80,33 @@ pub(super) async fn diagnose(shard: &Shard, jobs: &mut [Job], abort: Abort) -> R
         // A probe proves nothing here, because the inbox's tables can have free room while others cannot grow.
         (Some(error), Ending::Stopped | Ending::Failed(_) | Ending::Outage(_)) if jobs.iter().any(has_written) => {
             sleep(OUTAGE_PAUSE).await;
-            Ok(Ending::Full(error))
+            Ok(without_space(shard, jobs, error, evidence))
         }
         (_, ending) => Ok(ending),
+    }
+}
+
+/// A lost transaction is no outage if a handler has blocked beyond its time limit, and the store answers.
+async fn blame_blocking(inbox: &AnyInbox, jobs: &mut [Job], ending: Ending) -> Ending {
+    match (ending, jobs.iter().find_map(|job| job.blocked_beyond)) {
+        (Ending::Outage(error), Some(limit)) if !error.may_have_effects() => {
+            match with_store_timeout(inbox, inbox.probe()).await {
+                Ok(()) => blocking::time_out(jobs, limit, error),
+                Err(_) => Ending::Outage(error),
+            }
+        }
+        (ending, _) => ending,
+    }
+}
+
+/// Finds out whether the disk is full, or a message needs too much of it. A batch has to be split first.
+fn without_space(shard: &Shard, jobs: &mut [Job], error: Error, evidence: Evidence) -> Ending {
+    let [job] = jobs else { return Ending::Full(error) };
+    // Whether this is an outage depends on the other messages.
+    job.outage = None;
+    match shard.health.space.was_lacking(&job.pending, evidence) {
+        Cost::Wait => Ending::Full(error),
+        Cost::Attempt => Ending::Failed(error),
     }
 }
 

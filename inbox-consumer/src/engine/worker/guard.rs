@@ -12,9 +12,13 @@ use crate::engine::job::conflicts::is_caused_by_a_rival;
 use crate::engine::store::AnyInbox;
 use crate::panics::panicked;
 
-/// Runs a step or a handler in `span`.
+/// Ends the error of a step or a handler that has timed out.
+pub(super) const RAISE_THE_LIMIT: &str = "; if it needs that long, raise `handler_timeout`";
+
+/// Runs a step, a handler or a publisher in `span`.
 pub(crate) async fn guarded<R>(
     limit: Duration,
+    advice: &'static str,
     span: Span,
     call: impl Future<Output = Result<R, BoxError>>,
 ) -> Result<R, BoxError> {
@@ -23,7 +27,7 @@ pub(crate) async fn guarded<R>(
     match AssertUnwindSafe(call).catch_unwind().await {
         Ok(Ok(result)) => result,
         Ok(Err(_elapsed)) => {
-            let text = format!("the handler was cancelled because it took longer than {limit:?}");
+            let text = format!("the handler was cancelled because it took longer than {limit:?}{advice}");
             Err(Error::new(ErrorKind::Handler, text).into())
         }
         Err(panic) => Err(panicked(&*panic).into()),

@@ -2,6 +2,7 @@
 
 mod admission;
 mod apply;
+mod blocking;
 pub(crate) mod calls;
 mod early_end;
 mod ending;

@@ -11,8 +11,9 @@ use super::calls::StepCall;
 use super::transaction::{self, Abort};
 use super::{admission, ending};
 use crate::engine::job::decision::{Context, Decision, Ending, Suspicion, decide};
-use crate::engine::job::{Job, Origin, Progress, Stepped, Task};
+use crate::engine::job::{Awaited, Job, Origin, Progress, Stepped, Task};
 use crate::engine::options::StepMode;
+use crate::engine::outage::Evidence;
 use crate::engine::parts::throttle::Pass;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::{Batch, Reservation, Source};
@@ -27,6 +28,8 @@ pub(super) struct Worker<'p> {
     reservation: Reservation,
     /// Set when the transaction begins.
     pass: Option<Pass<'p>>,
+    /// Renewed when the transaction begins.
+    evidence: Evidence,
     started: Instant,
 }
 
@@ -48,6 +51,7 @@ impl<'p> Worker<'p> {
                 waiting,
                 reservation,
                 pass: None,
+                evidence: shard.health.effects.evidence(),
                 started,
             }
         })
@@ -59,6 +63,7 @@ impl<'p> Worker<'p> {
         let mut calls = Vec::new();
         for job in &mut self.jobs {
             job.progress = Progress::Untouched;
+            job.blocked_beyond = None;
             match (&job.task, job.origin) {
                 (_, Origin::Broker(delivery)) if !parts.acks.is_current(delivery) => job.progress = Progress::Revoked,
                 (Task::Fail(error) | Task::PassOn(error), _) => job.progress = Progress::Failed(error.clone()),
@@ -75,6 +80,7 @@ impl<'p> Worker<'p> {
         Box::pin(async move {
             self.check_progress()?;
             self.pass = Some(self.shard.throttle.enter().await);
+            self.evidence = self.shard.health.effects.evidence();
             let Parts { options, commits, .. } = self.parts;
             let inbox = &self.shard.inbox;
             let mut tx =
@@ -128,11 +134,22 @@ impl<'p> Worker<'p> {
                 }
                 Err(abort) => {
                     self.reservation.permit = None;
-                    Box::pin(ending::diagnose(self.shard, &mut self.jobs, abort)).await?
+                    Box::pin(ending::diagnose(self.shard, &mut self.jobs, abort, self.evidence)).await?
                 }
             };
+            if matches!(ending, Ending::Committed) && self.jobs.iter().any(|job| self.has_effect(job)) {
+                self.shard.health.effects.note_commit(self.evidence.taken_at);
+                self.shard.health.space.was_enough();
+            }
             self.apply_decisions(ending).await
         })
+    }
+
+    /// Returns whether the commit of a job shows that the store takes effects. So does one for which it had no space before.
+    fn has_effect(&self, job: &Job) -> bool {
+        let selector = self.parts.options.has_handler.as_ref();
+        let has_handler = || selector.is_none_or(|has_handler| has_handler.0(job.message()));
+        matches!(job.progress, Progress::Handled) && (job.awaits == Some(Awaited::Space) || has_handler())
     }
 
     async fn leave_throttle(&mut self, abort: Option<&Abort>) {
@@ -160,6 +177,8 @@ impl<'p> Worker<'p> {
             handled: last_handled.map_or(0, |last| last + 1),
             suspicion: jobs.iter().map(|job| Suspicion::of(&job.progress)).max(),
             took: started.elapsed(),
+            transaction_took: self.evidence.taken_at.elapsed(),
+            others_commit: self.evidence.has_recent_effect(),
             retry: parts.options.retry,
             patience: parts.options.patience,
         };

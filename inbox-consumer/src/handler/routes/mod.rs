@@ -1,6 +1,7 @@
 //! [`Routes`]: one handler for each type of message.
 
 mod candidate;
+mod effects;
 mod endpoint;
 mod functions;
 mod keys;
@@ -179,6 +180,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         route: impl Into<Route>,
         step: impl for<'a> StepFn<'a, P, State, (), Shape>,
     ) -> Self {
+        let mut route = route.into();
+        route.is_only_a_step = true;
         self.on_prepared(route, step, |_: &mut Tx, (): ()| ready(Ok::<(), BoxError>(())))
     }
 
@@ -353,6 +356,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
         Ok(Plan {
             has_steps: self.has_steps,
             lease: self.lease,
+            has_handler: effects::has_handler(&keys.routes, self.ignores_unknown),
             has_keys: keys.has_keys(),
             order: keys.into_selector(),
             unknown_type: Some(self.unknown_type()),

@@ -48,6 +48,7 @@ pub struct Route {
     /// Set if other routes can share its rate limit.
     pub(super) limit_name: Option<String>,
     pub(super) has_step: bool,
+    pub(super) is_only_a_step: bool,
     /// Whether the log has said that this route gets envelopes of CloudEvents.
     has_warned: Arc<AtomicBool>,
     /// Whether the log has said that an earlier route takes messages with this route's subject.
@@ -213,6 +214,7 @@ impl Route {
             rate: None,
             limit_name: None,
             has_step: false,
+            is_only_a_step: false,
             has_warned: Arc::default(),
             is_known_as_hidden: Arc::default(),
         }

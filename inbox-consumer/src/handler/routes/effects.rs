@@ -1,0 +1,25 @@
+//! Tells the engine which messages have no handler, so that their commits do not show that effects can be stored.
+
+use std::sync::Arc;
+
+use inbox_core::Message;
+
+use super::candidate::Candidate;
+use super::route::Route;
+use crate::engine::options::Selector;
+
+/// Takes each route, and whether it ignores its messages. Returns `None` if each message that commits has a handler.
+pub(super) fn has_handler(routes: &[(Route, bool)], ignores_unknown: bool) -> Option<Selector<bool>> {
+    let mut table = Vec::new();
+    for (route, is_ignored) in routes {
+        table.push((route.clone(), !is_ignored && !route.is_only_a_step));
+    }
+    if !ignores_unknown && table.iter().all(|(_, has_handler)| *has_handler) {
+        return None;
+    }
+    Some(Selector(Arc::new(move |message: &Message| {
+        let candidate = Candidate::new(message);
+        let found = table.iter().find(|(route, _)| route.matches(&candidate));
+        found.is_some_and(|(_, has_handler)| *has_handler)
+    })))
+}
