@@ -23,6 +23,9 @@ const PASS: Duration = Duration::from_secs(4);
 /// The videos need minutes, and the backlog of a removed cap is due after ten.
 const TIME_TO_END: Duration = Duration::from_secs(30 * 60);
 
+/// So many further steps begin in a process during the minute of a full disk. A crash loses their results too.
+const STEPS_ON_A_FULL_DISK: usize = 8 + 60 / 5;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Hazard {
     Kill,
@@ -202,6 +205,7 @@ impl World {
         }
         let dead = self.messages(PendingState::Dead).await;
         let (setting, mut with_one_attempt) = (self.service.setting, 0);
+        let mut without_space = 0;
         for id in self.ids.clone() {
             let (fate, attempts) = (self.fate(&id), setting.attempts(&id));
             let details = || format!("{id} has {fate:?}");
@@ -212,6 +216,7 @@ impl World {
             if is_single {
                 self.verdict.demand("a single begin", fate.steps <= 1, details);
                 with_one_attempt += usize::from(is_dead);
+                without_space += usize::from(is_dead && fate.has_met_a_full_disk);
             }
             if is_dead && !id.contains("killer") {
                 let has_paid = fate.crashes + fate.failures >= attempts && (setting.is_leased || fate.crashes > 1);
@@ -221,9 +226,10 @@ impl World {
             }
         }
         let crashes = self.service.truth.lock().crashes.len();
+        let most = WORKERS * crashes + without_space.min(STEPS_ON_A_FULL_DISK * crashes);
         let details = || format!("{with_one_attempt} after {crashes} crashes");
         self.verdict
-            .demand("few dead letters", with_one_attempt <= WORKERS * crashes, details);
+            .demand("few dead letters", with_one_attempt <= most, details);
     }
 
     /// Meanwhile, processes that have died are started again.

@@ -75,6 +75,7 @@ pub(super) struct Fate {
     pub(super) was_killed_from_outside: bool,
     /// The lease that it had then.
     token: i64,
+    pub(super) has_met_a_full_disk: bool,
 }
 
 #[derive(Default)]
@@ -207,7 +208,11 @@ async fn write(tx: &mut Tx, (): (), application: &Application, message: &Message
     if id.contains("transient") {
         return Err(Error::transient(io::Error::from(io::ErrorKind::OutOfMemory)).into());
     }
-    if id.contains("huge") || application.service.truth.lock().is_disk_full {
+    let mut truth = application.service.truth.lock();
+    if truth.is_disk_full {
+        truth.fates.entry(id.clone()).or_default().has_met_a_full_disk = true;
+    }
+    if id.contains("huge") || truth.is_disk_full {
         return Err(Error::transient(io::Error::from(io::ErrorKind::StorageFull)).into());
     }
     let effect = Effect::Call(id.clone());
