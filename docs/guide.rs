@@ -66,17 +66,14 @@ pages! {
 }
 
 #[cfg(test)]
-#[path = "tests/support/markdown.rs"]
-mod markdown;
-
-#[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
     use std::fs;
     use std::path::{Path, PathBuf};
 
+    use inbox_test_support::markdown::{anchors, is_stub, targets};
+
     use super::COMPILED;
-    use super::markdown::{anchors, is_stub, targets};
 
     const WORD_LIMIT: usize = 99_000;
     const MANUAL_WORD_LIMIT: usize = 10_000;

@@ -20,9 +20,11 @@ use inbox::rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher};
 use inbox::sqs::{Sqs, SqsPublisher};
 use inbox::{Consumer, Inbox, NewMessage, Publisher, Result, Status, async_trait};
 use inbox_test_servers::{ElasticMq, Nats, Postgres, rabbitmq_url, unique_name};
+use inbox_test_support::Wait;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
+const WAIT: Wait = Wait::seconds(300).every_millis(20);
 const MESSAGES: u64 = 40;
 const CONNECTIONS: u32 = 5;
 const ACK_DEADLINE: Duration = Duration::from_secs(10);
@@ -106,14 +108,6 @@ impl Obstacle {
     }
 }
 
-async fn until(what: &str, is_reached: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !is_reached() {
-        assert!(began.elapsed().as_secs() < 300, "waited in vain for {what}");
-        sleep(Duration::from_millis(20)).await;
-    }
-}
-
 async fn assert_waits(broker: impl Broker, publisher: impl Publisher, subject: &str) {
     let server = Postgres::start();
     let pool = PgPoolOptions::new()
@@ -144,19 +138,22 @@ async fn assert_waits(broker: impl Broker, publisher: impl Publisher, subject: &
         for result in publisher.publish(&orders.iter().collect::<Vec<_>>()).await {
             result.unwrap();
         }
-        until("a delivery", || seen.deliveries.load(Relaxed) > before).await;
+        WAIT.until("a delivery", || seen.deliveries.load(Relaxed) > before)
+            .await;
         let open = obstacle.begin(&pool).await;
         block.send_replace(true);
 
-        until("the outage", || status.get() == Status::StoreUnavailable).await;
+        WAIT.until("the outage", || status.get() == Status::StoreUnavailable)
+            .await;
         for _ in 0..30 {
             sleep(ACK_DEADLINE / 10).await;
             assert_eq!(status.get(), Status::StoreUnavailable, "{obstacle:?}");
         }
         assert!(seen.deliveries.load(Relaxed) <= before + 15, "{obstacle:?}");
         drop(open);
-        until("all messages", || counts.get().processed == before + MESSAGES).await;
-        until("the outage's end", || status.get() == Status::Working).await;
+        WAIT.until("all messages", || counts.get().processed == before + MESSAGES)
+            .await;
+        WAIT.until("the outage's end", || status.get() == Status::Working).await;
         assert_eq!(
             (seen.nacks.load(Relaxed), seen.redeliveries.load(Relaxed)),
             (0, 0),

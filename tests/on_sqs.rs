@@ -19,10 +19,13 @@ use inbox::postgres::sqlx::postgres::PgPoolOptions;
 use inbox::sqs::{Sqs, SqsPublisher};
 use inbox::{Consumer, Inbox, NewMessage, Publisher, Status};
 use inbox_test_servers::{ElasticMq, Moto, Postgres, Stop, aws_environment, unique_name};
+use inbox_test_support::Wait;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::program::{Store, assert_fails, assert_right, example};
+
+const WAIT: Wait = Wait::seconds(150).every_millis(20);
 
 /// A queue of one of the emulators.
 struct Queue {
@@ -142,14 +145,6 @@ fn the_examples_say_what_is_missing() {
     assert_fails(&without_region.unwrap(), "set AWS_REGION");
 }
 
-async fn wait_until(what: &str, is_reached: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(150);
-    while !is_reached() {
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
-        sleep(Duration::from_millis(20)).await;
-    }
-}
-
 /// A second receive would move a message to the redrive queue.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_of_the_store_uses_up_no_receives() {
@@ -188,20 +183,21 @@ async fn an_outage_of_the_store_uses_up_no_receives() {
     let (has_begun, may_end) = (AtomicBool::new(false), AtomicBool::new(false));
     let run = consumer.run(async |_, _| {
         has_begun.store(true, Ordering::SeqCst);
-        wait_until("the outage", || may_end.load(Ordering::SeqCst)).await;
+        WAIT.until("the outage", || may_end.load(Ordering::SeqCst)).await;
         inbox::Result::<()>::Ok(())
     });
     let outage = async {
-        wait_until("a handler", || has_begun.load(Ordering::SeqCst)).await;
+        WAIT.until("a handler", || has_begun.load(Ordering::SeqCst)).await;
         server.stop(Stop::Immediate);
         may_end.store(true, Ordering::SeqCst);
-        wait_until("the status", || status.get() == Status::StoreUnavailable).await;
+        WAIT.until("the status", || status.get() == Status::StoreUnavailable)
+            .await;
         sleep(VISIBILITY_TIMEOUT * 2).await;
         let hidden = aws::attribute(&client, &url, "ApproximateNumberOfMessagesNotVisible").await;
         let hidden: u64 = hidden.unwrap().parse().unwrap();
         assert!((1..=30).contains(&hidden), "{hidden} messages are hidden");
         server.start_again();
-        wait_until("all messages", || counts.get().processed == MESSAGES).await;
+        WAIT.until("all messages", || counts.get().processed == MESSAGES).await;
         stop.send(()).unwrap();
     };
     let (counts, ()) = tokio::join!(run, outage);

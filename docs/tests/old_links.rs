@@ -8,10 +8,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-#[path = "support/markdown.rs"]
-mod markdown;
-
-use markdown::{anchors, is_stub, targets};
+use inbox_test_support::markdown::{anchors, is_stub, targets};
 
 fn source() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/src"))

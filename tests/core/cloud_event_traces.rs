@@ -31,7 +31,7 @@ fn parent_of_span(message: &Message) -> SpanId {
         .with_simple_exporter(exporter.clone())
         .build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
-    let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(layer));
+    let _default = inbox_test_support::set_subscriber(tracing_subscriber::registry().with(layer));
     drop(message.span(&ConsumerGroup::new("billing").unwrap()).entered());
     exporter.get_finished_spans().unwrap()[0].parent_span_id
 }

@@ -12,7 +12,7 @@ fn message_span_continues_the_producers_trace() {
         .with_simple_exporter(exporter.clone())
         .build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
-    let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(layer));
+    let _default = inbox_test_support::set_subscriber(tracing_subscriber::registry().with(layer));
 
     let group = ConsumerGroup::new("billing").unwrap();
     let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
@@ -35,7 +35,7 @@ fn sent_message_has_the_handlers_span_as_its_parent() {
     let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone());
     let provider = provider.build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
-    let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(layer));
+    let _default = inbox_test_support::set_subscriber(tracing_subscriber::registry().with(layer));
 
     let [mut order, mut invoice] = ["order", "invoice"].map(|id| Message::new(MessageId::new(id).unwrap(), ""));
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -57,7 +57,7 @@ fn sent_message_has_the_handlers_span_as_its_parent() {
 async fn enqueued_message_continues_the_trace_and_keeps_its_fingerprint() {
     let provider = SdkTracerProvider::builder().build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
-    let _default = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(layer));
+    let _default = inbox_test_support::set_subscriber(tracing_subscriber::registry().with(layer));
     let inbox = Inbox::new(MemoryInbox::new(), "mails").unwrap();
 
     let traces = ["4bf92f3577b34da6a3ce929d0e0e4736", "0af7651916cd43dd8448eb211c80319c"];

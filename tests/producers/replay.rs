@@ -4,7 +4,7 @@ use inbox::kafka::Kafka;
 use inbox::nats::JetStream;
 use inbox::rabbitmq::RabbitMq;
 use inbox::{Broker, Consumer, IdSource, Inbox, MemoryInbox, PendingState, Routes};
-use inbox_test_servers::{Warnings, collect_logs};
+use inbox_test_support::Logs;
 
 use crate::brokers;
 use crate::captures::{BrokerKind, CAPTURES, Capture};
@@ -27,7 +27,7 @@ pub(crate) struct Seen {
     pub(crate) effects: Vec<String>,
     /// Their errors.
     pub(crate) dead_letters: Vec<String>,
-    pub(crate) warnings: Warnings,
+    pub(crate) warnings: Logs,
 }
 
 impl Replay {
@@ -53,8 +53,7 @@ impl Replay {
     }
 
     async fn consume<B: Broker>(self, mut broker: B, with_ids: fn(B, IdSource) -> B) -> Seen {
-        let warnings = Warnings::default();
-        let _logs = collect_logs(warnings.clone());
+        let (warnings, _collecting) = Logs::warnings();
         if let Some(ids) = self.ids {
             broker = with_ids(broker, ids);
         }

@@ -1,21 +1,22 @@
 //! A released consumer that keeps checkpoints runs beside today's, and after a rollback. Whichever version has written a
 //! checkpoint, both skip what it covers.
 
-use std::future::ready;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
 
 use inbox::sqlite::SqliteInbox;
 use inbox::{Checkpoint, Inbox, Upkeep};
 use inbox_test_servers::free_port;
+use inbox_test_support::Wait;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinSet;
 
 use crate::deployment::Version::{self, Released, Today};
 use crate::deployment::{Deployment, Process, distinct_events, released_has_checkpoints, succeed};
 use crate::program::{Store, assert_right};
+
+const WAIT: Wait = Wait::seconds(120).every_millis(200);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn checkpoints_keep_their_coverage_beside_the_other_version_and_after_a_rollback() {
@@ -99,8 +100,8 @@ impl Billing {
             let mut command = self.command(version, &format!("--follow --batch 3 --metrics 127.0.0.1:{port}"));
             Process(command.stdout(Stdio::piped()).spawn().unwrap())
         });
-        let both_serve = || ready(ports.map(metrics).iter().all(Option::is_some));
-        wait_until("both serve metrics", both_serve).await;
+        let both_serve = || ports.map(metrics).iter().all(Option::is_some);
+        WAIT.until("both serve metrics", both_serve).await;
         // A few at a time, because one process could fetch them all.
         while !ports.into_iter().all(has_processed) {
             assert!(self.published < end, "one version has processed all events");
@@ -109,7 +110,8 @@ impl Billing {
         }
         self.publish_until(end);
         self.deployment.wait_for(&mut processes, 0).await;
-        wait_until("the checkpoints cover all events", || self.is_covered()).await;
+        WAIT.eventually_in_task("the checkpoints cover all events", || self.is_covered())
+            .await;
 
         let mut total = 0;
         for Process(child) in &mut processes {
@@ -224,12 +226,4 @@ fn metrics(port: u16) -> Option<String> {
 fn has_processed(port: u16) -> bool {
     let is_count = |line: &str| line.contains(r#"inbox_outcome="processed""#) && !line.ends_with(" 0");
     metrics(port).is_some_and(|text| text.lines().any(is_count))
-}
-
-async fn wait_until<F: Future<Output = bool>>(what: &str, is_true: impl Fn() -> F) {
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while !is_true().await {
-        assert!(Instant::now() < deadline, "waited in vain until {what}");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
 }

@@ -5,12 +5,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use inbox::for_consumers::timers::{Content, Slot, TimerChange};
 use inbox::{Inbox, MessageId, NewMessage, Pending, PendingState, Timer, Transactions, Upkeep};
-use tokio::time::sleep;
+use inbox_test_support::Wait;
 
 use crate::deployment::Version::Released;
 use crate::deployment::{Process, released_has_timers};
 use crate::program::Store;
 use crate::shop;
+
+const WAIT: Wait = Wait::seconds(120).every_millis(50);
 
 /// In milliseconds.
 const TICK: u64 = 500;
@@ -62,7 +64,8 @@ async fn upgrade_and_roll_back<S: Transactions + Pending + Upkeep + Clone>(inbox
     let slow = released(SLOW);
     add_work(&inbox, "old").await;
     let mut runs = request_runs(&inbox, "old").await;
-    wait_for(async || waiting(&inbox).await == MESSAGES - 1).await;
+    WAIT.eventually("the backlog", async || waiting(&inbox).await == MESSAGES - 1)
+        .await;
     let has_begun = async || {
         inbox
             .find_timer("tick")
@@ -70,7 +73,7 @@ async fn upgrade_and_roll_back<S: Transactions + Pending + Upkeep + Clone>(inbox
             .unwrap()
             .is_some_and(|tick| tick.next.elapsed().is_err())
     };
-    wait_for(has_begun).await;
+    WAIT.eventually("the start", has_begun).await;
     let first = next_time().await.unwrap();
     with_today(TICK, std::pin::pin!(finish(&inbox, "old"))).await;
     drop(slow);
@@ -88,18 +91,23 @@ async fn upgrade_and_roll_back<S: Transactions + Pending + Upkeep + Clone>(inbox
     let leave_work = async {
         add_work(&inbox, "new").await;
         runs.extend(request_runs(&inbox, "new").await);
-        wait_for(async || waiting(&inbox).await > 0).await;
+        WAIT.eventually("the schedule", async || waiting(&inbox).await > 0)
+            .await;
     };
     with_today(TICK / 2, std::pin::pin!(leave_work)).await;
     let _rolled_back = released(FAST);
     finish(&inbox, "new").await;
     for run in runs {
-        wait_for(async || is_processed(&inbox, &run).await).await;
+        WAIT.eventually("the run", async || is_processed(&inbox, &run).await)
+            .await;
     }
 
     let (mut time, end) = (first, SystemTime::now());
     while time < end {
-        wait_for(async || is_processed(&inbox, &Slot::run_id("tick", time)).await).await;
+        WAIT.eventually("the next tick", async || {
+            is_processed(&inbox, &Slot::run_id("tick", time)).await
+        })
+        .await;
         time += Duration::from_millis(TICK);
     }
     assert_eq!(inbox.count_pending().await.unwrap().dead, 0);
@@ -143,7 +151,10 @@ async fn request_runs<S: Transactions + Pending>(inbox: &Inbox<S>, name: &str) -
 async fn finish<S: Pending + Upkeep>(inbox: &Inbox<S>, name: &str) {
     for number in 0..MESSAGES {
         for kind in ["label", "remind"] {
-            wait_for(async || is_processed(inbox, &format!("{kind}-{name}-{number}")).await).await;
+            WAIT.eventually("the message", async || {
+                is_processed(inbox, &format!("{kind}-{name}-{number}")).await
+            })
+            .await;
         }
     }
 }
@@ -160,21 +171,4 @@ async fn waiting<S: Pending>(inbox: &Inbox<S>) -> usize {
         .iter()
         .filter(|pending| pending.error.contains("rate limit"))
         .count()
-}
-
-#[track_caller]
-fn wait_for(condition: impl AsyncFn() -> bool) -> impl Future<Output = ()> {
-    let (deadline, caller) = (
-        Instant::now() + Duration::from_secs(120),
-        std::panic::Location::caller(),
-    );
-    async move {
-        while !condition().await {
-            assert!(
-                Instant::now() < deadline,
-                "the condition at {caller} does not come true"
-            );
-            sleep(Duration::from_millis(50)).await;
-        }
-    }
 }

@@ -16,12 +16,13 @@ use inbox::Inbox;
 use inbox::nats::async_nats::{self, jetstream};
 use inbox::postgres::{PostgresInbox, sqlx};
 use inbox_test_servers::{Nats, Postgres, free_port};
+use inbox_test_support::Wait;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::example::example;
 
@@ -31,6 +32,7 @@ use crate::example::example;
 mod with_the_kit;
 
 const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT: Wait = Wait::seconds(PATIENCE.as_secs()).every_millis(20).strict();
 const CLIENTS: i64 = 3;
 
 struct Servers {
@@ -105,25 +107,17 @@ impl Servers {
     }
 
     async fn wait_for_count(&self, query: &'static str, least: i64) {
-        wait_for(query, async || self.count(query).await >= Some(least)).await;
+        WAIT.eventually(query, async || self.count(query).await >= Some(least))
+            .await;
     }
 
     async fn wait_for_readiness(&self, code: &str, text: &str) {
         let is_answer = |response: String| response.starts_with(&format!("HTTP/1.1 {code}")) && response.contains(text);
-        wait_for(text, async || {
+        WAIT.eventually(text, async || {
             request(self.port, "GET /ready", "").await.is_ok_and(is_answer)
         })
         .await;
     }
-}
-
-async fn wait_for(what: &str, is_true: impl AsyncFn() -> bool) {
-    let waiting = async {
-        while !is_true().await {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    assert!(timeout(PATIENCE, waiting).await.is_ok(), "waited in vain for: {what}");
 }
 
 async fn request(port: u16, target: &str, key: &str) -> io::Result<String> {
@@ -234,7 +228,8 @@ async fn consumer_writes_an_invoice_and_stops_after_ctrl_c() {
     // The server describes a new stream before that accepts messages. The example creates its consumer after both.
     let consumer =
         || jetstream.get_consumer_from_stream::<jetstream::consumer::pull::Config, _, _>("billing", "BILLING");
-    wait_for("the durable consumer", async || consumer().await.is_ok()).await;
+    WAIT.eventually("the durable consumer", async || consumer().await.is_ok())
+        .await;
     let mut headers = async_nats::HeaderMap::new();
     headers.insert("Nats-Msg-Id", "order-17");
     let published = jetstream.publish_with_headers("billing.orders", headers, "250".into());

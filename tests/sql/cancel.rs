@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use inbox_consumer::Outbox;
 use inbox_core::{EnqueueIn, Inbox, NewMessage, Transactions};
-use inbox_test_servers::{Proxy, Warnings, cancel_at, collect_logs};
+use inbox_test_servers::Proxy;
+use inbox_test_support::{Logs, cancel_at};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::{pool, proxy};
@@ -114,11 +115,9 @@ async fn keeps_promise(
     case: &Case,
     transaction: &impl AsyncFn(&Case) -> bool,
 ) -> Result<(), String> {
-    let (warnings, recorder) = (Warnings::default(), PrometheusBuilder::new().build_recorder());
-    let _collecting = (
-        collect_logs(warnings.clone()),
-        metrics::set_default_local_recorder(&recorder),
-    );
+    let (warnings, _collecting) = Logs::warnings();
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
     let committed = tokio::time::timeout(Duration::from_secs(30), Box::pin(transaction(case))).await;
     let is_committed = committed.map_err(|_| "it hangs")?;
 

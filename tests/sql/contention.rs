@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use inbox_consumer::Consumer;
+use inbox_test_support::eventually;
 
-use super::eventually;
 use crate::consumer::{broker, dead_letters, run_during};
 use crate::database::sqlx::{self, raw_sql};
 use crate::database::{Database, write_effect};

@@ -5,8 +5,9 @@ use std::time::Duration;
 use inbox_core::{
     Acquired, BoxError, EarlyEnd, Enqueued, ErrorKind, Inbox, Key, NewMessage, Outcome, Pending, Transactions,
 };
+use inbox_test_support::eventually;
 
-use super::{eventually, id, pool, process, proxy};
+use super::{id, pool, process, proxy};
 use crate::database::sqlx::{AssertSqlSafe, raw_sql};
 use crate::database::{Database, ENQUEUE_ROUND_TRIPS, Store, WAITING_CLAIMS, WAITING_PARKS};
 

@@ -2,17 +2,17 @@
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{ErrorKind, Inbox};
+use inbox_test_support::{assert_few_round_trips, eventually};
 
-use super::{eventually, pool, proxy};
+use super::{pool, proxy};
 use crate::database::{Database, Store, write_effect};
-use crate::distant_check::assert_few_round_trips;
 
 /// The pool has one connection, so no request overlaps with another.
 pub(crate) async fn count_round_trips_of_check(database: &Database) {
     database.inbox().await;
     let (proxy, options) = proxy(database);
     let inbox = Inbox::new(Store::new(pool(options, 1).await), "billing").unwrap();
-    assert_few_round_trips(&inbox, &proxy).await;
+    assert_few_round_trips(&inbox, || proxy.round_trips()).await;
 }
 
 #[tokio::test]

@@ -19,6 +19,7 @@ use inbox_core::{
     RetryPolicy, Transactions, Upkeep,
 };
 use inbox_test_servers::{Proxy, Stop};
+use inbox_test_support::eventually;
 
 use crate::database::sqlx::{self, Acquire, AssertSqlSafe, Row, raw_sql};
 use crate::database::{Builder, Database, Options, Pool, PoolOptions, Server, Store, write_effect};
@@ -95,14 +96,6 @@ pub(crate) async fn lease(inbox: &Inbox<Store>, id: MessageId) -> i64 {
     store.take(inbox.group(), 1, Duration::from_mins(1)).await.unwrap()[0]
         .message
         .token
-}
-
-pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_mins(1);
-    while !condition().await {
-        assert!(Instant::now() < deadline, "not within a minute: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 /// Starts a proxy in front of the server, and returns the options to connect through it.

@@ -9,16 +9,18 @@ use std::{io, thread};
 use futures_util::future::join_all;
 use inbox_consumer::{Consumer, MemoryBroker, Status};
 use inbox_core::{Inbox, NewMessage, Outcome, Pending, Timer, Transactions};
-use inbox_test_servers::{Fault, Proxy, Warnings, collect_logs};
+use inbox_test_servers::{Fault, Proxy};
+use inbox_test_support::{Logs, Wait, eventually};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::{eventually, pool, process, proxy};
+use super::{pool, process, proxy};
 use crate::database::sqlx::Connection;
 use crate::database::{Database, ENQUEUED_ZZZZ, PoolOptions, Store, write_effect};
 
 const SECOND: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_mins(5);
+const WAIT: Wait = Wait::seconds(PATIENCE.as_secs()).every_millis(500);
 
 async fn behind_proxy(database: &Database) -> (Proxy, Inbox<Store>) {
     let (proxy, options) = proxy(database);
@@ -45,17 +47,8 @@ async fn consume_during(consumer: Consumer<MemoryBroker, Store>, test: impl Futu
     }
 }
 
-async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(start.elapsed() < PATIENCE, "{what}: still waiting");
-        sleep(SECOND / 2).await;
-    }
-    println!("{what}: {:.0?}", start.elapsed());
-}
-
 async fn wait_for_effects(what: &str, database: &Database, count: i64) {
-    wait_until(what, async || database.counts().await.1 >= count).await;
+    WAIT.eventually(what, async || database.counts().await.1 >= count).await;
     assert_eq!(database.counts().await.1, count);
     assert_eq!(database.number("SELECT count(DISTINCT id) FROM effects").await, count);
 }
@@ -84,7 +77,7 @@ async fn key_continues_after_the_swallowed_commit_of_a_take() {
     proxy.swallow(&[b"UPDATE", b"; COMMIT"]);
     tokio::select! {
         taken = cut_off.store().take(inbox.group(), 1, PATIENCE) => panic!("{taken:?}"),
-        () = wait_until("the take", async || proxy.has_swallowed()) => {}
+        () = WAIT.eventually("the take", async || proxy.has_swallowed()) => {}
     }
     let consumer = Consumer::new(MemoryBroker::new(), inbox);
     consume_during(consumer, wait_for_effects("a take's commit", &database, 3)).await;
@@ -138,8 +131,7 @@ async fn key_continues_while_a_process_stays_frozen_in_its_handler() {
 
 #[tokio::test]
 async fn lock_that_the_server_does_not_end_is_named_and_holds_up_only_its_key() {
-    let warnings = Warnings::default();
-    let _logs = collect_logs(warnings.clone());
+    let (warnings, _collecting) = Logs::warnings();
     let database = Database::new(5).await;
     let inbox = database.inbox().await;
     enqueue_with_one_key(&inbox, 3).await;
@@ -157,7 +149,8 @@ async fn lock_that_the_server_does_not_end_is_named_and_holds_up_only_its_key() 
     let consumer = Consumer::new(broker, inbox.clone()).in_order_of(|message| message.subject.clone());
     let status = consumer.status();
     consume_during(consumer, async {
-        wait_until("the warning", async || warnings.count("has long expired") > 0).await;
+        WAIT.eventually("the warning", async || warnings.count("has long expired") > 0)
+            .await;
         assert_eq!(warnings.count("job-0"), 1);
         assert_eq!((status.get(), database.counts().await.1), (Status::Working, 1));
         store.rollback(lock).await.unwrap();
@@ -231,8 +224,7 @@ async fn pool_with_the_guides_options_replaces_silent_connections() {
 
 #[tokio::test]
 async fn silent_connections_of_a_default_pool_are_named() {
-    let warnings = Warnings::default();
-    let _logs = collect_logs(warnings.clone());
+    let (warnings, _collecting) = Logs::warnings();
     let database = Database::new(1).await;
     database.inbox().await;
     let (proxy, inbox) = behind_proxy(&database).await;
@@ -242,5 +234,5 @@ async fn silent_connections_of_a_default_pool_are_named() {
     proxy.disturb(Fault::Vanish);
     let is_named = async || warnings.count("the store has not answered") > 0;
     let consumer = Consumer::new(MemoryBroker::new(), inbox);
-    consume_during(consumer, wait_until("the warning of a default pool", is_named)).await;
+    consume_during(consumer, WAIT.eventually("the warning of a default pool", is_named)).await;
 }

@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "../support/events.rs"]
-mod events;
 mod laws;
 mod mistakes;
 mod processes;

@@ -4,10 +4,10 @@ use inbox::sqlite::rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use inbox::sqlite::rusqlite::{Connection, Transaction};
 use inbox::sqlite::{SqliteInbox, SqliteTable};
 use inbox::{ConsumerGroup, NewMessage};
+use inbox_test_support::warnings;
 use sqlx::{Connection as _, Executor};
 use sqlx_sqlite::SqliteConnection;
 
-use crate::events::warnings;
 use crate::{Database, id, open_inbox, open_pool};
 
 const ATTACHED: &str = "another file is attached";

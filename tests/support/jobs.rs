@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox::{BoxError, Consumer, Inbox, NewMessage, Pending, Routes, Timer, Transactions, Upkeep};
-use tokio::time::{sleep, timeout};
+use inbox_test_support::Wait;
+use tokio::time::timeout;
 
 const PATIENCE: Duration = Duration::from_secs(300);
+const WAIT: Wait = Wait::seconds(PATIENCE.as_secs());
 
 pub(crate) async fn check<S: Transactions + Pending + Upkeep>(name: &str, store: S) {
     let inbox = Inbox::new(store, "any").unwrap();
@@ -42,12 +44,6 @@ async fn beside<S: Transactions, State: Send + Sync + 'static>(
     tokio::join!(run, script).0.unwrap();
 }
 
-async fn until(is_done: impl Fn() -> bool) {
-    while !is_done() {
-        sleep(Duration::from_millis(5)).await;
-    }
-}
-
 /// Returns how many messages of a flood run before the one that another tenant has enqueued after them.
 async fn overtakers<S: Transactions + Pending>(inbox: &Inbox<S>, flood: usize, keys: usize, has_step: bool) -> usize {
     type Tenants = Arc<Mutex<Vec<String>>>;
@@ -77,7 +73,7 @@ async fn overtakers<S: Transactions + Pending>(inbox: &Inbox<S>, flood: usize, k
     } else {
         routes.on("work", note)
     };
-    beside(inbox, routes, until(|| position().is_some())).await;
+    beside(inbox, routes, WAIT.until("the small tenant", || position().is_some())).await;
     position().unwrap()
 }
 
@@ -95,7 +91,7 @@ async fn requests_without_a_pause<S: Transactions + Pending>(inbox: &Inbox<S>) {
     async fn push((): (), entity: &Arc<Entity>) -> Result<usize, BoxError> {
         let seen = entity.changes.load(SeqCst);
         entity.steps.fetch_add(1, SeqCst);
-        until(|| !entity.is_service_slow.load(SeqCst)).await;
+        WAIT.until("the service", || !entity.is_service_slow.load(SeqCst)).await;
         Ok(seen)
     }
     async fn note<Tx>(_: &mut Tx, seen: usize, entity: &Arc<Entity>) -> Result<(), BoxError> {
@@ -115,7 +111,7 @@ async fn requests_without_a_pause<S: Transactions + Pending>(inbox: &Inbox<S>) {
         // These requests all commit while one step is running.
         entity.is_service_slow.store(true, SeqCst);
         request().await;
-        until(|| entity.steps.load(SeqCst) == 1).await;
+        WAIT.until("the first step", || entity.steps.load(SeqCst) == 1).await;
         for _ in 0..75 {
             request().await;
         }
@@ -127,7 +123,8 @@ async fn requests_without_a_pause<S: Transactions + Pending>(inbox: &Inbox<S>) {
             }
         };
         join_all((0..2).map(keep_requesting)).await;
-        until(|| runs().last() == Some(&entity.changes.load(SeqCst))).await;
+        WAIT.until("the last run", || runs().last() == Some(&entity.changes.load(SeqCst)))
+            .await;
     };
     let routes = Routes::new(Arc::clone(&entity)).on_prepared("push", push, note);
     beside(inbox, routes, script).await;

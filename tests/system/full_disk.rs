@@ -6,15 +6,11 @@ use std::time::Duration;
 
 use inbox::sqlite::SqliteInbox;
 use inbox::{BoxError, Consumer, Inbox, MemoryBroker, Message, Status, Transactions, Upkeep};
-use tokio::time::{sleep, timeout};
+use inbox_test_support::Wait;
+use tokio::time::timeout;
 
+const WAIT: Wait = Wait::seconds(300).every_millis(10);
 const MESSAGES: usize = 20;
-
-async fn until(is_done: impl Fn() -> bool) {
-    while !is_done() {
-        sleep(Duration::from_millis(10)).await;
-    }
-}
 
 /// `write` is told whether the disk is full. The disk stays full for two runs per message.
 async fn check<S: Transactions + Upkeep>(store: S, write: impl AsyncFn(&mut S::Tx, bool) -> Result<(), BoxError>) {
@@ -26,13 +22,15 @@ async fn check<S: Transactions + Upkeep>(store: S, write: impl AsyncFn(&mut S::T
     let consumer = Consumer::new(broker, inbox).attempts(1);
     let (status, counts, runs) = (consumer.status(), consumer.counts(), AtomicUsize::new(0));
     let is_over = move || counts.get().processed == MESSAGES as u64 || counts.get().failed > 0;
-    let run = consumer.until(until(is_over)).run(async |tx: &mut S::Tx, _: &Message| {
-        let earlier = runs.fetch_add(1, Relaxed);
-        if earlier == 2 * MESSAGES {
-            assert_eq!(status.get(), Status::StoreUnavailable);
-        }
-        write(tx, earlier < 2 * MESSAGES).await
-    });
+    let run = consumer
+        .until(WAIT.until("all messages", is_over))
+        .run(async |tx: &mut S::Tx, _: &Message| {
+            let earlier = runs.fetch_add(1, Relaxed);
+            if earlier == 2 * MESSAGES {
+                assert_eq!(status.get(), Status::StoreUnavailable);
+            }
+            write(tx, earlier < 2 * MESSAGES).await
+        });
     let counts = timeout(Duration::from_secs(300), run).await.unwrap().unwrap();
     assert_eq!((counts.processed, counts.failed), (MESSAGES as u64, 0));
     assert!(runs.into_inner() >= 3 * MESSAGES);

@@ -3,14 +3,15 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 use inbox::MessageId;
+use inbox_test_support::Wait;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::on_each_store;
 use crate::store::{Ran, Store};
+
+const WAIT: Wait = Wait::seconds(60).every_millis(10);
 
 on_each_store! {
     fifty_processes_run_the_command_once,
@@ -83,16 +84,8 @@ fn start_waiting(store: &Store, script: &str) -> (Child, u32) {
     let mut command = store.inbox(["exec", "--lease", "8s", "job", "--", "sh", "-c", &script]);
     let child = command.stderr(Stdio::piped()).spawn().unwrap();
     let is_written = || fs::read_to_string(&file).is_ok_and(|pid| pid.ends_with('\n'));
-    wait_until("the command has started", is_written);
+    WAIT.block_until("the command has started", is_written);
     (child, fs::read_to_string(&file).unwrap().trim().parse().unwrap())
-}
-
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < Duration::from_mins(1), "not within a minute: {what}");
-        sleep(Duration::from_millis(10));
-    }
 }
 
 /// Returns whether a process has ended, even if nobody has read its exit status.
@@ -108,7 +101,7 @@ fn the_command_dies_with_inbox_and_runs_again(store: &Store) {
         .fails(75, "another process is running the command");
     assert!(!has_ended(pid));
     inbox.kill().unwrap();
-    wait_until("the command has ended", || has_ended(pid));
+    WAIT.block_until("the command has ended", || has_ended(pid));
 
     let next = store.run(["exec", "job", "--", "sh", "-c", "echo attempt $INBOX_ATTEMPT"]);
     assert_eq!((next.code, &*next.stdout), (Some(0), "attempt 2\n"), "{next:?}");

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use inbox_core::{BoxError, ErrorKind, Inbox, Message, PendingState};
+use inbox_test_support::Random;
 
-use crate::random::Random;
 use crate::store::{Commit, DriverError, Setup, Store, Tx, write};
 
 /// Runs one consumer after another. Each one shuts down cleanly or is killed.

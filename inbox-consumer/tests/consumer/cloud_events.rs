@@ -2,9 +2,9 @@
 
 use inbox_consumer::{Consumer, IdSource, Json, Route, Routes, TestKit};
 use inbox_core::{BoxError, Inbox, MemoryInbox, MemoryTx, Message, MessageId, NewMessage};
+use inbox_test_support::warnings;
 use serde::Deserialize;
 
-use crate::events::warnings;
 use crate::payloads::{outcome, text, utf_16};
 use crate::store::{Setup, Tx};
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use inbox_consumer::Consumer;
 use inbox_core::{BoxError, Error, ErrorKind, Message, NewMessage, Transactions};
+use inbox_test_support::warnings;
 use tokio::time::{Instant, sleep};
 
-use crate::events::warnings;
 use crate::order::key;
 use crate::store::{Commit, DriverError, Setup, Tx, handle, write};
 

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, IdSource, MemoryBroker};
 use inbox_core::{BoxError, ErrorKind, Headers, Inbox, MessageId, NewMessage, PendingState, Transactions};
+use inbox_test_support::{Fields, Random, events};
 use tokio::time::sleep;
 use tracing::Level;
 
-use crate::events::{Fields, events};
-use crate::random::Random;
 use crate::store::{Commit, Setup, Store, handle};
 
 const NIL: &str = "00000000-0000-0000-0000-000000000000";

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use inbox_consumer::Consumer;
 use inbox_core::{ErrorKind, Key, MessageId, NewMessage, Pending, Transactions};
+use inbox_test_support::warnings;
 use tokio::time::sleep;
 
-use crate::events::warnings;
 use crate::store::{Setup, Store, handle};
 
 const HOUR: Duration = Duration::from_secs(3_600);

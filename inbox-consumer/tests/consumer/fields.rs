@@ -2,9 +2,9 @@
 
 use inbox_consumer::{Route, Routes, TestKit};
 use inbox_core::{BoxError, ErrorKind, Message, NewMessage, Timer, Transactions};
+use inbox_test_support::events;
 use tracing::Level;
 
-use crate::events::events;
 use crate::store::{Setup, Tx};
 use crate::timers::billing;
 

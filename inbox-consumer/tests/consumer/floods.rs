@@ -9,7 +9,7 @@ use inbox_core::store::internal::{Call, Hook, Hooked};
 use inbox_core::{BoxError, Inbox, Message, Result};
 use tokio::time::sleep;
 
-use crate::route_policies::{enqueue, message, until};
+use crate::route_policies::{WAIT, enqueue, message};
 use crate::store::{Tx, handle};
 use crate::timers::{SECOND, billing, effects};
 
@@ -52,7 +52,7 @@ async fn flood_is_passed_over_a_page_at_a_time() {
             let routes = if is_leased { routes.leased(30 * SECOND) } else { routes };
             tokio::select! {
                 ended = consumer.concurrency(6).run_parallel(routes) => panic!("{ended:?}"),
-                () = until(|| effects(&inbox) == ["fast"]) => {}
+                () = WAIT.until("the fast effect", || effects(&inbox) == ["fast"]) => {}
             }
             let requests = requests.0.load(Relaxed);
             assert!(requests <= 150, "{route:?}: {requests}");

@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use inbox_consumer::{MemoryBroker, Routes, Status};
 use inbox_core::{BoxError, Error, Message, MessageId};
+use inbox_test_support::warnings;
 use tokio::time::{Instant, sleep};
 
-use crate::events::warnings;
 use crate::store::{Tx, handle};
 use crate::timers::{MINUTE, SECOND, billing, effects, process};
 

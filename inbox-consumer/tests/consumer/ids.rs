@@ -4,10 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{Broker, Consumer, Fetched, IdSource};
 use inbox_core::{Inbox, Message, MessageId, PendingState, async_trait};
+use inbox_test_support::warnings;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::events::warnings;
 use crate::store::{Setup, handle};
 use crate::timers::MINUTE;
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 use inbox_consumer::{Consumer, Route, Routes};
 use inbox_core::store::internal::{Call, Hook, Hooked};
 use inbox_core::{BoxError, ErrorKind, Inbox, Message, PendingState, Result};
+use inbox_test_support::warnings;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::events::warnings;
-use crate::route_policies::{enqueue, message, until};
+use crate::route_policies::{WAIT, enqueue, message};
 use crate::store::{DriverError, Setup, Tx, handle};
 use crate::timers::{Billing, MINUTE, SECOND, billing, effects};
 
@@ -127,7 +127,10 @@ async fn enqueued_killer_runs_alone_and_says_so_and_its_neighbours_survive() {
             while dead(&inbox).await.is_empty() || inbox.count_pending().await.unwrap().running > 0 {
                 let routes = Routes::new(Arc::clone(&begun)).on_step(Route::subject("videos").attempts(attempts), step);
                 let routes = if is_leased { routes.leased(LEASE) } else { routes };
-                let kill = timeout(5 * MINUTE, until(|| begun.lock().drain(..).any(|text| text == "kills")));
+                let kill = timeout(
+                    5 * MINUTE,
+                    WAIT.until("the killer", || begun.lock().drain(..).any(|text| text == "kills")),
+                );
                 live(&inbox, routes, None, async { drop(kill.await) }).await;
             }
         };

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{Headers, Inbox, MemoryInbox, Message};
+use inbox_test_support::all_events;
 use tracing::Level;
 
-use crate::events::all_events;
 use crate::store::{Setup, Tx, handle};
 
 #[tokio::test(start_paused = true)]

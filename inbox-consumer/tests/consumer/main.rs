@@ -15,8 +15,6 @@ mod destinations;
 mod differing_duplicates;
 mod early_ends;
 mod enqueued;
-#[path = "../../../tests/support/events.rs"]
-mod events;
 mod failures;
 #[cfg(feature = "json")]
 mod field_ids;
@@ -41,8 +39,6 @@ mod own_faults;
 mod pause;
 #[cfg(feature = "json")]
 mod payloads;
-#[path = "../../../tests/support/random.rs"]
-mod random;
 mod rate_limits;
 mod requests;
 mod retention;

@@ -4,8 +4,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use inbox_core::{BoxError, ErrorKind, Message, PendingState};
+use inbox_test_support::Random;
 
-use crate::random::Random;
 use crate::store::{Commit, DriverError, Setup, Tx, handle, write};
 
 /// Returns the ordering key of a message with the payload `KEY NUMBER`.

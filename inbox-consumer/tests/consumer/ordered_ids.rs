@@ -10,10 +10,9 @@ use inbox_core::{
     BoxError, Checkpoints, Error, ErrorKind, Inbox, MemoryInbox, Message, MessageId, NewMessage, PendingState, Timer,
     Transactions,
 };
+use inbox_test_support::{Random, warnings};
 use tokio::time::{sleep, timeout};
 
-use crate::events::warnings;
-use crate::random::Random;
 use crate::store::{Effects, Setup, handle, write};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use inbox_consumer::{Consumer, ConsumerCounts, MemoryBroker, Routes, Status};
 use inbox_core::{BoxError, Error, ErrorKind, Message};
+use inbox_test_support::warnings;
 use parking_lot::Mutex;
 use tokio::time::{advance, sleep};
 
-use crate::events::warnings;
 use crate::store::{Commit, Setup, Store, Tx, write};
 use crate::timers::{MINUTE, SECOND};
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 use inbox_consumer::{Consumer, MemoryBroker, Route, Routes};
 use inbox_core::store::internal::{Call, Hook, Hooked};
 use inbox_core::{BoxError, Error, ErrorKind, Headers, Inbox, MemoryInbox, Message, Result};
+use inbox_test_support::warnings;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::events::warnings;
 use crate::store::{Effects, Tx, handle};
 use crate::timers::{Billing, MINUTE, SECOND, billing, effects, process};
 

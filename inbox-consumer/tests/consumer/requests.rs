@@ -6,11 +6,11 @@ use std::time::{Duration, SystemTime};
 use inbox_consumer::{MemoryBroker, Routes, TestKit};
 use inbox_core::operators::TimerRequest;
 use inbox_core::{BoxError, Cancellation, ErrorKind, Message, PendingState, Timer, Transactions};
+use inbox_test_support::{Fields, events};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tracing::Level;
 
-use crate::events::{Fields, events};
 use crate::route_policies::message;
 use crate::store::Tx;
 use crate::timers::{Billing, MINUTE, SECOND, assert_nothing_is_left, billing, effects, process};

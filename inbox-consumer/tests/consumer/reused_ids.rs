@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, Outbox};
 use inbox_core::{BoxError, Enqueued, ErrorKind, Message, MessageId, NewMessage, PendingState, Transactions};
+use inbox_test_support::warnings;
 use tokio::time::sleep;
 
-use crate::events::warnings;
 use crate::store::{Setup, Store, handle};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);

@@ -6,13 +6,15 @@ use std::time::Duration;
 use inbox_consumer::{Consumer, MemoryBroker, Route, Routes, Status, TestKit};
 use inbox_core::store::internal::Hooked;
 use inbox_core::{BoxError, Error, ErrorKind, Inbox, Message, NewMessage, PendingState, Transactions};
+use inbox_test_support::{Random, Wait};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::random::Random;
 use crate::schedules::Unreachable;
 use crate::store::{Store, Tx, handle};
 use crate::timers::{Billing, MINUTE, SECOND, assert_nothing_is_left, billing, effects, process};
+
+pub(crate) const WAIT: Wait = Wait::seconds(9 * 60).every_millis(50);
 
 #[derive(Default)]
 struct Calls {
@@ -70,14 +72,6 @@ pub(crate) fn message(subject: &str, text: &str) -> NewMessage {
     NewMessage::new(format!("{subject} {text}"), text)
         .unwrap()
         .subject(subject)
-}
-
-pub(crate) async fn until(mut is_done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + 9 * MINUTE;
-    while !is_done() {
-        assert!(Instant::now() < deadline, "the condition does not come true");
-        sleep(SECOND / 20).await;
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -264,7 +258,7 @@ async fn cap_keeps_the_order_of_keys_and_runs_each_step_once() {
             .attempts(1);
         let consumer = consumer.batch(1 + 4 * below(2)).concurrency(4);
         let observed = inbox.clone();
-        let run = consumer.until(until(move || effects(&observed).len() == 100));
+        let run = consumer.until(WAIT.until("all effects", move || effects(&observed).len() == 100));
         run.run_parallel(routes.on("free", write)).await.unwrap();
 
         for key in 0..keys {

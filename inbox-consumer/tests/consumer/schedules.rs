@@ -7,10 +7,10 @@ use inbox_consumer::{Consumer, MemoryBroker, Missed, Routes, Schedule};
 use inbox_core::operators::TimerRequest;
 use inbox_core::store::internal::{Call, CallKind, Hook, Hooked};
 use inbox_core::{BoxError, Checkpoints, Error, ErrorKind, Inbox, Result, Timer, Transactions};
+use inbox_test_support::{events, warnings};
 use tokio::time::{Instant, sleep};
 use tracing::Level;
 
-use crate::events::{events, warnings};
 use crate::store::Tx;
 use crate::timers::{Billing, MINUTE, SECOND, assert_nothing_is_left, billing, effects, process};
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Outbox, Service, Status, handler_fn};
 use inbox_core::{BoxError, ErrorKind, Inbox, MemoryInbox, Message, MessageId, NewMessage};
+use inbox_test_support::warnings;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::events::warnings;
 use crate::outbox::{Answer, Scripted, event, outbox_with};
 use crate::status::line::{Line, Outage};
 use crate::store::{Effects, Setup, Tx, handle};

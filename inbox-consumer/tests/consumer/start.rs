@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, DeliveryOrder, MemoryBroker, Outbox};
 use inbox_core::{ErrorKind, Inbox, NewMessage, Result, Transactions};
+use inbox_test_support::warnings;
 use tokio::time::sleep;
 
-use crate::events::warnings;
 use crate::store::{Setup, Store, handle};
 
 const MINUTE: Duration = Duration::from_secs(60);

@@ -8,10 +8,10 @@ use inbox_core::{
     BoxError, Cancellation, Error, ErrorKind, Inbox, MemoryInbox, Message, MessageId, NewMessage, PendingState, Timer,
     Transactions, Upkeep,
 };
+use inbox_test_support::warnings;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::events::warnings;
 use crate::store::{Effects, Setup, Tx, handle};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);

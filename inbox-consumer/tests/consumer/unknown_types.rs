@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime};
 use inbox_consumer::{Consumer, Routes, Schedule, TestKit};
 use inbox_core::store::internal::Hooked;
 use inbox_core::{BoxError, Inbox, MemoryInbox, MessageId, NewMessage, Transactions};
+use inbox_test_support::warnings;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::events::warnings;
 use crate::floods::Requests;
 use crate::store::{Setup, Tx};
 use crate::timers::{SECOND, billing};

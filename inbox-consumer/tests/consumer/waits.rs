@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Status};
 use inbox_core::{MemoryInbox, MessageId, Pending, PendingMessage, Take, Transactions, WaitPolicy};
-use inbox_test_servers::{Warnings, collect_logs};
+use inbox_test_support::Logs;
 use tokio::time::sleep;
 
 use crate::route_policies::{enqueue, message};
@@ -49,9 +49,8 @@ pub(crate) async fn lock(inbox: &Billing, count: u32) -> Tx {
 }
 
 /// Returns the warnings that the running consumers log in this time.
-async fn warnings_within(time: Duration) -> Warnings {
-    let warnings = Warnings::default();
-    let _logs = collect_logs(warnings.clone());
+async fn warnings_within(time: Duration) -> Logs {
+    let (warnings, _collecting) = Logs::warnings();
     sleep(time).await;
     warnings
 }

@@ -1,8 +1,6 @@
 //! What the log says, and what clients do not learn.
 
-use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Extension;
@@ -11,46 +9,26 @@ use axum::routing::post;
 use inbox_core::{Error, Inbox, Lease, Pending};
 use inbox_http::{Failure, IdempotencyLayer};
 use inbox_postgres::PostgresInbox;
+use inbox_test_support::Logs;
 use sqlx::PgPool;
-use tracing::subscriber::DefaultGuard;
+use tracing::Level;
 
 use crate::{Tx, app, inbox, request, send};
 
-#[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
+const LEVELS: &[(&str, Level)] = &[("", Level::INFO)];
 
-impl Log {
-    /// Collects what this thread logs, until the guard is dropped.
-    fn collect() -> (Self, DefaultGuard) {
-        let log = Self::default();
-        let writer = log.clone();
-        let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
-        (log, inbox_test_servers::collect_logs(subscriber))
+#[track_caller]
+fn assert_contains(logs: &Logs, texts: &[&str]) {
+    let log = logs.take_text();
+    for text in texts {
+        assert!(log.contains(text), "{text:?} is not in {log}");
     }
-
-    #[track_caller]
-    fn assert_contains(&self, texts: &[&str]) {
-        let log = String::from_utf8(std::mem::take(&mut *self.0.lock().unwrap())).unwrap();
-        for text in texts {
-            assert!(log.contains(text), "{text:?} is not in {log}");
-        }
-        assert!(!log.contains("acknowledge"), "{log}");
-    }
-}
-
-impl io::Write for Log {
-    fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().write(text)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    assert!(!log.contains("acknowledge"), "{log}");
 }
 
 #[tokio::test]
 async fn wrong_setup_is_explained_in_the_log_but_not_to_clients() {
-    let (log, _collecting) = Log::collect();
+    let (log, _collecting) = Logs::collect(LEVELS);
     let with_tx = async |_: Tx| "unreachable";
     let route = || post(with_tx).get(with_tx);
     let layer = IdempotencyLayer::new(inbox());
@@ -74,13 +52,13 @@ async fn wrong_setup_is_explained_in_the_log_but_not_to_clients() {
         let reply = send(&app, request).await;
         assert_eq!(reply.status, status, "{reply:?}");
         assert!(!reply.body.contains("Layer") && !reply.body.contains("Tx"), "{reply:?}");
-        log.assert_contains(&["ERROR", method.as_str(), "/orders", cause]);
+        assert_contains(&log, &["ERROR", method.as_str(), "/orders", cause]);
     }
 }
 
 #[tokio::test]
 async fn request_fails_soon_if_the_database_is_down() {
-    let (log, _collecting) = Log::collect();
+    let (log, _collecting) = Logs::collect(LEVELS);
     // Nothing listens on this port.
     let pool = PgPool::connect_lazy("postgres://nobody@127.0.0.1:1/nothing").unwrap();
     let inbox = Inbox::new(PostgresInbox::new(pool), "api").unwrap();
@@ -88,16 +66,19 @@ async fn request_fails_soon_if_the_database_is_down() {
     let app = axum::Router::new().route("/orders", post("unreachable")).layer(layer);
     let reply = send(&app, request("a", "")).await;
     assert_eq!((reply.status, reply.header("retry-after")), (503, Some("1")));
-    log.assert_contains(&[
-        "POST",
-        "/orders",
-        "the store did not answer within the time limit of 100ms",
-    ]);
+    assert_contains(
+        &log,
+        &[
+            "POST",
+            "/orders",
+            "the store did not answer within the time limit of 100ms",
+        ],
+    );
 }
 
 #[tokio::test]
 async fn lost_lease_is_logged() {
-    let (log, _collecting) = Log::collect();
+    let (log, _collecting) = Logs::collect(LEVELS);
     let inbox = inbox();
     let layer = IdempotencyLayer::new(inbox.clone()).leased(Duration::from_secs(30));
     let pay = async move |Extension(lease): Extension<Lease>| {
@@ -106,12 +87,12 @@ async fn lost_lease_is_logged() {
         "paid"
     };
     assert_eq!(send(&app(layer, post(pay)), request("a", "")).await.body, "paid");
-    log.assert_contains(&["ERROR", "POST", "/orders", "the lease was lost"]);
+    assert_contains(&log, &["ERROR", "POST", "/orders", "the lease was lost"]);
 }
 
 #[tokio::test]
 async fn time_limit_is_logged_with_the_previous_error() {
-    let (log, _collecting) = Log::collect();
+    let (log, _collecting) = Logs::collect(LEVELS);
     let handler = async |_: Tx| {
         static RUNS: AtomicU32 = AtomicU32::new(0);
         if RUNS.fetch_add(1, Ordering::Relaxed) > 0 {
@@ -121,12 +102,12 @@ async fn time_limit_is_logged_with_the_previous_error() {
     };
     let layer = IdempotencyLayer::new(inbox()).time_limit(Duration::from_millis(200));
     assert_eq!(send(&app(layer, post(handler)), request("a", "")).await.status, 503);
-    log.assert_contains(&["POST", "/orders", "a deadlock"]);
+    assert_contains(&log, &["POST", "/orders", "a deadlock"]);
 }
 
 #[tokio::test]
 async fn changed_event_is_logged() {
-    let (log, _collecting) = Log::collect();
+    let (log, _collecting) = Logs::collect(LEVELS);
     let app = app(
         IdempotencyLayer::new(inbox()).key(|_| Some("event-1".into())),
         post("received"),
@@ -134,5 +115,5 @@ async fn changed_event_is_logged() {
     let event = |body: &'static str| Request::post("/orders").body(body.into()).unwrap();
     send(&app, event("attempt 1")).await;
     assert!(send(&app, event("attempt 2")).await.is_replayed());
-    log.assert_contains(&["WARN", "/orders", "compare_bodies"]);
+    assert_contains(&log, &["WARN", "/orders", "compare_bodies"]);
 }

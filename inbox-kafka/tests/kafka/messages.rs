@@ -7,7 +7,7 @@ use inbox_core::{Error, ErrorKind, Inbox, MemoryInbox, Message};
 use inbox_test_servers::KafkaRequest;
 
 use crate::mock;
-use crate::support::{Topic, eventually, failure, publish, receive};
+use crate::support::{Topic, WAIT, failure, publish, receive};
 
 #[tokio::test]
 async fn keys_and_tombstones_survive_a_retry_and_headers_cannot_imitate_them() {
@@ -40,7 +40,7 @@ async fn keys_and_tombstones_survive_a_retry_and_headers_cannot_imitate_them() {
         });
     tokio::select! {
         result = run => panic!("{result:?}"),
-        () = eventually("the retries", async || inbox.store().state(Vec::len) == 4) => {}
+        () = WAIT.eventually("the retries", async || inbox.store().state(Vec::len) == 4) => {}
     }
     let mut seen = inbox.store().state(Clone::clone);
     seen.sort_by_key(|message| message.original_id.clone());

@@ -10,7 +10,7 @@ use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use tokio::time::timeout;
 
 use crate::mock;
-use crate::support::{Topic, ack, eventually, failure, fetch, numbers, progress, receive};
+use crate::support::{Topic, WAIT, ack, failure, fetch, numbers, progress, receive};
 
 #[tokio::test]
 async fn new_group_starts_at_the_beginning_and_commits_up_to_the_first_unfinished_message() {
@@ -27,7 +27,7 @@ async fn new_group_starts_at_the_beginning_and_commits_up_to_the_first_unfinishe
     for index in [4, 1, 3, 0] {
         ack(&broker, &deliveries[index]).await.unwrap();
     }
-    eventually("a commit", async || topic.offsets(0) == (2, 8)).await;
+    WAIT.eventually("a commit", async || topic.offsets(0) == (2, 8)).await;
 
     ack(&broker, &deliveries[2]).await.unwrap();
     broker.close().await.unwrap();
@@ -119,7 +119,7 @@ async fn quiet_topic_does_not_wait_behind_the_lag_of_another() {
     for number in [LAG, LAG + 1] {
         quiet.fill(number..=number, 1).await;
         // Each turn takes 10 ms, so there is not enough patience for the whole lag.
-        eventually("the quiet topic's message", async || {
+        WAIT.eventually("the quiet topic's message", async || {
             received.extend(numbers(&fetch(&broker, 1).await));
             received.last() == Some(&number)
         })
@@ -149,7 +149,8 @@ async fn outage_is_retryable_and_does_not_block_a_drop() {
     }
     cluster.broker_up(1).unwrap();
     let deliveries = receive(&broker, 1).await;
-    eventually("the end of the outage", async || broker.fetch(1).await.is_ok()).await;
+    WAIT.eventually("the end of the outage", async || broker.fetch(1).await.is_ok())
+        .await;
 
     cluster.broker_down(1).unwrap();
     ack(&broker, &deliveries[0]).await.unwrap();
@@ -181,17 +182,18 @@ async fn partition_without_a_leader_is_an_outage_until_it_has_a_new_one() {
     cluster.partition_leader(&topic.name, 0, None).unwrap();
     let (log, partition) = (broker.log().unwrap(), format!("{}/0", topic.name));
     let read = async || log.read(&partition, 0..1, FetchLimit::new(1, 1)).await;
-    eventually("the cause", async || {
+    WAIT.eventually("the cause", async || {
         read().await.unwrap_err().to_string().contains("LeaderNotAvailable")
     })
     .await;
 
     cluster.partition_leader(&topic.name, 0, Some(1)).unwrap();
-    eventually("the message", async || {
+    WAIT.eventually("the message", async || {
         read().await.is_ok_and(|excerpt| numbers(&excerpt.messages) == [0])
     })
     .await;
-    eventually("the end of the outage", async || broker.fetch(1).await.is_ok()).await;
+    WAIT.eventually("the end of the outage", async || broker.fetch(1).await.is_ok())
+        .await;
 }
 
 #[tokio::test]

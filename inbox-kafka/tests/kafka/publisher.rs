@@ -4,7 +4,7 @@ use inbox_core::ErrorKind;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::mock;
-use crate::support::{eventually, publish};
+use crate::support::{WAIT, publish};
 
 #[tokio::test]
 async fn outage_rejects_no_message() {
@@ -16,7 +16,7 @@ async fn outage_rejects_no_message() {
     let error = publish(&publisher, &messages).await.remove(0).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     cluster.broker_up(1).unwrap();
-    eventually("a confirmation", async || {
+    WAIT.eventually("a confirmation", async || {
         publish(&publisher, &messages).await[0].is_ok()
     })
     .await;
@@ -35,7 +35,7 @@ async fn publisher_works_again_after_a_fatal_error() {
             .unwrap_err()
             .is_retryable()
     );
-    eventually("a confirmation", async || {
+    WAIT.eventually("a confirmation", async || {
         publish(&publisher, &messages).await[0].is_ok()
     })
     .await;

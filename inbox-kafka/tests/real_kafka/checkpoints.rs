@@ -18,7 +18,7 @@ use crate::histories::start;
 use crate::monitoring::has_logged;
 use crate::protocols::{Protocol, with_both_protocols};
 use crate::server::SERVER;
-use crate::support::{PATIENCE, Topic, eventually, numbers, progress, receive};
+use crate::support::{PATIENCE, Topic, WAIT, numbers, progress, receive};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -53,7 +53,7 @@ impl Database {
         }));
         for partition in 0..partitions {
             let name = format!("{}/{partition}", topic.name);
-            eventually("the end of the log", async || {
+            WAIT.eventually("the end of the log", async || {
                 let (committed, end) = topic.offsets(partition);
                 let checkpoints = self.0.checkpoints().await.unwrap();
                 let mut open = checkpoints.iter().filter(|one| one.partition == name && one.is_open);
@@ -121,7 +121,7 @@ pub(crate) fn admin(topic: &Topic) -> AdminClient<DefaultClientContext> {
 /// Deletes the group, as soon as it has no members.
 pub(crate) async fn lose_offsets(topic: &Topic) {
     let admin = admin(topic);
-    eventually("the deletion of the group", async || {
+    WAIT.eventually("the deletion of the group", async || {
         let results = admin.delete_groups(&[&topic.name], &AdminOptions::new()).await;
         results.is_ok_and(|results| results[0].is_ok())
     })
@@ -174,7 +174,8 @@ impl<'t> Transactions<'t> {
         self.open(900..903).abort_transaction(PATIENCE).unwrap();
         self.open(13..15).commit_transaction(PATIENCE).unwrap();
         self.open(903..904).abort_transaction(PATIENCE).unwrap();
-        eventually("the last marker", async || self.1.offsets(0).1 == 23).await;
+        WAIT.eventually("the last marker", async || self.1.offsets(0).1 == 23)
+            .await;
     }
 }
 
@@ -291,14 +292,15 @@ fn commits_that_are_lost_before_another_group_id_takes_over_are_reported() {
         let (mut topic, database) = (protocol.topic(1, &[]), Database::new(Vec::new()));
         topic.fill(0..100, 1).await;
         let (stop, run) = start(&database, topic.broker(), DAY, None);
-        eventually("an open checkpoint", async || {
+        WAIT.eventually("an open checkpoint", async || {
             let checkpoints = database.0.checkpoints().await.unwrap();
             checkpoints.iter().any(|one| one.is_open && one.next == 100)
         })
         .await;
         let backup = database.0.store().backup();
         topic.fill(100..200, 1).await;
-        eventually("the old group's last commit", async || topic.offsets(0).0 == 200).await;
+        WAIT.eventually("the old group's last commit", async || topic.offsets(0).0 == 200)
+            .await;
         drop(stop);
         run.await.unwrap().unwrap();
 
@@ -321,7 +323,7 @@ fn commits_that_are_lost_before_another_group_id_takes_over_are_reported() {
 /// Returns the numbers of the messages, the end, and how many are deleted.
 pub(crate) async fn read(log: &dyn Log, topic: &Topic, offsets: Range<u64>) -> (Vec<usize>, u64, u64) {
     let (partition, mut found) = (format!("{}/0", topic.name), None);
-    eventually("an excerpt", async || {
+    WAIT.eventually("an excerpt", async || {
         let result = log
             .read(&partition, offsets.clone(), FetchLimit::new(100, 1 << 20))
             .await;

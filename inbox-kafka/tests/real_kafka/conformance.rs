@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::checkpoints::lose_offsets;
 use crate::protocols::{Protocol, concurrently, with_both_protocols};
 use crate::server::{SERVER, log_in, use_tls};
-use crate::support::{Topic, ack, eventually, fetch, numbers, progress, receive};
+use crate::support::{Topic, WAIT, ack, fetch, numbers, progress, receive};
 
 struct Subscription {
     topic: Topic,
@@ -99,7 +99,8 @@ fn member_that_was_expelled_joins_again_and_replays() {
         // Waits until Kafka has expelled the member.
         outsider.move_to(0, "").await;
         SERVER.proxy().silence(false);
-        eventually("the replay", async || numbers(&fetch(&broker, 2).await).contains(&1)).await;
+        WAIT.eventually("the replay", async || numbers(&fetch(&broker, 2).await).contains(&1))
+            .await;
         assert!(!broker.is_current(&old[1].receipt));
     });
 }
@@ -126,6 +127,7 @@ fn member_joins_again_if_the_coordinator_no_longer_knows_its_group() {
         let again = receive(&broker, 1).await;
         assert_eq!(numbers(&again), [0]);
         ack(&broker, &again[0]).await.unwrap();
-        eventually("the end of the outage", async || broker.fetch(1).await.is_ok()).await;
+        WAIT.eventually("the end of the outage", async || broker.fetch(1).await.is_ok())
+            .await;
     });
 }

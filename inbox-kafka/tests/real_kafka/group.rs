@@ -9,7 +9,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
 use crate::protocols::{Protocol, concurrently, with_both_protocols};
-use crate::support::{Topic, ack, eventually, failure, fetch, numbers, progress, publish, receive};
+use crate::support::{Topic, WAIT, ack, failure, fetch, numbers, progress, publish, receive};
 
 /// 17 such messages fill the buffer.
 const LARGE: usize = 500_000;
@@ -38,12 +38,13 @@ fn paused_partition_that_comes_back_continues_and_ignores_old_receipts() {
         // Long enough for the pause.
         sleep(Duration::from_millis(1_500)).await;
         fetch(&other, 1).await;
-        eventually("a rebalance", async || !broker.is_current(&old.receipt)).await;
+        WAIT.eventually("a rebalance", async || !broker.is_current(&old.receipt))
+            .await;
         other.close().await.unwrap();
 
         // Each rebalance starts the partition again.
         let mut again = Vec::new();
-        eventually("all messages", async || {
+        WAIT.eventually("all messages", async || {
             again.extend(fetch(&broker, 30).await);
             again.retain(|delivery| broker.is_current(&delivery.receipt));
             again.len() >= 30
@@ -69,7 +70,7 @@ fn busy_partition_does_not_starve_a_paused_one() {
         // The other topic gets a message for each one that is fetched, so it keeps the buffer full.
         let (publisher, more) = (busy.publisher(), [busy.message(100, "k", LARGE)]);
         receive(&broker, 3).await;
-        eventually("the last message of the paused partition", async || {
+        WAIT.eventually("the last message of the paused partition", async || {
             publish(&publisher, &more).await;
             sleep(Duration::from_millis(50)).await;
             numbers(&fetch(&broker, 1).await) == [24]
@@ -88,7 +89,7 @@ fn revoked_partition_is_committed() {
         ack(&broker, &receive(&broker, 2).await[0]).await.unwrap();
         let before = progress(&broker, |_| true).await;
         fetch(&other, 1).await;
-        eventually("the commit", async || topic.offsets(0) == (1, 2)).await;
+        WAIT.eventually("the commit", async || topic.offsets(0) == (1, 2)).await;
         // With the classic protocol, it may have the partition again.
         let after = progress(&broker, |after| after.is_over || after.tenure != before.tenure).await;
         assert_eq!((before.floor, after.floor, after.since), (0, 1, Some(0)));
@@ -102,7 +103,7 @@ fn messages_that_wait_after_a_nack_have_limited_memory() {
         topic.fill(0..30, LARGE).await;
         let broker = topic.broker();
         let mut returned = Vec::new();
-        eventually("a full buffer", async || {
+        WAIT.eventually("a full buffer", async || {
             let Some(delivery) = fetch(&broker, 1).await.pop() else {
                 return returned.len() >= 17;
             };
@@ -169,7 +170,7 @@ fn member_without_partitions_has_no_outage() {
         topic.fill(0..1, 1).await;
         let members = [topic.broker(), topic.broker()];
         for member in &members {
-            eventually("an empty answer", async || {
+            WAIT.eventually("an empty answer", async || {
                 member.fetch(1).await.is_ok_and(|all| all.is_empty())
             })
             .await;
@@ -242,7 +243,7 @@ async fn keys_stay_in_order(topic: Topic) {
             tx.apply(move |seen| seen.push(number));
             Ok(())
         }));
-        eventually("work for the new member", async || {
+        WAIT.eventually("work for the new member", async || {
             if published < processed() + 100 {
                 topic.fill(published..published + 100, 1).await;
                 published += 100;
@@ -259,14 +260,14 @@ async fn keys_stay_in_order(topic: Topic) {
             None => {}
         }
     }
-    eventually("all messages", async || processed() >= published).await;
+    WAIT.eventually("all messages", async || processed() >= published).await;
     let seen = inbox.store().state(Clone::clone);
     for key in 0..10 {
         let of_key: Vec<usize> = seen.iter().copied().filter(|number| number % 10 == key).collect();
         assert_eq!(of_key, (key..published).step_by(10).collect::<Vec<_>>());
     }
     let has_no_lag = |(committed, end)| committed == end;
-    eventually("no lag", async || {
+    WAIT.eventually("no lag", async || {
         (0..4).all(|partition| has_no_lag(topic.offsets(partition)))
     })
     .await;

@@ -9,7 +9,7 @@ use inbox_test_servers::Postgres;
 use sqlx::PgPool;
 
 use crate::server::SERVER;
-use crate::support::{Topic, eventually, publish};
+use crate::support::{Topic, WAIT, publish};
 
 const PAGE: &str = include_str!("../../../docs/src/brokers/kafka.md");
 
@@ -57,7 +57,7 @@ async fn example_of_the_guide_stores_keys_as_text_and_runs_16_at_once() {
     topic.name = "orders".into();
     SERVER.create_topic(&topic.name, 1, &[]);
     tokio::spawn(example::run(database.url(), SERVER.address()));
-    eventually("the table", async || {
+    WAIT.eventually("the table", async || {
         count("SELECT count(*) FROM invoices").await.is_some()
     })
     .await;
@@ -67,10 +67,12 @@ async fn example_of_the_guide_stores_keys_as_text_and_runs_16_at_once() {
     let messages: Vec<_> = (0..20).map(|n| topic.message(n, format!("customer-{n}"), 1)).collect();
     assert!(publish(&topic.publisher(), &messages).await.iter().all(Result::is_ok));
     let waiting = "SELECT count(*) FROM pg_locks WHERE relation = 'invoices'::regclass AND NOT granted";
-    eventually("16 handlers", async || count(waiting).await == Some(16)).await;
+    WAIT.eventually("16 handlers", async || count(waiting).await == Some(16))
+        .await;
     lock.commit().await.unwrap();
     let customers = "SELECT count(DISTINCT customer) FROM invoices WHERE customer LIKE 'customer-%'";
-    eventually("20 invoices", async || count(customers).await == Some(20)).await;
+    WAIT.eventually("20 invoices", async || count(customers).await == Some(20))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,11 +111,13 @@ async fn order_does_not_block_the_customer_that_it_needs_if_keys_include_the_top
     });
     let story = async {
         orders.produce(Some(b"42"), &[("id", Some(b"order"))], Some(b"")).await;
-        eventually("the order to fail", async || counts.get().failed > 0).await;
+        WAIT.eventually("the order to fail", async || counts.get().failed > 0)
+            .await;
         customers
             .produce(Some(b"42"), &[("id", Some(b"customer"))], Some(b""))
             .await;
-        eventually("both effects", async || counts.get().processed == 2).await;
+        WAIT.eventually("both effects", async || counts.get().processed == 2)
+            .await;
     };
     tokio::select! {
         result = run => panic!("{result:?}"),

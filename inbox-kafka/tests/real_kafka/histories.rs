@@ -19,7 +19,7 @@ use crate::checkpoints::{Database, admin, delete, lose_offsets, read};
 use crate::monitoring::has_logged;
 use crate::protocols::{Protocol, concurrently, with_both_protocols};
 use crate::server::SERVER;
-use crate::support::{PATIENCE, Topic, eventually, publish};
+use crate::support::{PATIENCE, Topic, WAIT, publish};
 use crate::topics::damage;
 
 const RETENTION: Duration = Duration::from_secs(1);
@@ -109,7 +109,7 @@ async fn compaction_of_the_last_message_leaves_the_earlier_ones_covered() {
         send(&[message]).await;
     }
     let log = topic.broker().log().unwrap();
-    eventually("the compaction", async || {
+    WAIT.eventually("the compaction", async || {
         read(&*log, &topic, 99..100).await.0.is_empty()
     })
     .await;
@@ -164,7 +164,8 @@ fn purge_does_not_wait_for_ever_for_a_checkpoint_that_cannot_advance() {
                 dropped.fill(100..200, 1).await;
                 let both = Kafka::new(&topic.config, &[&topic.name, &dropped.name]).unwrap();
                 let (stop, run) = start(&database, both, RETENTION, Some(150));
-                eventually("work in both topics", async || database.effects().contains(&149)).await;
+                WAIT.eventually("work in both topics", async || database.effects().contains(&149))
+                    .await;
                 drop(stop);
                 run.await.unwrap().unwrap();
                 if matches!(obstacle, Obstacle::DeletedTopic) {
@@ -181,8 +182,9 @@ fn purge_does_not_wait_for_ever_for_a_checkpoint_that_cannot_advance() {
 
         let (stop, run) = start(&database, topic.broker(), RETENTION, None);
         topic.fill(10..20, 1).await;
-        eventually("the new messages", async || database.effects().contains(&19)).await;
-        eventually("the purge of their records", async || {
+        WAIT.eventually("the new messages", async || database.effects().contains(&19))
+            .await;
+        WAIT.eventually("the purge of their records", async || {
             sleep(RETENTION / 4).await;
             database.0.purge(RETENTION).await.unwrap();
             let last = database.0.find(MessageId::new("19").unwrap()).await;
@@ -205,7 +207,7 @@ async fn second_replica_does_not_purge_what_the_repair_of_a_closed_checkpoint_ne
     };
     topic.fill(0..50, 1).await;
     let (stop, run) = start(&database, topic.broker(), RETENTION, None);
-    eventually("the purge of a canary", async || {
+    WAIT.eventually("the purge of a canary", async || {
         sleep(RETENTION / 16).await;
         database.0.purge(RETENTION).await.unwrap();
         notes().await.canary_died_at.is_some()
@@ -235,13 +237,15 @@ async fn second_replica_does_not_purge_what_the_repair_of_a_closed_checkpoint_ne
     let last_canary = notes().await.canaries.pop();
     let first = replica();
     sleep(STAGGER).await;
-    eventually("a new canary", async || notes().await.canaries.pop() != last_canary).await;
+    WAIT.eventually("a new canary", async || notes().await.canaries.pop() != last_canary)
+        .await;
     let second = replica();
     sleep(STAGGER).await;
     proxy.silence(false);
 
     let has_error = || has_logged(&["ERROR", &topic.name]);
-    eventually("the repair", async || database.effects().len() >= 200 || has_error()).await;
+    WAIT.eventually("the repair", async || database.effects().len() >= 200 || has_error())
+        .await;
     for (stop, run) in [first, second] {
         drop(stop);
         assert_eq!(run.await.unwrap().unwrap().unchecked, 0);

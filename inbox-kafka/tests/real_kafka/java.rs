@@ -8,7 +8,7 @@ use inbox_test_servers::Kafka;
 
 use crate::protocols::{Protocol, with_both_protocols};
 use crate::server::SERVER;
-use crate::support::{eventually, publish, receive};
+use crate::support::{WAIT, publish, receive};
 
 #[test]
 fn transactions_on_a_compacted_topic_give_the_right_total_and_no_lag() {
@@ -36,7 +36,7 @@ fn transactions_on_a_compacted_topic_give_the_right_total_and_no_lag() {
             Ok::<_, Error>(())
         }));
         let has_no_lag = |(committed, end)| committed == end;
-        eventually("no lag", async || {
+        WAIT.eventually("no lag", async || {
             (0..3).all(|partition| has_no_lag(topic.offsets(partition)))
         })
         .await;

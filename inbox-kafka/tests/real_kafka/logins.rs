@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::protocols::{Protocol, with_both_protocols};
 use crate::server::{log_in, use_sasl, use_tls};
-use crate::support::{eventually, failure, fetch, numbers, publish};
+use crate::support::{WAIT, failure, fetch, numbers, publish};
 
 #[test]
 fn wrong_password_or_unknown_certificate_stops_the_consumer() {
@@ -25,7 +25,7 @@ fn wrong_password_or_unknown_certificate_stops_the_consumer() {
         ] {
             let broker = Kafka::new(config, &[&topic.name]).unwrap();
             // After an empty answer, a consumer would take the error for an outage.
-            eventually("the refusal", async || {
+            WAIT.eventually("the refusal", async || {
                 broker.fetch(1).await.unwrap_err().kind() == ErrorKind::Denied
             })
             .await;
@@ -40,7 +40,7 @@ async fn publisher_says_that_its_password_is_wrong() {
         .set("sasl.password", "wrong")
         .set("message.timeout.ms", "1000");
     let (publisher, messages) = (topic.publisher(), [topic.message(0, "k", 1)]);
-    eventually("the cause", async || {
+    WAIT.eventually("the cause", async || {
         let error = publish(&publisher, &messages).await.remove(0).unwrap_err();
         error.kind() == ErrorKind::Denied && error.to_string().contains("credentials")
     })
@@ -74,12 +74,13 @@ fn consumer_and_publisher_log_in_with_tokens_and_renew_them() {
         for (number, pause) in [(0, Duration::ZERO), (1, LIFETIME)] {
             sleep(pause).await;
             let messages = [topic.message(number, "k", 1)];
-            eventually("a confirmation", async || {
+            WAIT.eventually("a confirmation", async || {
                 publish(&publisher, &messages).await[0].is_ok()
             })
             .await;
-            eventually("the message", async || numbers(&fetch(&broker, 1).await) == [number]).await;
-            eventually("the log", async || {
+            WAIT.eventually("the message", async || numbers(&fetch(&broker, 1).await) == [number])
+                .await;
+            WAIT.eventually("the log", async || {
                 let excerpt = log.read(&partition, 0..9, FetchLimit::new(9, 99)).await;
                 excerpt.is_ok_and(|excerpt| numbers(&excerpt.messages).contains(&number))
             })

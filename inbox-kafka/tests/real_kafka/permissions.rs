@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use crate::monitoring::has_outage;
 use crate::protocols::{Protocol, concurrently, with_both_protocols};
 use crate::server::{SERVER, USERS, log_in};
-use crate::support::{Topic, eventually, failure, numbers, receive};
+use crate::support::{Topic, WAIT, failure, numbers, receive};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum When {
@@ -57,7 +57,8 @@ impl User {
 
 /// Returns the error if `run` ends. Otherwise, checks that the gauge stays up for longer than an error alone keeps it.
 async fn stop_or_outage(run: &mut JoinHandle<Result<ConsumerCounts>>, group: &str) -> Option<Error> {
-    eventually("a stop or an outage", async || run.is_finished() || has_outage(group)).await;
+    WAIT.eventually("a stop or an outage", async || run.is_finished() || has_outage(group))
+        .await;
     for _ in 0..32 {
         let is_up = has_outage(group);
         sleep(Duration::from_millis(250)).await;
@@ -96,7 +97,7 @@ fn consumer_without_a_permission_stops_with_the_cause_or_waits_for_the_repair() 
         if when == When::WhileRunning {
             // Then it is idle, so that no commit shows the change.
             let is_idle = async || user.topic.offsets(0) == (1, 1) && !has_outage(group);
-            eventually("the first commit", is_idle).await;
+            WAIT.eventually("the first commit", is_idle).await;
             user.permit(revoked, false);
         }
 
@@ -110,9 +111,11 @@ fn consumer_without_a_permission_stops_with_the_cause_or_waits_for_the_repair() 
             return;
         }
         user.permit(revoked, true);
-        eventually("the end of the outage", async || !has_outage(group)).await;
+        WAIT.eventually("the end of the outage", async || !has_outage(group))
+            .await;
         user.topic.fill(1..2, 1).await;
-        eventually("both messages", async || processed() == 2 && !has_outage(group)).await;
+        WAIT.eventually("both messages", async || processed() == 2 && !has_outage(group))
+            .await;
     });
 }
 
@@ -128,7 +131,8 @@ fn each_fetch_names_the_missing_permission_although_the_topic_is_empty() {
             assert!(is_explained(&error), "{error:#}");
         }
         user.permit(&[ReadTopic], true);
-        eventually("the end of the outage", async || broker.fetch(1).await.is_ok()).await;
+        WAIT.eventually("the end of the outage", async || broker.fetch(1).await.is_ok())
+            .await;
     });
 }
 
@@ -138,7 +142,7 @@ async fn log_needs_only_the_permissions_of_the_consumer() {
     user.topic.fill(0..1, 1).await;
     let (log, partition) = (user.broker().log().unwrap(), format!("{}/0", user.topic.name));
     let read = async || log.read(&partition, 0..1, FetchLimit::new(1, 1)).await;
-    eventually("the cause", async || {
+    WAIT.eventually("the cause", async || {
         let error = read().await.unwrap_err();
         assert!(error.is_retryable(), "{error:#}");
         error.to_string().contains("`Read`")
@@ -146,7 +150,7 @@ async fn log_needs_only_the_permissions_of_the_consumer() {
     .await;
     user.permit(&[ReadTopic], true);
     user.permit(&[DescribeTopic], false);
-    eventually("the message", async || {
+    WAIT.eventually("the message", async || {
         read().await.is_ok_and(|excerpt| numbers(&excerpt.messages) == [0])
     })
     .await;
@@ -174,7 +178,7 @@ fn relay_without_a_permission_waits_for_the_repair() {
         let mut run = tokio::spawn(outbox.relay(KafkaPublisher::new(&user.config).unwrap()).run());
         send(0).await;
         if when == When::WhileRunning {
-            eventually("the first message", async || {
+            WAIT.eventually("the first message", async || {
                 user.topic.offsets(0).1 == 1 && !has_outage(group)
             })
             .await;
@@ -188,6 +192,7 @@ fn relay_without_a_permission_waits_for_the_repair() {
         let mut stored = numbers(&receive(&user.topic.broker(), 2).await);
         stored.sort_unstable();
         assert_eq!(stored, [0, 1]);
-        eventually("the end of the outage", async || !has_outage(group)).await;
+        WAIT.eventually("the end of the outage", async || !has_outage(group))
+            .await;
     });
 }

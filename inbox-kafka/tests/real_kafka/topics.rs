@@ -12,7 +12,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use crate::monitoring::has_logged;
 use crate::protocols::{Protocol, with_both_protocols};
 use crate::server::SERVER;
-use crate::support::{Topic, ack, eventually, failure, fetch, numbers, progress, publish, receive};
+use crate::support::{Topic, WAIT, ack, failure, fetch, numbers, progress, publish, receive};
 
 #[test]
 fn message_that_the_topic_refuses_does_not_take_its_batch_with_it() {
@@ -88,7 +88,8 @@ async fn missing_topic_does_not_hold_up_the_relay() {
     let counts = relay.counts();
     tokio::spawn(relay.run());
 
-    eventually("the healthy topic's message", async || counts.get().processed == 1).await;
+    WAIT.eventually("the healthy topic's message", async || counts.get().processed == 1)
+        .await;
     assert_eq!((healthy.offsets(0).1, counts.get().dead), (1, 0));
 }
 
@@ -98,7 +99,7 @@ fn publisher_creates_a_topic_if_the_user_allows_it() {
         let mut topic = protocol.missing_topic();
         topic.config.set("allow.auto.create.topics", "true");
         let (publisher, messages) = (topic.publisher(), [topic.message(0, "k", 1)]);
-        eventually("a confirmation", async || {
+        WAIT.eventually("a confirmation", async || {
             publish(&publisher, &messages).await[0].is_ok()
         })
         .await;
@@ -136,7 +137,7 @@ fn pattern_leaves_out_internal_topics_but_a_name_does_not() {
         let first = receive(&broker, 1).await.remove(0);
         assert_eq!(first.message.subject, topic.name);
         ack(&broker, &first).await.unwrap();
-        eventually("a commit", async || topic.offsets(0).0 == 1).await;
+        WAIT.eventually("a commit", async || topic.offsets(0).0 == 1).await;
         topic.fill(1..=1, 1).await;
         assert_eq!(receive(&broker, 1).await[0].message.subject, topic.name);
         assert_eq!(broker.log().unwrap().progress().await.unwrap().len(), 1);
@@ -177,9 +178,10 @@ fn messages_that_were_deleted_unread_are_counted_and_leave_no_lag() {
             for delivery in receive(&broker, remaining).await {
                 ack(&broker, &delivery).await.unwrap();
             }
-            eventually("the warning", async || has_logged(&[&topic.name, "lost=500"])).await;
+            WAIT.eventually("the warning", async || has_logged(&[&topic.name, "lost=500"]))
+                .await;
             let end = 501 + i64::try_from(remaining).unwrap();
-            eventually("no lag", async || topic.offsets(0) == (end, end)).await;
+            WAIT.eventually("no lag", async || topic.offsets(0) == (end, end)).await;
             // Nobody has acknowledged them.
             progress(&broker, |progress| progress.since == Some(501)).await;
         }

@@ -1,18 +1,19 @@
 //! What the tests on the mock cluster and on a real Kafka share.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_consumer::broker::LogProgress;
 use inbox_consumer::{Broker, Committed, Fetched, Publisher};
 use inbox_core::{Error, Message, MessageId, Result};
 use inbox_kafka::{Kafka, KafkaPublisher, Receipt};
+use inbox_test_support::Wait;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
-use tokio::time::sleep;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const WAIT: Wait = Wait::seconds(PATIENCE.as_secs()).every_millis(10);
 
 /// A topic, and a consumer group with the same name.
 pub(crate) struct Topic {
@@ -83,7 +84,7 @@ impl Topic {
         let mut element = list.add_partition(&self.name, 0);
         element.set_offset(Offset::Offset(offset)).unwrap();
         element.set_metadata(metadata);
-        eventually("a group without members", async || {
+        WAIT.eventually("a group without members", async || {
             client.commit(&list, CommitMode::Sync).is_ok()
         })
         .await;
@@ -92,14 +93,6 @@ impl Topic {
 
 pub(crate) async fn publish(publisher: &KafkaPublisher, messages: &[Message]) -> Vec<Result<()>> {
     publisher.publish(&messages.iter().collect::<Vec<_>>()).await
-}
-
-pub(crate) async fn eventually(what: &str, mut is_reached: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !is_reached().await {
-        assert!(start.elapsed() < PATIENCE, "waited in vain for {what}");
-        sleep(Duration::from_millis(10)).await;
-    }
 }
 
 /// Fetches once. An outage counts as no messages.
@@ -112,7 +105,7 @@ pub(crate) async fn fetch(broker: &Kafka, limit: usize) -> Vec<Fetched<Receipt>>
 
 pub(crate) async fn receive(broker: &Kafka, count: usize) -> Vec<Fetched<Receipt>> {
     let mut all = Vec::new();
-    eventually("messages", async || {
+    WAIT.eventually("messages", async || {
         all.extend(fetch(broker, count - all.len()).await);
         all.len() == count
     })
@@ -123,7 +116,7 @@ pub(crate) async fn receive(broker: &Kafka, count: usize) -> Vec<Fetched<Receipt
 /// Waits for a progress of the broker's only partition.
 pub(crate) async fn progress(broker: &Kafka, is_wanted: impl Fn(&LogProgress) -> bool) -> LogProgress {
     let (log, mut found) = (broker.log().unwrap(), None);
-    eventually("a progress", async || {
+    WAIT.eventually("a progress", async || {
         found = log.progress().await.unwrap().pop();
         found.as_ref().is_some_and(&is_wanted)
     })
@@ -134,7 +127,7 @@ pub(crate) async fn progress(broker: &Kafka, is_wanted: impl Fn(&LogProgress) ->
 /// Waits for an error. No message may come before it.
 pub(crate) async fn failure(broker: &Kafka, is_wanted: impl Fn(&Error) -> bool) -> Error {
     let mut found = None;
-    eventually("an error", async || {
+    WAIT.eventually("an error", async || {
         let result = broker.fetch(1).await;
         found = result.inspect(|fetched| assert!(fetched.is_empty())).err();
         found.as_ref().is_some_and(&is_wanted)

@@ -5,7 +5,7 @@ use inbox_mongodb::mongodb::bson::{Bson, Uuid, doc};
 use inbox_mongodb::{MongoInbox, id_beside, stored_id};
 use inbox_test_servers::{MongoDbCluster, unique_name};
 
-use crate::place::{CLUSTER, HasRun, Place, assert_says, eventually, id, open, process};
+use crate::place::{CLUSTER, HasRun, Place, WAIT, assert_says, id, open, process};
 
 #[tokio::test]
 async fn wrong_shard_key_is_refused_before_and_after_setup() {
@@ -118,7 +118,7 @@ async fn message_commits_on_the_shard_of_its_tenant() {
     let first = timeline(inbox.store()).await.unwrap();
     cluster.shard_mut(1).kill(0);
     cluster.shard_mut(1).start_again(0);
-    eventually("the timeline changes", async || {
+    WAIT.eventually("the timeline changes", async || {
         timeline(inbox.store()).await.is_some_and(|now| now != first)
     })
     .await;

@@ -7,7 +7,7 @@ use inbox_core::{BoxError, Inbox, PendingState};
 use inbox_mongodb::MongoInbox;
 use inbox_mongodb::mongodb::bson::doc;
 
-use crate::place::{HOUR, Place, assert_says, eventually, run_during, write_effect};
+use crate::place::{HOUR, Place, WAIT, assert_says, run_during, write_effect};
 
 pub(crate) const PAUSE: Duration = Duration::from_millis(10);
 
@@ -44,7 +44,7 @@ async fn each_message_has_one_effect_in_the_order_of_its_key() {
         });
         run_during(
             consumer,
-            eventually("all are done", async || is_done(&broker, 0, &inbox).await),
+            WAIT.eventually("all are done", async || is_done(&broker, 0, &inbox).await),
         )
         .await;
         for key in 0..3 {
@@ -86,7 +86,7 @@ async fn message_that_can_never_succeed_stops_no_other_and_does_not_run_for_ever
     });
     run_during(
         consumer,
-        eventually("all are done", async || is_done(&broker, 1, &inbox).await),
+        WAIT.eventually("all are done", async || is_done(&broker, 1, &inbox).await),
     )
     .await;
 

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_mongodb::mongodb::bson::doc;
 
-use crate::place::{HOUR, Place, eventually, run_during};
+use crate::place::{HOUR, Place, WAIT, run_during};
 
 #[tokio::test]
 async fn open_transaction_of_a_crashed_process_costs_no_attempt() {
@@ -31,9 +31,11 @@ async fn open_transaction_of_a_crashed_process_costs_no_attempt() {
     });
     let work = async {
         let has_waited = async || broker.unacknowledged() == 0 || (broker.unacknowledged() == 10 && runs.get() > 60);
-        eventually("the messages of the free account are done", has_waited).await;
+        WAIT.eventually("the messages of the free account are done", has_waited)
+            .await;
         crashed.abort_transaction().await.unwrap();
-        eventually("all are done", async || broker.unacknowledged() == 0).await;
+        WAIT.eventually("all are done", async || broker.unacknowledged() == 0)
+            .await;
     };
     run_during(consumer, work).await;
     assert_eq!(accounts.count_documents(doc! { "total": 10 }).await.unwrap(), 2);

@@ -11,7 +11,7 @@ use inbox_mongodb::mongodb::options::{ServerApi, ServerApiVersion};
 use inbox_test_servers::MongoDb;
 
 use crate::consumer::{PAUSE, is_done};
-use crate::place::{HOUR, Place, assert_says, eventually, id, open_transactions, run_during, write_effect};
+use crate::place::{HOUR, Place, WAIT, assert_says, id, open_transactions, run_during, write_effect};
 
 async fn strict_database(url: &str) -> inbox_mongodb::mongodb::Database {
     let mut options = MongoInbox::parse_url(url).await.unwrap();
@@ -36,7 +36,7 @@ async fn store_works_with_the_strict_stable_api() {
             }
             Ok(write_effect(tx, &message.original_id).await?)
         });
-        let all_done = eventually("all are done", async || is_done(&broker, 0, &inbox).await);
+        let all_done = WAIT.eventually("all are done", async || is_done(&broker, 0, &inbox).await);
         run_during(consumer, all_done).await;
         assert_eq!(place.counts().await.1, 2);
 
@@ -63,7 +63,8 @@ async fn handler_that_outlasts_a_lowered_lifetime_uses_its_attempts() {
     let consumer = Consumer::new(broker.clone(), inbox.clone()).attempts(2);
     let consumer = consumer.backoff(PAUSE, PAUSE).run(async |tx, _| {
         let run = runs.fetch_add(1, Ordering::SeqCst);
-        eventually("the server aborts it", async || open_transactions(&place).await == 0).await;
+        WAIT.eventually("the server aborts it", async || open_transactions(&place).await == 0)
+            .await;
         // The second run leaves it to the commit to notice.
         if run == 1 {
             Ok(())
@@ -72,7 +73,7 @@ async fn handler_that_outlasts_a_lowered_lifetime_uses_its_attempts() {
         }
     });
     let is_dead = async || inbox.count_pending().await.unwrap().dead == 1;
-    run_during(consumer, eventually("it is a dead letter", is_dead)).await;
+    run_during(consumer, WAIT.eventually("it is a dead letter", is_dead)).await;
     assert_eq!(runs.into_inner(), 2);
     let dead = inbox.list_pending(PendingState::Dead, None, 1).await.unwrap();
     assert_says(&dead[0].error, &["transactionLifetimeLimitSeconds is 1", "slow work"]);
@@ -83,7 +84,8 @@ async fn handler_that_outlasts_a_lowered_lifetime_uses_its_attempts() {
     let effects = told.store().database().collection("effects");
     let slow = told.process(id("told"), async |tx| {
         let session = tx.session().await?;
-        eventually("the server aborts it", async || open_transactions(&place).await == 0).await;
+        WAIT.eventually("the server aborts it", async || open_transactions(&place).await == 0)
+            .await;
         effects.insert_one(doc! {}).session(session).await
     });
     assert_eq!(slow.await.unwrap_err().kind(), ErrorKind::TransactionEnded);

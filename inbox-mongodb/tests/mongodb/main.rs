@@ -6,8 +6,6 @@ mod cluster;
 mod conformance;
 mod consumer;
 mod contention;
-#[path = "../../../tests/support/distant_check.rs"]
-mod distant_check;
 mod held_documents;
 mod limits;
 mod majority;

@@ -9,7 +9,7 @@ use inbox_core::{
 use inbox_mongodb::MongoInbox;
 use inbox_test_servers::MongoDbReplicaSet;
 
-use crate::place::{HOUR, HasRun, Place, eventually, id, open, process, write_effect};
+use crate::place::{HOUR, HasRun, Place, WAIT, id, open, process, write_effect};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commit_that_a_failover_undoes_was_never_a_duplicate() {
@@ -34,7 +34,8 @@ async fn commit_that_a_failover_undoes_was_never_a_duplicate() {
     write_effect(&mut tx, "a").await.unwrap();
     store.write_answer(&mut tx, &key("a"), b"yes").await.unwrap();
     assert_eq!(store.commit(tx).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
-    eventually("the primary has it", async || place.counts().await == (2, 2)).await;
+    WAIT.eventually("the primary has it", async || place.counts().await == (2, 2))
+        .await;
 
     assert!(matches!(process(&inbox, "a").await.unwrap(), Outcome::InFlight(_)));
     assert!(matches!(
@@ -76,7 +77,7 @@ async fn commit_that_a_failover_undoes_was_never_a_duplicate() {
     servers.kill(servers.primary());
     servers.resume_replication();
     servers.elect();
-    eventually("it is new again", async || {
+    WAIT.eventually("it is new again", async || {
         process(&patient, "a").await.is_ok_and(|done| done.has_run())
     })
     .await;

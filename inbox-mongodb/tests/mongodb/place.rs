@@ -10,6 +10,7 @@ use inbox_mongodb::mongodb::bson::{Document, doc};
 use inbox_mongodb::mongodb::{self, Client, Collection, Database};
 use inbox_mongodb::{MongoInbox, MongoTx};
 use inbox_test_servers::{MongoDb, MongoDbCluster, MongoDbReplicaSet, unique_name};
+use inbox_test_support::Wait;
 
 pub(crate) static SINGLE: LazyLock<MongoDb> = LazyLock::new(MongoDb::start);
 pub(crate) static REPLICA_SET: LazyLock<MongoDbReplicaSet> = LazyLock::new(MongoDbReplicaSet::start);
@@ -18,6 +19,7 @@ pub(crate) static CLUSTER: LazyLock<MongoDbCluster> = LazyLock::new(MongoDbClust
 pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
 /// Longer than any step takes on a slow machine, and shorter than the lifetime of a transaction.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(45);
+pub(crate) const WAIT: Wait = Wait::seconds(PATIENCE.as_secs()).every_millis(20).strict();
 
 pub(crate) struct Place {
     pub(crate) url: String,
@@ -120,16 +122,6 @@ pub(crate) async fn open_transactions(place: &Place) -> i64 {
         .unwrap()
         .get_i64("currentOpen")
         .unwrap()
-}
-
-pub(crate) async fn eventually(what: &str, is_true: impl AsyncFn() -> bool) {
-    let wait = async {
-        while !is_true().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let waited = tokio::time::timeout(PATIENCE, Box::pin(wait)).await;
-    waited.unwrap_or_else(|_| panic!("waited in vain until {what}"));
 }
 
 pub(crate) async fn run_during(consumer: impl Future<Output: Debug>, work: impl Future<Output = ()>) {

@@ -6,10 +6,11 @@ use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{BoxError, Checkpoints, ErrorKind, Inbox, Upkeep};
 use inbox_mongodb::MongoInbox;
 use inbox_mongodb::mongodb::bson::{Document, doc};
-use inbox_test_servers::{MongoDb, OutageGauge, unique_name};
+use inbox_test_servers::{MongoDb, unique_name};
+use inbox_test_support::OutageGauge;
 
 use crate::consumer::PAUSE;
-use crate::place::{HOUR, HasRun, PATIENCE, Place, assert_says, eventually, open, process, run_during, write_effect};
+use crate::place::{HOUR, HasRun, PATIENCE, Place, WAIT, assert_says, open, process, run_during, write_effect};
 
 static SERVER: LazyLock<MongoDb> = LazyLock::new(MongoDb::with_users);
 
@@ -101,13 +102,15 @@ async fn consumer_stops_with_the_cause_or_waits_for_the_repair() {
 
         let gauge = OutageGauge::default();
         let work = async {
-            eventually(&case, async || has_effects(effects + 2).await).await;
+            WAIT.eventually(&case, async || has_effects(effects + 2).await).await;
             revoke().await;
             publish("during");
             // Some privileges are not needed for these messages.
-            eventually(&case, async || gauge.is_up() || has_effects(effects + 4).await).await;
+            WAIT.eventually(&case, async || gauge.is_up() || has_effects(effects + 4).await)
+                .await;
             grant().await;
-            eventually(&case, async || has_effects(effects + 4).await && !gauge.is_up()).await;
+            WAIT.eventually(&case, async || has_effects(effects + 4).await && !gauge.is_up())
+                .await;
         };
         run_during(gauge.clone().record(consume(&broker, &inbox)), work).await;
         assert_eq!(inbox.count_pending().await.unwrap().dead, 0, "{case}");

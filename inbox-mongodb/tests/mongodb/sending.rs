@@ -7,10 +7,11 @@ use inbox_core::{BoxError, Enqueued, Inbox, NewMessage, Result};
 use inbox_mongodb::MongoInbox;
 use inbox_mongodb::mongodb::bson::{Document, doc};
 use inbox_mongodb::mongodb::{self, ClientSession};
-use inbox_test_servers::{MongoDb, Warnings, cancel_at, collect_logs};
+use inbox_test_servers::MongoDb;
+use inbox_test_support::{Logs, cancel_at};
 
 use crate::consumer::{PAUSE, is_done};
-use crate::place::{HOUR, Place, eventually, fail, id, open_transactions, run_during};
+use crate::place::{HOUR, Place, WAIT, fail, id, open_transactions, run_during};
 
 #[derive(Debug, Clone, Copy)]
 enum Call {
@@ -104,8 +105,7 @@ async fn cancel_everywhere(shop: &Shop, call: Call, commit: Commit, order: Order
         let name = format!("{call:?} {commit:?} {order:?} {nth}");
         let (mut session, mut has_finished) = (shop.session().await, false);
         let session_id = session.id().clone();
-        let warnings = Warnings::default();
-        let _logs = collect_logs(warnings.clone());
+        let (warnings, _collecting) = Logs::warnings();
         let committed = transact(commit, &mut session, async |session| {
             if order == Order::Before {
                 shop.order(session, &name).await?;
@@ -193,7 +193,8 @@ async fn ignored_error_of_a_send_fails_the_commit_and_leaves_a_working_session()
         Ok(())
     });
     committed.await.unwrap_err();
-    eventually("the abort", async || open_transactions(&shop.place).await == 0).await;
+    WAIT.eventually("the abort", async || open_transactions(&shop.place).await == 0)
+        .await;
     assert_eq!(shop.stored("lost").await, [0; 3]);
 }
 
@@ -220,7 +221,7 @@ async fn handler_that_sends_in_the_session_runs_again_after_a_step_down_or_a_can
         Ok::<_, BoxError>(())
     });
     let has_ended = async || broker.unacknowledged() == 0 && is_done(&broker, 0, &shop.inbox).await;
-    run_during(consumer, eventually("it is done", has_ended)).await;
+    run_during(consumer, WAIT.eventually("it is done", has_ended)).await;
     assert_eq!(shop.inbox.count_pending().await.unwrap().dead, 0);
     assert_eq!(shop.stored("a").await, [1; 3]);
 }

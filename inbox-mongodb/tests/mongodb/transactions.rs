@@ -9,9 +9,7 @@ use inbox_mongodb::mongodb;
 use inbox_mongodb::mongodb::bson::{Document, doc};
 use inbox_test_servers::{MongoDb, unique_name};
 
-use crate::place::{
-    HasRun, Place, SINGLE, assert_says, eventually, fail, id, open_transactions, process, write_effect,
-};
+use crate::place::{HasRun, Place, SINGLE, WAIT, assert_says, fail, id, open_transactions, process, write_effect};
 
 #[tokio::test]
 async fn write_conflict_runs_the_handler_again_even_if_it_hides_the_error() {
@@ -153,7 +151,8 @@ async fn callers_session_can_neither_write_nor_commit_after_a_cancelled_enqueue(
         &["new session"],
     );
     session.commit_transaction().await.unwrap_err();
-    eventually("the abort", async || open_transactions(&place).await == 0).await;
+    WAIT.eventually("the abort", async || open_transactions(&place).await == 0)
+        .await;
     assert_eq!(place.counts().await, (0, 0));
 }
 
@@ -171,7 +170,8 @@ async fn callers_session_cannot_commit_after_the_network_has_failed_between_reco
     let enqueued = inbox.enqueue(&mut session, NewMessage::new("a", "").unwrap()).await;
     session.commit_transaction().await.unwrap_err();
     assert_says(enqueued.unwrap_err(), &["aborted", "run it again"]);
-    eventually("the abort", async || open_transactions(&place).await == 0).await;
+    WAIT.eventually("the abort", async || open_transactions(&place).await == 0)
+        .await;
     assert_eq!(place.counts().await, (0, 0));
 }
 
@@ -270,11 +270,12 @@ async fn interrupted_transactions_leave_no_locks_and_no_second_effect() {
         }
         // Another client, because the next transaction of the same session would also end the old one.
         let other = Inbox::new(MongoInbox::connect(&place.url).await.unwrap(), "billing").unwrap();
-        eventually(command, async || {
+        WAIT.eventually(command, async || {
             process(&other, command).await.is_ok_and(|done| done.may_acknowledge())
         })
         .await;
-        eventually("all have ended", async || open_transactions(&place).await == 0).await;
+        WAIT.eventually("all have ended", async || open_transactions(&place).await == 0)
+            .await;
     }
     assert_eq!(place.counts().await, (3, 3));
 
@@ -294,9 +295,11 @@ async fn interrupted_transactions_leave_no_locks_and_no_second_effect() {
             .admin(doc! { "configureFailPoint": "failCommand", "mode": "off" })
             .await
             .unwrap();
-        eventually("it has ended", async || open_transactions(&place).await == 0).await;
+        WAIT.eventually("it has ended", async || open_transactions(&place).await == 0)
+            .await;
         assert_eq!(place.counts().await, (stored, stored));
-        eventually(name, async || process(&inbox, name).await.unwrap().may_acknowledge()).await;
+        WAIT.eventually(name, async || process(&inbox, name).await.unwrap().may_acknowledge())
+            .await;
     }
     assert_eq!(place.counts().await, (5, 5));
 
@@ -305,7 +308,8 @@ async fn interrupted_transactions_leave_no_locks_and_no_second_effect() {
         .await
         .unwrap();
     let slow = once.process(id("slow"), async |tx| {
-        eventually("the server aborts it", async || open_transactions(&place).await == 0).await;
+        WAIT.eventually("the server aborts it", async || open_transactions(&place).await == 0)
+            .await;
         write_effect(tx, "slow").await
     });
     assert_says(slow.await.unwrap_err(), &["transactionLifetimeLimitSeconds is 1"]);

@@ -12,7 +12,7 @@ use inbox_mongodb::{MongoInbox, MongoTx};
 use tokio::sync::Notify;
 
 use crate::consumer::is_done;
-use crate::place::{HOUR, HasRun, Place, eventually, id, process, run_during, write_effect};
+use crate::place::{HOUR, HasRun, Place, WAIT, id, process, run_during, write_effect};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -35,7 +35,7 @@ async fn consume(inbox: &Inbox<MongoInbox>, names: &[&str]) {
         tx.session().await?;
         write_effect(tx, &message.original_id).await
     });
-    let done = eventually("all are done", async || is_done(&broker, 0, inbox).await);
+    let done = WAIT.eventually("all are done", async || is_done(&broker, 0, inbox).await);
     run_during(consumer, done).await;
 }
 

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use inbox_core::{NewMessage, Pending};
+use inbox_test_support::eventually;
 
 use crate::database::sqlx::{Row, raw_sql};
 use crate::database::{Database, pool};
-use crate::sql::eventually;
 
 const HOUR: Duration = Duration::from_hours(1);
 

@@ -7,13 +7,13 @@ use futures_util::FutureExt;
 use inbox_consumer::{Consumer, IdSource, MemoryBroker};
 use inbox_core::{Inbox, PendingState};
 use inbox_mysql::{MySqlInbox, sqlx};
+use inbox_test_support::eventually;
 use sqlx::raw_sql;
 use tokio::sync::oneshot;
 
 use crate::database::{Database, Server, process, write_effect};
 use crate::early_ends::{lose_deadlock, with_accounts};
 use crate::messages::HOUR;
-use crate::sql::eventually;
 
 /// Returns a broker with messages whose ids and payloads are the numbers below `count`.
 pub(crate) fn broker(count: usize) -> MemoryBroker {

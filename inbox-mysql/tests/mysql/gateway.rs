@@ -7,13 +7,13 @@ use futures_util::future::join_all;
 use inbox_consumer::Consumer;
 use inbox_core::{ErrorKind, Inbox, Outcome, RetryPolicy};
 use inbox_mysql::MySqlInbox;
+use inbox_test_support::eventually;
 use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::consumer::{broker, dead_letters, run_during};
 use crate::database::{Database, PoolOptions, process, write_effect};
-use crate::sql::eventually;
 
 /// What a gateway does, with which error number.
 #[derive(Debug, Clone, Copy)]

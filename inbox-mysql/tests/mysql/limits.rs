@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use inbox_core::{ErrorKind, Inbox, InboxStore, Outcome, Pending, Transactions};
 use inbox_mysql::{MySqlInbox, sqlx};
+use inbox_test_support::eventually;
 use sqlx::{AssertSqlSafe, raw_sql};
 use tokio::sync::watch;
 
 use crate::database::{Database, PoolOptions, Server, id, process};
 use crate::messages::{HOUR, park, waiting, work};
-use crate::sql::{eventually, lease};
+use crate::sql::lease;
 
 /// Unlike `SLEEP`, this statement does not notice if its connection is closed.
 const ENDLESS: &str = "SELECT BENCHMARK(1000000000000, SHA2('endless', 256))";

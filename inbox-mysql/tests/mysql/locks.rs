@@ -2,10 +2,10 @@
 
 use inbox_core::{PendingState, Purge, Upkeep};
 use inbox_mysql::sqlx::raw_sql;
+use inbox_test_support::eventually;
 
 use crate::database::{Database, id, process};
 use crate::messages::{HOUR, park, waiting};
-use crate::sql::eventually;
 
 /// Returns whether another connection is running a statement that matches the pattern.
 async fn is_running(database: &Database, pattern: &str) -> bool {

@@ -10,8 +10,6 @@ mod conformance;
 mod connections;
 mod consumer;
 mod database;
-#[path = "../../../tests/support/distant_check.rs"]
-mod distant_check;
 mod early_ends;
 mod gateway;
 mod limits;

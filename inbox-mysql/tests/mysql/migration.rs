@@ -7,11 +7,11 @@ use inbox_core::{
     ErrorKind, Fingerprint, Inbox, InboxStore, Outcome, PendingState, SchemaVersion, Transactions, Upkeep,
 };
 use inbox_mysql::{MySqlInbox, sqlx};
+use inbox_test_support::eventually;
 use sqlx::raw_sql;
 
 use crate::database::{Database, id, process};
 use crate::messages::work;
-use crate::sql::eventually;
 
 pub(crate) const VERSION_2: &str = include_str!("../fixtures/version-2.sql");
 

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use inbox_core::{ErrorKind, Outcome, RetryPolicy, Transactions};
 use inbox_mysql::sqlx;
+use inbox_test_support::eventually;
 
 use crate::database::{Database, Server, process, write_effect};
-use crate::sql::{eventually, id};
+use crate::sql::id;
 
 #[tokio::test]
 async fn server_without_room_for_prepared_statements_is_unavailable() {

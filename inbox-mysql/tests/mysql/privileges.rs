@@ -5,12 +5,12 @@ use std::time::Duration;
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{ErrorKind, Inbox, Key, NewMessage, Pending, Transactions, Upkeep};
 use inbox_mysql::{MySqlInbox, sqlx};
+use inbox_test_support::eventually;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use sqlx::{AssertSqlSafe, raw_sql};
 
 use crate::consumer::{broker, run_during};
 use crate::database::{Database, PoolOptions, assert_nothing_to_fix, write_effect};
-use crate::sql::eventually;
 
 const LOGIN: &str = "LOGIN";
 

@@ -3,10 +3,10 @@
 use inbox_core::{Inbox, Purge, Upkeep};
 use inbox_mysql::MySqlInbox;
 use inbox_mysql::sqlx::{AssertSqlSafe, raw_sql};
+use inbox_test_support::eventually;
 
 use crate::database::{Database, Server};
 use crate::messages::HOUR;
-use crate::sql::eventually;
 
 /// Inserts old records whose ids count from 0. Each hundred has one time, as a batch does.
 async fn fill(database: &Database, hundreds: u32) {

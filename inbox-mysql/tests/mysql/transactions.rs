@@ -4,10 +4,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use inbox_core::{Delivery, ErrorKind, Outcome, Transactions};
 use inbox_mysql::{MySqlTx, sqlx};
+use inbox_test_support::eventually;
 use sqlx::{Acquire, AssertSqlSafe, MySqlConnection, raw_sql};
 
 use crate::database::{Database, id, process, write_effect};
-use crate::sql::{eventually, lease};
+use crate::sql::lease;
 
 #[tokio::test]
 async fn handler_that_ends_the_transaction_is_reported() {

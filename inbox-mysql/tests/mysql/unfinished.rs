@@ -10,13 +10,13 @@ use inbox_core::{
     Upkeep,
 };
 use inbox_mysql::{MySqlInbox, MySqlTx, sqlx};
+use inbox_test_support::eventually;
 use sqlx::{ConnectOptions, raw_sql};
 use tokio::sync::oneshot;
 
 use crate::consumer::{broker, dead_letters, is_done};
 use crate::database::{Database, assert_nothing_to_fix, id, ids, pool, process, write_effect};
 use crate::messages::{HOUR, park, waiting};
-use crate::sql::eventually;
 
 const BATCH: usize = 50;
 

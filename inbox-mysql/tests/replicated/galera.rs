@@ -11,10 +11,11 @@ use inbox_core::{
 };
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{Galera, Stop};
+use inbox_test_support::eventually;
 use sqlx::{AssertSqlSafe, MySqlPool, raw_sql};
 
 use crate::messages::{HOUR, park, take, waiting, work};
-use crate::node::{Node, column, effects, eventually, id, process, run};
+use crate::node::{Node, column, effects, id, process, run};
 use crate::place::Place;
 
 static CLUSTER: LazyLock<Galera> = LazyLock::new(Galera::start);

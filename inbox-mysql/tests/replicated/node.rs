@@ -1,7 +1,5 @@
 //! A consumer's view of one server.
 
-use std::time::{Duration, Instant};
-
 use inbox_core::{Inbox, MessageId, Outcome, Result, Transactions};
 use inbox_mysql::{MySqlInbox, sqlx};
 use sqlx::{AssertSqlSafe, Row, raw_sql};
@@ -35,12 +33,4 @@ pub(crate) async fn process(node: &Node, name: &str) -> Result<Outcome<()>> {
         insert.execute(&mut **tx).await.map(drop)
     })
     .await
-}
-
-pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_mins(1);
-    while !condition().await {
-        assert!(Instant::now() < deadline, "not within a minute: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }

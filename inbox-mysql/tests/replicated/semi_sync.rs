@@ -5,10 +5,11 @@ use std::time::Duration;
 use inbox_core::{Checkpoints, ErrorKind, Inbox, InboxStore, Outcome, Pending, RetryPolicy, Transactions, Upkeep};
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{MySql, Stop};
+use inbox_test_support::eventually;
 use sqlx::MySqlPool;
 
 use crate::messages::HOUR;
-use crate::node::{Node, column, effects, eventually, id, process, run};
+use crate::node::{Node, column, effects, id, process, run};
 
 /// Each server ignores the options of the other one, because they are `loose`. MariaDB has no such plugins.
 const OPTIONS: &str = "

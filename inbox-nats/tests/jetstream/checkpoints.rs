@@ -10,11 +10,11 @@ use inbox_nats::async_nats::jetstream::consumer::PullConsumer;
 use inbox_nats::async_nats::jetstream::{self, Context, stream};
 use inbox_nats::async_nats::{self, HeaderMap};
 use inbox_test_servers::Nats;
+use inbox_test_support::Logs;
 use serde_json::{Value, json};
 
 use crate::log::one;
-use crate::logs::Logs;
-use crate::{Server, Store, assert_orders, inbox, write};
+use crate::{LOG_LEVELS, Server, Store, assert_orders, inbox, write};
 
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -422,7 +422,9 @@ async fn user_who_may_not_get_messages_works_without_checkpoints() {
     .await;
     server.configure(json!({})).await;
     for (number, (user, has_context)) in (0..).zip([("old", true), ("old", false), ("new", true)]) {
-        let (logs, inbox, orders) = (Logs::collect(), inbox(), number * 200..(number + 1) * 200);
+        let (logs, _collecting) = Logs::collect(LOG_LEVELS);
+        let inbox = inbox();
+        let orders = number * 200..(number + 1) * 200;
         server.publish_both(orders.clone()).await;
         let options = async_nats::ConnectOptions::with_user_and_password(user.into(), "secret".into());
         let context = jetstream::new(options.connect(server.nats.url()).await.unwrap());
@@ -432,7 +434,7 @@ async fn user_who_may_not_get_messages_works_without_checkpoints() {
         }
         run(server.until_caught_up(broker, &inbox)).await;
         assert_orders(&inbox, orders);
-        let warnings = logs.count(&["WARN", "allow this user to publish to $JS.API.STREAM.MSG.GET.ORDERS"]);
+        let warnings = logs.count_lines(&["WARN", "allow this user to publish to $JS.API.STREAM.MSG.GET.ORDERS"]);
         let checkpoints = inbox.checkpoints().await.unwrap().len();
         assert_eq!((warnings, checkpoints), if user == "old" { (1, 0) } else { (0, 1) });
     }

@@ -15,6 +15,7 @@ use inbox_nats::JetStream;
 use inbox_nats::async_nats;
 use inbox_nats::async_nats::jetstream::consumer::pull::Config;
 use inbox_nats::async_nats::jetstream::{self, stream};
+use inbox_test_support::Logs;
 use serde_json::json;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -22,8 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::checkpoints::{DAY, durable, purge, without_context};
 use crate::log::one;
-use crate::logs::Logs;
-use crate::{Server, Store, assert_orders, inbox, until, write};
+use crate::{LOG_LEVELS, Server, Store, WAIT, assert_orders, inbox, write};
 
 /// A consumer that runs in the background.
 struct Process {
@@ -92,7 +92,8 @@ impl Server {
     /// Processes so many messages with `invoices`, the earlier name of the durable consumer.
     async fn process_before_the_rename(&self, inbox: &Inbox<Store>, messages: u64) {
         let process = Process::start(self.process_of("invoices", "ORDERS", inbox).await);
-        until("the orders", || process.counts.get().processed == messages).await;
+        WAIT.until("the orders", || process.counts.get().processed == messages)
+            .await;
         process.stop().await;
     }
 
@@ -171,7 +172,9 @@ async fn replays_of_two_streams_with_one_name_are_both_skipped() {
 
 #[tokio::test]
 async fn commits_that_are_lost_with_the_checkpoint_of_a_renamed_durable_are_reported() {
-    let (server, backup, logs) = (Server::start().await, inbox(), Logs::collect());
+    let server = Server::start().await;
+    let backup = inbox();
+    let (logs, _collecting) = Logs::collect(LOG_LEVELS);
     server.publish_both(0..100).await;
     server.process_before_the_rename(&backup, 100).await;
 
@@ -181,7 +184,7 @@ async fn commits_that_are_lost_with_the_checkpoint_of_a_renamed_durable_are_repo
 
     let counts = server.catch_up(&backup).await;
     assert_eq!((counts.processed, counts.unchecked), (0, 100));
-    assert!(logs.count(&["ERROR", "position=101"]) > 0);
+    assert!(logs.count_lines(&["ERROR", "position=101"]) > 0);
     // The error has named the position from which a replay completes the database.
     server.create_again(json!({})).await;
     server.catch_up(&backup).await;
@@ -191,7 +194,9 @@ async fn commits_that_are_lost_with_the_checkpoint_of_a_renamed_durable_are_repo
 #[tokio::test]
 async fn commits_that_are_lost_before_a_renamed_durable_continues_are_reported_from_the_first() {
     for renamed_after in [100, 200, 299, 300] {
-        let (server, inbox, logs) = (Server::start().await, inbox(), Logs::collect());
+        let server = Server::start().await;
+        let inbox = inbox();
+        let (logs, _collecting) = Logs::collect(LOG_LEVELS);
         server.publish_both(0..100).await;
         server.process_before_the_rename(&inbox, 100).await;
         let backup = inbox.store().backup();
@@ -204,12 +209,12 @@ async fn commits_that_are_lost_before_a_renamed_durable_continues_are_reported_f
         server.configure(from(renamed_after + 1)).await;
         server.publish_both(renamed_after..300).await;
         server.catch_up(&inbox).await;
-        assert_eq!(logs.count(&["ERROR"]), 0, "{renamed_after}");
+        assert_eq!(logs.count_lines(&["ERROR"]), 0, "{renamed_after}");
 
         inbox.store().restore(&backup);
         let counts = server.catch_up(&inbox).await;
         assert_eq!((counts.processed, counts.unchecked), (0, 200), "{renamed_after}");
-        assert_eq!(logs.count(&["ERROR", "position=101 "]), 1, "{renamed_after}");
+        assert_eq!(logs.count_lines(&["ERROR", "position=101 "]), 1, "{renamed_after}");
 
         server.create_again(from(101)).await;
         server.catch_up(&inbox).await;
@@ -221,7 +226,9 @@ async fn commits_that_are_lost_before_a_renamed_durable_continues_are_reported_f
 async fn old_messages_of_a_mirror_cause_a_warning_with_and_without_checkpoints() {
     const RETENTION: Duration = Duration::from_secs(1);
     for checkpointing in [Checkpointing::Off, Checkpointing::On] {
-        let (server, inbox, logs) = (Server::with_durable(json!({})).await, inbox(), Logs::collect());
+        let server = Server::with_durable(json!({})).await;
+        let inbox = inbox();
+        let (logs, _collecting) = Logs::collect(LOG_LEVELS);
         let mirror = json!({"name": "MIRROR", "mirror": {"name": "ORDERS"}});
         server.ask("STREAM.CREATE.MIRROR", mirror).await;
         server.publish_both(0..20).await;
@@ -232,9 +239,10 @@ async fn old_messages_of_a_mirror_cause_a_warning_with_and_without_checkpoints()
 
         let consumer = server.process_of("billing", "MIRROR", &inbox).await;
         let process = Process::start(consumer.retention(RETENTION).checkpoints(checkpointing));
-        until("the repeated orders", || process.counts.get().processed == 20).await;
+        WAIT.until("the repeated orders", || process.counts.get().processed == 20)
+            .await;
         process.stop().await;
-        let warnings = logs.count(&["WARN", "older than the retention"]);
+        let warnings = logs.count_lines(&["WARN", "older than the retention"]);
         assert_eq!(warnings, 1, "{checkpointing:?}");
     }
 }
@@ -277,7 +285,7 @@ async fn start_at_the_end(processes: usize, has_context: bool, has_backlog: bool
 }
 
 async fn starts_at_the_end_report_no_loss(processes: usize) {
-    let logs = Logs::collect();
+    let (logs, _collecting) = Logs::collect(LOG_LEVELS);
     let starts = (0..8).map(async |bits| {
         let [has_context, has_backlog, has_retention] = [1, 2, 4].map(|bit| bits & bit != 0);
         let unchecked = start_at_the_end(processes, has_context, has_backlog, has_retention).await;
@@ -286,7 +294,7 @@ async fn starts_at_the_end_report_no_loss(processes: usize) {
     });
     let alerts: Vec<_> = join_all(starts).await.into_iter().flatten().collect();
     assert!(alerts.is_empty(), "{alerts:#?}");
-    assert_eq!(logs.count(&["ERROR"]), 0);
+    assert_eq!(logs.count_lines(&["ERROR"]), 0);
 }
 
 #[tokio::test]
@@ -303,7 +311,9 @@ async fn two_new_processes_that_begin_at_the_end_report_no_loss() {
 #[tokio::test]
 async fn new_process_reports_no_loss_if_a_slower_one_has_had_the_first_delivery() {
     for has_context in [true, false] {
-        let (server, inbox, logs) = (Server::start().await, inbox(), Logs::collect());
+        let server = Server::start().await;
+        let inbox = inbox();
+        let (logs, _collecting) = Logs::collect(LOG_LEVELS);
         server.publish_both(0..200).await;
         server.configure(json!({"deliver_policy": "new"})).await;
         server.publish_both(200..230).await;
@@ -315,13 +325,14 @@ async fn new_process_reports_no_loss_if_a_slower_one_has_had_the_first_delivery(
             broker = broker.context(server.context.clone());
         }
         let process = Process::start(Consumer::new(broker, inbox.clone()).retention(DAY));
-        until("the other orders", || process.counts.get().processed == 29).await;
+        WAIT.until("the other orders", || process.counts.get().processed == 29)
+            .await;
         // Time for a survey while that message has no record.
         sleep(Duration::from_secs(3)).await;
         slower.nack(&first.receipt, Duration::ZERO).await.unwrap();
         process.until_caught_up(&server, &inbox).await;
         let unchecked = process.stop().await.unchecked;
-        assert_eq!((unchecked, logs.count(&["ERROR"])), (0, 0), "{has_context}");
+        assert_eq!((unchecked, logs.count_lines(&["ERROR"])), (0, 0), "{has_context}");
         assert_orders(&inbox, 200..230);
     }
 }
@@ -335,7 +346,7 @@ async fn replay_completes_a_database_that_has_shared_its_durable_with_another() 
         let process = Process::pausing(server.process(database).await.batch(5), move || {
             let busy = Arc::clone(&busy);
             busy.fetch_or(bit, Ordering::Relaxed);
-            until("a message for each", move || busy.load(Ordering::Relaxed) == 3)
+            WAIT.until("a message for each", move || busy.load(Ordering::Relaxed) == 3)
         });
         process.until_checkpoint(database, |_| true).await;
         processes.push(process);
@@ -372,7 +383,8 @@ async fn replay_processes_the_messages_at_positions_that_a_stream_has_lost_under
     server.restart(|_| swap(&messages)).await;
     durable(&server.context).await;
     server.publish_both(200..350).await;
-    until("the last orders", || process.counts.get().processed >= 250).await;
+    WAIT.until("the last orders", || process.counts.get().processed >= 250)
+        .await;
     process.until_caught_up(&server, &inbox).await;
     process.stop().await;
 
@@ -429,18 +441,20 @@ async fn skipped_payload_is_no_lost_commit_but_the_dead_letter_of_a_placeholder_
         let thrown_away = thrown_away.until(Server::drained(server.context.clone()));
         thrown_away.run(async |_, _| Result::<()>::Ok(())).await.unwrap();
 
-        let logs = Logs::collect();
+        let (logs, _collecting) = Logs::collect(LOG_LEVELS);
         let counts = start(&restored).await.stop().await;
         assert_eq!(counts.reread, 2 + lost_dead_letters, "{id}");
         assert_eq!(counts.dead, lost_dead_letters, "{id}");
-        assert_eq!(logs.count(&["skipped a message"]), 0, "{id}");
+        assert_eq!(logs.count_lines(&["skipped a message"]), 0, "{id}");
         assert_orders(&restored, 0..2);
     }
 }
 
 #[tokio::test]
 async fn clean_restarts_on_a_work_queue_report_no_loss() {
-    let (server, inbox, logs) = (Server::start().await, inbox(), Logs::collect());
+    let server = Server::start().await;
+    let inbox = inbox();
+    let (logs, _collecting) = Logs::collect(LOG_LEVELS);
     server.replace_stream(stream::RetentionPolicy::WorkQueue).await;
     let published = Cell::new(0);
     let start = async || {
@@ -473,6 +487,6 @@ async fn clean_restarts_on_a_work_queue_report_no_loss() {
     }
     old.until_caught_up(&server, &inbox).await;
     unchecked += old.stop().await.unchecked;
-    assert_eq!((unchecked, logs.count(&["ERROR"])), (0, 0));
+    assert_eq!((unchecked, logs.count_lines(&["ERROR"])), (0, 0));
     assert_orders(&inbox, 0..published.get());
 }

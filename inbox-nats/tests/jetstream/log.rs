@@ -7,10 +7,10 @@ use inbox_consumer::{Broker, Committed, FetchLimit, Fetched};
 use inbox_core::ErrorKind;
 use inbox_nats::async_nats::jetstream::consumer::pull::Config;
 use inbox_nats::{JetStream, Receipt};
+use inbox_test_support::Logs;
 use serde_json::json;
 
-use crate::logs::Logs;
-use crate::{Server, publish_latin_1};
+use crate::{LOG_LEVELS, Server, publish_latin_1};
 
 async fn progress(log: &dyn Log) -> LogProgress {
     loop {
@@ -88,8 +88,9 @@ async fn floor_of_a_new_or_filtered_consumer_stays_below_unacknowledged_messages
 
 #[tokio::test]
 async fn settings_with_which_the_floor_passes_messages_turn_the_log_off() {
-    let (server, logs) = (Server::with_durable(json!({})).await, Logs::collect());
-    let warnings = |setting| logs.count(&["WARN", "without checkpoints", setting]);
+    let server = Server::with_durable(json!({})).await;
+    let (logs, _collecting) = Logs::collect(LOG_LEVELS);
+    let warnings = |setting| logs.count_lines(&["WARN", "without checkpoints", setting]);
     server.publish_both(0..2).await;
     let broker = server.broker().await;
     let log = broker.log().unwrap();

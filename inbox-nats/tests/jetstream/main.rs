@@ -8,7 +8,6 @@ mod histories;
 mod leaf_nodes;
 mod limits;
 mod log;
-mod logs;
 mod order;
 mod permissions;
 mod publisher;
@@ -16,7 +15,7 @@ mod reconnects;
 mod settings;
 
 use std::io::{BufRead, BufReader, Write};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_consumer::Consumer;
 use inbox_core::{BoxError, Error, ErrorKind, Inbox, MemoryInbox, MemoryTx, Message, PendingMessage, PendingState};
@@ -26,6 +25,11 @@ use inbox_nats::async_nats::jetstream::consumer::{AckPolicy, PullConsumer};
 use inbox_nats::async_nats::jetstream::{self, Context, stream};
 use inbox_nats::async_nats::{self, HeaderMap};
 use inbox_test_servers::Nats;
+use inbox_test_support::Wait;
+use tracing::Level;
+
+const WAIT: Wait = Wait::seconds(120).every_millis(50);
+const LOG_LEVELS: &[(&str, Level)] = &[("inbox_nats", Level::DEBUG), ("inbox_consumer", Level::WARN)];
 
 type Store = MemoryInbox<Vec<String>>;
 
@@ -104,15 +108,6 @@ impl Server {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-    }
-}
-
-/// Waits until a condition holds.
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < Duration::from_secs(120), "waited in vain for {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 

@@ -10,12 +10,12 @@ use inbox_nats::async_nats::jetstream::consumer::pull::Config;
 use inbox_nats::async_nats::jetstream::{self, Context, stream};
 use inbox_nats::async_nats::{self, ConnectOptions, HeaderMap};
 use inbox_nats::{JetStream, JetStreamPublisher};
-use inbox_test_servers::{Nats, OutageGauge};
+use inbox_test_servers::Nats;
+use inbox_test_support::{Logs, OutageGauge};
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use crate::logs::Logs;
-use crate::{Server, Store, until, write};
+use crate::{LOG_LEVELS, Server, Store, WAIT, write};
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Role {
@@ -173,7 +173,7 @@ fn users(rows: &[Row], is_revoked: impl Fn(&Row) -> bool) -> String {
 
 #[tokio::test]
 async fn consumer_and_relay_wait_for_a_missing_permission() {
-    let logs = Logs::collect();
+    let (logs, _collecting) = Logs::collect(LOG_LEVELS);
     let mut rows = Vec::new();
     for (number, (role, revoked)) in PERMISSIONS.into_iter().enumerate() {
         for (when, is_at_start) in [("start", true), ("later", false)] {
@@ -210,7 +210,7 @@ async fn consumer_and_relay_wait_for_a_missing_permission() {
             return row.until_done(&admin, 2).await;
         }
         let what = format!("the outage of {}, which lacks {:?}", row.name, row.revoked);
-        until(&what, || row.gauge.is_up()).await;
+        WAIT.until(&what, || row.gauge.is_up()).await;
         for _sample in 0..15 {
             tokio::time::sleep(Duration::from_millis(200)).await;
             assert!(row.gauge.is_up(), "{what} has ended");
@@ -221,11 +221,12 @@ async fn consumer_and_relay_wait_for_a_missing_permission() {
     nats.reload(&users(&rows, |_| false));
     join_all(rows.iter().map(async |row| {
         row.until_done(&admin, 2).await;
-        until(&format!("the recovery of {}", row.name), || !row.gauge.is_up()).await;
+        WAIT.until(&format!("the recovery of {}", row.name), || !row.gauge.is_up())
+            .await;
     }))
     .await;
     assert!(running.iter().all(|running| !running.is_finished()));
-    assert!(logs.count(&["WARN", "$JS.API.STREAM.INFO.row0later"]) > 0);
+    assert!(logs.count_lines(&["WARN", "$JS.API.STREAM.INFO.row0later"]) > 0);
 }
 
 #[tokio::test]

@@ -10,12 +10,12 @@ use inbox_nats::async_nats::jetstream::consumer::pull::Config;
 use inbox_nats::async_nats::jetstream::stream;
 use inbox_nats::{JetStream, JetStreamPublisher};
 use inbox_test_servers::Nats;
+use inbox_test_support::Logs;
 use serde_json::json;
 use tokio::task::unconstrained;
 
-use crate::logs::Logs;
 use crate::settings::create_stream;
-use crate::{Server, inbox, until};
+use crate::{LOG_LEVELS, Server, WAIT, inbox};
 
 fn event(id: &str) -> NewMessage {
     NewMessage::new(id, "250").unwrap().subject("orders.a")
@@ -129,7 +129,8 @@ async fn full_or_silent_stream_does_not_hold_up_the_relay() {
     tokio::spawn(relay.run());
 
     // The full stream has room for one.
-    until("the healthy stream's messages", || counts.get().processed == 11).await;
+    WAIT.until("the healthy stream's messages", || counts.get().processed == 11)
+        .await;
     let stream = server.context.get_stream("ORDERS").await.unwrap();
     assert_eq!((stream.cached_info().state.messages, counts.get().dead), (10, 0));
     let attempts = from_fn(|| unconstrained(attempts.next()).now_or_never().flatten()).count();
@@ -170,12 +171,13 @@ async fn other_message_with_a_recent_id_is_not_dropped_silently() {
 
 #[tokio::test]
 async fn message_with_the_id_of_a_deleted_one_is_confirmed_with_a_warning() {
-    let (server, logs) = (Server::start().await, Logs::collect());
+    let server = Server::start().await;
+    let (logs, _collecting) = Logs::collect(LOG_LEVELS);
     assert_eq!(publish(&server, &[event("17")]).await, [None]);
     let stream = server.context.get_stream("ORDERS").await.unwrap();
     assert!(stream.delete_message(1).await.unwrap());
     assert_eq!(publish(&server, &[event("17")]).await, [None]);
-    assert_eq!(logs.count(&["WARN", "17", "ORDERS", "cannot compare"]), 1);
+    assert_eq!(logs.count_lines(&["WARN", "17", "ORDERS", "cannot compare"]), 1);
 }
 
 #[tokio::test]

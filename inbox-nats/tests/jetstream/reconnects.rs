@@ -10,7 +10,7 @@ use inbox_nats::async_nats::jetstream::consumer::pull::Config;
 use inbox_nats::async_nats::{self, jetstream};
 use inbox_test_servers::{Fault, Proxy};
 
-use crate::{Server, until};
+use crate::{Server, WAIT};
 
 #[tokio::test]
 async fn request_that_is_lost_with_its_connection_does_not_end_the_next_one() {
@@ -40,12 +40,14 @@ async fn request_that_is_lost_with_its_connection_does_not_end_the_next_one() {
 
     proxy.disturb(Fault::Silence);
     open_ping(&broker).await.await.unwrap_err();
-    until("the replacement of the silent connection", || connects() == 3).await;
+    WAIT.until("the replacement of the silent connection", || connects() == 3)
+        .await;
 }
 
 /// Returns a ping that waits for the server. Just after a fetch, pings send no request.
 async fn open_ping(broker: &JetStream) -> BoxFuture<'_, inbox_core::Result<()>> {
-    until("a ping that sends a request", || broker.ping().now_or_never().is_none()).await;
+    WAIT.until("a ping that sends a request", || broker.ping().now_or_never().is_none())
+        .await;
     let mut ping = broker.ping();
     assert!((&mut ping).now_or_never().is_none());
     ping

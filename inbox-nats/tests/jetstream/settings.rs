@@ -7,12 +7,12 @@ use inbox_consumer::{Broker, FetchLimit};
 use inbox_core::{ErrorKind, NewMessage};
 use inbox_nats::JetStream;
 use inbox_nats::async_nats::jetstream::consumer::pull::Config;
+use inbox_test_support::Logs;
 use serde_json::{Value, json};
 
 use crate::limits::next;
-use crate::logs::Logs;
 use crate::publisher::publish;
-use crate::{Server, until};
+use crate::{LOG_LEVELS, Server, WAIT};
 
 /// Creates a stream whose subject is its name. Returns the settings that the server has accepted.
 pub(crate) async fn create_stream(server: &Server, name: &str, mut settings: Value) -> Value {
@@ -25,7 +25,8 @@ pub(crate) async fn create_stream(server: &Server, name: &str, mut settings: Val
 
 #[tokio::test]
 async fn publisher_and_consumer_name_each_setting_of_a_stream_that_drops_messages() {
-    let (server, logs) = (Server::start().await, Logs::collect());
+    let server = Server::start().await;
+    let (logs, _collecting) = Logs::collect(LOG_LEVELS);
     let rows = [
         (json!({"max_msgs": 10}), Some("`max_msgs`")),
         (json!({"max_bytes": 100_000}), Some("`max_bytes`")),
@@ -43,17 +44,18 @@ async fn publisher_and_consumer_name_each_setting_of_a_stream_that_drops_message
     join_all(rows.into_iter().enumerate().map(async |(row, (settings, setting))| {
         let name = format!("stream{row}");
         create_stream(&server, &name, settings).await;
-        let warnings = || logs.count(&["WARN", &name, setting.unwrap_or_default()]);
+        let warnings = || logs.count_lines(&["WARN", &name, setting.unwrap_or_default()]);
         let events = ["1", "2"].map(|id| NewMessage::new(id, "").unwrap().subject(&name));
         assert_eq!(publish(&server, &events).await, [None; 2]);
         if setting.is_none() {
-            until("the note", || logs.count(&[&name, "checked the stream"]) == 1).await;
+            WAIT.until("the note", || logs.count_lines(&[&name, "checked the stream"]) == 1)
+                .await;
             return assert_eq!(warnings(), 0);
         }
-        until("the publisher's warning", || warnings() == 1).await;
+        WAIT.until("the publisher's warning", || warnings() == 1).await;
         let consumer = server.context.create_consumer_on_stream(durable(), &name).await;
         next(&JetStream::new(consumer.unwrap()).unwrap(), FetchLimit::new(1, 1_000)).await;
-        until("the consumer's warning", || warnings() == 2).await;
+        WAIT.until("the consumer's warning", || warnings() == 2).await;
     }))
     .await;
 }
@@ -67,25 +69,27 @@ fn durable() -> Config {
 
 #[tokio::test]
 async fn publisher_warns_of_interest_retention() {
-    let (server, logs) = (Server::start().await, Logs::collect());
+    let server = Server::start().await;
+    let (logs, _collecting) = Logs::collect(LOG_LEVELS);
     create_stream(&server, "news", json!({"retention": "interest"})).await;
     let event = NewMessage::new("1", "").unwrap().subject("news");
     assert_eq!(publish(&server, &[event]).await, [None]);
-    until("the warning", || {
-        logs.count(&["WARN", "`retention`", "no consumer"]) == 1
+    WAIT.until("the warning", || {
+        logs.count_lines(&["WARN", "`retention`", "no consumer"]) == 1
     })
     .await;
 }
 
 #[tokio::test]
 async fn consumer_names_its_own_settings_that_drop_messages() {
-    let (server, logs) = (Server::start().await, Logs::collect());
+    let server = Server::start().await;
+    let (logs, _collecting) = Logs::collect(LOG_LEVELS);
     let broker = JetStream::new(server.consumer(Config::default()).await).unwrap();
     assert_eq!(
         broker.source().unwrap(),
         r#"JetStream consumer "billing" of stream ORDERS"#
     );
-    assert_eq!(logs.count(&["WARN"]), 0);
+    assert_eq!(logs.count_lines(&["WARN"]), 0);
     let ephemeral = Config {
         max_deliver: 3,
         ..Config::default()
@@ -93,7 +97,7 @@ async fn consumer_names_its_own_settings_that_drop_messages() {
     let consumer = server.context.create_consumer_on_stream(ephemeral, "ORDERS").await;
     JetStream::new(consumer.unwrap()).unwrap();
     for setting in ["`max_deliver`", "`inactive_threshold`"] {
-        assert_eq!(logs.count(&["WARN", setting]), 1, "{setting}");
+        assert_eq!(logs.count_lines(&["WARN", setting]), 1, "{setting}");
     }
 }
 

@@ -6,9 +6,10 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use inbox_core::{Inbox, Lease, NewMessage, Pending, PendingMessage, Purge, Take, Transactions, Upkeep};
+use inbox_test_support::eventually;
 
 use crate::database::sqlx::{self, Postgres, raw_sql};
-use crate::database::{Database, Server, Store, eventually, id, pool};
+use crate::database::{Database, Server, Store, id, pool};
 use crate::sql::handover;
 use crate::without_keys::HOUR;
 

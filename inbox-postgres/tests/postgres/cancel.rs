@@ -99,7 +99,7 @@ async fn commit_of_sea_orm_after_a_cancellation_has_the_messages_or_fails() {
 #[tokio::test]
 async fn cancellations_fail_the_commit_unless_their_savepoint_is_rolled_back() {
     use inbox_core::NewMessage;
-    use inbox_test_servers::cancel_at;
+    use inbox_test_support::cancel_at;
 
     let database = Database::new(1).await;
     database.inbox().await;

@@ -4,8 +4,9 @@ use std::process::Command;
 
 use inbox_core::{Checkpoints, ConsumerGroup, ErrorKind, Inbox, Purge, Result, Severity, Upkeep};
 use inbox_test_servers::{PgBouncer, ReplicatedPostgres, Stop};
+use inbox_test_support::eventually;
 
-use crate::database::{Database, Server, Store, eventually, id, pool, process};
+use crate::database::{Database, Server, Store, id, pool, process};
 
 const RELEASED: &str = include_str!("../fixtures/09cf252.sql");
 

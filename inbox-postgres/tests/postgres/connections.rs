@@ -8,9 +8,10 @@ use inbox_core::{ConsumerGroup, Enqueued, ErrorKind, Inbox, NewMessage, Outcome,
 use inbox_postgres::sqlx::postgres::PgListener;
 use inbox_postgres::{Builder, PostgresInbox, sqlx};
 use inbox_test_servers::{PgBouncer, postgres_url};
+use inbox_test_support::eventually;
 use tokio::task::JoinHandle;
 
-use crate::database::{Database, Pool, PoolOptions, Store, eventually, id, pool, process, proxy};
+use crate::database::{Database, Pool, PoolOptions, Store, id, pool, process, proxy};
 use crate::support::driver::Driver;
 
 /// A call of `listen`.

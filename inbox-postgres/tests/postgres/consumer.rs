@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{Inbox, PendingState};
+use inbox_test_support::eventually;
 use sqlx::raw_sql;
 use tokio::sync::Barrier;
 
-use crate::database::{Database, Server, Store, eventually, id, process, write_effect};
+use crate::database::{Database, Server, Store, id, process, write_effect};
 
 /// Returns a broker with messages whose ids are the numbers below `count`.
 pub(crate) fn broker(count: usize) -> MemoryBroker {

@@ -5,8 +5,9 @@ pub(crate) use inbox_postgres::sqlx::{self, PgPool as Pool};
 pub(crate) use inbox_postgres::{Builder, PostgresTx};
 pub(crate) use inbox_test_servers::Postgres as Server;
 use inbox_test_servers::{postgres_url, unique_name};
+use inbox_test_support::eventually;
 
-pub(crate) use crate::sql::{eventually, id, ids, pool, process, proxy};
+pub(crate) use crate::sql::{id, ids, pool, process, proxy};
 use crate::support::fixture::url_of;
 
 use crate::sql::cancel::Promise;

@@ -25,8 +25,9 @@ mod others {
 
     use inbox_core::{ErrorKind, Inbox, Outcome, Transactions};
     use inbox_postgres::PostgresInbox;
+    use inbox_test_support::eventually;
 
-    use crate::database::{Database, eventually, id, proxy};
+    use crate::database::{Database, id, proxy};
     use crate::support::driver::Driver;
 
     const EFFECT: &str = "INSERT INTO effects VALUES ('a')";
@@ -82,7 +83,7 @@ mod others {
 
     #[cfg(feature = "sqlx-0_8")]
     mod sqlx_0_8 {
-        use inbox_test_servers::cancel_at;
+        use inbox_test_support::cancel_at;
         use sqlx_core_0_8::connection::Connection;
         use sqlx_core_0_8::executor::Executor;
 

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use inbox_core::{EnqueueIn, Enqueued, Inbox, NewMessage, Pending};
+use inbox_test_support::eventually;
 
-use crate::database::{Database, Store, eventually, id, pool, proxy};
+use crate::database::{Database, Store, id, pool, proxy};
 
 async fn enqueue<T: Send>(inbox: &Inbox<Store>, tx: &mut T, name: &str)
 where

@@ -9,10 +9,11 @@ use inbox_consumer::{Consumer, MemoryBroker, Outbox};
 use inbox_core::uuid::Uuid;
 use inbox_core::{Enqueued, Inbox, MessageId, NewMessage, Pending, PendingMessage};
 use inbox_test_servers::{postgres_url, unique_name};
+use inbox_test_support::eventually;
 use sqlx::{query, query_scalar};
 
 use crate::consumer::run_during;
-use crate::database::{Database, Store, eventually, id};
+use crate::database::{Database, Store, id};
 
 const HOSTILE: &str = "'); DROP TABLE effects; -- %s %1$s \\ \" $$ é";
 

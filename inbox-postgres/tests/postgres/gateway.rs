@@ -8,12 +8,13 @@ use inbox_consumer::Consumer;
 use inbox_core::{ErrorKind, Inbox, Outcome, Pending, RetryPolicy};
 use inbox_postgres::PostgresInbox;
 use inbox_test_servers::PgBouncer;
+use inbox_test_support::eventually;
 use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::consumer::{broker, finished, run_during};
-use crate::database::{Database, eventually, id};
+use crate::database::{Database, id};
 use crate::support::driver::{Driver, for_each_driver};
 
 const EFFECT: &str = "INSERT INTO effects VALUES ('a')";

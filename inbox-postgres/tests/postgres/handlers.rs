@@ -8,8 +8,9 @@ use inbox_core::{
 };
 use inbox_postgres::{PostgresInbox, PostgresTx};
 use inbox_test_servers::PgBouncer;
+use inbox_test_support::eventually;
 
-use crate::database::{Database, eventually, id, ids, process};
+use crate::database::{Database, id, ids, process};
 use crate::sql::lease;
 use crate::support::driver::Driver;
 

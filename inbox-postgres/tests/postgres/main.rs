@@ -11,8 +11,6 @@ mod conformance;
 mod connections;
 mod consumer;
 mod database;
-#[path = "../../../tests/support/distant_check.rs"]
-mod distant_check;
 mod drivers;
 mod enqueue;
 mod functions;

@@ -2,8 +2,9 @@
 
 use inbox_core::Upkeep;
 use inbox_test_servers::ReplicatedPostgres;
+use inbox_test_support::eventually;
 
-use crate::database::{Database, Pool, Server, Store, eventually, pool, proxy};
+use crate::database::{Database, Pool, Server, Store, pool, proxy};
 use crate::sql::managed::{count_round_trips_of_check, renew_password_of_consumer};
 
 /// As on Neon, a standby keeps commits safe instead of the disk.

@@ -7,8 +7,9 @@ use inbox_core::{
     Answer, BoxError, Delivery, ErrorKind, Headers, Inbox, Outcome, Pending, PendingState, SchemaVersion,
     SetupProgress, Transactions, Upkeep,
 };
+use inbox_test_support::eventually;
 
-use crate::database::{Database, Store, eventually, id, pool, process, write_effect};
+use crate::database::{Database, Store, id, pool, process, write_effect};
 
 const VERSION_1: &str = include_str!("../fixtures/version-1.sql");
 const OPENED_BY_2: &str = include_str!("../fixtures/version-1-opened-by-2.sql");

@@ -5,8 +5,9 @@ use std::ops::Range;
 use inbox_core::{Delivery, ErrorKind, Inbox, InboxStore, Result, Transactions};
 use inbox_postgres::{Builder, PostgresInbox, PostgresTx};
 use inbox_test_servers::postgres_url;
+use inbox_test_support::eventually;
 
-use crate::database::{Database, WAITING_CLAIMS, eventually, id};
+use crate::database::{Database, WAITING_CLAIMS, id};
 use crate::support::driver::{Driver, Sqlx, for_each_driver};
 
 const EFFECT: &str = "INSERT INTO effects VALUES ('a')";

@@ -2,7 +2,7 @@
 
 use inbox_consumer::{Consumer, IdSource};
 use inbox_core::{Checkpoints, ErrorKind, Inbox};
-use inbox_test_servers::{Warnings, collect_logs};
+use inbox_test_support::Logs;
 
 use crate::consumer::{broker, finished, run_during};
 use crate::database::{Database, Store, write_effect};
@@ -14,8 +14,7 @@ async fn without_the_checkpoints_ordered_ids_are_refused_and_others_warn() {
     let database = Database::new(1).await;
     let pool = <Sqlx as Driver>::connect(&database.application().await, &[], 2).await;
     let inbox = Inbox::new(Store::new(pool.unwrap()), "billing").unwrap();
-    let warnings = Warnings::default();
-    let _collecting = collect_logs(warnings.clone());
+    let (warnings, _collecting) = Logs::warnings();
     let consume_unordered = async || {
         let broker = broker(1);
         let consumer = Consumer::new(broker.clone(), inbox.clone()).run(async |tx, _| write_effect(tx, "0").await);

@@ -8,8 +8,9 @@ use inbox_core::{BoxError, ErrorKind, Inbox, Outcome};
 use inbox_postgres::PostgresInbox;
 use inbox_postgres::sqlx::PgPool;
 use inbox_test_servers::{Postgres, postgres_url};
+use inbox_test_support::eventually;
 
-use crate::database::{Database, eventually, id};
+use crate::database::{Database, id};
 use crate::support::driver::{Driver, for_each_driver};
 
 /// The pool has a single connection. Stopping its server process has the same effect as a firewall that silently drops

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use inbox_core::{Inbox, Lease, Message, NewMessage, Pending, PendingMessage, PendingState, Take, Transactions};
+use inbox_test_support::eventually;
 
-use crate::database::{Database, Store, eventually, id, pool, proxy};
+use crate::database::{Database, Store, id, pool, proxy};
 
 const NOW: Duration = Duration::ZERO;
 const HOUR: Duration = Duration::from_hours(1);

@@ -1,8 +1,9 @@
 //! The store deletes a batch at the places where its take has left the rows. No answer depends on these places.
 
 use inbox_core::{Inbox, Lease, Pending, Transactions};
+use inbox_test_support::eventually;
 
-use crate::database::{Database, Store, eventually};
+use crate::database::{Database, Store};
 use crate::without_keys::{leases, park};
 
 const LEFT: &str = "SELECT count(*) FROM inbox_pending";

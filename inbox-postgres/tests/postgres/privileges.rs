@@ -1,15 +1,16 @@
 //! Revokes each privilege that the store needs, before a consumer starts and while it runs.
 
 use std::future::poll_fn;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{BoxError, Inbox, Severity, Upkeep};
+use inbox_test_support::{Wait, eventually};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
 use crate::consumer::broker;
-use crate::database::{Database, PoolOptions, Server, Store, eventually, write_effect};
+use crate::database::{Database, PoolOptions, Server, Store, write_effect};
 use crate::support::driver::{Driver, Sqlx};
 
 const LOGIN: &str = "LOGIN";
@@ -174,11 +175,8 @@ impl<'a> Case<'a> {
 
     /// Asks seldom, because all cases share one thread.
     async fn until(&self, what: &str, condition: impl AsyncFn() -> bool) {
-        let deadline = Instant::now() + Duration::from_mins(3);
-        while !condition().await {
-            assert!(Instant::now() < deadline, "{}: not in time: {what}", self.privilege);
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        let what = format!("{}: {what}", self.privilege);
+        Wait::seconds(180).every_millis(100).eventually(&what, condition).await;
     }
 
     async fn finished(&self) {

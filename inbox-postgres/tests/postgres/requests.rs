@@ -8,11 +8,12 @@ use inbox_core::{Checkpoints, ErrorKind, Inbox, NewMessage, Pending, PendingMess
 use inbox_postgres::PostgresInbox;
 use inbox_postgres::driver::Pool;
 use inbox_test_servers::{PgBouncer, Proxy, postgres_url, with_address};
+use inbox_test_support::eventually;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::consumer::run_during;
-use crate::database::{Database, Server, Store, eventually, proxy};
+use crate::database::{Database, Server, Store, proxy};
 use crate::support::driver::{Driver, for_each_driver};
 use crate::without_keys::HOUR;
 

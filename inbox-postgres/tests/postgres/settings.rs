@@ -1,7 +1,8 @@
 //! Settings that break no guarantee, but slow consumers down or starve them.
 
 use inbox_core::{Inbox, Upkeep};
-use inbox_test_servers::{Warnings, collect_logs, postgres_url};
+use inbox_test_servers::postgres_url;
+use inbox_test_support::Logs;
 
 use crate::database::{Database, Pool, Store};
 use crate::support::driver::Driver;
@@ -35,8 +36,7 @@ async fn check_and_the_log_name_a_limit_that_leaves_no_room_for_spare_connection
     const SETTING: &str = "CONNECTION LIMIT";
     let database = Database::new(1).await;
     let url = database.application().await;
-    let warnings = Warnings::default();
-    let _collecting = collect_logs(warnings.clone());
+    let (warnings, _collecting) = Logs::warnings();
     let open = async || Store::new(<Pool as Driver>::connect(&url, &[], 1).await.unwrap());
     let limit = async |limit: i32| {
         let alter = format!("ALTER ROLE {} {SETTING} {limit}", database.schema);

@@ -5,8 +5,9 @@ use std::time::Duration;
 use inbox_core::{Inbox, Outcome, Transactions};
 use inbox_postgres::PostgresInbox;
 use inbox_test_servers::{PgBouncer, Postgres, postgres_url, with_address};
+use inbox_test_support::eventually;
 
-use crate::database::{Database, IDLE_SECONDS, eventually, id, pool, process, proxy};
+use crate::database::{Database, IDLE_SECONDS, id, pool, process, proxy};
 use crate::sql::silence::assert_silent_connections_are_replaced;
 use crate::support::driver::{Driver, Sqlx, for_each_driver};
 

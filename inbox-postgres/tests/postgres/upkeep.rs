@@ -6,10 +6,11 @@ use inbox_core::{Answer, BoxError, ErrorKind, Inbox, Purge, Upkeep};
 use inbox_postgres::PostgresInbox;
 use inbox_postgres::sqlx;
 use inbox_postgres::sqlx::postgres::{PgConnectOptions, PgPoolOptions};
+use inbox_test_support::eventually;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use crate::database::{Database, eventually, id, ids, pool};
+use crate::database::{Database, id, ids, pool};
 use crate::sql::assert_table_is_unsuitable;
 
 const DAY: Duration = Duration::from_hours(24);

@@ -3,14 +3,13 @@
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::Inbox;
 use inbox_postgres::PostgresInbox;
-use inbox_test_servers::{Warnings, collect_logs};
+use inbox_test_support::Logs;
 
 use crate::consumer::{dead_letters, finished, run_during};
 use crate::database::{Database, Store, pool, write_effect};
 
 async fn assert_works_and_warns(database: &Database, inbox: Inbox<Store>) {
-    let warnings = Warnings::default();
-    let _collecting = collect_logs(warnings.clone());
+    let (warnings, _collecting) = Logs::warnings();
     let broker = MemoryBroker::new();
     for (id, payload) in [("1", "placed"), ("1", "paid"), ("null", "placed"), ("null", "paid")] {
         broker.publish("orders", id, payload);

@@ -1,13 +1,16 @@
 //! Nothing is acknowledged that the standby does not have.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_core::{Answer, BoxError, ErrorKind, Inbox, MessageId, Pending, Result, RetryPolicy, Transactions, Upkeep};
 use inbox_postgres::PostgresInbox;
 use inbox_test_servers::{PgBouncer, ReplicatedPostgres};
+use inbox_test_support::Wait;
 use sqlx::{PgPool, raw_sql};
 
 use crate::support::driver::{Driver, Sqlx, for_each_driver};
+
+const WAIT: Wait = Wait::seconds(60).every_millis(20);
 
 /// A role with `pg_read_all_stats`, and one without.
 const ROLES: [&str; 2] = ["observant", "plain"];
@@ -51,14 +54,6 @@ async fn effects(servers: &ReplicatedPostgres) -> i64 {
         .unwrap()
 }
 
-async fn until(condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_mins(1);
-    while !condition() {
-        assert!(Instant::now() < deadline, "no commit waits for the standby");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 async fn assert_no_duplicate_is_reported(inbox: &Inbox<PostgresInbox>) {
     let batch = [id().into(), MessageId::new("other").unwrap().into()];
     let results = tokio::join!(
@@ -95,7 +90,7 @@ async fn record_that_only_the_restarted_primary_has_is_no_duplicate() {
     let inbox = connect::<Sqlx>(&servers.url(), "observant").await;
     servers.stop_standby();
     let crash = async {
-        until(|| servers.waiting_commits() > 0).await;
+        WAIT.until("a commit waits", || servers.waiting_commits() > 0).await;
         servers.restart_primary();
     };
     assert_eq!(
@@ -128,7 +123,7 @@ async fn record_that_only_the_restarted_primary_has_is_no_duplicate() {
 async fn cancel_the_wait_of_a_commit<D: Driver>(servers: &mut ReplicatedPostgres, url: &str) {
     let inbox = connect::<D>(url, "observant").await;
     servers.stop_standby();
-    let cancel = until(|| servers.cancel_waiting_commits() > 0);
+    let cancel = WAIT.until("a commit waits", || servers.cancel_waiting_commits() > 0);
     let error = tokio::join!(process(&inbox), cancel).0.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
     assert!(error.to_string().contains("standbys"), "{error}");
@@ -162,9 +157,10 @@ async fn role_that_cannot_see_the_standby_waits_again_after_a_cancelled_wait() {
     let inbox = connect::<Sqlx>(&servers.url(), "plain").await;
     servers.stop_standby();
     let operator = async {
-        until(|| servers.cancel_waiting_commits() > 0).await;
+        WAIT.until("a commit waits", || servers.cancel_waiting_commits() > 0)
+            .await;
         while effects(&servers).await == 0 {}
-        until(|| servers.waiting_commits() > 0).await;
+        WAIT.until("a commit waits", || servers.waiting_commits() > 0).await;
         servers.restart_primary();
     };
     assert_eq!(

@@ -8,7 +8,7 @@ use inbox_rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher};
 use inbox_test_servers as servers;
 
 use crate::server::SERVER;
-use crate::support::{KINDS, Orders, ack, assert_says, endpoint, eventually, fetch, numbers, publish, retry};
+use crate::support::{KINDS, Orders, WAIT, ack, assert_says, endpoint, fetch, numbers, publish, retry};
 
 #[tokio::test]
 async fn wrong_password_is_denied_and_never_shown() {
@@ -67,7 +67,7 @@ async fn heartbeats_end_a_silent_connection() {
         .unwrap();
     fetch(&broker, 1).await;
     orders.proxy.silence(true);
-    assert!(eventually(async || broker.fetch(1).await.err()).await.is_retryable());
+    assert!(WAIT.find(async || broker.fetch(1).await.err()).await.is_retryable());
     orders.proxy.silence(false);
     assert_eq!(numbers(&fetch(&broker, 1).await), [0]);
 }
@@ -92,7 +92,7 @@ async fn messages_return_after_the_consumer_timeout_and_after_a_crash_of_the_ser
         let (broker, publisher) = (orders.broker().await, orders.publisher());
         publish(&publisher, &[orders.message(0)]).await.remove(0).unwrap();
         let overdue = fetch(&broker, 1).await.remove(0);
-        let error = eventually(async || broker.fetch(1).await.err()).await;
+        let error = WAIT.find(async || broker.fetch(1).await.err()).await;
         assert!(error.is_retryable());
         assert_says(&error, "timed out");
         assert!(ack(&broker, &overdue).await.is_err());
@@ -109,6 +109,7 @@ async fn messages_return_after_the_consumer_timeout_and_after_a_crash_of_the_ser
     for (orders, broker, publisher) in &clients {
         assert_eq!(numbers(&fetch(broker, 1).await), [0]);
         publish(publisher, &[orders.message(1)]).await.remove(0).unwrap();
-        eventually(async || (numbers(&fetch(broker, 1).await) == [1]).then_some(())).await;
+        WAIT.find(async || (numbers(&fetch(broker, 1).await) == [1]).then_some(()))
+            .await;
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use inbox_consumer::{Broker, Committed, FetchLimit};
 use inbox_rabbitmq::{Queue, RabbitMq};
 
-use crate::support::{KINDS, Orders, ack, eventually, fetch, header, numbers};
+use crate::support::{KINDS, Orders, WAIT, ack, fetch, header, numbers};
 
 #[tokio::test]
 async fn quorum_queue_keeps_messages_through_thirty_lost_connections() {
@@ -122,7 +122,7 @@ async fn message_beyond_the_byte_limit_comes_in_the_next_fetch() {
                 .ok()
                 .filter(|all| !all.is_empty())
         };
-        assert_eq!(numbers(&eventually(next).await), [number]);
+        assert_eq!(numbers(&WAIT.find(next).await), [number]);
     }
 }
 

@@ -6,9 +6,9 @@ use inbox_rabbitmq::lapin::options::QueueDeclareOptions;
 use inbox_rabbitmq::lapin::types::{AMQPValue, FieldTable};
 use inbox_rabbitmq::{Queue, RabbitMq};
 use inbox_test_servers::unique_name;
+use inbox_test_support::Logs;
 
-use crate::logs::Logs;
-use crate::support::{KINDS, Orders, eventually, fetch};
+use crate::support::{KINDS, Orders, WAIT, fetch};
 
 const WARNING: &str = "messages can be lost";
 
@@ -18,9 +18,9 @@ fn persistent() -> BasicProperties {
 
 #[track_caller]
 fn assert_warned_once(logs: &Logs, setting: Option<&str>) {
-    assert_eq!(logs.count(WARNING), setting.iter().count(), "{setting:?}");
+    assert_eq!(logs.count_lines(&[WARNING]), setting.iter().count(), "{setting:?}");
     if let Some(setting) = setting {
-        assert_eq!(logs.count(&format!("setting={setting:?}")), 1);
+        assert_eq!(logs.count_lines(&[&format!("setting={setting:?}")]), 1);
     }
 }
 
@@ -34,8 +34,7 @@ async fn declaration_names_each_argument_that_deletes_messages() {
         ("x-max-length", "", true),
         ("x-max-length", "reject-publish", false),
     ] {
-        let logs = Logs::default();
-        let _collecting = logs.collect();
+        let (logs, _collecting) = Logs::warnings();
         let mut queue = Queue::classic(unique_name()).argument(argument, 600_000);
         if !overflow.is_empty() {
             queue = queue.argument("x-overflow", AMQPValue::LongString(overflow.into()));
@@ -59,8 +58,8 @@ async fn consumer_names_each_property_that_deletes_messages() {
             Some("expiration"),
         ),
     ] {
-        let (orders, logs) = (Orders::new(kind).await, Logs::default());
-        let _collecting = logs.collect();
+        let orders = Orders::new(kind).await;
+        let (logs, _collecting) = Logs::warnings();
         orders.send(properties.clone(), b"0").await;
         orders.send(properties, b"1").await;
         fetch(&orders.broker().await, 2).await;
@@ -81,8 +80,8 @@ async fn existing(kind: &str) -> Orders {
 
 #[tokio::test]
 async fn consumer_warns_before_a_message_reaches_the_default_delivery_limit() {
-    let (orders, logs) = (existing("quorum").await, Logs::default());
-    let _collecting = logs.collect();
+    let orders = existing("quorum").await;
+    let (logs, _collecting) = Logs::warnings();
     orders.send(persistent(), b"0").await;
     for delivery in 1..=11 {
         let broker = orders.broker().await;
@@ -94,10 +93,10 @@ async fn consumer_warns_before_a_message_reaches_the_default_delivery_limit() {
 
 #[tokio::test]
 async fn consumer_warns_of_a_stream() {
-    let (orders, logs) = (existing("stream").await, Logs::default());
-    let _collecting = logs.collect();
+    let orders = existing("stream").await;
+    let (logs, _collecting) = Logs::warnings();
     let broker = orders.broker().await;
-    eventually(async || {
+    WAIT.find(async || {
         orders.send(persistent(), b"0").await;
         broker.fetch(1).await.ok()?.pop()
     })

@@ -5,7 +5,6 @@
 mod conformance;
 mod connections;
 mod deliveries;
-mod logs;
 mod losses;
 mod messages;
 mod order;

@@ -10,10 +10,10 @@ use inbox_rabbitmq::lapin::BasicProperties;
 use inbox_rabbitmq::lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
 use inbox_rabbitmq::lapin::types::FieldTable;
 use inbox_rabbitmq::{Queue, RabbitMq};
+use inbox_test_support::Logs;
 use tokio::time::{sleep, timeout};
 
-use crate::logs::Logs;
-use crate::support::{KINDS, Orders, PATIENCE, ack, assert_says, eventually, fetch, number, numbers};
+use crate::support::{KINDS, Orders, PATIENCE, WAIT, ack, assert_says, fetch, number, numbers};
 
 #[tokio::test]
 async fn one_of_several_simultaneous_consumers_gets_everything_and_the_next_takes_over() {
@@ -28,13 +28,14 @@ async fn one_of_several_simultaneous_consumers_gets_everything_and_the_next_take
             .unwrap();
         orders.send_numbers(0..5).await;
         while !brokers.is_empty() {
-            let (active, first) = eventually(async || {
-                let all = try_join_all(brokers.iter().map(|broker| broker.fetch(1)))
-                    .await
-                    .unwrap();
-                all.into_iter().enumerate().find(|(_, fetched)| !fetched.is_empty())
-            })
-            .await;
+            let (active, first) = WAIT
+                .find(async || {
+                    let all = try_join_all(brokers.iter().map(|broker| broker.fetch(1)))
+                        .await
+                        .unwrap();
+                    all.into_iter().enumerate().find(|(_, fetched)| !fetched.is_empty())
+                })
+                .await;
             let active = brokers.remove(active);
             assert_eq!(numbers(&first), [0]);
             assert_eq!(numbers(&fetch(&active, 4).await), [1, 2, 3, 4]);
@@ -151,7 +152,8 @@ async fn standby_takes_over_from_a_cancelled_consumer_that_fetches_no_more() {
         let held = fetch(&cancelled, 1).await.remove(0);
         orders.delete().await;
         // If the queue were back first, the server would move the subscription to it instead of cancelling it.
-        eventually(async || (!cancelled.is_current(&held.receipt)).then_some(())).await;
+        WAIT.find(async || (!cancelled.is_current(&held.receipt)).then_some(()))
+            .await;
         orders.queue.declare(&orders.endpoint).await.unwrap();
         orders.send_numbers(1..2).await;
         assert_eq!(numbers(&fetch(&standby, 1).await), [1]);
@@ -167,8 +169,8 @@ async fn priorities_are_reported_exactly_if_the_queue_obeys_them() {
         (Queue::classic, Some(false)),
         (Queue::quorum, None),
     ] {
-        let (orders, logs) = (Orders::new(kind).await, Logs::default());
-        let _collecting = logs.collect();
+        let orders = Orders::new(kind).await;
+        let (logs, _collecting) = Logs::warnings();
         orders.send_numbers(0..4).await;
         for number in ["4", "5", "6", "7"] {
             let properties = BasicProperties::default().with_message_id(number.into());
@@ -180,7 +182,7 @@ async fn priorities_are_reported_exactly_if_the_queue_obeys_them() {
         let is_mixed = !numbers(&fetched).is_sorted();
         assert_eq!(is_mixed, obeys.unwrap_or(is_mixed));
         assert_eq!(fetched.iter().any(|fetched| fetched.is_out_of_order), is_mixed);
-        assert_eq!(logs.count("different priorities"), usize::from(is_mixed));
+        assert_eq!(logs.count_lines(&["different priorities"]), usize::from(is_mixed));
     }
 }
 
@@ -216,7 +218,9 @@ async fn lock_without_a_consumer_is_an_outage() {
     let broker = orders.broker().await;
     broker.keep_order();
     let is_about_lock = |error: &inbox_core::Error| error.details().contains("another connection holds");
-    let error = eventually(async || broker.fetch(1).await.err().filter(is_about_lock)).await;
+    let error = WAIT
+        .find(async || broker.fetch(1).await.err().filter(is_about_lock))
+        .await;
     assert!(error.is_retryable());
     assert!(broker.fetch(1).await.is_err(), "the outage lasts");
 

@@ -6,14 +6,14 @@ use futures_util::future::join_all;
 use inbox_consumer::{Consumer, Outbox};
 use inbox_core::{BoxError, ErrorKind, Inbox, MemoryInbox, MessageId, Result};
 use inbox_rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher};
+use inbox_test_support::Logs;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::sleep;
 use tracing::instrument::WithSubscriber;
 
-use crate::logs::Logs;
 use crate::server::SERVER;
-use crate::support::{Orders, assert_says, eventually};
+use crate::support::{Orders, WAIT, assert_says};
 
 const EXCHANGE: &str = "amq.direct";
 
@@ -132,7 +132,7 @@ impl Row {
             });
             run.await.map(drop)
         };
-        tokio::spawn(run.with_subscriber(self.logs.subscriber()))
+        tokio::spawn(run.with_subscriber(self.logs.subscriber(&[("", tracing::Level::WARN)])))
     }
 
     async fn send(&self, number: u32) {
@@ -165,8 +165,9 @@ impl Row {
 
     /// Returns when the run has ended, or has logged the cause and shows a lasting outage.
     async fn notices(&self, run: &JoinHandle<Result<()>>, metrics: &PrometheusHandle) {
-        let has_noticed = || self.logs.count(self.cause()) > 0 && self.is_waiting(metrics);
-        eventually(async || (run.is_finished() || has_noticed()).then_some(())).await;
+        let has_noticed = || self.logs.count_lines(&[self.cause()]) > 0 && self.is_waiting(metrics);
+        WAIT.find(async || (run.is_finished() || has_noticed()).then_some(()))
+            .await;
         // Long enough for more attempts, between which the gauge must not fall.
         for _ in 0..20 {
             sleep(Duration::from_millis(100)).await;
@@ -179,7 +180,8 @@ impl Row {
     }
 
     async fn continues(&self, messages: u32, metrics: &PrometheusHandle) {
-        eventually(async || (self.arrived().await >= messages && !self.is_waiting(metrics)).then_some(())).await;
+        WAIT.find(async || (self.arrived().await >= messages && !self.is_waiting(metrics)).then_some(()))
+            .await;
     }
 }
 

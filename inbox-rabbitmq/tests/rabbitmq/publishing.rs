@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::outbox::{outbox, send};
 use crate::server::{MAX_MESSAGE_SIZE, SERVER};
-use crate::support::{KINDS, Orders, assert_says, eventually, fetch, publish};
+use crate::support::{KINDS, Orders, WAIT, assert_says, fetch, publish};
 
 fn kinds(results: &[Result<()>]) -> Vec<Option<ErrorKind>> {
     results
@@ -142,11 +142,14 @@ async fn full_queue_does_not_make_the_relay_flood_its_neighbour() {
     // Up to three takes, and then probes. Events that are taken after the first rejection get no attempt yet.
     let mut seen = 0;
     for _ in 0..6 {
-        seen = eventually(async || Some(copies().await).filter(|copies| *copies > seen)).await;
+        seen = WAIT
+            .find(async || Some(copies().await).filter(|copies| *copies > seen))
+            .await;
     }
     assert_eq!(counts.get().processed, 0);
     full.delete().await;
-    eventually(async || (counts.get().processed == u64::from(EVENTS)).then_some(())).await;
+    WAIT.find(async || (counts.get().processed == u64::from(EVENTS)).then_some(()))
+        .await;
     let copies = copies().await;
     assert!(copies < 3 * EVENTS, "{copies} copies");
 }
@@ -197,11 +200,12 @@ async fn memory_alarm_is_an_outage_that_names_its_cause() {
     let server = inbox_test_servers::RabbitMq::start_with("vm_memory_high_watermark.absolute = 1MB");
     let orders = Orders::on(&server, Queue::classic).await;
     let (publisher, message) = (orders.publisher(), orders.message(0));
-    let error = eventually(async || {
-        let results = timeout(Duration::from_secs(3), publisher.publish(&[&message])).await;
-        results.ok()?.remove(0).err()
-    })
-    .await;
+    let error = WAIT
+        .find(async || {
+            let results = timeout(Duration::from_secs(3), publisher.publish(&[&message])).await;
+            results.ok()?.remove(0).err()
+        })
+        .await;
     assert!(error.is_retryable());
     assert_says(&error, "alarm");
 }

@@ -7,7 +7,7 @@ use inbox_rabbitmq::lapin::types::{AMQPValue, FieldTable};
 use inbox_rabbitmq::{Queue, RabbitMq};
 use inbox_test_servers::unique_name;
 
-use crate::support::{KINDS, Orders, assert_says, eventually, fetch, numbers};
+use crate::support::{KINDS, Orders, WAIT, assert_says, fetch, numbers};
 
 async fn declare_by_hand(orders: &Orders, arguments: FieldTable) -> String {
     let declared = orders
@@ -86,7 +86,7 @@ async fn deleted_queue_is_reported_and_its_successor_is_consumed() {
         fetch(&broker, 1).await;
         orders.delete().await;
         for text in ["deleted", "NOT_FOUND"] {
-            let error = eventually(async || broker.fetch(1).await.err()).await;
+            let error = WAIT.find(async || broker.fetch(1).await.err()).await;
             assert!(error.is_retryable());
             assert_says(&error, text);
         }
@@ -104,9 +104,11 @@ async fn queue_that_returns_with_other_arguments_stops_the_consumer() {
     fetch(&broker, 1).await;
     orders.delete().await;
     // Otherwise, the server might move the subscription to the new queue.
-    assert_says(&eventually(async || broker.fetch(1).await.err()).await, "deleted");
+    assert_says(&WAIT.find(async || broker.fetch(1).await.err()).await, "deleted");
     Queue::quorum(&orders.name).declare(&orders.endpoint).await.unwrap();
-    let error = eventually(async || broker.fetch(1).await.err().filter(|error| !error.is_retryable())).await;
+    let error = WAIT
+        .find(async || broker.fetch(1).await.err().filter(|error| !error.is_retryable()))
+        .await;
     assert_eq!(error.kind(), ErrorKind::Broker);
     assert_says(&error, "other arguments");
 }

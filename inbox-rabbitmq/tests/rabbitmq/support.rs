@@ -11,11 +11,12 @@ use inbox_rabbitmq::lapin::types::{AMQPValue, FieldTable};
 use inbox_rabbitmq::lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
 use inbox_rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher, Receipt};
 use inbox_test_servers::{self as servers, Proxy, unique_name};
-use tokio::time::{sleep, timeout};
+use inbox_test_support::Wait;
 
 use crate::server::SERVER;
 
 pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
+pub(crate) const WAIT: Wait = Wait::seconds(PATIENCE.as_secs()).every_millis(20).strict();
 pub(crate) const KINDS: [fn(String) -> Queue; 2] = [Queue::classic, Queue::quorum];
 
 /// A new queue. Its brokers and publishers connect through a proxy.
@@ -130,21 +131,9 @@ pub(crate) fn numbers(fetched: &[Fetched<Receipt>]) -> Vec<u32> {
     fetched.iter().map(|fetched| number(&fetched.message)).collect()
 }
 
-pub(crate) async fn eventually<T>(mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let found = async {
-        loop {
-            match look().await {
-                Some(found) => return found,
-                None => sleep(Duration::from_millis(20)).await,
-            }
-        }
-    };
-    timeout(PATIENCE, Box::pin(found)).await.unwrap()
-}
-
 /// Returns the first result that is not a retryable error.
 pub(crate) async fn retry<T>(call: impl AsyncFn() -> Result<T>) -> Result<T> {
-    eventually(async || Some(call().await).filter(is_final)).await
+    WAIT.find(async || Some(call().await).filter(is_final)).await
 }
 
 fn is_final<T>(result: &Result<T>) -> bool {
@@ -154,12 +143,13 @@ fn is_final<T>(result: &Result<T>) -> bool {
 /// Publishes until no result is a retryable error.
 pub(crate) async fn publish(publisher: &RabbitMqPublisher, messages: &[Message]) -> Vec<Result<()>> {
     let messages: Vec<_> = messages.iter().collect();
-    eventually(async || Some(publisher.publish(&messages).await).filter(|results| results.iter().all(is_final))).await
+    WAIT.find(async || Some(publisher.publish(&messages).await).filter(|results| results.iter().all(is_final)))
+        .await
 }
 
 pub(crate) async fn fetch(broker: &RabbitMq, count: usize) -> Vec<Fetched<Receipt>> {
     let mut all = Vec::new();
-    eventually(async || {
+    WAIT.find(async || {
         let missing = count - all.len();
         all.extend(retry(async || broker.fetch(missing).await).await.unwrap());
         (all.len() == count).then_some(())

@@ -8,7 +8,7 @@ use inbox_rabbitmq::{EXCHANGE_HEADER, Endpoint, MESSAGE_ID_HEADER, Queue};
 use tokio::time::timeout;
 
 use crate::server::SERVER;
-use crate::support::{KINDS, Orders, PATIENCE, assert_says, eventually, fetch, number, numbers};
+use crate::support::{KINDS, Orders, PATIENCE, WAIT, assert_says, fetch, number, numbers};
 
 #[tokio::test]
 async fn unreadable_message_becomes_a_dead_letter_and_its_neighbours_are_processed() {
@@ -18,7 +18,7 @@ async fn unreadable_message_becomes_a_dead_letter_and_its_neighbours_are_process
         let inbox = Inbox::new(MemoryInbox::with_state(0), "billing").unwrap();
         let consumer = Consumer::new(orders.broker().await, inbox.clone());
         let counts = consumer.counts();
-        let done = eventually(async move || (counts.get().processed + counts.get().dead == 41).then_some(()));
+        let done = WAIT.find(async move || (counts.get().processed + counts.get().dead == 41).then_some(()));
         let run = consumer
             .shutdown_timeout(PATIENCE)
             .until(done)

@@ -8,11 +8,11 @@ use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, Shards};
 use inbox_test_servers::{Redis, redis_url, unique_name};
 
-use crate::{Database, id, proxy_before, until};
+use crate::{Database, WAIT, id, proxy_before};
 
 async fn read(inbox: &Inbox<RedisInbox>) -> CheckpointRows {
     let mut rows = None;
-    until("the server", async || {
+    WAIT.eventually("the server", async || {
         rows = inbox.store().read_checkpoints(inbox.group(), "").await.ok();
         rows.is_some()
     })

@@ -5,7 +5,8 @@ use std::time::Duration;
 use inbox_consumer::Outbox;
 use inbox_core::{Delivery, Enqueued, ErrorKind, Inbox, NewMessage, Pending, Transactions};
 use inbox_redis::RedisInbox;
-use inbox_test_servers::{Redis, cancel_at, redis_url, unique_name};
+use inbox_test_servers::{Redis, redis_url, unique_name};
+use inbox_test_support::cancel_at;
 
 use crate::{Database, id, proxy_before};
 

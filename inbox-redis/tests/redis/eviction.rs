@@ -3,9 +3,10 @@
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::BoxError;
 use inbox_redis::redis::cmd;
-use inbox_test_servers::{Redis, Warnings, collect_logs};
+use inbox_test_servers::Redis;
+use inbox_test_support::Logs;
 
-use crate::{Database, until};
+use crate::{Database, WAIT};
 
 const AT_RISK: &str = "Redis deletes records when its memory is full";
 const EVICTED: &str = "Redis has evicted keys";
@@ -27,8 +28,7 @@ async fn first_transaction_warns_only_if_the_server_can_evict() {
         ("1gb", "noeviction", 0),
         ("0", "volatile-lru", 0),
     ] {
-        let warnings = Warnings::default();
-        let _collecting = collect_logs(warnings.clone());
+        let (warnings, _collecting) = Logs::warnings();
         let database = with_memory(&server, limit, policy).await;
         for message in ["a", "b"] {
             assert!(database.process(&database.inbox, message).await.is_ok());
@@ -40,8 +40,7 @@ async fn first_transaction_warns_only_if_the_server_can_evict() {
 #[tokio::test]
 async fn even_an_idle_consumer_logs_an_error_when_keys_are_evicted() {
     let server = Redis::start(&[]);
-    let log = Warnings::default();
-    let _collecting = collect_logs(log.clone());
+    let (log, _collecting) = Logs::warnings();
     let database = with_memory(&server, "8mb", "volatile-lru").await;
     let broker = MemoryBroker::new();
     broker.publish("orders", "a", "");
@@ -54,7 +53,8 @@ async fn even_an_idle_consumer_logs_an_error_when_keys_are_evicted() {
                 .run(cmd("SET").arg((key, "x".repeat(100_000), "EX", 3_600)))
                 .await;
         }
-        until("the error", async || log.count_errors(EVICTED) > 0).await;
+        WAIT.eventually("the error", async || log.count_errors(EVICTED) > 0)
+            .await;
     };
     tokio::select! {
         ended = Box::pin(consumer) => panic!("the consumer has ended: {ended:?}"),

@@ -9,7 +9,7 @@ use inbox_redis::RedisInbox;
 use inbox_test_servers::{Redis, redis_url, unique_name};
 use tokio::task::JoinHandle;
 
-use crate::{Database, id, proxy_before, until};
+use crate::{Database, WAIT, id, proxy_before};
 
 struct Listener {
     calls: Arc<AtomicUsize>,
@@ -28,12 +28,14 @@ impl Listener {
     }
 
     async fn until_called(&self, times: usize) {
-        until("a wake-up", async || self.calls.load(Ordering::Relaxed) >= times).await;
+        WAIT.eventually("a wake-up", async || self.calls.load(Ordering::Relaxed) >= times)
+            .await;
         assert_eq!(self.calls.load(Ordering::Relaxed), times);
     }
 
     async fn end(self) -> Result<(), ErrorKind> {
-        until("the end of the listener", async || self.task.is_finished()).await;
+        WAIT.eventually("the end of the listener", async || self.task.is_finished())
+            .await;
         self.task.await.unwrap().map_err(|error| error.kind())
     }
 }
@@ -73,7 +75,8 @@ async fn groups_share_a_connection_that_ends_with_the_last_listener() {
         let again = start(0);
         again.until_called(1).await;
         again.task.abort();
-        until("the end of the connection", async || connections() == 0).await;
+        WAIT.eventually("the end of the connection", async || connections() == 0)
+            .await;
     }
 }
 
@@ -91,7 +94,8 @@ async fn silent_connection_is_noticed() {
         };
         let listener = Listener::start(Arc::new(store), "group");
         let has_begun = || listener.calls.load(Ordering::Relaxed) > 0;
-        until("the listener", async || has_begun() || listener.task.is_finished()).await;
+        WAIT.eventually("the listener", async || has_begun() || listener.task.is_finished())
+            .await;
         if has_begun() {
             break listener;
         }

@@ -7,8 +7,6 @@ mod commit;
 mod conformance;
 mod connection;
 mod consumer;
-#[path = "../../../tests/support/distant_check.rs"]
-mod distant_check;
 mod enqueue;
 mod eviction;
 mod listen;
@@ -23,13 +21,14 @@ mod schema;
 mod shards;
 mod upkeep;
 
-use std::time::{Duration, Instant};
-
 use inbox_core::{BoxError, Inbox, MessageId, Outcome, Result};
 use inbox_redis::redis::aio::MultiplexedConnection;
 use inbox_redis::redis::{AsyncConnectionConfig, Client, Cmd, ConnectionAddr, FromRedisValue, Value, cmd};
 use inbox_redis::{Builder, RedisInbox};
 use inbox_test_servers::{Proxy, redis_url, unique_name};
+use inbox_test_support::Wait;
+
+const WAIT: Wait = Wait::seconds(120).every_millis(50);
 
 /// A key prefix that only one test uses, and an inbox with this prefix.
 struct Database {
@@ -116,15 +115,6 @@ fn proxy_before(url: &str) -> (Proxy, String) {
     let proxy = Proxy::before(&host, port);
     let url = format!("redis://127.0.0.1:{}", proxy.port());
     (proxy, url)
-}
-
-/// Waits until a condition holds.
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !holds().await {
-        assert!(start.elapsed() < Duration::from_secs(120), "waited in vain for {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 fn id(message: &str) -> MessageId {

@@ -9,10 +9,10 @@ use inbox_core::{BoxError, ErrorKind, Inbox, Pending, Result, Transactions};
 use inbox_redis::redis::cmd;
 use inbox_redis::{Builder, RedisInbox};
 use inbox_test_servers::{Fault, Redis};
+use inbox_test_support::assert_few_round_trips;
 use tokio::sync::{Notify, watch};
 
-use crate::distant_check::assert_few_round_trips;
-use crate::{Database, id, proxy_before, until};
+use crate::{Database, WAIT, id, proxy_before};
 
 #[tokio::test]
 async fn server_without_appendonly_stops_neither_the_trials_nor_the_probe() {
@@ -33,14 +33,17 @@ async fn check_needs_few_round_trips_among_many_keys() {
     let database = Database::on(&server.url()).await;
     let () = database.run(cmd("MSET").arg((0..60_000).collect::<Vec<_>>())).await;
     let (proxy, url) = proxy_before(&server.url());
-    assert_few_round_trips(&database.inbox_with(RedisInbox::builder(), &url).await, &proxy).await;
+    assert_few_round_trips(&database.inbox_with(RedisInbox::builder(), &url).await, || {
+        proxy.round_trips()
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn check_reads_the_group_while_it_waits_for_the_store() {
     let database = Database::new().await;
     let (proxy, url) = proxy_before(&database.url);
-    until("an answer on a second connection", async || {
+    WAIT.eventually("an answer on a second connection", async || {
         let patient = RedisInbox::builder().timeout(Duration::from_secs(60));
         let inbox = database.inbox_with(patient, &url).await;
         proxy.disturb(Fault::Silence);
@@ -133,11 +136,13 @@ async fn consumer_and_listener_continue_with_a_new_token() {
         database.run_words("ACL SETUSER shop resetpass >new").await;
         database.run_words("CLIENT KILL USER shop").await;
         broker.publish("orders", "after", "");
-        until("a refusal", async || fails_with(ErrorKind::Denied).await).await;
+        WAIT.eventually("a refusal", async || fails_with(ErrorKind::Denied).await)
+            .await;
         token.send_replace(None);
         assert!(fails_with(ErrorKind::Unavailable).await);
         token.send_replace(Some("new"));
-        until("the consumer", async || broker.unacknowledged() == 0).await;
+        WAIT.eventually("the consumer", async || broker.unacknowledged() == 0)
+            .await;
     };
     tokio::select! {
         ended = Box::pin(consumer) => panic!("the consumer has ended: {ended:?}"),
@@ -163,7 +168,8 @@ async fn nodes_of_a_cluster_get_the_token() {
     let servers = server.url().replace("redis:", "redis+cluster:").parse().unwrap();
     let builder = with_tokens(watch::channel(Some("token")).1).prefix("{shop}");
     let store = builder.connect_to(&servers).await.unwrap();
-    until("the cluster", async || store.ready().await.is_ok()).await;
+    WAIT.eventually("the cluster", async || store.ready().await.is_ok())
+        .await;
 }
 
 #[tokio::test]

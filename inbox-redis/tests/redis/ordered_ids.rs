@@ -6,7 +6,8 @@ use inbox_consumer::{Consumer, IdSource, MemoryBroker};
 use inbox_core::{BoxError, Inbox, Result};
 use inbox_redis::RedisInbox;
 use inbox_redis::redis::cmd;
-use inbox_test_servers::{Redis, Warnings, collect_logs};
+use inbox_test_servers::Redis;
+use inbox_test_support::Logs;
 
 use crate::Database;
 
@@ -24,8 +25,7 @@ async fn deliver(inbox: &Inbox<RedisInbox>, ids: impl Into<IdSource>, retention:
 async fn group_with_records_is_refused_and_a_large_database_keeps_the_warning() {
     let server = Redis::start(&[]);
     let database = Database::on(&server.url()).await;
-    let warnings = Warnings::default();
-    let _collecting = collect_logs(warnings.clone());
+    let (warnings, _collecting) = Logs::warnings();
     let ids = || IdSource::header("Message-Id");
     assert_eq!(deliver(&database.inbox, ids(), None).await.unwrap(), 1);
     for retention in [None, Some(Duration::from_secs(86_400))] {

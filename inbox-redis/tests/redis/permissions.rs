@@ -11,9 +11,10 @@ use inbox_core::{
 };
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
-use inbox_test_servers::{OutageGauge, Redis};
+use inbox_test_servers::Redis;
+use inbox_test_support::OutageGauge;
 
-use crate::{Database, id, until};
+use crate::{Database, WAIT, id};
 
 /// What a consumer needs.
 const COMMANDS: &str = "watch unwatch multi exec time get mget set del exists persist pexpire eval hget hmget hset \
@@ -210,10 +211,11 @@ async fn revoke(server: &Redis, rules: String, is_at_start: bool) {
         let is_done = async || broker.unacknowledged() == 0 && !effects().await.contains(&None);
         // A consumer that runs needs some keys only after an outage.
         let is_noticed = async || gauge.is_up() || is_done().await;
-        until(&format!("the outage of {row}"), is_noticed).await;
+        WAIT.eventually(&format!("the outage of {row}"), is_noticed).await;
         user.change("resetkeys ~* +@all").await;
-        until(&format!("the effects of {row}"), is_done).await;
-        until(&format!("the recovery of {row}"), async || !gauge.is_up()).await;
+        WAIT.eventually(&format!("the effects of {row}"), is_done).await;
+        WAIT.eventually(&format!("the recovery of {row}"), async || !gauge.is_up())
+            .await;
         assert_eq!(effects().await, [Some(1); 3], "{row}");
     };
     tokio::select! {

@@ -12,7 +12,7 @@ use inbox_redis::{RedisInbox, RedisTx};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::{Database, address, id, proxy_before, until};
+use crate::{Database, WAIT, address, id, proxy_before};
 
 const REFUSALS: [&str; 4] = [
     "-no upstream host\r\n",
@@ -98,7 +98,8 @@ async fn consumer_waits_behind_a_proxy_that_refuses() {
             Ok::<_, BoxError>(())
         });
         let repair = async {
-            until("refusals", async || connections.load(Ordering::Relaxed) >= 8).await;
+            WAIT.eventually("refusals", async || connections.load(Ordering::Relaxed) >= 8)
+                .await;
             proxy.redirect(address(&database.url).1);
             Ok(())
         };

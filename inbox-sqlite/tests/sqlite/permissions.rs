@@ -5,14 +5,16 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{ErrorKind, Inbox, Result, Upkeep};
 use inbox_sqlite::SqliteInbox;
+use inbox_test_support::Wait;
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::Database;
+
+const WAIT: Wait = Wait::seconds(60);
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Obstacle {
@@ -71,14 +73,6 @@ async fn consume(broker: &MemoryBroker, inbox: &Inbox<SqliteInbox>) -> Result<()
     let consumer = Consumer::new(broker.clone(), inbox.clone()).attempts(1);
     let consumer = consumer.run(async |tx, _| tx.execute_batch("INSERT INTO effects VALUES ('a')"));
     Box::pin(consumer).await.map(drop)
-}
-
-async fn eventually(obstacle: Obstacle, what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < deadline, "{obstacle:?}: not within a minute: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 #[tokio::test]
@@ -145,19 +139,20 @@ async fn running_consumer_continues_or_waits_for_the_repair() {
         let is_done = || broker.unacknowledged() == 0;
         let work = async {
             broker.publish("orders", "before", "");
-            eventually(obstacle, "the consumer works", is_done).await;
+            WAIT.until(&format!("{obstacle:?}: the consumer works"), is_done).await;
             let restricted = Restricted::new(&database, file, mode);
             broker.publish("orders", "during", "");
             // Open files stay usable, but the store must be able to see that they are still in place.
             let is_outage = obstacle == Obstacle::Mode("", 0);
-            eventually(obstacle, "it goes on or waits", || {
+            WAIT.until(&format!("{obstacle:?}: it goes on or waits"), || {
                 if is_outage { is_waiting() } else { is_done() }
             })
             .await;
             let health = inbox.store().check().await.unwrap();
             assert_eq!(health.is_healthy(), !is_outage, "{obstacle:?}: {health}");
             drop(restricted);
-            eventually(obstacle, "it continues", || is_done() && !is_waiting()).await;
+            WAIT.until(&format!("{obstacle:?}: it continues"), || is_done() && !is_waiting())
+                .await;
             assert_eq!(database.effects("a"), 2, "{obstacle:?}");
         };
         tokio::select! {

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use inbox_consumer::{Broker, Committed, Status};
 use inbox_core::ErrorKind;
-use inbox_test_servers::{Warnings, collect_logs};
+use inbox_test_support::Logs;
 use tokio::time::{Instant, sleep};
 
 use crate::endpoint::{CHANGE, DELETE, Endpoint, Entry, RECEIVE, Reply, SETTINGS};
-use crate::support::{BROKEN, DENIED, EXPIRED, MISSING, Running, THROTTLED, broker, drained, fetch, wait_until};
+use crate::support::{BROKEN, DENIED, EXPIRED, MISSING, Running, THROTTLED, WAIT, broker, drained, fetch};
 
 #[tokio::test(start_paused = true)]
 async fn a_delete_that_succeeds_but_keeps_the_message_repeats_no_effect() {
@@ -51,7 +51,8 @@ async fn throttled_deletes_repeat_no_effect() {
     endpoint.add(["a", "b"]);
     endpoint.state().replies.insert(DELETE, THROTTLED);
     let consumer = Running::start(broker(&endpoint));
-    wait_until("redeliveries", || consumer.counts.get().duplicates >= 2).await;
+    WAIT.until("redeliveries", || consumer.counts.get().duplicates >= 2)
+        .await;
     endpoint.state().replies.clear();
     drained(&endpoint).await;
     assert_eq!(consumer.effects(), ["a", "b"]);
@@ -67,7 +68,8 @@ async fn throttling_expired_credentials_and_silence_are_outages_that_end() {
         drained(&endpoint).await;
 
         endpoint.state().replies.insert(RECEIVE, reply.clone());
-        wait_until("the outage", || consumer.status.get() == Status::BrokerUnavailable).await;
+        WAIT.until("the outage", || consumer.status.get() == Status::BrokerUnavailable)
+            .await;
         let (start, before) = (Instant::now(), endpoint.all_requests());
         while start.elapsed() < Duration::from_mins(1) {
             assert_eq!(consumer.status.get(), Status::BrokerUnavailable, "{reply:?}");
@@ -79,7 +81,8 @@ async fn throttling_expired_credentials_and_silence_are_outages_that_end() {
         endpoint.state().replies.clear();
         endpoint.add(["b"]);
         drained(&endpoint).await;
-        wait_until("the outage's end", || consumer.status.get() == Status::Working).await;
+        WAIT.until("the outage's end", || consumer.status.get() == Status::Working)
+            .await;
         assert_eq!(consumer.effects(), ["a", "b"]);
         consumer.stop().await;
     }
@@ -106,7 +109,8 @@ async fn a_refusal_at_the_start_stops_the_consumer_and_says_what_to_do() {
 async fn a_deleted_queue_stops_the_consumer() {
     let endpoint = Endpoint::default();
     let consumer = Running::start(broker(&endpoint));
-    wait_until("the start", || consumer.status.get() == Status::Working).await;
+    WAIT.until("the start", || consumer.status.get() == Status::Working)
+        .await;
     endpoint.state().replies.insert(RECEIVE, MISSING);
     assert_eq!(consumer.error().await.kind(), ErrorKind::Broker);
 }
@@ -124,12 +128,14 @@ async fn a_paused_consumer_notices_an_outage() {
     let endpoint = Endpoint::default();
     let consumer = Running::start(broker(&endpoint));
     consumer.inbox.pause().await.unwrap();
-    wait_until("the pause", || consumer.status.get() == Status::Paused).await;
+    WAIT.until("the pause", || consumer.status.get() == Status::Paused)
+        .await;
     endpoint.state().replies.insert(SETTINGS, BROKEN);
-    wait_until("the outage", || consumer.status.get() == Status::BrokerUnavailable).await;
+    WAIT.until("the outage", || consumer.status.get() == Status::BrokerUnavailable)
+        .await;
     // A refusal also shows that SQS answers.
     endpoint.state().replies.insert(SETTINGS, DENIED);
-    wait_until("its end", || consumer.status.get() == Status::Paused).await;
+    WAIT.until("its end", || consumer.status.get() == Status::Paused).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -179,8 +185,7 @@ async fn a_consumer_that_cannot_delete_is_not_ready() {
         let endpoint = Endpoint::default();
         endpoint.add(0..10);
         endpoint.state().replies.insert(DELETE, reply);
-        let warnings = Warnings::default();
-        let _logs = collect_logs(warnings.clone());
+        let (warnings, _collecting) = Logs::warnings();
         let consumer = Running::start(broker(&endpoint));
         sleep(Duration::from_secs(15)).await;
         assert_stays(&consumer, Status::BrokerUnavailable, advice).await;
@@ -189,7 +194,7 @@ async fn a_consumer_that_cannot_delete_is_not_ready() {
         // Another process has taken the messages, so no ack shows the repair.
         endpoint.state().messages.clear();
         endpoint.state().replies.clear();
-        wait_until("the repair", || consumer.status.get().is_ready()).await;
+        WAIT.until("the repair", || consumer.status.get().is_ready()).await;
         assert_eq!(consumer.stop().await.processed, 10);
     }
 }
@@ -203,7 +208,7 @@ async fn a_failed_entry_is_deleted_within_a_second() {
         .entries
         .insert("a", [Entry::Fails("InternalError"), Entry::Unlisted].into());
     let consumer = Running::start(broker(&endpoint));
-    wait_until("a delete", || endpoint.requests(DELETE) > 0).await;
+    WAIT.until("a delete", || endpoint.requests(DELETE) > 0).await;
     sleep(Duration::from_secs(1)).await;
     assert!(endpoint.state().messages.is_empty());
     assert_eq!(consumer.stop().await.unconfirmed, 0);
@@ -217,7 +222,8 @@ async fn one_lost_request_is_no_outage_and_costs_no_receive() {
         let broker = broker(&endpoint).visibility_timeout(Duration::from_secs(seconds));
         let consumer = Running::with(broker, Duration::from_secs(45), |consumer| consumer.batch(10));
         endpoint.add(["a"]);
-        wait_until("the start", || consumer.status.get() == Status::Working).await;
+        WAIT.until("the start", || consumer.status.get() == Status::Working)
+            .await;
         sleep(Duration::from_secs(15)).await;
         endpoint.state().loses = Some(action);
         assert_stays(&consumer, Status::Working, action).await;
@@ -236,7 +242,8 @@ async fn one_lost_ping_is_no_outage() {
     let endpoint = Endpoint::default();
     let consumer = Running::start(broker(&endpoint));
     consumer.inbox.pause().await.unwrap();
-    wait_until("the pause", || consumer.status.get() == Status::Paused).await;
+    WAIT.until("the pause", || consumer.status.get() == Status::Paused)
+        .await;
     endpoint.state().loses = Some(SETTINGS);
     assert_stays(&consumer, Status::Paused, SETTINGS).await;
     assert_eq!(endpoint.state().loses, None);

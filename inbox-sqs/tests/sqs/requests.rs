@@ -9,7 +9,7 @@ use inbox_sqs::Sqs;
 use tokio::time::{Instant, sleep};
 
 use crate::endpoint::{CHANGE, Endpoint, RECEIVE, URL};
-use crate::support::{Running, broker, drained, fetch, wait_until};
+use crate::support::{Running, WAIT, broker, drained, fetch};
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_consumer_sends_three_requests_a_minute_and_still_reacts_at_once() {
@@ -113,7 +113,8 @@ async fn a_paused_consumer_receives_nothing_and_pings_seldom() {
     let endpoint = Endpoint::default();
     let consumer = Running::start(broker(&endpoint));
     consumer.inbox.pause().await.unwrap();
-    wait_until("the pause", || consumer.status.get() == Status::Paused).await;
+    WAIT.until("the pause", || consumer.status.get() == Status::Paused)
+        .await;
     sleep(Duration::from_secs(30)).await;
     let (receives, all) = (endpoint.requests(RECEIVE), endpoint.all_requests());
     sleep(Duration::from_mins(10)).await;

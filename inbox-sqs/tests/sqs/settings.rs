@@ -5,16 +5,15 @@ use std::time::Duration;
 use inbox_consumer::{Broker, DeliveryOrder};
 use inbox_core::ErrorKind;
 use inbox_sqs::{SnsPublisher, Sqs, SqsPublisher};
-use inbox_test_servers::{Warnings, collect_logs};
+use inbox_test_support::Logs;
 use tokio::time::sleep;
 
 use crate::endpoint::{ARN, Endpoint, SETTINGS, URL};
 use crate::support::{DENIED, EXPIRED, Running, broker, drained};
 
 /// Processes a message, runs for some minutes, and returns the warnings.
-async fn warnings_of(endpoint: &Endpoint, meanwhile: impl FnOnce()) -> Warnings {
-    let warnings = Warnings::default();
-    let _logs = collect_logs(warnings.clone());
+async fn warnings_of(endpoint: &Endpoint, meanwhile: impl FnOnce()) -> Logs {
+    let (warnings, _collecting) = Logs::warnings();
     endpoint.add(["a"]);
     let consumer = Running::start(broker(endpoint));
     drained(endpoint).await;
@@ -84,8 +83,7 @@ async fn after_another_failure_they_are_read_later() {
 
 #[tokio::test]
 async fn only_a_fifo_queue_promises_an_order() {
-    let warnings = Warnings::default();
-    let _logs = collect_logs(warnings.clone());
+    let (warnings, _collecting) = Logs::warnings();
     let order = |url| Sqs::new(Endpoint::default().sqs(), url).unwrap().keep_order();
     assert_eq!(
         (order(format!("{URL}.fifo")), warnings.count("")),

@@ -5,12 +5,14 @@ use std::time::Duration;
 use inbox_consumer::{Broker, Consumer, ConsumerCounts, Fetched, LiveCounts, LiveStatus, Publisher};
 use inbox_core::{Inbox, MemoryInbox, Message, Result};
 use inbox_sqs::{Receipt, Sqs};
+use inbox_test_support::Wait;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::endpoint::{Endpoint, Reply, URL};
 
+pub(crate) const WAIT: Wait = Wait::seconds(600).every_millis(10);
 pub(crate) const THROTTLED: Reply = Reply::Error(400, "RequestThrottled", "RequestThrottled");
 pub(crate) const EXPIRED: Reply = Reply::Error(403, "ExpiredTokenException", "ExpiredToken");
 pub(crate) const DENIED: Reply = Reply::Error(403, "AccessDeniedException", "AccessDenied");
@@ -31,14 +33,6 @@ pub(crate) async fn fetch(broker: &Sqs, count: usize) -> Vec<Fetched<Receipt>> {
         all.extend(broker.fetch(count - all.len()).await.unwrap());
     }
     all
-}
-
-pub(crate) async fn wait_until(what: &str, is_reached: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_mins(10);
-    while !is_reached() {
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
-        sleep(Duration::from_millis(10)).await;
-    }
 }
 
 /// A consumer whose effect is to note the id of a message.
@@ -97,13 +91,14 @@ impl Running {
 
     /// Waits until the consumer has ended by itself.
     pub(crate) async fn error(self) -> inbox_core::Error {
-        wait_until("the consumer's end", || self.task.is_finished()).await;
+        WAIT.until("the consumer's end", || self.task.is_finished()).await;
         self.task.await.unwrap().unwrap_err()
     }
 }
 
 pub(crate) async fn drained(endpoint: &Endpoint) {
-    wait_until("an empty queue", || endpoint.state().messages.is_empty()).await;
+    WAIT.until("an empty queue", || endpoint.state().messages.is_empty())
+        .await;
 }
 
 pub(crate) async fn publish(publisher: &impl Publisher, messages: &[Message]) {

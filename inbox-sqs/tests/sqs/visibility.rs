@@ -5,11 +5,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use inbox_consumer::{Broker, Status};
 use inbox_core::ErrorKind;
-use inbox_test_servers::{Warnings, collect_logs};
+use inbox_test_support::Logs;
 use tokio::time::{Instant, sleep};
 
 use crate::endpoint::{CHANGE, Endpoint, Entry, RECEIVE};
-use crate::support::{DENIED, Running, broker, drained, fetch, wait_until};
+use crate::support::{DENIED, Running, WAIT, broker, drained, fetch};
 
 fn all_are_hidden(endpoint: &Endpoint) -> bool {
     endpoint
@@ -41,7 +41,7 @@ async fn a_shutdown_returns_all_messages_at_once() {
     let endpoint = Endpoint::default();
     endpoint.add(0..100);
     let consumer = Running::with(broker(&endpoint), Duration::from_secs(1), |it| it.prefetch(15));
-    wait_until("some effects", || consumer.effects().len() >= 10).await;
+    WAIT.until("some effects", || consumer.effects().len() >= 10).await;
     let processed = usize::try_from(consumer.stop().await.processed).unwrap();
     let state = endpoint.state();
     assert_eq!(state.messages.len(), 100 - processed);
@@ -56,18 +56,18 @@ async fn a_shutdown_returns_all_messages_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_message_is_hidden_for_twelve_hours_and_then_has_one_effect() {
-    let warnings = Warnings::default();
-    let _logs = collect_logs(warnings.clone());
+    let (warnings, _collecting) = Logs::warnings();
     let endpoint = Endpoint::default();
     // It does not divide 12 hours, so the last extensions have to be shorter.
     let broker = broker(&endpoint).visibility_timeout(Duration::from_mins(100));
     let consumer = Running::with(broker, Duration::ZERO, |it| it.poll_interval(Duration::from_hours(1)));
     // The message arrives in a poll that was open when the pause began.
-    wait_until("a long poll", || endpoint.requests(RECEIVE) == 2).await;
+    WAIT.until("a long poll", || endpoint.requests(RECEIVE) == 2).await;
     consumer.inbox.pause().await.unwrap();
-    wait_until("the pause", || consumer.status.get() == Status::Paused).await;
+    WAIT.until("the pause", || consumer.status.get() == Status::Paused)
+        .await;
     endpoint.add(["a"]);
-    wait_until("the receive", || all_are_hidden(&endpoint)).await;
+    WAIT.until("the receive", || all_are_hidden(&endpoint)).await;
 
     for _ in 1..12 * 60 {
         // Skips the consumer's ticks in between.
@@ -119,8 +119,7 @@ async fn each_part_of_a_batch_of_extensions_has_its_own_result() {
 
 #[tokio::test(start_paused = true)]
 async fn a_missing_permission_to_extend_is_logged_once() {
-    let warnings = Warnings::default();
-    let _logs = collect_logs(warnings.clone());
+    let (warnings, _collecting) = Logs::warnings();
     let endpoint = Endpoint::default();
     endpoint.add(["a"]);
     endpoint.state().replies.insert(CHANGE, DENIED);

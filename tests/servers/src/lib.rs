@@ -16,13 +16,10 @@
 mod aws;
 mod backup;
 mod browser;
-mod cancel;
 mod etcd;
 mod galera;
-mod gauge;
 mod kafka;
 mod kafka_request;
-mod logs;
 mod mariadb_replicated;
 mod mongodb;
 mod mongodb_cluster;
@@ -44,18 +41,14 @@ mod redis_replicated;
 mod redis_sentinel;
 mod shell;
 mod skip;
-mod warnings;
 
 pub use aws::{ElasticMq, Moto, aws_environment};
 pub use backup::Backup;
 pub use browser::Browser;
-pub use cancel::cancel_at;
 pub use etcd::EtcdNode;
 pub use galera::Galera;
-pub use gauge::OutageGauge;
 pub use kafka::{Kafka, shared_kafka};
 pub use kafka_request::{KafkaOperation, KafkaPermission, KafkaRequest};
-pub use logs::collect_logs;
 pub use mariadb_replicated::ReplicatedMariaDb;
 pub use mongodb::MongoDb;
 pub use mongodb_cluster::MongoDbCluster;
@@ -74,7 +67,6 @@ pub use redis_replicated::ReplicatedRedis;
 pub use redis_sentinel::RedisSentinel;
 pub use shell::free_port;
 pub use skip::skip;
-pub use warnings::Warnings;
 
 /// Returns a unique name of letters, digits and underscores, at most 40 bytes long.
 pub fn unique_name() -> String {

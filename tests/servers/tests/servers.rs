@@ -5,9 +5,12 @@
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_test_servers::Postgres;
+use inbox_test_support::Wait;
+
+const WAIT: Wait = Wait::seconds(60).every_millis(20);
 
 fn listens(port: u16) -> bool {
     TcpStream::connect(("127.0.0.1", port)).is_ok()
@@ -35,22 +38,13 @@ fn server_stops_after_its_test_process_is_killed() {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    let text = wait_for(|| std::fs::read_to_string(&file).ok().filter(|text| text.contains('\n')));
+    let read = || std::fs::read_to_string(&file).unwrap_or_default();
+    WAIT.block_until("the start", || read().contains('\n'));
+    let text = read();
     let (port, server_folder) = text.split_once('\n').unwrap();
     let port: u16 = port.parse().unwrap();
     assert!(listens(port));
     child.kill().unwrap();
     child.wait().unwrap();
-    wait_for(|| (!Path::new(server_folder).exists() && !listens(port)).then_some(()));
-}
-
-fn wait_for<T>(mut find: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        if let Some(found) = find() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "not within a minute");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    WAIT.block_until("the end", || !Path::new(server_folder).exists() && !listens(port));
 }

@@ -2,10 +2,10 @@
 
 use inbox_consumer::Checkpointing;
 use inbox_core::ErrorKind;
+use inbox_test_support::{events, warnings};
 use tokio::time::{sleep, timeout};
 use tracing::Level;
 
-use crate::events::{events, warnings};
 use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
 pub(super) const UNACCOUNTED: &str = "neither a checkpoint nor a record accounts for";

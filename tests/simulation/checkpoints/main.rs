@@ -39,12 +39,6 @@ mod truth;
 #[path = "../histories/world.rs"]
 mod world;
 
-#[path = "../../support/events.rs"]
-mod events;
-#[allow(dead_code, reason = "other tests share it")]
-#[path = "../../support/random.rs"]
-mod random;
-
 mod by_hand;
 mod script;
 

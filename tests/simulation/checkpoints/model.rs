@@ -4,13 +4,12 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
+use inbox_test_support::{Fields, Random, all_events, warnings};
 use tokio::time::sleep;
 use tracing::Level;
 
 use crate::database::Backup;
 use crate::doubts::UNACCOUNTED;
-use crate::events::{Fields, all_events, warnings};
-use crate::random::Random;
 use crate::script::Process;
 use crate::seal::IN_DOUBT;
 use crate::{KINDS, Kind, RETENTION, SECOND, World, seeds};

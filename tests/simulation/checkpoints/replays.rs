@@ -2,9 +2,9 @@
 
 use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, MessageId, Purge};
+use inbox_test_support::warnings;
 use tokio::time::sleep;
 
-use crate::events::warnings;
 use crate::{KINDS, Kind, SECOND, World};
 
 #[tokio::test(start_paused = true)]

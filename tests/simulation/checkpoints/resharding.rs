@@ -2,12 +2,11 @@
 
 use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, Inbox};
+use inbox_test_support::{Random, events, warnings};
 use tokio::time::sleep;
 use tracing::Level;
 
 use crate::by_hand::id;
-use crate::events::{events, warnings};
-use crate::random::Random;
 use crate::shards::{act, lose_for_good};
 use crate::{KINDS, Kind, SECOND, World, seeds};
 

@@ -2,10 +2,9 @@
 
 use inbox_core::ErrorKind;
 use inbox_core::for_consumers::CheckpointTable;
+use inbox_test_support::{Random, warnings};
 use tokio::time::sleep;
 
-use crate::events::warnings;
-use crate::random::Random;
 use crate::script::STARTUP;
 use crate::{KINDS, Kind, SECOND, World, seeds};
 

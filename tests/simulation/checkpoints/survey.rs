@@ -5,9 +5,9 @@ use std::time::SystemTime;
 use inbox_consumer::Checkpointing;
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::{Checkpoint, ErrorKind};
+use inbox_test_support::warnings;
 use tokio::time::sleep;
 
-use crate::events::warnings;
 use crate::script::STARTUP;
 use crate::{KINDS, Kind, RETENTION, SECOND, World};
 

@@ -87,7 +87,7 @@ impl World {
     }
 
     pub(crate) async fn follow(mut self, history: impl AsyncFn(&mut Self)) -> Verdict {
-        let _logs = inbox_test_servers::collect_logs(Logs(self.truth.clone()));
+        let _logs = inbox_test_support::set_subscriber(Logs(self.truth.clone()));
         history(&mut self).await;
         self.check_the_end().await;
         self.crash_all().await;

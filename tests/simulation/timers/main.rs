@@ -2,8 +2,6 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod database;
-#[path = "../../support/events.rs"]
-mod events;
 mod history;
 mod laws;
 mod process;

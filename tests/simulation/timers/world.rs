@@ -114,7 +114,7 @@ impl World {
 
     pub(crate) async fn run(mut self) -> Verdict {
         let logs = Logs(Arc::clone(&self.around.history));
-        let _logs = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(logs));
+        let _logs = inbox_test_support::set_subscriber(tracing_subscriber::registry().with(logs));
         let (has_step, has_keys) = (self.around.has_step, self.has_keys);
         self.tell(&format!(
             "{:?}, {:?}, step: {has_step}, keys: {has_keys}",

@@ -12,10 +12,10 @@ use inbox_core::{
     ConsumerGroup, Enqueued, Inbox, InboxStore, NewMessage, Pending, PendingMessage, PendingState, Result, Take,
     Transactions,
 };
+use inbox_test_support::eventually;
 use tokio::task::JoinSet;
 
 use self::model::{KEYS, Model, Open, Row, State};
-use super::eventually;
 use crate::database::sqlx::{self, Acquire, AssertSqlSafe, Row as _, raw_sql};
 use crate::database::{Database, Pool, Store};
 

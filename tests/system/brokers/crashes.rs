@@ -2,17 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox::postgres::PostgresInbox;
 use inbox::postgres::sqlx::{PgPool, query_scalar, raw_sql};
 use inbox::{Inbox, MessageId, PendingMessage, PendingState};
 use inbox_test_servers::{Postgres, Stop};
+use inbox_test_support::Wait;
 use tokio::time::sleep;
 
 use super::orders::Orders;
 use super::worker::{GROUP, Worker};
 use crate::program::capture;
+
+const WAIT: Wait = Wait::seconds(300).every_millis(50);
 
 pub(crate) async fn message_that_kills_its_process_becomes_a_dead_letter(new: fn() -> Orders) {
     let (orders, database) = (new().with_sample().await, Database::start().await);
@@ -22,7 +25,7 @@ pub(crate) async fn message_that_kills_its_process_becomes_a_dead_letter(new: fn
 
     let start = || Worker::start(&orders, &database.server.url(), Some(&killer));
     let mut worker = start();
-    until(async || {
+    WAIT.eventually("all messages", async || {
         if let Some(status) = worker.status() {
             assert!(status.signal().is_some(), "{status}");
             database.expire_leases().await;
@@ -48,7 +51,7 @@ pub(crate) async fn thirty_restarts_during_a_database_outage_lose_nothing(new: f
     let mut lock = database.pool().acquire().await.unwrap().detach();
     raw_sql("BEGIN; LOCK effects").execute(&mut lock).await.unwrap();
     let mut worker = Worker::start(&orders, &url, None);
-    until(async || {
+    WAIT.eventually("a blocked handler", async || {
         database
             .ask("SELECT count(*) > 0 FROM pg_locks WHERE NOT granted")
             .await
@@ -67,7 +70,8 @@ pub(crate) async fn thirty_restarts_during_a_database_outage_lose_nothing(new: f
         worker = Worker::start(&orders, &url, None);
     }
     database.server.start_again();
-    until(async || database.is_finished().await).await;
+    WAIT.eventually("all messages", async || database.is_finished().await)
+        .await;
     worker.shut_down();
 
     assert_eq!(database.dead_letters().await.len(), 0);
@@ -81,14 +85,6 @@ fn sample_ids() -> Vec<String> {
         delivery["headers"]["Nats-Msg-Id"].as_str().unwrap().to_owned()
     };
     std::fs::read_to_string(capture()).unwrap().lines().map(id).collect()
-}
-
-async fn until(mut is_reached: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !is_reached().await {
-        assert!(start.elapsed() < Duration::from_secs(300), "the workers are stuck");
-        sleep(Duration::from_millis(50)).await;
-    }
 }
 
 struct Database {

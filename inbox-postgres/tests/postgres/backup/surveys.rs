@@ -3,9 +3,10 @@
 use std::mem;
 
 use inbox_core::Inbox;
+use inbox_test_support::eventually;
 
 use super::{Backup, DELETED, ENTRIES_READ, HANDED_OVER, KEY, message, next, old_snapshot};
-use crate::database::{Store, eventually};
+use crate::database::Store;
 
 /// Each survey reads this view once.
 const SESSIONS: &str = "pg_stat_activity";

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{Inbox, Message, NewMessage, PendingState, Transactions};
+use inbox_test_support::warnings;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use self::service::{Fate, LEASE, Policy, Process, Service, Setting, WORKERS};
 use crate::SECOND;
 use crate::database::{Database, Effect, Shard, millis, pick};
-use crate::events::warnings;
 use crate::history::Verdict;
 
 /// A fast message runs within this time, whatever the other routes do. The shortest video takes twice as long.

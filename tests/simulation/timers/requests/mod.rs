@@ -266,7 +266,7 @@ impl World {
 pub(crate) async fn run() -> Verdict {
     let world = Arc::new(World::new());
     let warnings = Warnings(Arc::clone(&world.ledger));
-    let _logs = inbox_test_servers::collect_logs(tracing_subscriber::registry().with(warnings));
+    let _logs = inbox_test_support::set_subscriber(tracing_subscriber::registry().with(warnings));
     let longest_pause = pick(&[0, 300, 4_000]);
     let mut processes: Vec<_> = (0..3).map(|_| world.start()).collect();
     let requesting = async {

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 /// Whether a file only says where its page has moved.
-pub(crate) fn is_stub(file: &Path) -> bool {
+pub fn is_stub(file: &Path) -> bool {
     fs::read_to_string(file).is_ok_and(|text| text.starts_with("Moved to ["))
 }
 
@@ -20,7 +20,7 @@ fn prose(page: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The targets of a page's links and pictures.
-pub(crate) fn targets(page: &str) -> Vec<String> {
+pub fn targets(page: &str) -> Vec<String> {
     let prose = prose(page).collect::<Vec<_>>().join("\n");
     let targets = prose.split("](").skip(1);
     targets
@@ -29,7 +29,7 @@ pub(crate) fn targets(page: &str) -> Vec<String> {
 }
 
 /// The anchors of a page's headings, as mdBook and GitHub make them.
-pub(crate) fn anchors(page: &str) -> BTreeSet<String> {
+pub fn anchors(page: &str) -> BTreeSet<String> {
     let headings = prose(page).filter(|line| line.starts_with('#'));
     let anchor = |line: &str| -> String {
         let text = line.trim_start_matches('#').trim().to_lowercase();

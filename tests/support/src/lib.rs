@@ -1,0 +1,18 @@
+//! What the tests of several packages share. Servers and proxies are in `inbox-test-servers`.
+
+#![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "a panic fails the test")]
+
+mod cancel;
+mod distant_check;
+mod gauge;
+mod logs;
+pub mod markdown;
+mod random;
+mod wait;
+
+pub use cancel::cancel_at;
+pub use distant_check::assert_few_round_trips;
+pub use gauge::OutageGauge;
+pub use logs::{Fields, Logs, all_events, events, set_subscriber, warnings};
+pub use random::Random;
+pub use wait::{Wait, eventually};
