@@ -1,11 +1,10 @@
 //! Servers that stop answering in the middle of a command.
 
-use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
+use inbox_test_servers::{Gateway, Reaction, Traffic};
 use url::Url;
 
 use crate::store::{Store, dead};
@@ -13,10 +12,9 @@ use crate::store::{Store, dead};
 /// Returns the URL of a proxy that passes on no more requests, on any connection, once one contains `text`.
 fn freezing_at(text: &str, url: &str) -> String {
     let (mut url, text) = (Url::parse(url).unwrap(), text.to_owned());
-    let server = url.socket_addrs(|| None).unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let gateway = Gateway::before(url.host_str().unwrap(), url.port().unwrap());
     url.set_host(Some("127.0.0.1")).unwrap();
-    url.set_port(Some(listener.local_addr().unwrap().port())).unwrap();
+    url.set_port(Some(gateway.port())).unwrap();
     // The proxy cannot read encrypted requests.
     if !url.scheme().starts_with("redis") {
         url.set_query(Some(if url.scheme() == "mysql" {
@@ -26,25 +24,15 @@ fn freezing_at(text: &str, url: &str) -> String {
         }));
     }
     let is_frozen = Arc::new(AtomicBool::new(false));
-    thread::spawn(move || {
-        for mut client in listener.incoming().flatten() {
-            let mut server = TcpStream::connect(&server[..]).unwrap();
-            let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
-            thread::spawn(move || io::copy(&mut from, &mut to));
-            let (is_frozen, text) = (is_frozen.clone(), text.clone());
-            thread::spawn(move || {
-                let mut request = vec![0; 65_536];
-                while let Ok(length @ 1..) = client.read(&mut request) {
-                    is_frozen.fetch_or(
-                        String::from_utf8_lossy(&request[..length]).contains(&text),
-                        Ordering::SeqCst,
-                    );
-                    if !is_frozen.load(Ordering::SeqCst) {
-                        server.write_all(&request[..length])?;
-                    }
-                }
-                server.shutdown(Shutdown::Both)
-            });
+    gateway.speak(move || {
+        let is_frozen = Arc::clone(&is_frozen);
+        let text = text.clone();
+        move |traffic: Traffic<'_>| {
+            is_frozen.fetch_or(traffic.requests(&text), Ordering::SeqCst);
+            match traffic {
+                Traffic::Request(_) if is_frozen.load(Ordering::SeqCst) => Reaction::Drop,
+                _ => Reaction::Forward,
+            }
         }
     });
     url.into()

@@ -1,12 +1,11 @@
 //! A server that accepts transactions, but does not roll them back.
 
-use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::thread;
+use std::sync::Mutex;
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{ErrorKind, Inbox, Upkeep};
 use inbox_mongodb::MongoInbox;
+use inbox_test_servers::{Gateway, Reaction, Traffic};
 
 use crate::place::{HOUR, PATIENCE, Place, SINGLE, assert_says, write_effect};
 
@@ -17,26 +16,24 @@ const NAME: usize = COMMAND + 5;
 
 /// Starts a proxy that turns each abort into a commit, and returns its port.
 fn proxy_that_commits(server: u16) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            let server = TcpStream::connect(("127.0.0.1", server)).unwrap();
-            let (mut answers, mut to_client) = (server.try_clone().unwrap(), client.try_clone().unwrap());
-            thread::spawn(move || io::copy(&mut answers, &mut to_client));
-            thread::spawn(move || forward_requests(client, server));
+    let gateway = Gateway::before("127.0.0.1", server);
+    gateway.speak(|| {
+        let unsent = Mutex::new(Vec::new());
+        move |traffic: Traffic<'_>| match traffic {
+            Traffic::Request(data) => Reaction::Replace(rewrite(&mut unsent.lock().unwrap(), data)),
+            _ => Reaction::Forward,
         }
     });
-    port
+    gateway.port()
 }
 
-fn forward_requests(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
+/// Returns the requests that `data` completes, and keeps the rest in `unsent`.
+fn rewrite(unsent: &mut Vec<u8>, data: &[u8]) -> Vec<u8> {
     let length = |bytes: &[u8]| u32::from_le_bytes(*bytes.first_chunk().unwrap());
-    loop {
-        let mut request = vec![0; 4];
-        client.read_exact(&mut request)?;
-        request.resize(length(&request) as usize, 0);
-        client.read_exact(&mut request[4..])?;
+    unsent.extend(data);
+    let mut complete = Vec::new();
+    while unsent.len() > NAME && unsent.len() >= length(unsent) as usize {
+        let mut request: Vec<u8> = unsent.drain(..length(unsent) as usize).collect();
         if request[NAME..].starts_with(b"abortTransaction") {
             request.splice(NAME..NAME + "abort".len(), *b"commit");
             for start in [0, COMMAND] {
@@ -44,8 +41,9 @@ fn forward_requests(mut client: TcpStream, mut server: TcpStream) -> io::Result<
                 request[start..start + 4].copy_from_slice(&longer.to_le_bytes());
             }
         }
-        server.write_all(&request)?;
+        complete.extend(request);
     }
+    complete
 }
 
 #[tokio::test]

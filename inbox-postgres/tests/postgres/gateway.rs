@@ -1,17 +1,14 @@
 //! Proxies that answer with errors of their own.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_consumer::Consumer;
 use inbox_core::{ErrorKind, Inbox, Outcome, Pending, RetryPolicy};
 use inbox_postgres::PostgresInbox;
-use inbox_test_servers::PgBouncer;
+use inbox_test_servers::{Gateway, PgBouncer, Reaction, Traffic};
 use inbox_test_support::eventually;
-use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
 
 use crate::consumer::{broker, finished, run_during};
 use crate::database::{Database, id};
@@ -30,113 +27,51 @@ enum Mode {
     FailCommits(&'static str),
 }
 
-/// A proxy like those of cloud providers. Changing its mode cuts all connections.
-struct Gateway {
-    url: String,
-    mode: watch::Sender<Mode>,
-    connections: Arc<AtomicUsize>,
+/// Cuts all connections, and returns a counter of the new ones.
+fn switch(gateway: &Gateway, mode: Mode) -> Arc<AtomicUsize> {
+    let connections = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&connections);
+    gateway.speak(move || {
+        counted.fetch_add(1, Ordering::SeqCst);
+        protocol(mode)
+    });
+    connections
 }
 
-impl Gateway {
-    async fn before(database: &Database) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (options, role) = (database.options(), &database.schema);
-        let (address, name) = (listener.local_addr().unwrap(), options.get_database().unwrap());
-        let gateway = Self {
-            url: format!("postgres://{role}:{role}@{address}/{name}"),
-            mode: watch::Sender::new(Mode::Forward),
-            connections: Arc::default(),
-        };
-        let server = format!("{}:{}", options.get_host(), options.get_port());
-        let (modes, connections) = (gateway.mode.clone(), Arc::clone(&gateway.connections));
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                connections.fetch_add(1, Ordering::SeqCst);
-                let (mut changes, server) = (modes.subscribe(), server.clone());
-                let mode = *changes.borrow();
-                tokio::spawn(async move {
-                    tokio::select! {
-                        biased;
-                        _ = changes.changed() => {}
-                        _ = serve(client, &server, mode) => {}
-                    }
-                });
-            }
-        });
-        gateway
+/// Behaves like the proxies of cloud providers.
+fn protocol(mode: Mode) -> impl Fn(Traffic<'_>) -> Reaction {
+    const ASKS_FOR_TLS: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x2f";
+    const LOGGED_IN: &[u8] = b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I";
+    let is_logged_in = AtomicBool::new(false);
+    let commits = AtomicBool::new(false);
+    move |traffic| match (mode, traffic) {
+        (Mode::FailCommits(code), Traffic::Answer) if commits.load(Ordering::SeqCst) => refuse(code),
+        (Mode::FailCommits(_), _) => {
+            commits.fetch_or(traffic.requests("RELEASE SAVEPOINT inbox;"), Ordering::SeqCst);
+            Reaction::Forward
+        }
+        (Mode::Forward, _) | (_, Traffic::Answer | Traffic::End) => Reaction::Forward,
+        (_, Traffic::Request(ASKS_FOR_TLS)) => Reaction::Reply(b"N".into()),
+        (Mode::RefuseQueries(_), _) if !is_logged_in.swap(true, Ordering::SeqCst) => Reaction::Reply(LOGGED_IN.into()),
+        (Mode::RefuseLogins(code) | Mode::RefuseQueries(code), _) => refuse(code),
     }
 }
 
-async fn serve(mut client: TcpStream, server: &str, mode: Mode) -> io::Result<()> {
-    const LOGGED_IN: &[u8] = b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I";
-    client.set_nodelay(true)?;
-    let code = match mode {
-        Mode::Forward => return forward(&mut client, server, None).await,
-        Mode::FailCommits(code) => {
-            forward(&mut client, server, Some(b"RELEASE SAVEPOINT inbox;")).await?;
-            code
-        }
-        Mode::RefuseLogins(code) => {
-            read_login(&mut client).await?;
-            code
-        }
-        Mode::RefuseQueries(code) => {
-            read_login(&mut client).await?;
-            client.write_all(LOGGED_IN).await?;
-            client.read_u8().await?;
-            code
-        }
-    };
+fn refuse(code: &str) -> Reaction {
     let fields = format!("SFATAL\0VFATAL\0C{code}\0Mcould not reach the compute node\0\0");
     let length = u32::try_from(fields.len() + 4).unwrap().to_be_bytes();
-    client
-        .write_all(&[b"E", &length[..], fields.as_bytes()].concat())
-        .await?;
-    // Closing the connection with unread data would reset it.
-    client.shutdown().await?;
-    io::copy(&mut client, &mut io::sink()).await.map(drop)
-}
-
-/// Declines TLS, and reads the first message.
-async fn read_login(client: &mut TcpStream) -> io::Result<()> {
-    loop {
-        let mut message = vec![0; client.read_u32().await? as usize - 4];
-        if client.read_exact(&mut message).await? > 4 {
-            return Ok(());
-        }
-        client.write_all(b"N").await?;
-    }
-}
-
-/// Forwards data, until the server answers a request that contains `last`.
-async fn forward(client: &mut TcpStream, server: &str, last: Option<&[u8]>) -> io::Result<()> {
-    let mut server = TcpStream::connect(server).await?;
-    server.set_nodelay(true)?;
-    let (mut request, mut answer, mut is_last) = (Vec::new(), Vec::new(), false);
-    loop {
-        let read = tokio::select! {
-            read = client.read_buf(&mut request) => read?,
-            read = server.read_buf(&mut answer) => read?,
-        };
-        if read == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        if is_last && !answer.is_empty() {
-            return Ok(());
-        }
-        is_last |= last.is_some_and(|last| request.windows(last.len()).any(|part| part == last));
-        server.write_all(&request).await?;
-        client.write_all(&answer).await?;
-        request.clear();
-        answer.clear();
-    }
+    Reaction::Refuse([b"E", &length[..], fields.as_bytes()].concat())
 }
 
 async fn scene<D: Driver>() -> (Database, Gateway, Inbox<PostgresInbox<D>>) {
     let database = Database::new(1).await;
     database.application().await;
-    let gateway = Gateway::before(&database).await;
-    let pool = D::connect(&gateway.url, &[database.search_path()], 2).await.unwrap();
+    let options = database.options();
+    let gateway = Gateway::before(options.get_host(), options.get_port());
+    let role = &database.schema;
+    let name = options.get_database().unwrap();
+    let url = format!("postgres://{role}:{role}@127.0.0.1:{}/{name}", gateway.port());
+    let pool = D::connect(&url, &[database.search_path()], 2).await.unwrap();
     (
         database,
         gateway,
@@ -172,24 +107,23 @@ async fn refusal_is_an_outage_whatever_its_code<D: Driver>() {
     // From a statement on the inbox's tables, the later codes would mean that these are missing or unsuitable.
     for code in ["XX000", "P0001", "42P01", "23000"] {
         for mode in [Mode::RefuseLogins(code), Mode::RefuseQueries(code)] {
-            gateway.mode.send_replace(mode);
+            switch(&gateway, mode);
             assert_unavailable(&inbox, "compute node").await;
         }
     }
 
-    gateway.mode.send_replace(Mode::Forward);
+    switch(&gateway, Mode::Forward);
     let broker = broker(1);
     let consumer = Consumer::new(broker.clone(), inbox).attempts(1);
     let outage = async {
         finished(&broker, &database).await;
-        gateway.mode.send_replace(Mode::RefuseLogins("XX000"));
-        gateway.connections.store(0, Ordering::SeqCst);
+        let connections = switch(&gateway, Mode::RefuseLogins("XX000"));
         broker.publish("orders", "1", "");
         eventually("the consumer keeps trying", async || {
-            gateway.connections.load(Ordering::SeqCst) >= 6
+            connections.load(Ordering::SeqCst) >= 6
         })
         .await;
-        gateway.mode.send_replace(Mode::Forward);
+        switch(&gateway, Mode::Forward);
         finished(&broker, &database).await;
     };
     run_during(consumer.run(async |tx, _| D::run(tx, EFFECT).await), outage).await;
@@ -200,7 +134,7 @@ for_each_driver!(refusal_is_an_outage_whatever_its_code);
 
 async fn error_in_place_of_a_confirmation_is_no_rejection<D: Driver>() {
     let (database, gateway, inbox) = scene::<D>().await;
-    gateway.mode.send_replace(Mode::FailCommits("XX000"));
+    switch(&gateway, Mode::FailCommits("XX000"));
     eventually("the pool has reconnected", async || inbox.probe().await.is_ok()).await;
     let once = inbox.clone().with_retry(RetryPolicy::never());
     let error = once

@@ -1,11 +1,15 @@
 //! A proxy that counts round trips and disturbs connections.
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::io::Write;
+use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use crate::wire::{Action, close, forward, listen};
+
+const LARGEST_READ: usize = 1 << 16;
 
 /// How the stores commit.
 const COMMIT: [&[u8]; 2] = [b"RELEASE SAVEPOINT inbox;", b" COMMIT"];
@@ -79,9 +83,9 @@ impl Proxy {
     ///
     /// Panics if no port is free.
     pub fn before(host: &str, port: u16) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap_or_else(|error| panic!("no free port: {error}"));
+        let (listener, own_port) = listen();
         let proxy = Self {
-            port: listener.local_addr().map_or(0, |address| address.port()),
+            port: own_port,
             round_trips: Arc::default(),
             cut_at_commit: Arc::default(),
             faults: Arc::default(),
@@ -115,7 +119,7 @@ impl Proxy {
             move || has_swallowed.load(Ordering::SeqCst) || fault.get() == Some(&Fault::Vanish)
         };
         let mut seen_texts = Vec::new();
-        forward(client, server, has_vanished.clone(), move |request| {
+        forward_in_thread(client, server, has_vanished.clone(), move |request| {
             if proxy.faults().swallows(request, &mut seen_texts) {
                 has_swallowed.store(true, Ordering::SeqCst);
                 return Action::Drop;
@@ -146,7 +150,7 @@ impl Proxy {
             Action::Forward
         });
         let proxy = self.clone();
-        forward(server, client, has_vanished, move |reply| {
+        forward_in_thread(server, client, has_vanished, move |reply| {
             for (from, to) in &proxy.faults().replacements {
                 replace(reply, from, to);
             }
@@ -176,7 +180,7 @@ impl Proxy {
     /// Cuts all open connections. Data that the proxy is holding back is lost.
     pub fn cut(&self) {
         for socket in self.faults().sockets.iter().filter_map(Weak::upgrade) {
-            let _ = socket.shutdown(Shutdown::Both);
+            close(&socket);
         }
     }
 
@@ -294,43 +298,21 @@ fn replace(data: &mut [u8], from: &[u8], to: &[u8]) {
     }
 }
 
-/// What to do with data.
-enum Action {
-    Forward,
-    Drop,
-    Cut,
-    /// The connection to the receiver stays open.
-    CutSender,
-}
-
-/// Forwards data in a thread, as `look` decides.
-fn forward(
+/// Forwards data in a thread, and then passes the end of the connection on.
+fn forward_in_thread(
     from: &Arc<TcpStream>,
     to: &Arc<TcpStream>,
     has_vanished: impl Fn() -> bool + Send + 'static,
     mut look: impl FnMut(&mut [u8]) -> Action + Send + 'static,
 ) {
-    let (from, to) = (Arc::clone(from), Arc::clone(to));
-    let _ = to.set_nodelay(true);
+    let [from, to] = [from, to].map(Arc::clone);
     thread::spawn(move || {
-        let (mut from, mut to) = (&*from, &*to);
-        let mut data = vec![0; 1 << 16];
-        while let Ok(read @ 1..) = from.read(&mut data) {
-            if has_vanished() {
-                continue;
-            }
-            match look(&mut data[..read]) {
-                Action::Forward if to.write_all(&data[..read]).is_ok() => {}
-                Action::Drop => {}
-                Action::Forward | Action::Cut => break,
-                Action::CutSender => {
-                    let _ = from.shutdown(Shutdown::Both);
-                    return;
-                }
-            }
-        }
-        if !has_vanished() {
-            let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
+        let look = |data: &mut [u8]| if has_vanished() { Action::Drop } else { look(data) };
+        if forward(&from, &to, LARGEST_READ, look) == Action::CutSender {
+            close(&from);
+        } else if !has_vanished() {
+            close(&from);
+            close(&to);
         }
     });
 }
