@@ -1,4 +1,4 @@
-//! A recipe for a queue that is the target of a rule in `EventBridge`. `tests/aws_recipes.rs` runs it.
+//! A recipe for a queue that is the target of a rule in `EventBridge`. The test `aws_recipes` runs it.
 
 use inbox::postgres::{PostgresTx, sqlx};
 use inbox::{BoxError, IdSource, Json, Route, Routes};

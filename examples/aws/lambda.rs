@@ -1,4 +1,4 @@
-//! A recipe for a Lambda function behind a queue, whose mapping must have `ReportBatchItemFailures`. `tests/aws_recipes.rs` runs it.
+//! A recipe for a Lambda function behind a queue, whose mapping must have `ReportBatchItemFailures`. The test `aws_recipes` runs it.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,4 @@
-//! A recipe for a queue that gets the notifications of uploads to S3. `tests/aws_recipes.rs` runs it.
+//! A recipe for a queue that gets the notifications of uploads to S3. The test `aws_recipes` runs it.
 
 use inbox::postgres::{PostgresTx, sqlx};
 use inbox::{BoxError, IdSource, Json, MessageId, Route, Routes};

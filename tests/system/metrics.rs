@@ -8,7 +8,7 @@ use std::time::Duration;
 use inbox::{BoxError, Consumer, Error, Inbox, MemoryBroker, MemoryInbox, Message, MessageId, Outbox, Purge};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
-const ALERT_CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/system/alerts.yml");
+const ALERT_CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/alerts.yml");
 
 /// Returns the value of the first line that starts with `metric` and contains `labels`.
 pub(crate) fn value(text: &str, metric: &str, labels: &str) -> u64 {
@@ -269,7 +269,7 @@ fn names(text: &str) -> BTreeSet<&str> {
 #[test]
 fn dashboard_alerts_and_guide_use_the_names_of_the_metrics() {
     let text = every_metric();
-    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/src");
+    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/src");
     let read = |file: &str| fs::read_to_string(guide.join(file)).unwrap();
     let (dashboard, alerts, page) = (
         read("monitoring/dashboard.json"),

@@ -118,7 +118,7 @@ fn published_packages_contain_the_licences() {
 }
 
 fn repository() -> &'static Path {
-    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
 }
 
 /// Returns the packages that cargo builds for `inbox-pattern` and its examples, each with its version and features.
@@ -224,6 +224,6 @@ fn one_package_shares_its_dependencies_with_the_workspace() {
     let different: Vec<_> = one.difference(&all).collect();
     assert!(
         different.is_empty(),
-        "the workspace gives these further features; add them to tests/features/Cargo.toml: {different:#?}"
+        "the workspace gives these further features; add them to tests/support/features/Cargo.toml: {different:#?}"
     );
 }

@@ -89,7 +89,7 @@ pub(crate) fn assert_fails(output: &Output, expected: &str) {
 }
 
 pub(crate) fn capture() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/data/order-deliveries.ndjson")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/data/order-deliveries.ndjson")
 }
 
 /// Returns the sample with a byte order mark, the line ends of Windows, and a blank line after each delivery.

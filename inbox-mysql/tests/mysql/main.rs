@@ -25,7 +25,7 @@ mod purges;
 mod queues;
 mod released;
 mod settings;
-#[path = "../../../tests/sql/mod.rs"]
+#[path = "../../../tests/sql-stores/mod.rs"]
 mod sql;
 mod transactions;
 mod unfinished;

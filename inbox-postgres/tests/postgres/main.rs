@@ -35,7 +35,7 @@ mod requests;
 mod roles;
 mod settings;
 mod silence;
-#[path = "../../../tests/sql/mod.rs"]
+#[path = "../../../tests/sql-stores/mod.rs"]
 mod sql;
 mod strict;
 #[path = "../support/mod.rs"]

@@ -1,4 +1,4 @@
-//! Tests that are the same on each broker. `tests/on_kafka.rs` runs them on Kafka.
+//! Tests that are the same on each broker. `tests/system/on_kafka.rs` runs them on Kafka.
 
 pub(crate) mod checkpoints;
 pub(crate) mod crashes;

@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-const HANDLERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/system/signatures/handlers.rs");
+const HANDLERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/signatures/handlers.rs");
 
 /// Only checks the types, against libraries that are already built.
 fn compile(library: &Path, options: &[&str]) -> Output {

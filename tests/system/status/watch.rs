@@ -1,4 +1,4 @@
-//! Follows the statuses of consumers and relays through an outage. `tests/on_kafka.rs` uses this too.
+//! Follows the statuses of consumers and relays through an outage. `tests/system/on_kafka.rs` uses this too.
 
 use std::time::Duration;
 

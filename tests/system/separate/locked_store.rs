@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "support/aws.rs"]
+#[path = "../../support/aws.rs"]
 mod aws;
 
 use std::sync::Arc;

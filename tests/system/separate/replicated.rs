@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 #[allow(dead_code, reason = "the tests in that folder use the rest")]
-#[path = "system/program.rs"]
+#[path = "../program.rs"]
 mod program;
 
 use std::process::Command;

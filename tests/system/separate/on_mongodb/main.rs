@@ -6,10 +6,10 @@
 mod billing;
 mod command;
 mod http;
-#[path = "../support/jobs.rs"]
+#[path = "../../../support/jobs.rs"]
 mod jobs;
 #[allow(dead_code, reason = "the tests in that folder use the rest")]
-#[path = "../system/program.rs"]
+#[path = "../../program.rs"]
 mod program;
 
 use std::sync::LazyLock;

@@ -2,13 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "support/aws.rs"]
+#[path = "../../support/aws.rs"]
 mod aws;
-#[path = "../examples/aws/event_bridge.rs"]
+#[path = "../../../examples/aws/event_bridge.rs"]
 mod event_bridge;
-#[path = "../examples/aws/lambda.rs"]
+#[path = "../../../examples/aws/lambda.rs"]
 mod lambda;
-#[path = "../examples/aws/s3.rs"]
+#[path = "../../../examples/aws/s3.rs"]
 mod s3;
 
 use std::time::{Duration, Instant};

@@ -8,9 +8,9 @@ use inbox::{Inbox, MemoryInbox, Outbox, Transactions};
 use inbox_test_servers::{rabbitmq_url, unique_name};
 use serde_json::Value;
 
+use crate::WAIT;
 use crate::brokers::amqp_channel;
 use crate::captures::CAPTURES;
-use crate::eventually;
 
 include!("guide/outbox.rs");
 
@@ -30,7 +30,7 @@ async fn relayed(event: NewMessage) -> Delivery {
 
     let channel = amqp_channel().await;
     let mut received = None;
-    let receive = eventually("the event", async || {
+    let receive = WAIT.eventually("the event", async || {
         let options = BasicGetOptions { no_ack: true };
         received = channel.basic_get(queue.as_str().into(), options).await.unwrap();
         received.is_some()

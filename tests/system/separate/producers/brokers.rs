@@ -16,8 +16,8 @@ use inbox::rabbitmq::{Endpoint, Queue, RabbitMq};
 use inbox_test_servers::{nats_url, rabbitmq_url, shared_kafka, unique_name};
 use serde_json::Value;
 
+use crate::WAIT;
 use crate::captures::{Capture, Captured};
-use crate::eventually;
 
 pub(crate) fn kafka_config(address: &str) -> ClientConfig {
     let mut config = ClientConfig::new();
@@ -78,7 +78,7 @@ async fn publish_to_jetstream(context: &jetstream::Context, stream: &str, captur
         for (name, value) in &message.headers {
             headers.append(name.as_str(), value.as_str().unwrap());
         }
-        eventually("the end of the duplicate window", async || {
+        WAIT.eventually("the end of the duplicate window", async || {
             let payload = message.payload().unwrap().into();
             let sent = context.publish_with_headers(message.subject.clone(), headers.clone(), payload);
             !sent.await.unwrap().await.unwrap().duplicate

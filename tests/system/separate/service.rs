@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "../support/example.rs"]
+#[path = "../../support/example.rs"]
 mod example;
 
 use std::io;
@@ -28,7 +28,7 @@ use crate::example::example;
 
 /// Runs the example's own tests here, because a test program of its own would take longer to compile.
 #[allow(dead_code, reason = "nothing calls its `main`")]
-#[path = "../../examples/service.rs"]
+#[path = "../../../examples/service.rs"]
 mod with_the_kit;
 
 const PATIENCE: Duration = Duration::from_secs(90);

@@ -13,8 +13,8 @@ use rustix::process::{Signal, getpid, kill_process};
 use sqlx::PgPool;
 use tokio::process::Command;
 
+use crate::WAIT;
 use crate::brokers::kafka_config;
-use crate::eventually;
 
 include!("guide/offsets.rs");
 
@@ -79,7 +79,7 @@ async fn consume(kafka: &str, database: &str) -> ConsumerCounts {
     let ids: Vec<String> = (0..EVENTS)
         .map(|event| MessageId::new(event.to_string()).unwrap().to_string())
         .collect();
-    let end = eventually("all events", async || {
+    let end = WAIT.eventually("all events", async || {
         let is_done = "SELECT count(*) = $1 AND NOT EXISTS (SELECT FROM inbox_pending) FROM inbox_events \
                        WHERE event_id = ANY ($2::uuid[])";
         sqlx::query_scalar::<_, bool>(is_done)

@@ -11,15 +11,10 @@ mod readers;
 mod recipes;
 mod replay;
 
-const PAGE: &str = include_str!("../../docs/src/producers.md");
+use inbox_test_support::Wait;
 
-async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let start = std::time::Instant::now();
-    while !holds().await {
-        assert!(start.elapsed().as_secs() < 300, "waited in vain for {what}");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
-}
+const PAGE: &str = include_str!("../../../../docs/src/producers.md");
+const WAIT: Wait = Wait::seconds(300).every_millis(50);
 
 #[test]
 fn the_tested_code_is_that_of_the_guide() {
@@ -28,11 +23,11 @@ fn the_tested_code_is_that_of_the_guide() {
         (PAGE, include_str!("guide/debezium.rs")),
         (PAGE, include_str!("guide/outbox.rs")),
         (
-            include_str!("../../docs/src/payloads.md"),
+            include_str!("../../../../docs/src/payloads.md"),
             include_str!("guide/confluent.rs"),
         ),
         (
-            include_str!("../../docs/src/migrating.md"),
+            include_str!("../../../../docs/src/migrating.md"),
             include_str!("guide/offsets.rs"),
         ),
     ] {

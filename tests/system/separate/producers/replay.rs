@@ -6,9 +6,9 @@ use inbox::rabbitmq::RabbitMq;
 use inbox::{Broker, Consumer, IdSource, Inbox, MemoryInbox, PendingState, Routes};
 use inbox_test_support::Logs;
 
+use crate::WAIT;
 use crate::brokers;
 use crate::captures::{BrokerKind, CAPTURES, Capture};
-use crate::eventually;
 use crate::recipes::Tx;
 
 /// How the warning of two messages with one id begins.
@@ -64,7 +64,7 @@ impl Replay {
         }
         let counts = consumer.counts();
         let messages = self.capture.messages.len() as u64;
-        let end = eventually("all messages", async move || {
+        let end = WAIT.eventually("all messages", async move || {
             let counts = counts.get();
             counts.processed + counts.duplicates + counts.dead >= messages
         });

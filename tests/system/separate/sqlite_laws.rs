@@ -4,9 +4,9 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 #[allow(dead_code, reason = "the tests in that folder use the rest")]
-#[path = "../inbox-sqlite/tests/sqlite/database.rs"]
+#[path = "../../../inbox-sqlite/tests/sqlite/database.rs"]
 mod database;
-#[path = "../inbox-sqlite/tests/sqlite/fixture.rs"]
+#[path = "../../../inbox-sqlite/tests/sqlite/fixture.rs"]
 mod fixture;
 
 use database::Database;

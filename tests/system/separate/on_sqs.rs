@@ -2,10 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "support/aws.rs"]
+#[path = "../../support/aws.rs"]
 mod aws;
 #[allow(dead_code, reason = "the tests in that folder use the rest")]
-#[path = "system/program.rs"]
+#[path = "../program.rs"]
 mod program;
 
 use std::fs::{self, File};

@@ -2,12 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "system/brokers/mod.rs"]
 mod brokers;
 #[allow(dead_code, reason = "the tests in that folder use the rest")]
-#[path = "system/program.rs"]
 mod program;
-#[path = "system/status/watch.rs"]
+#[path = "status/watch.rs"]
 mod watch;
 
 use inbox::kafka::Kafka;
