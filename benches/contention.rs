@@ -9,10 +9,6 @@
 //! MESSAGES=500 cargo bench --all-features --bench contention -- --store redis,mongodb --case one-row,workers
 //! ```
 
-#[path = "support/ledgers.rs"]
-mod ledgers;
-mod support;
-
 use std::collections::HashSet;
 use std::io::Write;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -23,11 +19,10 @@ use clap::{Parser, ValueEnum};
 use inbox::{
     Consumer, Inbox, LiveCounts, Message, MessageId, NewMessage, Outbox, Publisher, Transactions, async_trait,
 };
+use inbox_benches::ledgers::{Ledger, MySql, Postgres, Redis, Result, Sqlite, block_on};
+use inbox_benches::measure::Ids;
 use inbox_test_servers::{MongoDb, mysql_url, postgres_url, redis_url, unique_name};
 use tokio::sync::watch;
-
-use crate::ledgers::{Ledger, MySql, Postgres, Redis, Result, Sqlite, block_on};
-use crate::support::Ids;
 
 const KEYS: u32 = 200;
 const TARGET: f64 = 2.0;

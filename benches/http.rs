@@ -7,8 +7,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
-mod support;
-
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
@@ -25,10 +23,10 @@ use inbox::sqlite::SqliteInbox;
 use inbox::sqlite::rusqlite::{Connection, TransactionBehavior, params};
 use inbox::uuid::Uuid;
 use inbox::{Fingerprint, Inbox, MessageId, Transactions};
+use inbox_benches::measure::{Ids, compare, memory, timed};
 use inbox_test_servers::Postgres;
 use sqlx::PgPool;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use support::{Ids, compare, memory, timed};
 use tokio::runtime::Runtime;
 use tower_service::Service;
 

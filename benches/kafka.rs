@@ -8,9 +8,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
-#[path = "support/broker.rs"]
-mod broker;
-
 use std::cell::RefCell;
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -21,9 +18,8 @@ use inbox::kafka::rdkafka::ClientConfig;
 use inbox::kafka::rdkafka::consumer::{Consumer, StreamConsumer};
 use inbox::kafka::rdkafka::message::{BorrowedMessage, Headers, Message};
 use inbox::kafka::{ID_HEADER, Kafka, KafkaPublisher};
+use inbox_benches::broker::{self, BATCH, Bench, CONCURRENCY, Database, order};
 use inbox_test_servers::{shared_kafka, unique_name};
-
-use self::broker::{BATCH, Bench, CONCURRENCY, Database, order};
 
 #[tokio::main]
 async fn main() {

@@ -11,10 +11,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
-#[path = "support/backlog.rs"]
-mod backlog;
-mod support;
-
 use clap::{Parser, ValueEnum};
 use futures_util::TryStreamExt;
 use inbox::mongodb::mongodb::bson::{DateTime, Document, doc};
@@ -23,8 +19,9 @@ use inbox::mongodb::mongodb::options::WriteConcern;
 use inbox::mongodb::mongodb::{ClientSession, Collection, Database, IndexModel};
 use inbox::mongodb::{MongoInbox, MongoTx, stored_id};
 use inbox::{Inbox, MessageId};
+use inbox_benches::backlog;
+use inbox_benches::measure::{Ids, compare, timed};
 use inbox_test_servers::MongoDb;
-use support::{Ids, compare, timed};
 use tokio::runtime::Runtime;
 
 #[derive(Parser)]

@@ -9,9 +9,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
-#[path = "support/sql.rs"]
 mod sql;
-mod support;
 
 use inbox::mysql::{MySqlInbox as Store, MySqlTx as Tx, sqlx};
 use inbox::uuid::Uuid;

@@ -6,18 +6,14 @@
 //! cargo bench --all-features --bench pending -- redis --large 20000
 //! ```
 
-#[path = "support/backlog.rs"]
-mod backlog;
-
 use clap::{Parser, ValueEnum};
 use inbox::BoxError;
 use inbox::mysql::MySqlInbox;
 use inbox::postgres::PostgresInbox;
 use inbox::redis::RedisInbox;
 use inbox::sqlite::SqliteInbox;
+use inbox_benches::backlog::{BATCH, compare};
 use inbox_test_servers::{mysql_url, postgres_url, redis_url};
-
-use crate::backlog::{BATCH, compare};
 
 /// Enough for several of SQLite's checkpoints.
 const ROUNDS: u32 = 300;

@@ -9,12 +9,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
-#[path = "support/sql.rs"]
 mod sql;
-mod support;
 
 use inbox::postgres::{PostgresInbox as Store, PostgresTx as Tx, sqlx};
 use inbox::uuid::Uuid;
+use inbox_benches::measure;
 use inbox_test_servers::{Postgres, Stop};
 use sql::{inbox, run};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -41,7 +40,7 @@ fn main() {
     }
     runtime.block_on(run(&pool, "CREATE TABLE effects (id uuid)"));
     sql::compare_with_handwritten(&runtime, &pool);
-    if support::is_wanted("size") {
+    if measure::is_wanted("size") {
         size(&runtime, &pool);
     }
 }
@@ -101,5 +100,5 @@ fn large(runtime: &Runtime, pool: &Pool) {
         run(pool, "CREATE EXTENSION pg_prewarm; SELECT pg_prewarm('full_pkey')").await;
         run(pool, "CHECKPOINT").await;
     });
-    support::large(runtime, &full, &empty);
+    measure::large(runtime, &full, &empty);
 }

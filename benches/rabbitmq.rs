@@ -7,9 +7,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
-#[path = "support/broker.rs"]
-mod broker;
-
 use std::time::{Duration, Instant};
 
 use futures_util::{Stream, StreamExt};
@@ -19,9 +16,8 @@ use inbox::rabbitmq::lapin::options::{BasicAckOptions, BasicConsumeOptions, Basi
 use inbox::rabbitmq::lapin::types::FieldTable;
 use inbox::rabbitmq::lapin::{Connection, ConnectionProperties};
 use inbox::rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher};
+use inbox_benches::broker::{self, BATCH, Bench, CONCURRENCY, Database, order};
 use inbox_test_servers::unique_name;
-
-use self::broker::{BATCH, Bench, CONCURRENCY, Database, order};
 
 /// How many unacknowledged messages the server sends to each program.
 const WINDOW: u16 = 2_000;

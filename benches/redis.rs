@@ -6,16 +6,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
-mod support;
-
 use std::time::{Duration, SystemTime};
 
 use inbox::redis::redis::aio::MultiplexedConnection;
 use inbox::redis::redis::{AsyncConnectionConfig, Client, Value, cmd, pipe};
 use inbox::redis::{RedisInbox, RedisTx};
 use inbox::{BoxError, Inbox, MessageId, Transactions, Upkeep};
+use inbox_benches::measure::{self, Ids, compare, timed};
 use inbox_test_servers::Redis;
-use support::{Ids, compare, timed};
 use tokio::runtime::Runtime;
 
 fn main() {
@@ -29,7 +27,7 @@ fn main() {
         runtime.block_on(fill(connection));
         let other = Redis::start(&[]);
         let (empty, _) = runtime.block_on(connect(&other));
-        support::large(&runtime, &inbox, &empty);
+        measure::large(&runtime, &inbox, &empty);
         return;
     }
     claim(&runtime, &inbox, &connection);

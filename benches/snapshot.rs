@@ -11,21 +11,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
-#[allow(dead_code, reason = "other benchmarks use the other stores")]
-#[path = "support/ledgers.rs"]
-mod ledgers;
-#[path = "support/producer.rs"]
-mod producer;
-
 use std::time::Duration;
 
 use inbox::{Consumer, Inbox, Outbox, Transactions};
+use inbox_benches::ledgers::{Ledger, MySql, Result};
+use inbox_benches::producer::{Confirming, Producer};
 use inbox_test_servers::{MongoDb, mysql_url, unique_name};
 use sqlx::{Connection, MySqlConnection, raw_sql};
 use tokio::sync::oneshot;
-
-use crate::ledgers::{Ledger, MySql, Result};
-use crate::producer::{Confirming, Producer};
 
 #[derive(Clone, Copy)]
 enum Role {

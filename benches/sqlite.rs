@@ -6,8 +6,6 @@
 
 #![allow(clippy::expect_used, reason = "a benchmark may panic")]
 
-mod support;
-
 use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,7 +13,7 @@ use std::time::{Duration, Instant};
 use inbox::sqlite::rusqlite::{self, Connection, TransactionBehavior, params};
 use inbox::sqlite::{SqliteInbox, SqliteTable, SqliteTx};
 use inbox::{BoxError, Consumer, ConsumerGroup, Delivery, Inbox, MemoryBroker, Message};
-use support::{Ids, compare, timed};
+use inbox_benches::measure::{self, Ids, compare, timed};
 use tokio::runtime::Runtime;
 
 const CLAIM: &str = "INSERT INTO inbox_events (event_id, consumer_group) VALUES (?1, ?2)
@@ -210,5 +208,5 @@ fn large(runtime: &Runtime, folder: &Path) {
         runtime.block_on(inbox.setup()).expect("setup");
         inbox
     };
-    support::large(runtime, &open(path), &open(folder.join("empty.db")));
+    measure::large(runtime, &open(path), &open(folder.join("empty.db")));
 }

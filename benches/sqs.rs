@@ -9,11 +9,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
-#[path = "../tests/support/aws.rs"]
-mod aws;
-#[path = "support/broker.rs"]
-mod broker;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,11 +17,11 @@ use aws_sdk_sqs::types::{DeleteMessageBatchRequestEntry, Message, MessageSystemA
 use futures_util::{StreamExt, stream};
 use inbox::Publisher;
 use inbox::sqs::{ID_HEADER, Sqs, SqsPublisher};
+use inbox_benches::broker::{self, BATCH, Bench, CONCURRENCY, Database, PREFETCH, order};
+use inbox_test_aws as aws;
 use inbox_test_servers::{ElasticMq, Proxy, unique_name};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
-
-use self::broker::{BATCH, Bench, CONCURRENCY, Database, PREFETCH, order};
 
 const LATENCY: Duration = Duration::from_millis(10);
 

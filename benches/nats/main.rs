@@ -12,8 +12,6 @@
 
 mod by_hand;
 mod consumers;
-#[path = "../support/latency.rs"]
-mod latency;
 mod memory;
 mod overhead;
 mod setup;
@@ -21,6 +19,7 @@ mod setup;
 use std::time::Duration;
 
 use inbox::Checkpointing;
+use inbox_benches::latency;
 use inbox_test_servers::{Nats, Postgres};
 
 use self::by_hand::Records;

@@ -4,11 +4,11 @@ use std::io::stdin;
 use std::time::Duration;
 
 use inbox::{Consumer, NewMessage, Outbox, Transactions};
+use inbox_benches::producer::{Confirming, Producer};
 
 use crate::consume::{ONE, from_json};
 use crate::driver::Driver;
 use crate::measure::{EFFECTS, report};
-use crate::producer::{Confirming, Producer};
 use crate::{Billing, Result};
 
 /// Runs a consumer with a transaction per message, and 16 at once.

@@ -13,16 +13,13 @@ mod enqueue;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod lasting;
-#[path = "../support/latency.rs"]
-mod latency;
 mod measure;
-#[path = "../support/producer.rs"]
-mod producer;
 
 use std::time::Duration;
 
 use inbox::postgres::{PostgresInbox, deadpool_postgres, sqlx::PgPool};
 use inbox::{BoxError, Inbox};
+use inbox_benches::latency;
 
 use self::driver::Driver;
 

@@ -5,10 +5,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
+use inbox_benches::ledgers::Result;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
-
-use crate::ledgers::Result;
 
 /// How long the processes run between two stops.
 const SLICE: Duration = Duration::from_millis(10);

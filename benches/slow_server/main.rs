@@ -11,9 +11,6 @@
 //! ```
 
 mod brake;
-#[path = "../support/ledgers.rs"]
-#[allow(dead_code, reason = "no handler changes the counter")]
-mod ledgers;
 mod progress;
 mod run;
 mod traffic;
@@ -21,10 +18,10 @@ mod traffic;
 use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
+use inbox_benches::ledgers::{Ledger, MySql, Postgres, Redis, Result, Sqlite};
 use inbox_test_servers as servers;
 
 use crate::brake::{Brake, Target};
-use crate::ledgers::{Ledger, MySql, Postgres, Redis, Result, Sqlite};
 use crate::run::Run;
 
 /// The takes of a relay need a few seconds to grow.

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use inbox::kafka::Kafka;
 use inbox::{Consumer, Inbox, LiveCounts, NewMessage, Outbox, Transactions};
+use inbox_benches::ledgers::{Ledger, Result, block_on};
 use inbox_test_servers::{shared_kafka, unique_name};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::brake::Brake;
-use crate::ledgers::{Ledger, Result, block_on};
 use crate::progress::{Progress, Watch};
 use crate::traffic::{Destination, Orders, kafka_config, number, outgoing};
 

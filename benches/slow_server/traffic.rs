@@ -8,9 +8,8 @@ use inbox::kafka::KafkaPublisher;
 use inbox::kafka::rdkafka::ClientConfig;
 use inbox::uuid::Uuid;
 use inbox::{Message, MessageId, NewMessage, Publisher, async_trait};
+use inbox_benches::ledgers::Result;
 use inbox_test_servers::shared_kafka;
-
-use crate::ledgers::Result;
 
 const KEYS: u64 = 200;
 

@@ -12,7 +12,7 @@ use inbox_test_servers::unique_name;
 type Result<T = ()> = std::result::Result<T, BoxError>;
 
 const SMALL: u32 = 1_000;
-pub(crate) const BATCH: u32 = 100;
+pub const BATCH: u32 = 100;
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, Clone, Copy)]
@@ -24,7 +24,7 @@ enum Shape {
 }
 
 /// Works on a small and a large backlog alternately, so that other load affects both. `open` opens an empty store.
-pub(crate) async fn compare<S: Transactions + Upkeep + Pending>(
+pub async fn compare<S: Transactions + Upkeep + Pending>(
     size: u32,
     rounds: u32,
     open: impl AsyncFn(String) -> inbox::Result<S>,

@@ -19,9 +19,9 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 /// The shape of the pipelines, with and without the library.
-pub(crate) const BATCH: usize = 250;
-pub(crate) const CONCURRENCY: usize = 3;
-pub(crate) const PREFETCH: usize = 1_000;
+pub const BATCH: usize = 250;
+pub const CONCURRENCY: usize = 3;
+pub const PREFETCH: usize = 1_000;
 
 /// How long the slow handler takes.
 const SLOW: Duration = Duration::from_millis(10);
@@ -33,7 +33,7 @@ static WRITES: Mutex<Vec<(Instant, u32)>> = Mutex::new(Vec::new());
 const MEMORY_CHILD: &str = "memory-child";
 
 /// The part of a benchmark that depends on the broker. A backlog is the name of a queue or topic.
-pub(crate) trait Bench {
+pub trait Bench {
     type Broker: Broker;
 
     /// The number of messages in a round of `pipeline`. The rounds have the same ids, so it exceeds what the store remembers.
@@ -64,7 +64,7 @@ pub(crate) trait Bench {
 }
 
 /// Returns a message whose payload is its number. It has one of 1,000 keys.
-pub(crate) fn order(subject: &str, number: u32) -> Message {
+pub fn order(subject: &str, number: u32) -> Message {
     let id = format!("order-{number}");
     let bytes = std::env::var("PAYLOAD").map_or(0, |bytes| bytes.parse().unwrap());
     let mut message = Message::new(MessageId::new(&id).unwrap(), format!("{number:0bytes$}"));
@@ -75,7 +75,7 @@ pub(crate) fn order(subject: &str, number: u32) -> Message {
 }
 
 /// Runs the cases on the command line, or all. `start` returns a server and its address.
-pub(crate) async fn main<B: Bench, S>(start: impl FnOnce() -> (S, String)) {
+pub async fn main<B: Bench, S>(start: impl FnOnce() -> (S, String)) {
     let names: Vec<String> = std::env::args().skip(1).filter(|name| name != "--bench").collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     if let [MEMORY_CHILD, address, postgres, backlog, messages] = names[..] {
@@ -270,7 +270,7 @@ async fn in_order(broker: impl Broker, messages: u32, database: &Database) -> Du
     time.await.unwrap()
 }
 
-pub(crate) struct Database {
+pub struct Database {
     pool: PgPool,
     inbox: Inbox<PostgresInbox>,
 }
@@ -286,7 +286,7 @@ impl Database {
     }
 
     /// By hand: commits the records and the effects of a batch of ids and payloads.
-    pub(crate) async fn write(&self, batch: &[(&[u8], &[u8])]) {
+    pub async fn write(&self, batch: &[(&[u8], &[u8])]) {
         const CLAIM: &str = "INSERT INTO inbox_events (event_id, consumer_group) SELECT unnest($1), 'billing'
                              ON CONFLICT DO NOTHING RETURNING event_id";
         let ids = batch.iter().map(|(id, _)| MessageId::from_bytes(id).unwrap().as_uuid());
@@ -303,7 +303,7 @@ impl Database {
     }
 
     /// Like [`write`](Self::write), for one message with the slow handler.
-    pub(crate) async fn write_slowly(&self, id: &[u8], payload: &[u8]) {
+    pub async fn write_slowly(&self, id: &[u8], payload: &[u8]) {
         sleep(SLOW).await;
         self.write(&[(id, payload)]).await;
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_test_servers::{Gateway, Reaction, Traffic};
 
 /// Starts a proxy for the server on a local port, and returns its own port. It runs until the process ends.
-pub(crate) fn before(port: u16) -> u16 {
+pub fn before(port: u16) -> u16 {
     let gateway = Gateway::before("127.0.0.1", port);
     gateway.speak(|| delay_requests);
     gateway.port()

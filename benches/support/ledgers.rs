@@ -13,11 +13,11 @@ use inbox::{BoxError, InboxStore, Pending, Transactions, Upkeep};
 use inbox_test_servers::MongoDb;
 use sqlx::{AssertSqlSafe, MySqlPool, PgPool, raw_sql};
 
-pub(crate) type Result<T = ()> = std::result::Result<T, BoxError>;
+pub type Result<T = ()> = std::result::Result<T, BoxError>;
 type Tx<L> = <<L as Ledger>::Store as InboxStore>::Tx;
 
 /// A server with any number of inboxes. Each has a name, a list of invoices, and a counter.
-pub(crate) trait Ledger: Sync {
+pub trait Ledger: Sync {
     type Store: Transactions + Upkeep + Pending;
 
     /// Opens a store with connections of its own, as another process would.
@@ -59,7 +59,7 @@ fn effects_sql(name: &str) -> String {
 /// Defines the ledger of a store that uses sqlx. Its field is the server's URL.
 macro_rules! sqlx_ledger {
     ($ledger:ident, $store:ident, $pool:ident) => {
-        pub(crate) struct $ledger(pub(crate) String);
+        pub struct $ledger(pub String);
 
         impl Ledger for $ledger {
             type Store = $store;
@@ -100,7 +100,7 @@ sqlx_ledger!(Postgres, PostgresInbox, PgPool);
 sqlx_ledger!(MySql, MySqlInbox, MySqlPool);
 
 /// The folder of the databases.
-pub(crate) struct Sqlite(pub(crate) PathBuf);
+pub struct Sqlite(pub PathBuf);
 
 impl Ledger for Sqlite {
     type Store = SqliteInbox;
@@ -129,7 +129,7 @@ impl Ledger for Sqlite {
 }
 
 /// The server's URL.
-pub(crate) struct Redis(pub(crate) String);
+pub struct Redis(pub String);
 
 impl Ledger for Redis {
     type Store = RedisInbox;
@@ -198,7 +198,7 @@ impl Ledger for MongoDb {
 }
 
 /// Runs `work` in a runtime of its own. Its connections end with that.
-pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+pub fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(Box::pin(work))
 }

@@ -10,15 +10,15 @@ use tokio::time::sleep;
 const BATCH: u32 = 1_000;
 const BACKLOG: u32 = 5_000;
 
-pub(crate) struct Producer {
+pub struct Producer {
     counts: LiveCounts,
     time: Duration,
     keys: u32,
-    pub(crate) sent: Cell<u32>,
+    pub sent: Cell<u32>,
 }
 
 impl Producer {
-    pub(crate) const fn new(counts: LiveCounts, time: Duration, keys: u32) -> Self {
+    pub const fn new(counts: LiveCounts, time: Duration, keys: u32) -> Self {
         Self {
             counts,
             time,
@@ -39,7 +39,7 @@ impl Producer {
     }
 
     /// Returns the rate in the last fifth of the time, once all messages are processed.
-    pub(crate) async fn run(&self, write: impl AsyncFn(Vec<NewMessage>) -> inbox::Result<()>) -> inbox::Result<f64> {
+    pub async fn run(&self, write: impl AsyncFn(Vec<NewMessage>) -> inbox::Result<()>) -> inbox::Result<f64> {
         let mut rates = Vec::new();
         for _ in 0..5 {
             let (before, start) = (self.processed(), Instant::now());
@@ -63,7 +63,7 @@ impl Producer {
 }
 
 /// A broker that confirms each message at once.
-pub(crate) struct Confirming;
+pub struct Confirming;
 
 #[async_trait]
 impl Publisher for Confirming {

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use inbox::sqlite::SqliteInbox;
 use inbox::{ConsumerGroup, Message, MessageId, Pending, PendingMessage, PendingState, Transactions, Upkeep};
+use inbox_system_tests::program::Store;
 
 use crate::deployment::Version::{Released, Today};
 use crate::deployment::{Version, released_commit, succeed};
-use crate::program::Store;
 
 #[tokio::test]
 async fn only_todays_command_retries_a_blocking_dead_letter_that_may_have_effects() {

@@ -7,6 +7,7 @@ use std::process::Stdio;
 
 use inbox::sqlite::SqliteInbox;
 use inbox::{Checkpoint, Inbox, Upkeep};
+use inbox_system_tests::program::{Store, assert_right};
 use inbox_test_servers::free_port;
 use inbox_test_support::Wait;
 use rustix::process::{Pid, Signal, kill_process};
@@ -14,7 +15,6 @@ use tokio::task::JoinSet;
 
 use crate::deployment::Version::{self, Released, Today};
 use crate::deployment::{Deployment, Process, distinct_events, released_has_checkpoints, succeed};
-use crate::program::{Store, assert_right};
 
 const WAIT: Wait = Wait::seconds(120).every_millis(200);
 

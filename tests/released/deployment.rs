@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 use inbox::nats::async_nats;
 use inbox::nats::async_nats::jetstream::Context;
 use inbox::nats::async_nats::jetstream::consumer::{PullConsumer, pull};
+use inbox_system_tests::program::{Store, capture};
 use inbox_test_servers::Nats;
-
-use crate::program::{Store, capture};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Version {

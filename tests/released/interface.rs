@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use inbox::sqlite::SqliteInbox;
 use inbox::{Inbox, Timer, Transactions};
+use inbox_system_tests::program::Store;
 use serde_json::Value;
 
 use crate::deployment::Version::{self, Released, Today};
 use crate::deployment::{
     Deployment, Process, released_has_checkpoints, released_has_holds, released_has_timers, succeed,
 };
-use crate::program::Store;
 
 /// What a script could rely on, such as `stats .dead: number`.
 type Facts = BTreeSet<String>;

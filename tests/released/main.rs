@@ -9,9 +9,6 @@ mod blockers;
 mod coverage;
 mod deployment;
 mod interface;
-#[allow(dead_code, reason = "the tests in that folder use the rest")]
-#[path = "../system/program.rs"]
-mod program;
 mod rollback;
 mod schedules_and_limits;
 mod shop;

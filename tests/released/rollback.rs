@@ -2,11 +2,11 @@
 
 use std::process::Stdio;
 
+use inbox_system_tests::program::{Store, assert_right};
 use tokio::task::JoinSet;
 
 use crate::deployment::Version::{Released, Today};
 use crate::deployment::{Deployment, Process, distinct_events, released_has_checkpoints, succeed};
-use crate::program::{Store, assert_right};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn checkpoints_repeat_and_lose_nothing_after_a_rollback() {

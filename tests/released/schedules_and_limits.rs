@@ -5,11 +5,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use inbox::for_consumers::timers::{Content, Slot, TimerChange};
 use inbox::{Inbox, MessageId, NewMessage, Pending, PendingState, Timer, Transactions, Upkeep};
+use inbox_system_tests::program::Store;
 use inbox_test_support::Wait;
 
 use crate::deployment::Version::Released;
 use crate::deployment::{Process, released_has_timers};
-use crate::program::Store;
 use crate::shop;
 
 const WAIT: Wait = Wait::seconds(120).every_millis(50);

@@ -2,11 +2,11 @@
 
 use std::process::Stdio;
 
+use inbox_system_tests::program::{Store, assert_fails, assert_right};
 use tokio::task::JoinSet;
 
 use crate::deployment::Version::{self, Released, Today};
 use crate::deployment::{Deployment, Process, released_commit, succeed};
-use crate::program::{Store, assert_fails, assert_right};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn both_versions_write_each_invoice_once_despite_failures_and_kills() {

@@ -4,10 +4,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use inbox::{Inbox, MessageId, Pending, Timer, Transactions, Upkeep};
+use inbox_system_tests::program::Store;
 
 use crate::deployment::Version::{self, Released, Today};
 use crate::deployment::{Deployment, Process, released_has_checkpoints, succeed};
-use crate::program::Store;
 
 #[tokio::test]
 async fn timer_fires_once_and_not_early_beside_a_released_process() {

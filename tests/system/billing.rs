@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
-use crate::program::{Store, assert_fails, assert_right, capture, untidy_capture};
+use inbox_system_tests::program::{Store, assert_fails, assert_right, capture, untidy_capture};
 
 const SIGKILL: i32 = 9;
 
@@ -96,7 +96,7 @@ fn invalid_arguments_are_reported() {
         ("oracle:scott", "sqlite:PATH"),
         ("sqlite:/no/such/folder/x.db", "/no/such/folder/x.db"),
     ] {
-        let mut command = std::process::Command::new(crate::program::example("billing"));
+        let mut command = std::process::Command::new(inbox_system_tests::program::example("billing"));
         assert_fails(&command.args(["--store", url]).output().unwrap(), expected);
     }
 }

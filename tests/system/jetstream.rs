@@ -7,9 +7,8 @@ use inbox::nats::async_nats::jetstream::consumer::PullConsumer;
 use inbox::nats::async_nats::jetstream::consumer::pull::Config;
 use inbox::nats::async_nats::jetstream::{self, Context};
 use inbox::nats::async_nats::{self, HeaderMap};
+use inbox_system_tests::program::{Store, assert_fails, assert_right, example};
 use inbox_test_servers::Nats;
-
-use crate::program::{Store, assert_fails, assert_right, example};
 
 /// A server with the sample events in a stream. If a process is killed, the server redelivers its messages after a
 /// second.

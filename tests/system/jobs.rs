@@ -1,14 +1,10 @@
 //! Tests `examples/jobs.rs`, and floods on each store.
 
-#[path = "../support/jobs.rs"]
-mod floods;
-
 use std::process::Command;
 
 use inbox::sqlite::SqliteInbox;
-
-use self::floods::check;
-use crate::program::{Store, example};
+use inbox_system_tests::floods::check;
+use inbox_system_tests::program::{Store, example};
 
 #[test]
 fn example_ends_by_itself_with_the_last_version_in_the_index() {

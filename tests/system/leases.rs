@@ -10,10 +10,9 @@ use std::time::{Duration, Instant};
 
 use inbox::sqlite::SqliteInbox;
 use inbox::{BoxError, Inbox, Lease, MessageId, Outcome, Transactions, Upkeep};
+use inbox_system_tests::program::Store;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::sleep;
-
-use crate::program::Store;
 
 /// The environment variable with a worker's arguments: the path of the log, and the URL of the store.
 const WORKER: &str = "INBOX_TEST_LEASES_WORKER";

@@ -26,7 +26,6 @@ mod orders_api;
 mod own_faults;
 mod packages;
 mod payments;
-mod program;
 #[cfg(feature = "nats")]
 mod publish;
 #[cfg(feature = "metrics")]

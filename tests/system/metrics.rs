@@ -28,7 +28,7 @@ async fn billing_reports_the_figures_of_the_sample() {
     use inbox::nats::async_nats::{self, HeaderMap, jetstream};
     use serde_json::Value;
 
-    use crate::program::{Store, assert_right, capture};
+    use inbox_system_tests::program::{Store, assert_right, capture};
 
     let server = inbox_test_servers::Nats::start();
     let context = jetstream::new(async_nats::connect(server.url()).await.unwrap());

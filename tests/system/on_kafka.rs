@@ -3,13 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod brokers;
-#[allow(dead_code, reason = "the tests in that folder use the rest")]
-mod program;
-#[path = "status/watch.rs"]
-mod watch;
 
 use inbox::kafka::Kafka;
 use inbox::kafka::rdkafka::ClientConfig;
+use inbox_system_tests::watch;
 use inbox_test_servers::{shared_kafka, unique_name};
 
 brokers::tests!(

@@ -8,9 +8,8 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use inbox_system_tests::program::{Store, example};
 use serde_json::{Value, json};
-
-use crate::program::{Store, example};
 
 /// The example, which listens on another port after each restart.
 struct Service {

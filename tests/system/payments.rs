@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::program::example;
+use inbox_system_tests::program::example;
 
 /// The run without leases kills no consumer, because others would only take over its retries after 30 seconds.
 #[test]

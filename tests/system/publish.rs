@@ -3,9 +3,8 @@
 use std::fs;
 use std::process::{Command, Output};
 
+use inbox_system_tests::program::{assert_fails, example};
 use inbox_test_servers::Nats;
-
-use crate::program::{assert_fails, example};
 
 fn publish(server: &Nats, text: &str) -> Output {
     let file = tempfile::NamedTempFile::new().unwrap();

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use inbox::{BoxError, Consumer, Inbox, MemoryBroker, Pending, Transactions, Upkeep};
+use inbox_system_tests::program::Store;
 use metrics_exporter_prometheus::PrometheusBuilder;
-
-use crate::program::Store;
 
 /// Runs a consumer with a broker of its own. Returns how many messages it has processed. The payload `bad` fails.
 async fn consume<S: Transactions>(store: S, messages: &[(&str, &str)]) -> u64 {

@@ -2,9 +2,8 @@
 
 use std::process::Command;
 
+use inbox_system_tests::program::{assert_fails, assert_right, example};
 use inbox_test_servers::{Nats, Redis};
-
-use crate::program::{assert_fails, assert_right, example};
 
 #[test]
 fn stream_and_file_use_the_same_shards() {

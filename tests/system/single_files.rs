@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::program::example;
+use inbox_system_tests::program::example;
 
 fn run(name: &str, folder: &Path) -> String {
     let output = Command::new(example(name)).current_dir(folder).output().unwrap();

@@ -10,9 +10,8 @@ use inbox::{
     BoxError, Consumer, Error, ErrorKind, Inbox, MemoryBroker, Message, Missed, Pending, PendingState, Route, Routes,
     Schedule, Timer, Transactions, Upkeep,
 };
+use inbox_system_tests::program::Store;
 use tokio::time::{sleep, timeout};
-
-use crate::program::Store;
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);

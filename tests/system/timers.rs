@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::program::example;
+use inbox_system_tests::program::example;
 
 #[test]
 fn example_ends_by_itself_when_the_idle_cart_is_abandoned() {

@@ -1,8 +1,6 @@
 //! Answers that released commits have stored.
 
-#[allow(clippy::duplicate_mod, reason = "the tests of each commit stand alone")]
-#[path = "../fixtures/requests.rs"]
-mod requests;
+pub(crate) mod requests;
 
 use inbox_core::Inbox;
 use inbox_sqlite::SqliteInbox;

@@ -1,13 +1,10 @@
 //! Records of the released layer, which still runs on other servers during a deployment.
 
-#[path = "../fixtures/requests.rs"]
-mod requests;
-
 use inbox_core::{Inbox, Transactions};
 use inbox_sqlite::SqliteInbox;
 
-use self::requests::send_all;
 use crate::Reply;
+use crate::released::requests::send_all;
 
 const RELEASED: &str = include_str!("../fixtures/0a1ab31.sql");
 

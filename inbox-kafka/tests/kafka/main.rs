@@ -6,7 +6,6 @@ mod messages;
 mod offsets;
 mod publisher;
 mod settings;
-#[path = "../support/mod.rs"]
 mod support;
 
 use rdkafka::mocking::MockCluster;

@@ -13,6 +13,6 @@ mod monitoring;
 mod permissions;
 mod protocols;
 mod server;
-#[path = "../support/mod.rs"]
+#[path = "../kafka/support.rs"]
 mod support;
 mod topics;

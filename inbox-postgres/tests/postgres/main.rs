@@ -38,7 +38,6 @@ mod silence;
 #[path = "../../../tests/sql-stores/mod.rs"]
 mod sql;
 mod strict;
-#[path = "../support/mod.rs"]
 mod support;
 mod transactions;
 mod upkeep;

@@ -2,12 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "../../../tests/support/aws.rs"]
-mod aws;
 mod conformance;
 mod messages;
 mod order;
-#[path = "../sqs/samples.rs"]
-mod samples;
 mod support;
 mod topics;
+
+use inbox_test_aws as aws;

@@ -6,11 +6,11 @@ use aws_sdk_sqs::Client;
 use inbox_consumer::{Broker, Committed, Fetched, Publisher};
 use inbox_core::{Error, Message, Result};
 use inbox_sqs::{Receipt, Sqs, SqsPublisher};
+use inbox_test_aws::samples::assert_unchanged;
 use inbox_test_servers::{ElasticMq, Proxy, unique_name};
 
 use crate::aws;
-use crate::samples::assert_unchanged;
-pub(crate) use crate::samples::{awkward_messages, message};
+pub(crate) use inbox_test_aws::samples::{awkward_messages, message};
 
 pub(crate) const STANDARD: &str = "";
 pub(crate) const FIFO: &str = ".fifo";

@@ -3,11 +3,11 @@
 use inbox_consumer::{IdSource, Publisher};
 use inbox_core::{ErrorKind, Headers, Message};
 use inbox_sqs::{ID_HEADER, SnsPublisher, SqsPublisher, read_lambda_record};
+use inbox_test_aws::samples::{assert_unchanged, awkward_messages, message};
 use serde_json::json;
 
 use crate::endpoint::{ARN, Endpoint, URL};
 use crate::lambda::record;
-use crate::samples::{assert_unchanged, awkward_messages, message};
 use crate::support::{broker, fetch, publish};
 
 const TRACE: &str = "Root=1-67a1b2c3-0123456789abcdef01234567;Parent=89ABCDEF01234567;Sampled=1;Lineage=1:3f2e:0";

@@ -3,10 +3,10 @@
 use inbox_consumer::IdSource;
 use inbox_core::ErrorKind;
 use inbox_sqs::{ID_HEADER, SnsPublisher, read_lambda_record};
+use inbox_test_aws::samples::awkward_messages;
 use serde_json::{Value, json};
 
 use crate::endpoint::{ARN, Endpoint, Stored};
-use crate::samples::awkward_messages;
 use crate::support::{broker, fetch, publish};
 
 pub(crate) fn record(stored: &Stored) -> Value {

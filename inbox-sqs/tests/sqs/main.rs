@@ -4,15 +4,14 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod attributes;
-#[path = "../../../tests/support/aws.rs"]
-mod aws;
 mod endpoint;
 mod failures;
 mod lambda;
 mod publishing;
 mod requests;
-mod samples;
 mod settings;
 mod support;
 mod topic;
 mod visibility;
+
+use inbox_test_aws as aws;

@@ -2,11 +2,11 @@
 
 use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, MessageId};
+use inbox_simulation::by_hand::id;
 use inbox_test_support::{events, warnings};
 use tokio::time::sleep;
 use tracing::Level;
 
-use crate::by_hand::id;
 use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
 #[tokio::test(start_paused = true)]

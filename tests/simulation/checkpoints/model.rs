@@ -4,11 +4,11 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
+use inbox_simulation::database::Backup;
 use inbox_test_support::{Fields, Random, all_events, warnings};
 use tokio::time::sleep;
 use tracing::Level;
 
-use crate::database::Backup;
 use crate::doubts::UNACCOUNTED;
 use crate::script::Process;
 use crate::seal::IN_DOUBT;

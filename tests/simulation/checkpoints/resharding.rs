@@ -2,11 +2,11 @@
 
 use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, Inbox};
+use inbox_simulation::by_hand::id;
 use inbox_test_support::{Random, events, warnings};
 use tokio::time::sleep;
 use tracing::Level;
 
-use crate::by_hand::id;
 use crate::shards::{act, lose_for_good};
 use crate::{KINDS, Kind, SECOND, World, seeds};
 

@@ -8,17 +8,16 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use inbox_consumer::{Checkpointing, ConsumerCounts};
 use inbox_core::{Checkpoint, Checkpoints, Inbox, InboxStore, MemoryInbox, Message, Result, Transactions};
+use inbox_simulation::broker::{Client, Cluster, Entry, PartitionLog};
+use inbox_simulation::by_hand::{at_once, id};
+use inbox_simulation::database::{Backup, Database, GROUP, group};
+use inbox_simulation::network::Network;
+use inbox_simulation::process::Program;
+use inbox_simulation::setting::{Handlers, Kind, REST, RETENTION, Random, SECOND, Setting};
+use inbox_simulation::truth::{Effect, Service, Truth};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-
-use crate::broker::{Client, Cluster, Entry, PartitionLog};
-use crate::by_hand::{at_once, id};
-use crate::database::{Backup, Database, GROUP, group};
-use crate::network::Network;
-use crate::process::Program;
-use crate::setting::{Handlers, Kind, REST, RETENTION, Random, SECOND, Setting};
-use crate::truth::{Effect, Service, Truth};
 
 /// By then, a consumer has opened its checkpoints. It writes the next ones after a second.
 pub(crate) const STARTUP: Duration = Duration::from_millis(300);

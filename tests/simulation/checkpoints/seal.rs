@@ -5,11 +5,11 @@ use std::time::Duration;
 use inbox_consumer::Checkpointing;
 use inbox_core::MessageId;
 use inbox_core::for_consumers::CheckpointTable;
+use inbox_simulation::database::Backup;
 use inbox_test_support::{events, warnings};
 use tokio::time::sleep;
 use tracing::Level;
 
-use crate::database::Backup;
 use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
 const RESTORED: &str = "restored without its checkpoints";

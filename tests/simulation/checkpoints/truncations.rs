@@ -1,10 +1,10 @@
 //! A shared log loses its end while deliveries or purges wait for those messages.
 
 use inbox_core::ErrorKind;
+use inbox_simulation::by_hand::id;
 use inbox_test_support::warnings;
 use tokio::time::sleep;
 
-use crate::by_hand::id;
 use crate::script::Process;
 use crate::{Kind, SECOND, World};
 

@@ -4,12 +4,12 @@ use std::collections::HashSet;
 
 use inbox_consumer::Checkpointing;
 use inbox_core::ErrorKind;
+use inbox_simulation::by_hand::id;
 use inbox_test_support::{Random, events};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Level;
 
-use crate::by_hand::id;
 use crate::doubts::UNACCOUNTED;
 use crate::resharding::{Change, just_restored, replay, reshard};
 use crate::{KINDS, Kind, SECOND, World, seeds};

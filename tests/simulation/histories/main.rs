@@ -1,29 +1,16 @@
 //! A deterministic simulation of consumers, relays, brokers and databases. `../README.md` explains it.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-mod actions;
-mod alarms;
-mod broker;
-mod database;
-mod excuses;
-mod logs;
-mod network;
-mod operator;
-mod process;
 mod scripts;
-mod setting;
 mod timers;
-mod truth;
-mod world;
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use inbox_simulation::excuses::{Excuse, Twin};
+use inbox_simulation::truth::{Tally, Verdict};
+use inbox_simulation::world::World;
 use parking_lot::Mutex;
-
-use self::excuses::{Excuse, Twin};
-use self::truth::{Tally, Verdict};
-use self::world::World;
 
 /// So many seeds take less than a minute.
 const SEEDS: u64 = 200;

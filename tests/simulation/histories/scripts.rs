@@ -4,15 +4,15 @@ use std::ops::Range;
 
 use inbox_consumer::Checkpointing;
 use inbox_core::{Checkpoint, Inbox};
+use inbox_simulation::database::GROUP;
+use inbox_simulation::network::FAST;
+use inbox_simulation::setting::{Handlers, Kind, RETENTION, Random, SECOND, Setting};
+use inbox_simulation::truth::{Service, Tally};
+use inbox_simulation::world::World;
 use tokio::time::Instant;
 
-use crate::actions::Action::{Crash, FailOver, Publish, Replay, Rest, Start, StartGreen, Stop, SwapVolume};
-use crate::database::GROUP;
-use crate::network::FAST;
-use crate::setting::{Handlers, Kind, RETENTION, Random, SECOND, Setting};
-use crate::truth::{Service, Tally};
-use crate::world::World;
 use crate::{number, simulate};
+use inbox_simulation::actions::Action::{Crash, FailOver, Publish, Replay, Rest, Start, StartGreen, Stop, SwapVolume};
 
 const PLAIN: Setting = Setting {
     kind: Kind::Owned,

@@ -8,13 +8,12 @@ use inbox_consumer::{Consumer, MemoryBroker, Missed, Schedule};
 use inbox_core::{
     BoxError, Cancellation, Checkpoints, Inbox, InboxStore, Key, MemoryInbox, Message, MessageId, Result, Timer, Upkeep,
 };
+use inbox_simulation::database::{Database, GROUP, Tx, group};
+use inbox_simulation::network::Network;
+use inbox_simulation::setting::{Random, SECOND, Setting};
+use inbox_simulation::truth::{Service, Truth};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-
-use crate::database::{Database, GROUP, Tx, group};
-use crate::network::Network;
-use crate::setting::{Random, SECOND, Setting};
-use crate::truth::{Service, Truth};
 
 /// In seconds.
 const PERIOD: u64 = 10;

@@ -3,11 +3,11 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use inbox_system_tests::program::{Store, assert_right, capture};
 use inbox_test_servers::unique_name;
 
 use super::orders::Orders;
 use super::stores::{Database, on_each_store};
-use crate::program::{Store, assert_right, capture};
 
 /// One story per store, because each run of `billing` takes seconds.
 pub(crate) async fn a_restore_loses_nothing_and_a_replay_repeats_nothing(new: fn() -> Orders) {

@@ -7,13 +7,13 @@ use std::time::Duration;
 use inbox::postgres::PostgresInbox;
 use inbox::postgres::sqlx::{PgPool, query_scalar, raw_sql};
 use inbox::{Inbox, MessageId, PendingMessage, PendingState};
+use inbox_system_tests::program::capture;
 use inbox_test_servers::{Postgres, Stop};
 use inbox_test_support::Wait;
 use tokio::time::sleep;
 
 use super::orders::Orders;
 use super::worker::{GROUP, Worker};
-use crate::program::capture;
 
 const WAIT: Wait = Wait::seconds(300).every_millis(50);
 

@@ -7,12 +7,12 @@ use std::process::Output;
 use inbox::for_consumers::CheckpointTable;
 use inbox::sqlite::SqliteInbox;
 use inbox::{ConsumerGroup, InboxStore};
+use inbox_system_tests::program::{Store, assert_fails, assert_right, untidy_capture};
 use inbox_test_servers::unique_name;
 use tokio::runtime::Handle;
 
 use super::orders::Orders;
 use super::stores::{Database, on_each_store};
-use crate::program::{Store, assert_fails, assert_right, untidy_capture};
 
 #[track_caller]
 fn assert_prints(output: &Output, expected: &str) {

@@ -7,9 +7,8 @@ use inbox::kafka::rdkafka::ClientConfig;
 use inbox::kafka::rdkafka::admin::{AdminClient, AdminOptions};
 use inbox::nats::async_nats::jetstream::consumer::pull::Config;
 use inbox::nats::async_nats::{self, jetstream};
+use inbox_system_tests::program::{Store, example};
 use inbox_test_servers::{Nats, rabbitmq_url, shared_kafka, unique_name};
-
-use crate::program::{Store, example};
 
 pub(crate) struct Orders {
     /// The flag of the examples that selects the broker.

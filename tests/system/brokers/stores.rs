@@ -8,10 +8,9 @@ use inbox::postgres::PostgresInbox;
 use inbox::postgres::sqlx::{AssertSqlSafe, Connection, Executor, PgConnection, PgPool};
 use inbox::sqlite::SqliteInbox;
 use inbox::{Checkpoints, ConsumerGroup};
+use inbox_system_tests::program::Store;
 use inbox_test_servers::{Backup, Redis, postgres_url, unique_name};
 use tokio::runtime::Handle;
-
-use crate::program::Store;
 
 /// Runs a test with each store at the same time.
 pub(super) async fn on_each_store(test: impl Fn(&mut Database, &Handle) + Sync) {

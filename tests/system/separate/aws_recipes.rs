@@ -2,14 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "../../support/aws.rs"]
-mod aws;
-#[path = "../../../examples/aws/event_bridge.rs"]
-mod event_bridge;
-#[path = "../../../examples/aws/lambda.rs"]
-mod lambda;
-#[path = "../../../examples/aws/s3.rs"]
-mod s3;
+#[path = "../../../examples/aws"]
+mod recipes {
+    pub(crate) mod event_bridge;
+    pub(crate) mod lambda;
+    pub(crate) mod s3;
+}
 
 use std::time::{Duration, Instant};
 
@@ -17,8 +15,11 @@ use inbox::postgres::sqlx::{Executor, PgPool, query_scalar};
 use inbox::postgres::{PostgresInbox, PostgresTx};
 use inbox::sqs::Sqs;
 use inbox::{Consumer, IdSource, Inbox, Routes};
+use inbox_test_aws as aws;
 use inbox_test_servers::{ElasticMq, Postgres, unique_name};
 use serde_json::{Value, json};
+
+use self::recipes::{event_bridge, lambda, s3};
 
 struct Database {
     pool: PgPool,

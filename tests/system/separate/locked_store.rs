@@ -2,9 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "../../support/aws.rs"]
-mod aws;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -19,6 +16,7 @@ use inbox::postgres::sqlx::{Executor, PgPool, PgTransaction};
 use inbox::rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher};
 use inbox::sqs::{Sqs, SqsPublisher};
 use inbox::{Consumer, Inbox, NewMessage, Publisher, Result, Status, async_trait};
+use inbox_test_aws as aws;
 use inbox_test_servers::{ElasticMq, Nats, Postgres, rabbitmq_url, unique_name};
 use inbox_test_support::Wait;
 use tokio::sync::watch;

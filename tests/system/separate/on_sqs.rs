@@ -2,12 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "../../support/aws.rs"]
-mod aws;
-#[allow(dead_code, reason = "the tests in that folder use the rest")]
-#[path = "../program.rs"]
-mod program;
-
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Output};
@@ -18,12 +12,12 @@ use inbox::postgres::PostgresInbox;
 use inbox::postgres::sqlx::postgres::PgPoolOptions;
 use inbox::sqs::{Sqs, SqsPublisher};
 use inbox::{Consumer, Inbox, NewMessage, Publisher, Status};
+use inbox_system_tests::program::{Store, assert_fails, assert_right, example};
+use inbox_test_aws as aws;
 use inbox_test_servers::{ElasticMq, Moto, Postgres, Stop, aws_environment, unique_name};
 use inbox_test_support::Wait;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
-
-use crate::program::{Store, assert_fails, assert_right, example};
 
 const WAIT: Wait = Wait::seconds(150).every_millis(20);
 

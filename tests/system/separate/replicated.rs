@@ -2,14 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[allow(dead_code, reason = "the tests in that folder use the rest")]
-#[path = "../program.rs"]
-mod program;
-
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use inbox::nats::async_nats::{self, jetstream};
+use inbox_system_tests::program;
 use inbox_test_servers::Nats;
 
 /// The sample repeats ids within a few lines, so the duplicates arrive while their originals are being replicated.

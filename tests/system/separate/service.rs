@@ -2,9 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "../../support/example.rs"]
-mod example;
-
 use std::io;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -15,6 +12,7 @@ use futures_util::StreamExt;
 use inbox::Inbox;
 use inbox::nats::async_nats::{self, jetstream};
 use inbox::postgres::{PostgresInbox, sqlx};
+use inbox_system_tests::program::example;
 use inbox_test_servers::{Nats, Postgres, free_port};
 use inbox_test_support::Wait;
 use rustix::process::{Pid, Signal, kill_process};
@@ -23,8 +21,6 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-
-use crate::example::example;
 
 /// Runs the example's own tests here, because a test program of its own would take longer to compile.
 #[allow(dead_code, reason = "nothing calls its `main`")]

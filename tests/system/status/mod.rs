@@ -1,7 +1,5 @@
 //! On real servers, the status of each role changes once when an outage begins, and once when it ends.
 
-mod watch;
-
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -12,11 +10,10 @@ use inbox::postgres::sqlx::postgres::PgPoolOptions;
 use inbox::postgres::{PostgresInbox, PostgresTx};
 use inbox::rabbitmq::{Endpoint, Queue, RabbitMq};
 use inbox::{Consumer, Inbox, MessageId, NewMessage, Outbox, Status};
+use inbox_system_tests::watch::{self, Parts, disturb};
 use inbox_test_servers::{Nats, Postgres, Proxy, Stop, rabbitmq_url, unique_name};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
-
-use self::watch::{Parts, disturb};
 
 /// Longer than the time limit of a request to the store, so that requests both hang and fail.
 const OUTAGE: Duration = Duration::from_secs(17);

@@ -2,9 +2,6 @@
 //!
 //! SQS has no positions. So the producer counts them, and subtracts the messages that are not deleted yet.
 
-#[path = "../../../support/aws.rs"]
-mod aws;
-
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +12,7 @@ use inbox::sqs::aws_sdk_sqs::types::MessageAttributeValue;
 use inbox::sqs::{ID_HEADER, Sqs, SqsPublisher};
 use inbox::uuid::Uuid;
 use inbox::{BoxError, Publisher, async_trait};
+use inbox_test_aws as aws;
 
 use super::client::{Client, Subscription};
 use crate::workload::{Event, Group, Topic, id_of};

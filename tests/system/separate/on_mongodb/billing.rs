@@ -8,9 +8,8 @@ use inbox::Upkeep;
 use inbox::mongodb::MongoInbox;
 use inbox::nats::async_nats::jetstream::consumer::pull::Config;
 use inbox::nats::async_nats::{self, jetstream};
+use inbox_system_tests::program::{assert_right, example};
 use inbox_test_servers::{MongoDbCluster, MongoDbReplicaSet, Nats};
-
-use crate::program::{assert_right, example};
 
 const SIGKILL: i32 = 9;
 

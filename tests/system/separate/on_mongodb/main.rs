@@ -6,14 +6,10 @@
 mod billing;
 mod command;
 mod http;
-#[path = "../../../support/jobs.rs"]
-mod jobs;
-#[allow(dead_code, reason = "the tests in that folder use the rest")]
-#[path = "../../program.rs"]
-mod program;
 
 use std::sync::LazyLock;
 
+use inbox_system_tests::floods;
 use inbox_test_servers::{MongoDb, unique_name};
 
 /// Returns the URL of a new database on a server that the tests share. Its password is `secret`.
@@ -25,5 +21,5 @@ fn new_database() -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_flood_starves_a_tenant_or_a_job() {
     let store = inbox::mongodb::MongoInbox::connect(&new_database()).await.unwrap();
-    jobs::check("mongodb", store).await;
+    floods::check("mongodb", store).await;
 }

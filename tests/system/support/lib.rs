@@ -1,0 +1,9 @@
+//! What the test programs of this package share.
+
+#![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "a panic fails the test")]
+#![allow(missing_docs, missing_debug_implementations, reason = "only tests use this crate")]
+
+pub mod floods;
+pub mod program;
+#[cfg(feature = "servers")]
+pub mod watch;
