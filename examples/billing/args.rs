@@ -123,6 +123,9 @@ impl Args {
 pub(crate) fn crash_if(now: bool) {
     if now {
         eprintln!("billing: crashing");
+        #[cfg(unix)]
         let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
+        #[cfg(not(unix))]
+        std::process::abort();
     }
 }

@@ -1,12 +1,9 @@
 //! Tests `examples/billing` with a file of deliveries.
 
 use std::fs;
-use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
 use inbox_system_tests::program::{Store, assert_fails, assert_right, capture, untidy_capture};
-
-const SIGKILL: i32 = 9;
 
 #[test]
 fn sample_creates_296_invoices_and_a_second_run_finds_only_duplicates() {
@@ -23,8 +20,12 @@ fn sample_creates_296_invoices_and_a_second_run_finds_only_duplicates() {
     }
 }
 
+#[cfg(unix)]
 #[test]
 fn next_run_continues_after_crashes() {
+    use std::os::unix::process::ExitStatusExt;
+    const SIGKILL: i32 = 9;
+
     for store in Store::one_of_each() {
         for delivery in (1..554).step_by(60) {
             let crashed = store.billing(&["--crash-at", &delivery.to_string()]).output().unwrap();

@@ -15,6 +15,7 @@ mod full_disk;
 #[cfg(feature = "nats")]
 mod jetstream;
 mod jobs;
+#[cfg(unix)]
 mod leases;
 #[cfg(feature = "metrics")]
 mod metrics;

@@ -107,6 +107,7 @@ fn published_packages_have_complete_metadata() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "the licences are symbolic links")]
 fn published_packages_contain_the_licences() {
     for (_, folder) in published() {
         for licence in ["LICENSE-MIT", "LICENSE-APACHE"] {
@@ -141,6 +142,7 @@ fn built_with(features: &str) -> BTreeSet<String> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "the crates differ by system")]
 fn first_example_compiles_few_crates() {
     let output = Command::new(env!("CARGO"))
         .args("build --locked --example first -Zunstable-options --unit-graph".split(' '))
@@ -204,6 +206,7 @@ fn only_the_feature_mongodb_builds_its_driver() {
 
 /// Otherwise, `scripts/test` and the rest of CI would each compile a dependency, and all that depends on it.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "the crates differ by system")]
 fn one_package_shares_its_dependencies_with_the_workspace() {
     let dependencies = |selection: &str| -> BTreeSet<String> {
         let output = Command::new(env!("CARGO"))

@@ -79,7 +79,14 @@ async fn checkpoints<S: Pending>(
     all
 }
 
+/// Returns after Ctrl-C.
+#[cfg(not(unix))]
+pub(super) async fn interrupted() {
+    let _ = tokio::signal::ctrl_c().await;
+}
+
 /// Returns after Ctrl-C or SIGTERM.
+#[cfg(unix)]
 pub(super) async fn interrupted() {
     use tokio::signal::unix::{SignalKind, signal};
     let Ok(mut terminate) = signal(SignalKind::terminate()) else {

@@ -9,6 +9,7 @@ use tempfile::TempDir;
 pub fn example(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let program = test.ancestors().nth(2).unwrap().join("examples").join(name);
+    let program = program.with_extension(std::env::consts::EXE_EXTENSION);
     assert!(
         program.is_file(),
         "run `cargo build --examples` with the features of this test first"
