@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 from build import packages, program_name
+from rows import Tier
 from table import PARTS, rows_of_program
 
 # `scripts/release/old-programs` runs the first, once for each released commit. The others are no tests, but
@@ -41,6 +42,8 @@ def faults() -> list[str]:
             rows = rows_of_program(*program)
             if program not in STARTED_BY_SCRIPTS and (not rows or rows[-1].pattern):
                 found.append(f"{' '.join(program)} needs a last row without a pattern in scripts/tiers/table.py")
+            elif rows and rows[-1].tier is Tier.ALL and any(row.tier is not Tier.ALL for row in rows):
+                found.append(f"new tests of {' '.join(program)} would miss CI; let the pattern name the slow tests")
     contributing = Path("CONTRIBUTING.md").read_text()
     found += [f"CONTRIBUTING.md does not have the name `{name}`" for name in PARTS if f"`{name}`" not in contributing]
     return found

@@ -1,4 +1,7 @@
-"""Says which tests belong to which name and tier. See rows.py for the fields."""
+"""Says which tests belong to which name and tier. See rows.py for the fields.
+
+A new test runs in CI, unless a row of the tier ALL names it or its whole program as slow.
+"""
 
 from rows import Command, Load, Row, Tests, Tier
 
@@ -14,8 +17,19 @@ SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
 SLOW_CONSUMERS = "^chaos::each_message|^failing_messages_do_not|^rate_limits::three_|^schedules::(deployment|policy)_"
 SLOW_SYSTEMS = "^(on_each_broker|jetstream|leases|orders_api|shards|status)::"
+SLOW_SCRIPTS = "^(doubts|model|resharding|seal|shards|survey|unversioned)::"
+SLOW_MYSQL = "^(conformance::without_binary_log|sql::silence|sql::handover|backup|privileges|queues)::"
+# Most of these start a cluster.
+SLOW_MONGODB = (
+    "^(conformance::cluster|cluster|limits|majority|privileges|queues|unfinished)::"
+    "|^consumer::each_message_|^sending::handler_that_sends_|^sessions::claims_and_enqueues_"
+    "|^contention::(eight_takers|take_on_a_slow_server)_"
+)
+SLOW_KAFKA = "^(group|guide|histories|java|logins|permissions|protocols|topics)::"
+SLOW_RABBITMQ = "^(connections|permissions|tls)::|^publishing::memory_alarm_"
+SLOW_TLS = "^(default_rustls|own_ring|two_providers|postgres|mysql|mongodb|nats|rabbitmq|kafka|sqs)"
+SLOW_FAULTS = "other_single_stores$|in_a_chain$|do_not_heal$"
 MYSQL_LAWS = "^conformance::(?!without_binary_log)|^locks::|^purges::|^released::|^sql::idle_limit::"
-MONGODB_LAWS = "^conformance::(?!cluster)|^released::|^transactions::|^contention::take_(costs|fills)"
 SERVICE = ("http", "json", "nats", "postgres", "service")
 
 
@@ -101,33 +115,33 @@ PARTS: dict[str, list[Row]] = {
     "simulation": [
         Tests(QUICK, "inbox-simulation", "simulation", settings=("INBOX_TEST_SEEDS=3",), is_extra=True, load=COMPUTES),
         Tests(ALL, "inbox-simulation", "simulation", load=COMPUTES),
-        Tests(CI, "inbox-simulation", "checkpoints", "^(losses|replays|truncations)::", load=COMPUTES),
-        Tests(ALL, "inbox-simulation", "checkpoints", load=COMPUTES),
+        Tests(ALL, "inbox-simulation", "checkpoints", SLOW_SCRIPTS, load=COMPUTES),
+        Tests(CI, "inbox-simulation", "checkpoints", load=COMPUTES),
         Tests(CI, "inbox-simulation", "timers", load=COMPUTES),
     ],
     "mysql": [
         Tests(CI, "inbox-mysql", "lib"),
-        Tests(CI, "inbox-mysql", "mysql", f"{MYSQL_LAWS}|^migration::|^early_ends::", needs="mariadb", is_slow=True),
-        Tests(ALL, "inbox-mysql", "mysql", needs="mariadb", is_slow=True),
+        Tests(ALL, "inbox-mysql", "mysql", SLOW_MYSQL, needs="mariadb", is_slow=True),
+        Tests(CI, "inbox-mysql", "mysql", needs="mariadb", is_slow=True),
     ],
     "mysql-8.0": [
         on_mysql(CI, MYSQL_LAWS),
         on_mysql(ALL, f"^(?!{MYSQL_LAWS})"),
     ],
     "mongodb": [
-        Tests(CI, "inbox-mongodb", "mongodb", MONGODB_LAWS, needs="mongodb", threads=4, load=HEAVY),
-        Tests(ALL, "inbox-mongodb", "mongodb", needs="mongodb", threads=4, load=HEAVY),
+        Tests(ALL, "inbox-mongodb", "mongodb", SLOW_MONGODB, needs="mongodb", threads=4, load=HEAVY),
+        Tests(CI, "inbox-mongodb", "mongodb", needs="mongodb", threads=4, load=HEAVY),
     ],
     "kafka": [
         Tests(CI, "inbox-kafka", "lib", needs="librdkafka"),
         Tests(CI, "inbox-kafka", "kafka", needs="librdkafka"),
-        Tests(CI, "inbox-kafka", "real_kafka", "^conformance::|^checkpoints::", needs=KAFKA, threads=5, load=HEAVY),
-        Tests(ALL, "inbox-kafka", "real_kafka", needs=KAFKA, threads=5, load=HEAVY),
+        Tests(ALL, "inbox-kafka", "real_kafka", SLOW_KAFKA, needs=KAFKA, threads=5, load=HEAVY),
+        Tests(CI, "inbox-kafka", "real_kafka", needs=KAFKA, threads=5, load=HEAVY),
     ],
     "rabbitmq": [
         Tests(CI, "inbox-rabbitmq", "lib"),
-        Tests(CI, "inbox-rabbitmq", "rabbitmq", "^conformance::|^losses::", needs=RABBITMQ, is_slow=True),
-        Tests(ALL, "inbox-rabbitmq", "rabbitmq", needs=RABBITMQ, is_slow=True),
+        Tests(ALL, "inbox-rabbitmq", "rabbitmq", SLOW_RABBITMQ, needs=RABBITMQ, is_slow=True),
+        Tests(CI, "inbox-rabbitmq", "rabbitmq", needs=RABBITMQ, is_slow=True),
     ],
     "nats": [
         Tests(CI, "inbox-nats", "lib"),
@@ -152,8 +166,8 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "inbox-cli", "cli", needs=STORES, needs_everything=True),
     ],
     "tls": [
-        Tests(CI, "inbox-tls-tests", "tls", "^redis", needs="redis openssl", threads=1, load=COMPUTES),
-        Tests(ALL, "inbox-tls-tests", "tls", needs=f"{SERVERS} {KAFKA} mongodb", threads=1, load=HEAVY),
+        Tests(ALL, "inbox-tls-tests", "tls", SLOW_TLS, needs=f"{SERVERS} {KAFKA} mongodb", threads=1, load=HEAVY),
+        Tests(CI, "inbox-tls-tests", "tls", needs="redis openssl", threads=1, load=COMPUTES),
     ],
     "replicated": [
         Tests(ALL, "inbox-postgres", "replicated", needs=POSTGRES, needs_everything=True, load=HEAVY),
@@ -176,8 +190,8 @@ PARTS: dict[str, list[Row]] = {
     ],
     "faults": [
         Tests(ALL, "inbox-fault-test", "bin", needs_everything=True),
-        Tests(CI, "inbox-fault-test", "fault", "on_postgresql$", needs=SERVERS, needs_everything=True, load=HEAVY),
-        faults("fault"),
+        Tests(ALL, "inbox-fault-test", "fault", SLOW_FAULTS, needs=SERVERS, needs_everything=True, load=HEAVY),
+        Tests(CI, "inbox-fault-test", "fault", needs=SERVERS, needs_everything=True, load=HEAVY),
         faults("replicated"),
         faults("faults_on_kafka", needs="kafka"),
         faults("faults_on_sqs", needs="sqs"),
@@ -209,7 +223,7 @@ PARTS: dict[str, list[Row]] = {
         Tests(ALL, "api", "bin"),
         # In its own folder, because it would replace the examples that other rows run.
         Command(ALL, "cargo test --locked --target-dir target/plain", load=HEAVY),
-        release(CI, "api old-examples"),
+        release(CI, "api old-examples bson-3"),
         release(ALL, "docs oldest-rust oldest-examples oldest-api packages install weight"),
         release(ALL, "other-systems"),
         Command(ALL, "scripts/check-release diesel", needs=POSTGRES, load=HEAVY),

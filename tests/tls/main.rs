@@ -15,7 +15,7 @@ use certificates::Certificates;
 
 const RUSTLS_WITH_RING: &str = "rustls = { version = '0.23', default-features = false, features = ['ring'] }";
 
-/// It has the provider aws-lc-rs, which takes minutes to build. CI only runs the tests whose names begin with `redis`.
+/// It has the provider aws-lc-rs, which takes minutes to build. Name each test that uses it as slow.
 const DEFAULT_RUSTLS: &str = "rustls = '0.23'";
 
 fn works_on_redis(name: &str, source: &str, further_dependency: &str) {
