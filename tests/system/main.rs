@@ -1,4 +1,6 @@
 //! Tests the example programs as users run them, a procedure of the guide, and the packages.
+//!
+//! The programs in `separate` need other features or servers, and `support` is the library that all share.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
