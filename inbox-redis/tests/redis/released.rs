@@ -1,128 +1,35 @@
 //! Data that released commits have written.
 
-#[path = "../../../tests/released/data/check.rs"]
-mod check;
-#[path = "../../../tests/released/data/check_notes.rs"]
-mod check_notes;
-#[path = "../../../tests/released/data/check_states.rs"]
-mod check_states;
-#[path = "../../../tests/released/data/check_timers.rs"]
-mod check_timers;
-#[path = "../../../tests/released/data/check_checkpoints.rs"]
-mod checkpoints;
-
 use inbox_redis::RedisInbox;
 use inbox_redis::redis::cmd;
 use inbox_test_servers::Redis;
 
 use crate::Database;
 
-async fn load(keys: &str) -> (Redis, RedisInbox) {
-    let (server, script) = (Redis::start(&Redis::DURABLE), include_str!("../fixtures/restore.lua"));
-    let database = Database::on(&server.url()).await;
-    database.run::<()>(cmd("EVAL").arg((script, 0, keys))).await;
-    let store = RedisInbox::connect(server.url()).await.unwrap();
-    (server, store)
-}
+inbox_test_released::tests!(Dumps since "09cf252");
 
-#[tokio::test]
-async fn data_of_09cf252_opens_whole_and_is_worked_off() {
-    let (_server, store) = load(include_str!("../fixtures/09cf252.txt")).await;
-    check::opens_whole_and_is_worked_off(store, Some(3)).await;
-}
+#[derive(Default)]
+struct Dumps(Vec<Redis>);
 
-#[tokio::test]
-async fn data_of_6abc485_opens_whole_and_is_worked_off() {
-    let (_server, store) = load(include_str!("../fixtures/6abc485.txt")).await;
-    check::opens_whole_and_is_worked_off(store, Some(3)).await;
-}
+impl inbox_test_released::Loader for Dumps {
+    type Store = RedisInbox;
 
-#[tokio::test]
-async fn checkpoints_of_6abc485_open_whole_and_skip_a_replay() {
-    let (server, store) = load(include_str!("../fixtures/6abc485.txt")).await;
-    let builder = RedisInbox::builder().prefix("{shop}:inbox");
-    let shards = builder.find_shards(&server.url().parse().unwrap()).await.unwrap();
-    assert_eq!(shards.stores().len(), 2);
-    checkpoints::open_whole_and_skip_a_replay(store, shards.stores()).await;
-}
+    const EXTENSION: &str = "txt";
 
-#[tokio::test]
-async fn data_of_84f0403_opens_whole_and_is_worked_off() {
-    let (_server, store) = load(include_str!("../fixtures/84f0403.txt")).await;
-    check::opens_whole_and_is_worked_off(store, Some(3)).await;
-}
+    async fn load(&mut self, keys: &str) -> RedisInbox {
+        let server = Redis::start(&Redis::DURABLE);
+        let script = include_str!("../fixtures/restore.lua");
+        let database = Database::on(&server.url()).await;
+        database.run::<()>(cmd("EVAL").arg((script, 0, keys))).await;
+        let store = RedisInbox::connect(server.url()).await.unwrap();
+        self.0.push(server);
+        store
+    }
 
-#[tokio::test]
-async fn checkpoints_of_84f0403_open_whole_and_skip_a_replay() {
-    let (server, store) = load(include_str!("../fixtures/84f0403.txt")).await;
-    let builder = RedisInbox::builder().prefix("{shop}:inbox");
-    let shards = builder.find_shards(&server.url().parse().unwrap()).await.unwrap();
-    assert_eq!(shards.stores().len(), 2);
-    checkpoints::open_whole_and_skip_a_replay(store, shards.stores()).await;
-}
-
-#[tokio::test]
-async fn timers_of_84f0403_open_whole_and_continue() {
-    let (_server, store) = load(include_str!("../fixtures/84f0403.txt")).await;
-    check_timers::open_whole_and_continue(store).await;
-}
-
-#[tokio::test]
-async fn data_of_83baed9_opens_whole_and_is_worked_off() {
-    let (_server, store) = load(include_str!("../fixtures/83baed9.txt")).await;
-    check::opens_whole_and_is_worked_off(store, Some(3)).await;
-}
-
-#[tokio::test]
-async fn checkpoints_of_83baed9_open_whole_and_skip_a_replay() {
-    let (server, store) = load(include_str!("../fixtures/83baed9.txt")).await;
-    let builder = RedisInbox::builder().prefix("{shop}:inbox");
-    let shards = builder.find_shards(&server.url().parse().unwrap()).await.unwrap();
-    assert_eq!(shards.stores().len(), 2);
-    checkpoints::open_whole_and_skip_a_replay(store, shards.stores()).await;
-}
-
-#[tokio::test]
-async fn timers_of_83baed9_open_whole_and_continue() {
-    let (_server, store) = load(include_str!("../fixtures/83baed9.txt")).await;
-    check_timers::open_whole_and_continue(store).await;
-}
-
-#[tokio::test]
-async fn states_of_83baed9_open_whole_and_continue() {
-    let (_server, store) = load(include_str!("../fixtures/83baed9.txt")).await;
-    check_states::open_whole_and_continue(store).await;
-}
-
-#[tokio::test]
-async fn data_of_45e2041_opens_whole_and_is_worked_off() {
-    let (_server, store) = load(include_str!("../fixtures/45e2041.txt")).await;
-    check::opens_whole_and_is_worked_off(store, Some(3)).await;
-}
-
-#[tokio::test]
-async fn checkpoints_of_45e2041_open_whole_and_skip_a_replay() {
-    let (server, store) = load(include_str!("../fixtures/45e2041.txt")).await;
-    let builder = RedisInbox::builder().prefix("{shop}:inbox");
-    let shards = builder.find_shards(&server.url().parse().unwrap()).await.unwrap();
-    assert_eq!(shards.stores().len(), 2);
-    checkpoints::open_whole_and_skip_a_replay(store, shards.stores()).await;
-}
-
-#[tokio::test]
-async fn timers_of_45e2041_open_whole_and_continue() {
-    let (_server, store) = load(include_str!("../fixtures/45e2041.txt")).await;
-    check_timers::open_whole_and_continue(store).await;
-}
-
-#[tokio::test]
-async fn states_of_45e2041_open_whole_and_continue() {
-    let (_server, store) = load(include_str!("../fixtures/45e2041.txt")).await;
-    check_states::open_whole_and_continue(store).await;
-}
-
-#[tokio::test]
-async fn notes_of_45e2041_open_whole_and_continue() {
-    let (_server, store) = load(include_str!("../fixtures/45e2041.txt")).await;
-    check_notes::open_whole_and_continue(store).await;
+    async fn shards(&mut self, _: RedisInbox, _: &str) -> Vec<RedisInbox> {
+        let builder = RedisInbox::builder().prefix("{shop}:inbox");
+        let shards = builder.find_shards(&self.0[0].url().parse().unwrap()).await.unwrap();
+        assert_eq!(shards.stores().len(), 2);
+        shards.stores().to_vec()
+    }
 }

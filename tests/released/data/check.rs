@@ -1,9 +1,5 @@
 //! Reads the data that `write.rs` has stored, and works it off. The tests of each store run this on their fixture.
 
-#![allow(clippy::duration_suboptimal_units, reason = "some stores support an older Rust")]
-
-mod messages;
-
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -13,7 +9,7 @@ use inbox_core::{
     PendingMessage, PendingState, Result, SchemaVersion, Transactions, Upkeep, async_trait,
 };
 
-use self::messages::{ANSWER, DELIVERED, ERROR, GROUP, SIGNS, consume, follow_up, id, key, payload};
+use crate::messages::{ANSWER, DELIVERED, ERROR, GROUP, SIGNS, consume, follow_up, id, key, payload};
 
 /// The pending messages without a sign of effects.
 const PENDING: [(&str, PendingState); 8] = [

@@ -1,12 +1,6 @@
 //! Reads the checkpoints that `write_checkpoints.rs` has stored, and replays their logs without the records. The tests of
 //! each store run this on their fixture.
 
-#![allow(clippy::duration_suboptimal_units, reason = "some stores support an older Rust")]
-#![allow(clippy::manual_is_multiple_of, reason = "some stores support an older Rust")]
-
-mod groups;
-mod log;
-
 use std::collections::HashSet;
 use std::ops::Range;
 use std::time::Duration;
@@ -14,8 +8,8 @@ use std::time::Duration;
 use inbox_core::for_consumers::{Canary, CheckpointTable};
 use inbox_core::{Checkpoint, Inbox, Pending, Transactions, Upkeep};
 
-use self::groups::{END, FORGOTTEN, Group, LARGE_END, table};
-use self::log::{Client, EVEN, PARTITION, SUBSCRIPTION, id_at};
+use crate::groups::{END, FORGOTTEN, Group, LARGE_END, table};
+use crate::log::{Client, EVEN, PARTITION, SUBSCRIPTION, id_at};
 
 /// The number of messages that were published since the fixture was written.
 const NEW: u64 = 4;

@@ -1,18 +1,14 @@
 //! Reads the notes of interruptions and waits that `write_notes.rs` has stored, and processes their messages. The tests of
 //! each store run this on their fixture.
 
-#![allow(clippy::duration_suboptimal_units, reason = "some stores support an older Rust")]
-
-mod notes;
-
 use std::sync::Mutex;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{BoxError, Inbox, Message, Pending, PendingState, Transactions};
 
-use self::notes::{AWAITING_TURN, INTERRUPTED, Noted, SUSPECT, UNKNOWN_TYPE, route_with_one_attempt};
-use super::check::make_due;
+use crate::check::make_due;
+use crate::notes::{AWAITING_TURN, INTERRUPTED, Noted, SUSPECT, UNKNOWN_TYPE, route_with_one_attempt};
 
 /// Nothing may need `setup`, because the schema version has not changed.
 pub(crate) async fn open_whole_and_continue<S: Transactions + Pending + Clone>(store: S) {

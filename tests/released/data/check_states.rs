@@ -1,18 +1,14 @@
 //! Reads the ordered ids, requests, paused timers, holds, limits and caps that `write_states.rs` has stored, and continues
 //! them. The tests of each store run this on their fixture.
 
-#![allow(clippy::duration_suboptimal_units, reason = "some stores support an older Rust")]
-
-mod states;
-
 use std::time::{Duration, SystemTime};
 
 use inbox_consumer::IdSource;
 use inbox_core::{ErrorKind, Inbox, Pending, Transactions};
 
-use self::states::{
-    CAPS, HOLD, HOLDS, HOUR, LIMITS, ORDERED, ORDERS, PAUSED_TIMERS, REQUESTS, ROUTES, Restriction, Run, SWITCHED,
-    SWITCHING, Step, deliver, enqueue_for_each_route, ids_of, reasons, timer,
+use crate::states::{
+    self, CAPS, HOLD, HOLDS, HOUR, LIMITS, ORDERED, ORDERS, PAUSED_TIMERS, REQUESTS, ROUTES, Restriction, Run,
+    SWITCHED, SWITCHING, Step, deliver, enqueue_for_each_route, ids_of, reasons, timer,
 };
 
 const OFTEN: Restriction = Restriction::OncePer(Duration::from_millis(100));

@@ -1,16 +1,12 @@
 //! Reads the timers, schedules and rate limits that `write_timers.rs` has stored, and continues them. The tests of each store
 //! run this on their fixture.
 
-#![allow(clippy::duration_suboptimal_units, reason = "some stores support an older Rust")]
-
-mod timers;
-
 use std::time::{Duration, SystemTime};
 
 use inbox_core::operators::TimerRequest;
 use inbox_core::{Cancellation, Inbox, Message, MessageId, NewMessage, Pending, PendingState, Transactions, Upkeep};
 
-use self::timers::{Calls, LIMITED, LIMITS, LONG, PAYLOAD, SCHEDULES, SECOND, TIMERS, consume, future, past};
+use crate::timers::{self, Calls, LIMITED, LIMITS, LONG, PAYLOAD, SCHEDULES, SECOND, TIMERS, consume, future, past};
 
 /// Nothing may need `setup`, because the schema version has not changed.
 pub(crate) async fn open_whole_and_continue<S: Transactions + Pending + Upkeep + Clone>(store: S) {

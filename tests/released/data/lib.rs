@@ -1,0 +1,102 @@
+//! Tests a store with the data of released commits. The store implements [`Loader`], and calls [`tests!`].
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod check;
+mod check_checkpoints;
+mod check_notes;
+mod check_states;
+mod check_timers;
+mod groups;
+mod log;
+mod messages;
+mod notes;
+mod states;
+mod timers;
+
+use inbox_core::{Pending, Transactions, Upkeep};
+
+/// Creates the tests for a released commit and all later ones. After a release, add a line for its commit.
+#[macro_export]
+macro_rules! tests {
+    ($loader:ident since "09cf252") => {
+        $crate::tests!($loader, of_09cf252, "09cf252": data);
+        $crate::tests!($loader since "6abc485");
+    };
+    ($loader:ident since "6abc485") => {
+        $crate::tests!($loader, of_6abc485, "6abc485": data, checkpoints);
+        $crate::tests!($loader since "84f0403");
+    };
+    ($loader:ident since "84f0403") => {
+        $crate::tests!($loader, of_84f0403, "84f0403": data, checkpoints, timers);
+        $crate::tests!($loader, of_83baed9, "83baed9": data, checkpoints, timers, states);
+        $crate::tests!($loader, of_45e2041, "45e2041": data, checkpoints, timers, states, notes);
+    };
+    ($loader:ident, $module:ident, $commit:literal: $($test:ident),+) => {
+        mod $module {$(
+            #[tokio::test]
+            async fn $test() {
+                Box::pin($crate::$test::<super::$loader>($commit)).await;
+            }
+        )+}
+    };
+}
+
+/// Loads the files in a package's folder `tests/fixtures`. It owns what its stores need, such as servers.
+#[allow(async_fn_in_trait, reason = "no test spawns these futures")]
+pub trait Loader: Default {
+    /// The store to test.
+    type Store: Transactions + Pending + Upkeep + Clone;
+
+    /// The extension of the files.
+    const EXTENSION: &str;
+    /// The schema version that the store reports.
+    const VERSION: Option<u32> = Some(3);
+
+    /// Returns a store on a new database with this content.
+    async fn load(&mut self, dump: &str) -> Self::Store;
+
+    /// Returns both shards, after the commit's first file has been loaded into `first`.
+    async fn shards(&mut self, first: Self::Store, commit: &str) -> Vec<Self::Store> {
+        vec![first, open(self, &format!("{commit}-shard-1")).await]
+    }
+}
+
+async fn open<L: Loader>(loader: &mut L, name: &str) -> L::Store {
+    // A test runs in the folder of its package.
+    let path = format!("tests/fixtures/{name}.{}", L::EXTENSION);
+    let dump = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("cannot read {path}: {error}"));
+    loader.load(&dump).await
+}
+
+/// Tests that records and pending messages open whole, and are worked off.
+pub async fn data<L: Loader>(commit: &str) {
+    let mut loader = L::default();
+    check::opens_whole_and_is_worked_off(open(&mut loader, commit).await, L::VERSION).await;
+}
+
+/// Tests that checkpoints open whole, and skip a replay.
+pub async fn checkpoints<L: Loader>(commit: &str) {
+    let mut loader = L::default();
+    let store = open(&mut loader, commit).await;
+    let shards = loader.shards(store.clone(), commit).await;
+    check_checkpoints::open_whole_and_skip_a_replay(store, &shards).await;
+}
+
+/// Tests that timers and schedules open whole, and continue.
+pub async fn timers<L: Loader>(commit: &str) {
+    let mut loader = L::default();
+    check_timers::open_whole_and_continue(open(&mut loader, commit).await).await;
+}
+
+/// Tests that the states of routes and ids open whole, and continue.
+pub async fn states<L: Loader>(commit: &str) {
+    let mut loader = L::default();
+    check_states::open_whole_and_continue(open(&mut loader, commit).await).await;
+}
+
+/// Tests that messages with notes open whole, and continue.
+pub async fn notes<L: Loader>(commit: &str) {
+    let mut loader = L::default();
+    check_notes::open_whole_and_continue(open(&mut loader, commit).await).await;
+}
