@@ -5,6 +5,7 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{Pipeline, RedisResult, Value as Reply};
@@ -56,7 +57,8 @@ impl Pool {
         }
         let opened = Instant::now();
         // This future is large and rare. Without the box, every transaction would copy it.
-        let driver = Box::pin(self.locator.connect()).await;
+        // The box also hides its type, which on Windows exceeds the compiler's recursion limit in the callers.
+        let driver = self.locator.connect().boxed().await;
         let driver = driver.map_err(error::of_connection)?;
         Ok(Socket {
             opened,
