@@ -186,7 +186,7 @@ PARTS: dict[str, list[Row]] = {
         system(ALL, "aws_recipes", needs="postgresql sqs"),
         system(ALL, "locked_store", needs="postgresql sqs nats-server rabbitmq", threads=3, load=HEAVY),
         system(ALL, "on_mongodb", needs="mongodb nats-server", threads=4, load=HEAVY),
-        Tests(CI, "inbox-test-servers", "servers", needs="postgresql"),
+        Tests(CI, "inbox-test-servers", "servers", needs="postgresql redis ext4"),
     ],
     "faults": [
         Tests(ALL, "inbox-fault-test", "bin", needs_everything=True),

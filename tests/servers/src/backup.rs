@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::postgres::run;
-use crate::{MySql, Postgres, Redis, Stop};
+use crate::{MySql, Postgres, Redis, Server};
 
 /// A server that can go back to an earlier state. Both methods crash it and start it again, and panic if that fails.
 pub trait Backup {
@@ -17,42 +17,30 @@ pub trait Backup {
 
 impl<S: Files> Backup for S {
     fn back_up(&mut self) {
-        self.while_stopped(|data| replace(&data.with_extension("backup"), data));
+        self.while_down(&mut |folder| replace(&folder.join("backup"), &folder.join(S::DATA)));
     }
 
     fn restore(&mut self) {
-        self.while_stopped(|data| replace(data, &data.with_extension("backup")));
+        self.while_down(&mut |folder| replace(&folder.join(S::DATA), &folder.join("backup")));
     }
 }
 
-trait Files {
-    /// Calls `change` with the folder of the data.
-    fn while_stopped(&mut self, change: fn(&Path));
+trait Files: Server {
+    /// The folder of the data, within that of the server.
+    const DATA: &str;
 }
 
 impl Files for Postgres {
-    fn while_stopped(&mut self, change: fn(&Path)) {
-        self.stop(Stop::Immediate);
-        change(&self.data_folder());
-        self.start_again();
-    }
+    const DATA: &str = "data";
 }
 
 impl Files for MySql {
-    fn while_stopped(&mut self, change: fn(&Path)) {
-        self.stop(Stop::Immediate);
-        change(&self.folder().join("data"));
-        self.start_again();
-    }
+    const DATA: &str = "data";
 }
 
 /// Only for a [durable](Redis::DURABLE) server.
 impl Files for Redis {
-    fn while_stopped(&mut self, change: fn(&Path)) {
-        self.kill();
-        change(&self.folder().join("appendonlydir"));
-        self.start_again();
-    }
+    const DATA: &str = "appendonlydir";
 }
 
 /// Makes `folder` a copy of `original`, with the same owner.

@@ -1,5 +1,7 @@
 //! A single MongoDB server.
 
+use std::path::Path;
+
 use crate::mongodb_command::{Document, Value};
 use crate::mongodb_node::Node;
 use crate::mongodb_replicated::initiate;
@@ -63,6 +65,10 @@ impl MongoDb {
     /// Returns the id of the process from which all processes of the server descend.
     pub fn parent_id(&self) -> u32 {
         self.node.parent_id()
+    }
+
+    pub(crate) fn folder(&self) -> &Path {
+        self.node.folder()
     }
 
     /// Kills the server with `SIGKILL`.

@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::io;
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -58,6 +59,10 @@ impl Node {
 
     pub(crate) fn parent_id(&self) -> u32 {
         self.shell.id()
+    }
+
+    pub(crate) fn folder(&self) -> &Path {
+        self.shell.folder()
     }
 
     pub(crate) fn kill(&mut self) {

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use crate::host::Host;
 use crate::programs::find;
 use crate::shell::{Folder, Shell, free_port};
 
@@ -56,7 +57,7 @@ impl Nats {
     ///
     /// Panics if nats-server is not installed or does not start within five minutes.
     pub fn start_in_domain(domain: &str, settings: &str) -> Self {
-        let server = Self::launch(domain, settings);
+        let server = Self::launch(Folder::new(), domain, settings);
         server.wait_until_ready();
         server
     }
@@ -71,16 +72,20 @@ impl Nats {
     pub fn cluster() -> [Self; 3] {
         let ports = [(); 3].map(|()| free_port());
         let routes = ports.map(|port| format!("nats://127.0.0.1:{port}"));
-        let servers = ports.map(|port| {
+        let servers = std::array::from_fn(|node| {
+            let port = ports[node];
             let cluster = format!("name: test, listen: \"127.0.0.1:{port}\", routes: {routes:?}");
-            Self::launch("", &format!("server_name: node{port}\ncluster {{ {cluster} }}"))
+            Self::launch(
+                Folder::on(Host::ALL[node]),
+                "",
+                &format!("server_name: node{port}\ncluster {{ {cluster} }}"),
+            )
         });
         servers.iter().for_each(Self::wait_until_ready);
         servers
     }
 
-    fn launch(domain: &str, settings: &str) -> Self {
-        let folder = Folder::new();
+    fn launch(folder: Folder, domain: &str, settings: &str) -> Self {
         let port = free_port();
         let file = folder.path().join("nats.conf");
         let store = folder.path().join("store");
@@ -135,7 +140,8 @@ impl Nats {
         self.wait_until_ready();
     }
 
-    fn wait_until_ready(&self) {
+    /// Waits until JetStream answers, which in a cluster needs a leader. Panics after five minutes.
+    pub fn wait_until_ready(&self) {
         self.shell
             .wait_until("nats-server", || is_ready(self.port).unwrap_or(false));
     }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
+use crate::host::Host;
 use crate::programs::find;
 use crate::shell::{Folder, Shell, free_port};
 
@@ -44,7 +45,10 @@ impl Postgres {
     ///
     /// Panics if PostgreSQL is not installed or does not start within five minutes.
     pub fn start() -> Self {
-        let folder = Folder::new();
+        Self::create_in(Folder::new())
+    }
+
+    pub(crate) fn create_in(folder: Folder) -> Self {
         let mut initdb = folder.command(find("initdb", "postgresql"));
         initdb.args(["--pgdata=data", "--no-sync", "--auth=trust", "--username=postgres"]);
         run(initdb.args(["--encoding=UTF8", "--no-locale"]));
@@ -52,8 +56,8 @@ impl Postgres {
     }
 
     /// Starts a copy of this server that replicates it.
-    pub(crate) fn start_standby(&self) -> Self {
-        let folder = Folder::new();
+    pub(crate) fn start_standby(&self, host: Host) -> Self {
+        let folder = Folder::on(host);
         let mut copy = folder.command(find("pg_basebackup", "postgresql"));
         copy.args([
             "--pgdata=data",
@@ -155,6 +159,12 @@ impl Postgres {
         let mut pg_ctl = Command::new(find("pg_ctl", "postgresql"));
         pg_ctl.uid(owner.uid()).gid(owner.gid()).current_dir(&data);
         run(pg_ctl.args(["promote", "--pgdata=.", "--wait", "--timeout=300"]));
+    }
+
+    /// Cancels all commits' waits for a standby, which makes them succeed. Returns how many there were.
+    pub fn cancel_waiting_commits(&self) -> usize {
+        let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        self.query(cancel).lines().count()
     }
 
     /// Runs a statement, and returns one line per row.

@@ -2,7 +2,11 @@
 
 use std::fs;
 
+use crate::host::Host;
 use crate::postgres::{Postgres, Stop};
+use crate::shell::Folder;
+
+const FIRST_HOST: Host = Host::ALL[0];
 
 /// A private primary with one standby. The primary's address stays the same after a failover, as it does behind a proxy.
 ///
@@ -11,6 +15,8 @@ use crate::postgres::{Postgres, Stop};
 pub struct ReplicatedPostgres {
     primary: Postgres,
     standby: Postgres,
+    /// The standby is on the next one.
+    primary_host: Host,
     /// What `pg_stat_replication` says about a healthy standby.
     sync_state: &'static str,
 }
@@ -18,21 +24,22 @@ pub struct ReplicatedPostgres {
 impl ReplicatedPostgres {
     /// Starts both servers. Commits wait for the standby.
     pub fn start() -> Self {
-        let primary = Postgres::start();
+        let primary = Postgres::create_in(Folder::on(FIRST_HOST));
         primary.query("ALTER SYSTEM SET synchronous_standby_names = '*'");
         Self::add_standby(primary, "sync")
     }
 
     /// Starts both servers. Commits do not wait for the standby.
     pub fn start_asynchronous() -> Self {
-        Self::add_standby(Postgres::start(), "async")
+        Self::add_standby(Postgres::create_in(Folder::on(FIRST_HOST)), "async")
     }
 
     fn add_standby(primary: Postgres, sync_state: &'static str) -> Self {
         primary.query("ALTER SYSTEM SET wal_retrieve_retry_interval = '100ms'");
         primary.query("SELECT pg_reload_conf()");
         let servers = Self {
-            standby: primary.start_standby(),
+            standby: primary.start_standby(FIRST_HOST.next()),
+            primary_host: FIRST_HOST,
             primary,
             sync_state,
         };
@@ -82,8 +89,7 @@ impl ReplicatedPostgres {
 
     /// Cancels all commits' waits for the standby, which makes them succeed. Returns how many there were.
     pub fn cancel_waiting_commits(&self) -> usize {
-        let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-        self.primary.query(cancel).lines().count()
+        self.primary.cancel_waiting_commits()
     }
 
     /// Returns the number of commits that wait for the standby.
@@ -106,8 +112,25 @@ impl ReplicatedPostgres {
             .unwrap_or_else(|error| panic!("{}: {error}", data.display()));
         self.primary.start_again();
         self.primary.promote();
-        self.standby = self.primary.start_standby();
+        self.standby = self.primary.start_standby(self.primary_host.next());
         self.wait_for_standby();
+    }
+
+    /// Returns the host of the primary.
+    pub const fn primary_host(&self) -> Host {
+        self.primary_host
+    }
+
+    /// Promotes the standby at its own address, and gives it a standby on the third host. Returns the old primary, which
+    /// keeps running.
+    pub fn promote_standby(&mut self) -> Postgres {
+        self.standby.promote();
+        self.primary_host = self.primary_host.next();
+        let new_standby = self.standby.start_standby(self.primary_host.next());
+        let promoted = std::mem::replace(&mut self.standby, new_standby);
+        let old = std::mem::replace(&mut self.primary, promoted);
+        self.wait_for_standby();
+        old
     }
 
     fn wait_for_standby(&self) {

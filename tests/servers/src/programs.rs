@@ -25,8 +25,8 @@ pub(crate) fn find(name: &str, package: &str) -> PathBuf {
 }
 
 /// Returns the folders in which `scripts/program` unpacks Debian's servers, unless another user could have filled them.
-fn unpacked() -> Option<[PathBuf; 8]> {
-    const NAMES: [&str; 8] = [
+fn unpacked() -> Option<[PathBuf; 9]> {
+    const NAMES: [&str; 9] = [
         "postgresql",
         "pgbouncer",
         "mariadb",
@@ -35,6 +35,7 @@ fn unpacked() -> Option<[PathBuf; 8]> {
         "rabbitmq",
         "etcd",
         "chromium",
+        "nftables",
     ];
     let uid = fs::metadata("/proc/self").ok()?.uid();
     let cache = std::env::temp_dir().join(format!("inbox-test-programs-{uid}"));

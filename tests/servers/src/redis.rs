@@ -58,12 +58,11 @@ impl Redis {
     }
 
     pub(crate) fn start_program(program: &str, settings: &[&str]) -> Self {
-        Self::start_with_file(program, "", settings)
+        Self::start_with_file(Folder::new(), program, "", settings)
     }
 
     /// Starts a server with a configuration file, in which it remembers its role across restarts.
-    pub(crate) fn start_with_file(program: &str, configuration: &str, settings: &[&str]) -> Self {
-        let folder = Folder::new();
+    pub(crate) fn start_with_file(folder: Folder, program: &str, configuration: &str, settings: &[&str]) -> Self {
         let file = folder.path().join("redis.conf");
         // The server may run as another user.
         fs::write(&file, configuration)

@@ -1,6 +1,7 @@
 //! A Redis Cluster.
 
 use crate::redis::{Redis, addresses};
+use crate::shell::Folder;
 
 const PRIMARIES: usize = 3;
 const SLOTS: usize = 16_384;
@@ -30,7 +31,7 @@ impl RedisCluster {
             cluster-node-timeout 3000\n\
             cluster-replica-validity-factor 0\n\
             cluster-allow-replica-migration no\n";
-        let nodes = std::array::from_fn(|_| Redis::start_with_file(program, SETTINGS, &Redis::DURABLE));
+        let nodes = std::array::from_fn(|_| Redis::start_with_file(Folder::new(), program, SETTINGS, &Redis::DURABLE));
         let cluster = Self { nodes };
         for (number, node) in cluster.nodes.iter().enumerate() {
             node.run(&format!("CLUSTER SET-CONFIG-EPOCH {}", number + 1));

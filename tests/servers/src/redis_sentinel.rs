@@ -1,6 +1,8 @@
 //! Redis with Sentinel.
 
+use crate::host::Host;
 use crate::redis::{Redis, addresses};
+use crate::shell::Folder;
 
 /// A durable primary, its replica, and three sentinels. The nodes have the numbers 0 and 1.
 ///
@@ -14,16 +16,16 @@ pub struct RedisSentinel {
 impl RedisSentinel {
     /// Starts the servers, and waits until a failover is possible.
     pub fn start() -> Self {
-        let primary = Redis::start(&Redis::DURABLE);
+        let primary = start_on(Host::ALL[0], "", &Redis::DURABLE);
         let address = format!("127.0.0.1 {}", primary.port());
-        let replica = Redis::start_with_file("redis-server", &format!("replicaof {address}\n"), &Redis::DURABLE);
+        let replica = start_on(Host::ALL[1], &format!("replicaof {address}\n"), &Redis::DURABLE);
         let configuration = format!(
             "sentinel monitor main {address} 2\n\
              sentinel down-after-milliseconds main 3000\n\
              sentinel failover-timeout main 4000\n"
         );
-        let sentinels = [(); 3].map(|()| {
-            let sentinel = Redis::start_with_file("redis-server", &configuration, &["--sentinel"]);
+        let sentinels = Host::ALL.map(|host| {
+            let sentinel = start_on(host, &configuration, &["--sentinel"]);
             // Look more often, and do not stop for 30 seconds if the machine is busy.
             sentinel.run("SENTINEL DEBUG INFO-PERIOD 500 PUBLISH-PERIOD 500 TILT-TRIGGER 60000");
             sentinel
@@ -87,6 +89,11 @@ impl RedisSentinel {
         old
     }
 
+    /// Waits until a node calls itself the primary. In a split, the other one does so too.
+    pub fn wait_for_promotion(&self, node: usize) {
+        self.sentinels[node].wait_until("the failover", || self.nodes[node].is_primary());
+    }
+
     /// Waits until the replica follows the primary, and the sentinels know it and each other.
     pub fn wait_until_healthy(&self) {
         let knows_all = |sentinel: &Redis| {
@@ -107,4 +114,8 @@ impl RedisSentinel {
         let is_named = |node: &Redis| answers.iter().all(|answer| answer.ends_with(&node.port().to_string()));
         self.nodes.iter().position(is_named)
     }
+}
+
+fn start_on(host: Host, configuration: &str, settings: &[&str]) -> Redis {
+    Redis::start_with_file(Folder::on(host), "redis-server", configuration, settings)
 }

@@ -14,7 +14,11 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use crate::host::Host;
 use crate::programs::User;
+
+/// [`SCRIPT`] lets a server preload this library, if it is in its folder.
+pub(crate) const PRELOADED: &str = "preloaded.so";
 
 /// Reads commands from standard input: `start`, or the name of a signal that stops the server. When standard input
 /// closes, which happens even if the test process is killed, the script stops the server and removes the folder.
@@ -23,9 +27,14 @@ const SCRIPT: &str = r#"
 folder=$1; last=$2; shift 2; pid=
 exec 2>>"$folder/log"
 stop() { if [ -n "$pid" ]; then kill -s "$1" "$pid" 2>/dev/null; wait "$pid"; pid=; fi; }
+start() {
+    cd "$folder" # A disk may have been mounted there.
+    if [ -f preloaded.so ]; then export LD_PRELOAD="$folder/preloaded.so"; fi
+    exec "$@"
+}
 while read -r command; do
     case $command in
-        start) "$@" >>"$folder/log" 2>&1 & pid=$! ;;
+        start) start "$@" >>"$folder/log" 2>&1 & pid=$! ;;
         *) stop "$command" ;;
     esac
     echo done
@@ -61,6 +70,15 @@ impl Folder {
         Self { own: folder, user }
     }
 
+    /// For a node of a cluster. Only root can put it on a host.
+    pub(crate) fn on(host: Host) -> Self {
+        let mut folder = Self::new();
+        if let Some(user) = &mut folder.user {
+            user.gid = host.group_id();
+        }
+        folder
+    }
+
     /// For a server whose program may be in this user's home folder, as Python often is.
     pub(crate) fn of_this_user() -> Self {
         let own = tempfile::Builder::new()
@@ -72,6 +90,11 @@ impl Folder {
 
     pub(crate) fn path(&self) -> &Path {
         self.own.path()
+    }
+
+    /// Leaves its removal to the caller.
+    pub(crate) fn keep(self) -> PathBuf {
+        self.own.keep()
     }
 
     /// Returns whether the tests run as root, and the server as another user.
@@ -108,7 +131,7 @@ impl Folder {
             unreachable!("both are pipes")
         };
         Shell {
-            folder: self.own.keep(),
+            folder: self.keep(),
             child,
             stdin: Some(stdin),
             stdout: BufReader::new(stdout),

@@ -1,6 +1,8 @@
 //! Reports tests that do not apply.
 
+use std::fmt;
 use std::io::Write;
+use std::process::Command;
 
 /// Makes `scripts/test` report the current test as skipped. The test should then return.
 pub fn skip(reason: &str) {
@@ -9,4 +11,29 @@ pub fn skip(reason: &str) {
     let line = format!("{test}: this test does not apply: {reason}\n");
     // The test program would hide what `eprintln!` prints.
     let _ = std::io::stderr().write_all(line.as_bytes());
+}
+
+/// Why this machine or user cannot cause a fault. It is a reason to [`skip`] the test.
+#[derive(Debug)]
+pub struct Unavailable(pub(crate) String);
+
+impl fmt::Display for Unavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Unavailable {}
+
+/// Runs a command that needs privileges.
+pub(crate) fn attempt(command: &mut Command) -> Result<(), Unavailable> {
+    let cause = match command.output() {
+        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) => format!("{} {}", output.status, String::from_utf8_lossy(&output.stderr)),
+        Err(error) => error.to_string(),
+    };
+    Err(Unavailable(format!(
+        "it needs root on Linux ({command:?}: {})",
+        cause.trim()
+    )))
 }

@@ -1,4 +1,4 @@
-//! Tests that servers stop when the test process ends.
+//! Tests that servers stop when the test process ends, and that power cuts and wrong clocks are real.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use inbox_test_servers::Postgres;
+use inbox_test_servers::{Clock, Disk, Postgres, Redis, skip};
 use inbox_test_support::Wait;
 
 const WAIT: Wait = Wait::seconds(60).every_millis(20);
@@ -22,7 +22,9 @@ fn child() {
     let Ok(file) = std::env::var("INBOX_TEST_CHILD") else {
         return;
     };
-    let server = Postgres::start();
+    let mut server = Postgres::start();
+    // With the privileges for a disk, the folder only vanishes if that is unmounted.
+    let _disk = Disk::under(&mut server);
     let text = format!("{}\n{}", server.port(), server.socket_folder().display());
     std::fs::write(&file, text).unwrap();
     std::thread::sleep(Duration::from_secs(60));
@@ -47,4 +49,34 @@ fn server_stops_after_its_test_process_is_killed() {
     child.kill().unwrap();
     child.wait().unwrap();
     WAIT.block_until("the end", || !Path::new(server_folder).exists() && !listens(port));
+}
+
+#[test]
+fn power_cut_loses_only_what_was_not_synced() {
+    let mut server = Redis::start(&Redis::DURABLE);
+    let disk = match Disk::under(&mut server) {
+        Ok(disk) => disk,
+        Err(reason) => return skip(&reason.to_string()),
+    };
+    assert_eq!(server.run("SET synced 1"), "OK");
+    assert_eq!(server.run("CONFIG SET appendfsync no"), "OK");
+    assert_eq!(server.run("SET written 1"), "OK");
+    disk.cut_power_of(&mut server);
+    assert_eq!(server.run("KEYS *"), "synced");
+}
+
+#[test]
+fn clock_of_a_running_server_moves_in_both_directions() {
+    const DAY: i64 = 24 * 60 * 60;
+    let mut server = Redis::start(&[]);
+    let clock = match Clock::of(&mut server) {
+        Ok(clock) => clock,
+        Err(reason) => return skip(&reason.to_string()),
+    };
+    let now = || server.run("TIME").lines().next().unwrap().parse::<i64>().unwrap();
+    let start = now();
+    for days in [8, -1, 0] {
+        clock.set_ahead(days * DAY);
+        assert_eq!((now() - start).div_euclid(DAY), days);
+    }
 }
