@@ -31,6 +31,8 @@ mod clock;
 pub(crate) mod conflicts;
 mod erase;
 pub mod for_consumers;
+#[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
+mod recordings;
 mod relatives;
 mod stride;
 mod wakeups;
@@ -63,7 +65,7 @@ pub struct Inbox<S> {
     group: ConsumerGroup,
     pub(crate) retry: RetryPolicy,
     pub(crate) time_limit: Duration,
-    counters: Arc<Counters>,
+    pub(crate) counters: Arc<Counters>,
     wakeups: Arc<Wakeups>,
     pub(crate) relatives: Arc<Relatives>,
 }

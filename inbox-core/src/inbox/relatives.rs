@@ -1,6 +1,5 @@
 //! [`Relatives`]: what runs on the inboxes that are derived from the same one.
 
-use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use crate::ConsumerGroup;
@@ -10,12 +9,8 @@ use crate::ConsumerGroup;
 pub(crate) struct Relatives {
     /// What the running consumers read.
     sources: Mutex<Vec<(ConsumerGroup, Weak<str>)>>,
-    /// The groups whose pending messages are recorded in the background.
-    #[cfg_attr(
-        not(any(feature = "metrics", feature = "metrics-0_24")),
-        allow(dead_code, reason = "only metrics are recorded")
-    )]
-    pub(crate) recorded: Mutex<HashSet<ConsumerGroup>>,
+    #[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
+    pub(crate) recordings: super::recordings::Recordings,
 }
 
 /// Says that a consumer reads a source, until it is dropped.

@@ -11,7 +11,7 @@ pub use on::*;
 #[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
 mod on {
     use std::collections::BTreeMap;
-    use std::sync::{Arc, PoisonError};
+    use std::sync::Arc;
     use std::time::{Duration, SystemTime};
 
     use tokio::runtime::Handle;
@@ -354,18 +354,19 @@ mod on {
         start(group);
         let stores: Vec<Arc<S>> = inboxes.iter().map(|inbox| Arc::clone(&inbox.store)).collect();
         loop {
-            let pause = try_recording(group, &stores).await;
+            let pause = try_recording(group, &stores).await.pause;
             sleep(pause).await;
         }
     }
 
-    /// Records the pending messages of a group that may have no consumer, in a task that ends after the store is dropped.
-    /// Does nothing outside a tokio runtime, or if a related inbox has started such a task.
+    /// Records the pending messages of a group that may have no consumer, in a task that related inboxes share. It ends
+    /// after the store is dropped, or when the group has no messages and these inboxes are dropped with their clones.
+    /// Does nothing outside a tokio runtime.
     pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
         let Ok(runtime) = Handle::try_current() else { return };
         let group = inbox.group().clone();
-        let mut recorded = inbox.relatives.recorded.lock().unwrap_or_else(PoisonError::into_inner);
-        if !recorded.insert(group.clone()) {
+        let relatives = Arc::clone(&inbox.relatives);
+        if !relatives.recordings.join(&group, &inbox.counters) {
             return;
         }
         start(&group);
@@ -373,20 +374,36 @@ mod on {
         runtime.spawn(async move {
             let mut pause = INTERVAL;
             loop {
+                // Before the pause, because a transaction can commit after its outbox was dropped.
+                relatives.recordings.forget_dropped_users(&group);
                 sleep(pause).await;
                 let Some(store) = store.upgrade() else { return };
-                pause = try_recording(&group, &[store]).await;
+                let recorded = try_recording(&group, &[store]).await;
+                if recorded.is_empty && relatives.recordings.end_if_unused(&group) {
+                    return;
+                }
+                pause = recorded.pause;
             }
         });
     }
 
-    /// Returns the pause until the next time. Every process counts the whole backlog, which could keep a slow server busy.
-    async fn try_recording<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) -> Duration {
+    struct Recorded {
+        /// Whether the stores have said that they have no messages.
+        is_empty: bool,
+        /// Until the next time. Every process counts the whole backlog, which could keep a slow server busy.
+        pause: Duration,
+    }
+
+    async fn try_recording<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) -> Recorded {
         let began = Instant::now();
-        if let Ok(Err(error)) = timeout(INTERVAL, record_pending(group, stores)).await {
+        let messages = timeout(INTERVAL, record_pending(group, stores)).await;
+        if let Ok(Err(error)) = &messages {
             tracing::debug!(%error, "cannot count the pending messages; trying again");
         }
-        INTERVAL.max(10 * began.elapsed().min(INTERVAL))
+        Recorded {
+            is_empty: matches!(messages, Ok(Ok(0))),
+            pause: INTERVAL.max(10 * began.elapsed().min(INTERVAL)),
+        }
     }
 
     impl<S: Transactions> Inbox<S> {
@@ -401,11 +418,14 @@ mod on {
         /// Returns the errors of [`Pending::count_pending`](crate::Pending::count_pending). The metrics then keep their
         /// last values.
         pub async fn record_pending(&self) -> Result<()> {
-            record_pending(self.group(), std::slice::from_ref(&self.store)).await
+            record_pending(self.group(), std::slice::from_ref(&self.store))
+                .await
+                .map(drop)
         }
     }
 
-    async fn record_pending<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) -> Result<()> {
+    /// Returns their number.
+    async fn record_pending<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) -> Result<u64> {
         let mut totals: BTreeMap<PendingState, (u64, Duration)> = BTreeMap::new();
         for store in stores {
             let Some(store) = store.pending() else { continue };
@@ -422,12 +442,12 @@ mod on {
                 *greatest_age = age.unwrap_or_default().max(*greatest_age);
             }
         }
-        for (state, (count, age)) in totals {
+        for (state, &(count, age)) in &totals {
             #[allow(clippy::cast_precision_loss, reason = "exact up to 2^53 messages")]
             gauge!(PENDING, GROUP => name(group), STATE => state.as_str()).set(count as f64);
             gauge!(PENDING_AGE, GROUP => name(group), STATE => state.as_str()).set(age.as_secs_f64());
         }
-        Ok(())
+        Ok(totals.values().map(|(count, _)| count).sum())
     }
 
     fn name(group: &ConsumerGroup) -> Arc<str> {
