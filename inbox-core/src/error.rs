@@ -7,16 +7,14 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::EarlyEnd;
+use crate::signs::POISON;
+use crate::{EarlyEnd, cut};
 
 /// A `Result` with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// A boxed error of any type, such as a handler's error.
 pub type BoxError = Box<dyn StdError + Send + Sync + 'static>;
-
-/// The beginning of an [`Error::poison`]. Stores keep only the text of an error.
-pub(crate) const POISON: &str = "the message can never be processed";
 
 /// The kind of an [`Error`]. Compare kinds instead of error messages, which may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -232,7 +230,7 @@ impl Error {
 
     /// Appends `text` to the message.
     pub(crate) fn and(mut self, text: fmt::Arguments<'_>) -> Self {
-        let message = self.message.take().unwrap_or_else(|| self.details().into());
+        let message = self.message.take().unwrap_or_else(|| self.whole_details().into());
         self.message = Some(format!("{message}{text}").into());
         self
     }
@@ -251,7 +249,22 @@ impl Error {
     ///
     /// Use this where all errors are from handlers. The text is never empty. For a pending message, call
     /// [`stored_text`](Self::stored_text).
+    ///
+    /// A text with more than 4,096 bytes is cut, and keeps its beginning, its root cause and its end. `{:#}` cuts nothing.
     pub fn details(&self) -> String {
+        self.cut(self.whole_details())
+    }
+
+    /// Limits the length of a text that contains this error with its causes.
+    pub(crate) fn cut(&self, text: String) -> String {
+        if text.len() <= cut::LONGEST {
+            return text;
+        }
+        let root = chain(self).last().and_then(|root| text.find(&root.to_string()));
+        cut::around_root_cause(&text, root.unwrap_or(0))
+    }
+
+    pub(crate) fn whole_details(&self) -> String {
         let links = chain(self).filter(|link| {
             let own = link.downcast_ref::<Self>();
             own.is_none_or(|error| error.message.is_some())

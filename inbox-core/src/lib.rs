@@ -55,6 +55,7 @@
 //! | errors | [`Error`], [`ErrorKind`] |
 
 mod checkpoint;
+mod cut;
 mod delay;
 mod early_end;
 mod error;
@@ -68,6 +69,7 @@ mod outcome;
 #[doc(hidden)]
 pub mod reading;
 mod retry;
+mod signs;
 pub mod store;
 mod telemetry;
 mod timer;

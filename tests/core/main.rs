@@ -13,6 +13,7 @@ mod errors;
 mod group;
 mod input;
 mod lease;
+mod long_errors;
 mod memory;
 mod message_id;
 #[cfg(feature = "full")]

@@ -9,7 +9,7 @@ use crate::store::{id, ids};
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Parks a message whose last attempt failed with `error`.
-async fn park(inbox: &Inbox<MemoryInbox>, id: MessageId, state: PendingState, error: &str) {
+pub(crate) async fn park(inbox: &Inbox<MemoryInbox>, id: MessageId, state: PendingState, error: &str) {
     let store = inbox.store();
     let mut tx = store.begin().await.unwrap();
     assert!(inbox.try_claim(&mut tx, id).await.unwrap().is_new());

@@ -3,6 +3,7 @@
 use tracing::{Span, field};
 
 use super::propagation::{self, Fields};
+use crate::cut::cut_text;
 use crate::reading::CloudEvent;
 use crate::{ConsumerGroup, Headers, Message};
 
@@ -23,9 +24,9 @@ impl Message {
     pub fn span(&self, group: &ConsumerGroup) -> Span {
         let span = tracing::info_span!(
             "message",
-            message_id = self.original_id,
+            message_id = &*cut_text(&self.original_id),
             %group,
-            subject = self.subject,
+            subject = &*cut_text(&self.subject),
             attempt = self.attempt,
             origin = self.origin,
             traceparent = field::Empty,
@@ -33,7 +34,7 @@ impl Message {
         if !span.is_disabled() {
             let trace = trace_of(self);
             if let Some(traceparent) = trace.get(TRACEPARENT) {
-                span.record(TRACEPARENT, traceparent.as_str());
+                span.record(TRACEPARENT, &*cut_text(traceparent));
                 if let Some(propagation) = propagation::current() {
                     (propagation.adopt)(&span, &trace);
                 }

@@ -3,9 +3,8 @@
 use std::collections::HashMap;
 use std::time::SystemTime;
 
-use super::selection::Selected;
-use crate::error::POISON;
 use crate::input::short;
+use crate::signs::POISON;
 use crate::{Inbox, Pending, PendingFilter, PendingMessage, PendingState, Result, Snapshot};
 
 /// The number of patterns to keep in memory, unless the caller asks for more.
@@ -112,7 +111,7 @@ impl Tally {
         });
         group.count += 1;
         group.oldest = group.oldest.min(pending.created_at);
-        group.snapshot = group.snapshot.merge(Selected::new(pending).snapshot());
+        group.snapshot = group.snapshot.merge(Snapshot::of(pending));
         self.total += 1;
     }
 

@@ -2,10 +2,13 @@
 
 use std::borrow::Cow;
 
-use crate::PendingMessage;
+use crate::{PendingMessage, cut};
 
 /// The length after which a pattern is cut, in bytes. It must fit into a URL.
 const LONGEST: usize = 300;
+
+/// Only this many bytes at each end of a line are read. Earlier versions have stored errors of any length.
+const READ: usize = 8_192;
 
 /// After these words, a short number is a part of the cause.
 const BEFORE_CODES: [&str; 5] = ["http", "status", "code", "error", "errno"];
@@ -20,18 +23,26 @@ impl PendingMessage {
     /// A value stays if the word before it says that it names the cause, as in `HTTP 503` or `column "amount"`. Long
     /// patterns are cut after about 300 bytes.
     pub fn error_pattern(&self) -> String {
-        let line = without_quoted(self.error_line());
+        let line = without_quoted(&both_ends(self.error_line()));
         let is_value = |before: &str, word: &str| word.len() > 3 || !ends_with_one_of(before, &BEFORE_CODES);
         without_lists(&without_numbers(&without_addresses(&line), is_value))
     }
 
     /// Returns the error's pattern, and then those of earlier versions, which kept more. Scripts may still contain them.
     pub(super) fn error_patterns(&self) -> impl Iterator<Item = String> {
-        let line = self.error_line();
-        let earlier = [without_addresses(line), line.into()].into_iter();
+        let line = both_ends(self.error_line());
+        let earlier = [without_addresses(&line).into_owned(), line.into_owned()].into_iter();
         std::iter::once(self.error_pattern())
             .chain(earlier.map(|line| without_numbers(&line, |_, word| word.len() > 3)))
     }
+}
+
+/// The end closes the quote of a long value, and often names the cause.
+fn both_ends(line: &str) -> Cow<'_, str> {
+    if line.len() <= 2 * READ {
+        return line.into();
+    }
+    [cut::part(line, 0..READ), cut::end(line, READ)].concat().into()
 }
 
 fn ends_with_one_of(text: &str, words: &[&str]) -> bool {

@@ -1,7 +1,7 @@
-//! What the error of a pending message tells. Stores keep only its text, so the texts here are part of the stored format.
+//! What the error of a pending message tells.
 
 use crate::PendingMessage;
-use crate::error::POISON;
+use crate::signs::POISON;
 
 impl PendingMessage {
     /// Returns whether the last attempt failed with [`Error::poison`](crate::Error::poison), so that a retry only helps

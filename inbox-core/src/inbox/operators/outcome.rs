@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::fmt;
 
+use crate::cut::cut_text;
 use crate::{Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Result};
 
 /// What has happened to messages since an operator [retried](Inbox::retry_checked) them. Its [`Display`](fmt::Display) form is
@@ -38,7 +39,7 @@ impl RetryOutcome {
             PendingState::Discarded => self.discarded += 1,
             PendingState::Waiting | PendingState::Dead => {
                 self.failed += 1;
-                pending.error_line().clone_into(&mut self.error);
+                self.error = cut_text(pending.error_line()).into_owned();
             }
         }
     }

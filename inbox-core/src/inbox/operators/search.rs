@@ -7,8 +7,14 @@ use crate::{
     Headers, Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Result, ScanPage, Scanned,
 };
 
-/// The number of messages to read at once.
+/// The most messages to read at once.
 const PAGE: u32 = 1_000;
+
+/// The size of a page while the length of the texts is unknown, and if they are very long.
+const SMALL_PAGE: u32 = 50;
+
+/// About the most bytes in the texts of a page. Earlier versions have stored errors of any length.
+const TEXT_PER_PAGE: usize = 8 << 20;
 
 /// Messages with this many bytes are read one at a time, which limits the payloads of a page to 16 MiB.
 const LARGE: u32 = 16 * 1024;
@@ -24,6 +30,7 @@ pub struct Scan<S> {
     page: vec::IntoIter<Scanned>,
     /// The last message that the store has returned.
     last: Option<Scanned>,
+    page_size: u32,
     is_last_page: bool,
 }
 
@@ -43,6 +50,7 @@ impl<S: Pending> Scan<S> {
             content,
             page: vec::IntoIter::default(),
             last: None,
+            page_size: SMALL_PAGE,
             is_last_page: false,
         }
     }
@@ -86,17 +94,28 @@ impl<S: Pending> Scan<S> {
     }
 
     async fn read_page(&mut self) -> Result<()> {
-        let mut request = ScanPage::new(self.filter.only_state(), self.last.as_ref(), PAGE);
+        let mut request = ScanPage::new(self.filter.only_state(), self.last.as_ref(), self.page_size);
         if self.content != Content::Ignored {
             request = request.whole_below(LARGE);
         }
         let mut page = self.inbox.store.scan_pending(self.inbox.group(), request).await?;
-        self.is_last_page = page.len() < PAGE as usize;
+        self.is_last_page = page.len() < self.page_size as usize;
+        self.page_size = size_after(&page);
         self.last = page.last().cloned();
         page.retain(|scanned| self.filter.matches_summary(&scanned.pending));
         self.page = page.into_iter();
         Ok(())
     }
+}
+
+/// Returns the size of the next page, whose texts are probably as long as those of this one.
+fn size_after(page: &[Scanned]) -> u32 {
+    let texts = page.iter().map(|scanned| {
+        let PendingMessage { message, error, .. } = &scanned.pending;
+        error.len() + message.original_id.len() + message.subject.len()
+    });
+    let average = texts.sum::<usize>() / page.len().max(1);
+    u32::try_from(TEXT_PER_PAGE / average.max(1)).map_or(PAGE, |size| size.clamp(SMALL_PAGE, PAGE))
 }
 
 impl<S> fmt::Debug for Scan<S> {
@@ -137,13 +156,17 @@ impl<S: Pending> Inbox<S> {
     ) -> Result<Vec<PendingMessage>> {
         // If many messages match, the next ones in the list already fill the page.
         if filter.text.is_none() && limit <= PAGE {
-            let listed = self
-                .list_pending(filter.only_state(), after, PAGE.min(10 * limit))
-                .await?;
-            let matching = listed.into_iter().filter(|pending| filter.matches_summary(pending));
-            let page: Vec<PendingMessage> = matching.take(limit as usize).collect();
-            if page.len() == limit as usize {
-                return Ok(page);
+            for size in [limit, PAGE.min(10 * limit)] {
+                let listed = self.list_pending(filter.only_state(), after, size).await?;
+                let has_more = listed.len() == size as usize;
+                let matching = listed.into_iter().filter(|pending| filter.matches_summary(pending));
+                let page: Vec<PendingMessage> = matching.take(limit as usize).collect();
+                if page.len() == limit as usize {
+                    return Ok(page);
+                }
+                if !has_more {
+                    break;
+                }
             }
         }
         // A scan has another order than the list, so any message can belong to the page.

@@ -32,7 +32,7 @@ impl Selected {
     pub(super) fn new(pending: &PendingMessage) -> Self {
         Self {
             revision: pending.into(),
-            created_at: to_ticks(pending.created_at, Duration::from_micros(1)),
+            created_at: created_at(pending),
             may_have_effects: pending.may_have_effects(),
             has_ordering_key: pending.ordering_key.is_some(),
             blocks_key: pending.state == PendingState::Dead && pending.blocks_key,
@@ -54,13 +54,12 @@ impl Selected {
     }
 
     pub(super) fn snapshot(&self) -> Snapshot {
-        let mut hasher = DefaultHasher::new();
-        (self.revision.id, self.revision.token).hash(&mut hasher);
-        Snapshot {
-            newest: self.created_at,
-            checksum: hasher.finish(),
-        }
+        Snapshot::of_revision(self.revision, self.created_at)
     }
+}
+
+fn created_at(pending: &PendingMessage) -> i64 {
+    to_ticks(pending.created_at, Duration::from_micros(1))
 }
 
 impl Selection {
@@ -167,6 +166,19 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    pub(super) fn of(pending: &PendingMessage) -> Self {
+        Self::of_revision(pending.into(), created_at(pending))
+    }
+
+    fn of_revision(revision: Revision, created_at: i64) -> Self {
+        let mut hasher = DefaultHasher::new();
+        (revision.id, revision.token).hash(&mut hasher);
+        Self {
+            newest: created_at,
+            checksum: hasher.finish(),
+        }
+    }
+
     /// Returns the snapshot of the messages of both.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {

@@ -116,7 +116,10 @@ impl<'g> Attempts<'g> {
             failure.error = self.explain(failure.error);
             return Err(failure);
         };
-        tracing::debug!(attempt = self.made, ?pause, kind = %error.kind(), %error, "running the transaction again");
+        tracing::debug!(
+            attempt = self.made, ?pause, kind = %error.kind(), error = error.details(),
+            "running the transaction again"
+        );
         meter::retry(self.group, error.kind());
         tokio::time::sleep(pause).await;
         self.made += 1;

@@ -176,7 +176,11 @@ impl<S: Transactions> Inbox<S> {
             for &position in &failure.recorded {
                 outcomes[position] = Some(Err(failure.error.clone()));
             }
-            tracing::debug!(error = %failure.error, messages = part.len(), "the batch failed; processing it in parts");
+            tracing::debug!(
+                error = failure.error.details(),
+                messages = part.len(),
+                "the batch failed; processing it in parts"
+            );
             // Split the part at the first message that failed, or in the middle if that is unknown.
             let middle = failure.failed.first().map_or(part[part.len() / 2].0, |first| *first);
             part.retain(|(position, _)| !failure.failed.contains(position));
