@@ -47,6 +47,12 @@ pub trait Publisher: Send + Sync + 'static {
     ///
     /// If the future is dropped, any of the messages may have been published. Later calls must still work.
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>>;
+
+    /// Returns the same text for subjects that are known to share a destination. They then share a call, and its backoff.
+    #[doc(hidden)]
+    fn destination<'s>(&self, subject: &'s str) -> &'s str {
+        subject
+    }
 }
 
 /// Lets relays share a publisher, or choose one at run time with `Arc<dyn Publisher>`.
@@ -54,5 +60,10 @@ pub trait Publisher: Send + Sync + 'static {
 impl<P: Publisher + ?Sized> Publisher for Arc<P> {
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
         P::publish(self, messages).await
+    }
+
+    #[doc(hidden)]
+    fn destination<'s>(&self, subject: &'s str) -> &'s str {
+        P::destination(self, subject)
     }
 }

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::families::Families;
+use super::sample::Sample;
 use crate::engine::outage::{BrokerHealth, OVERDUE, Outage};
 
 /// The pause between two probes grows between these limits.
@@ -24,6 +26,11 @@ const SPACING: Duration = Duration::from_micros(500);
 /// A destination is forgotten if it had no probe for this long.
 const MEMORY: Duration = Duration::from_secs(60);
 
+/// If postponed messages have not come back to an idle relay this long after they were due, they are no longer its concern.
+const ABSENCE: Duration = Duration::from_secs(3);
+
+const IS_SLOW: &str = "the broker is slow to confirm messages with this subject";
+
 /// What happens to the messages for one destination.
 #[derive(Debug)]
 pub(super) enum Admission {
@@ -37,6 +44,10 @@ pub(super) enum Admission {
 
 pub(super) struct Destinations {
     failing: HashMap<String, Failing>,
+    families: Families,
+    /// Among the subjects of failing families, those that have not failed themselves do not compete with the others.
+    first_probes: Sample,
+    later_probes: Sample,
     patience: Duration,
     /// When the last postponed message is due.
     horizon: Instant,
@@ -48,6 +59,8 @@ struct Failing {
     /// `None` while a call is on its way.
     next_probe: Option<Instant>,
     probes: usize,
+    /// Whether messages are known to wait for it.
+    has_messages: bool,
     reason: Arc<str>,
 }
 
@@ -55,6 +68,9 @@ impl Destinations {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             failing: HashMap::new(),
+            families: Families::default(),
+            first_probes: Sample::new(now),
+            later_probes: Sample::new(now),
             patience: SHORTEST_PATIENCE,
             horizon: now,
             outage: None,
@@ -68,16 +84,21 @@ impl Destinations {
 
     /// Decides about at least one message. The caller must report the answer to what it publishes.
     pub(super) fn admit(&mut self, subject: &str, messages: usize, now: Instant) -> Admission {
+        let of_family = self.families.reason(subject);
         let Some(failing) = self.failing.get_mut(subject) else {
-            return Admission::All;
+            return of_family.map_or(Admission::All, |reason| Admission::Postpone {
+                reason,
+                probe: self.first_probes.draw(now).then_some(0),
+            });
         };
+        failing.has_messages = true;
         // The probes take turns, in case the cause is one message.
         let probe = failing
             .next_probe
-            .take_if(|time| *time <= now)
+            .take_if(|time| *time <= now && (of_family.is_none() || self.later_probes.draw(now)))
             .map(|_| failing.probes % messages);
         Admission::Postpone {
-            reason: Arc::clone(&failing.reason),
+            reason: of_family.unwrap_or_else(|| Arc::clone(&failing.reason)),
             probe,
         }
     }
@@ -85,6 +106,7 @@ impl Destinations {
     /// Notes that the broker has confirmed or rejected a message.
     pub(super) fn worked(&mut self, subject: &str) {
         self.failing.remove(subject);
+        self.families.worked(subject);
     }
 
     /// Notes how long a confirmation has taken.
@@ -96,6 +118,7 @@ impl Destinations {
 
     /// Notes that all messages of a call have failed.
     pub(super) fn failed(&mut self, subject: &str, reason: Arc<str>, now: Instant) {
+        self.families.failed(subject, &reason, now);
         let failing = self.entry(subject, now);
         let pause = ((now - failing.since) / 2).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
         (failing.next_probe, failing.probes, failing.reason) = (Some(now + pause), failing.probes + 1, reason);
@@ -103,6 +126,7 @@ impl Destinations {
 
     /// Notes that a call has no answer yet.
     pub(super) fn is_slow(&mut self, subject: &str, now: Instant) {
+        self.families.failed(subject, IS_SLOW, now);
         self.entry(subject, now).next_probe = None;
     }
 
@@ -118,12 +142,27 @@ impl Destinations {
     pub(super) fn forget_unused(&mut self, now: Instant) {
         self.failing
             .retain(|_, failing| failing.next_probe.is_none_or(|time| now < time + MEMORY));
+        self.failing.shrink_to_fit();
+        self.families.forget_unused(now);
     }
 
-    /// Keeps up an outage while any destination fails or is overdue, even if others work.
+    /// Notes that the relay has no message, and that none is due.
+    pub(super) fn note_idle(&mut self, now: Instant) {
+        if self.horizon + ABSENCE <= now {
+            for failing in self.failing.values_mut() {
+                failing.has_messages = false;
+            }
+        }
+    }
+
+    /// Keeps up an outage while any destination with messages fails or is overdue, even if others work.
     pub(super) fn report(&mut self, health: &BrokerHealth, now: Instant) {
         let is_down = |failing: &Failing| failing.probes > 0 || now >= failing.since + OVERDUE;
-        let is_down = self.failing.values().any(is_down);
+        let is_down = self
+            .failing
+            .values()
+            .filter(|failing| failing.has_messages)
+            .any(is_down);
         self.outage = is_down.then(|| self.outage.take().unwrap_or_else(|| health.begin_outage()));
     }
 
@@ -132,7 +171,8 @@ impl Destinations {
             since: now,
             next_probe: None,
             probes: 0,
-            reason: "the broker is slow to confirm messages with this subject".into(),
+            has_messages: true,
+            reason: IS_SLOW.into(),
         })
     }
 }

@@ -3,8 +3,10 @@
 //! A message to send is a pending message, and the [`Relay`] is a consumer whose only source is the store.
 
 mod destinations;
+mod families;
 mod publish;
 mod relay;
+mod sample;
 mod settle;
 
 use std::fmt;
@@ -66,7 +68,7 @@ impl<S: Transactions> Outbox<S> {
     /// `billing-outbox`. A [`Consumer`](crate::Consumer) refuses to run for that group.
     ///
     /// With the feature `metrics`, and inside a tokio runtime, the numbers and ages of the unpublished messages are reported
-    /// from now on, even if no relay runs.
+    /// from now on, even if no relay runs. That ends when the outbox is dropped and has no messages.
     ///
     /// # Errors
     ///

@@ -1,7 +1,7 @@
 //! [`Sender`]: the path of a batch through a relay.
 //!
-//! Each subject gets a call of its own. If that takes long, it continues without the worker, so no destination holds another
-//! one up. The leases in the store keep the order of keys meanwhile.
+//! Each destination gets a call of its own. If that takes long, it continues without the worker, so that it holds no
+//! other up. The leases in the store keep the order of keys meanwhile.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::convert::Infallible;
@@ -14,7 +14,6 @@ use futures_util::{FutureExt, StreamExt};
 use inbox_core::for_consumers::meter;
 use inbox_core::{BoxError, Error, ErrorKind, Message, PendingMessage, Result};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Span;
@@ -24,13 +23,17 @@ use super::settle::Outcomes;
 use crate::broker::publisher::Publisher;
 use crate::engine::job::Job;
 use crate::engine::parts::Parts;
-use crate::engine::scheduler::{Batch, Finished, KeyPosition};
+use crate::engine::scheduler::{Batch, Finished, KeyPosition, Load};
 use crate::engine::worker::guard::guarded;
 use crate::engine::worker::{DueTimes, Worked};
 use crate::group::outbox_mark;
 
-/// This many batches can have calls without a worker. That limits the memory.
+/// Calls without a worker can have the messages of this many batches, and this many probes. That limits the memory.
 const LATE_BATCHES: usize = 4;
+const LATE_PROBES: usize = 500;
+
+/// They can have this many times the bytes of the prefetch.
+const LATE_PREFETCHES: usize = 2;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -38,7 +41,8 @@ pub(super) struct Sender {
     parts: Arc<Parts>,
     publisher: Box<dyn Publisher>,
     destinations: Mutex<Destinations>,
-    late_batches: Arc<Semaphore>,
+    /// The messages of the calls without a worker.
+    late_load: Mutex<Load>,
 }
 
 /// The answer to one call.
@@ -53,6 +57,7 @@ struct Sending {
     outcomes: Outcomes,
     /// The calls that the worker does not wait for.
     late: JoinSet<Confirmations>,
+    late_load: Load,
     /// The first message of each key that has no confirmation. The later ones are not published.
     unsettled: Vec<KeyPosition>,
     stopped_keys: HashSet<String>,
@@ -91,7 +96,7 @@ impl Sender {
             parts,
             publisher,
             destinations: Mutex::new(Destinations::new(Instant::now())),
-            late_batches: Arc::new(Semaphore::new(LATE_BATCHES)),
+            late_load: Mutex::default(),
         }
     }
 
@@ -101,6 +106,9 @@ impl Sender {
             sleep(REPORT_INTERVAL).await;
             let (mut destinations, now) = (self.destinations.lock(), Instant::now());
             destinations.forget_unused(now);
+            if self.parts.status.is_idle() {
+                destinations.note_idle(now);
+            }
             destinations.report(&self.parts.broker_health, now);
         }
     }
@@ -122,17 +130,33 @@ impl Sender {
             rest: None,
         };
         if !sending.late.is_empty() {
-            let permit = Arc::clone(&self.late_batches).try_acquire_owned();
-            let rest = self.settle_late(sending.late);
-            match permit {
-                Ok(permit) => worked.rest = Some(rest.inspect(|_| drop(permit)).boxed()),
-                Err(_) => worked.due_times.due.extend(rest.await?.due),
+            let load = sending.late_load;
+            let rest = Arc::clone(&self).settle_late(sending.late);
+            if self.reserve_late(load) {
+                worked.rest = Some(rest.inspect(move |_| *self.late_load.lock() -= load).boxed());
+            } else {
+                worked.due_times.due.extend(rest.await?.due);
             }
         }
         Ok(worked)
     }
 
-    /// Returns the jobs that may be published, as the broker gets them.
+    /// Returns whether calls with these messages may continue without their worker.
+    fn reserve_late(&self, load: Load) -> bool {
+        let options = &self.parts.options;
+        let most_messages = options.batch.saturating_mul(LATE_BATCHES).saturating_add(LATE_PROBES);
+        let most_bytes = options.prefetch_bytes.saturating_mul(LATE_PREFETCHES);
+        let mut late = self.late_load.lock();
+        // A few messages of any size fit, so that a large one does not keep a worker.
+        let has_room = late.messages < LATE_BATCHES || (late.messages < most_messages && late.bytes < most_bytes);
+        if has_room {
+            *late += load;
+        }
+        has_room
+    }
+
+    /// Returns the jobs that may be published, as the broker gets them. One subject stands for all that are known to
+    /// share a destination.
     fn by_subject(&self, round: Vec<Job>, sending: &mut Sending) -> BTreeMap<String, Vec<Job>> {
         let mut subjects: BTreeMap<String, Vec<Job>> = BTreeMap::new();
         let (now, is_running) = (Instant::now(), !self.parts.shutdown.is_cancelled());
@@ -147,9 +171,10 @@ impl Sender {
             let message = &mut job.pending.message;
             message.headers.remove(PendingMessage::ORIGINAL_PAYLOAD_HEADER);
             outbox_mark::remove(message);
-            match subjects.get_mut(&message.subject) {
+            let destination = self.publisher.destination(&message.subject);
+            match subjects.get_mut(destination) {
                 Some(jobs) => jobs.push(job),
-                None => drop(subjects.insert(message.subject.clone(), vec![job])),
+                None => drop(subjects.insert(destination.to_owned(), vec![job])),
             }
         }
         subjects
@@ -158,11 +183,12 @@ impl Sender {
     async fn publish_round(self: &Arc<Self>, subjects: BTreeMap<String, Vec<Job>>, sending: &mut Sending) {
         let now = Instant::now();
         let mut calls = FuturesUnordered::new();
-        let mut unanswered: BTreeMap<String, Vec<KeyPosition>> = BTreeMap::new();
+        let mut unanswered: BTreeMap<String, (Vec<KeyPosition>, Load)> = BTreeMap::new();
         for (subject, mut jobs) in subjects {
             let admission = self.destinations.lock().admit(&subject, jobs.len(), now);
             let Admission::Postpone { reason, probe } = admission else {
-                unanswered.insert(subject.clone(), jobs.iter().filter_map(KeyPosition::of).collect());
+                let positions = jobs.iter().filter_map(KeyPosition::of).collect();
+                unanswered.insert(subject.clone(), (positions, jobs.iter().map(Load::of).sum()));
                 calls.push(self.call(subject, jobs));
                 continue;
             };
@@ -170,6 +196,7 @@ impl Sender {
                 sending.stop_key_of(job);
             }
             if let Some(probe) = probe {
+                sending.late_load += Load::of(&jobs[probe]);
                 sending.late.spawn(self.call(subject, vec![jobs.remove(probe)]));
             }
             for job in jobs {
@@ -182,7 +209,8 @@ impl Sender {
             unanswered.remove(&reply.subject);
             sending.receive(reply);
         }
-        for (subject, positions) in unanswered {
+        for (subject, (positions, load)) in unanswered {
+            sending.late_load += load;
             self.destinations.lock().is_slow(&subject, now);
             for position in positions {
                 sending.stop_key(Some(position));
