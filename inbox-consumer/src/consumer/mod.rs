@@ -175,7 +175,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Fetches nothing while the payloads and headers of the unfinished messages have this many bytes. The default is
     /// 64 MiB. A larger message is still processed.
     ///
-    /// Messages from the store have a separate limit of the same size.
+    /// Messages from the store have a separate limit of the same size. A [batch](Self::batch) ends at 8 MiB, or at an
+    /// eighth of this limit if that is more.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
         self.options.prefetch_bytes = bytes.max(1);
         self

@@ -19,7 +19,7 @@ fn broken_until(end: Instant, answer: Answer) -> Scripted {
     })
 }
 
-async fn send(outbox: &Outbox<Store>, message: NewMessage) {
+pub(crate) async fn send(outbox: &Outbox<Store>, message: NewMessage) {
     let sent = outbox.inbox().process(
         MessageId::new(format!("cause of {}", message.message.id)).unwrap(),
         async |tx| outbox.send(tx, message.clone()).await,

@@ -15,7 +15,7 @@ use crate::timers::{SECOND, billing, effects};
 
 /// Counts the requests, of which each takes a millisecond.
 #[derive(Clone, Default)]
-pub(crate) struct Requests(Arc<AtomicUsize>);
+pub(crate) struct Requests(pub(crate) Arc<AtomicUsize>);
 
 impl<S: Sync> Hook<S> for Requests {
     async fn around<T: Send>(&self, _: &S, _: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
@@ -30,7 +30,7 @@ async fn slow(_: String) -> Result<(), BoxError> {
     Ok(())
 }
 
-async fn write(tx: &mut Tx, message: Message) -> Result<(), BoxError> {
+pub(crate) async fn write(tx: &mut Tx, message: Message) -> Result<(), BoxError> {
     handle(tx, &message).await
 }
 

@@ -21,6 +21,7 @@ mod field_ids;
 mod fields;
 mod floods;
 mod full_disk;
+mod growth;
 mod head_start;
 mod idle_caps;
 mod ids;

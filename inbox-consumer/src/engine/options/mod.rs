@@ -196,6 +196,13 @@ impl Options {
         self.prefetch.unwrap_or(self.batch)
     }
 
+    /// Returns the most bytes in a batch of several messages. Drivers copy what a transaction writes several times.
+    pub(crate) fn batch_bytes(&self) -> usize {
+        const BATCHES_PER_PREFETCH: usize = 8;
+        const ALWAYS_ALLOWED: usize = 8 << 20;
+        ALWAYS_ALLOWED.max(self.prefetch_bytes / BATCHES_PER_PREFETCH)
+    }
+
     /// Returns how many messages may be replaced while they are still being committed. An explicit prefetch is exact.
     pub(crate) const fn early_fetch(&self) -> usize {
         if self.prefetch.is_some() { 0 } else { self.batch }

@@ -77,7 +77,7 @@ impl BrokerHealth {
 
     pub(crate) fn warn(&self, error: &Error) {
         if self.warnings.allows(WARNINGS) {
-            tracing::warn!(error = format!("{error:#}"), "the broker is unavailable; trying again");
+            tracing::warn!(error = error.details(), "the broker is unavailable; trying again");
         }
     }
 

@@ -107,7 +107,7 @@ impl StoreHealth {
     fn warn(&self, error: &Error) {
         if self.warnings.allows(WARNINGS) {
             tracing::warn!(
-                error = format!("{error:#}"),
+                error = error.details(),
                 "the store is unavailable; the consumer waits for it"
             );
         }

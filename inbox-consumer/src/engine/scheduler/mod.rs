@@ -51,6 +51,7 @@ const DELAYED_FROM_THE_STORE: usize = 1_000;
 pub(crate) struct Scheduler {
     workers: usize,
     batch: usize,
+    batch_bytes: usize,
     capacity: BySource<Load>,
     /// The jobs that wait or run.
     held: BySource<Load>,
@@ -163,6 +164,7 @@ impl Scheduler {
         Self {
             workers: options.concurrency,
             batch: options.batch,
+            batch_bytes: options.batch_bytes(),
             capacity,
             held: BySource::default(),
             arrivals: 0,
@@ -520,14 +522,17 @@ impl Scheduler {
                 self.delayed.insert((time, job.arrival), ready.pop()?);
                 continue;
             }
-            if batch.reservation.keys.len() == most_keys || !batch.accepts(job, now) {
+            if batch.reservation.keys.len() == most_keys || !batch.accepts(job, self.batch_bytes, now) {
                 break;
             }
             match ready.pop()? {
                 Entry::Job(job) => self.copies.admit(job).into_iter().for_each(|job| batch.push(job)),
                 Entry::Key(key) => {
                     let queue = self.keys.get_mut(&key)?;
-                    while queue.first(source).is_some_and(|job| batch.accepts(job, now)) {
+                    while queue
+                        .first(source)
+                        .is_some_and(|job| batch.accepts(job, self.batch_bytes, now))
+                    {
                         batch.push(queue.pop(source)?);
                     }
                     batch.reservation.keys.push(key);
@@ -565,11 +570,12 @@ impl Batch {
         }
     }
 
-    fn accepts(&self, job: &Job, now: Instant) -> bool {
+    fn accepts(&self, job: &Job, most_bytes: usize, now: Instant) -> bool {
         // A failed message is parked in a transaction of its own, so the next one finds its key blocked.
         let parks = |job: &Job| matches!(job.task, Task::Park(_));
         self.jobs.first().is_none_or(|first| {
             self.reservation.batch_limit.min(job.batch_limit) > BatchLimit::AtMost(self.jobs.len())
+                && self.reservation.load.bytes + job.bytes <= most_bytes
                 && job.shard == first.shard
                 && parks(job) == parks(first)
                 // A route has a cap because it is slow, so no other message waits for it in a batch.

@@ -63,7 +63,7 @@ pub(super) async fn diagnose(shard: &Shard, jobs: &mut [Job], abort: Abort, evid
         }
         Ending::Outage(error) => {
             meter::retry(inbox.group(), error.kind());
-            tracing::debug!(error = format!("{error:#}"), "running the transaction again");
+            tracing::debug!(error = error.details(), "running the transaction again");
             sleep(OUTAGE_PAUSE).await;
             health.wait_for(inbox).await?;
         }

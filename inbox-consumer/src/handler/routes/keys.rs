@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use inbox_core::Message;
+use inbox_core::store::internal::cut_text;
 
 use super::candidate::Candidate;
 use super::route::{KeyFn, Ordering, Route};
@@ -48,7 +49,8 @@ impl Keys {
         if let Some(key) = own.or_else(|| self.shared_key(&candidate)) {
             return Order::Key(key);
         }
-        let (message_id, subject) = (&message.original_id, &message.subject);
+        let message_id = &*cut_text(&message.original_id);
+        let subject = &*cut_text(&message.subject);
         if route.is_some() || self.shared.is_some() {
             tracing::warn!(
                 message_id,

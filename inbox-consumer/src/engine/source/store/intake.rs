@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use inbox_core::for_consumers::timers::Slot;
+use inbox_core::store::internal::cut_error;
 use inbox_core::{Error, ErrorKind, PendingMessage};
 
 use super::crashes::{Verdict, judge};
@@ -70,7 +71,7 @@ impl<'p> Intake<'p> {
                 };
                 return Arrival::Noted(Postponed {
                     lease: job.message().lease(),
-                    reason: format!("{WAS_INTERRUPTED}{}", job.pending.error),
+                    reason: cut_error(&format!("{WAS_INTERRUPTED}{}", job.pending.error)).into_owned(),
                     delay,
                     taker: Taker::Any,
                 });

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use inbox_core::store::internal::cut_text;
 use inbox_core::{Error, Message, MessageId, RetryPolicy};
 use tokio::time::Instant;
 
@@ -30,9 +31,15 @@ const MOST_QUICK: usize = 32;
 /// A message gets a warning after this time, and a consumer logs one this often.
 const WORTH_A_WARNING: Duration = Duration::from_secs(60);
 
+/// Each reason costs a write per page, and subjects can be as many as messages. So only this many reasons name their type.
+const MOST_NAMED: usize = 4;
+
+const NO_ROUTE: &str = "no route matches this enqueued message";
+
 #[derive(Default)]
 pub(super) struct UnknownTypes {
     first_seen: VecDeque<(MessageId, Instant)>,
+    named: Vec<String>,
     warnings: LogInterval,
 }
 
@@ -43,7 +50,7 @@ impl UnknownTypes {
         if !is_enqueued(options, message) {
             return None;
         }
-        let problem = format!("no route matches this enqueued message with {}", describe.0(message)?);
+        let problem = format!("{NO_ROUTE} with {}", cut_text(&describe.0(message)?));
         let waited = waited(&job.pending.error).unwrap_or_default();
         if waited >= options.patience.of(PATIENCE) {
             let text = format!("{problem}; add one and retry it, or ignore its type with `Routes::ignore`");
@@ -59,8 +66,16 @@ impl UnknownTypes {
         };
         // Without jitter, it would always be due just before this consumer's next poll.
         let pause = RetryPolicy::never().with_pauses(pause, pause).pause_after(1);
+        let problem = if self.may_name(&problem) { &problem } else { NO_ROUTE };
         let reason = format!("{problem}{WAITS_FOR_ITS_TYPE}{}", (waited + pause).as_secs());
         Some(Task::PassOn(Error::postpone(pause, reason)))
+    }
+
+    fn may_name(&mut self, problem: &String) -> bool {
+        if self.named.len() < MOST_NAMED && !self.named.contains(problem) {
+            self.named.push(problem.clone());
+        }
+        self.named.contains(problem)
     }
 
     fn is_new(&mut self, id: MessageId) -> bool {
