@@ -89,7 +89,7 @@ async fn server_that_forbids_info_in_scripts_is_blamed_instead_of_the_user() {
 async fn check_fails_where_restricted_scripts_keep_consumers_from_starting() {
     const ONLY_DECLARED_KEYS: &str = "local r=redis local redis={pcall=r.pcall,call=function(c,k,...) if k~=KEYS[1] then \
         error({err='ERR script tried accessing undeclared key'}) end return r.call(c,k,...) end}";
-    let lines: Vec<&str> = include_str!("../../src/lua/common.lua").lines().collect();
+    let lines: Vec<&str> = include_str!("../../src/schema/lua/common.lua").lines().collect();
     let is_comment = |lines: &&[&str]| lines.iter().all(|line| line.starts_with("--"));
     let long_comment = lines.windows(2).find(is_comment).unwrap().join("\n");
 

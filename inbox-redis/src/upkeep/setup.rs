@@ -3,6 +3,7 @@
 //! Versions 2 and 3 have the same keys, so a store works without `setup`. Version 3 only adds the hash `PREFIX:schema`,
 //! which says that no keys of version 1 are left. Until it exists, each look-up also reads the record's old key.
 
+#[path = "../schema/v1.rs"]
 mod v1;
 
 use std::collections::BTreeSet;
