@@ -7,21 +7,17 @@ use std::time::Duration;
 #[cfg(doc)]
 use inbox_core::ErrorKind;
 use inbox_core::{BoxError, Error, Result, check_name};
-use parking_lot::{Mutex, RwLock};
 use redis::IntoConnectionInfo;
-use tokio::sync::Semaphore;
 
-use crate::check::Fsync;
-use crate::connection::Pool;
-use crate::credentials::Credentials;
-use crate::durability::WaitFor;
-use crate::eviction::EvictionWatch;
-use crate::keys::{Keys, split_at_tag};
-use crate::retention::MAX_RETENTION;
-use crate::schema::Schema;
-use crate::servers::{Servers, Topology};
-use crate::shared::Shared;
+use crate::connection::{Credentials, Database, Pool, Servers};
+use crate::pending::PendingStore;
+use crate::pending::listen::Listeners;
+use crate::schema::{Keys, split_at_tag};
 use crate::store::RedisInbox;
+use crate::transaction::begin::Permits;
+use crate::transaction::{Guards, WaitFor};
+use crate::upkeep::check::Fsync;
+use crate::upkeep::retention::MAX_RETENTION;
 
 impl RedisInbox {
     /// Connects to a URL of the form `redis://[user:password@]host[:port][/database]`. For TLS, use `rediss` and the
@@ -164,7 +160,7 @@ impl Builder {
             None => self.prefix.clone(),
         };
         check_name("prefix", &prefix, 255)?;
-        if matches!(servers.topology, Topology::Cluster) && split_at_tag(&prefix).is_none() {
+        if servers.is_cluster() && split_at_tag(&prefix).is_none() {
             return Err(no_hash_tag(&prefix));
         }
         if self.retention < Duration::from_millis(1) || self.retention > MAX_RETENTION {
@@ -172,7 +168,7 @@ impl Builder {
             return Err(Error::invalid("retention", &format!("{:?}", self.retention), why));
         }
         let store = self.build(servers, prefix);
-        store.shared.connection().await?;
+        store.db.connection().await?;
         Ok(store)
     }
 
@@ -183,24 +179,21 @@ impl Builder {
             count: servers.replicas,
             within: Duration::from_secs(2),
         });
+        let pool = Pool::new(servers, self.credentials.clone(), &keys, self.timeout);
+        let db = Arc::new(Database::new(pool, keys, self.retention));
+        let guards = Arc::new(Guards::new(Arc::clone(&db), self.wait_for.or(wait_of_url)));
         RedisInbox {
-            schema: Arc::new(Schema::new(&keys.prefix)),
-            shared: Arc::new(Shared {
-                pool: Arc::new(Pool::new(servers, self.credentials.clone(), &keys, self.timeout)),
-                keys,
-                wait_for: self.wait_for.or(wait_of_url),
-                retention: self.retention,
-                group_retentions: RwLock::default(),
-                undos: Mutex::default(),
-                has_transactions: false.into(),
-                evictions: EvictionWatch::default(),
-                subscriber: tokio::sync::Mutex::default(),
+            pending: Arc::new(PendingStore {
+                db: Arc::clone(&db),
+                guards: Arc::clone(&guards),
+                listeners: Listeners::default(),
             }),
+            db,
+            guards,
+            permits: Permits::new(self.max_transactions, self.permit_timeout),
+            setup: Arc::default(),
             last_estimates: Arc::default(),
             required_fsync: self.required_fsync,
-            max_transactions: self.max_transactions,
-            permits: Arc::new(Semaphore::new(self.max_transactions.get().min(Semaphore::MAX_PERMITS))),
-            permit_timeout: self.permit_timeout,
         }
     }
 }

@@ -10,10 +10,10 @@ use inbox_core::{Claim, ConsumerGroup, Delivery, ErrorKind, Inbox, Result, Trans
 use redis::aio::MultiplexedConnection;
 
 use crate::builder::Builder;
-use crate::check::Fsync;
 use crate::connection::Connection;
 use crate::store::RedisInbox;
-use crate::tx::RedisTx;
+use crate::transaction::RedisTx;
+use crate::upkeep::check::Fsync;
 
 /// How soon the server must write a commit to its disk to pass the check.
 #[deprecated(note = "set `appendfsync always`, or filter `Health::findings`")]
@@ -76,9 +76,9 @@ impl RedisInbox {
     /// Returns [`ErrorKind::Schema`] if the data is too new, and driver errors.
     #[deprecated(note = "use `Transactions::begin`")]
     pub async fn begin_on(&self, connection: MultiplexedConnection) -> Result<RedisTx> {
-        self.schema.old_keys(&self.shared).await?;
-        let connection = Connection::borrowed(&self.shared.pool, connection);
-        Ok(RedisTx::new(connection, None, Arc::clone(&self.shared)))
+        self.db.old_keys().await?;
+        let connection = Connection::borrowed(&self.db.pool, connection);
+        Ok(RedisTx::new(connection, None, Arc::clone(&self.guards)))
     }
 
     /// Claims a message and commits at once. **The message is lost if the process ends before it has done the work.**

@@ -10,6 +10,14 @@ pub(crate) const SAME_HASH_TAG: &str = "in a cluster, use the same hash tag in t
 pub(crate) const NO_TIMELINE: &str = "NOTIMELINE";
 pub(crate) const NO_TIMELINE_REMEDY: &str = "for checkpoints, use a server that gives scripts the whole answer of INFO";
 
+/// The keys of a command or transaction are in several hash slots.
+pub(crate) const CROSS_SLOT: &str = "CROSSSLOT";
+/// The server has discarded a transaction.
+pub(crate) const EXEC_ABORTED: &str = "EXECABORT";
+pub(crate) const NO_PERMISSION: &str = "NOPERM";
+/// The server has not cached a script.
+pub(crate) const NO_SCRIPT: &str = "NOSCRIPT";
+
 /// Why a server does not serve the store for the moment.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refusal {
@@ -43,7 +51,7 @@ pub(crate) fn kind_of(error: &RedisError) -> ErrorKind {
         // During a failover, the sentinels name no primary.
         Driver::Io | Driver::MasterNameNotFoundBySentinel => ErrorKind::Unavailable,
         _ if Refusal::of(error).is_some() => ErrorKind::Unavailable,
-        _ if matches!(error.code(), Some("NOAUTH" | "WRONGPASS" | NO_TIMELINE)) => ErrorKind::Denied,
+        _ if needs_login(error) || error.code() == Some(NO_TIMELINE) => ErrorKind::Denied,
         _ => ErrorKind::Store,
     }
 }
@@ -60,7 +68,7 @@ pub(crate) fn needs_login(error: &RedisError) -> bool {
 
 /// Returns whether the code of an error does not tell its cause. It may come from a proxy, or concern one command.
 pub(crate) fn is_unknown(error: &RedisError) -> bool {
-    kind_of(error) == ErrorKind::Store && !matches!(error.code(), Some("NOSCRIPT" | "EXECABORT"))
+    kind_of(error) == ErrorKind::Store && !matches!(error.code(), Some(NO_SCRIPT | EXEC_ABORTED))
 }
 
 /// Turns an [unknown](is_unknown) error into one of the connection, for callers who know that no command is to blame.
@@ -80,10 +88,15 @@ pub(crate) fn of_command(what: &str, error: RedisError) -> Error {
         ErrorKind::Denied if error.code() == Some(NO_TIMELINE) => NO_TIMELINE_REMEDY,
         ErrorKind::Denied if needs_login(&error) => "check the password; if it expires, use `Builder::credentials`",
         ErrorKind::Denied => "`Inbox::check` lists the commands that this user needs",
-        ErrorKind::InvalidInput if error.code() == Some("CROSSSLOT") => SAME_HASH_TAG,
+        ErrorKind::InvalidInput if error.code() == Some(CROSS_SLOT) => SAME_HASH_TAG,
         _ => return Error::new(kind, format!("could not {what}: {error}")).with_source(error),
     };
     Error::new(kind, format!("could not {what}: {error}; {remedy}")).with_source(error)
+}
+
+/// Returns the code with which the server has refused a command.
+pub(crate) fn code_of(error: &Error) -> Option<&str> {
+    error.downcast_ref::<RedisError>()?.code()
 }
 
 pub(crate) fn server_error(reply: &Reply) -> Option<RedisError> {

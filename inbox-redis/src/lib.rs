@@ -69,66 +69,26 @@
 //!
 //! Redis 7.0 or later, or Valkey (tested with Redis 7.0 and Valkey 9.1), and a tokio runtime.
 
-#[path = "shards/store.rs"]
-mod all_shards;
 mod builder;
-#[path = "upkeep/check.rs"]
-mod check;
-#[path = "checkpoints/mod.rs"]
 mod checkpoints;
 mod claim;
-#[path = "transaction/commit.rs"]
-mod commit;
 mod connection;
-#[path = "connection/credentials.rs"]
-mod credentials;
 mod deprecated;
-#[path = "transaction/replicas.rs"]
-mod durability;
-#[path = "pending/enqueue.rs"]
-mod enqueue;
 mod error;
-#[path = "connection/eviction.rs"]
-mod eviction;
-#[path = "schema/keys.rs"]
-mod keys;
-#[path = "pending/listen.rs"]
-mod listen;
-#[path = "pending/message.rs"]
-mod message;
 mod pending;
-#[path = "schema/record.rs"]
-mod record;
-#[path = "upkeep/retention.rs"]
-mod retention;
-#[path = "connection/scan.rs"]
-mod scan;
-#[path = "upkeep/setup.rs"]
 mod schema;
-#[path = "schema/script.rs"]
-mod script;
-#[path = "connection/servers.rs"]
-mod servers;
-#[path = "shards/mod.rs"]
 mod shards;
-#[path = "connection/database.rs"]
-mod shared;
-#[path = "upkeep/statistics.rs"]
-mod statistics;
 mod store;
-#[path = "transaction/mod.rs"]
-mod tx;
-#[path = "upkeep/mod.rs"]
+mod transaction;
 mod upkeep;
 
 pub use builder::Builder;
+pub use connection::Servers;
 #[allow(deprecated, reason = "old programs use it")]
 pub use deprecated::Flushed;
-pub use durability::WaitFor;
 /// The database driver, re-exported so that you can use the same version as this crate.
 #[doc(no_inline)]
 pub use redis;
-pub use servers::Servers;
 pub use shards::Shards;
 pub use store::RedisInbox;
-pub use tx::RedisTx;
+pub use transaction::{RedisTx, WaitFor};

@@ -1,28 +1,29 @@
-//! [`RedisInbox`]: the store, begin and commit.
+//! [`RedisInbox`], which puts the parts together, and implements the traits by calling them.
 
 use std::error::Error as StdError;
 use std::fmt;
-use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::store::internal::with_single_forms;
+use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
-    ConsumerGroup, Enqueued, Error, ErrorKind, MessageId, Pending, PendingMessage, Result, Transactions, async_trait,
+    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, ErrorKind, Health,
+    InboxStore, Key, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Purge,
+    Purged, Record, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress, Take,
+    Transactions, Upkeep, async_trait,
 };
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::check::Fsync;
-use crate::commit::commit;
-use crate::connection::{Connection, Purpose};
-use crate::durability::WaitFor;
-use crate::error;
-use crate::schema::Schema;
-use crate::shared::Shared;
-use crate::statistics::Statistics;
-use crate::tx::RedisTx;
+use crate::connection::Database;
+use crate::pending::{PendingStore, operators};
+use crate::transaction::begin::Permits;
+use crate::transaction::{Guards, RedisTx, WaitFor, commit};
+use crate::upkeep::check::{Fsync, check};
+use crate::upkeep::setup::Setup;
+use crate::upkeep::statistics::Statistics;
+use crate::upkeep::{self, retention};
+use crate::{checkpoints, claim, error};
 
 /// A store that keeps its records in Redis.
 ///
@@ -42,14 +43,13 @@ use crate::tx::RedisTx;
 /// Cheap to clone. Clones share their connections.
 #[derive(Clone)]
 pub struct RedisInbox {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) schema: Arc<Schema>,
+    pub(crate) db: Arc<Database>,
+    pub(crate) guards: Arc<Guards>,
+    pub(crate) permits: Permits,
+    pub(crate) pending: Arc<PendingStore>,
+    pub(crate) setup: Arc<Setup>,
     pub(crate) last_estimates: Arc<Mutex<Statistics>>,
     pub(crate) required_fsync: Fsync,
-    pub(crate) max_transactions: NonZeroUsize,
-    /// One for each transaction that may be open.
-    pub(crate) permits: Arc<Semaphore>,
-    pub(crate) permit_timeout: Duration,
 }
 
 impl RedisInbox {
@@ -58,7 +58,7 @@ impl RedisInbox {
     /// The id comes before the group because its length is fixed. This ensures that different prefixes and groups never
     /// share a key.
     pub fn key(&self, group: &ConsumerGroup, id: MessageId) -> String {
-        self.shared.keys.record(group, id)
+        self.db.keys.record(group, id)
     }
 
     /// Returns a key in the hash slot of this store. With the prefix `{billing}:inbox`, the name `invoices` becomes
@@ -66,53 +66,69 @@ impl RedisInbox {
     ///
     /// In a cluster, a transaction can only use such keys. Each [shard](crate::Shards) has its own hash tag.
     pub fn tagged(&self, name: &str) -> String {
-        self.shared.keys.tagged(name)
+        self.db.keys.tagged(name)
     }
 
-    async fn permit(&self) -> Result<OwnedSemaphorePermit> {
-        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
-            return Ok(permit);
-        }
-        let permit = Arc::clone(&self.permits).acquire_owned();
-        if let Ok(Ok(permit)) = tokio::time::timeout(self.permit_timeout, permit).await {
-            return Ok(permit);
-        }
-        let message = format!(
-            "all {} connections are in use; keep transactions short, do not begin one inside a handler, or raise \
-             `max_transactions`",
-            self.max_transactions
-        );
-        Err(Error::new(ErrorKind::Busy, message))
+    pub(crate) async fn give_back(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.pending.give_back(group, leases, reason, delay).await
+    }
+}
+
+#[async_trait]
+impl InboxStore for RedisInbox {
+    type Tx = RedisTx;
+
+    async fn try_claim(&self, tx: &mut RedisTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
+        Ok(claim::claim(&self.guards, tx, group, &[delivery]).await?.swap_remove(0))
+    }
+
+    async fn try_claim_batch(
+        &self,
+        tx: &mut RedisTx,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
+        claim::claim(&self.guards, tx, group, deliveries).await
+    }
+
+    async fn write_answer(&self, tx: &mut RedisTx, key: &Key, answer: &[u8]) -> Result<()> {
+        claim::write_answer(&self.db, tx, key, answer);
+        Ok(())
+    }
+
+    async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
+        claim::find_answer(&self.guards, key).await
+    }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        Some(self)
     }
 }
 
 #[async_trait]
 impl Transactions for RedisInbox {
     async fn begin(&self) -> Result<RedisTx> {
-        let permit = self.permit().await?;
-        if !self.shared.has_transactions.load(Ordering::Relaxed) {
-            Box::pin(self.shared.try_transaction()).await?;
-        }
-        self.shared.watch_evictions().await;
-        let connection = Connection::open(&self.shared.pool, Purpose::Transaction).await?;
-        Ok(RedisTx::new(connection, Some(permit), Arc::clone(&self.shared)))
+        self.permits.begin(&self.guards).await
     }
 
     /// Also fails if the replicas for which commits [wait](crate::Builder::wait_for) do not answer. Data of schema
     /// version 2 needs no migration.
     async fn ready(&self) -> Result<()> {
-        self.schema.require_usable(&self.shared).await?;
-        self.shared.try_transaction().await?;
-        let mut connection = self.shared.connection().await?;
-        let () = connection.run(&self.shared.probe(), "write").await?;
-        self.shared.confirm(&mut connection).await
+        self.setup.require_usable(&self.db).await?;
+        self.guards.try_transaction().await?;
+        let mut connection = self.db.connection().await?;
+        let () = connection.run(&self.guards.probe(), "write").await?;
+        self.guards.confirm(&mut connection).await
     }
 
     async fn commit(&self, tx: RedisTx) -> Result<()> {
-        if let Err(refusal) = tx.enqueues.check() {
-            return self.rollback(tx).await.and(Err(refusal));
-        }
-        commit(tx).await
+        commit::commit(tx).await
     }
 
     async fn rollback(&self, tx: RedisTx) -> Result<()> {
@@ -128,16 +144,13 @@ impl Transactions for RedisInbox {
     }
 
     fn longest_wait(&self) -> Duration {
-        let for_replicas = self.shared.wait_for.map_or(Duration::ZERO, WaitFor::within);
-        self.shared
-            .pool
-            .timeout
-            .max(self.permit_timeout)
-            .saturating_add(for_replicas)
+        let for_replicas = self.guards.wait_for.map_or(Duration::ZERO, WaitFor::within);
+        let timeout = self.db.pool.timeout.max(self.permits.timeout);
+        timeout.saturating_add(for_replicas)
     }
 
     fn retention(&self) -> Option<Duration> {
-        Some(self.shared.retention)
+        Some(self.db.retention)
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = RedisTx>> {
@@ -150,7 +163,7 @@ impl Transactions for RedisInbox {
 
     /// Takes two round trips for a new message, and one for a duplicate.
     async fn enqueue(&self, tx: &mut RedisTx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        self.enqueue_all(tx, &[(message, delay)]).await?.swap_remove(0)
+        self.pending.enqueue_all(tx, &[(message, delay)]).await?.swap_remove(0)
     }
 
     /// Takes two round trips per 500 messages. A transaction can enqueue at most 5,000 new ones.
@@ -159,16 +172,209 @@ impl Transactions for RedisInbox {
         tx: &mut RedisTx,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        self.enqueue_all(tx, messages).await
+        self.pending.enqueue_all(tx, messages).await
+    }
+}
+
+with_single_forms!(
+    RedisTx,
+    impl Pending for RedisInbox {
+        async fn park_batch(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+            self.pending.park(tx, messages).await
+        }
+
+        /// Takes at most 1,000 messages, because more would block the server.
+        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+            self.pending.take(group, take).await
+        }
+
+        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+            self.pending.acquire(key, lease).await
+        }
+
+        async fn settle_batch(
+            &self,
+            tx: &mut RedisTx,
+            group: &ConsumerGroup,
+            leases: &[Lease],
+        ) -> Result<Vec<Option<PendingState>>> {
+            self.pending.settle(tx, group, leases).await
+        }
+
+        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+            self.pending.renew(group, leases, duration).await
+        }
+
+        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+            self.pending.fail(key, token, error, retry_after).await
+        }
+
+        async fn replace(
+            &self,
+            tx: &mut RedisTx,
+            key: &Key,
+            new: Option<(&PendingMessage, Due)>,
+        ) -> Result<Option<PendingMessage>> {
+            self.pending.replace_at_commit(tx, key, new).await
+        }
+
+        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+            self.pending.block(key, token, error).await
+        }
+
+        /// Subscribes to the channel `PREFIX:due:GROUP`, on one connection for all groups of the store. Returns `Ok` if the
+        /// server does not allow that.
+        async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+            self.pending.listeners.listen(&self.db, group, wake).await
+        }
+
+        async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+            self.pending.blocked_keys(tx, group, keys).await
+        }
+
+        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+            self.pending.find(key).await
+        }
+
+        async fn list_pending(
+            &self,
+            group: &ConsumerGroup,
+            state: Option<PendingState>,
+            after: Option<&PendingMessage>,
+            limit: u32,
+        ) -> Result<Vec<PendingMessage>> {
+            operators::list(self, group, state, after, limit).await
+        }
+
+        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+            self.pending.count(group).await
+        }
+
+        async fn bring_forward(
+            &self,
+            group: &ConsumerGroup,
+            reason: &str,
+            from: SystemTime,
+            limit: u32,
+        ) -> Result<Vec<SystemTime>> {
+            self.pending.bring_forward(group, reason, from, limit as usize).await
+        }
+
+        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+            self.pending.scan(group, page).await
+        }
+
+        async fn change_batch(
+            &self,
+            group: &ConsumerGroup,
+            change: PendingChange,
+            messages: &[Revision],
+        ) -> Result<Vec<bool>> {
+            self.pending.change(group, change.result(), messages).await
+        }
+
+        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+            self.pending.repair(repaired).await
+        }
+    }
+);
+
+#[async_trait]
+impl Checkpoints for RedisInbox {
+    /// Needs the command `INFO`, which alone tells that a server has restarted or was replaced.
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        checkpoints::read(&self.db, group, prefix).await
+    }
+
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        checkpoints::swap(&self.db, group, swap).await
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        Ok(checkpoints::redate(&self.db, key, expected, new).await?.then_some(new))
+    }
+
+    /// Scans at most 200,000 keys of the database, for at most five seconds.
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        checkpoints::finds_processed(&self.db, group).await
+    }
+}
+
+#[async_trait]
+impl Upkeep for RedisInbox {
+    /// Migrates the keys of schema version 1, and stores the version. The first call scans all keys of the database, in
+    /// small steps.
+    ///
+    /// Until then, each claim also looks for the message's record under its old key. This also remains so if the user
+    /// may not run `SCAN`, which [`check`](Self::check) reports.
+    async fn setup(&self) -> Result<()> {
+        self.setup_with_progress(&|_| {}).await
+    }
+
+    async fn setup_with_progress(&self, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
+        self.setup.migrate(&self.db, progress).await
+    }
+
+    /// Recognizes version 1 by its keys, of which this method searches about 20,000. Returns `None` for version 2, which
+    /// has the same keys as a current store that is used without `setup`.
+    async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
+        self.setup.version(&self.db).await
+    }
+
+    /// Scans all keys of the database, in small steps. Never shortens the [builder's](crate::Builder::retention)
+    /// retention.
+    async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
+        retention::raise(&self.db, group, retention).await
+    }
+
+    async fn check(&self) -> Result<Health> {
+        check(&self.guards, &self.setup, self.required_fsync).await
+    }
+
+    async fn find(&self, key: &Key) -> Result<Option<Record>> {
+        upkeep::find(&self.db, key).await
+    }
+
+    async fn forget(&self, key: &Key) -> Result<bool> {
+        upkeep::forget(&self.pending, key).await
+    }
+
+    /// Does nothing, because Redis deletes each record after the [retention](crate::Builder::retention).
+    async fn purge(&self, _purge: &Purge) -> Result<Purged> {
+        Ok(Purged::default())
+    }
+
+    /// Returns 0, because a purge deletes nothing.
+    async fn count_old(&self, _group: &ConsumerGroup, _older_than: Duration) -> Result<u64> {
+        Ok(0)
+    }
+
+    /// Reads at most 50,000 keys. If the database contains more, the result may lack groups that have few records and
+    /// no pending messages.
+    async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
+        self.setup.require_usable(&self.db).await?;
+        let mut groups = upkeep::groups_with_pending(&self.db).await?;
+        let statistics = Statistics::read(&self.db, &self.last_estimates).await?;
+        groups.extend(statistics.groups.into_keys());
+        Ok(groups.into_iter().filter(|group| !group.is_internal()).collect())
+    }
+
+    /// Reads at most 50,000 keys. If the database contains more, returns estimates, which can be ten seconds old.
+    async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
+        self.setup.require_usable(&self.db).await?;
+        let mut statistics = Statistics::read(&self.db, &self.last_estimates).await?;
+        let mut counts = statistics.groups.remove(group).unwrap_or_default();
+        counts.is_estimate = statistics.estimated_at.is_some();
+        Ok(counts)
     }
 }
 
 impl fmt::Debug for RedisInbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RedisInbox")
-            .field("prefix", &self.shared.keys.prefix)
-            .field("retention", &self.shared.retention)
-            .field("max_transactions", &self.max_transactions)
+            .field("prefix", &self.db.keys.prefix)
+            .field("retention", &self.db.retention)
+            .field("max_transactions", &self.permits.count)
             .finish_non_exhaustive()
     }
 }

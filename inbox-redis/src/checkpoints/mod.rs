@@ -3,74 +3,64 @@
 //! The string `inbox:checkpoint:NAME:GROUP` contains a row, and the sorted set `inbox:checkpoints:GROUP` the names. Neither
 //! expires. One hash would need commands that the store does not use otherwise, and that a user may therefore lack.
 
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::store::internal::Consequence;
-use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Health, Key, Result, async_trait};
-use redis::RedisError;
+use inbox_core::{CheckpointRows, CheckpointSwap, ConsumerGroup, Error, ErrorKind, Key, Result};
+use redis::cmd;
 
-use crate::error::NO_TIMELINE_REMEDY;
-use crate::store::RedisInbox;
-use crate::{record, script, statistics};
+use crate::connection::{Database, Scan};
+use crate::schema::{Script, lua, record};
 
-#[async_trait]
-impl Checkpoints for RedisInbox {
-    /// Needs the command `INFO`, which alone tells that a server has restarted or was replaced.
-    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
-        let read = self.shared.script(&script::CHECKPOINTS, group).arg(("read", prefix));
-        let (now, timeline, rows): (_, String, Vec<(String, String)>) =
-            self.shared.call(&read, "read the checkpoints").await?;
-        self.shared.pool.note_timeline(&timeline);
-        // An idle consumer begins no transactions, but keeps reading these rows.
-        self.shared.watch_evictions().await;
-        Ok(CheckpointRows::new(rows, record::time(now), timeline))
-    }
+static SCRIPT: &Script = lua!("checkpoints");
 
-    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
-        let [expected, new] = [swap.expected, swap.new].map(Option::unwrap_or_default);
-        let call = self.shared.script(&script::CHECKPOINTS, group);
-        let call = call.arg(("swap", swap.name, swap.timeline, expected, new));
-        self.shared.call(&call, "write a checkpoint").await
-    }
+/// A search for one record of a group gives up after this many keys, or this time.
+const SEARCHED_KEYS: u64 = 200_000;
+const LONGEST_SEARCH: Duration = Duration::from_secs(5);
 
-    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
-        let call = self.shared.script(&script::CHECKPOINTS, key.group());
-        let call = call.arg(("redate", key.id().to_string(), record::at(expected), record::at(new)));
-        let is_changed: bool = self.shared.call(&call, "change the time of a record").await?;
-        Ok(is_changed.then_some(new))
-    }
-
-    /// Scans at most 200,000 keys of the database, for at most five seconds.
-    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
-        statistics::finds_processed(&self.shared, group).await
-    }
+pub(crate) async fn read(db: &Database, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+    let read = db.script(SCRIPT, group).arg(("read", prefix));
+    let (now, timeline, rows): (_, String, Vec<(String, String)>) = db.call(&read, "read the checkpoints").await?;
+    db.pool.note_timeline(&timeline);
+    // An idle consumer begins no transactions, but keeps reading these rows.
+    db.watch_evictions().await;
+    Ok(CheckpointRows::new(rows, record::time(now), timeline))
 }
 
-impl RedisInbox {
-    /// Warns if consumers cannot keep checkpoints. Changes nothing, because no server has the timeline of its swap.
-    pub(crate) async fn check_checkpoints(&self, health: &mut Health) -> Result<()> {
-        const NAME: &str = "check";
-        let group = ConsumerGroup::new("check")?;
-        let tried = async {
-            let mut read = self.read_checkpoints(&group, NAME).await?;
-            read.timeline.clear();
-            self.swap_checkpoint(&group, read.swap(NAME, Some("{}"))).await
+pub(crate) async fn swap(db: &Database, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+    let texts = [swap.expected, swap.new].map(Option::unwrap_or_default);
+    let call = db.script(SCRIPT, group).arg(("swap", swap.name, swap.timeline));
+    db.call(&call.args(texts), "write a checkpoint").await
+}
+
+/// Returns whether the record had the expected time, and now has the new one.
+pub(crate) async fn redate(db: &Database, key: &Key, expected: SystemTime, new: SystemTime) -> Result<bool> {
+    let call = db.script(SCRIPT, key.group());
+    let call = call.arg(("redate", key.id().to_string(), record::at(expected), record::at(new)));
+    db.call(&call, "change the time of a record").await
+}
+
+/// Returns whether the group has a record without a pending message.
+pub(crate) async fn finds_processed(db: &Database, group: &ConsumerGroup) -> Result<bool> {
+    let start = Instant::now();
+    let mut scan = Scan::starting_with(db, &db.keys.prefix).await?;
+    for _ in 0..SEARCHED_KEYS / scan.step {
+        let Some(names) = scan.next().await? else {
+            return Ok(false);
         };
-        match tried.await {
-            Err(error) if !error.is_retryable() => {
-                let reply = error.downcast_ref::<RedisError>();
-                let cause = reply.map_or_else(|| error.to_string(), ToString::to_string);
-                let remedy = match reply.and_then(RedisError::code) {
-                    Some("NOPERM") => format!(
-                        "allow this user to run INFO, and to read and write all keys that start with `{}:`",
-                        self.shared.keys.prefix
-                    ),
-                    _ => NO_TIMELINE_REMEDY.into(),
-                };
-                health.warning(format!("{}: {cause}", Consequence::NoCheckpoints), remedy);
-                Ok(())
+        let records = names.iter().filter_map(|name| db.keys.parse_record(name));
+        let of_group = records.filter(|record| record.group() == group);
+        let messages: Vec<String> = of_group.map(|record| db.keys.pending(group, record.id())).collect();
+        if !messages.is_empty() {
+            let count = cmd("EXISTS").arg(&messages).take();
+            let pending: usize = scan.connection.run(&count, "look for pending messages").await?;
+            if pending < messages.len() {
+                return Ok(true);
             }
-            tried => tried.map(drop),
+        }
+        if start.elapsed() > LONGEST_SEARCH {
+            break;
         }
     }
+    let text = format!("the database has too many keys to tell whether the group {group} has processed messages");
+    Err(Error::new(ErrorKind::Unsupported, text))
 }

@@ -26,15 +26,10 @@ impl Credentials {
 
     /// Replaces the user and the password. A provider that fails is an outage.
     pub(crate) async fn apply(&self, login: RedisConnectionInfo) -> RedisResult<RedisConnectionInfo> {
-        match (self.0)().await {
-            Ok((user, password)) => Ok(login.set_username(user).set_password(password)),
-            Err(error) => Err((
-                redis::ErrorKind::Io,
-                "the provider of credentials has failed",
-                error.to_string(),
-            )
-                .into()),
-        }
+        const FAILED: &str = "the provider of credentials has failed";
+        let provided = (self.0)().await;
+        let (user, password) = provided.map_err(|error| (redis::ErrorKind::Io, FAILED, error.to_string()))?;
+        Ok(login.set_username(user).set_password(password))
     }
 }
 

@@ -1,39 +1,51 @@
-//! [`Shared`], what the clones of a store and their transactions have in common.
+//! [`Database`], which runs commands and scripts on the keys of one store.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, Key, MessageId, Result};
+use inbox_core::{ConsumerGroup, Key, Result};
 use parking_lot::{Mutex, RwLock};
 use redis::{Cmd, FromRedisValue, cmd};
 
-use crate::connection::{Connection, Pool, Purpose, pipeline};
-use crate::durability::WaitFor;
-use crate::eviction::EvictionWatch;
-use crate::keys::Keys;
-use crate::listen::Subscriber;
-use crate::script::{Call, Script};
+use super::eviction::EvictionWatch;
+use super::{Connection, Pool, Purpose};
+use crate::schema::{Call, Keys, OldKeys, Script};
 
-pub(crate) struct Shared {
+pub(crate) struct Database {
     pub(crate) pool: Arc<Pool>,
     pub(crate) keys: Keys,
-    pub(crate) wait_for: Option<WaitFor>,
+    /// `None` if schema version 1 could not have this prefix.
+    pub(crate) v1_keys: Option<OldKeys>,
+    /// `None` until the stored version has been read and accepted.
+    pub(crate) look_up: Mutex<Option<LookUp>>,
     /// The retention of the builder.
     pub(crate) retention: Duration,
     /// The retentions that consumers have asked for. None is shorter than that of the builder.
-    pub(crate) group_retentions: RwLock<HashMap<ConsumerGroup, Duration>>,
-    /// What must still be undone because one of the handler's commands failed in a commit.
-    pub(crate) undos: Mutex<HashMap<Key, Call>>,
-    /// Whether the server is known to accept `MULTI`. If it does not, it runs the commands of a commit one by one.
-    pub(crate) has_transactions: AtomicBool,
-    pub(crate) evictions: EvictionWatch,
-    /// Locked while it connects, so that listeners that start together share one connection.
-    pub(crate) subscriber: tokio::sync::Mutex<Weak<Subscriber>>,
+    group_retentions: RwLock<HashMap<ConsumerGroup, Duration>>,
+    evictions: Mutex<EvictionWatch>,
 }
 
-impl Shared {
+/// Where a record can be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LookUp {
+    CurrentKey,
+    BothKeys,
+}
+
+impl Database {
+    pub(crate) fn new(pool: Pool, keys: Keys, retention: Duration) -> Self {
+        Self {
+            pool: Arc::new(pool),
+            v1_keys: OldKeys::of(&keys.prefix),
+            keys,
+            look_up: Mutex::default(),
+            retention,
+            group_retentions: RwLock::default(),
+            evictions: Mutex::default(),
+        }
+    }
+
     /// Returns a connection for commands outside of a transaction.
     pub(crate) async fn connection(&self) -> Result<Connection> {
         Connection::open(&self.pool, Purpose::Commands).await
@@ -59,67 +71,32 @@ impl Shared {
         self.script(script, key.group()).arg(key.id().to_string())
     }
 
+    /// Makes the new records of a group last at least this long.
+    pub(crate) fn raise_retention(&self, group: &ConsumerGroup, retention: Duration) {
+        let mut retentions = self.group_retentions.write();
+        let current = retentions.entry(group.clone()).or_insert(self.retention);
+        *current = retention.max(*current);
+    }
+
     pub(crate) fn retention_millis(&self, group: &ConsumerGroup) -> u64 {
         let retention = self.group_retentions.read().get(group).copied();
         u64::try_from(retention.unwrap_or(self.retention).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns a write that leaves nothing behind.
-    pub(crate) fn probe(&self) -> Cmd {
-        cmd("SET").arg(&self.keys.probe).arg("").arg("PX").arg(1).take()
-    }
-
-    /// Runs an empty transaction, to find out whether the store [has them](Self::has_transactions).
-    pub(crate) async fn try_transaction(&self) -> Result<()> {
-        let mut connection = Connection::open(&self.pool, Purpose::Transaction).await?;
-        let empty = pipeline([cmd("MULTI"), cmd("EXEC")]);
-        let result: Result<()> = connection.send(&empty, "run a transaction").await;
-        self.has_transactions.store(result.is_ok(), Ordering::Relaxed);
-        result.inspect(|()| connection.unbind())
-    }
-
     /// Asks the server about evictions, if that is due. It never fails: `check` reports a user who may not ask, and the caller's
     /// next command an outage.
     pub(crate) async fn watch_evictions(&self) {
-        if self.evictions.take_turn()
-            && let Ok(info) = Box::pin(self.run(&cmd("INFO"), "look for evictions")).await
-        {
-            self.evictions.look(&info, &self.keys.prefix);
+        let is_due = self.evictions.lock().take_turn();
+        if is_due && let Ok(info) = Box::pin(self.run(&cmd("INFO"), "look for evictions")).await {
+            self.evictions.lock().look(&info, &self.keys.prefix);
         }
     }
 
-    /// Waits until everything that a connection has read or written is as durable as a commit.
-    pub(crate) async fn confirm(&self, connection: &mut Connection) -> Result<()> {
-        match self.wait_for {
-            // `WAIT` only covers what came before the connection's own last write.
-            Some(wait_for) => Box::pin(wait_for.wait(connection, Some(self.probe()))).await,
-            None => Ok(()),
+    /// Returns those of the settings that the server reveals. Managed services often reject `CONFIG`.
+    pub(crate) async fn settings(&self, names: &[&str]) -> Result<HashMap<String, String>> {
+        match self.run(cmd("CONFIG").arg("GET").arg(names), "read settings").await {
+            Err(error) if !error.is_retryable() => Ok(HashMap::new()),
+            settings => settings,
         }
-    }
-
-    /// Runs the [undos](Self::undos) of these messages, if they have any.
-    pub(crate) async fn finish_undos(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<()> {
-        if self.undos.lock().is_empty() {
-            return Ok(());
-        }
-        let keys: Vec<Key> = ids.iter().map(|id| Key::new(group.clone(), *id)).collect();
-        Box::pin(self.undo(&keys)).await
-    }
-
-    pub(crate) async fn undo(&self, keys: &[Key]) -> Result<()> {
-        let mut connection = self.connection().await?;
-        let mut undone = Vec::new();
-        for key in keys {
-            let Some(undo) = self.undos.lock().get(key).cloned() else {
-                continue;
-            };
-            let () = connection.call(None, &undo, "undo a failed attempt").await?;
-            undone.push(key);
-        }
-        if !undone.is_empty() {
-            self.confirm(&mut connection).await?;
-            self.undos.lock().retain(|key, _| !undone.contains(&key));
-        }
-        Ok(())
     }
 }

@@ -4,14 +4,13 @@
 
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use redis::InfoDict;
 
 /// The time between two looks at a server that can evict keys.
-const INTERVAL_AT_RISK: Duration = Duration::from_secs(1);
+const LOOK_INTERVAL_AT_RISK: Duration = Duration::from_secs(1);
 
 /// The time until the next look at any other server, and after evictions were logged.
-const INTERVAL: Duration = Duration::from_secs(60);
+const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the server's `maxmemory-policy`, unless it is known to evict nothing. It is empty if the server hides it.
 pub(crate) fn unsafe_policy(info: &InfoDict) -> Option<String> {
@@ -20,15 +19,12 @@ pub(crate) fn unsafe_policy(info: &InfoDict) -> Option<String> {
 }
 
 #[derive(Default)]
-pub(crate) struct EvictionWatch(Mutex<State>);
-
-#[derive(Default)]
-struct State {
+pub(super) struct EvictionWatch {
     next_look: Option<Instant>,
-    last: Option<Reading>,
+    last: Option<MemoryInfo>,
 }
 
-struct Reading {
+struct MemoryInfo {
     /// Each server counts from its own start.
     run_id: Option<String>,
     evicted_keys: u64,
@@ -37,35 +33,33 @@ struct Reading {
 
 impl EvictionWatch {
     /// Returns `true` to one caller when it is time to [look](Self::look).
-    pub(crate) fn take_turn(&self) -> bool {
+    pub(crate) fn take_turn(&mut self) -> bool {
         let now = Instant::now();
-        let mut state = self.0.lock();
-        let is_due = state.next_look.is_none_or(|next| next <= now);
+        let is_due = self.next_look.is_none_or(|next| next <= now);
         if is_due {
-            state.next_look = Some(now + INTERVAL);
+            self.next_look = Some(now + LOOK_INTERVAL);
         }
         is_due
     }
 
     /// Logs what has changed since the last look.
-    pub(crate) fn look(&self, info: &InfoDict, prefix: &str) {
-        let reading = Reading {
+    pub(crate) fn look(&mut self, info: &InfoDict, prefix: &str) {
+        let memory = MemoryInfo {
             run_id: info.get("run_id"),
             evicted_keys: info.get("evicted_keys").unwrap_or(0),
             unsafe_policy: unsafe_policy(info).filter(|policy| !policy.is_empty()),
         };
-        let mut state = self.0.lock();
-        let last = state.last.take().filter(|last| last.run_id == reading.run_id);
+        let last = self.last.take().filter(|last| last.run_id == memory.run_id);
         let has_warned = last.as_ref().is_some_and(|last| last.unsafe_policy.is_some());
-        if reading.unsafe_policy.is_some() && !has_warned {
+        if memory.unsafe_policy.is_some() && !has_warned {
             tracing::warn!(
                 prefix,
-                policy = reading.unsafe_policy,
-                evicted_keys = reading.evicted_keys,
+                policy = memory.unsafe_policy,
+                evicted_keys = memory.evicted_keys,
                 "Redis deletes records when its memory is full, so effects can repeat; set maxmemory-policy to noeviction"
             );
         }
-        let keys = last.map_or(0, |last| reading.evicted_keys.saturating_sub(last.evicted_keys));
+        let keys = last.map_or(0, |last| memory.evicted_keys.saturating_sub(last.evicted_keys));
         if keys > 0 {
             tracing::error!(
                 prefix,
@@ -73,9 +67,9 @@ impl EvictionWatch {
                 "Redis has evicted keys, so records may be gone, and effects can repeat; set maxmemory-policy to noeviction, \
                  and raise maxmemory"
             );
-        } else if reading.unsafe_policy.is_some() {
-            state.next_look = Some(Instant::now() + INTERVAL_AT_RISK);
+        } else if memory.unsafe_policy.is_some() {
+            self.next_look = Some(Instant::now() + LOOK_INTERVAL_AT_RISK);
         }
-        state.last = Some(reading);
+        self.last = Some(memory);
     }
 }

@@ -17,12 +17,12 @@ use redis::{
 };
 use tokio::time::timeout;
 
-use crate::credentials::Credentials;
+use super::credentials::Credentials;
+use super::servers::{Servers, Topology};
 use crate::error::timed_out;
-use crate::keys::is_among;
-use crate::servers::{Servers, Topology};
+use crate::schema::is_among;
 
-pub(super) struct Locator {
+pub(crate) struct Locator {
     servers: Servers,
     credentials: Option<Credentials>,
     pub(super) slot: Slot,
@@ -41,7 +41,7 @@ impl Locator {
             servers: servers.clone(),
             credentials,
             slot,
-            is_cluster: matches!(servers.topology, Topology::Cluster).into(),
+            is_cluster: servers.is_cluster().into(),
             known: Mutex::new(servers.addresses.clone().into()),
             timeout,
         }
@@ -51,7 +51,8 @@ impl Locator {
         self.is_cluster.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn is_single(&self) -> bool {
+    /// Returns whether the store always connects to the same address.
+    pub(crate) fn is_single(&self) -> bool {
         matches!(self.servers.topology, Topology::Single) && !self.is_cluster.load(Ordering::Relaxed)
     }
 
@@ -60,7 +61,8 @@ impl Locator {
         timeout(self.timeout, connect).await.map_err(|_| timed_out())?
     }
 
-    pub(super) async fn connect_subscriber(&self) -> RedisResult<PubSub> {
+    /// Opens a connection for subscriptions, which never enters the pool.
+    pub(crate) async fn connect_subscriber(&self) -> RedisResult<PubSub> {
         let connect = async { Client::open(self.primary().await?)?.get_async_pubsub().await };
         timeout(self.timeout, connect).await.map_err(|_| timed_out())?
     }
@@ -170,9 +172,8 @@ async fn open(address: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None);
-    Client::open(address)?
-        .get_multiplexed_async_connection_with_config(&config)
-        .await
+    let client = Client::open(address)?;
+    client.get_multiplexed_async_connection_with_config(&config).await
 }
 
 /// Reads a node in the reply to `CLUSTER SLOTS`. It gets the credentials and TLS settings of the node that was asked.

@@ -1,7 +1,13 @@
 //! [`Connection`], on which one task talks to the primary.
 
+mod credentials;
+mod database;
+mod eviction;
 mod locator;
 mod pool;
+mod scan;
+mod servers;
+pub(crate) mod version;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,10 +19,15 @@ use redis::{
     Cmd, FromRedisValue, Pipeline, RedisError, RedisResult, ServerErrorKind, Value as Reply, cmd, from_redis_value,
 };
 
+pub(crate) use self::credentials::Credentials;
+pub(crate) use self::database::{Database, LookUp};
+pub(crate) use self::eviction::unsafe_policy;
 pub(crate) use self::pool::Pool;
 use self::pool::Socket;
+pub(crate) use self::scan::Scan;
+pub use self::servers::Servers;
 use crate::error::{self, Refusal, server_error};
-use crate::script::Call;
+use crate::schema::Call;
 
 /// How often to ask whether a hash slot has arrived at its new node.
 const SLOT_POLL: Duration = Duration::from_millis(20);
@@ -54,28 +65,24 @@ pub(crate) enum Purpose {
 
 impl Connection {
     pub(crate) async fn open(pool: &Arc<Pool>, purpose: Purpose) -> Result<Self> {
-        let idle = pool.idle.lock().pop();
-        let socket = match idle {
-            Some(socket) => socket,
-            None => pool
-                .connect()
-                .await
-                .map_err(|error| error::of_command("connect", error))?,
-        };
-        Ok(Self {
-            socket: Some(socket),
-            state: State::Free,
-            purpose,
-            pool: Arc::clone(pool),
-            outage: None,
-        })
+        let socket = pool.take().await.map_err(|error| error::of_command("connect", error))?;
+        Ok(Self::new(pool, socket, State::Free, purpose))
     }
 
     pub(crate) fn borrowed(pool: &Arc<Pool>, driver: MultiplexedConnection) -> Self {
+        Self::new(
+            pool,
+            Socket::new(driver, Instant::now().into()),
+            State::Bound,
+            Purpose::Once,
+        )
+    }
+
+    fn new(pool: &Arc<Pool>, socket: Socket, state: State, purpose: Purpose) -> Self {
         Self {
-            socket: Some(Socket::new(driver)),
-            state: State::Bound,
-            purpose: Purpose::Once,
+            socket: Some(socket),
+            state,
+            purpose,
             pool: Arc::clone(pool),
             outage: None,
         }
@@ -112,12 +119,9 @@ impl Connection {
     pub(crate) async fn call<T: FromRedisValue>(&mut self, before: Option<Cmd>, call: &Call, what: &str) -> Result<T> {
         let commands = |script| pipeline(before.clone().into_iter().chain([script]));
         let mut replies = self.send::<Vec<Reply>>(&commands(call.by_hash()), what).await;
-        let code = replies
-            .as_ref()
-            .err()
-            .and_then(|error| error.downcast_ref::<RedisError>()?.code());
+        let code = replies.as_ref().err().and_then(error::code_of);
         // A server forgets its scripts when it restarts, and a user may be allowed to run only `EVAL`.
-        if matches!(code, Some("NOSCRIPT" | "NOPERM")) {
+        if matches!(code, Some(error::NO_SCRIPT | error::NO_PERMISSION)) {
             replies = self.send(&commands(call.with_text()), what).await;
         }
         from_redis_value(replies?.pop().unwrap_or(Reply::Nil)).map_err(|error| error::of_command(what, error.into()))
@@ -181,9 +185,8 @@ impl Connection {
             return Err((redis::ErrorKind::Io, "the connection broke earlier").into());
         };
         self.state = State::Interrupted;
-        let replies = socket
-            .request(commands, self.pool.timeout.saturating_add(extra_time))
-            .await;
+        let timeout = self.pool.timeout.saturating_add(extra_time);
+        let replies = socket.request(commands, timeout).await;
         self.state = State::Bound;
         match replies.as_deref().map(|replies| self.refusal(replies)) {
             // Only a new connection gets new credentials.
@@ -229,10 +232,8 @@ impl Drop for Connection {
 }
 
 fn is_logged_out(replies: &[Reply]) -> bool {
-    replies
-        .iter()
-        .filter_map(server_error)
-        .any(|error| error::needs_login(&error))
+    let mut errors = replies.iter().filter_map(server_error);
+    errors.any(|error| error::needs_login(&error))
 }
 
 fn unknown_error(replies: &[Reply]) -> Option<RedisError> {

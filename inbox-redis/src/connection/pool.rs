@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use parking_lot::Mutex;
-use redis::aio::{MultiplexedConnection, PubSub};
+use redis::aio::MultiplexedConnection;
 use redis::{Pipeline, RedisResult, Value as Reply};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
+use super::credentials::Credentials;
 use super::locator::Locator;
-use crate::credentials::Credentials;
+use super::servers::Servers;
 use crate::error::{self, timed_out};
-use crate::keys::Keys;
-use crate::servers::Servers;
+use crate::schema::Keys;
 
 /// The pause before a new connection if the last one led to a server that is not the primary.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 
 /// The pool has no limit, so that leases can be renewed while handlers use all transactions.
 pub(crate) struct Pool {
-    pub(super) locator: Locator,
+    pub(crate) locator: Locator,
     pub(crate) timeout: Duration,
     /// A key of the store that never exists.
     pub(super) absent_key: String,
@@ -45,9 +45,12 @@ impl Pool {
         }
     }
 
-    /// Returns whether the store always connects to the same address.
-    pub(crate) fn is_single(&self) -> bool {
-        self.locator.is_single()
+    /// Returns an idle socket, or a new one.
+    pub(super) async fn take(&self) -> RedisResult<Socket> {
+        if let Some(socket) = self.idle.lock().pop() {
+            return Ok(socket);
+        }
+        self.connect().await
     }
 
     pub(super) async fn connect(&self) -> RedisResult<Socket> {
@@ -59,18 +62,7 @@ impl Pool {
         // This future is large and rare. Without the box, every transaction would copy it.
         // The box also hides its type, which on Windows exceeds the compiler's recursion limit in the callers.
         let driver = self.locator.connect().boxed().await;
-        let driver = driver.map_err(error::of_connection)?;
-        Ok(Socket {
-            opened,
-            ..Socket::new(driver)
-        })
-    }
-
-    /// Opens a connection for subscriptions, which never enters the pool.
-    pub(crate) async fn connect_subscriber(&self) -> RedisResult<PubSub> {
-        Box::pin(self.locator.connect_subscriber())
-            .await
-            .map_err(error::of_connection)
+        Ok(Socket::new(driver.map_err(error::of_connection)?, opened))
     }
 
     /// Stops using the existing sockets if the timeline is new. They may lead to a replaced primary, which accepts commits
@@ -106,13 +98,9 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub(super) fn new(driver: MultiplexedConnection) -> Self {
+    pub(super) fn new(driver: MultiplexedConnection, opened: Instant) -> Self {
         let timer = Box::pin(sleep(Duration::ZERO));
-        Self {
-            driver,
-            timer,
-            opened: Instant::now(),
-        }
+        Self { driver, timer, opened }
     }
 
     /// Sends commands in one round trip, and returns all replies.

@@ -49,6 +49,10 @@ pub(crate) enum Topology {
 }
 
 impl Servers {
+    pub(crate) const fn is_cluster(&self) -> bool {
+        matches!(self.topology, Topology::Cluster)
+    }
+
     pub(crate) fn single(address: impl IntoConnectionInfo) -> Result<Self> {
         Ok(Self {
             addresses: vec![connection_info(address)?],
@@ -66,13 +70,7 @@ impl FromStr for Servers {
         let parts = Parts::split(url).ok_or_else(|| invalid("it does not start with `redis://`"))?;
         let (addresses, topology) = match parts.topology {
             "sentinel" => parts.sentinels()?,
-            "cluster" => {
-                let nodes = parts
-                    .hosts
-                    .split(',')
-                    .map(|host| connection_info(parts.url(host, parts.path)?));
-                (nodes.collect::<Result<_>>()?, Topology::Cluster)
-            }
+            "cluster" => (parts.nodes()?, Topology::Cluster),
             _ if parts.hosts.contains(',') => {
                 return Err(invalid("several hosts need `redis+sentinel://` or `redis+cluster://`"));
             }
@@ -144,6 +142,11 @@ impl<'a> Parts<'a> {
             self.scheme, self.credentials, self.options
         );
         Url::parse(&url).map_err(invalid)
+    }
+
+    fn nodes(&self) -> Result<Vec<ConnectionInfo>> {
+        let node = |host| connection_info(self.url(host, self.path)?);
+        self.hosts.split(',').map(node).collect()
     }
 
     fn sentinels(&self) -> Result<(Vec<ConnectionInfo>, Topology)> {

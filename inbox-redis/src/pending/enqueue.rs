@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::{ConsumerGroup, Enqueued, Error, ErrorKind, MessageId, PendingMessage, Result};
 
-use crate::store::RedisInbox;
-use crate::tx::{NewRecord, RedisTx};
-use crate::{record, script};
+use super::PendingStore;
+use crate::schema::{lua, record};
+use crate::transaction::{NewRecord, RedisTx};
 
 /// The most messages for one round trip, because the server does nothing else while it watches their keys.
 const STEP: usize = 500;
@@ -24,10 +24,10 @@ enum Found {
     Nothing(SystemTime),
 }
 
-impl RedisInbox {
+impl PendingStore {
     /// Returns whether a cluster would let `tx` write the keys of this store.
     pub(crate) fn shares_slot_with(&self, tx: &RedisTx) -> bool {
-        self.shared.keys.tag() == tx.shared.keys.tag()
+        self.db.keys.tag() == tx.guards.db.keys.tag()
     }
 
     pub(crate) fn require_slot_of(&self, tx: &RedisTx) -> Result<()> {
@@ -37,7 +37,7 @@ impl RedisInbox {
         let message = format!(
             "a transaction of {} cannot enqueue a message in {}, which has another hash tag; with shards, enqueue \
              through an inbox whose store is the `Shards`",
-            tx.shared.keys.prefix, self.shared.keys.prefix
+            tx.guards.db.keys.prefix, self.db.keys.prefix
         );
         Err(Error::new(ErrorKind::InvalidInput, message))
     }
@@ -53,7 +53,7 @@ impl RedisInbox {
         };
         self.require_slot_of(tx)?;
         let mut ids: Vec<MessageId> = messages.iter().map(|(pending, _)| pending.message.id).collect();
-        self.shared.finish_undos(group, &ids).await?;
+        self.guards.finish_undos(group, &ids).await?;
         // Duplicates are not watched. Otherwise, the commit would fail if a consumer finished one of them meanwhile.
         let mut found = self.find_ids(tx, group, &ids, false).await?;
         ids.retain(|id| matches!(found.get(id), Some(Found::Nothing(_))));
@@ -66,13 +66,15 @@ impl RedisInbox {
         }
         found.extend(self.find_ids(tx, group, &ids, true).await?);
         if found.values().any(|found| matches!(found, Found::Record(_))) {
-            self.shared.confirm(&mut tx.connection).await?;
+            self.guards.confirm(&mut tx.connection).await?;
         }
 
-        let retention_millis = self.shared.retention_millis(group);
-        let (mut answers, mut records, mut new) = (Vec::new(), Vec::new(), Vec::new());
+        let retention_millis = self.db.retention_millis(group);
+        let mut answers = Vec::new();
+        let mut records = Vec::new();
+        let mut new = Vec::new();
         for &(pending, delay) in messages {
-            let key = self.key(group, pending.message.id);
+            let key = self.db.keys.record(group, pending.message.id);
             let own = tx.records.iter().find(|record| record.key == key);
             answers.push(match (found.get(&pending.message.id), own) {
                 (Some(Found::Record(value)), _) | (_, Some(NewRecord { value, .. })) => {
@@ -106,23 +108,18 @@ impl RedisInbox {
         ids: &[MessageId],
         watches: bool,
     ) -> Result<HashMap<MessageId, Found>> {
-        let keys = &self.shared.keys;
-        let old_keys = self.schema.old_keys(&self.shared).await?;
+        let keys = &self.db.keys;
+        let old_keys = self.db.old_keys().await?;
         let mut found = HashMap::with_capacity(ids.len());
         for step in ids.chunks(STEP) {
-            let watch = watches.then(|| {
-                let names = step
-                    .iter()
-                    .flat_map(|id| [keys.record(group, *id), keys.pending(group, *id)]);
-                self.watch_command(&names.collect::<Vec<_>>())
-            });
+            let names = |id: &MessageId| [keys.record(group, *id), keys.pending(group, *id)];
+            let names: Vec<String> = step.iter().filter(|_| watches).flat_map(names).collect();
+            let watch = watches.then(|| self.guards.watch_command(&names));
             let old_key = |id| old_keys.as_ref().map(|old| old.record(group, id)).unwrap_or_default();
-            let find = self.shared.script(&script::FIND_IDS, group).arg(watches);
+            let find = self.db.script(lua!("find_ids"), group).arg(watches);
             let find = find.args(step.iter().map(|id| (id.to_string(), old_key(*id))));
-            let (now, rows): (_, Vec<(Option<String>, bool)>) = tx
-                .connection
-                .call(watch, &find, "look up the ids of new messages")
-                .await?;
+            let reply = tx.connection.call(watch, &find, "look up the ids of new messages");
+            let (now, rows): (_, Vec<(Option<String>, bool)>) = reply.await?;
             let now = record::time(now);
             found.extend(step.iter().copied().zip(rows.into_iter().map(|row| match row {
                 (Some(record), _) => Found::Record(record),

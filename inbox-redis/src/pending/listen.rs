@@ -16,8 +16,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::shared::Shared;
-use crate::{error, script};
+use crate::connection::Database;
+use crate::error;
+use crate::schema::lua;
 
 /// Completes the message "could not ..".
 const LISTEN: &str = "listen for new messages";
@@ -28,8 +29,12 @@ const MIN_SILENCE: Duration = Duration::from_secs(1);
 /// The listeners of each channel.
 type Channels = Mutex<HashMap<String, watch::Sender<()>>>;
 
+/// A store's subscriber. Locked while it connects, so that listeners that start together share one connection.
+#[derive(Default)]
+pub(crate) struct Listeners(tokio::sync::Mutex<Weak<Subscriber>>);
+
 /// The connection that the listeners of a store share. It closes with the last of them.
-pub(crate) struct Subscriber {
+struct Subscriber {
     sink: PubSubSink,
     /// Belongs to the reader, so that all listeners notice its end.
     channels: Weak<Channels>,
@@ -38,12 +43,13 @@ pub(crate) struct Subscriber {
 
 impl Subscriber {
     /// Returns the store's subscriber, or a new one if that has ended.
-    async fn of(shared: &Shared) -> RedisResult<Arc<Self>> {
-        let mut current = shared.subscriber.lock().await;
+    async fn of(listeners: &Listeners, db: &Database) -> RedisResult<Arc<Self>> {
+        let mut current = listeners.0.lock().await;
         if let Some(subscriber) = current.upgrade().filter(|current| current.channels.strong_count() > 0) {
             return Ok(subscriber);
         }
-        let (sink, mut messages) = shared.pool.connect_subscriber().await?.split();
+        let connection = Box::pin(db.pool.locator.connect_subscriber()).await;
+        let (sink, mut messages) = connection.map_err(error::of_connection)?.split();
         let channels = Arc::new(Channels::default());
         let subscriber = Arc::new(Self {
             sink,
@@ -61,7 +67,7 @@ impl Subscriber {
     }
 
     /// Calls `wake` for the messages of a channel, until the connection ends or the server refuses.
-    async fn follow(&self, channel: &str, limit: Duration, wake: &(dyn Fn() + Send + Sync)) -> RedisResult<()> {
+    async fn follow(&self, channel: &str, limit: Duration, wake: &(dyn Fn() + Sync)) -> RedisResult<()> {
         let join = |channels: Arc<Channels>| channels.lock().entry(channel.into()).or_default().subscribe();
         let mut news = self.channels.upgrade().map(join).ok_or_else(closed)?;
         self.subscribe(channel, limit).await?;
@@ -96,32 +102,34 @@ fn closed() -> RedisError {
     (redis::ErrorKind::Io, "the connection has ended").into()
 }
 
-pub(crate) async fn listen(shared: &Shared, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
-    let failed = |error| error::of_command(LISTEN, error);
-    let subscriber = Subscriber::of(shared).await.map_err(failed)?;
-    let channel = shared.keys.channel(group);
-    match subscriber.follow(&channel, shared.pool.timeout, wake).await {
-        Err(expired) if error::needs_login(&expired) => {
-            subscriber.reader.abort();
-            Err(failed(closed()))
+impl Listeners {
+    pub(crate) async fn listen(&self, db: &Database, group: &ConsumerGroup, wake: &(dyn Fn() + Sync)) -> Result<()> {
+        let failed = |error| error::of_command(LISTEN, error);
+        let subscriber = Subscriber::of(self, db).await.map_err(failed)?;
+        let channel = db.keys.channel(group);
+        match subscriber.follow(&channel, db.pool.timeout, wake).await {
+            Err(expired) if error::needs_login(&expired) => {
+                subscriber.reader.abort();
+                Err(failed(closed()))
+            }
+            Err(refusal) if error::kind_of(&refusal) != ErrorKind::Unavailable => {
+                // A proxy that cannot reach its server can answer with any error, but then refuses other commands too.
+                let _: Option<String> = db.run(cmd("GET").arg(&db.keys.absent), LISTEN).await?;
+                tracing::debug!(%group, %refusal, "the server rejects SUBSCRIBE, so consumers only poll");
+                Ok(())
+            }
+            ended => ended.map_err(failed),
         }
-        Err(refusal) if error::kind_of(&refusal) != ErrorKind::Unavailable => {
-            // A proxy that cannot reach its server can answer with any error, but then refuses other commands too.
-            let _: Option<String> = shared.run(cmd("GET").arg(&shared.keys.absent), LISTEN).await?;
-            tracing::debug!(%group, %refusal, "the server rejects SUBSCRIBE, so consumers only poll");
-            Ok(())
-        }
-        ended => ended.map_err(failed),
     }
 }
 
 /// Warns if this user cannot send or receive wake-ups.
-pub(crate) async fn check(shared: &Shared, health: &mut Health) -> Result<()> {
-    let ask = shared.script(&script::MAY_WAKE, &ConsumerGroup::new("check")?);
-    if !shared.call::<bool>(&ask, "check the permissions for channels").await? {
+pub(crate) async fn check(db: &Database, health: &mut Health) -> Result<()> {
+    let ask = db.script(lua!("wake", "may_wake"), &ConsumerGroup::new("check")?);
+    if !db.call::<bool>(&ask, "check the permissions for channels").await? {
         health.warning(
             "the server rejects PUBLISH or SUBSCRIBE, so consumers find the messages of other processes only when they poll",
-            format!("allow this user to run them on channels that start with `{}:`", shared.keys.prefix),
+            format!("allow this user to run them on channels that start with `{}:`", db.keys.prefix),
         );
     }
     Ok(())

@@ -9,8 +9,8 @@ use inbox_core::{
     to_ticks,
 };
 
-use crate::record::MICROSECOND;
-use crate::script::Call;
+use crate::schema::Call;
+use crate::schema::record::MICROSECOND;
 
 /// The fields of a message's hash, its id, and when it is available.
 pub(crate) type Fields = HashMap<String, Vec<u8>>;
@@ -35,19 +35,13 @@ pub(crate) fn write(call: Call, pending: &PendingMessage, delay: Duration, creat
         ("headers", headers.as_bytes()),
         ("payload", message.payload.as_slice()),
     ];
-    texts.extend(
-        pending
-            .ordering_key
-            .as_ref()
-            .map(|key| ("ordering_key", key.as_bytes())),
-    );
+    if let Some(key) = &pending.ordering_key {
+        texts.push(("ordering_key", key.as_bytes()));
+    }
     let mut numbers = vec![("attempts", message.attempt.into()), ("token", message.token)];
-    numbers.extend(
-        message
-            .published_at
-            .map(|at| ("published_at", to_ticks(at, MICROSECOND))),
-    );
-    numbers.extend(created_at.map(|at| ("created_at", to_ticks(at, MICROSECOND))));
+    for (name, time) in [("published_at", message.published_at), ("created_at", created_at)] {
+        numbers.extend(time.map(|time| (name, to_ticks(time, MICROSECOND))));
+    }
     let state = match pending.state {
         PendingState::Dead if pending.blocks_key => BLOCKING,
         state => state.as_str(),
@@ -58,17 +52,12 @@ pub(crate) fn write(call: Call, pending: &PendingMessage, delay: Duration, creat
         .args(numbers)
 }
 
-pub(crate) fn read_all(group: &ConsumerGroup, messages: &[Fields]) -> Result<Vec<PendingMessage>> {
-    messages
-        .iter()
-        .filter_map(|fields| read(group, fields).transpose())
-        .collect()
+/// Scripts return no fields for a message that does not exist.
+pub(crate) fn read_if_found(group: &ConsumerGroup, fields: &Fields) -> Result<Option<PendingMessage>> {
+    (!fields.is_empty()).then(|| read(group, fields)).transpose()
 }
 
-pub(crate) fn read(group: &ConsumerGroup, fields: &Fields) -> Result<Option<PendingMessage>> {
-    if fields.is_empty() {
-        return Ok(None);
-    }
+pub(crate) fn read(group: &ConsumerGroup, fields: &Fields) -> Result<PendingMessage> {
     let bytes = |name| fields.get(name).map_or(&[][..], Vec::as_slice);
     let text = |name| String::from_utf8_lossy(bytes(name)).into_owned();
     let time = |name| from_ticks(text(name).parse().ok()?, MICROSECOND);
@@ -90,5 +79,5 @@ pub(crate) fn read(group: &ConsumerGroup, fields: &Fields) -> Result<Option<Pend
     pending.error = text("error");
     pending.created_at = time("created_at").unwrap_or(UNIX_EPOCH);
     pending.available_at = time("available_at").filter(|_| state != PendingState::Dead);
-    Ok(Some(pending))
+    Ok(pending)
 }

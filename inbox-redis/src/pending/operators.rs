@@ -1,125 +1,130 @@
-//! Reads and changes many pending messages, for operators. Each function works on one store, or on all shards.
+//! Reads and changes many pending messages, mostly for operators.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::{
-    ConsumerGroup, MessageId, PendingChange, PendingMessage, PendingState, Result, Revision, ScanPage, Scanned,
-    to_ticks,
+    ConsumerGroup, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result, Revision, ScanPage,
+    Scanned, from_ticks, to_ticks,
 };
 
-use crate::message::{self, Fields};
-use crate::record::MICROSECOND;
-use crate::script;
-use crate::store::RedisInbox;
+use super::PendingStore;
+use super::message::{self, Fields};
+use crate::schema::lua;
+use crate::schema::record::MICROSECOND;
 
 /// The most messages for one script, because the server does nothing else while it runs.
 const STEP: usize = 250;
 
-pub(crate) async fn list_pending(
-    shards: &[RedisInbox],
+impl PendingStore {
+    pub(crate) async fn count(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+        self.require_no_old_letters(group).await?;
+        let states = PendingState::ALL.map(PendingState::as_str);
+        let count = self.db.script(lua!("count"), group).args(states);
+        let numbers: Vec<(u64, Option<i64>)> = self.db.call(&count, "count pending messages").await?;
+        let mut counts = PendingCounts::default();
+        for (state, (number, oldest)) in PendingState::ALL.into_iter().zip(numbers) {
+            counts.set(state, number, oldest.and_then(|oldest| from_ticks(oldest, MICROSECOND)));
+        }
+        Ok(counts)
+    }
+
+    pub(crate) async fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        self.require_no_old_letters(group).await?;
+        let state = page.state.map(PendingState::as_str);
+        let set = state.map_or("created".into(), |state| format!("created-{state}"));
+        let start = page.after.map(position);
+        let limit = page.limit as usize;
+        // A time is unique only within a shard, so the time of the last message is read again.
+        let mut after = start.map_or(0, |(time, _)| time - 1);
+        let mut found = Vec::new();
+        while found.len() < limit {
+            let arguments = (&set, after, STEP.min(limit - found.len()), page.whole_below);
+            let scan = self.db.script(lua!("scan"), group).arg(arguments);
+            let step: Vec<Fields> = self.db.call(&scan, "read pending messages").await?;
+            if step.is_empty() {
+                break;
+            }
+            for fields in step {
+                let scanned = scanned(message::read(group, &fields)?, fields.contains_key("payload"));
+                (after, _) = position(&scanned);
+                if Some(position(&scanned)) > start {
+                    found.push(scanned);
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    pub(crate) async fn change(&self, group: &ConsumerGroup, to: PendingState, seen: &[Revision]) -> Result<Vec<bool>> {
+        let arguments = |seen: &Revision| {
+            let token = seen.token.map(|token| token.to_string());
+            (seen.id.to_string(), seen.state.as_str(), token.unwrap_or_default())
+        };
+        let mut answers = Vec::with_capacity(seen.len());
+        for step in seen.chunks(STEP) {
+            let ids: Vec<MessageId> = step.iter().map(|seen| seen.id).collect();
+            let call = self.db.script(lua!("wake", "change"), group).arg(to.as_str());
+            let call = call.args(step.iter().map(arguments));
+            answers.extend(self.change_durably::<Vec<bool>>(group, &ids, &call).await?);
+        }
+        Ok(answers)
+    }
+
+    pub(crate) async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        self.check_size(&[(repaired, Duration::ZERO)]).await?;
+        let message = &repaired.message;
+        let expected = (repaired.state.as_str(), message.token);
+        let call = self.db.script_for(lua!("wake", "repair"), &repaired.key());
+        let call = call.arg((expected, message.headers.to_json(), &message.payload[..]));
+        self.change_durably(&repaired.group, &[message.id], &call).await
+    }
+
+    pub(crate) async fn bring_forward(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: usize,
+    ) -> Result<Vec<SystemTime>> {
+        let mut times = Vec::new();
+        // The search continues at this time, after so many messages that have it.
+        let mut position = (to_ticks(from, MICROSECOND), 0);
+        while times.len() < limit {
+            let arguments = (reason, position, STEP, limit - times.len());
+            let call = self.db.script(lua!("bring_forward"), group).arg(arguments);
+            let (looked_at, time, passed, changed): (usize, i64, u64, Vec<i64>) =
+                self.db.call(&call, "make postponed messages due").await?;
+            times.extend(changed.into_iter().filter_map(|due| from_ticks(due, MICROSECOND)));
+            position = (time, passed);
+            if looked_at < STEP {
+                break;
+            }
+        }
+        Ok(times)
+    }
+}
+
+/// Lists the messages of one store, or of all shards.
+pub(crate) async fn list(
+    store: &impl Pending,
     group: &ConsumerGroup,
     state: Option<PendingState>,
     after: Option<&PendingMessage>,
     limit: u32,
 ) -> Result<Vec<PendingMessage>> {
-    let after = after.cloned().map(|pending| Scanned {
+    let after = after.map(|pending| scanned(pending.clone(), false));
+    let page = store.scan_pending(group, ScanPage::new(state, after.as_ref(), limit));
+    Ok(page.await?.into_iter().map(|scanned| scanned.pending).collect())
+}
+
+const fn scanned(pending: PendingMessage, is_whole: bool) -> Scanned {
+    Scanned {
         pending,
-        is_whole: false,
+        is_whole,
         position: 0,
-    });
-    let page = scan_pending(shards, group, ScanPage::new(state, after.as_ref(), limit)).await?;
-    Ok(page.into_iter().map(|scanned| scanned.pending).collect())
-}
-
-pub(crate) async fn scan_pending(
-    shards: &[RedisInbox],
-    group: &ConsumerGroup,
-    page: ScanPage<'_>,
-) -> Result<Vec<Scanned>> {
-    let mut merged = Vec::new();
-    for store in shards {
-        merged.extend(scan_shard(store, group, page).await?);
-        merged.sort_by_key(position);
-        merged.truncate(page.limit as usize);
     }
-    Ok(merged)
 }
 
-async fn scan_shard(store: &RedisInbox, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-    store.schema.require_no_old_letters(&store.shared, group).await?;
-    let set = page
-        .state
-        .map_or("created".into(), |state| format!("created-{}", state.as_str()));
-    let (start, limit) = (page.after.map(position), page.limit as usize);
-    // A time is unique only within a shard, so the time of the last message is read again.
-    let mut after = start.map_or(0, |(time, _)| time - 1);
-    let mut found = Vec::new();
-    while found.len() < limit {
-        let arguments = (&set, after, STEP.min(limit - found.len()), page.whole_below);
-        let scan = store.shared.script(&script::SCAN, group).arg(arguments);
-        let step: Vec<Fields> = store.shared.call(&scan, "read pending messages").await?;
-        if step.is_empty() {
-            break;
-        }
-        for (pending, fields) in message::read_all(group, &step)?.into_iter().zip(&step) {
-            let scanned = Scanned {
-                pending,
-                is_whole: fields.contains_key("payload"),
-                position: 0,
-            };
-            (after, _) = position(&scanned);
-            if Some(position(&scanned)) > start {
-                found.push(scanned);
-            }
-        }
-    }
-    Ok(found)
-}
-
-fn position(Scanned { pending, .. }: &Scanned) -> (i64, MessageId) {
+pub(crate) fn position(Scanned { pending, .. }: &Scanned) -> (i64, MessageId) {
     (to_ticks(pending.created_at, MICROSECOND), pending.message.id)
-}
-
-pub(crate) async fn change_batch(
-    shards: &[RedisInbox],
-    group: &ConsumerGroup,
-    change: PendingChange,
-    messages: &[Revision],
-) -> Result<Vec<bool>> {
-    let arguments = |seen: &Revision| {
-        let token = seen.token.map(|token| token.to_string());
-        (seen.id.to_string(), seen.state.as_str(), token.unwrap_or_default())
-    };
-    let mut answers = vec![false; messages.len()];
-    for (step, answers) in messages.chunks(STEP).zip(answers.chunks_mut(STEP)) {
-        let ids: Vec<MessageId> = step.iter().map(|seen| seen.id).collect();
-        for store in shards {
-            let call = store
-                .shared
-                .script(&script::CHANGE, group)
-                .arg(change.result().as_str());
-            let call = call.args(step.iter().map(arguments));
-            let changed: Vec<bool> = store.change_all_durably(group, &ids, &call).await?;
-            for (answer, is_changed) in answers.iter_mut().zip(changed) {
-                *answer |= is_changed;
-            }
-        }
-    }
-    Ok(answers)
-}
-
-pub(crate) async fn repair(shards: &[RedisInbox], repaired: &PendingMessage) -> Result<bool> {
-    let (key, message) = (repaired.key(), &repaired.message);
-    for store in shards {
-        store.check_size(&[(repaired, Duration::ZERO)]).await?;
-        let call = store
-            .shared
-            .script_for(&script::REPAIR, &key)
-            .arg((repaired.state.as_str(), message.token))
-            .arg((message.headers.to_json(), &message.payload[..]));
-        if store.change_durably(&key, &call).await? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

@@ -1,49 +1,25 @@
-//! The Lua scripts, and calls of them. Each file in the folder `lua` describes its arguments.
+//! The Lua scripts, and calls of them. Each file in a folder `lua` describes its arguments.
 
 use std::sync::OnceLock;
 
 use redis::{Cmd, ToRedisArgs, cmd};
 
 pub(crate) struct Script {
-    text: &'static str,
-    hashed: OnceLock<redis::Script>,
+    pub(crate) text: &'static str,
+    pub(crate) hashed: OnceLock<redis::Script>,
 }
 
-macro_rules! script {
-    ($($file:literal),+) => {
-        Script {
-            text: concat!(include_str!("../schema/lua/common.lua"), $(include_str!($file)),+),
-            hashed: OnceLock::new(),
-        }
-    };
+/// Returns the [`Script`] that consists of `common.lua` and these files of the folder `lua` beside the caller.
+macro_rules! lua {
+    ($($name:literal),+) => {{
+        static SCRIPT: $crate::schema::Script = $crate::schema::Script {
+            text: concat!(include_str!("../schema/lua/common.lua"), $(include_str!(concat!("lua/", $name, ".lua"))),+),
+            hashed: std::sync::OnceLock::new(),
+        };
+        &SCRIPT
+    }};
 }
-
-pub(crate) static ACQUIRE: Script = script!("../pending/lua/acquire.lua");
-pub(crate) static BLOCKED_KEYS: Script = script!("../pending/lua/blocked_keys.lua");
-pub(crate) static BRING_FORWARD: Script = script!("../pending/lua/bring_forward.lua");
-pub(crate) static CHANGE: Script = script!("../pending/lua/wake.lua", "../pending/lua/change.lua");
-pub(crate) static CHECKPOINTS: Script = script!("../checkpoints/lua/checkpoints.lua");
-pub(crate) static COUNT: Script = script!("../pending/lua/count.lua");
-pub(crate) static EXTEND: Script = script!("../upkeep/lua/extend.lua");
-pub(crate) static FAIL: Script = script!("../pending/lua/fail.lua");
-pub(crate) static FIND: Script = script!("../pending/lua/find.lua");
-pub(crate) static FIND_IDS: Script = script!("../pending/lua/find_ids.lua");
-pub(crate) static FIND_LEASED: Script = script!("../pending/lua/find_leased.lua");
-pub(crate) static FIND_TO_REPLACE: Script = script!("../pending/lua/find_to_replace.lua");
-pub(crate) static FORGET: Script = script!("../upkeep/lua/forget.lua");
-pub(crate) static IS_TAKEN: Script = script!("../pending/lua/is_taken.lua");
-pub(crate) static MAY_WAKE: Script = script!("../pending/lua/wake.lua", "../pending/lua/may_wake.lua");
-pub(crate) static MIGRATE: Script = script!("../upkeep/lua/migrate.lua");
-pub(crate) static PARK: Script = script!("../pending/lua/wake.lua", "../pending/lua/park.lua");
-pub(crate) static PERMISSIONS: Script = script!("../upkeep/lua/permissions.lua");
-pub(crate) static RELEASE: Script = script!("../pending/lua/release.lua");
-pub(crate) static RENEW: Script = script!("../pending/lua/renew.lua");
-pub(crate) static REPAIR: Script = script!("../pending/lua/wake.lua", "../pending/lua/repair.lua");
-pub(crate) static SCAN: Script = script!("../pending/lua/scan.lua");
-pub(crate) static SETTLE: Script = script!("../pending/lua/settle.lua");
-pub(crate) static TAKE: Script = script!("../pending/lua/take.lua");
-pub(crate) static UNDO_CLAIM: Script = script!("../transaction/lua/undo_claim.lua");
-pub(crate) static UNDO_SETTLE: Script = script!("../pending/lua/undo_settle.lua");
+pub(crate) use lua;
 
 /// A script with its arguments.
 #[derive(Clone)]

@@ -1,4 +1,4 @@
-//! The keys of schema version 1, and their migration.
+//! The keys of schema version 1.
 //!
 //! | key | contents |
 //! | --- | --- |
@@ -6,17 +6,9 @@
 //! | `PREFIX:{TAG}:GROUP:ID:letter` | a dead letter |
 //! | `PREFIX:{TAG}:GROUP:letters` | the list of dead letters; without a tag, the braces are empty |
 
-use inbox_core::{ConsumerGroup, Key, MessageId, Result, to_ticks};
-use redis::Pipeline;
+use inbox_core::{ConsumerGroup, Key, MessageId};
 
-use crate::connection::{Connection, pipeline};
-use crate::keys::{parse_id, split_at_tag};
-use crate::record::{MICROSECOND, V1_CLAIM};
-use crate::scan::Scan;
-use crate::script;
-use crate::shared::Shared;
-
-const MIGRATE: &str = "read or migrate the keys of schema version 1";
+use super::keys::{parse_id, split_at_tag};
 
 /// The characters of a group that were escaped. The first must be escaped first, and restored last.
 const ESCAPES: [(&str, &str); 4] = [("%", "%25"), (":", "%3A"), ("{", "%7B"), ("}", "%7D")];
@@ -27,16 +19,9 @@ pub(crate) struct OldKeys {
     tag: Option<String>,
 }
 
-/// A message that has a record or a dead letter of version 1.
-pub(super) struct OldMessage {
-    key: Key,
-    /// When its dead letter died and, if that is known, was published, in microseconds. Empty without a dead letter.
-    times: Vec<i64>,
-}
-
 impl OldKeys {
     /// Finds the old settings for today's prefix, which can be `PREFIX`, `{TAG}:PREFIX` or `PREFIX:{TAG}`.
-    pub(super) fn of(prefix: &str) -> Option<Self> {
+    pub(crate) fn of(prefix: &str) -> Option<Self> {
         let (prefix, tag) = match split_at_tag(prefix) {
             None => (prefix, None),
             Some(("", tag, after)) => (after.strip_prefix(':')?, Some(tag)),
@@ -54,7 +39,7 @@ impl OldKeys {
         self.name(&id, group, &id)
     }
 
-    pub(super) fn letters(&self, group: &ConsumerGroup) -> String {
+    pub(crate) fn letters(&self, group: &ConsumerGroup) -> String {
         self.name("", group, "letters")
     }
 
@@ -77,7 +62,7 @@ impl OldKeys {
     }
 
     /// If this is an old key with another tag, returns the prefix with which a store would find it.
-    pub(super) fn other_prefix(&self, name: &str) -> Option<String> {
+    pub(crate) fn other_prefix(&self, name: &str) -> Option<String> {
         match self.parse(name)? {
             (tag, _) if tag == self.tag.as_deref() => None,
             (Some(tag), _) => Some(format!("{{{tag}}}:{}", self.prefix)),
@@ -85,56 +70,14 @@ impl OldKeys {
         }
     }
 
-    pub(super) async fn scan<'a>(&self, shared: &'a Shared) -> Result<Scan<'a>> {
-        Scan::starting_with(shared, &format!("{}:{{", self.prefix)).await
+    /// Returns the message of an old record or dead letter of this store.
+    pub(crate) fn parse_own(&self, name: &str) -> Option<Key> {
+        let (tag, key) = self.parse(name)?;
+        (tag == self.tag.as_deref()).then_some(key)
     }
 
-    /// Returns the old messages among some keys. It looks at the values, because today's keys can have similar names.
-    pub(super) async fn messages(&self, connection: &mut Connection, names: &[String]) -> Result<Vec<OldMessage>> {
-        let parsed = names.iter().filter_map(|name| self.parse(name));
-        let own = parsed.filter(|(tag, _)| *tag == self.tag.as_deref());
-        let keys: Vec<Key> = own.map(|(_, key)| key).collect();
-        if keys.is_empty() {
-            return Ok(Vec::new());
-        }
-        let mut reads = Pipeline::new();
-        for key in &keys {
-            let record = self.record(key.group(), key.id());
-            reads.cmd("MGET").arg(&record);
-            reads
-                .cmd("HMGET")
-                .arg((format!("{record}:letter"), "died_at", "published_at"));
-        }
-        let replies: Vec<Vec<Option<String>>> = connection.send(&reads, MIGRATE).await?;
-        let micros =
-            |time: &Option<String>| Some(to_ticks(humantime::parse_rfc3339(time.as_ref()?).ok()?, MICROSECOND));
-        let messages = keys
-            .into_iter()
-            .zip(replies.chunks_exact(2))
-            .filter_map(|(key, replies)| {
-                let has_record = replies[0].iter().flatten().any(|value| value.contains(V1_CLAIM));
-                let times: Vec<i64> = replies[1].iter().map_while(micros).collect();
-                (has_record || !times.is_empty()).then_some(OldMessage { key, times })
-            });
-        Ok(messages.collect())
-    }
-
-    /// Moves each message in one step, so that a claim always finds its record under one of the two keys. Returns the
-    /// number of messages that no other process has moved first.
-    pub(super) async fn migrate(
-        &self,
-        shared: &Shared,
-        connection: &mut Connection,
-        messages: &[OldMessage],
-    ) -> Result<u64> {
-        let commands = pipeline(messages.iter().enumerate().map(|(index, OldMessage { key, times })| {
-            let record = self.record(key.group(), key.id());
-            let names = (&record, format!("{record}:letter"), self.letters(key.group()));
-            let call = shared.script_for(&script::MIGRATE, key).arg(names).arg(times);
-            // The first command also loads the script.
-            if index == 0 { call.with_text() } else { call.by_hash() }
-        }));
-        let moved: Vec<u64> = connection.send(&commands, MIGRATE).await?;
-        Ok(moved.iter().sum())
+    /// Returns what all old keys with this prefix start with.
+    pub(crate) fn start(&self) -> String {
+        format!("{}:{{", self.prefix)
     }
 }

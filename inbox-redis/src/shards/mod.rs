@@ -1,5 +1,7 @@
 //! [`Shards`], which spread an inbox over the primaries of a cluster.
 
+mod store;
+
 use inbox_core::uuid::Uuid;
 use inbox_core::{Error, Result};
 #[cfg(doc)]
@@ -8,10 +10,9 @@ use redis::cluster_routing::Slot;
 use redis::{Pipeline, Value as Reply};
 
 use crate::builder::{Builder, no_hash_tag};
-use crate::keys::{SLOTS, is_among, split_at_tag};
-use crate::scan::Scan;
-use crate::schema::{Stored, require_shards};
-use crate::servers::Servers;
+use crate::connection::version::{Stored, require_shards};
+use crate::connection::{Scan, Servers};
+use crate::schema::{SLOTS, is_among, split_at_tag};
 use crate::store::RedisInbox;
 
 const MAX_SHARDS: u16 = 256;
@@ -87,14 +88,14 @@ impl Builder {
             return Err(Error::invalid("number of shards", &count.to_string(), why));
         };
         let root = self.clone().connect_to(servers).await?;
-        let shards = self.shards(servers, &root, count)?;
-        let stored = match Stored::read(&root.shared).await?.shards {
-            Some(stored) => stored,
+        let stores = self.stores(servers, &root, count)?;
+        let stored_count = match Stored::read(&root.db).await?.shards {
+            Some(stored_count) => stored_count,
             None if count > 1 && is_in_use(&root).await? => 1,
             None => store_count(&root, count).await?,
         };
-        require_shards(&root.shared, stored, count)?;
-        Ok(shards)
+        require_shards(&root.db, stored_count, count)?;
+        Ok(Shards { stores })
     }
 
     /// Connects to an inbox with as many shards as it has, which is what tools for operators need. Writes nothing.
@@ -104,50 +105,47 @@ impl Builder {
     /// Returns the same errors as [`connect_to`](Self::connect_to).
     pub async fn find_shards(self, servers: &Servers) -> Result<Shards> {
         let root = self.clone().connect_to(servers).await?;
-        let count = match Stored::read(&root.shared).await {
+        let count = match Stored::read(&root.db).await {
             // The store reads the number again before it is used, and its check can explain what is wrong.
             Err(error) if !error.is_retryable() => None,
             stored => stored?.shards,
         };
-        self.shards(servers, &root, count.unwrap_or(1).clamp(1, MAX_SHARDS))
+        let stores = self.stores(servers, &root, count.unwrap_or(1).clamp(1, MAX_SHARDS))?;
+        Ok(Shards { stores })
     }
 
-    fn shards(&self, servers: &Servers, root: &RedisInbox, count: u16) -> Result<Shards> {
+    fn stores(&self, servers: &Servers, root: &RedisInbox, count: u16) -> Result<Vec<RedisInbox>> {
         if count == 1 {
-            return Ok(Shards {
-                stores: vec![root.clone()],
-            });
+            return Ok(vec![root.clone()]);
         }
-        let prefix = &root.shared.keys.prefix;
+        let prefix = &root.db.keys.prefix;
         let (before, tag, after) = split_at_tag(prefix).ok_or_else(|| no_hash_tag(prefix))?;
         let tags = (0..count).map(|index| shard_tag(tag, index, count));
         let stores = tags.map(|tag| self.build(servers, format!("{before}{{{tag}}}{after}")));
-        Ok(Shards {
-            stores: stores.collect(),
-        })
+        Ok(stores.collect())
     }
 }
 
 /// Returns whether the inbox has records that were written without shards.
 async fn is_in_use(root: &RedisInbox) -> Result<bool> {
-    let keys = &root.shared.keys;
-    let mut scan = Scan::starting_with(&root.shared, &keys.prefix).await?;
+    let keys = &root.db.keys;
+    let mut scan = Scan::starting_with(&root.db, &keys.prefix).await?;
     while let Some(names) = scan.next().await? {
         if names.iter().any(|name| keys.parse_record(name).is_some()) {
             return Ok(true);
         }
     }
-    Ok(root.schema.survey(&root.shared, u64::MAX).await?.has_old_keys)
+    Ok(root.setup.survey(&root.db, u64::MAX).await?.has_old_keys)
 }
 
 /// Stores the number of shards, unless another process was faster. Returns the stored number.
 async fn store_count(root: &RedisInbox, count: u16) -> Result<u16> {
-    let field = (&root.shared.keys.schema, "shards");
+    let field = (&root.db.keys.schema, "shards");
     let mut commands = Pipeline::new();
     commands.cmd("HSETNX").arg(field).arg(count).cmd("HGET").arg(field);
-    let mut connection = root.shared.connection().await?;
+    let mut connection = root.db.connection().await?;
     let (_, stored): (Reply, u16) = connection.send(&commands, "store the number of shards").await?;
-    root.shared.confirm(&mut connection).await?;
+    root.guards.confirm(&mut connection).await?;
     Ok(stored)
 }
 

@@ -12,9 +12,8 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::try_join_all;
-use inbox_core::store::Due;
-use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::store::internal::with_single_forms;
+use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
     Health, Inbox, InboxStore, Key, KeyQueue, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage,
@@ -22,10 +21,10 @@ use inbox_core::{
     SetupProgress, Severity, Take, Transactions, Upkeep, async_trait,
 };
 
+use super::Shards;
 use crate::pending::operators;
-use crate::shards::Shards;
 use crate::store::RedisInbox;
-use crate::tx::RedisTx;
+use crate::transaction::RedisTx;
 
 /// The name of the row that [`Inbox::pause`] writes.
 const PAUSED: &str = "paused";
@@ -43,7 +42,7 @@ impl Shards {
 
     /// Returns the shard of a transaction. Any shard can explain why it refuses the transaction of another inbox.
     fn shard_of(&self, tx: &RedisTx) -> &RedisInbox {
-        let shard = self.stores().iter().find(|store| store.shares_slot_with(tx));
+        let shard = self.stores().iter().find(|store| store.pending.shares_slot_with(tx));
         shard.unwrap_or(&self.stores()[0])
     }
 
@@ -65,6 +64,10 @@ impl Shards {
         }
         Ok(answers)
     }
+}
+
+fn first_found<T>(answers: Vec<Option<T>>) -> Option<T> {
+    answers.into_iter().flatten().next()
 }
 
 #[async_trait]
@@ -89,12 +92,7 @@ impl InboxStore for Shards {
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
-        Ok(self
-            .each(|store| store.find_answer(key))
-            .await?
-            .into_iter()
-            .flatten()
-            .next())
+        self.each(|store| store.find_answer(key)).await.map(first_found)
     }
 
     fn checkpoints(&self) -> Option<&dyn Checkpoints> {
@@ -111,11 +109,9 @@ impl Checkpoints for Shards {
         let mut reads = self.each(|store| store.read_checkpoints(group, prefix)).await?;
         let mut all = reads.remove(0);
         for (index, read) in (1..).zip(reads) {
-            all.rows.extend(
-                read.rows
-                    .into_iter()
-                    .map(|(name, text)| (format!("{name}@{index}"), text)),
-            );
+            for (name, text) in read.rows {
+                all.rows.insert(format!("{name}@{index}"), text);
+            }
             all.timeline.extend([",", &read.timeline]);
         }
         Ok(all)
@@ -127,7 +123,8 @@ impl Checkpoints for Shards {
         let Some((store, timeline)) = index.parse().ok().and_then(|index| shards.nth(index)) else {
             return Ok(false);
         };
-        (swap.name, swap.timeline) = (name, timeline);
+        swap.name = name;
+        swap.timeline = timeline;
         let is_pause = name == PAUSED && swap.new.is_some();
         let is_swapped = store.swap_checkpoint(group, swap).await?;
         if is_swapped && is_pause {
@@ -223,9 +220,8 @@ impl Transactions for Shards {
     }
 
     async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
-        self.each(|store| store.mark_processed(group, deliveries))
-            .await
-            .map(drop)
+        self.each(|store| store.mark_processed(group, deliveries)).await?;
+        Ok(())
     }
 
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
@@ -311,9 +307,8 @@ impl Upkeep for Shards {
     }
 
     async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
-        self.each(|store| store.keep_records_for(group, retention))
-            .await
-            .map(drop)
+        self.each(|store| store.keep_records_for(group, retention)).await?;
+        Ok(())
     }
 
     async fn check(&self) -> Result<Health> {
@@ -329,16 +324,15 @@ impl Upkeep for Shards {
     }
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {
-        Ok(self.each(|store| store.find(key)).await?.into_iter().flatten().next())
+        self.each(|store| store.find(key)).await.map(first_found)
     }
 
     /// Also keeps the checkpoints of each shard from skipping the message, because any of them may be its shard.
     async fn forget(&self, key: &Key) -> Result<bool> {
         let mut is_deleted = false;
         for store in self.stores() {
-            is_deleted |= Inbox::new(store.clone(), key.group().as_str())?
-                .forget(key.id())
-                .await?;
+            let inbox = Inbox::new(store.clone(), key.group().as_str())?;
+            is_deleted |= inbox.forget(key.id()).await?;
         }
         Ok(is_deleted)
     }
@@ -357,11 +351,8 @@ impl Upkeep for Shards {
     }
 
     async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
-        Ok(self
-            .each(|store| store.count_old(group, older_than))
-            .await?
-            .iter()
-            .sum())
+        let counts = self.each(|store| store.count_old(group, older_than)).await?;
+        Ok(counts.iter().sum())
     }
 
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
@@ -418,12 +409,7 @@ with_single_forms!(
         }
 
         async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-            Ok(self
-                .each(|store| store.find_pending(key))
-                .await?
-                .into_iter()
-                .flatten()
-                .next())
+            self.each(|store| store.find_pending(key)).await.map(first_found)
         }
 
         async fn list_pending(
@@ -433,7 +419,7 @@ with_single_forms!(
             after: Option<&PendingMessage>,
             limit: u32,
         ) -> Result<Vec<PendingMessage>> {
-            operators::list_pending(self.stores(), group, state, after, limit).await
+            operators::list(self, group, state, after, limit).await
         }
 
         async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
@@ -474,10 +460,8 @@ with_single_forms!(
 
         /// An ordering key has a queue of its own in each shard.
         async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-            let mut queues = self
-                .each(|store| store.queues(group, ordering_key, limit))
-                .await?
-                .concat();
+            let of_shards = self.each(|store| store.queues(group, ordering_key, limit)).await?;
+            let mut queues = of_shards.concat();
             queues.sort_by_key(|queue| (Reverse(queue.length), queue.first));
             queues.truncate(limit as usize);
             Ok(queues)
@@ -490,11 +474,22 @@ with_single_forms!(
             from: SystemTime,
             limit: u32,
         ) -> Result<Vec<SystemTime>> {
-            crate::pending::bring_forward::bring_forward(self.stores(), group, reason, from, limit).await
+            let mut times = Vec::new();
+            for store in self.stores() {
+                let left = limit as usize - times.len();
+                times.extend(store.pending.bring_forward(group, reason, from, left).await?);
+            }
+            Ok(times)
         }
 
         async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-            operators::scan_pending(self.stores(), group, page).await
+            let mut merged = Vec::new();
+            for store in self.stores() {
+                merged.extend(store.scan_pending(group, page).await?);
+                merged.sort_by_key(operators::position);
+                merged.truncate(page.limit as usize);
+            }
+            Ok(merged)
         }
 
         async fn visit_pending(&self, group: &ConsumerGroup, since: SystemTime, visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send)) -> Result<()> {
@@ -507,11 +502,18 @@ with_single_forms!(
             change: PendingChange,
             messages: &[Revision],
         ) -> Result<Vec<bool>> {
-            operators::change_batch(self.stores(), group, change, messages).await
+            let answers = self.each(|store| store.change_batch(group, change, messages)).await?;
+            let is_changed = |index: usize| answers.iter().any(|of_shard| of_shard[index]);
+            Ok((0..messages.len()).map(is_changed).collect())
         }
 
         async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-            operators::repair(self.stores(), repaired).await
+            for store in self.stores() {
+                if store.repair(repaired).await? {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
         }
     }
 );

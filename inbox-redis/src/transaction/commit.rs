@@ -7,12 +7,16 @@ use std::time::Duration;
 use inbox_core::{EarlyEnd, Error, ErrorKind, Key, Result};
 use redis::{Arg, Cmd, Pipeline, RedisError, Value as Reply};
 
+use super::guard::check_allowed;
+use super::{NewRecord, RedisTx};
 use crate::error;
-use crate::script;
-use crate::tx::{NewRecord, RedisTx, check_allowed};
+use crate::schema::lua;
 
 /// Sends `MULTI`, the handler's commands, the records and `EXEC` in one round trip.
 pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
+    if let Err(refusal) = tx.enqueues.check() {
+        return Box::pin(tx.rollback()).await.and(Err(refusal));
+    }
     if tx.records.is_empty() && tx.effects.is_empty() && tx.changes.is_empty() {
         return Box::pin(tx.unwatch()).await;
     }
@@ -26,10 +30,8 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     for change in &mut tx.changes {
         commands.add_command(change.command.take());
     }
-    let mut replies = match tx.connection.exchange(commands.atomic(), Duration::ZERO).await {
-        Ok(replies) => replies,
-        Err(error) => return Err(outcome_unknown("the connection broke during the commit", error)),
-    };
+    let replies = tx.connection.exchange(commands.atomic(), Duration::ZERO).await;
+    let mut replies = replies.map_err(|error| outcome_unknown("the connection broke during the commit", error))?;
     let results = match replies.pop().unwrap_or(Reply::Nil) {
         Reply::Array(results) => results,
         exec if replies.iter().skip(1).any(has_run) => without_transaction(&mut tx, replies, &exec),
@@ -46,7 +48,7 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
         return Err(Error::new(ErrorKind::Store, message).with_possible_effects());
     }
     // In a round trip of its own, so that slow replicas cannot delay an undo.
-    if let Some(wait_for) = tx.shared.wait_for {
+    if let Some(wait_for) = tx.guards.wait_for {
         let waited = Box::pin(wait_for.wait(&mut tx.connection, None)).await;
         tx.connection.unbind();
         waited.map_err(|error| outcome_unknown("a failover could still lose the commit", error))?;
@@ -84,7 +86,7 @@ fn without_transaction(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> V
         "Redis has run a commit without a transaction, so watched keys were not checked; check its effects, and allow \
          this user to run MULTI"
     );
-    tx.shared.has_transactions.store(false, Ordering::Relaxed);
+    tx.guards.has_transactions.store(false, Ordering::Relaxed);
     // It still watches keys.
     tx.connection.retire();
     let results = replies.into_iter().skip(1);
@@ -100,7 +102,7 @@ fn refused(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Rep
         Some(error) if error::is_unknown(&error) => return outcome_unknown("the commit got an unknown answer", error),
         error => error,
     };
-    let is_aborted = error.as_ref().is_some_and(|error| error.code() == Some("EXECABORT"));
+    let is_aborted = error.as_ref().and_then(RedisError::code) == Some(error::EXEC_ABORTED);
     if is_aborted || *exec == Reply::Nil {
         tx.connection.unbind();
     }
@@ -115,7 +117,7 @@ fn refused(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Rep
             let message = format!("could not commit: {error}; nothing was written, try again");
             Error::new(ErrorKind::Unavailable, message).with_source(error)
         }
-        Some(error) if error.code() == Some("CROSSSLOT") => {
+        Some(error) if error.code() == Some(error::CROSS_SLOT) => {
             let message = format!("could not commit: {error}; no command ran; {}", error::SAME_HASH_TAG);
             Error::new(ErrorKind::Handler, message).with_source(error)
         }
@@ -155,20 +157,20 @@ async fn partly_run(tx: RedisTx, effects: usize, results: &[Reply], failure: Err
 /// If this also fails, this store tries it again before its next call for the message. Until then, other processes
 /// treat the message as a duplicate.
 async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply]) -> Result<()> {
-    let shared = tx.shared.clone();
+    let guards = tx.guards.clone();
     let changes = tx.changes.drain(..).zip(replies_to_changes);
     let made = changes.filter(|(_, reply)| **reply == Reply::Okay);
     let mut undos: HashMap<_, _> = made.flat_map(|(change, _)| change.undos).collect();
     undos.extend(tx.records.iter().filter_map(|record| {
-        let key = shared.keys.parse_record(&record.key)?;
-        let undo = shared.script_for(&script::UNDO_CLAIM, &key).arg(&record.value);
+        let key = guards.db.keys.parse_record(&record.key)?;
+        let undo = guards.db.script_for(lua!("undo_claim"), &key).arg(&record.value);
         Some((key, undo))
     }));
     let keys: Vec<Key> = undos.keys().cloned().collect();
-    shared.undos.lock().extend(undos);
+    guards.undos.lock().extend(undos);
     // This frees the connection, so that the undo needs no new one.
     drop(tx);
-    shared.undo(&keys).await
+    guards.undo(&keys).await
 }
 
 /// Returns the errors of the commands that failed. The first `effects` commands are those of the handler.
@@ -181,12 +183,8 @@ fn failures(
 ) -> impl Iterator<Item = Error> {
     let replies = commands.cmd_iter().zip(replies).enumerate();
     replies.filter_map(move |(index, (command, reply))| {
-        Some(failure(
-            command,
-            index < effects,
-            tx.connection.error_in(reply)?,
-            consequence,
-        ))
+        let error = tx.connection.error_in(reply)?;
+        Some(failure(command, index < effects, error, consequence))
     })
 }
 
@@ -202,7 +200,7 @@ fn failure(command: &Cmd, is_effect: bool, error: RedisError, consequence: &str)
     });
     let command = words.collect::<Vec<_>>().join(" ");
     let mut message = format!("`{}` failed: {error}; {consequence}", command.trim_end());
-    if error.code() == Some("CROSSSLOT") {
+    if error.code() == Some(error::CROSS_SLOT) {
         message = format!("{message}; {}", error::SAME_HASH_TAG);
     }
     Error::new(kind, message).with_source(error)

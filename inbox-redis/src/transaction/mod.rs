@@ -1,19 +1,25 @@
 //! [`RedisTx`], an open transaction of the store.
 
+pub(crate) mod begin;
+pub(crate) mod commit;
+mod guard;
+mod replicas;
+
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 
-#[cfg(doc)]
-use inbox_core::ErrorKind;
 use inbox_core::store::UnfinishedEnqueues;
-use inbox_core::{Error, Key, PendingMessage, Result};
-use redis::{Arg, Cmd, FromRedisValue, Pipeline, ToRedisArgs, cmd};
+#[cfg(doc)]
+use inbox_core::{Error, ErrorKind};
+use inbox_core::{Key, PendingMessage, Result};
+use redis::{Cmd, FromRedisValue, Pipeline, ToRedisArgs, cmd};
 use tokio::sync::OwnedSemaphorePermit;
 
+pub(crate) use self::guard::{Guards, with_keys};
+pub use self::replicas::WaitFor;
 use crate::connection::Connection;
-use crate::script::Call;
-use crate::shared::Shared;
+use crate::schema::Call;
 
 /// An open transaction of a [`RedisInbox`](crate::RedisInbox), with its own connection.
 ///
@@ -45,10 +51,10 @@ use crate::shared::Shared;
 /// moment, the records stay, and the messages count as processed.
 pub struct RedisTx {
     pub(crate) connection: Connection,
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) effects: Pipeline,
+    pub(crate) guards: Arc<Guards>,
+    effects: Pipeline,
     pub(crate) records: Vec<NewRecord>,
-    pub(crate) changes: Vec<Change>,
+    changes: Vec<Change>,
     /// What the commit makes of the pending messages that it changes, without their payloads.
     pub(crate) pending: HashMap<Key, Option<PendingMessage>>,
     /// The ordering keys of messages that were parked.
@@ -68,26 +74,17 @@ pub(crate) struct NewRecord {
 }
 
 /// A command with which the commit writes an answer or changes pending messages.
-pub(crate) struct Change {
-    pub(crate) command: Cmd,
+struct Change {
+    command: Cmd,
     /// What must be undone for each message if one of the handler's commands fails.
-    pub(crate) undos: Vec<(Key, Call)>,
-}
-
-impl From<Cmd> for Change {
-    fn from(command: Cmd) -> Self {
-        Self {
-            command,
-            undos: Vec::new(),
-        }
-    }
+    undos: Vec<(Key, Call)>,
 }
 
 impl RedisTx {
-    pub(crate) fn new(connection: Connection, permit: Option<OwnedSemaphorePermit>, shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(connection: Connection, permit: Option<OwnedSemaphorePermit>, guards: Arc<Guards>) -> Self {
         Self {
             connection,
-            shared,
+            guards,
             effects: Pipeline::new(),
             records: Vec::new(),
             changes: Vec::new(),
@@ -99,9 +96,14 @@ impl RedisTx {
         }
     }
 
+    /// Adds a command to the commit, with what undoes it for each message.
+    pub(crate) fn change(&mut self, command: Cmd, undos: Vec<(Key, Call)>) {
+        self.changes.push(Change { command, undos });
+    }
+
     /// Returns a key that this transaction can use in a cluster. See [`RedisInbox::tagged`](crate::RedisInbox::tagged).
     pub fn tagged(&self, name: &str) -> String {
-        self.shared.keys.tagged(name)
+        self.guards.db.keys.tagged(name)
     }
 
     /// Returns the pipeline in which to queue commands, for example `tx.pipe().incr("invoices", 1)`. The commands run
@@ -117,7 +119,7 @@ impl RedisTx {
     ///
     /// Returns driver errors, and [`ErrorKind::InvalidInput`] for commands that would end the transaction.
     pub async fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T> {
-        check_allowed(command)?;
+        guard::check_allowed(command)?;
         self.connection.run(command, "run the handler's query").await
     }
 
@@ -127,9 +129,8 @@ impl RedisTx {
     ///
     /// Returns driver errors.
     pub async fn watch(&mut self, keys: impl ToRedisArgs) -> Result<()> {
-        self.connection
-            .run(cmd("WATCH").arg(keys), "watch the handler's keys")
-            .await
+        let watch = cmd("WATCH").arg(keys).take();
+        self.connection.run(&watch, "watch the handler's keys").await
     }
 
     /// Also reports a temporary failure of the last command, because the handler's error type may hide it.
@@ -161,18 +162,4 @@ impl fmt::Debug for RedisTx {
             .field("effects", &self.effects.len())
             .finish_non_exhaustive()
     }
-}
-
-/// Returns an error for commands that end the transaction or switch to another database.
-pub(crate) fn check_allowed(command: &Cmd) -> Result<()> {
-    const FORBIDDEN: [&str; 7] = ["MULTI", "EXEC", "DISCARD", "UNWATCH", "RESET", "SELECT", "QUIT"];
-    let Some(Arg::Simple(name)) = command.args_iter().next() else {
-        return Ok(());
-    };
-    let is_name = |forbidden: &&str| name.eq_ignore_ascii_case(forbidden.as_bytes());
-    if FORBIDDEN.iter().any(is_name) {
-        let why = "a handler must not end the transaction or switch to another database";
-        return Err(Error::invalid("command", &String::from_utf8_lossy(name), why));
-    }
-    Ok(())
 }

@@ -1,19 +1,16 @@
 //! Finds privileges, settings and data with which the store fails or can lose commits.
 
-use std::collections::HashMap;
-
 use inbox_core::store::internal::{Consequence, unless_provided};
-use inbox_core::{ConsumerGroup, ErrorKind, Health, Result};
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Health, Result};
 use redis::{Cmd, InfoDict, Pipeline, RedisError, cmd};
 
-use crate::connection::{Connection, Purpose, pipeline};
-use crate::durability::WaitFor;
+use super::setup::{SAMPLED_KEYS, Setup};
+use crate::checkpoints;
+use crate::connection::{Connection, Database, Purpose, pipeline, unsafe_policy};
 use crate::error::{self, server_error};
-use crate::eviction::unsafe_policy;
-use crate::schema::{SAMPLE, Schema};
-use crate::shared::Shared;
-use crate::store::RedisInbox;
-use crate::{listen, script};
+use crate::pending::listen;
+use crate::schema::lua;
+use crate::transaction::{Guards, WaitFor};
 
 /// When the server writes a commit to its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,26 +20,26 @@ pub(crate) enum Fsync {
     Always,
 }
 
-pub(crate) async fn check(store: &RedisInbox) -> Result<Health> {
-    let (shared, schema, required) = (&*store.shared, &*store.schema, store.required_fsync);
+pub(crate) async fn check(guards: &Guards, setup: &Setup, required: Fsync) -> Result<Health> {
+    let db = &*guards.db;
     let mut health = Health::new();
-    check_commands(shared, &mut health).await?;
+    check_commands(db, &mut health).await?;
     if health.is_healthy() {
-        check_keys(shared, &mut health).await?;
+        check_keys(db, &mut health).await?;
     }
     if health.is_healthy() {
-        Consequence::NoClaims.unless(check_schema(shared, schema, &mut health).await, &mut health)?;
+        Consequence::NoClaims.unless(check_schema(db, setup, &mut health).await, &mut health)?;
     }
     if health.is_healthy() {
-        store.check_checkpoints(&mut health).await?;
-        listen::check(shared, &mut health).await?;
+        check_checkpoints(db, &mut health).await?;
+        listen::check(db, &mut health).await?;
     }
     // The settings come last, because an unsafe one is no reason to skip a trial.
-    match shared.run(&cmd("INFO"), "read the server's settings").await {
+    match db.run(&cmd("INFO"), "read the server's settings").await {
         Ok(info) => {
             check_memory(&info, &mut health);
-            check_disk(shared, &info, required, &mut health).await?;
-            check_topology(shared, &info, &mut health);
+            check_disk(guards, &info, required, &mut health).await?;
+            check_topology(guards, &info, &mut health);
         }
         Err(error) if error.is_retryable() => return Err(error),
         Err(error) => health.warning(
@@ -50,8 +47,8 @@ pub(crate) async fn check(store: &RedisInbox) -> Result<Health> {
             remedy_for_command(error.kind()),
         ),
     }
-    if let Some(wait_for) = shared.wait_for {
-        check_waiting(shared, wait_for, &mut health).await?;
+    if let Some(wait_for) = guards.wait_for {
+        check_waiting(db, wait_for, &mut health).await?;
     }
     Ok(health)
 }
@@ -63,31 +60,27 @@ fn remedy_for_command(refusal: ErrorKind) -> &'static str {
     }
 }
 
-/// Returns those of the settings that the server reveals. Managed services often reject `CONFIG`.
-pub(crate) async fn read_settings(shared: &Shared, names: &[&str]) -> Result<HashMap<String, String>> {
-    match shared.run(cmd("CONFIG").arg("GET").arg(names), "read settings").await {
-        Err(error) if !error.is_retryable() => Ok(HashMap::new()),
-        settings => settings,
-    }
+/// Returns the driver's own words, without the remedy that the error adds.
+fn cause_of(error: &Error) -> String {
+    let reply = error.downcast_ref::<RedisError>();
+    reply.map_or_else(|| error.to_string(), ToString::to_string)
 }
 
 /// Reports necessary commands that the server rejects. Changes nothing, because it discards the transaction.
-async fn check_commands(shared: &Shared, health: &mut Health) -> Result<()> {
+async fn check_commands(db: &Database, health: &mut Health) -> Result<()> {
     const COMMANDS: &str = "WATCH KEY;MGET KEY;GET KEY;TIME;UNWATCH;MULTI;EXEC;\
         MULTI;SET KEY 0 NX PX 1;EVAL 0 1 KEY;HSET KEY f 0;HGET KEY f;HMGET KEY f;HINCRBY KEY f 0;ZADD KEY 0 m;\
         ZSCORE KEY m;ZCARD KEY;ZRANGE KEY 0 0;ZRANGEBYSCORE KEY 0 0;ZREM KEY m;EXISTS KEY;PERSIST KEY;\
         PEXPIRE KEY 1;SADD KEY m;SREM KEY m;SMEMBERS KEY;HSTRLEN KEY f;SCAN 0;DBSIZE;DEL KEY;DISCARD";
-    let prefix = &shared.keys.prefix;
+    let prefix = &db.keys.prefix;
     let key = format!("{prefix}:check");
     let mut commands = Pipeline::new();
     for command in COMMANDS.split(';') {
         let words = command.split(' ').map(|word| if word == "KEY" { &key } else { word });
         commands.add_command(words.fold(Cmd::new(), |mut command, word| command.arg(word).take()));
     }
-    let replies = Connection::open(&shared.pool, Purpose::Transaction)
-        .await?
-        .try_send(&commands)
-        .await;
+    let mut connection = Connection::open(&db.pool, Purpose::Transaction).await?;
+    let replies = connection.try_send(&commands).await;
     let replies = replies.map_err(|error| error::of_command("check the server", error))?;
     let results = COMMANDS.split(';').zip(&replies);
     let rejected = results.filter_map(|(command, reply)| Some((command.split(' ').next()?, server_error(reply)?)));
@@ -104,17 +97,12 @@ async fn check_commands(shared: &Shared, health: &mut Health) -> Result<()> {
     // A denied `EXEC` has the code of any aborted transaction. After a denied `MULTI`, others fail for that reason alone.
     let is_only_exec = matches!(&necessary[..], [("EXEC", _)]);
     let is_denied = |(_, error): &(_, _)| is_only_exec || error::kind_of(error) == ErrorKind::Denied;
-    let (denied, others): (Vec<_>, Vec<_>) = necessary.into_iter().partition(is_denied);
-    let (mut rejected, remedy) = if denied.is_empty() {
-        (
-            others,
-            format!("connect to the primary that serves keys with the prefix `{prefix}`, and offers these commands"),
-        )
+    let mut rejected = necessary;
+    let remedy = if rejected.iter().any(is_denied) {
+        rejected.retain(is_denied);
+        format!("allow this user to run them on keys that start with `{prefix}`")
     } else {
-        (
-            denied,
-            format!("allow this user to run them on keys that start with `{prefix}`"),
-        )
+        format!("connect to the primary that serves keys with the prefix `{prefix}`, and offers these commands")
     };
     rejected.dedup_by_key(|(name, _)| *name);
     if let Some((_, error)) = rejected.last() {
@@ -125,40 +113,62 @@ async fn check_commands(shared: &Shared, health: &mut Health) -> Result<()> {
 }
 
 /// Reports a kind of key that the user may not read or write, and a server that restricts scripts.
-async fn check_keys(shared: &Shared, health: &mut Health) -> Result<()> {
-    let (keys, group) = (&shared.keys, ConsumerGroup::new("check")?);
-    let call = shared.script(&script::PERMISSIONS, &group);
+async fn check_keys(db: &Database, health: &mut Health) -> Result<()> {
+    let keys = &db.keys;
+    let group = ConsumerGroup::new("check")?;
+    let call = db.script(lua!("permissions"), &group);
     let call = call.arg((&keys.schema, &keys.probe, keys.extended(&group)));
-    match shared.call(&call, "use the inbox's keys").await {
-        Err(error) if !error.is_retryable() => {
-            let cause = error
-                .downcast_ref::<RedisError>()
-                .map_or_else(|| error.to_string(), ToString::to_string);
-            if error.kind() == ErrorKind::Denied {
-                let remedy = format!(
-                    "allow this user to read and write all keys that start with `{}:`",
-                    keys.prefix
-                );
-                health.fault(format!("the server rejects a key: {cause}"), remedy);
-            } else {
-                health.fault(format!("the server cannot run the store's scripts, so no consumer starts: {cause}"),
-"use a server, or a setting of it, that lets scripts call TIME and use keys that they have not declared");
-            }
-            Ok(())
-        }
-        checked => checked,
+    let error = match db.call(&call, "use the inbox's keys").await {
+        Err(error) if !error.is_retryable() => error,
+        checked => return checked,
+    };
+    let cause = cause_of(&error);
+    if error.kind() == ErrorKind::Denied {
+        let prefix = &keys.prefix;
+        let remedy = format!("allow this user to read and write all keys that start with `{prefix}:`");
+        health.fault(format!("the server rejects a key: {cause}"), remedy);
+    } else {
+        health.fault(
+            format!("the server cannot run the store's scripts, so no consumer starts: {cause}"),
+            "use a server, or a setting of it, that lets scripts call TIME and use keys that they have not declared",
+        );
     }
+    Ok(())
 }
 
-async fn check_schema(shared: &Shared, schema: &Schema, health: &mut Health) -> Result<()> {
-    let survey = schema.survey(shared, SAMPLE).await?;
+/// Warns if consumers cannot keep checkpoints. Changes nothing, because no server has the timeline of its swap.
+async fn check_checkpoints(db: &Database, health: &mut Health) -> Result<()> {
+    const NAME: &str = "check";
+    let group = ConsumerGroup::new(NAME)?;
+    let tried = async {
+        let mut read = checkpoints::read(db, &group, NAME).await?;
+        read.timeline.clear();
+        checkpoints::swap(db, &group, read.swap(NAME, Some("{}"))).await
+    };
+    let error = match tried.await {
+        Err(error) if !error.is_retryable() => error,
+        tried => return tried.map(drop),
+    };
+    let remedy = match error::code_of(&error) {
+        Some(error::NO_PERMISSION) => format!(
+            "allow this user to run INFO, and to read and write all keys that start with `{}:`",
+            db.keys.prefix
+        ),
+        _ => error::NO_TIMELINE_REMEDY.into(),
+    };
+    health.warning(format!("{}: {}", Consequence::NoCheckpoints, cause_of(&error)), remedy);
+    Ok(())
+}
+
+async fn check_schema(db: &Database, setup: &Setup, health: &mut Health) -> Result<()> {
+    let survey = setup.survey(db, SAMPLED_KEYS).await?;
     for prefix in survey.other_prefixes {
         health.warning(
             "there are records of schema version 1 with another hash tag, which this store does not see",
             format!("if they belong to this inbox, use the prefix `{prefix}` and run setup"),
         );
     }
-    schema.require_usable(shared).await
+    setup.require_usable(db).await
 }
 
 fn check_memory(info: &InfoDict, health: &mut Health) {
@@ -168,7 +178,7 @@ fn check_memory(info: &InfoDict, health: &mut Health) {
     }
 }
 
-async fn check_disk(shared: &Shared, info: &InfoDict, required: Fsync, health: &mut Health) -> Result<()> {
+async fn check_disk(guards: &Guards, info: &InfoDict, required: Fsync, health: &mut Health) -> Result<()> {
     if required == Fsync::Never {
         return Ok(());
     }
@@ -176,8 +186,10 @@ async fn check_disk(shared: &Shared, info: &InfoDict, required: Fsync, health: &
         let problem = "appendonly is off: a restart loses records and effects";
         health.fault(problem, unless_provided("set it to yes"));
     }
-    let settings = read_settings(shared, &["appendfsync", "no-appendfsync-on-rewrite"]).await?;
-    let fsync = match settings.get("appendfsync").map(String::as_str) {
+    let names = ["appendfsync", "no-appendfsync-on-rewrite"];
+    let settings = guards.db.settings(&names).await?;
+    let [fsync, skips_fsync] = names.map(|name| settings.get(name).map(String::as_str));
+    let fsync = match fsync {
         Some("always") => Fsync::Always,
         Some("everysec") => Fsync::EverySecond,
         Some(_) => Fsync::Never,
@@ -190,26 +202,23 @@ async fn check_disk(shared: &Shared, info: &InfoDict, required: Fsync, health: &
         }
     };
     // `WAITAOF` waits for the next fsync, however often that happens.
-    if matches!(shared.wait_for, Some(WaitFor::Disk { .. })) && fsync != Fsync::Never {
+    if matches!(guards.wait_for, Some(WaitFor::Disk { .. })) && fsync != Fsync::Never {
         return Ok(());
     }
     if fsync < required {
         let problem = "appendfsync is not always: a power failure loses the effects of the last second";
         health.fault(problem, unless_provided("set it to always"));
     }
-    if settings
-        .get("no-appendfsync-on-rewrite")
-        .is_some_and(|value| value == "yes")
-    {
+    if skips_fsync == Some("yes") {
         let problem = "no-appendfsync-on-rewrite is yes: a power failure during a rewrite loses records and effects";
         health.fault(problem, unless_provided("set it to no"));
     }
     Ok(())
 }
 
-fn check_topology(shared: &Shared, info: &InfoDict, health: &mut Health) {
+fn check_topology(guards: &Guards, info: &InfoDict, health: &mut Health) {
     let is_cluster = info.get("cluster_enabled") == Some(1_u8);
-    if is_cluster && shared.keys.tag().is_none() {
+    if is_cluster && guards.db.keys.tag().is_none() {
         health.fault(
             "the server is a cluster, and the inbox's prefix has no hash tag",
             "start the prefix with a hash tag, as described for `Builder::prefix`",
@@ -229,7 +238,7 @@ fn check_topology(shared: &Shared, info: &InfoDict, health: &mut Health) {
             "stop the consumers while you reshard",
         );
     }
-    let awaited = shared.wait_for.map_or(0, WaitFor::replicas);
+    let awaited = guards.wait_for.map_or(0, WaitFor::replicas);
     if connected < awaited {
         health.fault(
             format!(
@@ -245,11 +254,9 @@ fn check_topology(shared: &Shared, info: &InfoDict, health: &mut Health) {
     }
 }
 
-async fn check_waiting(shared: &Shared, wait_for: WaitFor, health: &mut Health) -> Result<()> {
-    let mut connection = shared.connection().await?;
-    let replies = connection
-        .exchange(&pipeline([wait_for.command()]), wait_for.within())
-        .await;
+async fn check_waiting(db: &Database, wait_for: WaitFor, health: &mut Health) -> Result<()> {
+    let wait = pipeline([wait_for.command()]);
+    let replies = db.connection().await?.exchange(&wait, wait_for.within()).await;
     let replies = replies.map_err(|error| error::of_command("check the server", error))?;
     if let Some(error) = replies.iter().find_map(server_error) {
         health.fault(

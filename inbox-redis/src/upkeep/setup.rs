@@ -1,41 +1,36 @@
-//! [`Schema`]: finds out which format the stored data has, and migrates it.
-//!
-//! Versions 2 and 3 have the same keys, so a store works without `setup`. Version 3 only adds the hash `PREFIX:schema`,
-//! which says that no keys of version 1 are left. Until it exists, each look-up also reads the record's old key.
-
-#[path = "../schema/v1.rs"]
-mod v1;
+//! [`Setup`]: searches for the keys of schema version 1, and migrates them.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, SchemaVersion, SetupProgress};
-use parking_lot::Mutex;
-use redis::cmd;
+use inbox_core::{ErrorKind, Key, Result, SchemaVersion, SetupProgress, to_ticks};
+use redis::{Cmd, Pipeline};
 
-pub(crate) use self::v1::OldKeys;
-use crate::shared::Shared;
+use crate::connection::version::{Stored, accepted_version};
+use crate::connection::{Connection, Database, LookUp, Scan, pipeline};
+use crate::schema::record::{MICROSECOND, V1_CLAIM};
+use crate::schema::{OldKeys, lua};
+
+/// Completes the message "could not ..".
+const MIGRATE: &str = "read or migrate the keys of schema version 1";
 
 /// The number of keys that a quick survey looks at.
-pub(crate) const SAMPLE: u64 = 20_000;
+pub(crate) const SAMPLED_KEYS: u64 = 20_000;
 
 /// Larger than usual, so that a check of a distant server gets its sample in time.
-const SURVEY_STEP: u64 = SAMPLE / 8;
+const SURVEY_STEP: u64 = SAMPLED_KEYS / 8;
 
-pub(crate) struct Schema {
-    /// `None` if version 1 could not have this prefix.
-    old_keys: Option<OldKeys>,
-    /// `None` until the stored version has been read and accepted.
-    look_up: Mutex<Option<LookUp>>,
+#[derive(Default)]
+pub(crate) struct Setup {
     /// Whether a survey has found nothing to migrate. A probe does not repeat it then.
     is_surveyed: AtomicBool,
 }
 
-/// Where a record can be.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum LookUp {
-    CurrentKey,
-    BothKeys,
+/// A message that has a record or a dead letter of version 1.
+struct OldMessage {
+    key: Key,
+    /// When its dead letter died and, if that is known, was published, in microseconds. Empty without a dead letter.
+    times: Vec<i64>,
 }
 
 /// What a search for keys of version 1 has found.
@@ -48,79 +43,21 @@ pub(crate) struct Survey {
     pub(crate) is_denied: bool,
 }
 
-impl Schema {
-    pub(crate) fn new(prefix: &str) -> Self {
-        Self {
-            old_keys: OldKeys::of(prefix),
-            look_up: Mutex::new(None),
-            is_surveyed: AtomicBool::new(false),
-        }
-    }
-
-    /// Returns the old keys if a look-up must read them too. Fails if this store must not use the data.
-    pub(crate) async fn old_keys(&self, shared: &Shared) -> Result<Option<&OldKeys>> {
-        let known = *self.look_up.lock();
-        let look_up = match known {
-            Some(look_up) => look_up,
-            None => Box::pin(self.refresh(shared)).await?,
-        };
-        Ok(self.old_keys.as_ref().filter(|_| look_up == LookUp::BothKeys))
-    }
-
-    pub(crate) async fn old_record(&self, shared: &Shared, key: &Key) -> Result<Option<String>> {
-        Ok(self
-            .old_keys(shared)
-            .await?
-            .map(|old| old.record(key.group(), key.id())))
-    }
-
-    async fn refresh(&self, shared: &Shared) -> Result<LookUp> {
-        let look_up = match (accepted_version(shared).await?, &self.old_keys) {
-            (None, Some(old)) => {
-                let any = old.record(&ConsumerGroup::new("check")?, MessageId::new("check")?);
-                match shared.run(cmd("MGET").arg(any), "look up an old record").await {
-                    Ok(()) => LookUp::BothKeys,
-                    // This user cannot have written such keys. If another one has, the survey fails.
-                    Err(error) if error.kind() == ErrorKind::Denied => LookUp::CurrentKey,
-                    Err(error) => return Err(error),
-                }
-            }
-            _ => LookUp::CurrentKey,
-        };
-        *self.look_up.lock() = Some(look_up);
-        Ok(look_up)
-    }
-
+impl Setup {
     /// Fails if the data needs a migration, is too new, or has shards.
-    pub(crate) async fn require_usable(&self, shared: &Shared) -> Result<()> {
-        self.refresh(shared).await?;
-        if !self.is_surveyed.load(Ordering::Relaxed) && self.survey(shared, SAMPLE).await?.has_old_keys {
+    pub(crate) async fn require_usable(&self, db: &Database) -> Result<()> {
+        db.refresh_version().await?;
+        if !self.is_surveyed.load(Ordering::Relaxed) && self.survey(db, SAMPLED_KEYS).await?.has_old_keys {
             return SchemaVersion::V1.require_current();
         }
         Ok(())
     }
 
-    /// Fails if a list of the group's pending messages would lack dead letters of version 1.
-    pub(crate) async fn require_no_old_letters(&self, shared: &Shared, group: &ConsumerGroup) -> Result<()> {
-        let Some(old) = self.old_keys(shared).await? else {
-            return Ok(());
-        };
-        if shared
-            .run(cmd("EXISTS").arg(old.letters(group)), "look for old dead letters")
-            .await?
-        {
-            let message = "the group has dead letters of schema version 1; to migrate them, call `setup` or run \
-                           `inbox setup` as a user who may run SCAN";
-            return Err(Error::new(ErrorKind::Schema, message));
-        }
-        Ok(())
-    }
-
     /// Searches about `limit` keys for those of version 1.
-    pub(crate) async fn survey(&self, shared: &Shared, limit: u64) -> Result<Survey> {
+    pub(crate) async fn survey(&self, db: &Database, limit: u64) -> Result<Survey> {
         let mut survey = Survey::default();
-        let Some(old) = &self.old_keys else { return Ok(survey) };
-        let mut scan = old.scan(shared).await?;
+        let Some(old) = &db.v1_keys else { return Ok(survey) };
+        let mut scan = Scan::starting_with(db, &old.start()).await?;
         scan.step = SURVEY_STEP;
         for _ in 0..limit / SURVEY_STEP {
             let names = match scan.next().await {
@@ -131,12 +68,11 @@ impl Schema {
                 names => names?,
             };
             let Some(names) = names else { break };
-            survey
-                .other_prefixes
-                .extend(names.iter().filter_map(|name| old.other_prefix(name)));
-            if !old.messages(&mut scan.connection, &names).await?.is_empty() {
+            let other_prefixes = names.iter().filter_map(|name| old.other_prefix(name));
+            survey.other_prefixes.extend(other_prefixes);
+            if !old_messages(old, &mut scan.connection, &names).await?.is_empty() {
                 survey.has_old_keys = true;
-                *self.look_up.lock() = Some(LookUp::BothKeys);
+                *db.look_up.lock() = Some(LookUp::BothKeys);
                 break;
             }
         }
@@ -144,35 +80,31 @@ impl Schema {
         Ok(survey)
     }
 
-    pub(crate) async fn version(&self, shared: &Shared) -> Result<Option<SchemaVersion>> {
-        let stored = Stored::read(shared).await?.version;
-        if stored <= Some(SchemaVersion::CURRENT) && self.survey(shared, SAMPLE).await?.has_old_keys {
+    pub(crate) async fn version(&self, db: &Database) -> Result<Option<SchemaVersion>> {
+        let stored = Stored::read(db).await?.version;
+        if stored <= Some(SchemaVersion::CURRENT) && self.survey(db, SAMPLED_KEYS).await?.has_old_keys {
             return Ok(Some(SchemaVersion::V1));
         }
         Ok(stored)
     }
 
     /// Moves all keys of version 1, and then stores the version. Each step can be repeated, also by other processes.
-    pub(crate) async fn migrate(
-        &self,
-        shared: &Shared,
-        progress: &(dyn Fn(SetupProgress) + Send + Sync),
-    ) -> Result<()> {
-        let stored = accepted_version(shared).await?;
+    pub(crate) async fn migrate(&self, db: &Database, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
+        let stored = accepted_version(db).await?;
         // An old program may have run again since the last migration.
-        let survey = self.survey(shared, SAMPLE).await?;
+        let survey = self.survey(db, SAMPLED_KEYS).await?;
         if survey.is_denied || (stored.is_some() && !survey.has_old_keys) {
             return Ok(());
         }
-        let mut connection = match &self.old_keys {
-            None => shared.connection().await?,
+        let mut connection = match &db.v1_keys {
+            None => db.connection().await?,
             Some(old) => {
-                let mut scan = old.scan(shared).await?;
+                let mut scan = Scan::starting_with(db, &old.start()).await?;
                 let mut done = 0;
                 while let Some(names) = scan.next().await? {
-                    let messages = old.messages(&mut scan.connection, &names).await?;
+                    let messages = old_messages(old, &mut scan.connection, &names).await?;
                     if !messages.is_empty() {
-                        done += old.migrate(shared, &mut scan.connection, &messages).await?;
+                        done += move_all(db, old, &mut scan.connection, &messages).await?;
                         progress(SetupProgress::new("moving records and dead letters", done));
                     }
                 }
@@ -180,49 +112,47 @@ impl Schema {
                 scan.connection
             }
         };
-        let version = (&shared.keys.schema, "version", SchemaVersion::CURRENT.get());
-        let () = connection
-            .run(cmd("HSET").arg(version), "store the schema version")
-            .await?;
-        *self.look_up.lock() = Some(LookUp::CurrentKey);
+        let version = Cmd::hset(&db.keys.schema, "version", SchemaVersion::CURRENT.get());
+        let () = connection.run(&version, "store the schema version").await?;
+        *db.look_up.lock() = Some(LookUp::CurrentKey);
         Ok(())
     }
 }
 
-/// The contents of the hash `PREFIX:schema`.
-pub(crate) struct Stored {
-    version: Option<SchemaVersion>,
-    /// Set if the records are in shards, which have their own prefixes.
-    pub(crate) shards: Option<u16>,
-}
-
-impl Stored {
-    pub(crate) async fn read(shared: &Shared) -> Result<Self> {
-        let read = cmd("HMGET").arg((&shared.keys.schema, "version", "shards")).take();
-        let (version, shards): (Option<u32>, _) = shared.run(&read, "read the schema version").await?;
-        Ok(Self {
-            version: version.map(SchemaVersion::new),
-            shards,
-        })
+/// Returns the old messages among some keys. It looks at the values, because today's keys can have similar names.
+async fn old_messages(old: &OldKeys, connection: &mut Connection, names: &[String]) -> Result<Vec<OldMessage>> {
+    let keys: Vec<Key> = names.iter().filter_map(|name| old.parse_own(name)).collect();
+    if keys.is_empty() {
+        return Ok(Vec::new());
     }
-}
-
-/// Returns the stored version, if a store without shards may use the data.
-async fn accepted_version(shared: &Shared) -> Result<Option<SchemaVersion>> {
-    let Stored { version, shards } = Stored::read(shared).await?;
-    require_shards(shared, shards.unwrap_or(1), 1)?;
-    version.map_or(Ok(()), SchemaVersion::require_known)?;
-    Ok(version)
-}
-
-pub(crate) fn require_shards(shared: &Shared, stored: u16, wanted: u16) -> Result<()> {
-    if stored == wanted {
-        return Ok(());
+    let mut reads = Pipeline::new();
+    for key in &keys {
+        let record = old.record(key.group(), key.id());
+        let letter = format!("{record}:letter");
+        reads.cmd("MGET").arg(record);
+        reads.cmd("HMGET").arg((letter, "died_at", "published_at"));
     }
-    let message = format!(
-        "the number of shards of the inbox `{}` is {stored}, not {wanted}; with another number, messages would miss \
-         their records and be processed again; pass {stored} to `connect_shards`",
-        shared.keys.prefix
-    );
-    Err(Error::new(ErrorKind::Schema, message))
+    let replies: Vec<Vec<Option<String>>> = connection.send(&reads, MIGRATE).await?;
+    let micros = |time: &Option<String>| Some(to_ticks(humantime::parse_rfc3339(time.as_ref()?).ok()?, MICROSECOND));
+    let (pairs, _) = replies.as_chunks();
+    let messages = keys.into_iter().zip(pairs).filter_map(|(key, [record, letter])| {
+        let has_record = record.iter().flatten().any(|value| value.contains(V1_CLAIM));
+        let times: Vec<i64> = letter.iter().map_while(micros).collect();
+        (has_record || !times.is_empty()).then_some(OldMessage { key, times })
+    });
+    Ok(messages.collect())
+}
+
+/// Moves each message in one step, so that a claim always finds its record under one of the two keys. Returns the
+/// number of messages that no other process has moved first.
+async fn move_all(db: &Database, old: &OldKeys, connection: &mut Connection, messages: &[OldMessage]) -> Result<u64> {
+    let commands = pipeline(messages.iter().enumerate().map(|(index, OldMessage { key, times })| {
+        let record = old.record(key.group(), key.id());
+        let names = (&record, format!("{record}:letter"), old.letters(key.group()));
+        let call = db.script_for(lua!("migrate"), key).arg(names).arg(times);
+        // The first command also loads the script.
+        if index == 0 { call.with_text() } else { call.by_hash() }
+    }));
+    let moved: Vec<u64> = connection.send(&commands, MIGRATE).await?;
+    Ok(moved.iter().sum())
 }

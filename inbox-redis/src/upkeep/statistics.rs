@@ -3,23 +3,18 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
-use inbox_core::{ConsumerGroup, Error, ErrorKind, RecordCounts, Result};
+use inbox_core::{ConsumerGroup, RecordCounts, Result};
 use parking_lot::Mutex;
 use redis::cmd;
 
-use crate::record::time;
-use crate::scan::Scan;
-use crate::shared::Shared;
+use crate::connection::{Database, Scan};
+use crate::schema::record::time;
 
 /// The maximum number of keys to read. This takes a quarter of a second of the server's time.
 const MAX_KEYS: u64 = 50_000;
 
 /// How long estimates are used again. Operators ask for every group, and repeatedly.
-const REUSE: Duration = Duration::from_secs(10);
-
-/// A search for one record of a group gives up after this many keys, or this time.
-const SEARCHED_KEYS: u64 = 200_000;
-const LONGEST_SEARCH: Duration = Duration::from_secs(5);
+const ESTIMATE_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The records of all groups.
 #[derive(Clone, Default)]
@@ -31,14 +26,14 @@ pub(crate) struct Statistics {
 
 impl Statistics {
     /// Counts the records of all groups, or estimates their numbers if there are more than [`MAX_KEYS`] keys.
-    pub(crate) async fn read(shared: &Shared, last_estimates: &Mutex<Self>) -> Result<Self> {
+    pub(crate) async fn read(db: &Database, last_estimates: &Mutex<Self>) -> Result<Self> {
         const COUNT: &str = "count the records";
         let last = last_estimates.lock().clone();
-        if last.estimated_at.is_some_and(|at| at.elapsed() < REUSE) {
+        if last.estimated_at.is_some_and(|at| at.elapsed() < ESTIMATE_LIFETIME) {
             return Ok(last);
         }
-        let now = time(shared.run(&cmd("TIME"), COUNT).await?);
-        let mut scan = Scan::starting_with(shared, "").await?;
+        let now = time(db.run(&cmd("TIME"), COUNT).await?);
+        let mut scan = Scan::starting_with(db, "").await?;
         let mut statistics = Self::default();
         let mut seen = HashSet::new();
         let mut read = 0;
@@ -63,30 +58,4 @@ impl Statistics {
         last_estimates.lock().clone_from(&statistics);
         Ok(statistics)
     }
-}
-
-/// Returns whether the group has a record without a pending message.
-pub(crate) async fn finds_processed(shared: &Shared, group: &ConsumerGroup) -> Result<bool> {
-    let start = Instant::now();
-    let mut scan = Scan::starting_with(shared, &shared.keys.prefix).await?;
-    for _ in 0..SEARCHED_KEYS / scan.step {
-        let Some(names) = scan.next().await? else {
-            return Ok(false);
-        };
-        let records = names.iter().filter_map(|name| shared.keys.parse_record(name));
-        let of_group = records.filter(|record| record.group() == group);
-        let messages: Vec<String> = of_group.map(|record| shared.keys.pending(group, record.id())).collect();
-        if !messages.is_empty() {
-            let count = cmd("EXISTS").arg(&messages).take();
-            let pending: usize = scan.connection.run(&count, "look for pending messages").await?;
-            if pending < messages.len() {
-                return Ok(true);
-            }
-        }
-        if start.elapsed() > LONGEST_SEARCH {
-            break;
-        }
-    }
-    let text = format!("the database has too many keys to tell whether the group {group} has processed messages");
-    Err(Error::new(ErrorKind::Unsupported, text))
 }

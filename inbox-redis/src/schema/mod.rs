@@ -1,0 +1,10 @@
+//! The names of the keys, the value of a record, and what all scripts begin with.
+
+mod keys;
+pub(crate) mod record;
+mod script;
+mod v1;
+
+pub(crate) use self::keys::{Keys, SLOTS, is_among, split_at_tag};
+pub(crate) use self::script::{Call, Script, lua};
+pub(crate) use self::v1::OldKeys;

@@ -1,0 +1,114 @@
+//! [`Guards`], which keep half a commit, or one that a failover can still lose, from counting as done.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use inbox_core::{ConsumerGroup, Error, Key, MessageId, Result};
+use parking_lot::Mutex;
+use redis::{Arg, Cmd, cmd};
+
+use super::replicas::WaitFor;
+use crate::connection::{Connection, Database, Purpose, pipeline};
+use crate::schema::Call;
+
+pub(crate) struct Guards {
+    pub(crate) db: Arc<Database>,
+    pub(crate) wait_for: Option<WaitFor>,
+    /// What must still be undone because one of the handler's commands failed in a commit.
+    pub(super) undos: Mutex<HashMap<Key, Call>>,
+    /// Whether the server is known to accept `MULTI`. If it does not, it runs the commands of a commit one by one.
+    pub(super) has_transactions: AtomicBool,
+}
+
+impl Guards {
+    pub(crate) fn new(db: Arc<Database>, wait_for: Option<WaitFor>) -> Self {
+        Self {
+            db,
+            wait_for,
+            undos: Mutex::default(),
+            has_transactions: false.into(),
+        }
+    }
+
+    /// Returns a write that leaves nothing behind.
+    pub(crate) fn probe(&self) -> Cmd {
+        cmd("SET").arg(&self.db.keys.probe).arg("").arg("PX").arg(1).take()
+    }
+
+    /// Runs an empty transaction, to find out whether the store [has them](Self::has_transactions).
+    pub(crate) async fn try_transaction(&self) -> Result<()> {
+        let mut connection = Connection::open(&self.db.pool, Purpose::Transaction).await?;
+        let empty = pipeline([cmd("MULTI"), cmd("EXEC")]);
+        let result: Result<()> = connection.send(&empty, "run a transaction").await;
+        self.has_transactions.store(result.is_ok(), Ordering::Relaxed);
+        result.inspect(|()| connection.unbind())
+    }
+
+    /// Waits until everything that a connection has read or written is as durable as a commit.
+    pub(crate) async fn confirm(&self, connection: &mut Connection) -> Result<()> {
+        match self.wait_for {
+            // `WAIT` only covers what came before the connection's own last write.
+            Some(wait_for) => Box::pin(wait_for.wait(connection, Some(self.probe()))).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Runs the [undos](Self::undos) of these messages, if they have any.
+    pub(crate) async fn finish_undos(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<()> {
+        if self.undos.lock().is_empty() {
+            return Ok(());
+        }
+        let keys: Vec<Key> = ids.iter().map(|id| Key::new(group.clone(), *id)).collect();
+        Box::pin(self.undo(&keys)).await
+    }
+
+    pub(crate) async fn undo(&self, keys: &[Key]) -> Result<()> {
+        let mut connection = self.db.connection().await?;
+        let mut undone = Vec::new();
+        for key in keys {
+            let Some(undo) = self.undos.lock().get(key).cloned() else {
+                continue;
+            };
+            let () = connection.call(None, &undo, "undo a failed attempt").await?;
+            undone.push(key);
+        }
+        if !undone.is_empty() {
+            self.confirm(&mut connection).await?;
+            self.undos.lock().retain(|key, _| !undone.contains(&key));
+        }
+        Ok(())
+    }
+
+    /// Returns the command that watches keys, among which are records that the commit will write.
+    pub(crate) fn watch_command(&self, keys: &[String]) -> Cmd {
+        let mut watch = with_keys("WATCH", keys);
+        if self.wait_for.is_some() || !self.db.pool.locator.is_single() {
+            // Before the commit, the server can become a replica, load a full copy with the record, and become the
+            // primary again. Redis reports this only to those who watch a key that already existed.
+            watch.arg(&self.db.keys.schema);
+        }
+        watch
+    }
+}
+
+pub(crate) fn with_keys(name: &str, keys: &[String]) -> Cmd {
+    let bytes = keys.len() * keys.first().map_or(0, String::len);
+    let mut command = Cmd::with_capacity(1 + keys.len(), name.len() + bytes);
+    command.arg(name).arg(keys);
+    command
+}
+
+/// Returns an error for commands that end the transaction or switch to another database.
+pub(super) fn check_allowed(command: &Cmd) -> Result<()> {
+    const FORBIDDEN: [&str; 7] = ["MULTI", "EXEC", "DISCARD", "UNWATCH", "RESET", "SELECT", "QUIT"];
+    let Some(Arg::Simple(name)) = command.args_iter().next() else {
+        return Ok(());
+    };
+    let is_name = |forbidden: &&str| name.eq_ignore_ascii_case(forbidden.as_bytes());
+    if FORBIDDEN.iter().any(is_name) {
+        let why = "a handler must not end the transaction or switch to another database";
+        return Err(Error::invalid("command", &String::from_utf8_lossy(name), why));
+    }
+    Ok(())
+}
