@@ -11,6 +11,7 @@ use redis::IntoConnectionInfo;
 
 use crate::connection::{Credentials, Database, Pool, Servers};
 use crate::pending::PendingStore;
+use crate::pending::confirm::Confirmations;
 use crate::pending::listen::Listeners;
 use crate::schema::{Keys, split_at_tag};
 use crate::store::RedisInbox;
@@ -106,7 +107,7 @@ impl Builder {
     /// Makes each commit wait for replicas, so that a failover does not lose acknowledged messages. By default, the
     /// store does not wait. This setting replaces the parameter `replicas` of a [URL](Servers).
     ///
-    /// Duplicates, stored answers and new leases wait too, because the primary shows a record before a replica has it.
+    /// Duplicates, stored answers, takes and new leases wait too, because the primary shows data before a replica has it.
     /// If the time passes, a commit returns [`ErrorKind::OutcomeUnknown`], and the others [`ErrorKind::Unavailable`].
     ///
     /// **Wait for every replica that can become the primary.** Otherwise, Redis can promote one that lacks a commit.
@@ -187,6 +188,7 @@ impl Builder {
                 db: Arc::clone(&db),
                 guards: Arc::clone(&guards),
                 listeners: Listeners::default(),
+                confirmations: Confirmations::default(),
             }),
             db,
             guards,

@@ -24,6 +24,7 @@
 //! Transactions watch the hash. Renewing a lease does not change it, because only a sorted set contains the
 //! lease's end.
 
+pub(crate) mod confirm;
 mod enqueue;
 pub(crate) mod listen;
 mod message;
@@ -51,6 +52,7 @@ pub(crate) struct PendingStore {
     pub(crate) db: Arc<Database>,
     pub(crate) guards: Arc<Guards>,
     pub(crate) listeners: listen::Listeners,
+    pub(crate) confirmations: confirm::Confirmations,
 }
 
 impl PendingStore {
@@ -72,8 +74,17 @@ impl PendingStore {
         let limits = (limit, take.per_key, micros(take.lease), take.bytes);
         let call = self.db.script(lua!("take"), group);
         let call = call.arg(limits).arg(take.isolates_interrupted);
-        let taken: Vec<Fields> = self.db.call(&call, "take due messages").await?;
-        taken.iter().map(|fields| message::read(group, fields)).collect()
+        let call = call.arg(self.guards.wait_for.is_some());
+        self.confirmations.finish_undos(&self.guards).await?;
+        let mut connection = self.db.connection().await?;
+        let taken: Vec<Fields> = connection.call(None, &call, "take due messages").await?;
+        if let Some(wait_for) = self.guards.wait_for.filter(|_| !taken.is_empty()) {
+            let names = ["id", "token", "state", "was_available_at"];
+            let leases = taken.iter().flat_map(|fields| names.map(|name| fields.get(name)));
+            let undo = confirm::undo_leases(&self.db, group).args(leases);
+            self.confirmations.confirm(&self.db, wait_for, connection, undo).await?;
+        }
+        taken.into_iter().map(|fields| message::read(group, &fields)).collect()
     }
 
     pub(crate) async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
@@ -81,8 +92,19 @@ impl PendingStore {
         let arguments = (micros(lease), old_record);
         let acquire = self.db.script_for(lua!("acquire"), key).arg(arguments);
         let id = key.id();
+        self.require_no_old_letters(key.group()).await?;
+        self.guards.finish_undos(key.group(), &[id]).await?;
+        self.confirmations.finish_undos(&self.guards).await?;
+        let mut connection = self.db.connection().await?;
         let (record, remaining, token, attempt): (Option<String>, u64, i64, u32) =
-            self.change_durably(key.group(), &[id], &acquire).await?;
+            connection.call(None, &acquire, "change a message").await?;
+        if let Some(wait_for) = self.guards.wait_for.filter(|_| token != 0) {
+            let lease = (id.to_string(), token, PendingState::Leased.as_str(), "");
+            let undo = confirm::undo_leases(&self.db, key.group()).arg(lease);
+            self.confirmations.confirm(&self.db, wait_for, connection, undo).await?;
+        } else {
+            self.guards.confirm(&mut connection).await?;
+        }
         Ok(match record {
             Some(record) => Acquired::Duplicate(record::read(&self.db.keys.record(key.group(), id), &record)?),
             None if token == 0 => Acquired::InFlight(InFlight::new().retry_after(Duration::from_micros(remaining))),
@@ -225,7 +247,7 @@ impl PendingStore {
 
     /// Runs a script that changes messages, and waits for the replicas.
     ///
-    /// Taking, renewing, failing and releasing do not wait. If a failover loses them, the message is only taken again.
+    /// Renewing, failing and releasing do not wait. If a failover loses them, the message is only taken again.
     pub(crate) async fn change_durably<T: FromRedisValue>(
         &self,
         group: &ConsumerGroup,

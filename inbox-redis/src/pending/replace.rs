@@ -38,6 +38,9 @@ impl PendingStore {
             let delete = self.db.script_for(lua!("settle"), key).arg("");
             tx.change(delete.with_text(), Vec::new());
             tx.pending.insert(key.clone(), None);
+        } else {
+            // The commit may have nothing to wait for, and a failover could bring the message back.
+            self.guards.confirm(&mut tx.connection).await?;
         }
         Ok(previous)
     }

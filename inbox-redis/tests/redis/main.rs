@@ -17,6 +17,7 @@ mod pending;
 mod permissions;
 mod proxies;
 mod released;
+mod replicas;
 mod schema;
 mod shards;
 mod upkeep;

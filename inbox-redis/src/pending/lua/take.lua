@@ -2,6 +2,8 @@
 -- Returns the messages with the state that they had.
 local limit, per_key, duration, bytes = tonumber(ARGV[4]), tonumber(ARGV[5]), ARGV[6], tonumber(ARGV[7])
 local isolates = ARGV[8] == '1'
+-- A last argument asks for the field `was_available_at`, with which the take can be undone.
+local is_undoable = ARGV[9] == '1'
 local taken = {}
 
 -- Also if nothing is due, so that a consumer reports a missing permission before a message needs it.
@@ -11,10 +13,12 @@ require_permissions()
 local function room() return bytes > 0 and limit - #taken or 0 end
 
 local function take(id, old_state)
+  local was_available_at = is_undoable and string.format('%.0f', available_at(id))
   lease(id, 'running', duration)
   local fields = read(id)
   bytes = bytes - #fields[#fields]
   fields[#fields + 1], fields[#fields + 2] = 'state', old_state
+  if is_undoable then fields[#fields + 1], fields[#fields + 2] = 'was_available_at', was_available_at end
   taken[#taken + 1] = fields
 end
 
