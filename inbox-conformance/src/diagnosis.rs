@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::Law;
 use crate::context::{Check, Context};
 use crate::laws::key_value::rules;
-use crate::laws::time;
+use crate::laws::required::time;
 
 const STALE: &str = "reads or scans miss the latest commits, as they do on a stale replica or in a cache";
 

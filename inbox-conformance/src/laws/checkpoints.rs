@@ -7,10 +7,10 @@ use inbox_core::{
     CheckpointRows, CheckpointSwap, Checkpoints, Claim, ErrorKind, Key, MessageId, Processed, Purge, to_ticks,
 };
 
-use super::can_test;
 use crate::Law;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Problem, Tasks, describe, expect};
+use crate::laws::can_test;
 use crate::pending::HOUR;
 
 const NAME: &str = "state/log/1";

@@ -1,68 +1,15 @@
-//! The laws, with one file for each.
+//! The laws, with one file for each. Every store must pass those in [`required`]. The others test capabilities.
 
 use crate::Law;
 use crate::context::{Check, Context};
 
 mod answers;
-mod backlogs;
-mod bad_input;
-mod batches;
-mod blocking;
-mod busy_keys;
-mod changes;
 mod checkpoints;
-mod clock;
-mod count_old;
-mod dead_letters;
-mod durations;
-mod early_end;
-mod enqueue;
-mod enqueue_batch;
-mod enqueue_failed;
-mod enqueue_locks;
-mod enqueue_running;
-mod fingerprint;
-mod first;
-mod groups;
-mod handover;
-mod isolation;
 pub(crate) mod key_value;
-mod leases;
-mod limits;
-mod listen;
-mod long_purge;
-mod model;
-mod network;
-mod once;
-mod ordering_keys;
-mod park;
-mod pending_batches;
-mod postpone;
-mod purge;
-mod races;
-mod random_takes;
-mod record_ages;
-mod repair;
-mod replace;
-mod restore;
-mod retention;
-mod rollback;
-mod same_transaction;
-mod scan;
-mod settle;
-mod setup;
-mod sizes;
-mod statistics;
-mod take;
-mod take_batch;
-mod take_bytes;
-mod take_together;
-pub(crate) mod time;
-mod timers;
-mod together;
-mod tokens;
-mod upgrade;
-mod usable;
+mod pending;
+mod pending_extras;
+pub(crate) mod required;
+mod upkeep_extras;
 
 pub(crate) async fn check(law: Law, cx: &Context) -> Check {
     run(law, cx).await?;
@@ -82,66 +29,72 @@ async fn run(law: Law, cx: &Context) -> Check {
         cx.needs(has_pending, "`Transactions::pending` returns `None`")?;
     }
     match law {
-        Law::First => first::law(cx).await,
-        Law::Rollback => rollback::law(cx).await,
-        Law::Together => together::law(cx).await,
-        Law::Once => once::law(cx).await,
-        Law::Handover => handover::law(cx).await,
-        Law::Usable => usable::law(cx).await,
-        Law::SameTransaction => same_transaction::law(cx).await,
-        Law::Groups => groups::law(cx).await,
-        Law::Batches => batches::law(cx).await,
-        Law::Purge => purge::law(cx).await,
-        Law::Clock => clock::law(cx).await,
-        Law::Isolation => isolation::law(cx).await,
-        Law::Setup => setup::law(cx).await,
-        Law::Upgrade => upgrade::law(cx).await,
-        Law::BadInput => bad_input::law(cx).await,
-        Law::Fingerprint => fingerprint::law(cx).await,
-        Law::Statistics => statistics::law(cx).await,
+        Law::First => required::first::law(cx).await,
+        Law::Rollback => required::rollback::law(cx).await,
+        Law::Together => required::together::law(cx).await,
+        Law::Once => required::once::law(cx).await,
+        Law::Handover => required::handover::law(cx).await,
+        Law::Usable => required::usable::law(cx).await,
+        Law::SameTransaction => required::same_transaction::law(cx).await,
+        Law::Groups => required::groups::law(cx).await,
+        Law::Batches => required::batches::law(cx).await,
+        Law::Purge => required::purge::law(cx).await,
+        Law::Clock => required::clock::law(cx).await,
+        Law::Isolation => required::isolation::law(cx).await,
+        Law::Setup => required::setup::law(cx).await,
+        Law::Upgrade => required::upgrade::law(cx).await,
+        Law::BadInput => required::bad_input::law(cx).await,
+        Law::Fingerprint => required::fingerprint::law(cx).await,
+        Law::EarlyEnd => required::early_end::law(cx).await,
+        Law::Time => required::time::law(cx).await,
+        Law::Network => required::network::law(cx).await,
+
         Law::Answers => answers::law(cx).await,
-        Law::Park => park::law(cx).await,
-        Law::Take => take::law(cx).await,
-        Law::Settle => settle::law(cx).await,
-        Law::DeadLetters => dead_letters::law(cx).await,
-        Law::OrderingKeys => ordering_keys::law(cx).await,
-        Law::Enqueue => enqueue::law(cx).await,
-        Law::BusyKeys => busy_keys::law(cx).await,
-        Law::Leases => leases::law(cx).await,
-        Law::Retention => retention::law(cx).await,
-        Law::TakeBatch => take_batch::law(cx).await,
-        Law::PendingBatches => pending_batches::law(cx).await,
-        Law::Scan => scan::law(cx).await,
-        Law::Changes => changes::law(cx).await,
-        Law::Repair => repair::law(cx).await,
-        Law::EarlyEnd => early_end::law(cx).await,
-        Law::LongPurge => long_purge::law(cx).await,
-        Law::RecordAges => record_ages::law(cx).await,
+
+        Law::Park => pending::park::law(cx).await,
+        Law::Take => pending::take::law(cx).await,
+        Law::Settle => pending::settle::law(cx).await,
+        Law::DeadLetters => pending::dead_letters::law(cx).await,
+        Law::OrderingKeys => pending::ordering_keys::law(cx).await,
+        Law::Enqueue => pending::enqueue::law(cx).await,
+        Law::BusyKeys => pending::busy_keys::law(cx).await,
+        Law::Leases => pending::leases::law(cx).await,
+        Law::Retention => pending::retention::law(cx).await,
+        Law::TakeBatch => pending::take_batch::law(cx).await,
+        Law::PendingBatches => pending::pending_batches::law(cx).await,
+        Law::Scan => pending::scan::law(cx).await,
+        Law::Changes => pending::changes::law(cx).await,
+        Law::LongPurge => pending::long_purge::law(cx).await,
+        Law::RandomTakes => pending::random_takes::law(cx).await,
+        Law::EnqueueBatch => pending::enqueue_batch::law(cx).await,
+        Law::Replace => pending::replace::law(cx).await,
+        Law::Timers => pending::timers::law(cx).await,
+        Law::Limits => pending::limits::law(cx).await,
+        Law::Races => pending::races::law(cx).await,
+        Law::Model => pending::model::law(cx).await,
+        Law::Tokens => pending::tokens::law(cx).await,
+        Law::Durations => pending::durations::law(cx).await,
+        Law::Sizes => pending::sizes::law(cx).await,
+        Law::Backlogs => pending::backlogs::law(cx).await,
+
+        Law::Repair => pending_extras::repair::law(cx).await,
+        Law::Blocking => pending_extras::blocking::law(cx).await,
+        Law::Postpone => pending_extras::postpone::law(cx).await,
+        Law::TakeBytes => pending_extras::take_bytes::law(cx).await,
+        Law::TakeTogether => pending_extras::take_together::law(cx).await,
+        Law::EnqueueRunning => pending_extras::enqueue_running::law(cx).await,
+        Law::EnqueueLocks => pending_extras::enqueue_locks::law(cx).await,
+        Law::Listen => pending_extras::listen::law(cx).await,
+        Law::Restore => pending_extras::restore::law(cx).await,
+        Law::EnqueueFailed => pending_extras::enqueue_failed::law(cx).await,
+
         Law::Checkpoints => checkpoints::law(cx).await,
-        Law::RandomTakes => random_takes::law(cx).await,
-        Law::EnqueueBatch => enqueue_batch::law(cx).await,
-        Law::Blocking => blocking::law(cx).await,
-        Law::Postpone => postpone::law(cx).await,
-        Law::TakeBytes => take_bytes::law(cx).await,
-        Law::TakeTogether => take_together::law(cx).await,
-        Law::EnqueueRunning => enqueue_running::law(cx).await,
-        Law::EnqueueLocks => enqueue_locks::law(cx).await,
-        Law::Listen => listen::law(cx).await,
-        Law::Restore => restore::law(cx).await,
-        Law::CountOld => count_old::law(cx).await,
-        Law::EnqueueFailed => enqueue_failed::law(cx).await,
-        Law::Replace => replace::law(cx).await,
-        Law::Timers => timers::law(cx).await,
-        Law::Limits => limits::law(cx).await,
-        Law::Races => races::law(cx).await,
-        Law::Model => model::law(cx).await,
+
+        Law::Statistics => upkeep_extras::statistics::law(cx).await,
+        Law::RecordAges => upkeep_extras::record_ages::law(cx).await,
+        Law::CountOld => upkeep_extras::count_old::law(cx).await,
+
         Law::KeyValue => key_value::law(cx).await,
-        Law::Tokens => tokens::law(cx).await,
-        Law::Durations => durations::law(cx).await,
-        Law::Sizes => sizes::law(cx).await,
-        Law::Backlogs => backlogs::law(cx).await,
-        Law::Time => time::law(cx).await,
-        Law::Network => network::law(cx).await,
     }
 }
 

@@ -9,7 +9,7 @@ use inbox_key_value::KeyValue;
 use super::{ENGINE, SHORT, Store, open, rules, running};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Tasks, expect};
-use crate::laws::retention::purge;
+use crate::laws::pending::retention::purge;
 use crate::pending::{Change, HOUR, LONG};
 
 /// After this time without a transaction of its own, the engine assumes that a handler has the only writer.

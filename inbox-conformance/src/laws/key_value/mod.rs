@@ -14,7 +14,7 @@ use inbox_key_value::{KeyValue, KeyValueInbox};
 use crate::any_database::{AnyDatabase, Calls};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Problem};
-use crate::laws::settle::taken;
+use crate::laws::pending::settle::taken;
 
 type Store = KeyValueInbox<AnyDatabase>;
 

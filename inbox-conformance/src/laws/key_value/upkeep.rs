@@ -10,7 +10,7 @@ use super::{ENGINE, SHORT, Store, running};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, expect};
 use crate::key_value::OWN_KEYS;
-use crate::laws::retention::purge;
+use crate::laws::pending::retention::purge;
 use crate::pending::{Change, ENDED, LONG, expect_same, ids_of};
 
 pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> Check {

@@ -1,0 +1,278 @@
+//! No method stops at a round number of messages.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::PendingState::Waiting;
+use inbox_core::{
+    ErrorKind, KeyQueue, Lease, MessageId, PendingChange, PendingMessage, Purge, Result, Revision, ScanPage, Take,
+};
+
+use super::enqueue_batch::due;
+use super::retention::purge;
+use crate::Law;
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, UNKNOWN, expect};
+use crate::laws::can_test;
+use crate::operation::no_lease;
+use crate::pending::{HOUR, LONG, POSTPONED, ids_of, leases_of};
+
+const NOW: Duration = Duration::ZERO;
+
+/// Where a store may end a page or split a batch.
+const ROUND: [usize; 11] = [32, 50, 64, 100, 128, 200, 256, 500, 512, 1_000, 1_024];
+
+/// More than each of them.
+const MANY: usize = 1_030;
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("backlogs").await?;
+    long_queue(cx, &consumer).await?;
+    if can_test(Law::PendingBatches, cx) && can_test(Law::Changes, cx) {
+        batches(cx, &consumer.of_group("batches")).await?;
+    }
+    Ok(())
+}
+
+/// Checks a result that is too long to print.
+fn expect_all<T: PartialEq>(consumer: &Consumer, method: &str, got: &[T], expected: &[T]) -> Check {
+    consumer.cx.step(format!("called `{method}`"));
+    let right = got
+        .iter()
+        .zip(expected)
+        .take_while(|(got, expected)| got == expected)
+        .count();
+    let found = format!("{}, of which the first {right} are right", got.len());
+    expect(got == expected, format!("{} results", expected.len()), found).because(&stops(method))
+}
+
+fn expect_count(method: &str, got: Result<u64>, expected: usize) -> Check {
+    match got {
+        Err(error) if error.kind() == ErrorKind::Unsupported => Ok(()),
+        got => {
+            let got = got?;
+            expect(
+                got == expected as u64,
+                format!("{expected} messages after `{method}`"),
+                got,
+            )
+            .because(&stops(method))
+        }
+    }
+}
+
+fn stops(method: &str) -> String {
+    format!("`{method}` stops at a limit, or mixes up the parts of its work")
+}
+
+fn sorted<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+    let mut items = Vec::from_iter(items);
+    items.sort_unstable();
+    items
+}
+
+async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
+    let (store, group) = (consumer.pending()?, &consumer.group);
+    let length = cx.scale(MANY, 10_030);
+    let announce = || {
+        cx.case(
+            format!("{length} messages of a key whose first is not due, and one of another key"),
+            UNKNOWN,
+        );
+    };
+    announce();
+    let mut messages = consumer.messages(&vec![Some("busy"); length]);
+    messages.extend(consumer.messages(&[Some("free")]));
+    consumer.park(&messages[..1], HOUR).await?;
+    // Some stores measure time in milliseconds.
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    consumer.park_all(&due(&messages[1..])).await?;
+    // Those steps would fill the report.
+    announce();
+
+    let ids = ids_of(&messages);
+    let waiting = cx.retry(|| store.count_pending(group)).await?.waiting;
+    expect_count("count_pending", Ok(waiting), ids.len())?;
+    pages(consumer, &sorted(ids.clone())).await?;
+    if can_test(Law::Scan, cx) {
+        let queue = KeyQueue {
+            first: ids[0],
+            length: length as u64,
+        };
+        expect_all(
+            consumer,
+            "queues",
+            &cx.retry(|| store.queues(group, None, 9)).await?,
+            &[queue],
+        )?;
+    }
+    let mut keys: Vec<String> = (1..cx.fit(MANY)).map(|number| number.to_string()).collect();
+    keys.push("free".into());
+    let mut tx = consumer.begin().await?;
+    expect_all(
+        consumer,
+        "blocked_keys",
+        &store.blocked_keys(&mut tx, group, &keys).await?,
+        &["free".into()],
+    )?;
+    consumer.rollback(tx).await?;
+    let taken = consumer.take_batch(Take::new(2, LONG).per_key(2)).await?;
+    expect_all(consumer, "take_batch", &ids_of(&taken), &ids[length..])?;
+    if can_test(Law::Purge, cx) && can_test(Law::Retention, cx) {
+        records(consumer, &ids).await?;
+    }
+    Ok(())
+}
+
+async fn pages(consumer: &Consumer, ids: &[MessageId]) -> Check {
+    let (cx, store, group) = (&consumer.cx, consumer.pending()?, &consumer.group);
+    let mut listed = Vec::new();
+    while listed.len() <= ids.len() {
+        let page = cx
+            .retry(|| store.list_pending(group, Some(Waiting), listed.last(), 1_000))
+            .await?;
+        if page.is_empty() {
+            break;
+        }
+        listed.extend(page);
+    }
+    expect_all(consumer, "list_pending", &sorted(ids_of(&listed)), ids)?;
+    if !can_test(Law::Scan, cx) {
+        return Ok(());
+    }
+    let mut scanned = Vec::new();
+    for _ in 0..ids.len().div_ceil(1_025) {
+        let page = cx
+            .retry(|| store.scan_pending(group, ScanPage::new(None, scanned.last(), 1_025)))
+            .await?;
+        expect_count(
+            "scan_pending",
+            Ok(page.len() as u64),
+            (ids.len() - scanned.len()).min(1_025),
+        )?;
+        scanned.extend(page);
+    }
+    expect_all(
+        consumer,
+        "scan_pending",
+        &sorted(scanned.iter().map(|one| one.pending.message.id)),
+        ids,
+    )?;
+    let mut visited = Vec::new();
+    let mut visit = |pending: &PendingMessage| visited.push(pending.message.id);
+    match store.visit_pending(group, SystemTime::UNIX_EPOCH, &mut visit).await {
+        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
+        result => result?,
+    }
+    expect_all(consumer, "visit_pending", &sorted(visited), ids)
+}
+
+/// Counts and purges many records behind those of the `pending` messages.
+async fn records(consumer: &Consumer, pending: &[MessageId]) -> Check {
+    let Consumer { cx, store, group, .. } = consumer;
+    let done = cx.new_ids(MANY);
+    for batch in done.chunks(cx.fit(300)) {
+        let mut tx = consumer.begin().await?;
+        consumer.claim_batch(&mut tx, batch).await?;
+        consumer.commit(tx).await?;
+    }
+    cx.case(
+        format!("{MANY} records behind those of {} pending messages", pending.len()),
+        stops("purge"),
+    );
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    if can_test(Law::CountOld, cx) {
+        expect_count("count_old", store.count_old(group, NOW).await, MANY)?;
+    }
+    if can_test(Law::Statistics, cx) {
+        match store.count_records(group).await {
+            Ok(counts) if counts.is_estimate => {}
+            counts => expect_count("count_records", counts.map(|counts| counts.total), MANY + pending.len())?,
+        }
+    }
+    purge(consumer, Purge::everything()).await?;
+    let sample = |ids: &[MessageId]| places().map(|place| ids[place]).collect::<Vec<_>>();
+    consumer.expect_records(&sample(&done), 0).await?;
+    consumer.expect_records(&sample(pending), places().count()).await
+}
+
+/// The places on both sides of each round number.
+fn places() -> impl Iterator<Item = usize> {
+    ROUND.into_iter().flat_map(|number| [number - 1, number])
+}
+
+/// Puts `real` items at the [`places`] of a long batch. The others stand for messages that do not exist, which is cheap.
+fn spread<T: Copy>(real: &[T], absent: impl FnMut() -> T) -> Vec<T> {
+    let mut batch: Vec<T> = std::iter::repeat_with(absent).take(MANY).collect();
+    for (place, &item) in places().zip(real) {
+        batch[place] = item;
+    }
+    batch
+}
+
+async fn batches(cx: &Context, consumer: &Consumer) -> Check {
+    let (store, group) = (consumer.pending()?, &consumer.group);
+    let count = places().count();
+    cx.case(
+        format!("batches of {MANY}, of which the {count} at round numbers exist"),
+        UNKNOWN,
+    );
+    let messages = consumer.messages(&vec![None; count]);
+    let answers = spread(&vec![true; count], || false);
+    consumer.park_all(&due(&messages)).await?;
+
+    let leases = take_all(consumer, "park_batch").await?;
+    expect_all(
+        consumer,
+        "renew_batch",
+        &cx.retry(|| store.renew_batch(group, &leases, LONG)).await?,
+        &answers,
+    )?;
+    expect_all(
+        consumer,
+        "release_batch",
+        &cx.retry(|| store.release_batch(group, &leases)).await?,
+        &answers,
+    )?;
+    let leases = take_all(consumer, "release_batch").await?;
+    let postponed = cx
+        .retry(|| store.postpone_batch(group, &leases, POSTPONED, HOUR))
+        .await?;
+    expect_all(consumer, "postpone_batch", &postponed, &answers)?;
+    let shown: Vec<Revision> = messages.iter().map(Revision::from).collect();
+    let shown = spread(&shown, || Revision::from(&consumer.message(cx.new_id(), Waiting)));
+    let retried = cx
+        .retry(|| store.change_batch(group, PendingChange::Retry, &shown))
+        .await?;
+    expect_all(consumer, "change_batch", &retried, &answers)?;
+
+    let leases = take_all(consumer, "change_batch").await?;
+    let (fitting, mut tx) = (cx.fit(MANY), consumer.begin().await?);
+    let settled = store.settle_batch(&mut tx, group, &leases[..fitting]).await;
+    consumer.rollback(tx).await?;
+    let settled: Vec<bool> = match settled {
+        // The database limits the size of a transaction.
+        Err(error) if error.kind() == ErrorKind::InvalidInput => return Ok(()),
+        settled => settled?.iter().map(Option::is_some).collect(),
+    };
+    expect_all(consumer, "settle_batch", &settled, &answers[..fitting])?;
+    cx.retry(|| consumer.store.finish_batch(group, &leases)).await?;
+    expect_count(
+        "finish_batch",
+        Ok(cx.retry(|| store.count_pending(group)).await?.running),
+        0,
+    )
+}
+
+/// Takes the messages that `method` has made due, and [spreads](spread) their leases.
+async fn take_all(consumer: &Consumer, method: &str) -> Check<Vec<Lease>> {
+    let mut leases = Vec::new();
+    for _ in places() {
+        let taken = consumer.take_batch(Take::new(1_025, LONG)).await?;
+        if taken.is_empty() {
+            break;
+        }
+        leases.extend(leases_of(&taken));
+    }
+    expect_count(method, Ok(leases.len() as u64), places().count())?;
+    Ok(spread(&leases, || no_lease(consumer.cx.new_id())))
+}

@@ -1,0 +1,165 @@
+//! Each delay and lease counts from its call, and lasts as long as it was asked to.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::PendingState::{Leased, Waiting};
+use inbox_core::{Lease, Purge};
+
+use super::retention::purge;
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, UNKNOWN, expect};
+use crate::operation::Operation::{self, Acquire, Delay, Enqueue, Fail, Park, Postpone, Renew, Set, Take, TakeFor};
+use crate::operation::no_lease;
+use crate::pending::{ENDED, HOUR, LONG};
+
+const PARK: Operation = Park(Waiting, false);
+
+/// Just below a second, just above 32 bits of microseconds, and above a year and so above 32 bits of milliseconds.
+const DURATIONS: [Duration; 3] = [
+    Duration::from_millis(999),
+    Duration::from_millis(4_295_900),
+    Duration::from_secs(367 * 24 * 60 * 60),
+];
+
+/// For the nodes of a cluster, whose clocks differ a little.
+const EARLY: Duration = Duration::from_millis(250);
+
+/// A store may also round up to a second.
+const LATE: Duration = Duration::from_millis(1_250);
+
+/// More than a law takes, and far less than the duration whose end it looks at.
+const MARGIN: Duration = Duration::from_secs(2 * 60 * 60);
+
+/// Each operation that has a duration, after those that it needs.
+fn histories(duration: Duration) -> [(Vec<Operation>, Operation); 14] {
+    [
+        (vec![], Delay(duration)),
+        (vec![], Enqueue(duration)),
+        (vec![], Acquire(duration)),
+        (vec![Set(HOUR)], Set(duration)),
+        (vec![PARK], TakeFor(duration)),
+        (vec![PARK, TakeFor(ENDED)], TakeFor(duration)),
+        (vec![PARK, TakeFor(duration / 2)], Renew(duration)),
+        (vec![PARK, TakeFor(ENDED), Renew(duration / 2)], Renew(duration)),
+        (vec![PARK, Take], Fail(Some(duration))),
+        (vec![PARK, Take], Postpone(duration)),
+        (vec![Acquire(ENDED)], Acquire(duration)),
+        (vec![Acquire(ENDED)], Delay(duration)),
+        (vec![Acquire(duration / 2)], Renew(duration)),
+        (vec![Acquire(LONG)], Fail(Some(duration))),
+    ]
+}
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("durations").await?;
+    let lacking = consumer.lacking().await?;
+    let [single, batch] = consumer.with_both_forms();
+    let mut cases = Vec::new();
+    for duration in DURATIONS {
+        for (history, operation) in histories(duration) {
+            let mut forms = vec![&single, &batch];
+            forms.dedup_by_key(|form| form.method_for(operation));
+            for form in forms.into_iter().filter(|_| !lacking.contains(operation)) {
+                let consumer = form.of_group(&format!("durations {}", cases.len()));
+                cx.case(format!("a message that goes through {history:?}"), UNKNOWN);
+                let lease = consumer.go_through(&history, no_lease(cx.new_id())).await?;
+                cases.push(Case {
+                    consumer,
+                    history: history.clone(),
+                    operation,
+                    duration,
+                    lease,
+                });
+            }
+        }
+    }
+    // So that a duration which counts from an earlier step is too short.
+    consumer.try_advance_clock(HOUR / 6).await?;
+    let mut now = consumer.now().await?;
+    for case in &cases {
+        now = case.begin(now).await?;
+    }
+    let longest = DURATIONS[2];
+    for (time, is_over) in [(longest.saturating_sub(MARGIN), false), (2 * MARGIN, true)] {
+        if !consumer.try_advance_clock(time).await? {
+            return Ok(());
+        }
+        for case in cases.iter().filter(|case| case.duration == longest) {
+            case.expect_over(is_over).await?;
+        }
+    }
+    if lacking.contains(Operation::Purge) {
+        return Ok(());
+    }
+    purge_at(&consumer, longest).await
+}
+
+struct Case {
+    consumer: Consumer,
+    history: Vec<Operation>,
+    operation: Operation,
+    duration: Duration,
+    lease: Lease,
+}
+
+impl Case {
+    fn announce(&self) {
+        let method = self.consumer.method_for(self.operation);
+        self.consumer.cx.case(
+            format!(
+                "message {}, after {:?} and {:?}",
+                self.lease.id, self.history, self.operation
+            ),
+            format!("`{method}` counts from another time than now, such as the old end, or cuts its duration"),
+        );
+    }
+
+    /// Gets the store's time before the operation, and returns that after it.
+    async fn begin(&self, before: SystemTime) -> Check<SystemTime> {
+        self.announce();
+        let consumer = &self.consumer;
+        let has_worked = consumer.complete(self.operation, self.lease).await?.has_worked;
+        expect(has_worked, "that the call changes the message", "a refusal").because(UNKNOWN)?;
+        let after = consumer.now().await?;
+        let end = consumer
+            .find_pending(self.lease.id)
+            .await?
+            .and_then(|found| found.available_at);
+        let allowed = before + self.duration - EARLY..after + self.duration + LATE;
+        let got = end.map(|end| end.duration_since(before).unwrap_or_default());
+        expect(
+            end.is_some_and(|end| allowed.contains(&end)),
+            format!("`available_at` after {:?}", self.duration),
+            format!("after {got:?}"),
+        )?;
+        Ok(after)
+    }
+
+    async fn expect_over(&self, is_over: bool) -> Check {
+        self.announce();
+        let (consumer, side) = (&self.consumer, if is_over { "after" } else { "before" });
+        consumer.cx.step(format!(
+            "advanced the clock to shortly {side} the end, and asked for the message"
+        ));
+        let found = consumer.find_pending(self.lease.id).await?;
+        let is_leased = found.is_some_and(|found| found.state == Leased);
+        let request = if is_leased { Acquire(LONG) } else { Take };
+        let is_available = consumer.complete(request, self.lease).await?.has_worked;
+        expect(is_available == is_over, format!("available: {is_over}"), is_available)
+    }
+}
+
+async fn purge_at(consumer: &Consumer, age: Duration) -> Check {
+    let (cx, id) = (&consumer.cx, consumer.cx.new_id());
+    cx.case(
+        format!("a record shortly before and after the age of {age:?}"),
+        "`purge` cuts or rounds the age",
+    );
+    consumer.process_all(&[id]).await?;
+    for (time, records) in [(age.saturating_sub(MARGIN), 1), (2 * MARGIN, 0)] {
+        consumer.try_advance_clock(time).await?;
+        purge(consumer, Purge::older_than(age)).await?;
+        consumer.expect_records(&[id], records).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! An id is enqueued once, together with its transaction, and is never dropped silently.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::{Enqueued, MessageId, PendingMessage, PendingState};
+
+use crate::consumer::Consumer;
+use crate::context::{Check, Context, Tasks, expect};
+use crate::erased::Tx;
+use crate::pending::{Change, HOUR, LONG};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, other) = (cx.consumer("enqueue").await?, cx.consumer("enqueue").await?);
+    with_its_transaction(cx, &one).await?;
+    twice(cx, &one).await?;
+    in_flight(cx, &one, &other).await?;
+    leased(cx, &one).await
+}
+
+async fn with_its_transaction(cx: &Context, consumer: &Consumer) -> Check {
+    let (id, delayed) = (cx.new_id(), cx.new_id());
+    cx.case(
+        format!("message {id}, enqueued and rolled back, then enqueued and committed"),
+        "the message or its record is written outside the transaction, or a field or the delay is not stored",
+    );
+    let mut sent = waiting(consumer, id);
+    sent.ordering_key = Some("customer 'ü'".into());
+    sent.message.original_id = "invoice-17".into();
+    sent.message.subject = "invoices".into();
+    sent.message.origin = "billing".into();
+    sent.message.payload = (0..=255).collect();
+    sent.message.headers.push("Signature", [0, 255]);
+    sent.message.published_at = Some(SystemTime::UNIX_EPOCH + LONG);
+    let mut tx = consumer.begin().await?;
+    enqueue_in(consumer, &mut tx, &sent, Duration::ZERO, Enqueued::New).await?;
+    consumer.rollback(tx).await?;
+    consumer.expect_not_pending(id).await?;
+
+    let mut tx = consumer.begin().await?;
+    enqueue_in(consumer, &mut tx, &sent, Duration::ZERO, Enqueued::New).await?;
+    enqueue_in(consumer, &mut tx, &waiting(consumer, delayed), HOUR, Enqueued::New).await?;
+    consumer.commit(tx).await?;
+    let found = consumer.expect_pending(id, PendingState::Waiting, 0).await?;
+    let is_same = found.message == sent.message && found.ordering_key == sent.ordering_key;
+    expect(is_same, "the same message", format!("{found:?}"))?;
+    consumer.take_only(id, LONG).await.map(drop)
+}
+
+async fn twice(cx: &Context, consumer: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, enqueued again in its transaction, while it waits, and after it is processed"),
+        "the message is parked although its claim is not new",
+    );
+    let message = waiting(consumer, id);
+    let mut tx = consumer.begin().await?;
+    enqueue_in(consumer, &mut tx, &message, Duration::ZERO, Enqueued::New).await?;
+    enqueue_in(consumer, &mut tx, &message, HOUR, Enqueued::Duplicate).await?;
+    consumer.commit(tx).await?;
+    expect_answer(enqueue(consumer, &message).await?, Enqueued::Duplicate)?;
+    let lease = consumer.take_only(id, LONG).await?;
+    let mut tx = consumer.begin().await?;
+    consumer.settle(&mut tx, lease, Some(PendingState::Running)).await?;
+    consumer.commit(tx).await?;
+    expect_answer(enqueue(consumer, &message).await?, Enqueued::Duplicate)?;
+    consumer.expect_not_pending(id).await
+}
+
+async fn in_flight(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    for commits in [false, true] {
+        let id = cx.new_id();
+        cx.case(
+            format!("message {id}, enqueued by two transactions at once"),
+            "an uncommitted message counts as a duplicate, or both transactions store it",
+        );
+        let (message, other) = (waiting(one, id), other.clone());
+        let mut tx = one.begin().await?;
+        enqueue_in(one, &mut tx, &message, Duration::ZERO, Enqueued::New).await?;
+        cx.step("another consumer enqueued it too");
+        let mut second = Tasks::start([async move { enqueue(&other, &message).await }]);
+        let mut answers = second.within(5 * cx.head_start()).await?;
+        let is_stored = if commits {
+            one.try_commit(tx).await?
+        } else {
+            one.rollback(tx).await.map(|()| false)?
+        };
+        answers.extend(second.join().await?);
+        expect_answer(answers[0], if is_stored { Enqueued::Duplicate } else { Enqueued::New })?;
+        one.take_only(id, LONG).await?;
+    }
+    Ok(())
+}
+
+async fn leased(cx: &Context, consumer: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, enqueued while someone holds a lease on it, and after that"),
+        "a lease that lasts is ignored, or one that has ended is not replaced",
+    );
+    let (message, lease) = (waiting(consumer, id), consumer.lease(id, LONG).await?);
+    let mut tx = consumer.begin().await?;
+    let answer = consumer.store.enqueue(&mut tx, &message, Duration::ZERO).await;
+    let is_retryable = answer.as_ref().is_err_and(inbox_core::Error::is_retryable);
+    expect(is_retryable, "a retryable error", format!("{answer:?}"))?;
+    consumer.rollback(tx).await?;
+    consumer.change(Change::Release(lease), true).await?;
+    expect_answer(enqueue(consumer, &message).await?, Enqueued::New)?;
+    consumer.take_only(id, LONG).await.map(drop)
+}
+
+fn waiting(consumer: &Consumer, id: MessageId) -> PendingMessage {
+    consumer.message(id, PendingState::Waiting)
+}
+
+pub(crate) async fn enqueue_in(
+    consumer: &Consumer,
+    tx: &mut Tx,
+    message: &PendingMessage,
+    delay: Duration,
+    answer: Enqueued,
+) -> Check {
+    consumer
+        .cx
+        .step(format!("enqueued message {}, due after {delay:?}", message.message.id));
+    expect_answer(consumer.store.enqueue(tx, message, delay).await?, answer)
+}
+
+/// Enqueues a message in a transaction of its own, which runs again after a retryable error.
+pub(crate) async fn enqueue(consumer: &Consumer, message: &PendingMessage) -> Check<Enqueued> {
+    let store = &consumer.store;
+    let attempt = || async {
+        let mut tx = store.begin().await?;
+        let answer = store.enqueue(&mut tx, message, Duration::ZERO).await?;
+        store.commit(tx).await.map(|()| answer)
+    };
+    consumer.cx.retry(attempt).await
+}
+
+fn expect_answer(got: Enqueued, expected: Enqueued) -> Check {
+    expect(got == expected, format!("{expected:?}"), format!("{got:?}"))
+}

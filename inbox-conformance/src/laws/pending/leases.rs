@@ -1,0 +1,136 @@
+//! A message that the broker still has is leased to one consumer at a time, until its record is committed.
+
+use std::time::Duration;
+
+use inbox_core::{Acquired, Lease, MessageId, PendingState};
+
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, Tasks, expect};
+use crate::pending::{Change, ENDED, HOUR, LONG};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, other) = (cx.consumer("leases").await?, cx.consumer("leases").await?);
+    concurrently(cx, &one, &other).await?;
+    ended(cx, &one, &other).await?;
+    finished(cx, &one, &other).await
+}
+
+async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    cx.case(
+        "6 consumers that acquire a message at the same time",
+        "acquire looks for a lease and writes one in two steps, without a lock",
+    );
+    for _ in 0..cx.scale(5, 100) {
+        let id = cx.new_id();
+        let consumers = [one, other].into_iter().cycle().take(6).cloned();
+        let acquired = consumers.map(|consumer| async move { consumer.acquire(id, LONG).await });
+        let acquired = Tasks::start(acquired).join().await?;
+        let leased = acquired
+            .iter()
+            .filter(|acquired| matches!(acquired, Acquired::Leased(_)))
+            .count();
+        expect(
+            leased == 1,
+            "one lease, and InFlight for the others",
+            format!("{leased} leases"),
+        )?;
+    }
+    one.take_these(&[], LONG)
+        .await
+        .because("take returns messages that the broker still has")
+        .map(drop)
+}
+
+async fn ended(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, whose lease ends in different ways"),
+        "other consumers cannot take over a lease that has ended, a lost lease stays valid, or runs are not counted",
+    );
+    let first = one.lease(id, ENDED).await?;
+    one.change(Change::Renew(first), true)
+        .await
+        .because("a lease that has ended cannot be renewed, although no other consumer has taken it over")?;
+    expect_in_flight(other, id).await?;
+    one.change(Change::Fail(first, Some(HOUR)), true).await?;
+    expect_in_flight(other, id)
+        .await
+        .because("a failed message is leased before its next run is due")?;
+
+    let id = cx.new_id();
+    let lost = one.lease(id, ENDED).await?;
+    let second = other.lease(id, LONG).await?;
+    expect_next(lost, second, 2)?;
+    one.expect_lost(lost).await?;
+    other.change(Change::Release(second), true).await?;
+    other.expect_lost(second).await?;
+    let again = one.lease(id, LONG).await?;
+    expect_next(second, again, 2)?;
+    one.change(Change::Fail(again, Some(Duration::ZERO)), true).await?;
+    one.expect_lost(again).await?;
+    let third = one.lease(id, LONG).await?;
+    expect_next(again, third, 3)?;
+    let mut tx = one.begin().await?;
+    one.settle(&mut tx, third, Some(PendingState::Leased)).await?;
+    one.commit(tx).await?;
+    let first = one.lease(id, LONG).await?;
+    expect_next(third, first, 1).because("tokens start again after the row was deleted")
+}
+
+fn expect_next(last: Lease, next: Lease, attempt: u32) -> Check {
+    expect(
+        next.token > last.token && next.attempt == attempt,
+        format!("attempt {attempt} with a token greater than {}", last.token),
+        format!("{next:?}"),
+    )
+}
+
+async fn expect_in_flight(consumer: &Consumer, id: MessageId) -> Check {
+    consumer.cx.step(format!("another consumer acquired message {id}"));
+    let acquired = consumer.acquire(id, LONG).await?;
+    expect(
+        matches!(acquired, Acquired::InFlight(_)),
+        "InFlight",
+        format!("{acquired:?}"),
+    )
+}
+
+async fn finished(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, which another consumer acquires while its holder commits"),
+        "acquire looks for a record before it writes the lease, or in the same snapshot, so the message \
+         is processed twice",
+    );
+    let lease = one.lease(id, LONG).await?;
+    let mut tx = one.begin().await?;
+    one.settle(&mut tx, lease, Some(PendingState::Leased)).await?;
+    one.claim_new(&mut tx, id).await?;
+    one.write_effect(&mut tx, id).await?;
+    cx.step("another consumer acquired the message");
+    let acquiring = {
+        let other = other.clone();
+        async move { other.acquire(id, LONG).await }
+    };
+    let mut others = Tasks::start([acquiring]);
+    let mut acquired = others.within(cx.head_start()).await?;
+    one.commit(tx).await?;
+    acquired.extend(others.join().await?);
+    expect(
+        !matches!(acquired[..], [Acquired::Leased(_)]),
+        "Duplicate or InFlight",
+        format!("{acquired:?}"),
+    )?;
+    cx.step("another consumer acquired the message after the commit");
+    let acquired = other.acquire(id, LONG).await?;
+    expect(
+        matches!(acquired, Acquired::Duplicate(_)),
+        "Duplicate",
+        format!("{acquired:?}"),
+    )?;
+    other
+        .expect_not_pending(id)
+        .await
+        .because("acquire leaves a lease on a message that has a record")?;
+    one.change(Change::Renew(lease), false).await
+}

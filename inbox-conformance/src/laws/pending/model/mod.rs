@@ -1,0 +1,168 @@
+//! Sequences of all operations give the same answers, and store the same, as in `MemoryInbox`.
+
+mod steps;
+mod view;
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use inbox_core::{Lease, MessageId};
+
+use self::steps::{RANDOM, TOURS, is_specified};
+use self::view::{Reader, View};
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, UNKNOWN, expect};
+use crate::operation::{Lacking, Operation, model, no_lease};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("model").await?;
+    let lacking = consumer.lacking().await?;
+    for (number, tour) in TOURS.into_iter().enumerate() {
+        cx.case("two groups with the same ids, which take the same steps", UNKNOWN);
+        let ids = cx.new_ids(tour.iter().map(|(place, _)| place + 1).max().unwrap_or(1));
+        let mut run = Run::new(&consumer, &format!("tour {number}"), &ids, &lacking).await?;
+        for (turn, &(place, operation)) in tour.iter().enumerate() {
+            for group in [turn % 2, 1 - turn % 2] {
+                run.step(group, operation, ids[place], 0).await?;
+            }
+        }
+    }
+    for seed in 0..cx.scale(1, 30) {
+        cx.case(format!("the sequence with the seed {seed}"), UNKNOWN);
+        let ids = cx.new_ids(3);
+        let mut run = Run::new(&consumer, &format!("seed {seed}"), &ids, &lacking).await?;
+        run.at_random(seed as u64, cx.scale(60, 240)).await?;
+    }
+    Ok(())
+}
+
+/// A group in the store or in the model.
+struct Side {
+    consumer: Consumer,
+    reader: Reader,
+    /// What could be read after the last step.
+    view: View,
+    /// The leases of each message, oldest first.
+    leases: HashMap<MessageId, Vec<Lease>>,
+}
+
+impl Side {
+    async fn new(consumer: Consumer, ids: &[MessageId]) -> Check<Self> {
+        Ok(Self {
+            reader: Reader::new(consumer.clone(), ids).await?,
+            consumer,
+            view: View::default(),
+            leases: HashMap::new(),
+        })
+    }
+
+    /// Uses the lease after which the message has had `age` others. Returns the answer as a text without tokens.
+    async fn perform(&mut self, operation: Operation, id: MessageId, age: usize) -> Check<String> {
+        let lease = self.leases.get(&id).and_then(|leases| leases.iter().nth_back(age));
+        let answer = self
+            .consumer
+            .complete(operation, lease.copied().unwrap_or(no_lease(id)))
+            .await?;
+        for &lease in &answer.leases {
+            self.leases.entry(lease.id).or_default().push(lease);
+        }
+        Ok(format!("{:?}", answer.comparable()))
+    }
+
+    /// Returns the previous view.
+    async fn read(&mut self) -> Check<View> {
+        Ok(std::mem::replace(&mut self.view, self.reader.read().await?))
+    }
+}
+
+struct Group {
+    store: Side,
+    model: Side,
+}
+
+impl Group {
+    async fn new(consumer: &Consumer, name: &str, ids: &[MessageId]) -> Check<Self> {
+        Ok(Self {
+            store: Side::new(consumer.of_group(name), ids).await?,
+            model: Side::new(model(name).await?, ids).await?,
+        })
+    }
+
+    /// Returns the previous views of the store and of the model.
+    async fn read(&mut self) -> Check<[View; 2]> {
+        Ok([self.store.read().await?, self.model.read().await?])
+    }
+}
+
+/// The first group uses the methods for one message, and the second those for batches.
+struct Run<'r> {
+    cx: &'r Context,
+    groups: [Group; 2],
+    ids: &'r [MessageId],
+    lacking: &'r Lacking,
+}
+
+impl<'r> Run<'r> {
+    async fn new(consumer: &'r Consumer, name: &str, ids: &'r [MessageId], lacking: &'r Lacking) -> Check<Self> {
+        let [single, batch] = consumer.with_both_forms();
+        let groups = [
+            Group::new(&single, &format!("{name}a"), ids).await?,
+            Group::new(&batch, &format!("{name}b"), ids).await?,
+        ];
+        Ok(Self {
+            cx: &consumer.cx,
+            groups,
+            ids,
+            lacking,
+        })
+    }
+
+    async fn at_random(&mut self, mut seed: u64, steps: usize) -> Check {
+        let mut below = |end: usize| {
+            seed = seed
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
+            (seed >> 33) as usize % end
+        };
+        for _ in 0..steps {
+            let (operation, id) = (RANDOM[below(RANDOM.len())], self.ids[below(self.ids.len())]);
+            self.step(below(2), operation, id, usize::from(below(4) == 0)).await?;
+        }
+        Ok(())
+    }
+
+    async fn step(&mut self, group: usize, operation: Operation, id: MessageId, age: usize) -> Check {
+        let Group { store, model } = &mut self.groups[group];
+        if self.lacking.contains(operation) || !is_specified(operation, id, &model.consumer).await? {
+            return Ok(());
+        }
+        let method = store.consumer.method_for(operation);
+        let stale = if age == 0 {
+            ""
+        } else {
+            ", with its lease before the last"
+        };
+        self.cx.step(format!(
+            "{operation:?} with `{method}` for {}{stale}",
+            store.consumer.key(id)
+        ));
+        // Some stores measure time in milliseconds.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let expected = model.perform(operation, id, age).await?;
+        let got = store.perform(operation, id, age).await?;
+        expect(got == expected, format!("the answer and the attempts {expected}"), got)?;
+
+        let [first, second] = &mut self.groups;
+        let previous = tokio::try_join!(Box::pin(first.read()), Box::pin(second.read()))?;
+        for (place, before) in [(0, previous.0), (1, previous.1)] {
+            let Group { store, model } = &self.groups[place];
+            let compared = store.view.compare(&model.view, &before, method);
+            if place == group {
+                compared?;
+            } else {
+                compared.because(&format!("`{method}`, or the method that reads, ignores the group"))?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,230 @@
+//! In any sequence of calls, a key has one holder, nothing overtakes, and every due message is returned.
+//!
+//! No step depends on time: a delay or a lease is either zero, or longer than the law.
+
+mod model;
+
+use std::time::Duration;
+
+use inbox_core::{Enqueued, PendingMessage, PendingState, Take};
+
+use self::model::{Model, Row, State};
+use super::enqueue::enqueue_in;
+use crate::consumer::Consumer;
+use crate::context::{Check, Context};
+use crate::pending::{Change, ENDED, HOUR, LONG, ids_of, leases_of, list};
+
+const STEPS: usize = 80;
+
+/// With few messages, most steps change a key that others have changed.
+const MOST_MESSAGES: usize = 9;
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumers = [cx.consumer("random").await?, cx.consumer("random").await?];
+    for seed in 1..=cx.scale(4, 150) {
+        cx.case(
+            format!("random steps with the seed {seed}"),
+            "a step does not change the message as its method says, or a lease is valid for too long or too short",
+        );
+        let [one, other] = consumers
+            .each_ref()
+            .map(|consumer| consumer.of_group(&format!("seed {seed}")));
+        let mut run = Run {
+            can_block: one.pending()?.can_block_keys(),
+            one,
+            other,
+            model: Model::default(),
+            random: seed as u64,
+        };
+        for _ in 0..STEPS {
+            run.step().await?;
+        }
+        run.drain().await?;
+    }
+    Ok(())
+}
+
+struct Run {
+    one: Consumer,
+    /// Another process, which makes half of the takes.
+    other: Consumer,
+    can_block: bool,
+    model: Model,
+    random: u64,
+}
+
+impl Run {
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        self.random = self
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        choices[(self.random >> 33) as usize % choices.len()]
+    }
+
+    /// Returns the place of a random message among those that are wanted.
+    fn pick_row(&mut self, is_wanted: fn(&Row) -> bool) -> Option<usize> {
+        let rows = &self.model.rows;
+        let places: Vec<usize> = (0..rows.len()).filter(|&place| is_wanted(&rows[place])).collect();
+        (!places.is_empty()).then(|| self.pick(&places))
+    }
+
+    async fn step(&mut self) -> Check {
+        match self.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9]) {
+            0 | 1 if self.model.rows.len() < MOST_MESSAGES => self.add().await,
+            2..=4 => self.use_lease(|row| row.state.has_valid_lease()).await,
+            5 => self.use_lease(|row| row.lease.is_some()).await,
+            0 | 6 => self.operate().await,
+            _ => {
+                let take = Take::new(self.pick(&[1, 2, 10]), self.pick(&[LONG, LONG, ENDED]))
+                    .per_key(self.pick(&[1, 2, 10]))
+                    .isolates_interrupted(self.pick(&[true, true, false]));
+                self.take(take).await.map(drop)
+            }
+        }
+    }
+
+    /// Parks or enqueues a few messages in one transaction.
+    async fn add(&mut self) -> Check {
+        let mut tx = self.one.begin().await?;
+        for _ in 0..self.pick(&[1, 2, 3]) {
+            let key = self.pick(&[Some("a"), Some("a"), Some("a"), Some("b"), Some("b"), None]);
+            let state = self.pick(&[
+                State::Due,
+                State::Due,
+                State::Due,
+                State::Due,
+                State::Delayed,
+                State::Dead,
+            ]);
+            let delay = if state == State::Delayed { HOUR } else { Duration::ZERO };
+            let mut message = self.one.messages(&[key]).remove(0);
+            let id = message.message.id;
+            self.one.cx.step(format!("chose the ordering key {key:?}"));
+            if state == State::Dead {
+                message.state = PendingState::Dead;
+            }
+            if state == State::Dead || self.pick(&[true, false]) {
+                self.one.claim_new(&mut tx, id).await?;
+                self.one.park_in(&mut tx, &message, delay, true).await?;
+            } else {
+                enqueue_in(&self.one, &mut tx, &message, delay, Enqueued::New).await?;
+            }
+            self.model.rows.push(Row {
+                id,
+                key,
+                state,
+                lease: None,
+            });
+        }
+        self.one.commit(tx).await
+    }
+
+    async fn take(&mut self, take: Take) -> Check<Vec<PendingMessage>> {
+        let consumer = if self.pick(&[true, false]) {
+            &self.one
+        } else {
+            &self.other
+        };
+        let Take {
+            limit,
+            per_key,
+            lease,
+            isolates_interrupted,
+            ..
+        } = take;
+        consumer.cx.step(format!(
+            "took up to {limit}, {per_key} per key, for {lease:?}, with isolates_interrupted({isolates_interrupted})"
+        ));
+        let taken = if take == Take::new(limit, lease) {
+            consumer.take(limit, lease).await?
+        } else {
+            consumer.take_batch(take).await?
+        };
+        self.model.check(take, &taken)?;
+        consumer.cx.step(format!("got {}", list(&ids_of(&taken))));
+        let state = if lease == ENDED { State::Expired } else { State::Held };
+        for revoked in self.model.lease(&taken, state) {
+            self.one.change(Change::Renew(revoked), false).await?;
+        }
+        Ok(taken)
+    }
+
+    /// Does what a holder can do. With an invalid lease, that must change nothing.
+    async fn use_lease(&mut self, is_wanted: fn(&Row) -> bool) -> Check {
+        let Some(place) = self.pick_row(is_wanted) else {
+            return Ok(());
+        };
+        let Row {
+            state,
+            lease: Some(lease),
+            ..
+        } = self.model.rows[place]
+        else {
+            return Ok(());
+        };
+        let is_valid = state.has_valid_lease();
+        let (delay, waiting) = self.pick(&[(Duration::ZERO, State::Due), (HOUR, State::Delayed)]);
+        let (change, next) = match self.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8]) {
+            0 => (Some(Change::Fail(lease, Some(delay))), waiting),
+            1 => (Some(Change::Release(lease)), State::Due),
+            2 => (Some(Change::Renew(lease)), State::Held),
+            3 if self.can_block => (Some(Change::Block(lease)), State::Blocking),
+            3 | 4 => (Some(Change::Fail(lease, None)), State::Dead),
+            5 => (None, waiting),
+            _ => {
+                let mut tx = self.one.begin().await?;
+                self.one
+                    .settle(&mut tx, lease, is_valid.then_some(PendingState::Running))
+                    .await?;
+                if !is_valid || self.pick(&[true, false, false, false]) {
+                    return self.one.rollback(tx).await;
+                }
+                self.model.rows.remove(place);
+                return self.one.commit(tx).await;
+            }
+        };
+        match change {
+            Some(change) => self.one.change(change, is_valid).await?,
+            None => self.one.postpone_batch(&[lease], delay, &[is_valid]).await?,
+        }
+        if is_valid {
+            self.model.rows[place].state = next;
+        }
+        Ok(())
+    }
+
+    /// Retries or discards a message.
+    async fn operate(&mut self) -> Check {
+        let Some(place) = self.pick_row(|row| row.state != State::Revoked) else {
+            return Ok(());
+        };
+        let Row { id, state, .. } = self.model.rows[place];
+        let retry = (Change::Retry(id), State::Due);
+        let (change, next) = self.pick(&[retry, retry, (Change::Discard(id), State::Discarded)]);
+        let applies = !state.has_valid_lease() && (state, next) != (State::Discarded, State::Discarded);
+        if applies {
+            self.model.rows[place].state = next;
+        }
+        self.one.change(change, applies).await
+    }
+
+    /// Makes all messages due, and processes them.
+    async fn drain(&mut self) -> Check {
+        for row in &mut self.model.rows {
+            let change = match (row.state, row.lease) {
+                (state, _) if state.is_due() => continue,
+                (State::Held, Some(lease)) => Change::Release(lease),
+                _ => Change::Retry(row.id),
+            };
+            self.one.change(change, true).await?;
+            row.state = State::Due;
+        }
+        while !self.model.rows.is_empty() {
+            let taken = self.take(Take::new(10, LONG).per_key(10)).await?;
+            self.one.settle_all(&leases_of(&taken)).await?;
+            self.model.rows.retain(|row| row.state != State::Held);
+        }
+        self.take(Take::new(10, LONG)).await.map(drop)
+    }
+}

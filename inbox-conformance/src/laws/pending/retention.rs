@@ -1,0 +1,105 @@
+//! The record of a pending message is neither purged nor forgotten, unless the message was discarded.
+
+use std::time::Duration;
+
+use inbox_core::{ErrorKind, PendingState, Purge};
+
+use crate::Law;
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, expect};
+use crate::pending::{Change, ENDED, HOUR, LONG};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("retention").await?;
+    pending(cx, &consumer).await?;
+    if cx.fixture().cannot(Law::Purge).is_some() {
+        return Ok(());
+    }
+    discarded_later(cx, &consumer.of_group("discarded_later")).await
+}
+
+async fn pending(cx: &Context, consumer: &Consumer) -> Check {
+    let [waiting, running, dead, discarded, done, leased] = [(); 6].map(|()| cx.new_id());
+    cx.case(
+        "pending messages and a processed one, during a purge",
+        "a purge or forget deletes the record of a pending message, so a redelivery is new and processed again",
+    );
+    consumer
+        .park(&[consumer.message(running, PendingState::Waiting)], Duration::ZERO)
+        .await?;
+    consumer.take_only(running, LONG).await?;
+    let parked = [
+        (waiting, PendingState::Waiting),
+        (dead, PendingState::Dead),
+        (discarded, PendingState::Dead),
+    ];
+    consumer
+        .park(&parked.map(|(id, state)| consumer.message(id, state)), HOUR)
+        .await?;
+    consumer.change(Change::Discard(discarded), true).await?;
+    consumer.process_all(&[done]).await?;
+    consumer.lease(leased, ENDED).await?;
+    // Some stores measure time in milliseconds.
+    tokio::time::sleep(Duration::from_millis(2)).await;
+
+    purge(consumer, Purge::everything()).await?;
+    for id in [waiting, running, dead] {
+        consumer.forget(id, false).await?;
+        consumer.expect_duplicate(id).await?;
+    }
+    if cx.fixture().cannot(Law::Purge).is_none() {
+        for id in [done, discarded] {
+            let found = consumer.find(id).await?;
+            expect(found.is_none(), "no record of a message that is not pending", "one")
+                .because("nothing is purged, or a discarded message keeps its record forever")?;
+        }
+        consumer
+            .expect_not_pending(leased)
+            .await
+            .because("a lease is kept forever if its message is never redelivered")?;
+        consumer
+            .expect_not_pending(discarded)
+            .await
+            .because("a discarded message is kept forever")?;
+    }
+
+    consumer.change(Change::Discard(dead), true).await?;
+    consumer.forget(dead, true).await?;
+    consumer.expect_not_pending(dead).await?;
+    consumer.expect_new(dead).await
+}
+
+async fn discarded_later(cx: &Context, consumer: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, discarded 2 hours after it was parked, and records purged after 1 hour"),
+        "the age of a discarded message counts from when it was parked",
+    );
+    consumer
+        .park(&[consumer.message(id, PendingState::Dead)], Duration::ZERO)
+        .await?;
+    cx.step("advanced the database's clock by 2 hours");
+    match consumer.store.fixture.advance_clock(2 * HOUR).await {
+        // The fixture cannot advance the clock.
+        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
+        advanced => advanced?,
+    }
+    consumer.change(Change::Discard(id), true).await?;
+    purge(consumer, Purge::older_than(HOUR)).await?;
+    consumer.expect_duplicate(id).await?;
+    consumer.expect_pending(id, PendingState::Discarded, 0).await?;
+
+    cx.step("advanced the database's clock by 2 hours");
+    consumer.store.fixture.advance_clock(2 * HOUR).await?;
+    purge(consumer, Purge::older_than(HOUR)).await?;
+    consumer.expect_not_pending(id).await?;
+    consumer.expect_new(id).await
+}
+
+pub(crate) async fn purge(consumer: &Consumer, purge: Purge) -> Check {
+    let cx = &consumer.cx;
+    cx.step(format!("purged records older than {:?}", purge.older_than));
+    let mut purge = purge.of_group(consumer.group.clone());
+    while consumer.purge_step(&mut purge).await?.more {}
+    Ok(())
+}

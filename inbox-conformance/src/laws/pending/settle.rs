@@ -1,0 +1,163 @@
+//! Only the holder of a message can settle it, in the transaction of its effects.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::{Lease, MessageId, PendingState};
+
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, Tasks, expect};
+use crate::pending::{Change, ENDED, HOUR, LONG};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, other) = (cx.consumer("settle").await?, cx.consumer("settle").await?);
+    with_the_effects(cx, &one).await?;
+    while_others_take(cx, &one, &other).await?;
+    by_the_holder(cx, &one, &other).await?;
+    for commits in [true, false] {
+        renewed_beside_a_handler(cx, &one.of_group(&format!("beside {commits}")), commits).await?;
+    }
+    renewed_in_time(cx, &one.of_group("renewed")).await
+}
+
+/// Parks a message that is due, and takes it.
+pub(crate) async fn taken(consumer: &Consumer, id: MessageId, lease: Duration) -> Check<Lease> {
+    consumer
+        .park(&[consumer.message(id, PendingState::Waiting)], Duration::ZERO)
+        .await?;
+    consumer.take_only(id, lease).await
+}
+
+/// Returns the time in the message's record.
+async fn processed_at(consumer: &Consumer, id: MessageId) -> Check<Option<SystemTime>> {
+    Ok(consumer.find(id).await?.and_then(|record| record.processed_at))
+}
+
+async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, settled in a transaction that is rolled back, and then in one that commits"),
+        "the message is deleted outside the transaction, so it is lost if the transaction rolls back",
+    );
+    let lease = taken(consumer, id, LONG).await?;
+    let parked_at = processed_at(consumer, id).await?;
+    // Some stores measure time in milliseconds.
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    for commit in [false, true] {
+        let mut tx = consumer.begin().await?;
+        consumer.settle(&mut tx, lease, Some(PendingState::Running)).await?;
+        consumer.write_effect(&mut tx, id).await?;
+        if commit {
+            let renewed = consumer.change(Change::Renew(lease), true).await;
+            renewed.because("renew waits for the transaction that has settled the message, or does not find it")?;
+            consumer.commit(tx).await?;
+        } else {
+            consumer.rollback(tx).await?;
+        }
+        consumer.change(Change::Renew(lease), !commit).await?;
+        let at = processed_at(consumer, id).await?;
+        let expected = if commit { "a later time" } else { "the same time" };
+        expect(
+            if commit { at > parked_at } else { at == parked_at },
+            format!("{expected} in the record than when the message was parked, {parked_at:?}"),
+            format!("{at:?}"),
+        )
+        .because("the record does not get the time of the transaction that settles the message")?;
+    }
+    consumer.expect_not_pending(id).await?;
+    consumer.expect_duplicate(id).await?;
+    cx.expect_effects(id, 1).await?;
+
+    consumer.forget(id, true).await?;
+    let again = taken(consumer, id, LONG).await?;
+    expect(
+        again.token > lease.token,
+        format!("a token greater than {}", lease.token),
+        again.token,
+    )
+    .because("tokens start again after the message was deleted, so an old token becomes valid again")
+}
+
+async fn while_others_take(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, settled in an open transaction after its lease ended, while another consumer takes it"),
+        "settle does not lock the message, and the commit does not notice that it was taken, so it is processed twice",
+    );
+    let lease = taken(one, id, ENDED).await?;
+    let mut tx = one.begin().await?;
+    one.settle(&mut tx, lease, Some(PendingState::Running)).await?;
+    one.write_effect(&mut tx, id).await?;
+    cx.step("another consumer took due messages");
+    let other = other.clone();
+    let mut others = Tasks::start([async move { other.take(10, LONG).await }]);
+    let mut taken = others.within(cx.head_start()).await?;
+    cx.step("committed");
+    let committed = u64::from(one.try_commit(tx).await?);
+    taken.extend(others.join().await?);
+    let taken = taken.concat().len() as u64;
+    expect(
+        committed + taken == 1,
+        "either the commit succeeds, or the other consumer gets the message",
+        "both",
+    )?;
+    cx.expect_effects(id, committed).await
+}
+
+async fn by_the_holder(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, whose lease ended and which another consumer has taken over"),
+        "the token is not compared, or stays valid after the lease was released",
+    );
+    let lost = taken(one, id, ENDED).await?;
+    let lease = other.take_only(id, LONG).await?;
+    one.expect_lost(lost).await?;
+    other.change(Change::Release(lease), true).await?;
+    other.expect_lost(lease).await?;
+    let lease = other.take_only(id, LONG).await?;
+    other.change(Change::Fail(lease, Some(HOUR)), true).await?;
+    other.expect_lost(lease).await?;
+    other.expect_pending(id, PendingState::Waiting, 2).await.map(drop)
+}
+
+async fn renewed_beside_a_handler(cx: &Context, consumer: &Consumer, commits: bool) -> Check {
+    cx.case(
+        "a valid and a lost lease, which are renewed while the transaction of another message is open",
+        "a renewal that is left to the open transaction is never written, or its token is not compared",
+    );
+    let lost = taken(consumer, cx.new_id(), ENDED).await?;
+    consumer.take_only(lost.id, LONG).await?;
+    let valid = taken(consumer, cx.new_id(), HOUR).await?;
+    let mut tx = consumer.begin().await?;
+    consumer.claim_new(&mut tx, cx.new_id()).await?;
+    let holder = consumer.clone();
+    let mut renewals = Tasks::start([async move {
+        holder.change(Change::Renew(valid), true).await?;
+        holder.change(Change::Renew(lost), false).await
+    }]);
+    renewals.within(5 * cx.head_start()).await?;
+    if commits {
+        consumer.try_commit(tx).await?;
+    } else {
+        consumer.rollback(tx).await?;
+    }
+    renewals.join().await?;
+    consumer.try_advance_clock(2 * HOUR).await?;
+    consumer.take_these(&[], LONG).await.map(drop)
+}
+
+async fn renewed_in_time(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "two leases of an hour, which are renewed one after the other before they end",
+        "a lease that still lasts is not extended, or a renewal undoes another one",
+    );
+    let leases = [
+        taken(consumer, cx.new_id(), HOUR).await?,
+        taken(consumer, cx.new_id(), HOUR).await?,
+    ];
+    for lease in leases {
+        consumer.change(Change::Renew(lease), true).await?;
+    }
+    consumer.try_advance_clock(2 * HOUR).await?;
+    consumer.take_these(&[], LONG).await.map(drop)
+}

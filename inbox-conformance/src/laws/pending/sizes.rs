@@ -1,0 +1,163 @@
+//! Each method stores long texts and large payloads whole.
+
+use std::time::Duration;
+
+use inbox_core::PendingState::Waiting;
+use inbox_core::store::Due;
+use inbox_core::{ErrorKind, MessageId, PendingMessage};
+
+use super::enqueue::enqueue;
+use super::enqueue_batch::try_alone;
+use crate::consumer::Consumer;
+use crate::context::{Check, Context, Problem, expect};
+use crate::operation::Operation::{self, Block, Delay, Enqueue, Fail, Park, Postpone, Repair, Set, Take};
+use crate::operation::no_lease;
+use crate::pending::LONG;
+
+const NOW: Duration = Duration::ZERO;
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("sizes").await?;
+    let lacking = consumer.lacking().await?;
+    let [single, batch] = consumer.with_both_forms();
+    for bytes in [256, 16_385] {
+        for operation in [Fail(Some(LONG)), Fail(None), Block, Postpone(LONG)] {
+            if !lacking.contains(operation) {
+                error(&single, operation, bytes).await?;
+            }
+        }
+    }
+    let writers = [
+        (&batch, Delay(NOW)),
+        (&single, Enqueue(NOW)),
+        (&batch, Enqueue(NOW)),
+        (&single, Set(NOW)),
+        (&single, Repair),
+    ];
+    for bytes in [256, 65_535, 65_536, 262_145] {
+        for (consumer, operation) in writers {
+            if !lacking.contains(operation) {
+                content(consumer, operation, bytes).await?;
+            }
+        }
+    }
+    // These are just above the usual limits of 1, 4 and 16 MiB.
+    for bytes in [1_100_001, 5_000_001, 17_000_001] {
+        if !is_stored_whole(&single, bytes).await? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns `false` if the store refuses a payload of this size. Any error will do, because some servers only hang up.
+async fn is_stored_whole(consumer: &Consumer, bytes: usize) -> Check<bool> {
+    let (cx, store) = (&consumer.cx, &consumer.store);
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, whose payload has {bytes} bytes"),
+        "the database cuts a large value, or cannot return it; it must store it whole, or refuse it",
+    );
+    let mut sent = consumer.message(id, Waiting);
+    sent.message.payload = b"0123456789\xff".repeat(bytes / 10);
+    sent.message.payload.truncate(bytes);
+    let attempt = || async {
+        let mut tx = store.begin().await?;
+        let stored = match store.enqueue(&mut tx, &sent, NOW).await {
+            Ok(_) => store.commit(tx).await,
+            Err(error) => Err(error),
+        };
+        match stored {
+            Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Busy) => Err(error),
+            stored => Ok(stored.is_ok()),
+        }
+    };
+    cx.step("enqueued it, and looked it up");
+    let is_accepted = cx.retry(attempt).await?;
+    let key = sent.key();
+    if !is_accepted && cx.retry(|| store.find(&key)).await?.is_none() {
+        return Ok(false);
+    }
+    let got = find(consumer, id).await?.message.payload;
+    expect(
+        got == sent.message.payload,
+        "the same payload, or an error",
+        format!("another one, of {} bytes", got.len()),
+    )?;
+    Ok(is_accepted)
+}
+
+fn announce(consumer: &Consumer, operation: Operation, part: &str, bytes: usize) -> MessageId {
+    let (id, method) = (consumer.cx.new_id(), consumer.method_for(operation));
+    consumer.cx.case(
+        format!("message {id}, whose {part} has {bytes} bytes"),
+        format!("`{method}`, or the method that reads, cuts or changes a long {part}"),
+    );
+    id
+}
+
+async fn error(consumer: &Consumer, operation: Operation, bytes: usize) -> Check {
+    let id = announce(consumer, operation, "error", bytes);
+    let (store, key) = (consumer.pending()?, consumer.key(id));
+    let text = format!("'é{} ", "e".repeat(bytes - 4));
+    let lease = consumer.go_through(&[Park(Waiting, false), Take], no_lease(id)).await?;
+    let call = || async {
+        match operation {
+            Fail(retry_after) => store.fail(&key, lease.token, &text, retry_after).await.map(drop),
+            Postpone(delay) => store
+                .postpone_batch(&consumer.group, &[lease], &text, delay)
+                .await
+                .map(drop),
+            _ => store.block(&key, lease.token, &text).await.map(drop),
+        }
+    };
+    consumer.cx.retry(call).await?;
+    let found = find(consumer, id).await?.error;
+    expect(
+        found == text,
+        "the same error",
+        format!("another one, of {} bytes", found.len()),
+    )
+}
+
+async fn content(consumer: &Consumer, operation: Operation, bytes: usize) -> Check {
+    let id = announce(consumer, operation, "payload", bytes);
+    let (cx, store) = (&consumer.cx, consumer.pending()?);
+    let mut sent = [consumer.message(id, Waiting)];
+    if operation == Repair {
+        consumer.park(&sent, LONG).await?;
+        sent = [find(consumer, id).await?];
+    }
+    sent[0].message.payload = (0..=255).cycle().take(bytes).collect();
+    sent[0].message.headers.push("name", "v".repeat(bytes / 4));
+    match operation {
+        Enqueue(_) if consumer.in_batches => drop(cx.retry(|| try_alone(consumer, &sent)).await?),
+        Enqueue(_) => drop(enqueue(consumer, &sent[0]).await?),
+        Repair => drop(cx.retry(|| store.repair(&sent[0])).await?),
+        Set(delay) => {
+            let mut tx = consumer.begin().await?;
+            store
+                .replace(&mut tx, &sent[0].key(), Some((&sent[0], Due::After(delay))))
+                .await?;
+            consumer.commit(tx).await?;
+        }
+        _ => consumer.park_all(&[(&sent[0], NOW)]).await?,
+    }
+    cx.step("stored it, and took it");
+    let taken = consumer.take_batch(inbox_core::Take::new(1, LONG)).await?.pop();
+    let (sent, got) = (
+        &sent[0].message,
+        taken.ok_or_else(|| Problem::new("a due message", "none"))?.message,
+    );
+    let is_same = (&got.payload, &got.headers) == (&sent.payload, &sent.headers);
+    expect(
+        is_same,
+        "the same payload and headers",
+        format!("others, with a payload of {} bytes", got.payload.len()),
+    )
+}
+
+async fn find(consumer: &Consumer, id: MessageId) -> Check<PendingMessage> {
+    let found = consumer.find_pending(id).await?;
+    found.ok_or_else(|| Problem::new("a pending message", "none"))
+}

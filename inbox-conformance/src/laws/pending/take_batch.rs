@@ -1,0 +1,193 @@
+//! Messages of one ordering key are taken from its first one, in order and without a gap.
+//!
+//! A store may return fewer messages of a key than it is asked for, as the default implementation does.
+
+use std::time::Duration;
+
+use inbox_core::{Lease, MessageId, PendingMessage, PendingState, Take};
+
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, Tasks, expect};
+use crate::pending::{Change, ENDED, HOUR, LONG, list};
+
+const NOW: Duration = Duration::ZERO;
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, other) = (cx.consumer("take_batch").await?, cx.consumer("take_batch").await?);
+    in_order(cx, &one).await?;
+    without_a_gap(cx, &one.of_group("gap")).await?;
+    after_a_failure(cx, &one.of_group("failure")).await?;
+    interrupted(cx, &one.of_group("interrupted")).await?;
+    interrupted_follower(cx, &one.of_group("follower")).await?;
+    concurrently(cx, &one.of_group("concurrently"), &other.of_group("concurrently")).await
+}
+
+async fn in_order(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "12 due messages with one ordering key",
+        "a batch is parked or returned in another order, or a limit is ignored",
+    );
+    let ids = park(consumer, "a", &[NOW; 12]).await?;
+    let mut rest = &ids[..];
+    for take in [
+        Take::new(10, LONG).per_key(3),
+        Take::new(2, LONG).per_key(10),
+        Take::new(10, LONG),
+    ] {
+        let most = take.limit.min(take.per_key) as usize;
+        let leases = take_start_of(consumer, &rest[..most], take).await?;
+        take_start_of(consumer, &[], all(LONG))
+            .await
+            .because("running messages do not block later ones")?;
+        consumer.settle_all(&leases).await?;
+        rest = &rest[leases.len()..];
+    }
+    drain(consumer, rest).await
+}
+
+async fn without_a_gap(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "five messages with one ordering key, of which the third is not due",
+        "messages behind the first are taken although they, or one before them, are not due",
+    );
+    let ids = park(consumer, "a", &[NOW, NOW, HOUR, NOW, NOW]).await?;
+    drain(consumer, &ids[..2]).await?;
+    consumer.change(Change::Discard(ids[2]), true).await?;
+    drain(consumer, &ids[3..])
+        .await
+        .because("a discarded message still blocks later ones")
+}
+
+async fn after_a_failure(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "four messages with one ordering key, of which the first fails",
+        "released messages overtake the failed one, or are never returned again",
+    );
+    let ids = park(consumer, "a", &[NOW; 4]).await?;
+    let leases = take_start_of(consumer, &ids, all(LONG)).await?;
+    consumer.change(Change::Fail(leases[0], Some(HOUR)), true).await?;
+    consumer
+        .release_batch(&leases[1..], &vec![true; leases.len() - 1])
+        .await?;
+    take_start_of(consumer, &[], all(LONG)).await?;
+
+    consumer.change(Change::Retry(ids[0]), true).await?;
+    let leases = take_start_of(consumer, &ids, all(LONG)).await?;
+    consumer.change(Change::Fail(leases[0], None), true).await?;
+    consumer
+        .release_batch(&leases[1..], &vec![true; leases.len() - 1])
+        .await?;
+    drain(consumer, &ids[1..]).await?;
+    consumer.change(Change::Retry(ids[0]), true).await?;
+    drain(consumer, &ids[..1]).await
+}
+
+async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "four messages with one ordering key, whose leases have expired",
+        "an interrupted message is returned with others, before an earlier one, or never",
+    );
+    let ids = park(consumer, "a", &[NOW; 4]).await?;
+    let expired = take_start_of(consumer, &ids[..3], Take::new(3, ENDED).per_key(3)).await?;
+    for lost in &expired {
+        let leases = take_start_of(consumer, &[lost.id], all(LONG)).await?;
+        take_start_of(consumer, &[], all(LONG)).await?;
+        consumer.settle_all(&leases).await?;
+    }
+    drain(consumer, &ids[expired.len()..]).await
+}
+
+async fn interrupted_follower(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "a waiting message, and behind it one that may crash its process",
+        "only the first message of a key is isolated if it was interrupted",
+    );
+    let mut messages = consumer.messages(&[Some("a"); 2]);
+    messages[1].state = PendingState::Running;
+    consumer.park(&messages, NOW).await?;
+    for parked in &messages {
+        let leases = take_start_of(consumer, &[parked.message.id], all(LONG)).await?;
+        consumer.settle_all(&leases).await?;
+    }
+    Ok(())
+}
+
+async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    cx.case(
+        "several ordering keys with four messages each, and 6 consumers that take them at the same time",
+        "a consumer skips the locked first message of a key, and takes those behind it",
+    );
+    let mut queues = Vec::new();
+    for key in 0..cx.scale(6, 60) {
+        queues.push(park(one, &key.to_string(), &[NOW; 4]).await?);
+    }
+    cx.step("took batches until none was left");
+    let takers = [one, other].into_iter().cycle().take(6).cloned();
+    let mut batches = Tasks::start(takers.map(take_all)).join().await?.concat();
+    batches.extend(take_all(one.clone()).await?);
+    for queue in queues {
+        let of_key = |batch: &Vec<MessageId>| batch.iter().copied().filter(|id| queue.contains(id)).collect();
+        let mut parts: Vec<Vec<MessageId>> = batches.iter().map(of_key).collect();
+        parts.retain(|part| !part.is_empty());
+        expect(
+            matches!(&parts[..], [part] if queue.starts_with(part)),
+            format!("one batch with the start of {}", list(&queue)),
+            format!("{parts:?}"),
+        )?;
+    }
+    Ok(())
+}
+
+async fn take_all(consumer: Consumer) -> Check<Vec<Vec<MessageId>>> {
+    let mut batches = Vec::new();
+    loop {
+        let taken = consumer.take_batch(Take::new(5, LONG).per_key(3)).await?;
+        expect(taken.len() <= 5, "at most 5 messages", taken.len()).because("the limit is ignored")?;
+        if taken.is_empty() {
+            return Ok(batches);
+        }
+        batches.push(taken.iter().map(|taken| taken.message.id).collect());
+    }
+}
+
+fn all(lease: Duration) -> Take {
+    Take::new(100, lease).per_key(100)
+}
+
+/// Parks one message per delay. Returns their ids, which are not sorted.
+async fn park(consumer: &Consumer, key: &str, delays: &[Duration]) -> Check<Vec<MessageId>> {
+    let message = |_| {
+        let mut message = consumer.message(consumer.cx.new_id(), PendingState::Waiting);
+        message.ordering_key = Some(key.into());
+        message
+    };
+    let messages: Vec<PendingMessage> = delays.iter().map(message).collect();
+    let batch: Vec<_> = messages.iter().zip(delays.iter().copied()).collect();
+    consumer.park_all(&batch).await?;
+    Ok(messages.iter().map(|parked| parked.message.id).collect())
+}
+
+/// Takes a batch, and checks that `ids` starts with it. It may only be empty if `ids` is.
+async fn take_start_of(consumer: &Consumer, ids: &[MessageId], take: Take) -> Check<Vec<Lease>> {
+    consumer.cx.step(format!("took a batch with {take:?}"));
+    let taken = consumer.take_batch(take).await?;
+    let got: Vec<MessageId> = taken.iter().map(|taken| taken.message.id).collect();
+    expect(
+        ids.starts_with(&got) && got.is_empty() == ids.is_empty(),
+        format!("the start of {}", list(ids)),
+        list(&got),
+    )?;
+    Ok(taken.iter().map(|taken| taken.message.lease()).collect())
+}
+
+/// Takes and settles messages until none is due, and checks that they are `ids`.
+pub(crate) async fn drain(consumer: &Consumer, mut ids: &[MessageId]) -> Check {
+    loop {
+        let leases = take_start_of(consumer, ids, all(LONG)).await?;
+        if leases.is_empty() {
+            return Ok(());
+        }
+        consumer.settle_all(&leases).await?;
+        ids = &ids[leases.len()..];
+    }
+}

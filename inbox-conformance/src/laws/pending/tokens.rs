@@ -1,0 +1,134 @@
+//! No method accepts a token that is out of date, however it has become so.
+
+use std::time::Duration;
+
+use inbox_core::PendingState::Waiting;
+use inbox_core::{Lease, PendingChange, Revision};
+
+use super::changes::change;
+use crate::Law;
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, Problem, UNKNOWN, expect};
+use crate::laws::can_test;
+use crate::operation::Operation::{
+    self, Acquire, Block, Cancel, Discard, Fail, Finish, Forget, Park, Postpone, Release, Renew, Repair, Restore,
+    Retry, Set, Settle, Take, TakeFor,
+};
+use crate::operation::{Lacking, no_lease};
+use crate::pending::{ENDED, HOUR, LONG};
+
+const PARK: Operation = Park(Waiting, true);
+const NOW: Duration = Duration::ZERO;
+
+/// How a message gets a lease, and how it loses it.
+const LOSSES: &[(&[Operation], &[Operation])] = &[
+    (&[PARK, TakeFor(ENDED)], &[Take]),
+    (&[PARK, TakeFor(ENDED)], &[TakeFor(ENDED)]),
+    (&[PARK, Take], &[Fail(Some(HOUR))]),
+    (&[PARK, Take], &[Fail(None)]),
+    (&[PARK, Take], &[Fail(None), Discard]),
+    (&[PARK, Take], &[Fail(None), Retry, Take]),
+    (&[PARK, Take], &[Release]),
+    (&[PARK, Take], &[Postpone(HOUR)]),
+    (&[PARK, Take], &[Block]),
+    (&[PARK, Take], &[Cancel]),
+    (&[PARK, Take], &[Settle, Forget, PARK, Take]),
+    (&[Set(NOW), Take], &[Set(NOW), Take]),
+    (&[Acquire(ENDED)], &[Acquire(LONG)]),
+    (&[Acquire(ENDED)], &[PARK, Take]),
+    (&[Acquire(LONG)], &[Fail(Some(HOUR))]),
+    (&[Acquire(LONG)], &[Release]),
+];
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("tokens").await?;
+    let lacking = consumer.lacking().await?;
+    for (number, &(gain, loss)) in LOSSES.iter().enumerate() {
+        if loss.iter().any(|&operation| lacking.contains(operation)) {
+            continue;
+        }
+        let (consumer, id) = (consumer.of_group(&format!("tokens {number}")), cx.new_id());
+        cx.case(
+            format!("message {id} with its lease from {gain:?}, after {loss:?}"),
+            UNKNOWN,
+        );
+        let lost = consumer.go_through(gain, no_lease(id)).await?;
+        consumer.go_through(loss, lost).await?;
+        expect_refused(&consumer, lost, &lacking, "accepts a token that is out of date").await?;
+    }
+
+    cx.case("a running message, and tokens that it has never had", UNKNOWN);
+    let lease = consumer.go_through(&[PARK, Take], no_lease(cx.new_id())).await?;
+    for token in [lease.token + 1, lease.token ^ (1 << 32)] {
+        expect_refused(
+            &consumer,
+            Lease { token, ..lease },
+            &lacking,
+            "does not compare tokens exactly",
+        )
+        .await?;
+    }
+    expect_refused(&consumer.of_group("Tokens"), lease, &lacking, "ignores the group").await?;
+    let id = cx.new_id();
+    expect_refused(&consumer, Lease { id, ..lease }, &lacking, "ignores the id").await?;
+    let kept = consumer.settle_all(&[lease]).await;
+    kept.because("one of these calls has ended the lease of another message")?;
+
+    if can_test(Law::Changes, cx) {
+        revisions(&consumer.of_group("dead"), &[Take, Fail(None)], &lacking).await?;
+        revisions(&consumer.of_group("discarded"), &[Take, Fail(None), Discard], &lacking).await?;
+    }
+    Ok(())
+}
+
+/// Tries each method that needs a lease.
+async fn expect_refused(consumer: &Consumer, lease: Lease, lacking: &Lacking, mistake: &str) -> Check {
+    let (cx, store, key) = (&consumer.cx, consumer.pending()?, consumer.key(lease.id));
+    let read = || async { Ok((consumer.store.find(&key).await?, store.find_pending(&key).await?)) };
+    let before = cx.retry(read).await?;
+    let [single, batch] = consumer.with_both_forms();
+    let singles = [Settle, Renew(2 * LONG), Release, Fail(Some(HOUR)), Fail(None), Block].map(|one| (&single, one));
+    let batches = [Settle, Renew(2 * LONG), Release, Postpone(HOUR), Finish].map(|one| (&batch, one));
+    for (consumer, operation) in singles.into_iter().chain(batches) {
+        if lacking.contains(operation) {
+            continue;
+        }
+        let method = consumer.method_for(operation);
+        let cause = format!("`{method}` {mistake}");
+        cx.step(format!(
+            "{operation:?} with `{method}` for {key}, with the token {}",
+            lease.token
+        ));
+        let has_worked = consumer.complete(operation, lease).await?.has_worked;
+        expect(!has_worked, "that the lease is not valid", "that it is").because(&cause)?;
+        let after = cx.retry(read).await?;
+        expect(after == before, format!("{before:?}, as before"), format!("{after:?}")).because(&cause)?;
+    }
+    Ok(())
+}
+
+/// An operator sees a message, which then runs and gets into the same state again.
+async fn revisions(consumer: &Consumer, round: &[Operation], lacking: &Lacking) -> Check {
+    let (cx, lease) = (&consumer.cx, no_lease(consumer.cx.new_id()));
+    cx.case(
+        format!("a message that was shown after {round:?}, and has done the same again"),
+        UNKNOWN,
+    );
+    consumer.go_through(&[&[PARK], round].concat(), lease).await?;
+    let shown = consumer.find_pending(lease.id).await?;
+    let shown = shown.ok_or_else(|| Problem::new("a pending message", "none"))?;
+    consumer.go_through(&[&[Retry], round].concat(), lease).await?;
+    let mut changes = vec![PendingChange::Retry, PendingChange::Discard];
+    changes.extend((!lacking.contains(Restore)).then_some(PendingChange::Restore));
+    for wanted in changes.into_iter().filter(|wanted| wanted.applies_to(&shown)) {
+        let refused = change(consumer, wanted, &[Revision::from(&shown)], &[false]).await;
+        refused.because("`change_batch` accepts a token that is out of date")?;
+    }
+    if !lacking.contains(Repair) {
+        let store = consumer.pending()?;
+        cx.step("repaired it");
+        let is_repaired = cx.retry(|| store.repair(&shown)).await?;
+        expect(!is_repaired, "false", true).because("`repair` accepts a token that is out of date")?;
+    }
+    consumer.expect_pending(lease.id, shown.state, 1).await.map(drop)
+}

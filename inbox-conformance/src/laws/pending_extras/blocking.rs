@@ -1,0 +1,233 @@
+//! A dead letter that blocks its key holds later messages back until it is retried or discarded.
+//!
+//! A store may keep it as a waiting message that is never due, so the law reads and changes it in every way.
+
+use std::time::Duration;
+
+use inbox_core::PendingState::{Dead, Discarded, Running, Waiting};
+use inbox_core::{
+    ErrorKind, KeyQueue, MessageId, PendingChange, PendingMessage, PendingState, Purge, Revision, ScanPage,
+};
+
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, expect, recommend};
+use crate::laws::pending::enqueue::enqueue;
+use crate::laws::pending::retention::purge;
+use crate::laws::pending::take_batch::drain;
+use crate::pending::{Change, LONG, expect_same, ids_of};
+
+/// What an operator does with the dead letter.
+#[derive(Debug, Clone, Copy)]
+enum Decision {
+    Retry,
+    Discard,
+    Batch(PendingChange),
+    Repair,
+}
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let one = cx.consumer("blocking").await?;
+    cx.case(
+        "a store that should block keys",
+        "`can_block_keys` is not implemented or not forwarded",
+    );
+    recommend(
+        one.pending()?.can_block_keys(),
+        "that `can_block_keys` returns true",
+        false,
+    )?;
+    let decisions = [
+        (false, Decision::Retry),
+        (true, Decision::Discard),
+        (true, Decision::Batch(PendingChange::Retry)),
+        (false, Decision::Batch(PendingChange::Discard)),
+        (false, Decision::Repair),
+    ];
+    // Stores that released tools can open keep the second kind in another way.
+    let errors = ["it failed", PendingMessage::CHECK_EFFECTS];
+    let cases = decisions.into_iter().flat_map(|case| errors.map(|error| (case, error)));
+    for (number, ((is_parked, decision), error)) in cases.enumerate() {
+        let consumer = one.of_group(&format!("blocking {number}"));
+        cx.case(
+            format!("a dead letter with the error {error:?} that blocks two messages, and then {decision:?}"),
+            "the dead letter does not hold its key, or a method does not treat it as a dead letter",
+        );
+        let ids = block(&consumer, is_parked, error).await?;
+        if number < 4 {
+            read(&consumer, &ids, error).await?;
+            keep(&consumer, ids[0]).await?;
+        }
+        consumer.take_these(&[], LONG).await?;
+        decide(&consumer, &ids, decision).await?;
+    }
+    nothing_to_block(cx, &one).await
+}
+
+/// Returns the ids of a dead letter, and of two messages that came before and after it began to block their key.
+async fn block(consumer: &Consumer, is_parked: bool, error: &str) -> Check<Vec<MessageId>> {
+    let mut messages = consumer.messages(&[Some("a"); 3]);
+    if is_parked {
+        (messages[0].state, messages[0].blocks_key) = (Dead, true);
+        messages[0].error = error.into();
+    }
+    consumer.park(&messages[..2], Duration::ZERO).await?;
+    if !is_parked {
+        let lease = consumer.take_only(messages[0].message.id, LONG).await?;
+        let (store, key) = (consumer.pending()?, messages[0].key());
+        consumer.cx.step("let the first message block its key");
+        let blocked = consumer.cx.retry(|| store.block(&key, lease.token, error)).await?;
+        expect_same(&[blocked], &[true])?;
+        consumer.change(Change::Block(lease), false).await?;
+        consumer.expect_lost(lease).await?;
+    }
+    enqueue(consumer, &messages[2]).await?;
+    Ok(ids_of(&messages))
+}
+
+async fn read(consumer: &Consumer, ids: &[MessageId], error: &str) -> Check {
+    let (cx, store, group) = (&consumer.cx, consumer.pending()?, &consumer.group);
+    let found = find(consumer, ids[0], Dead, true).await?;
+    expect_same(&[found.error.as_str()], &[error])?;
+    let all = [
+        (ids[0], Dead, true, false),
+        (ids[1], Waiting, false, true),
+        (ids[2], Waiting, false, true),
+    ];
+    let summary = |found: &PendingMessage| {
+        (
+            found.message.id,
+            found.state,
+            found.blocks_key,
+            found.available_at.is_some(),
+        )
+    };
+    let lists = [
+        (None, &all[..]),
+        (Some(Dead), &all[..1]),
+        (Some(Waiting), &all[1..]),
+        (Some(Running), &[]),
+    ];
+    for (state, expected) in lists {
+        cx.step(format!(
+            "listed and scanned the state {state:?}, for ids, states, `blocks_key` and due times"
+        ));
+        let listed = cx.retry(|| store.list_pending(group, state, None, 10)).await?;
+        let scanned = cx
+            .retry(|| store.scan_pending(group, ScanPage::new(state, None, 10)))
+            .await?;
+        for page in [listed, scanned.into_iter().map(|scanned| scanned.pending).collect()] {
+            let mut got: Vec<_> = page.iter().map(summary).collect();
+            got.sort_by_key(|found| ids.iter().position(|id| *id == found.0));
+            expect_same(&got, expected)?;
+        }
+    }
+    cx.step("counted the dead and the waiting messages");
+    let counts = cx.retry(|| store.count_pending(group)).await?;
+    expect_same(
+        &[(counts.dead, counts.waiting, counts.oldest_dead)],
+        &[(1, 2, Some(found.created_at))],
+    )?;
+    for key in [None, Some("a")] {
+        cx.step(format!("asked for the queues of the key {key:?}"));
+        let queue = KeyQueue {
+            first: ids[0],
+            length: 3,
+        };
+        expect_same(&cx.retry(|| store.queues(group, key, 10)).await?, &[queue])?;
+    }
+    Ok(())
+}
+
+/// Checks that nothing but a decision about the dead letter removes it.
+async fn keep(consumer: &Consumer, id: MessageId) -> Check {
+    let (cx, store) = (&consumer.cx, consumer.pending()?);
+    let mut as_waiting = [Revision::from(&find(consumer, id, Dead, true).await?)];
+    (as_waiting[0].state, as_waiting[0].token) = (Waiting, None);
+    cx.step("discarded it if it is waiting");
+    let changed = cx.retry(|| store.change_batch(&consumer.group, PendingChange::Discard, &as_waiting));
+    expect_same(&changed.await?, &[false])?;
+    consumer.try_advance_clock(400 * LONG).await?;
+    purge(consumer, Purge::everything()).await?;
+    consumer.forget(id, false).await?;
+    consumer.expect_duplicate(id).await.map(drop)
+}
+
+async fn decide(consumer: &Consumer, ids: &[MessageId], decision: Decision) -> Check {
+    let (cx, store, id) = (&consumer.cx, consumer.pending()?, ids[0]);
+    let shown = find(consumer, id, Dead, true).await?;
+    match decision {
+        Decision::Retry => consumer.change(Change::Retry(id), true).await?,
+        Decision::Discard => consumer.change(Change::Discard(id), true).await?,
+        Decision::Batch(change) => {
+            cx.step(format!("{} it with change_batch", change.past_tense()));
+            let shown = [Revision::from(&shown)];
+            expect_same(
+                &cx.retry(|| store.change_batch(&consumer.group, change, &shown)).await?,
+                &[true],
+            )?;
+        }
+        Decision::Repair => {
+            cx.step("repaired it");
+            match store.repair(&shown).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
+                repaired => expect_same(&[repaired?], &[true])?,
+            }
+        }
+    }
+    if matches!(decision, Decision::Discard | Decision::Batch(PendingChange::Discard)) {
+        find(consumer, id, Discarded, false).await?;
+    } else {
+        find(consumer, id, Waiting, false).await?;
+        consumer.expect_pending(id, Waiting, 0).await?;
+        let lease = consumer
+            .take_only(id, LONG)
+            .await
+            .because("a retried dead letter loses its place")?;
+        consumer.change(Change::Fail(lease, None), true).await?;
+        find(consumer, id, Dead, false).await?;
+    }
+    drain(consumer, &ids[1..])
+        .await
+        .because("the key stays blocked after the dead letter has stopped blocking it")
+}
+
+async fn nothing_to_block(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "dead letters without a key and without later messages, and a waiting message, all with `blocks_key`",
+        "`blocks_key` has an effect in another state, or a dead letter counts only if messages wait behind it",
+    );
+    let mut messages = consumer.messages(&[None, Some("alone"), Some("waiting"), None]);
+    for (message, state) in messages.iter_mut().zip([Dead, Dead, Waiting, Waiting]) {
+        (message.state, message.blocks_key) = (state, true);
+    }
+    consumer.park(&messages, Duration::ZERO).await?;
+    let ids = ids_of(&messages);
+    find(consumer, ids[2], Waiting, false).await?;
+    let leases = consumer.take_these(&ids[2..], LONG).await?;
+    consumer.settle_all(&leases[..1]).await?;
+    consumer.change(Change::Block(leases[1]), true).await?;
+    consumer.expect_pending(ids[0], Dead, 0).await?;
+    consumer.expect_pending(ids[3], Dead, 1).await?;
+    consumer.take_these(&[], LONG).await?;
+
+    let store = consumer.pending()?;
+    cx.step("counted the dead and the waiting messages");
+    let counts = cx.retry(|| store.count_pending(&consumer.group)).await?;
+    expect_same(&[(counts.dead, counts.waiting, counts.oldest_waiting)], &[(3, 0, None)])?;
+    let mut tx = consumer.begin().await?;
+    cx.step("looked for blocked ordering keys");
+    let keys = ["alone", "waiting", ""].map(String::from);
+    expect_same(&store.blocked_keys(&mut tx, &consumer.group, &keys).await?, &keys[..1])?;
+    consumer.rollback(tx).await
+}
+
+/// Looks up a message, and checks its state, whether it blocks its key, and that only a dead letter has no time.
+async fn find(consumer: &Consumer, id: MessageId, state: PendingState, blocks_key: bool) -> Check<PendingMessage> {
+    let mut found: Vec<PendingMessage> = consumer.find_pending(id).await?.into_iter().collect();
+    let is_right = |found: &PendingMessage| {
+        (found.state, found.blocks_key, found.available_at.is_none()) == (state, blocks_key, state == Dead)
+    };
+    let expected = format!("{state:?} with `blocks_key: {blocks_key}`, and `available_at` unless it is dead");
+    expect(found.iter().any(is_right), expected, format!("{found:?}"))?;
+    Ok(found.remove(0))
+}

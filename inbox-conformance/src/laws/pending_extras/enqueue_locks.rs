@@ -1,0 +1,55 @@
+//! Batches that enqueue the same ids in different orders should not deadlock.
+
+use std::time::Duration;
+
+use inbox_core::{Enqueued, PendingState};
+
+use crate::Law;
+use crate::context::{Check, Context, Tasks, describe, recommend};
+use crate::laws::pending::enqueue::enqueue_in;
+use crate::laws::pending::enqueue_batch::try_alone;
+use crate::laws::required::batches::is_deadlock;
+use crate::pending::LONG;
+
+const EXPECTED: &str = "that a batch locks its ids in ascending order";
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, other) = (cx.consumer("enqueue_locks").await?, cx.consumer("enqueue_locks").await?);
+    cx.case(
+        "a transaction that enqueues two ids in ascending order, and between them a batch with both in descending order",
+        "enqueue_batch locks the ids in the order of the batch",
+    );
+    let ids = cx.new_ids(2);
+    let [low, high] = [ids[0], ids[1]].map(|id| one.message(id, PendingState::Waiting));
+    let mut tx = one.begin().await?;
+    enqueue_in(&one, &mut tx, &low, Duration::ZERO, Enqueued::New).await?;
+    cx.step("another consumer enqueued the batch");
+    let batch = [high.clone(), low];
+    let (consumer, messages) = (other.clone(), batch.clone());
+    let mut rival = Tasks::start([async move { Ok(try_alone(&consumer, &messages).await.map(drop)) }]);
+    let mut results = rival.within(5 * cx.head_start()).await?;
+
+    cx.step(format!("enqueued message {}, and committed", ids[1]));
+    let second = one.store.enqueue(&mut tx, &high, Duration::ZERO);
+    let Ok(second) = tokio::time::timeout(cx.patience(Law::EnqueueLocks), second).await else {
+        return recommend(false, EXPECTED, "two transactions that wait for each other");
+    };
+    results.push(match second {
+        Ok(_) => one.store.commit(tx).await,
+        Err(error) => {
+            // The database may have ended the transaction already.
+            let _ = one.store.rollback(tx).await;
+            Err(error)
+        }
+    });
+    results.extend(rival.join().await?);
+    cx.retry(|| try_alone(&other, &batch)).await?;
+    one.take_these(&ids, LONG).await?;
+    for error in results.into_iter().filter_map(Result::err) {
+        if !error.is_retryable() {
+            return Err(error.into());
+        }
+        recommend(!is_deadlock(cx, &error), EXPECTED, describe(&error))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,48 @@
+//! The id of a running message is not enqueued again. The answer should not wait for its handler.
+
+use inbox_core::{Enqueued, PendingState};
+
+use crate::Law;
+use crate::context::{Check, Context, Tasks, recommend};
+use crate::laws::pending::enqueue::enqueue;
+use crate::laws::pending::enqueue_batch::try_alone;
+use crate::pending::{LONG, expect_same};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, other) = (
+        cx.consumer("enqueue_running").await?,
+        cx.consumer("enqueue_running").await?,
+    );
+    for in_batch in [false, true] {
+        let messages = one.messages(&[Some("a")]);
+        let id = messages[0].message.id;
+        cx.case(
+            format!("message {id}, enqueued again while an open transaction has settled it"),
+            "enqueue needs a lock on the record or the row that settle holds, or overlooks the record",
+        );
+        enqueue(&one, &messages[0]).await?;
+        let lease = one.take_only(id, LONG).await?;
+        let mut tx = one.begin().await?;
+        one.settle(&mut tx, lease, Some(PendingState::Running)).await?;
+        let method = if in_batch { "enqueue_batch" } else { "enqueue" };
+        cx.step(format!("another consumer enqueued it with {method}"));
+        let other = other.clone();
+        let mut rival = Tasks::start([async move {
+            if in_batch {
+                other.cx.retry(|| try_alone(&other, &messages)).await
+            } else {
+                Ok(vec![Ok(enqueue(&other, &messages[0]).await?)])
+            }
+        }]);
+        let mut answers = rival.within(cx.patience(Law::EnqueueRunning)).await?;
+        let has_waited = answers.is_empty();
+        if !one.try_commit(tx).await? {
+            one.settle_all(&[lease]).await?;
+        }
+        answers.extend(rival.join().await?);
+        expect_same(&answers.concat(), &[Ok(Enqueued::Duplicate)])?;
+        one.expect_not_pending(id).await?;
+        recommend(!has_waited, "Duplicate at once", "it only after the handler's commit")?;
+    }
+    Ok(())
+}

@@ -1,0 +1,48 @@
+//! A listener should be woken when another process has enqueued a message.
+//!
+//! A store may leave calls out, so the law enqueues messages until there is one.
+
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::Law;
+use crate::consumer::Consumer;
+use crate::context::{Check, Context, recommend};
+use crate::laws::pending::enqueue::enqueue;
+use crate::pending::LONG;
+
+const EXPECTED: &str = "a call of `wake` when listening begins, and after another process's commit";
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, other) = (cx.consumer("listen").await?, cx.consumer("listen").await?);
+    cx.case(
+        "a consumer that listens, and another one that enqueues",
+        "`listen` is not implemented or not forwarded, or an enqueue sends no notification",
+    );
+    let (store, calls) = (one.pending()?, Notify::new());
+    let wake = || calls.notify_one();
+    cx.step("began to listen");
+    tokio::select! {
+        ended = cx.retry(|| store.listen(&one.group, &wake)) => {
+            ended?;
+            recommend(false, EXPECTED, "a store that cannot listen")
+        }
+        woken = timeout(cx.patience(Law::Listen), enqueue_until_woken(&one, &other, &calls)) => {
+            woken.unwrap_or_else(|_| recommend(false, EXPECTED, "none in time"))
+        }
+    }
+}
+
+async fn enqueue_until_woken(listener: &Consumer, sender: &Consumer, calls: &Notify) -> Check {
+    let cx = &listener.cx;
+    calls.notified().await;
+    cx.step("got the first call; another consumer enqueued messages until the next one");
+    loop {
+        // A store may save its notifications until the consumer has found nothing to do.
+        while !listener.take(10, LONG).await?.is_empty() {}
+        enqueue(sender, &sender.messages(&[None])[0]).await?;
+        if timeout(5 * cx.head_start(), calls.notified()).await.is_ok() {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! A postponed message waits, and holds its key. Its attempt should not count, and it can be brought forward.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::PendingState::Waiting;
+
+use crate::context::{Because, Check, Context, Problem, expect, recommend};
+use crate::pending::{Change, HOUR, LONG, POSTPONED, expect_same, ids_of};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let brought = bring_forward(cx).await?;
+    let consumer = cx.consumer("postpone").await?;
+    cx.case(
+        "a batch of a lost lease and two running messages, of which one has a follower",
+        "postpone_batch ignores a token, the group, the delay or the reason, or counts the attempt; or bring_forward does nothing",
+    );
+    let messages = consumer.messages(&[None, None, Some("a"), Some("a")]);
+    let ids = ids_of(&messages);
+    consumer.park(&messages, Duration::ZERO).await?;
+    let leases = consumer.take_these(&ids[..3], LONG).await?;
+    consumer.change(Change::Release(leases[0]), true).await?;
+    consumer.postpone_batch(&[], HOUR, &[]).await?;
+    consumer
+        .of_group("other")
+        .postpone_batch(&leases, HOUR, &[false; 3])
+        .await?;
+    consumer.postpone_batch(&leases, HOUR, &[false, true, true]).await?;
+    consumer.expect_lost(leases[2]).await?;
+
+    let lease = consumer.take_only(ids[0], LONG).await?;
+    consumer.postpone_batch(&leases[..1], HOUR, &[false]).await?;
+    consumer.postpone_batch(&[lease], Duration::ZERO, &[true]).await?;
+    consumer.take_only(ids[0], LONG).await?;
+    let found = consumer.find_pending(ids[2]).await?;
+    let found = found.ok_or_else(|| Problem::new("a pending message", "none"))?;
+    expect_same(&[(found.state, found.error.as_str())], &[(Waiting, POSTPONED)])?;
+    if consumer.try_advance_clock(2 * HOUR).await? {
+        consumer.take_these(&ids[1..3], LONG).await?;
+    }
+    let attempts = found.message.attempt;
+    recommend(
+        attempts == 0,
+        "that a postponed attempt does not count",
+        format!("{attempts} attempt(s)"),
+    )?;
+    // The default implementation needs the clock of the checkpoints, and cannot keep attempts.
+    let fewest = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
+    recommend(
+        brought >= fewest,
+        "that postponed messages are brought forward",
+        brought,
+    )
+}
+
+/// A store may pass over messages, so this demands only that it changes no others, and nothing else about them. Returns how
+/// many it has brought forward.
+async fn bring_forward(cx: &Context) -> Check<usize> {
+    let consumer = cx.consumer("bring forward").await?;
+    cx.case(
+        "postponed messages beside a scheduled one, a failed one, and a follower",
+        "bring_forward ignores the group, the reason, the earliest time or the limit, or resets attempts",
+    );
+    let mut messages = consumer.messages(&[None, Some("a"), None, None, None, Some("a")]);
+    for message in &mut messages[..3] {
+        POSTPONED.clone_into(&mut message.error);
+    }
+    messages[2].message.attempt = 3;
+    messages[3].error = format!("{POSTPONED}, and it has failed");
+    for (hours, message) in [2, 3, 4, 1, 1, 0].into_iter().zip(&messages) {
+        consumer.park(std::slice::from_ref(message), hours * HOUR).await?;
+    }
+    let ids = ids_of(&messages);
+    consumer.take_these(&[], LONG).await?;
+
+    let store = consumer.pending()?;
+    let bring = async |group, from, limit| {
+        cx.step(format!("brought at most {limit} forward"));
+        cx.retry(|| store.bring_forward(group, POSTPONED, from, limit)).await
+    };
+    let other = consumer.of_group("other");
+    let last = consumer.find_pending(ids[2]).await?.and_then(|last| last.available_at);
+    let last = last.ok_or_else(|| Problem::new("a waiting message", "none"))?;
+    expect_same(&bring(&other.group, SystemTime::UNIX_EPOCH, 9).await?, &[])?;
+    expect_same(&bring(&consumer.group, last + HOUR, 9).await?, &[])?;
+    let mut brought = bring(&consumer.group, SystemTime::UNIX_EPOCH, 1).await?;
+    expect(brought.len() <= 1, "at most one message", brought.len())?;
+    brought.extend(bring(&consumer.group, SystemTime::UNIX_EPOCH, 9).await?);
+
+    let taken = consumer.take(9, LONG).await?;
+    expect(
+        taken.len() == brought.len(),
+        format!("{} due message(s)", brought.len()),
+        taken.len(),
+    )?;
+    for pending in &taken {
+        let parked = messages[..3]
+            .iter()
+            .find(|parked| parked.message.id == pending.message.id);
+        let parked = parked.ok_or_else(|| Problem::new("only postponed messages", pending.message.id.to_string()))?;
+        expect_same(&[pending.message.attempt], &[parked.message.attempt + 1])?;
+    }
+    // The running messages still have the reason as their error, and a time in the future.
+    bring(&consumer.group, SystemTime::UNIX_EPOCH, 9).await?;
+    let again = ids_of(&consumer.take(9, LONG).await?);
+    let is_taken_twice = ids_of(&taken).iter().any(|id| again.contains(id));
+    expect(!is_taken_twice, "no message that is running", "one")
+        .because("`bring_forward` ignores the state, and ends a lease")?;
+    Ok(taken.len())
+}

@@ -1,0 +1,30 @@
+//! A discarded message that is restored is a dead letter as before.
+
+use inbox_core::PendingChange::{Discard, Restore};
+use inbox_core::PendingState::{Dead, Discarded};
+use inbox_core::Revision;
+
+use crate::context::{Check, Context, expect};
+use crate::laws::pending::changes::change;
+use crate::pending::{HOUR, LONG};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, id) = (cx.consumer("restore").await?, cx.new_id());
+    cx.case(
+        "a dead letter that is discarded and restored",
+        "the discard changes its token, or it does not become a dead letter",
+    );
+    one.park(&[one.message(id, Dead)], HOUR).await?;
+    let before = one.expect_pending(id, Dead, 0).await?;
+    let dead = Revision::from(&before);
+    let mut discarded = dead;
+    discarded.state = Discarded;
+    cx.needs_method(one.pending()?.change_batch(&one.group, Restore, &[discarded]).await)?;
+    change(&one, Restore, &[discarded], &[false]).await?;
+    change(&one, Discard, &[dead], &[true]).await?;
+    change(&one, Restore, &[discarded], &[true]).await?;
+    let after = one.expect_pending(id, Dead, 0).await?;
+    expect(after == before, format!("{before:?}"), format!("{after:?}"))?;
+    one.take_these(&[], LONG).await?;
+    one.forget(id, false).await
+}

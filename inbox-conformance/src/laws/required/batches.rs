@@ -1,0 +1,130 @@
+//! The answers to a batch are in the right order. Large and overlapping batches work.
+
+use inbox_core::{Claim, Delivery, Error, ErrorKind, MessageId};
+
+use crate::consumer::{Consumer, answer, expect_answers};
+use crate::context::{Check, Context, Problem, Tasks, describe, expect};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, other) = (cx.consumer("batches").await?, cx.consumer("batches").await?);
+    empty(cx, &one).await?;
+    mixed(cx, &one).await?;
+    large(cx, &one).await?;
+    overlapping(cx, &one, &other).await
+}
+
+async fn empty(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case("an empty batch", "the store runs a statement without any rows");
+    let mut tx = consumer.begin().await?;
+    let claims = consumer.claim_batch(&mut tx, &[]).await?;
+    expect_answers(&claims, [])?;
+    consumer.commit(tx).await
+}
+
+async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
+    let ids = cx.new_ids(cx.fit(20));
+    cx.case(
+        format!(
+            "a batch of {} messages, of which every third was processed before",
+            ids.len()
+        ),
+        "the answers are in the database's order instead of the batch's, so the wrong messages are skipped",
+    );
+    let done: Vec<MessageId> = ids.iter().copied().step_by(3).collect();
+    consumer.process_all(&done).await?;
+    let mut tx = consumer.begin().await?;
+    let claims = consumer.claim_batch(&mut tx, &ids).await?;
+    expect_answers(
+        &claims,
+        (0..ids.len()).map(|index| if index % 3 == 0 { "Duplicate" } else { "New" }),
+    )?;
+    consumer.commit(tx).await?;
+    let mut tx = consumer.begin().await?;
+    let claims = consumer.claim_batch(&mut tx, &ids).await?;
+    expect_answers(&claims, vec!["Duplicate"; ids.len()])?;
+    consumer.rollback(tx).await
+}
+
+async fn large(cx: &Context, consumer: &Consumer) -> Check {
+    let ids = cx.new_ids(cx.fit(cx.scale(5_000, 50_000)));
+    cx.case(
+        format!("a batch of {} messages", ids.len()),
+        "the statement has a limit, such as the number of parameters; split the batch, or reject it with \
+         `InvalidInput`",
+    );
+    let batch: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
+    for expected in ["New", "Duplicate"] {
+        let mut tx = consumer.begin().await?;
+        cx.step("claimed the batch");
+        let claims = match consumer.store.try_claim_batch(&mut tx, &consumer.group, &batch).await {
+            // `Inbox::process_batch` then splits the batch.
+            Err(error) if error.kind() == ErrorKind::InvalidInput => return consumer.rollback(tx).await,
+            claims => claims.map_err(|error| Problem::new("no error", describe(&error)))?,
+        };
+        let wrong = claims.iter().filter(|claim| answer(claim) != expected).count();
+        expect(
+            wrong == 0,
+            format!("{expected} for each"),
+            format!("another answer for {wrong}"),
+        )?;
+        consumer.commit(tx).await?;
+    }
+    Ok(())
+}
+
+/// Two consumers process the same batch at the same time.
+async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    cx.case(
+        format!(
+            "two consumers that process the same batches of {} messages at once",
+            cx.fit(30)
+        ),
+        "the store locks messages in a different order than the batch's, or looks for records before it inserts them",
+    );
+    for _ in 0..cx.scale(10, 300) {
+        let ids = cx.new_ids(cx.fit(30));
+        let tasks = [one, other].map(|consumer| process_batch(consumer.clone(), ids.clone()));
+        let committed: usize = Tasks::start(tasks).join().await?.into_iter().sum();
+        expect(
+            committed == ids.len(),
+            "each message committed by one of the two",
+            format!("{committed} commits"),
+        )?;
+    }
+    Ok(())
+}
+
+/// Processes a batch, and tries again with the messages that are in flight. Returns how many messages were new.
+async fn process_batch(consumer: Consumer, mut ids: Vec<MessageId>) -> Check<usize> {
+    let mut committed = 0;
+    while !ids.is_empty() {
+        match try_batch(&consumer, &ids).await {
+            Ok(claims) => {
+                committed += claims.iter().filter(|claim| claim.is_new()).count();
+                let mut claims = claims.iter();
+                ids.retain(|_| claims.next().is_some_and(Claim::is_in_flight));
+            }
+            // Databases resolve deadlocks, but only after about a second, so a deadlock counts as a mistake.
+            Err(error) if !error.is_retryable() || is_deadlock(&consumer.cx, &error) => {
+                return Err(Problem::new(
+                    "answers or a retryable error, and no deadlock",
+                    describe(&error),
+                ));
+            }
+            Err(error) => consumer.cx.pause_after(describe(&error)).await,
+        }
+    }
+    Ok(committed)
+}
+
+pub(crate) fn is_deadlock(cx: &Context, error: &Error) -> bool {
+    !cx.fixture().reports_conflicts_as_deadlocks() && format!("{error:#}").to_lowercase().contains("deadlock")
+}
+
+async fn try_batch(consumer: &Consumer, ids: &[MessageId]) -> Result<Vec<Claim>, Error> {
+    let mut tx = consumer.store.begin().await?;
+    let claims = consumer.try_claim_batch(&mut tx, ids).await?;
+    tokio::task::yield_now().await;
+    consumer.store.commit(tx).await?;
+    Ok(claims)
+}

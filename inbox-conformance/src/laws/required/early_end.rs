@@ -1,0 +1,69 @@
+//! What a store reports of a transaction that its handler has ended is what is stored. Consumers acknowledge on that.
+
+use inbox_core::EarlyEnd;
+
+use crate::consumer::Consumer;
+use crate::context::{Check, Context, Problem, effect_of, expect};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, other) = (cx.consumer("early end").await?, cx.consumer("early end").await?);
+    for commits in [true, false] {
+        for writes_afterwards in [false, true] {
+            ended(cx, &one, &other, commits, writes_afterwards).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn ended(cx: &Context, consumer: &Consumer, other: &Consumer, commits: bool, writes_afterwards: bool) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, whose handler ends the transaction"),
+        "the early end is guessed; report it only with proof, because a wrong one loses the message or repeats its effect",
+    );
+    let mut tx = consumer.begin().await?;
+    consumer.claim_new(&mut tx, id).await?;
+    consumer.write_effect(&mut tx, id).await?;
+    cx.step("ended the transaction with a statement");
+    if !consumer.store.fixture.end_in_handler(&mut tx).await? {
+        consumer.rollback(tx).await?;
+        return cx.needs(
+            false,
+            "`Fixture::end_in_handler` returns `false`, so no handler has ended its transaction",
+        );
+    }
+    let mut written = 1;
+    if writes_afterwards {
+        // The store may refuse it.
+        written += u64::from(consumer.write_effect(&mut tx, id).await.is_ok());
+    }
+    let ended = if commits {
+        cx.step("called commit");
+        consumer.store.commit(tx).await
+    } else {
+        cx.step("called rollback");
+        consumer.store.rollback(tx).await
+    };
+    let Err(error) = ended else {
+        return Err(Problem::new("an error", "Ok"));
+    };
+    // A store need not know.
+    let Some(end) = error.early_end() else { return Ok(()) };
+
+    cx.step(format!(
+        "the store reported {end:?}; another consumer looked for the record and the effects"
+    ));
+    let has_record = other.find(id).await?.is_some();
+    let describe = |has_record| if has_record { "a record" } else { "no record" };
+    expect(
+        has_record == end.stores_claims(),
+        describe(end.stores_claims()),
+        describe(has_record),
+    )?;
+    let effects = cx.fixture().count_effects(&effect_of(id)).await?;
+    match end {
+        EarlyEnd::RolledBack => expect(effects == 0, "no effect", effects),
+        EarlyEnd::Committed => expect(effects == written, format!("{written} effect(s)"), effects),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,46 @@
+//! The first claim of a message is New. Once that claim is committed, every later claim is Duplicate and reports the
+//! same time.
+
+use std::time::Duration;
+
+use inbox_core::to_ticks;
+
+use crate::context::{Because, Check, Context, Problem, expect};
+
+const MICROSECOND: Duration = Duration::from_micros(1);
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, other) = (cx.consumer("first").await?, cx.consumer("first").await?);
+    for consumer in one.with_both_methods() {
+        let id = cx.new_id();
+        cx.case(
+            format!("message {id}, claimed and committed"),
+            "commit returns Ok but stores nothing, or other connections do not see the record",
+        );
+        let found = consumer.find(id).await?;
+        expect(found.is_none(), "no record yet", "a record")
+            .because("fixtures share their records, but each fixture needs its own empty place")?;
+        let mut tx = consumer.begin().await?;
+        consumer.claim_new(&mut tx, id).await?;
+        consumer.commit(tx).await?;
+
+        let here = consumer.expect_duplicate(id).await?.at;
+        let there = other.expect_duplicate(id).await?.at;
+        cx.step("looked up the record");
+        let Some(record) = other.find(id).await? else {
+            return Err(Problem::new("a record", "none"));
+        };
+        let times = [here, there, record.processed_at];
+        expect(
+            here.is_some() && times == [here; 3],
+            "the same time with each Duplicate and in the record",
+            format!(
+                "{:?} microseconds since 1970",
+                times.map(|time| Some(to_ticks(time?, MICROSECOND)))
+            ),
+        )
+        .because("a duplicate overwrites the record (an upsert), or the time is not stored")?;
+        expect(record.key == consumer.key(id), consumer.key(id).to_string(), record.key)?;
+    }
+    Ok(())
+}

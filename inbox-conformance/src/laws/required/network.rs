@@ -1,0 +1,199 @@
+//! If a connection breaks, all or nothing of its transaction is stored, and the result of the commit is true.
+
+use inbox_core::{Claim, Error, ErrorKind, MessageId, Result};
+
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, Problem, UNKNOWN, describe, effect_of, expect};
+use crate::erased::Tx;
+use crate::proxy::{Cut, Loss, Proxy};
+
+const NO_ADDRESS: &str = "the fixture names no server, so cut connections were not tested; if there is one, use \
+                          `Fixture::server_address` or `KeyValueFixture::on_server`";
+
+/// Each effect is a round trip.
+const MOST_EFFECTS: usize = 130;
+
+/// A transaction, and the part of it in which the connection is cut.
+#[derive(Clone, Copy)]
+struct Shape {
+    messages: usize,
+    early_effects: usize,
+    /// The connection is cut during these, or during the commit.
+    late_effects: usize,
+    /// How many of the requests are cut, one in each transaction.
+    most_requests: usize,
+}
+
+struct Network {
+    proxy: Proxy,
+    behind_proxy: Consumer,
+    direct: Consumer,
+}
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let Some(server) = cx.fixture().server_address() else {
+        return cx.needs(false, NO_ADDRESS);
+    };
+    cx.case("a store that connects through a proxy", UNKNOWN);
+    let direct = cx.consumer("network").await?;
+    let proxy = Proxy::before(server).await;
+    let proxy = proxy.map_err(|error| Problem::new("a free port on 127.0.0.1", error))?;
+    let store = cx.fixture().connect_through(proxy.address).await?;
+    store.setup().await?;
+    let network = Network {
+        proxy,
+        behind_proxy: cx.consumer_of(store, "network"),
+        direct,
+    };
+    let small = Shape {
+        messages: 1,
+        early_effects: 1,
+        late_effects: 1,
+        most_requests: 20,
+    };
+    for shape in [small, network.largest().await?] {
+        for loss in [Loss::Request, Loss::EndOfRequest, Loss::Answer] {
+            network.cut_each_request(shape, loss).await?;
+        }
+    }
+    Ok(())
+}
+
+impl Network {
+    /// Goes beyond a stated limit as far as the store accepts that, because it must not commit such a transaction in parts.
+    async fn largest(&self) -> Check<Shape> {
+        let cx = &self.direct.cx;
+        let mut messages = cx.scale(520, 5_200);
+        loop {
+            let shape = Shape {
+                messages,
+                early_effects: messages.min(MOST_EFFECTS),
+                late_effects: 0,
+                most_requests: cx.scale(3, 20),
+            };
+            cx.step(format!("committed {messages} messages in one transaction"));
+            let attempt = || async {
+                let committed = async {
+                    let tx = self.begin(shape, &cx.new_ids(messages)).await?;
+                    self.behind_proxy.store.commit(tx).await
+                };
+                match committed.await {
+                    Err(error) if error.kind() == ErrorKind::InvalidInput && messages > 1 => Ok(false),
+                    committed => committed.map(|()| true),
+                }
+            };
+            if cx.retry(attempt).await? {
+                return Ok(shape);
+            }
+            messages /= 2;
+        }
+    }
+
+    async fn cut_each_request(&self, shape: Shape, loss: Loss) -> Check {
+        let cx = &self.direct.cx;
+        let moment = match loss {
+            Loss::Request => "before the server has received",
+            Loss::EndOfRequest => "in the middle of",
+            Loss::Answer => "after the server has received",
+        };
+        for after_requests in 0..shape.most_requests {
+            let (ids, number) = (cx.new_ids(shape.messages), after_requests + 1);
+            cx.case(
+                format!("a transaction of {} message(s), whose connection breaks", ids.len()),
+                UNKNOWN,
+            );
+            cx.step(format!("claimed them, and wrote {} effect(s)", shape.early_effects));
+            let tx = cx.retry(|| self.begin(shape, &ids)).await?;
+            cx.step(format!(
+                "wrote {} more, and committed; the connection was cut {moment} request {number} of this step",
+                shape.late_effects
+            ));
+            self.proxy.plan(Cut { after_requests, loss });
+            let result = self.end(shape, tx, ids[0]).await;
+            let is_cut = self.proxy.call_off().is_none();
+            self.judge(shape, &ids, result).await?;
+            if !is_cut {
+                return expect(after_requests > 0, "a request through the proxy", "none").because(
+                    "the store bypasses the proxy, as a driver does that discovers nodes; or commit does not wait for \
+                     the server",
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// All effects of a transaction have the name of its first message.
+    async fn begin(&self, shape: Shape, ids: &[MessageId]) -> Result<Tx> {
+        let (mut tx, _) = claim(&self.behind_proxy, ids).await?;
+        for _ in 0..shape.early_effects {
+            self.behind_proxy
+                .store
+                .fixture
+                .write_effect(&mut tx, &effect_of(ids[0]))
+                .await?;
+        }
+        Ok(tx)
+    }
+
+    async fn end(&self, shape: Shape, mut tx: Tx, first: MessageId) -> Result<()> {
+        let store = &self.behind_proxy.store;
+        for _ in 0..shape.late_effects {
+            if let Err(error) = store.fixture.write_effect(&mut tx, &effect_of(first)).await {
+                // The connection is gone, so this may fail too.
+                let _ = store.rollback(tx).await;
+                return Err(Error::new(ErrorKind::Unavailable, "an effect has failed").with_source(error));
+            }
+        }
+        store.commit(tx).await
+    }
+
+    async fn judge(&self, shape: Shape, ids: &[MessageId], result: Result<()>) -> Check {
+        let cx = &self.direct.cx;
+        let answer = result.as_ref().map_or_else(describe, |()| "Ok".into());
+        cx.step(format!("got {answer}"));
+        cx.step("another consumer claimed the messages, and counted the effects");
+        let records = cx.retry(|| self.count_duplicates(ids)).await?;
+        let effects = cx.fixture().count_effects(&effect_of(ids[0])).await?;
+        let written = (shape.early_effects + shape.late_effects) as u64;
+        let found = format!("{records} of {} records, and {effects} of {written} effects", ids.len());
+
+        expect(effects <= written, "each effect at most once", &found)
+            .because("the store or its driver sends a request again that the server has carried out")?;
+        let is_stored = (records, effects) == (ids.len(), written);
+        expect(is_stored || (records, effects) == (0, 0), "all or nothing", &found)
+            .because("a transaction is committed in pieces, or goes on after its connection is replaced")?;
+        match result {
+            Ok(()) => expect(is_stored, "all, after Ok", found)
+                .because("commit returns Ok although its outcome is unknown; return `OutcomeUnknown`"),
+            Err(error) if is_stored => expect(
+                error.kind() == ErrorKind::OutcomeUnknown,
+                "nothing, after that error",
+                found,
+            )
+            .because("a commit without an answer counts as rolled back; return `OutcomeUnknown`"),
+            Err(error) => expect(error.is_retryable(), "a retryable error", answer)
+                .because("a broken connection is neither `Unavailable` nor `OutcomeUnknown`, so it uses an attempt"),
+        }
+    }
+
+    /// Commits its claims, so that a commit which is still on its way cannot succeed after the count.
+    async fn count_duplicates(&self, ids: &[MessageId]) -> Result<usize> {
+        let (tx, claims) = claim(&self.direct, ids).await?;
+        self.direct.store.commit(tx).await?;
+        Ok(claims.iter().filter(|claim| claim.is_duplicate()).count())
+    }
+}
+
+/// Fails with a retryable error while one of the messages is in flight.
+async fn claim(consumer: &Consumer, ids: &[MessageId]) -> Result<(Tx, Vec<Claim>)> {
+    let mut tx = consumer.store.begin().await?;
+    let claims = consumer.try_claim_batch(&mut tx, ids).await?;
+    if claims.iter().any(Claim::is_in_flight) {
+        consumer.store.rollback(tx).await?;
+        return Err(Error::new(
+            ErrorKind::InFlight,
+            "the broken transaction still has its claims",
+        ));
+    }
+    Ok((tx, claims))
+}

@@ -1,0 +1,108 @@
+//! A purge deletes all records that are old enough and no others, in steps of limited size.
+
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use inbox_core::{ErrorKind, Purge};
+
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, expect};
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("purge").await?;
+    forget(cx, &consumer.of_group("forget")).await?;
+
+    // A purge of the group `purge` must not delete records of groups with similar names.
+    let groups = ["purge", "Purge", "purge2", "purg%", "purg_"].map(|name| consumer.of_group(name));
+    let old = cx.new_ids(7);
+    cx.case(
+        "old and fresh records of several groups",
+        "the purge ignores the age or the group, or uses the group as a pattern",
+    );
+    for group in &groups {
+        group.process_all(&old).await?;
+    }
+    let removed = purge(&consumer, Purge::older_than(HOUR)).await?;
+    expect(removed == 0, "nothing removed: all records are fresh", removed)?;
+
+    let (age, fresh) = match consumer.store.fixture.advance_clock(2 * HOUR).await {
+        Ok(()) => (HOUR, cx.new_ids(5)),
+        // The fixture cannot advance the clock, so wait two seconds instead. New records would then be too old as well,
+        // so there are none.
+        Err(error) if error.kind() == ErrorKind::Unsupported => {
+            consumer.store.fixture.advance_clock(Duration::from_secs(2)).await?;
+            (Duration::from_secs(1), Vec::new())
+        }
+        Err(error) => return Err(error.into()),
+    };
+    cx.step("advanced the database's clock");
+    consumer.process_all(&fresh).await?;
+
+    match consumer.store.count_old(&consumer.group, age).await {
+        Err(error) if error.kind() == ErrorKind::Unsupported => {}
+        old => expect(old? == 7, "7 old records of the group counted", "another number")?,
+    }
+    let steps_of_two = Purge::older_than(age).in_steps_of(NonZeroU32::MIN.saturating_add(1));
+    let removed = purge(&consumer, steps_of_two.of_group(consumer.group.clone())).await?;
+    expect(removed == 7, "the 7 old records of the group removed", removed)?;
+    consumer.expect_records(&old, 0).await?;
+    consumer.expect_records(&fresh, fresh.len()).await?;
+    for group in &groups[1..] {
+        group.expect_records(&old, 7).await?;
+    }
+    let removed = purge(&consumer, Purge::older_than(age).of_group(groups[3].group.clone())).await?;
+    expect(removed == 7, "the 7 old records of the group removed", removed)?;
+
+    purge(&consumer, Purge::older_than(age)).await?;
+    for group in &groups {
+        group.expect_records(&old, 0).await?;
+    }
+    consumer.expect_records(&fresh, fresh.len()).await?;
+    consumer.process_all(&old[..1]).await
+}
+
+async fn forget(cx: &Context, consumer: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, processed and forgotten"),
+        "`forget` does not delete the record, or does not report correctly whether there was one",
+    );
+    consumer.process_all(&[id]).await?;
+    for answer in [true, false] {
+        consumer.forget(id, answer).await?;
+    }
+    let claim = consumer.process(id).await?;
+    expect(claim.is_new(), "New", "Duplicate")
+}
+
+/// Runs all steps of a purge, and returns the number of deleted records.
+async fn purge(consumer: &Consumer, mut purge: Purge) -> Check<u64> {
+    let cx = &consumer.cx;
+    let group = purge.group.as_ref().map_or("all groups", |group| group.as_str());
+    cx.step(format!(
+        "purged records of {group} that are older than {:?}",
+        purge.older_than
+    ));
+    let mut removed = 0;
+    loop {
+        let start = purge.cursor;
+        let step = consumer.purge_step(&mut purge).await?;
+        removed += step.removed;
+        expect(
+            step.removed <= purge.step.get().into(),
+            format!("at most {} records removed in a step", purge.step),
+            step.removed,
+        )
+        .because("the purge ignores `Purge::step`, so it locks many records for a long time")?;
+        if !step.more {
+            return Ok(removed);
+        }
+        expect(
+            step.removed > 0 || (step.cursor.is_some() && step.cursor != start),
+            "no more to remove after an empty step that has not moved the cursor",
+            "`more` is true",
+        )?;
+    }
+}

@@ -1,0 +1,35 @@
+//! A second claim of a message in the same transaction is Duplicate.
+
+use crate::consumer::expect_answers;
+use crate::context::{Check, Context};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("same_transaction").await?;
+    for first in consumer.with_both_methods() {
+        for second in consumer.with_both_methods() {
+            let id = cx.new_id();
+            cx.case(
+                format!("message {id}, claimed twice in one transaction"),
+                "the store looks only at committed records, or mistakes the transaction's own claim for another \
+                 consumer's",
+            );
+            let mut tx = consumer.begin().await?;
+            first.claim_new(&mut tx, id).await?;
+            let claim = second.claim(&mut tx, id).await?;
+            expect_answers(&[claim], ["Duplicate"])?;
+            consumer.commit(tx).await?;
+            consumer.expect_duplicate(id).await?;
+        }
+    }
+
+    let ids = cx.new_ids(3);
+    cx.case(
+        format!("message {}, claimed alone and then in a batch of three", ids[1]),
+        "the batch looks only at committed records, or its answers are in another order",
+    );
+    let mut tx = consumer.begin().await?;
+    consumer.claim_new(&mut tx, ids[1]).await?;
+    let claims = consumer.claim_batch(&mut tx, &ids).await?;
+    expect_answers(&claims, ["New", "Duplicate", "New"])?;
+    consumer.commit(tx).await
+}

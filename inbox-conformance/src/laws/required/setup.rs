@@ -1,0 +1,78 @@
+//! Setup can run repeatedly and concurrently. Without setup, errors say to call it.
+
+use inbox_core::{Error, ErrorKind};
+
+use crate::consumer::Consumer;
+use crate::context::{Check, Context, Tasks, describe, expect};
+use crate::laws::upkeep_extras::statistics;
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer_of(cx.fixture().connect().await?, "setup");
+    for consumer in consumer.with_both_methods() {
+        without_setup(cx, &consumer).await?;
+    }
+    let id = cx.new_id();
+    cx.case(
+        "10 consumers that run setup at once",
+        "`CREATE TABLE IF NOT EXISTS` can fail if several processes run it at the same time; take a lock first",
+    );
+    let mut consumers = Vec::new();
+    for _ in 0..10 {
+        consumers.push(cx.consumer_of(cx.fixture().connect().await?, "setup"));
+    }
+    let setups = consumers
+        .into_iter()
+        .map(|consumer| async move { Ok(consumer.store.setup().await?) });
+    Tasks::start(setups).join().await?;
+    consumer.expect_new(id).await?;
+
+    cx.case(
+        format!("message {id}, processed before setup runs again"),
+        "setup deletes existing records",
+    );
+    consumer.store.setup().await?;
+    consumer.expect_duplicate(id).await?;
+    cx.step("called ready and check");
+    cx.retry(|| consumer.store.ready()).await?;
+    let health = consumer.store.check().await?;
+    expect(health.is_healthy(), "a healthy store after setup", &health)
+}
+
+/// If the store needs setup, its errors must say so.
+async fn without_setup(cx: &Context, consumer: &Consumer) -> Check {
+    cx.case(
+        "a store without setup",
+        "a missing table is reported as a duplicate, or as an error that does not mention `setup`",
+    );
+    cx.step("claimed a message");
+    let claimed = async {
+        let mut tx = consumer.store.begin().await?;
+        let claim = consumer.try_claim(&mut tx, cx.new_id().into()).await?;
+        consumer.store.commit(tx).await?;
+        Ok::<_, Error>(claim)
+    };
+    let claimed = claimed.await;
+    cx.step("called check");
+    let healthy = consumer.store.check().await?.is_healthy();
+    match claimed {
+        Ok(claim) => expect(
+            claim.is_new() && healthy,
+            "New and a healthy store, if no setup is needed",
+            "another answer",
+        ),
+        Err(error) => {
+            let mut errors = vec![error];
+            errors.extend(statistics::errors(&consumer.store).await);
+            errors.retain(|error| error.kind() != ErrorKind::Unsupported);
+            for error in errors {
+                let names_setup = error.kind() == ErrorKind::Schema && error.to_string().contains("setup");
+                expect(
+                    names_setup,
+                    "an error of the kind \"schema\" that mentions `setup`",
+                    describe(&error),
+                )?;
+            }
+            expect(!healthy, "a check that reports the same", "a healthy store")
+        }
+    }
+}

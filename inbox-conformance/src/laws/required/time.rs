@@ -1,0 +1,72 @@
+//! The store's clock shows UTC, and runs as fast as this machine's.
+//!
+//! The store reads its clock at some moment during a call. Each check allows for all of these, so no slow call fails it.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::to_ticks;
+use tokio::time::{Instant, sleep};
+
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, UNKNOWN, expect};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Less than any time zone differs from UTC.
+const MOST_OFFSET: Duration = Duration::from_secs(10 * 60);
+
+pub(crate) const COARSE: &str =
+    "the store's clock moves in whole seconds or other coarse steps, but leases and purges need milliseconds";
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("time").await?;
+    cx.case("the times of new records, compared with this machine's clock", UNKNOWN);
+    offset(&consumer).await?;
+    let is_coarse = is_coarse(&consumer).await?;
+    let tick = if is_coarse { SECOND } else { SECOND / 50 };
+    // Twice, because somebody may just have set a clock.
+    if speed(&consumer, tick).await.is_err() {
+        speed(&consumer, tick).await?;
+    }
+    let is_too_coarse = is_coarse && consumer.store.pending().is_some();
+    expect(!is_too_coarse, "a time that changes each millisecond", "coarser steps").because(COARSE)
+}
+
+async fn offset(consumer: &Consumer) -> Check {
+    let before = SystemTime::now();
+    let time = consumer.now().await?;
+    let is_near = (before - MOST_OFFSET..SystemTime::now() + MOST_OFFSET).contains(&time);
+    let seconds = to_ticks(time, SECOND).saturating_sub(to_ticks(before, SECOND));
+    expect(
+        is_near,
+        "a difference of at most ten minutes",
+        format!("{seconds:+} seconds"),
+    )
+    .because("the store's clock shows local time instead of UTC, is read in the wrong unit, or is not set")
+}
+
+async fn speed(consumer: &Consumer, tick: Duration) -> Check {
+    let outer = Instant::now();
+    let first = consumer.now().await?;
+    let inner = Instant::now();
+    sleep(SECOND + 2 * tick).await;
+    let least = inner.elapsed();
+    let passed = consumer.now().await?.duration_since(first).unwrap_or_default();
+    let allowed = least.mul_f64(0.95).saturating_sub(tick)..outer.elapsed().mul_f64(1.05) + tick;
+    expect(
+        allowed.contains(&passed),
+        format!("{allowed:.2?} between two records"),
+        format!("{passed:.2?}"),
+    )
+    .because("the store's clock runs at the wrong speed, or stands still because it is read only once")
+}
+
+pub(crate) async fn is_coarse(consumer: &Consumer) -> Check<bool> {
+    let mut millis = Vec::new();
+    for _ in 0..6 {
+        millis.push(to_ticks(consumer.now().await?, SECOND / 1_000));
+        sleep(Duration::from_millis(3)).await;
+    }
+    let repeats = millis.windows(2).filter(|pair| pair[0] == pair[1]).count();
+    Ok(repeats > 2 || millis.iter().all(|time| time % 1_000 == 0))
+}

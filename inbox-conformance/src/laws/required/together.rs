@@ -1,0 +1,105 @@
+//! A record and the effects in its transaction are committed together or not at all.
+
+use inbox_core::Claim;
+
+use super::rollback::poll_at_most;
+use crate::consumer::{Consumer, answer};
+use crate::context::{Check, Context, Tasks, effect_of, expect};
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let (one, other) = (cx.consumer("together").await?, cx.consumer("together").await?);
+    for consumer in one.with_both_methods() {
+        committed(cx, &consumer, &other).await?;
+        rolled_back(cx, &consumer, &other).await?;
+    }
+    cancelled_commit(cx, &one).await
+}
+
+async fn committed(cx: &Context, consumer: &Consumer, other: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, claimed, with an effect"),
+        "the claim is written on another connection, or commits by itself; if the effect then fails, the message is \
+         lost",
+    );
+    let mut tx = consumer.begin().await?;
+    consumer.claim_new(&mut tx, id).await?;
+    consumer.write_effect(&mut tx, id).await?;
+    cx.step("another consumer looked for the record and the effect before the commit");
+    let look = {
+        let other = other.clone();
+        async move {
+            let (record, effects) = (
+                other.find(id).await?,
+                other.cx.fixture().count_effects(&effect_of(id)).await?,
+            );
+            Ok((record.is_some(), effects))
+        }
+    };
+    // If the database makes readers wait for the writer, there is nothing to check.
+    let mut look = Tasks::start([look]);
+    for (record, effects) in look.within(5 * cx.head_start()).await? {
+        expect(!record, "no record", "a record")?;
+        expect(effects == 0, "no effect", "an effect")?;
+    }
+    consumer.commit(tx).await?;
+    look.join().await?;
+    expect_both(cx, other, id, true).await
+}
+
+async fn rolled_back(cx: &Context, consumer: &Consumer, other: &Consumer) -> Check {
+    for effect_first in [false, true] {
+        let id = cx.new_id();
+        cx.case(
+            format!("message {id}, claimed, with an effect, and rolled back"),
+            "the claim commits what was written before it, or the rollback undoes only one of the two",
+        );
+        let mut tx = consumer.begin().await?;
+        if effect_first {
+            consumer.write_effect(&mut tx, id).await?;
+        }
+        consumer.claim_new(&mut tx, id).await?;
+        if !effect_first {
+            consumer.write_effect(&mut tx, id).await?;
+        }
+        consumer.rollback(tx).await?;
+        expect_both(cx, other, id, false).await?;
+    }
+    Ok(())
+}
+
+/// Checks that another consumer sees both the record and the effect, or neither of them.
+async fn expect_both(cx: &Context, other: &Consumer, id: inbox_core::MessageId, both: bool) -> Check {
+    cx.step("another consumer looked for the record and the effect");
+    let record = other.find(id).await?.is_some();
+    let (expected, got) = (
+        if both { "a record" } else { "no record" },
+        if record { "a record" } else { "no record" },
+    );
+    expect(record == both, expected, got)?;
+    cx.expect_effects(id, u64::from(both)).await
+}
+
+/// A cancelled commit may succeed or fail, but only as a whole.
+async fn cancelled_commit(cx: &Context, consumer: &Consumer) -> Check {
+    for polls in 1..=40 {
+        let id = cx.new_id();
+        cx.case(
+            format!("message {id}, whose commit is cancelled"),
+            "the record and the effect are committed in two steps",
+        );
+        let mut tx = consumer.begin().await?;
+        consumer.claim_new(&mut tx, id).await?;
+        consumer.write_effect(&mut tx, id).await?;
+        cx.step(format!("dropped the future of commit after {polls} poll(s)"));
+        let finished = poll_at_most(polls, consumer.store.commit(tx)).await.is_some();
+        cx.step("processed the message again");
+        let claim: Claim = consumer.process(id).await?;
+        cx.step(format!("the answer was {}", answer(&claim)));
+        cx.expect_effects(id, 1).await?;
+        if finished {
+            break;
+        }
+    }
+    Ok(())
+}

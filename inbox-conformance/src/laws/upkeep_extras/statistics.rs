@@ -1,0 +1,95 @@
+//! Operators see all groups, and the numbers of their records.
+
+use std::time::Duration;
+
+use inbox_core::{ConsumerGroup, Error, ErrorKind, RecordCounts};
+
+use crate::bystander;
+use crate::consumer::Consumer;
+use crate::context::{Because, Check, Context, expect, group_named};
+use crate::erased::Store;
+use crate::pending::LONG;
+
+pub(crate) async fn law(cx: &Context) -> Check {
+    let consumer = cx.consumer("statistics").await?;
+    cx.needs_method(consumer.store.groups().await)?;
+    cx.needs_method(consumer.store.count_records(&consumer.group).await)?;
+    let other = consumer.of_group("Statistics");
+    cx.case(
+        "a group with records, one with a leased message, and one with both",
+        "a group without records is missing, or the groups are in no order",
+    );
+    let old = cx.new_ids(7);
+    consumer.process_all(&old).await?;
+    other.process_all(&cx.new_ids(2)).await?;
+    let mut expected = vec!["Statistics", "statistics"];
+    if consumer.store.pending().is_some() {
+        consumer.of_group("leased").lease(cx.new_id(), LONG).await?;
+        other.lease(cx.new_id(), LONG).await?;
+        expected.insert(1, "leased");
+    }
+    cx.step("listed the groups");
+    let groups = cx.retry(|| consumer.store.groups()).await?;
+    let groups: Vec<&str> = groups
+        .iter()
+        .map(ConsumerGroup::as_str)
+        .filter(|name| *name != bystander::GROUP)
+        .collect();
+    let is_in_order = groups.is_sorted() || groups.is_sorted_by_key(|name| name.to_lowercase());
+    let is_complete = groups.len() == expected.len() && expected.iter().all(|name| groups.contains(name));
+    expect(
+        is_in_order && is_complete,
+        format!("{expected:?}"),
+        format!("{groups:?}"),
+    )?;
+
+    cx.case(
+        "7 records of a group, and later 3 more",
+        "records of other groups are counted, or the age is wrong",
+    );
+    let counts = count(&consumer, &[7]).await?;
+    let mut oldest = None;
+    for id in old {
+        let at = consumer.find(id).await?.and_then(|record| record.processed_at);
+        oldest = [oldest, at].into_iter().flatten().min();
+    }
+    expect(
+        counts.oldest == oldest,
+        format!("the time of the oldest record, {oldest:?}"),
+        format!("{:?}", counts.oldest),
+    )?;
+    count(&consumer.of_group("none"), &[0]).await?;
+
+    cx.step("advanced the database's clock by 90 seconds");
+    match consumer.store.fixture.advance_clock(Duration::from_secs(90)).await {
+        // The fixture cannot advance the clock.
+        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
+        advanced => advanced?,
+    }
+    consumer.process_all(&cx.new_ids(3)).await?;
+    count(&consumer, &[3, 7]).await.map(drop)
+}
+
+/// Counts the records, and expects these numbers for the last minutes, newest first.
+async fn count(consumer: &Consumer, per_minute: &[u64]) -> Check<RecordCounts> {
+    let (cx, group) = (&consumer.cx, &consumer.group);
+    cx.step(format!("counted the records of group {group}"));
+    let counts = cx.retry(|| consumer.store.count_records(group)).await?;
+    let mut expected = [0; 60];
+    expected[..per_minute.len()].copy_from_slice(per_minute);
+    let total = expected.iter().sum::<u64>();
+    expect(counts.total == total, format!("{total} records"), counts.total)?;
+    expect(
+        counts.per_minute == expected,
+        format!("{expected:?} by minute"),
+        format!("{:?}", counts.per_minute),
+    )?;
+    expect(!counts.is_estimate, "exact numbers", "estimates").because("the store estimates small numbers")?;
+    Ok(counts)
+}
+
+/// Returns the errors of the methods that this law tests.
+pub(crate) async fn errors(store: &Store) -> Vec<Error> {
+    let counted = store.count_records(&group_named("statistics")).await;
+    store.groups().await.err().into_iter().chain(counted.err()).collect()
+}
