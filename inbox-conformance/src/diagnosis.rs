@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::Law;
+use crate::applicability::needs_pending;
 use crate::context::{Check, Context};
 use crate::laws::key_value::rules;
 use crate::laws::required::time;
@@ -25,7 +26,7 @@ pub(crate) async fn root_cause(law: Law, cx: &Context) -> Option<String> {
 }
 
 fn needs_milliseconds(law: Law) -> bool {
-    crate::laws::needs_pending(law) || matches!(law, Law::Answers | Law::CountOld | Law::Checkpoints | Law::KeyValue)
+    needs_pending(law) || matches!(law, Law::Answers | Law::CountOld | Law::Checkpoints | Law::KeyValue)
 }
 
 async fn has_coarse_clock(cx: &Context) -> Check<bool> {

@@ -79,7 +79,11 @@ pub(crate) trait StoreFixture: Send + Sync {
     async fn advance_clock(&self, by: Duration) -> Result<()>;
 }
 
-pub(crate) struct ErasedFixture<F>(pub(crate) Arc<F>);
+pub(crate) fn erase<F: Fixture>(fixture: F) -> Box<dyn AnyFixture> {
+    Box::new(ErasedFixture(Arc::new(fixture)))
+}
+
+struct ErasedFixture<F>(Arc<F>);
 
 impl<F: Fixture> ErasedFixture<F> {
     fn erase(&self, store: F::Store) -> Store {

@@ -13,8 +13,9 @@ use inbox_key_value::KeyValue;
 use crate::Fixture;
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, effect_of, nth_id};
+use crate::erased::erase;
 use crate::key_value::WRONG_ROLE;
-use crate::run::{block_on, erase};
+use crate::run::block_on;
 
 /// Tells a process its place, and the number of its first message.
 const WORKER: &str = "INBOX_KILL_TEST_WORKER";

@@ -65,9 +65,9 @@
 //! With the feature `brokers`, the module `broker` has a suite for brokers and publishers.
 
 mod any_database;
+mod applicability;
 #[cfg(feature = "brokers")]
 pub mod broker;
-mod bystander;
 mod capability;
 mod consumer;
 mod context;

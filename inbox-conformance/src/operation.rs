@@ -10,10 +10,10 @@ use inbox_core::{
     PendingMessage, PendingState, Purge, Result, Take,
 };
 
+use crate::applicability::can_test;
 use crate::consumer::Consumer;
 use crate::context::{Check, Context};
-use crate::erased::Tx;
-use crate::laws::can_test;
+use crate::erased::{Tx, erase};
 use crate::pending::{HOUR, LONG, leases_of};
 use crate::{Fixture, Law};
 
@@ -114,7 +114,7 @@ pub(crate) async fn model(group: &str) -> Check<Consumer> {
             Ok(0)
         }
     }
-    Context::new(crate::run::erase(Model(MemoryInbox::new())), false)
+    Context::new(erase(Model(MemoryInbox::new())), false)
         .without_bystander()
         .consumer(group)
         .await

@@ -4,13 +4,13 @@ use std::convert::identity;
 use std::future::Future;
 use std::io::Write;
 use std::pin::Pin;
-use std::sync::{Arc, Once};
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use crate::context::{Check, Context, Problem};
-use crate::erased::{AnyFixture, ErasedFixture};
+use crate::erased::{AnyFixture, erase};
 use crate::report::{LawReport, scaled_to};
-use crate::{Failure, Fixture, Law, Options, Outcome, Report, Timing, diagnosis, laws, timing};
+use crate::{Failure, Fixture, Law, Options, Outcome, Report, Timing, applicability, diagnosis, laws, timing};
 
 /// How long the search for the cause of a failure may take.
 const DIAGNOSIS: Duration = Duration::from_secs(30);
@@ -72,10 +72,6 @@ pub async fn run_law<F: Fixture>(law: Law, options: &Options, fixture: impl Asyn
     run_on(law, options, &Context::new(erase(fixture().await), options.heavy)).await
 }
 
-pub(crate) fn erase<F: Fixture>(fixture: F) -> Box<dyn AnyFixture> {
-    Box::new(ErasedFixture(Arc::new(fixture)))
-}
-
 async fn measure(
     (small, large): (usize, usize),
     options: &Options,
@@ -126,14 +122,14 @@ async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
     };
     let time_limit = options.time_limit.saturating_mul(factor);
     let checked = within(time_limit, cx, |cx| async move {
-        match laws::excuse(law, &cx) {
+        match applicability::excuse(law, &cx) {
             Some(reason) => Ok(Outcome::DoesNotApply(reason)),
             None => laws::check(law, &cx).await.map(|()| Outcome::Passed),
         }
     });
     let problem = match checked.await {
         Ok(outcome) => return outcome,
-        Err(Problem { lack: Some(reason), .. }) if !laws::is_promised(law, cx) => {
+        Err(Problem { lack: Some(reason), .. }) if !applicability::is_promised(law, cx) => {
             return Outcome::DoesNotApply(reason);
         }
         Err(problem) => problem,

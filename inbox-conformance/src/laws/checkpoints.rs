@@ -8,9 +8,9 @@ use inbox_core::{
 };
 
 use crate::Law;
+use crate::applicability::can_test;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Problem, Tasks, describe, expect};
-use crate::laws::can_test;
 use crate::pending::HOUR;
 
 const NAME: &str = "state/log/1";

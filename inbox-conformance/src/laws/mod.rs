@@ -1,7 +1,8 @@
 //! The laws, with one file for each. Every store must pass those in [`required`]. The others test capabilities.
 
 use crate::Law;
-use crate::context::{Check, Context};
+use crate::applicability::needs_pending;
+use crate::context::{Check, Context, Problem};
 
 mod answers;
 mod checkpoints;
@@ -13,10 +14,17 @@ mod upkeep_extras;
 
 pub(crate) async fn check(law: Law, cx: &Context) -> Check {
     run(law, cx).await?;
-    match cx.bystander() {
-        Some(bystander) => bystander.check(cx).await,
-        None => Ok(()),
-    }
+    check_bystander(cx).await
+}
+
+async fn check_bystander(cx: &Context) -> Check {
+    let Some(bystander) = cx.bystander() else { return Ok(()) };
+    let Some(change) = cx.retry(|| bystander.find_change()).await? else {
+        return Ok(());
+    };
+    cx.step("looked at a second group with the same ids, which the law has not used");
+    let problem = Problem::new("that group is untouched", change);
+    Err(problem.because("a statement in one of this law's calls ignores the group"))
 }
 
 async fn run(law: Law, cx: &Context) -> Check {
@@ -95,91 +103,5 @@ async fn run(law: Law, cx: &Context) -> Check {
         Law::CountOld => upkeep_extras::count_old::law(cx).await,
 
         Law::KeyValue => key_value::law(cx).await,
-    }
-}
-
-/// Returns the fixture's reason why it cannot run the law, or one that the law builds on.
-pub(crate) fn excuse(law: Law, cx: &Context) -> Option<String> {
-    let mut bases = builds_on(law).iter();
-    cx.fixture()
-        .cannot(law)
-        .or_else(|| bases.find_map(|&base| excuse(base, cx)))
-}
-
-pub(crate) fn can_test(law: Law, cx: &Context) -> bool {
-    excuse(law, cx).is_none()
-}
-
-/// Returns whether the store must have what the law tests. A fixture that promises all laws but some cannot mean those that
-/// were added after it, or that need a method of the fixture.
-pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
-    !matches!(
-        law,
-        Law::Tokens
-            | Law::Durations
-            | Law::Sizes
-            | Law::Backlogs
-            | Law::Replace
-            | Law::Timers
-            | Law::KeyValue
-            | Law::Upgrade
-            | Law::EarlyEnd
-            | Law::Network
-    ) && cx.fixture().promises(law)
-}
-
-/// The laws for the required methods of `Pending`.
-const PENDING: &[Law] = &[
-    Law::Park,
-    Law::Take,
-    Law::Settle,
-    Law::DeadLetters,
-    Law::OrderingKeys,
-    Law::Leases,
-];
-
-pub(crate) fn needs_pending(law: Law) -> bool {
-    PENDING.contains(&law) || law == Law::Retention || builds_on(law).iter().copied().any(needs_pending)
-}
-
-/// A fixture cannot name laws that were added after it, so these inherit its reasons.
-const fn builds_on(law: Law) -> &'static [Law] {
-    match law {
-        Law::TakeBatch
-        | Law::PendingBatches
-        | Law::Scan
-        | Law::Changes
-        | Law::Repair
-        | Law::Enqueue
-        | Law::BusyKeys => PENDING,
-        Law::LongPurge => &[
-            Law::Purge,
-            Law::Retention,
-            Law::Park,
-            Law::Take,
-            Law::Settle,
-            Law::DeadLetters,
-            Law::OrderingKeys,
-            Law::Leases,
-        ],
-        Law::RandomTakes
-        | Law::EnqueueBatch
-        | Law::Blocking
-        | Law::Postpone
-        | Law::TakeBytes
-        | Law::TakeTogether
-        | Law::EnqueueRunning
-        | Law::EnqueueLocks
-        | Law::EnqueueFailed
-        | Law::Replace
-        | Law::Limits
-        | Law::Listen => &[Law::TakeBatch, Law::Enqueue, Law::BusyKeys],
-        Law::Restore => &[Law::Changes],
-        Law::Races | Law::Model => &[Law::TakeBatch, Law::BusyKeys, Law::Retention],
-        Law::Tokens | Law::Durations => &[Law::Model],
-        Law::Sizes | Law::Backlogs => &[Law::Limits],
-        Law::Timers => &[Law::Replace],
-        Law::CountOld => &[Law::Purge],
-        _ => &[],
     }
 }

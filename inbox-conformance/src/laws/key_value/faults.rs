@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::{ErrorKind, Transactions, Upkeep};
 
 use super::rules::{read, store_all};
-use super::{ENGINE, SHORT, Store, calls_of};
+use super::support::{ENGINE, SHORT, Store, calls_of};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Problem, expect};
 use crate::pending::{Change, LONG};

@@ -6,7 +6,8 @@ use inbox_core::PendingState::{Leased, Running};
 use inbox_core::{Acquired, Purge};
 use inbox_key_value::KeyValue;
 
-use super::{ENGINE, SHORT, Store, open, rules, running};
+use super::rules;
+use super::support::{ENGINE, SHORT, Store, open, running};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Tasks, expect};
 use crate::laws::pending::retention::purge;

@@ -3,7 +3,7 @@
 use inbox_core::{ErrorKind, Result};
 use inbox_key_value::{Entry, KeyValue, Scan};
 
-use super::{Store, open};
+use super::support::{Store, open};
 use crate::any_database::{AnyDatabase, AnyTx as Tx};
 use crate::context::{Because, Check, Context, Problem, Tasks, describe, expect};
 use crate::key_value::{OWN_KEYS, WRONG_ROLE};

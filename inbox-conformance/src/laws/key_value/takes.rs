@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_core::Take;
 
-use super::{ENGINE, SHORT, Store, calls_of, running};
+use super::support::{ENGINE, SHORT, Store, calls_of, running};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, expect};
 use crate::pending::{Change, ENDED, LONG, expect_same, ids_of};

@@ -6,7 +6,7 @@ use inbox_core::PendingState::{Discarded, Running, Waiting};
 use inbox_core::{Lease, Purge};
 use inbox_key_value::{KeyValue, Scan};
 
-use super::{ENGINE, SHORT, Store, running};
+use super::support::{ENGINE, SHORT, Store, running};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, expect};
 use crate::key_value::OWN_KEYS;

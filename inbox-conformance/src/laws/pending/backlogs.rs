@@ -10,9 +10,9 @@ use inbox_core::{
 use super::enqueue_batch::due;
 use super::retention::purge;
 use crate::Law;
+use crate::applicability::can_test;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, UNKNOWN, expect};
-use crate::laws::can_test;
 use crate::operation::no_lease;
 use crate::pending::{HOUR, LONG, POSTPONED, ids_of, leases_of};
 

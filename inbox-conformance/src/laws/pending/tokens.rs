@@ -7,9 +7,9 @@ use inbox_core::{Lease, PendingChange, Revision};
 
 use super::changes::change;
 use crate::Law;
+use crate::applicability::can_test;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Problem, UNKNOWN, expect};
-use crate::laws::can_test;
 use crate::operation::Operation::{
     self, Acquire, Block, Cancel, Discard, Fail, Finish, Forget, Park, Postpone, Release, Renew, Repair, Restore,
     Retry, Set, Settle, Take, TakeFor,

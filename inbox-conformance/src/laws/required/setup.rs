@@ -3,8 +3,8 @@
 use inbox_core::{Error, ErrorKind};
 
 use crate::consumer::Consumer;
-use crate::context::{Check, Context, Tasks, describe, expect};
-use crate::laws::upkeep_extras::statistics;
+use crate::context::{Check, Context, Tasks, describe, expect, group_named};
+use crate::erased::Store;
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer_of(cx.fixture().connect().await?, "setup");
@@ -62,7 +62,7 @@ async fn without_setup(cx: &Context, consumer: &Consumer) -> Check {
         ),
         Err(error) => {
             let mut errors = vec![error];
-            errors.extend(statistics::errors(&consumer.store).await);
+            errors.extend(errors_of_statistics(&consumer.store).await);
             errors.retain(|error| error.kind() != ErrorKind::Unsupported);
             for error in errors {
                 let names_setup = error.kind() == ErrorKind::Schema && error.to_string().contains("setup");
@@ -75,4 +75,9 @@ async fn without_setup(cx: &Context, consumer: &Consumer) -> Check {
             expect(!healthy, "a check that reports the same", "a healthy store")
         }
     }
+}
+
+async fn errors_of_statistics(store: &Store) -> Vec<Error> {
+    let counted = store.count_records(&group_named("statistics")).await;
+    store.groups().await.err().into_iter().chain(counted.err()).collect()
 }

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, Error, ErrorKind, RecordCounts};
+use inbox_core::{ConsumerGroup, ErrorKind, RecordCounts};
 
-use crate::bystander;
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, expect, group_named};
-use crate::erased::Store;
+use crate::context::{Because, Check, Context, bystander, expect, group_named};
 use crate::pending::LONG;
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -86,10 +84,4 @@ async fn count(consumer: &Consumer, per_minute: &[u64]) -> Check<RecordCounts> {
     )?;
     expect(!counts.is_estimate, "exact numbers", "estimates").because("the store estimates small numbers")?;
     Ok(counts)
-}
-
-/// Returns the errors of the methods that this law tests.
-pub(crate) async fn errors(store: &Store) -> Vec<Error> {
-    let counted = store.count_records(&group_named("statistics")).await;
-    store.groups().await.err().into_iter().chain(counted.err()).collect()
 }

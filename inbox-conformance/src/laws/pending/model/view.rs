@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime};
 use inbox_core::{ErrorKind, MessageId, PendingMessage, PendingState, Result, ScanPage, to_ticks};
 
 use crate::Law;
+use crate::applicability::can_test;
 use crate::consumer::Consumer;
 use crate::context::{Check, Problem};
-use crate::laws::can_test;
 use crate::operation::KEY;
 
 /// The model runs a little earlier than the store. All delays and leases are zero, or far longer than this.

@@ -1,4 +1,9 @@
-//! [`Context`], which every law uses, and [`Check`], the result of a law.
+//! [`Context`], which every law uses.
+
+pub(crate) mod bystander;
+mod ids;
+mod problem;
+mod tasks;
 
 use std::fmt;
 use std::future::Future;
@@ -7,103 +12,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, Error, ErrorKind, MessageId};
+use inbox_core::{ErrorKind, MessageId};
 use tokio::sync::OnceCell;
-use tokio::task::{JoinError, JoinSet};
 
+use self::bystander::Bystander;
+pub(crate) use self::ids::{effect_of, group_named, id_of, nth_id};
+pub(crate) use self::problem::{Because, Check, Problem, UNKNOWN, describe, expect, recommend};
+pub(crate) use self::tasks::Tasks;
 use crate::Law;
-use crate::bystander::Bystander;
 use crate::erased::{AnyFixture, Store};
-use crate::pending::LONG;
 
-/// The result of a law, or of a part of a law.
-pub(crate) type Check<T = ()> = Result<T, Problem>;
-
-/// The likely cause if the suite has no evidence for one.
-pub(crate) const UNKNOWN: &str = "not known; compare the last step with the documentation of its method";
-
-/// What a store did wrong. The [`Log`] contains the steps that led to this.
-#[derive(Debug)]
-pub(crate) struct Problem {
-    pub(crate) expected: String,
-    pub(crate) got: String,
-    /// If this is `None`, the likely cause of the current case applies.
-    pub(crate) likely_cause: Option<String>,
-    /// Whether the cause holds for every store, and not only for one that implements the large traits.
-    pub(crate) is_general: bool,
-    /// If the store only lacks something optional, the reason why the law does not apply.
-    pub(crate) lack: Option<String>,
-}
-
-impl Problem {
-    pub(crate) fn new(expected: impl Into<String>, got: impl fmt::Display) -> Self {
-        Self {
-            expected: expected.into(),
-            got: got.to_string(),
-            likely_cause: None,
-            is_general: false,
-            lack: None,
-        }
-    }
-
-    pub(crate) fn because(mut self, likely_cause: impl Into<String>) -> Self {
-        self.likely_cause = Some(likely_cause.into());
-        self
-    }
-
-    pub(crate) fn in_any_store_because(mut self, likely_cause: &str) -> Self {
-        self.is_general = true;
-        self.because(likely_cause)
-    }
-}
-
-/// Sets the likely cause of a failed check, if it differs from that of the current case.
-pub(crate) trait Because {
-    fn because(self, likely_cause: &str) -> Self;
-}
-
-impl<T> Because for Check<T> {
-    fn because(self, likely_cause: &str) -> Self {
-        self.map_err(|problem| problem.because(likely_cause))
-    }
-}
-
-/// Lets laws use `?` for calls that must succeed.
-impl From<Error> for Problem {
-    fn from(error: Error) -> Self {
-        let problem = Self::new("no error", describe(&error));
-        // The cause of a case explains a wrong answer. Of errors, only these kinds are known to follow from it.
-        match error.kind() {
-            ErrorKind::TransactionEnded
-            | ErrorKind::InvalidInput
-            | ErrorKind::PayloadMismatch
-            | ErrorKind::Conflict => problem,
-            _ => problem.in_any_store_because("not known; the last step has failed, and its error says why"),
-        }
-    }
-}
-
-/// Formats an error with its kind and its causes.
-pub(crate) fn describe(error: &Error) -> String {
-    format!("an error of the kind \"{}\": {error:#}", error.kind())
-}
-
-/// Returns a [`Problem`] unless `holds` is `true`.
-pub(crate) fn expect(holds: bool, expected: impl Into<String>, got: impl fmt::Display) -> Check {
-    if holds {
-        Ok(())
-    } else {
-        Err(Problem::new(expected, got))
-    }
-}
-
-/// Like [`expect`], for a recommendation. It ends the law, so it comes after the checks that every store must pass.
-pub(crate) fn recommend(holds: bool, expected: &str, got: impl fmt::Display) -> Check {
-    expect(holds, expected, got).map_err(|problem| Problem {
-        lack: Some(format!("the suite recommends {expected}, but got {}", problem.got)),
-        ..problem
-    })
-}
+/// Longer than the time limit of any law.
+const ENDLESS_WAIT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// What a law has done so far. The runner reports this if the law fails or hangs.
 #[derive(Debug, Default)]
@@ -155,7 +75,8 @@ impl Context {
     /// Prepares the law for a store that is set up.
     pub(crate) async fn meet(&self, store: &Store) {
         self.0.largest_batch.get_or_init(|| store.largest_batch());
-        self.0.bystander.get_or_init(|| Bystander::create(self, store)).await;
+        let create = || Bystander::create(store, self.fit(usize::MAX));
+        self.0.bystander.get_or_init(create).await;
     }
 
     pub(crate) fn bystander(&self) -> Option<&Bystander> {
@@ -234,7 +155,7 @@ impl Context {
     /// ends the wait, so that a slow machine fails no test.
     pub(crate) fn patience(&self, law: Law) -> Duration {
         if self.fixture().promises(law) {
-            LONG
+            ENDLESS_WAIT
         } else {
             50 * self.head_start()
         }
@@ -280,60 +201,4 @@ impl Context {
             found,
         )
     }
-}
-
-pub(crate) fn nth_id(number: u64) -> MessageId {
-    id_of(u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835) | 1)
-}
-
-pub(crate) fn effect_of(id: MessageId) -> String {
-    format!("of {id}")
-}
-
-pub(crate) fn group_named(name: &str) -> ConsumerGroup {
-    ConsumerGroup::new(name).unwrap_or_else(|error| panic!("the suite's group is invalid: {error}"))
-}
-
-pub(crate) fn id_of(bits: u128) -> MessageId {
-    MessageId::from_uuid(inbox_core::uuid::Uuid::from_u128(bits))
-        .unwrap_or_else(|error| panic!("the suite's id is invalid: {error}"))
-}
-
-/// Tasks that run at the same time as the law, and may have to wait for its transaction. Dropping this aborts them.
-pub(crate) struct Tasks<T>(JoinSet<Check<T>>);
-
-impl<T: Send + 'static> Tasks<T> {
-    pub(crate) fn start<A>(tasks: impl IntoIterator<Item = A>) -> Self
-    where
-        A: Future<Output = Check<T>> + Send + 'static,
-    {
-        Self(tasks.into_iter().collect())
-    }
-
-    /// Returns the results of the tasks that finish within this time.
-    pub(crate) async fn within(&mut self, time: Duration) -> Check<Vec<T>> {
-        let mut results = Vec::new();
-        let end = tokio::time::Instant::now() + time;
-        while let Ok(Some(result)) = tokio::time::timeout_at(end, self.0.join_next()).await {
-            results.push(joined(result)?);
-        }
-        Ok(results)
-    }
-
-    /// Waits for the remaining tasks and returns their results.
-    pub(crate) async fn join(mut self) -> Check<Vec<T>> {
-        let mut results = Vec::new();
-        while let Some(result) = self.0.join_next().await {
-            results.push(joined(result)?);
-        }
-        Ok(results)
-    }
-}
-
-/// Returns the result of a task. If the task panicked, panics too.
-fn joined<T>(result: Result<Check<T>, JoinError>) -> Check<T> {
-    result.unwrap_or_else(|error| match error.try_into_panic() {
-        Ok(panic) => std::panic::resume_unwind(panic),
-        Err(error) => Err(Problem::new("the task runs to its end", error)),
-    })
 }

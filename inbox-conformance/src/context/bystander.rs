@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, Delivery, Message, MessageId, PendingMessage, PendingState, Result};
+use inbox_core::{Delivery, Message, MessageId, PendingMessage, PendingState, Result};
 
-use crate::context::{Check, Context, Problem, group_named, nth_id};
+use super::ids::{group_named, nth_id};
 use crate::erased::Store;
 
 pub(crate) const GROUP: &str = "bystander";
@@ -14,6 +14,7 @@ const MESSAGES: u64 = 48;
 /// Its messages are pending, so that no purge of all groups may delete their records.
 pub(crate) struct Bystander {
     store: Store,
+    batch_size: usize,
     before: Snapshot,
 }
 
@@ -21,7 +22,7 @@ type Snapshot = (usize, Vec<(MessageId, PendingState, u32, i64, String)>);
 
 impl Bystander {
     /// Returns `None` if the store keeps no pending messages, or fails at that. The laws for parking say why.
-    pub(crate) async fn create(cx: &Context, store: &Store) -> Option<Self> {
+    pub(crate) async fn create(store: &Store, batch_size: usize) -> Option<Self> {
         let (pending, group) = (store.pending()?, group_named(GROUP));
         let message = |(number, id): (usize, MessageId)| {
             let state = if number % 5 == 4 {
@@ -34,7 +35,7 @@ impl Bystander {
             message
         };
         let messages: Vec<PendingMessage> = ids().into_iter().enumerate().map(message).collect();
-        for batch in cx.batches(&messages) {
+        for batch in messages.chunks(batch_size) {
             let deliveries: Vec<Delivery> = batch.iter().map(PendingMessage::delivery).collect();
             let due: Vec<_> = batch.iter().map(|message| (message, Duration::ZERO)).collect();
             let mut tx = store.begin().await.ok()?;
@@ -42,24 +43,23 @@ impl Bystander {
             pending.park_batch(&mut tx, &due).await.ok()?;
             store.commit(tx).await.ok()?;
         }
-        let before = snapshot(cx, store, &group).await.ok()?;
+        let before = snapshot(store, batch_size).await.ok()?;
         Some(Self {
             store: store.clone(),
+            batch_size,
             before,
         })
     }
 
-    pub(crate) async fn check(&self, cx: &Context) -> Check {
-        let group = group_named(GROUP);
-        let (records, pending) = cx.retry(|| snapshot(cx, &self.store, &group)).await?;
-        let got = match self.before.1.iter().find(|message| !pending.contains(message)) {
-            Some((id, ..)) => format!("its message {id} is changed or gone"),
-            None if records != self.before.0 => format!("it has {records} of {} records", self.before.0),
-            None => return Ok(()),
-        };
-        cx.step("looked at a second group with the same ids, which the law has not used");
-        Err(Problem::new("that group is untouched", got)
-            .because("a statement in one of this law's calls ignores the group"))
+    /// Describes what has changed in the group since its creation.
+    pub(crate) async fn find_change(&self) -> Result<Option<String>> {
+        let (records_before, pending_before) = &self.before;
+        let (records, pending) = snapshot(&self.store, self.batch_size).await?;
+        Ok(match pending_before.iter().find(|message| !pending.contains(message)) {
+            Some((id, ..)) => Some(format!("its message {id} is changed or gone")),
+            None if records != *records_before => Some(format!("it has {records} of {records_before} records")),
+            None => None,
+        })
     }
 }
 
@@ -73,9 +73,10 @@ fn deliveries() -> Vec<Delivery> {
     ids().into_iter().map(Delivery::new).collect()
 }
 
-async fn snapshot(cx: &Context, store: &Store, group: &ConsumerGroup) -> Result<Snapshot> {
+async fn snapshot(store: &Store, batch_size: usize) -> Result<Snapshot> {
+    let group = &group_named(GROUP);
     let mut claims = Vec::new();
-    for batch in cx.batches(&deliveries()) {
+    for batch in deliveries().chunks(batch_size) {
         let mut tx = store.begin().await?;
         claims.extend(store.try_claim_batch(&mut tx, group, batch).await?);
         store.rollback(tx).await?;
