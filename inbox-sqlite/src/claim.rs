@@ -1,46 +1,27 @@
-//! Claims messages and stores answers in the store's own transactions.
+//! The statements for claims and answers.
 
-use inbox_core::{Checkpoints, Claim, ConsumerGroup, Delivery, InboxStore, Key, Result, async_trait};
+use super::names::Names;
 
-use crate::error;
-use crate::{SqliteInbox, SqliteTx};
+/// Writes and reads records.
+pub(crate) struct Claims {
+    pub(crate) claim: String,
+    pub(crate) find: String,
+    pub(crate) write_answer: String,
+    pub(crate) find_answer: String,
+}
 
-#[async_trait]
-impl InboxStore for SqliteInbox {
-    type Tx = SqliteTx;
-
-    async fn try_claim(&self, tx: &mut SqliteTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        Ok(self.try_claim_batch(tx, group, &[delivery]).await?.remove(0))
-    }
-
-    async fn try_claim_batch(
-        &self,
-        tx: &mut SqliteTx,
-        group: &ConsumerGroup,
-        deliveries: &[Delivery],
-    ) -> Result<Vec<Claim>> {
-        let claims = self.table.claim(tx, group, deliveries)?;
-        // A commit also checks this, but a duplicate is acknowledged without a commit.
-        if claims.iter().any(Claim::is_duplicate) {
-            self.files.ensure_in_place()?;
+impl Claims {
+    pub(super) fn new(names: &Names) -> Self {
+        let Names { table, .. } = names;
+        Self {
+            // The statement names the conflict target, so that a violation of another constraint is an error and not a duplicate.
+            claim: format!(
+                "INSERT INTO {table} (event_id, consumer_group, fingerprint) VALUES (?1, ?2, ?3)
+                 ON CONFLICT (event_id, consumer_group) DO NOTHING"
+            ),
+            find: format!("SELECT processed_at, fingerprint FROM {table} WHERE event_id = ?1 AND consumer_group = ?2"),
+            write_answer: format!("UPDATE {table} SET answer = ?3 WHERE event_id = ?1 AND consumer_group = ?2"),
+            find_answer: format!("SELECT answer FROM {table} WHERE event_id = ?1 AND consumer_group = ?2"),
         }
-        Ok(claims)
-    }
-
-    async fn write_answer(&self, tx: &mut SqliteTx, key: &Key, answer: &[u8]) -> Result<()> {
-        error::ensure_open(tx)?;
-        self.table.write_answer(tx, key, answer)
-    }
-
-    async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
-        let key = key.clone();
-        self.read("look up the answer", move |table, connection| {
-            Ok(table.find_answer(connection, &key))
-        })
-        .await?
-    }
-
-    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
-        Some(self)
     }
 }
