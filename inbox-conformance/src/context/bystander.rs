@@ -23,7 +23,8 @@ type Snapshot = (usize, Vec<(MessageId, PendingState, u32, i64, String)>);
 impl Bystander {
     /// Returns `None` if the store keeps no pending messages, or fails at that. The laws for parking say why.
     pub(crate) async fn create(store: &Store, batch_size: usize) -> Option<Self> {
-        let (pending, group) = (store.pending()?, group_named(GROUP));
+        let pending = store.pending()?;
+        let group = group_named(GROUP);
         let message = |(number, id): (usize, MessageId)| {
             let state = if number % 5 == 4 {
                 PendingState::Dead

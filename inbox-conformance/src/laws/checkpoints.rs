@@ -17,7 +17,8 @@ const NAME: &str = "state/log/1";
 
 pub(super) async fn law(cx: &Context) -> Check {
     without_setup(cx).await?;
-    let (one, other) = (cx.consumer("checkpoints").await?, cx.consumer("checkpoints").await?);
+    let one = cx.consumer("checkpoints").await?;
+    let other = cx.consumer("checkpoints").await?;
     swaps(cx, &one, &other).await?;
     timeline(cx, &one, &other).await?;
     one_winner(cx).await?;
@@ -116,7 +117,9 @@ async fn one_winner(cx: &Context) -> Check {
         let name = format!("state/log/{}", round / 3);
         cx.step(format!("all swapped {name}, and expected {:?}", read.rows.get(&name)));
         let tasks = consumers.iter().cloned().enumerate().map(|(index, consumer)| {
-            let (read, name, text) = (read.clone(), name.clone(), text_of(index));
+            let read = read.clone();
+            let name = name.clone();
+            let text = text_of(index);
             async move {
                 let has_won = consumer.try_swap(read.swap(&name, text.as_deref())).await?;
                 Ok(has_won.then_some(text))
@@ -128,7 +131,8 @@ async fn one_winner(cx: &Context) -> Check {
             "one swap succeeds",
             format!("{} did", winners.len()),
         )?;
-        let (written, stored) = (winners.remove(0), consumers[0].read(&name).await?.rows.remove(&name));
+        let written = winners.remove(0);
+        let stored = consumers[0].read(&name).await?.rows.remove(&name);
         expect(stored == written, format!("{written:?}"), format!("{stored:?}"))?;
     }
     Ok(())
@@ -208,7 +212,8 @@ async fn redating(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         "a record whose time is changed",
         "the old time is not compared in the write, so a consumer can hide that the records were restored",
     );
-    let (id, neighbour) = (cx.new_id(), one.of_group("seal2"));
+    let id = cx.new_id();
+    let neighbour = one.of_group("seal2");
     one.process_all(&[id]).await?;
     let first = other.time_of(id).await?;
     let seconds = to_ticks(first, Duration::from_secs(1)).unsigned_abs();
@@ -310,7 +315,8 @@ async fn clock(cx: &Context, consumer: &Consumer) -> Check {
         "`CheckpointRows::now` comes from another clock than the times of the records",
     );
     consumer.try_advance_clock(2 * HOUR).await?;
-    let (id, before) = (cx.new_id(), consumer.read("").await?.now);
+    let id = cx.new_id();
+    let before = consumer.read("").await?.now;
     consumer.process_all(&[id]).await?;
     let after = consumer.read("").await?.now;
     let at = consumer.find(id).await?.and_then(|record| record.processed_at);
@@ -338,7 +344,8 @@ impl Consumer {
     }
 
     async fn redate(&self, id: MessageId, expected: SystemTime, new: SystemTime) -> Check<Option<SystemTime>> {
-        let (table, key) = (self.checkpoints()?, Key::new(self.group.clone(), id));
+        let table = self.checkpoints()?;
+        let key = Key::new(self.group.clone(), id);
         self.cx.retry(|| table.redate_record(&key, expected, new)).await
     }
 

@@ -62,7 +62,8 @@ async fn ends(cx: &Context, store: &Store) -> Check {
 
 async fn newer_version(cx: &Context, store: &Store) -> Check {
     cx.case("data that a newer version has written", ENGINE);
-    let (database, key) = (store.database(), vec![0]);
+    let database = store.database();
+    let key = vec![0];
     let version = read(database, &key).await?;
     let version = version.ok_or_else(|| Problem::new("setup stores the version", "none"))?;
     store_all(database, &[(key.clone(), vec![u8::MAX])]).await?;
@@ -77,11 +78,13 @@ async fn newer_version(cx: &Context, store: &Store) -> Check {
 /// Each step has a new process, which remembers no later time.
 async fn clock_goes_back(cx: &Context, store: &Store) -> Check {
     cx.case("two messages of a key, between which the clock goes back", ENGINE);
-    let (process, ids) = (|| cx.consumer("clock"), cx.new_ids(2));
+    let process = || cx.consumer("clock");
+    let ids = cx.new_ids(2);
     let one = process().await?;
     let mut messages = one.messages(&[Some("key"); 2]);
     // Equal times would put the second one first.
-    (messages[0].message.id, messages[1].message.id) = (ids[1], ids[0]);
+    messages[0].message.id = ids[1];
+    messages[1].message.id = ids[0];
     one.try_advance_clock(SHORT).await?;
     one.park(&messages[..1], Duration::ZERO).await?;
     let first = one.take_only(ids[1], LONG).await?;

@@ -61,7 +61,8 @@ async fn renewal_of_settled(cx: &Context, consumer: &Consumer) -> Check {
     consumer.change(Change::Renew(leases[0]), true).await?;
     consumer.commit(tx).await?;
 
-    let (tx, other) = (consumer.begin().await?, consumer.clone());
+    let tx = consumer.begin().await?;
+    let other = consumer.clone();
     let mut renewal = Tasks::start([async move { other.change(Change::Renew(leases[0]), false).await }]);
     renewal.within(PATIENCE + 5 * cx.head_start()).await?;
     consumer.rollback(tx).await?;
@@ -89,8 +90,10 @@ async fn renewal_outlasts_rollback(cx: &Context, consumer: &Consumer) -> Check {
 
 /// Returns whether `try_lock` notices the lock of another transaction.
 async fn shows_locks(cx: &Context, store: &Store) -> Check<bool> {
-    let (other, key) = (open(cx).await?, rules::key(&[6]));
-    let (one, other) = (store.database(), other.database());
+    let other = open(cx).await?;
+    let key = rules::key(&[6]);
+    let one = store.database();
+    let other = other.database();
     rules::store_all(one, &[(key.clone(), vec![0])]).await?;
     let mut tx = one.begin().await?;
     one.lock(&mut tx, &key).await?;

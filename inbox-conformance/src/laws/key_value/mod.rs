@@ -12,7 +12,8 @@ use crate::context::{Check, Context};
 
 pub(super) async fn law(cx: &Context) -> Check {
     rules::check(cx).await?;
-    let (store, consumer) = (open(cx).await?, cx.consumer("key_value").await?);
+    let store = open(cx).await?;
+    let consumer = cx.consumer("key_value").await?;
     faults::check(cx, &store, &consumer).await?;
     handlers::check(cx, &store, &consumer).await?;
     takes::check(cx, &store, &consumer).await?;

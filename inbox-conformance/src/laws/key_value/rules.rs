@@ -9,7 +9,8 @@ use crate::context::{Because, Check, Context, Problem, Tasks, describe, expect};
 use crate::key_value::{OWN_KEYS, WRONG_ROLE};
 
 pub(crate) async fn check(cx: &Context) -> Check {
-    let (one, other) = (open(cx).await?, open(cx).await?);
+    let one = open(cx).await?;
+    let other = open(cx).await?;
     role(cx, one.database())?;
     order(cx, one.database()).await?;
     own_writes(cx, one.database()).await?;
@@ -32,7 +33,8 @@ async fn long_transaction(cx: &Context, [one, other]: [&Store; 2]) -> Check {
         "two transactions that begin together and add one to a key, of which the second commits after 300 other commits",
         "the database forgets a commit while a transaction that overlaps it is still open, so it misses their conflict",
     );
-    let (database, counter) = (one.database(), key(&[8]));
+    let database = one.database();
+    let counter = key(&[8]);
     let mut first = database.begin().await?;
     let second = tokio::time::timeout(5 * cx.head_start(), async {
         let mut second = other.database().begin().await?;
@@ -124,10 +126,8 @@ async fn order(cx: &Context, database: &AnyDatabase) -> Check {
             cx.step(format!(
                 "scanned from key {start} to before key {end}; limit {limit}, descending: {is_descending}"
             ));
-            let (expected, found) = (
-                scan.select(entries[start..end].iter().cloned()),
-                database.scan(scan).await?,
-            );
+            let expected = scan.select(entries[start..end].iter().cloned());
+            let found = database.scan(scan).await?;
             let numbers = |entries: &[Entry]| {
                 format!(
                     "{:?}",
@@ -149,7 +149,8 @@ async fn own_writes(cx: &Context, database: &AnyDatabase) -> Check {
         "a transaction that writes, overwrites and deletes a key, and is dropped",
         "a lock does not see the transaction's own writes, or a scan shows uncommitted ones",
     );
-    let (key, mut tx) = (key(&[9]), database.begin().await?);
+    let key = key(&[9]);
+    let mut tx = database.begin().await?;
     for value in [None, Some(vec![1]), None, Some(vec![2]), Some(vec![3])] {
         cx.step(format!("wrote {value:?}, locked the key, and scanned it"));
         database.write(&mut tx, vec![(key.clone(), value.clone())]).await?;
@@ -197,7 +198,8 @@ async fn overlap(cx: &Context, [one, other]: [&Store; 2], [a, b]: &[Vec<u8>; 2],
     let mut tx = one.database().begin().await?;
     let value = one.database().lock(&mut tx, a).await?;
     cx.step("the second one locked its key, wrote and committed");
-    let (other, keys) = (other.clone(), (b.clone(), a.clone()));
+    let other = other.clone();
+    let keys = (b.clone(), a.clone());
     let mut rival = Tasks::start([async move {
         let database = other.database();
         has_committed(async { database.commit(copy(database, &keys.0, &keys.1).await?).await }.await)

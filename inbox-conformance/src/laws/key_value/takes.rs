@@ -76,7 +76,8 @@ async fn released_meanwhile(cx: &Context, store: &Store, consumer: &Consumer) ->
     );
     let lease = running(consumer, ENDED).await?;
     consumer.try_advance_clock(SHORT).await?;
-    let (holder, same_store) = (consumer.clone(), store.clone());
+    let holder = consumer.clone();
+    let same_store = store.clone();
     store.database().controls().after_next_scan = Some(Box::pin(async move {
         // The take has read the clock already, and scans only what was due by then.
         same_store.database().controls().clock_ahead -= SHORT;

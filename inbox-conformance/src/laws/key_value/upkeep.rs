@@ -26,7 +26,8 @@ pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> C
 
 async fn renew(consumer: &Consumer, lease: Lease, duration: Duration) -> Check {
     consumer.cx.step(format!("renewed a lease for {duration:?}"));
-    let (pending, key) = (consumer.pending()?, consumer.key(lease.id));
+    let pending = consumer.pending()?;
+    let key = consumer.key(lease.id);
     let is_valid = consumer.cx.retry(|| pending.renew(&key, lease.token, duration)).await?;
     expect(is_valid, "true", is_valid)
 }
@@ -34,7 +35,8 @@ async fn renew(consumer: &Consumer, lease: Lease, duration: Duration) -> Check {
 async fn nothing_is_left(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     cx.case("a message with a key, which is renewed, finished and purged", ENGINE);
     let entries = || store.database().scan(Scan::new(vec![0]..vec![OWN_KEYS], 10_000));
-    let (before, messages) = (entries().await?.len(), consumer.messages(&[Some("key")]));
+    let before = entries().await?.len();
+    let messages = consumer.messages(&[Some("key")]);
     consumer.park(&messages, Duration::ZERO).await?;
     let lease = consumer.take_only(messages[0].message.id, ENDED).await?;
     renew(consumer, lease, SHORT).await?;
@@ -83,7 +85,8 @@ async fn changed_while_listed(cx: &Context, store: &Store, consumer: &Consumer) 
         "a waiting message that is discarded while the waiting ones are listed",
         ENGINE,
     );
-    let (id, operator) = (cx.new_id(), consumer.clone());
+    let id = cx.new_id();
+    let operator = consumer.clone();
     consumer.park(&[consumer.message(id, Waiting)], LONG).await?;
     store.database().controls().after_next_scan = Some(Box::pin(async move {
         let _ = operator.change(Change::Discard(id), true).await;
@@ -106,10 +109,8 @@ async fn estimate(cx: &Context, consumer: &Consumer, thousands: usize) -> Check 
         }
         consumer.try_advance_clock(Duration::from_secs(10)).await?;
     }
-    let (counts, total) = (
-        consumer.store.count_records(&consumer.group).await?,
-        thousands as u64 * 1_000,
-    );
+    let counts = consumer.store.count_records(&consumer.group).await?;
+    let total = thousands as u64 * 1_000;
     expect(
         counts.is_estimate && counts.total.abs_diff(total) < total / 5 && !counts.per_minute.contains(&0),
         format!("an estimate of about {total}, and a number for each minute"),

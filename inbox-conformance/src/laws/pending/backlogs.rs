@@ -71,7 +71,8 @@ fn sorted<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
 }
 
 async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
-    let (store, group) = (consumer.pending()?, &consumer.group);
+    let store = consumer.pending()?;
+    let group = &consumer.group;
     let length = cx.scale(MANY, 10_030);
     let announce = || {
         cx.case(
@@ -124,7 +125,9 @@ async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
 }
 
 async fn pages(consumer: &Consumer, ids: &[MessageId]) -> Check {
-    let (cx, store, group) = (&consumer.cx, consumer.pending()?, &consumer.group);
+    let cx = &consumer.cx;
+    let store = consumer.pending()?;
+    let group = &consumer.group;
     let mut listed = Vec::new();
     while listed.len() <= ids.len() {
         let page = cx
@@ -210,7 +213,8 @@ fn spread<T: Copy>(real: &[T], absent: impl FnMut() -> T) -> Vec<T> {
 }
 
 async fn batches(cx: &Context, consumer: &Consumer) -> Check {
-    let (store, group) = (consumer.pending()?, &consumer.group);
+    let store = consumer.pending()?;
+    let group = &consumer.group;
     let count = places().count();
     cx.case(
         format!("batches of {MANY}, of which the {count} at round numbers exist"),
@@ -246,7 +250,8 @@ async fn batches(cx: &Context, consumer: &Consumer) -> Check {
     expect_all(consumer, "change_batch", &retried, &answers)?;
 
     let leases = take_all(consumer, "change_batch").await?;
-    let (fitting, mut tx) = (cx.fit(MANY), consumer.begin().await?);
+    let fitting = cx.fit(MANY);
+    let mut tx = consumer.begin().await?;
     let settled = store.settle_batch(&mut tx, group, &leases[..fitting]).await;
     consumer.rollback(tx).await?;
     let settled: Vec<bool> = match settled {

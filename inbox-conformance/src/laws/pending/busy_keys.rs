@@ -12,7 +12,8 @@ use crate::pending::{Change, ENDED, LONG};
 const IGNORES_LATER: &str = "take only looks for earlier messages of the key, and not for later ones that are running";
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("busy_keys").await?, cx.consumer("busy_keys").await?);
+    let one = cx.consumer("busy_keys").await?;
+    let other = cx.consumer("busy_keys").await?;
     retried(cx, &one, &other).await?;
     expired(cx, &one, &other).await?;
     being_settled(cx, &one, &other).await?;

@@ -66,7 +66,8 @@ async fn unblocked(cx: &Context, one: &Consumer) -> Check {
 }
 
 pub(crate) async fn change(operator: &Consumer, change: PendingChange, shown: &[Revision], answers: &[bool]) -> Check {
-    let (cx, store) = (&operator.cx, operator.pending()?);
+    let cx = &operator.cx;
+    let store = operator.pending()?;
     cx.step(format!("{} a batch of {} messages", change.past_tense(), shown.len()));
     expect_same(
         &cx.retry(|| store.change_batch(&operator.group, change, shown)).await?,

@@ -10,7 +10,8 @@ use crate::context::{Because, Check, Context, Problem, expect};
 use crate::pending::{Change, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("dead_letters").await?, cx.consumer("dead_letters").await?);
+    let one = cx.consumer("dead_letters").await?;
+    let other = cx.consumer("dead_letters").await?;
     failed(cx, &one, &other).await?;
     listed(cx, &one.of_group("listed"), &other.of_group("listed")).await
 }
@@ -97,7 +98,8 @@ async fn listed(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     other_group
         .park(&[other_group.message(cx.new_id(), PendingState::Dead)], Duration::ZERO)
         .await?;
-    let (waiting, dead) = (cx.new_ids(2), cx.new_ids(3));
+    let waiting = cx.new_ids(2);
+    let dead = cx.new_ids(3);
     let [running, discarded, leased] = [(); 3].map(|()| cx.new_id());
     let parked = |ids: &[MessageId], state| -> Vec<_> { ids.iter().map(|id| one.message(*id, state)).collect() };
     one.park(&parked(&[running], PendingState::Waiting), Duration::ZERO)

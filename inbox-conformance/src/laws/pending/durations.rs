@@ -137,7 +137,8 @@ impl Case {
 
     async fn expect_over(&self, is_over: bool) -> Check {
         self.announce();
-        let (consumer, side) = (&self.consumer, if is_over { "after" } else { "before" });
+        let consumer = &self.consumer;
+        let side = if is_over { "after" } else { "before" };
         consumer.cx.step(format!(
             "advanced the clock to shortly {side} the end, and asked for the message"
         ));
@@ -150,7 +151,8 @@ impl Case {
 }
 
 async fn purge_at(consumer: &Consumer, age: Duration) -> Check {
-    let (cx, id) = (&consumer.cx, consumer.cx.new_id());
+    let cx = &consumer.cx;
+    let id = consumer.cx.new_id();
     cx.case(
         format!("a record shortly before and after the age of {age:?}"),
         "`purge` cuts or rounds the age",

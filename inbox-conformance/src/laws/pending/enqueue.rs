@@ -10,7 +10,8 @@ use crate::erased::Tx;
 use crate::pending::{Change, HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("enqueue").await?, cx.consumer("enqueue").await?);
+    let one = cx.consumer("enqueue").await?;
+    let other = cx.consumer("enqueue").await?;
     with_its_transaction(cx, &one).await?;
     twice(cx, &one).await?;
     in_flight(cx, &one, &other).await?;
@@ -18,7 +19,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 }
 
 async fn with_its_transaction(cx: &Context, consumer: &Consumer) -> Check {
-    let (id, delayed) = (cx.new_id(), cx.new_id());
+    let id = cx.new_id();
+    let delayed = cx.new_id();
     cx.case(
         format!("message {id}, enqueued and rolled back, then enqueued and committed"),
         "the message or its record is written outside the transaction, or a field or the delay is not stored",
@@ -73,7 +75,8 @@ async fn in_flight(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
             format!("message {id}, enqueued by two transactions at once"),
             "an uncommitted message counts as a duplicate, or both transactions store it",
         );
-        let (message, other) = (waiting(one, id), other.clone());
+        let message = waiting(one, id);
+        let other = other.clone();
         let mut tx = one.begin().await?;
         enqueue_in(one, &mut tx, &message, Duration::ZERO, Enqueued::New).await?;
         cx.step("another consumer enqueued it too");
@@ -97,7 +100,8 @@ async fn leased(cx: &Context, consumer: &Consumer) -> Check {
         format!("message {id}, enqueued while someone holds a lease on it, and after that"),
         "a lease that lasts is ignored, or one that has ended is not replaced",
     );
-    let (message, lease) = (waiting(consumer, id), consumer.lease(id, LONG).await?);
+    let message = waiting(consumer, id);
+    let lease = consumer.lease(id, LONG).await?;
     let mut tx = consumer.begin().await?;
     let answer = consumer.store.enqueue(&mut tx, &message, Duration::ZERO).await;
     let is_retryable = answer.as_ref().is_err_and(inbox_core::Error::is_retryable);

@@ -19,7 +19,8 @@ const NOW: Duration = Duration::ZERO;
 type Answer = std::result::Result<Enqueued, ErrorKind>;
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("enqueue_batch").await?, cx.consumer("enqueue_batch").await?);
+    let one = cx.consumer("enqueue_batch").await?;
+    let other = cx.consumer("enqueue_batch").await?;
     with_its_transaction(cx, &one.of_group("transaction")).await?;
     mixed(cx, &one.of_group("mixed")).await?;
     if cx.fixture().cannot(Law::Fingerprint).is_none() {
@@ -77,12 +78,15 @@ async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
     let count = cx.fit(9).max(4);
     let messages = consumer.messages(&vec![Some("a"); count]);
     let mut ids = ids_of(&messages);
-    let (processed, waiting, repeated) = (1, count / 2, count * 3 / 4);
+    let processed = 1;
+    let waiting = count / 2;
+    let repeated = count * 3 / 4;
     consumer.process_all(&[ids[processed]]).await?;
     enqueue(consumer, &messages[waiting]).await?;
     let batch = due(&messages);
     let mut answers = vec![Ok(New); count];
-    (answers[processed], answers[waiting]) = (Ok(Duplicate), Ok(Duplicate));
+    answers[processed] = Ok(Duplicate);
+    answers[waiting] = Ok(Duplicate);
     let mut tx = consumer.begin().await?;
     enqueue_batch(consumer, &mut tx, &batch[..=repeated], &answers[..=repeated]).await?;
     answers[repeated] = Ok(Duplicate);
@@ -166,13 +170,15 @@ async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         "two transactions that enqueue overlapping batches at once",
         "an uncommitted message counts as a duplicate, or both transactions store it",
     );
-    let (rounds, shared) = (cx.scale(3, 100), cx.fit(10) / 2);
+    let rounds = cx.scale(3, 100);
+    let shared = cx.fit(10) / 2;
     for _ in 0..rounds {
         // Ascending, because the default implementation locks in the order of the batch.
         let ids = cx.new_ids(3 * shared);
         let messages: Vec<_> = ids.iter().map(|id| one.message(*id, PendingState::Waiting)).collect();
         let tasks = [(one, &messages[..2 * shared]), (other, &messages[shared..])].map(|(consumer, batch)| {
-            let (consumer, batch) = (consumer.clone(), batch.to_vec());
+            let consumer = consumer.clone();
+            let batch = batch.to_vec();
             async move { consumer.cx.retry(|| try_alone(&consumer, &batch)).await }
         });
         let answers = Tasks::start(tasks).join().await?.concat();

@@ -9,7 +9,8 @@ use crate::context::{Because, Check, Context, Tasks, expect};
 use crate::pending::{Change, ENDED, HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("leases").await?, cx.consumer("leases").await?);
+    let one = cx.consumer("leases").await?;
+    let other = cx.consumer("leases").await?;
     concurrently(cx, &one, &other).await?;
     ended(cx, &one, &other).await?;
     finished(cx, &one, &other).await

@@ -22,7 +22,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
 /// Takes until nothing is due, and checks that it gets these messages.
 async fn take_all(consumer: &Consumer, expected: &[PendingMessage]) -> Check {
-    let (mut taken, mut expected) = (Vec::new(), ids_of(expected));
+    let mut taken = Vec::new();
+    let mut expected = ids_of(expected);
     consumer.cx.step("took messages until none was due");
     while let more @ [_, ..] = &consumer.take(100, LONG).await?[..] {
         taken.extend(ids_of(more));
@@ -48,7 +49,8 @@ async fn long_keys(consumer: &Consumer) -> Check {
         .flat_map(with_ends)
         .collect();
     let messages = consumer.messages(&keys.iter().map(|key| Some(&**key)).collect::<Vec<_>>());
-    let (store, mut tx) = (consumer.pending()?, consumer.begin().await?);
+    let store = consumer.pending()?;
+    let mut tx = consumer.begin().await?;
     for (count, message) in (1..).zip(&messages) {
         consumer.claim_new(&mut tx, message.message.id).await?;
         consumer.park_in(&mut tx, message, Duration::ZERO, true).await?;
@@ -111,7 +113,8 @@ async fn long_fields(consumer: &Consumer) -> Check {
     message.headers = (0..200)
         .map(|number| (format!("name {number}"), "v".repeat(400)))
         .collect();
-    (message.attempt, message.published_at) = (2_000_000_000, Some(SystemTime::UNIX_EPOCH - HOUR));
+    message.attempt = 2_000_000_000;
+    message.published_at = Some(SystemTime::UNIX_EPOCH - HOUR);
     consumer.park(std::slice::from_ref(&parked), 50 * 365 * LONG).await?;
     let found = consumer
         .expect_pending(parked.message.id, Waiting, 2_000_000_000)

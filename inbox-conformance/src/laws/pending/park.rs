@@ -10,7 +10,8 @@ use crate::context::{Because, Check, Context, expect};
 use crate::pending::{Change, ENDED, HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("park").await?, cx.consumer("park").await?);
+    let one = cx.consumer("park").await?;
+    let other = cx.consumer("park").await?;
     rolled_back(cx, &one, &other).await?;
     content(cx, &one, &other).await?;
     leased(cx, &one, &other).await
@@ -88,7 +89,8 @@ fn expect_same(got: &PendingMessage, parked: &PendingMessage) -> Check {
         let message = &pending.message;
         [&message.original_id, &message.subject, &message.origin, &pending.error].map(|own| text(own))
     };
-    let (message, original) = (&got.message, &parked.message);
+    let message = &got.message;
+    let original = &parked.message;
     let same = [
         ("group", got.group == parked.group),
         ("id", message.id == original.id),

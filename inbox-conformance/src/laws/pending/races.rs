@@ -58,7 +58,8 @@ type Outcome = ([bool; 2], Stored);
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumers = [cx.consumer("races").await?, cx.consumer("races").await?];
-    let (lacking, outages) = (consumers[0].lacking().await?, Arc::new(AtomicU32::new(0)));
+    let lacking = consumers[0].lacking().await?;
+    let outages = Arc::new(AtomicU32::new(0));
     let mut groups = (1..).map(|number| format!("races {number}"));
     for (history, operations) in STATES {
         let operations: Vec<Operation> = operations
@@ -91,7 +92,8 @@ async fn race(
     pair: [Operation; 2],
     outages: &Arc<AtomicU32>,
 ) -> Check {
-    let (one, cx) = (consumers[0].clone(), consumers[0].cx.clone());
+    let one = consumers[0].clone();
+    let cx = consumers[0].cx.clone();
     let id = cx.new_id();
     cx.case(
         format!(
@@ -104,14 +106,12 @@ async fn race(
     // The first one's transaction, if it has one, is open while the second runs.
     let has_transaction = matches!(pair[0], Settle | Cancel | Park(..));
     let tasks = consumers.into_iter().enumerate().map(|(place, consumer)| {
-        let (outages, pause) = (
-            Arc::clone(outages),
-            if place == 0 {
-                cx.head_start() / 2
-            } else {
-                Duration::ZERO
-            },
-        );
+        let outages = Arc::clone(outages);
+        let pause = if place == 0 {
+            cx.head_start() / 2
+        } else {
+            Duration::ZERO
+        };
         let delay = if place == 1 && has_transaction {
             cx.head_start() / 5
         } else {
@@ -153,7 +153,8 @@ async fn race(
 }
 
 async fn in_order(history: &[Operation], pair: [Operation; 2], places: &[usize], id: MessageId) -> Check<Outcome> {
-    let (model, mut answers) = (model("races").await?, [false; 2]);
+    let model = model("races").await?;
+    let mut answers = [false; 2];
     let lease = model.go_through(history, no_lease(id)).await?;
     for &place in places {
         answers[place] = model.perform(pair[place], lease, Duration::ZERO).await?.has_worked;

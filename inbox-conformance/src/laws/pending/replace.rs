@@ -31,7 +31,8 @@ pub(super) async fn consumer(cx: &Context, group: &str) -> Check<Consumer> {
 }
 
 async fn content(one: &Consumer) -> Check {
-    let (id, other) = (one.cx.new_id(), one.of_group("replace other"));
+    let id = one.cx.new_id();
+    let other = one.of_group("replace other");
     one.cx.case(
         format!("message {id}, which has no record, and is stored and overwritten"),
         "replace does not see its own transaction, keeps parts of the previous message, or ignores the group",
@@ -40,7 +41,9 @@ async fn content(one: &Consumer) -> Check {
     let [first, second] = ["first", "second"].map(|text| {
         let mut pending = one.message(id, Waiting);
         let message = &mut pending.message;
-        (message.original_id, message.subject, message.origin) = (text.into(), format!("{text} 'é"), text.into());
+        message.original_id = text.into();
+        message.subject = format!("{text} 'é");
+        message.origin = text.into();
         message.payload = [text.as_bytes(), &[0, 255]].concat();
         message.headers.push(text, "\0 \"é");
         message.published_at = Some(SystemTime::UNIX_EPOCH + Duration::from_millis(7_258_118_400_123));
@@ -78,7 +81,8 @@ async fn times(one: &Consumer) -> Check {
         "the due time is wrong, or a take does not return the end of its lease as `available_at`",
     );
     let future = SystemTime::UNIX_EPOCH + Duration::from_secs(3_786_912_000);
-    let (ids, mut tx) = (one.cx.new_ids(3), one.begin().await?);
+    let ids = one.cx.new_ids(3);
+    let mut tx = one.begin().await?;
     for (&id, due) in ids
         .iter()
         .zip([Due::After(HOUR), Due::At(future), Due::At(SystemTime::UNIX_EPOCH)])
@@ -106,7 +110,8 @@ fn expect_near(pending: &PendingMessage, time: SystemTime) -> Check {
 
 async fn deletion(one: &Consumer, state: PendingState) -> Check {
     let queue = one.messages(&[Some("key"), Some("key")]);
-    let (id, next) = (queue[0].message.id, queue[1].message.id);
+    let id = queue[0].message.id;
+    let next = queue[1].message.id;
     one.cx.case(
         format!("message {id}, which is {state:?} and the first of its key, and is deleted"),
         "replace leaves the lease valid, deletes the record, or does not let the next message of the key run",
@@ -137,14 +142,16 @@ async fn deletion(one: &Consumer, state: PendingState) -> Check {
 }
 
 async fn untouchable(one: &Consumer) -> Check {
-    let (leased, own) = (one.cx.new_id(), one.cx.new_id());
+    let leased = one.cx.new_id();
+    let own = one.cx.new_id();
     one.cx.case(
         format!("message {leased}, which its broker still has, and message {own}, which the transaction has settled"),
         "replace takes a leased or settled message for a pending one",
     );
     one.lease(leased, LONG).await?;
     one.park(&[one.message(own, Waiting)], Duration::ZERO).await?;
-    let (lease, mut tx) = (one.take_only(own, LONG).await?, one.begin().await?);
+    let lease = one.take_only(own, LONG).await?;
+    let mut tx = one.begin().await?;
     one.settle(&mut tx, lease, Some(Running)).await?;
     replace(one, &mut tx, own, None, None).await?;
     replace(one, &mut tx, leased, None, None).await?;

@@ -9,7 +9,8 @@ use crate::context::{Because, Check, Context, Tasks, expect};
 use crate::pending::{Change, ENDED, HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("settle").await?, cx.consumer("settle").await?);
+    let one = cx.consumer("settle").await?;
+    let other = cx.consumer("settle").await?;
     with_the_effects(cx, &one).await?;
     while_others_take(cx, &one, &other).await?;
     by_the_holder(cx, &one, &other).await?;

@@ -52,7 +52,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
 /// Returns `false` if the store refuses a payload of this size. Any error will do, because some servers only hang up.
 async fn is_stored_whole(consumer: &Consumer, bytes: usize) -> Check<bool> {
-    let (cx, store) = (&consumer.cx, &consumer.store);
+    let cx = &consumer.cx;
+    let store = &consumer.store;
     let id = cx.new_id();
     cx.case(
         format!("message {id}, whose payload has {bytes} bytes"),
@@ -88,7 +89,8 @@ async fn is_stored_whole(consumer: &Consumer, bytes: usize) -> Check<bool> {
 }
 
 fn announce(consumer: &Consumer, operation: Operation, part: &str, bytes: usize) -> MessageId {
-    let (id, method) = (consumer.cx.new_id(), consumer.method_for(operation));
+    let id = consumer.cx.new_id();
+    let method = consumer.method_for(operation);
     consumer.cx.case(
         format!("message {id}, whose {part} has {bytes} bytes"),
         format!("`{method}`, or the method that reads, cuts or changes a long {part}"),
@@ -98,7 +100,8 @@ fn announce(consumer: &Consumer, operation: Operation, part: &str, bytes: usize)
 
 async fn error(consumer: &Consumer, operation: Operation, bytes: usize) -> Check {
     let id = announce(consumer, operation, "error", bytes);
-    let (store, key) = (consumer.pending()?, consumer.key(id));
+    let store = consumer.pending()?;
+    let key = consumer.key(id);
     let text = format!("'é{} ", "e".repeat(bytes - 4));
     let lease = consumer.go_through(&[Park(Waiting, false), Take], no_lease(id)).await?;
     let call = || async {
@@ -122,7 +125,8 @@ async fn error(consumer: &Consumer, operation: Operation, bytes: usize) -> Check
 
 async fn content(consumer: &Consumer, operation: Operation, bytes: usize) -> Check {
     let id = announce(consumer, operation, "payload", bytes);
-    let (cx, store) = (&consumer.cx, consumer.pending()?);
+    let cx = &consumer.cx;
+    let store = consumer.pending()?;
     let mut sent = [consumer.message(id, Waiting)];
     if operation == Repair {
         consumer.park(&sent, LONG).await?;
@@ -145,10 +149,8 @@ async fn content(consumer: &Consumer, operation: Operation, bytes: usize) -> Che
     }
     cx.step("stored it, and took it");
     let taken = consumer.take_batch(inbox_core::Take::new(1, LONG)).await?.pop();
-    let (sent, got) = (
-        &sent[0].message,
-        taken.ok_or_else(|| Problem::new("a due message", "none"))?.message,
-    );
+    let sent = &sent[0].message;
+    let got = taken.ok_or_else(|| Problem::new("a due message", "none"))?.message;
     let is_same = (&got.payload, &got.headers) == (&sent.payload, &sent.headers);
     expect(
         is_same,

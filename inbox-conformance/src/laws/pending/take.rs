@@ -10,7 +10,8 @@ use crate::context::{Because, Check, Context, Tasks, expect};
 use crate::pending::{ENDED, HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("take").await?, cx.consumer("take").await?);
+    let one = cx.consumer("take").await?;
+    let other = cx.consumer("take").await?;
     due(cx, &one, &other).await?;
     interrupted(cx, &one.of_group("interrupted")).await?;
     concurrently(cx, &one.of_group("concurrently"), &other.of_group("concurrently")).await

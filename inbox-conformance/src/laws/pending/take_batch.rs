@@ -13,7 +13,8 @@ use crate::pending::{Change, ENDED, HOUR, LONG, list};
 const NOW: Duration = Duration::ZERO;
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("take_batch").await?, cx.consumer("take_batch").await?);
+    let one = cx.consumer("take_batch").await?;
+    let other = cx.consumer("take_batch").await?;
     in_order(cx, &one).await?;
     without_a_gap(cx, &one.of_group("gap")).await?;
     after_a_failure(cx, &one.of_group("failure")).await?;

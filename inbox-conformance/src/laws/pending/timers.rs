@@ -61,10 +61,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 }
 
 async fn race(one: &Consumer, other: Consumer, stage: Stage, places: [usize; 2]) -> Check {
-    let (cx, names) = (
-        &one.cx,
-        places.map(|place| ["a set", "a cancel", "a consumer's step"][place]),
-    );
+    let cx = &one.cx;
+    let names = places.map(|place| ["a set", "a cancel", "a consumer's step"][place]);
     cx.case(
         format!(
             "a timer in the stage {stage:?}, and {} that overlaps {}",
@@ -147,7 +145,8 @@ async fn judge(cx: &Context, old: Option<MessageId>, actions: &[Action], answers
         Action::Set(id) => Some(*id),
         _ => None,
     });
-    let (mut without_effect, settings) = (0, old.into_iter().chain(new).collect::<Vec<_>>());
+    let mut without_effect = 0;
+    let settings = old.into_iter().chain(new).collect::<Vec<_>>();
     for &id in &settings {
         let effects = cx.fixture().count_effects(&effect_of(id)).await?;
         expect(effects <= 1, format!("at most one effect of message {id}"), effects)?;
@@ -246,7 +245,8 @@ async fn fire(one: &Consumer, store: &dyn Pending<Tx = Tx>, tx: &mut Tx, seen: &
     let Content::Timer { message, .. } = Slot::read(seen)?.content else {
         return Ok(Answer::TooLate);
     };
-    let (id, due) = (message.message.id, seen.created_at);
+    let id = message.message.id;
+    let due = seen.created_at;
     let pointer = Slot::new(NAME.into(), Content::Fired { id, due }).into_row(&seen.key());
     let previous = store
         .replace(tx, &seen.key(), Some((&pointer, Due::After(HOUR))))

@@ -47,7 +47,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
         if loss.iter().any(|&operation| lacking.contains(operation)) {
             continue;
         }
-        let (consumer, id) = (consumer.of_group(&format!("tokens {number}")), cx.new_id());
+        let consumer = consumer.of_group(&format!("tokens {number}"));
+        let id = cx.new_id();
         cx.case(
             format!("message {id} with its lease from {gain:?}, after {loss:?}"),
             UNKNOWN,
@@ -83,7 +84,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
 /// Tries each method that needs a lease.
 async fn expect_refused(consumer: &Consumer, lease: Lease, lacking: &Lacking, mistake: &str) -> Check {
-    let (cx, store, key) = (&consumer.cx, consumer.pending()?, consumer.key(lease.id));
+    let cx = &consumer.cx;
+    let store = consumer.pending()?;
+    let key = consumer.key(lease.id);
     let read = || async { Ok((consumer.store.find(&key).await?, store.find_pending(&key).await?)) };
     let before = cx.retry(read).await?;
     let [single, batch] = consumer.with_both_forms();
@@ -109,7 +112,8 @@ async fn expect_refused(consumer: &Consumer, lease: Lease, lacking: &Lacking, mi
 
 /// An operator sees a message, which then runs and gets into the same state again.
 async fn revisions(consumer: &Consumer, round: &[Operation], lacking: &Lacking) -> Check {
-    let (cx, lease) = (&consumer.cx, no_lease(consumer.cx.new_id()));
+    let cx = &consumer.cx;
+    let lease = no_lease(consumer.cx.new_id());
     cx.case(
         format!("a message that was shown after {round:?}, and has done the same again"),
         UNKNOWN,

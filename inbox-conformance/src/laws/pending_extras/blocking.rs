@@ -67,13 +67,15 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn block(consumer: &Consumer, is_parked: bool, error: &str) -> Check<Vec<MessageId>> {
     let mut messages = consumer.messages(&[Some("a"); 3]);
     if is_parked {
-        (messages[0].state, messages[0].blocks_key) = (Dead, true);
+        messages[0].state = Dead;
+        messages[0].blocks_key = true;
         messages[0].error = error.into();
     }
     consumer.park(&messages[..2], Duration::ZERO).await?;
     if !is_parked {
         let lease = consumer.take_only(messages[0].message.id, LONG).await?;
-        let (store, key) = (consumer.pending()?, messages[0].key());
+        let store = consumer.pending()?;
+        let key = messages[0].key();
         consumer.cx.step("let the first message block its key");
         let blocked = consumer.cx.retry(|| store.block(&key, lease.token, error)).await?;
         expect_same(&[blocked], &[true])?;
@@ -85,7 +87,9 @@ async fn block(consumer: &Consumer, is_parked: bool, error: &str) -> Check<Vec<M
 }
 
 async fn read(consumer: &Consumer, ids: &[MessageId], error: &str) -> Check {
-    let (cx, store, group) = (&consumer.cx, consumer.pending()?, &consumer.group);
+    let cx = &consumer.cx;
+    let store = consumer.pending()?;
+    let group = &consumer.group;
     let found = find(consumer, ids[0], Dead, true).await?;
     expect_same(&[found.error.as_str()], &[error])?;
     let all = [
@@ -140,9 +144,11 @@ async fn read(consumer: &Consumer, ids: &[MessageId], error: &str) -> Check {
 
 /// Checks that nothing but a decision about the dead letter removes it.
 async fn keep(consumer: &Consumer, id: MessageId) -> Check {
-    let (cx, store) = (&consumer.cx, consumer.pending()?);
+    let cx = &consumer.cx;
+    let store = consumer.pending()?;
     let mut as_waiting = [Revision::from(&find(consumer, id, Dead, true).await?)];
-    (as_waiting[0].state, as_waiting[0].token) = (Waiting, None);
+    as_waiting[0].state = Waiting;
+    as_waiting[0].token = None;
     cx.step("discarded it if it is waiting");
     let changed = cx.retry(|| store.change_batch(&consumer.group, PendingChange::Discard, &as_waiting));
     expect_same(&changed.await?, &[false])?;
@@ -153,7 +159,9 @@ async fn keep(consumer: &Consumer, id: MessageId) -> Check {
 }
 
 async fn decide(consumer: &Consumer, ids: &[MessageId], decision: Decision) -> Check {
-    let (cx, store, id) = (&consumer.cx, consumer.pending()?, ids[0]);
+    let cx = &consumer.cx;
+    let store = consumer.pending()?;
+    let id = ids[0];
     let shown = find(consumer, id, Dead, true).await?;
     match decision {
         Decision::Retry => consumer.change(Change::Retry(id), true).await?,
@@ -198,7 +206,8 @@ async fn nothing_to_block(cx: &Context, consumer: &Consumer) -> Check {
     );
     let mut messages = consumer.messages(&[None, Some("alone"), Some("waiting"), None]);
     for (message, state) in messages.iter_mut().zip([Dead, Dead, Waiting, Waiting]) {
-        (message.state, message.blocks_key) = (state, true);
+        message.state = state;
+        message.blocks_key = true;
     }
     consumer.park(&messages, Duration::ZERO).await?;
     let ids = ids_of(&messages);

@@ -16,7 +16,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
             "the claim stays if its message is not parked, and the commit does not check `unfinished_enqueues`",
         );
         let consumer = consumer.of_group(method);
-        let (store, mut messages) = (&consumer.store, consumer.messages(&vec![None; count]));
+        let store = &consumer.store;
+        let mut messages = consumer.messages(&vec![None; count]);
         let lease = consumer.lease(messages[count / 2].message.id, LONG).await?;
         let mut tx = consumer.begin().await?;
         cx.step(format!("called {method}, and ignored its error"));

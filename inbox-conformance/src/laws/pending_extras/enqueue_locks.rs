@@ -14,7 +14,8 @@ use crate::pending::LONG;
 const EXPECTED: &str = "that a batch locks its ids in ascending order";
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("enqueue_locks").await?, cx.consumer("enqueue_locks").await?);
+    let one = cx.consumer("enqueue_locks").await?;
+    let other = cx.consumer("enqueue_locks").await?;
     cx.case(
         "a transaction that enqueues two ids in ascending order, and between them a batch with both in descending order",
         "enqueue_batch locks the ids in the order of the batch",
@@ -25,7 +26,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     enqueue_in(&one, &mut tx, &low, Duration::ZERO, Enqueued::New).await?;
     cx.step("another consumer enqueued the batch");
     let batch = [high.clone(), low];
-    let (consumer, messages) = (other.clone(), batch.clone());
+    let consumer = other.clone();
+    let messages = batch.clone();
     let mut rival = Tasks::start([async move { Ok(try_alone(&consumer, &messages).await.map(drop)) }]);
     let mut results = rival.within(5 * cx.head_start()).await?;
 

@@ -9,10 +9,8 @@ use crate::laws::pending::enqueue_batch::try_alone;
 use crate::pending::{LONG, expect_same};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (
-        cx.consumer("enqueue_running").await?,
-        cx.consumer("enqueue_running").await?,
-    );
+    let one = cx.consumer("enqueue_running").await?;
+    let other = cx.consumer("enqueue_running").await?;
     for in_batch in [false, true] {
         let messages = one.messages(&[Some("a")]);
         let id = messages[0].message.id;

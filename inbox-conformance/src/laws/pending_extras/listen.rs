@@ -14,12 +14,14 @@ use crate::pending::LONG;
 const EXPECTED: &str = "a call of `wake` when listening begins, and after another process's commit";
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("listen").await?, cx.consumer("listen").await?);
+    let one = cx.consumer("listen").await?;
+    let other = cx.consumer("listen").await?;
     cx.case(
         "a consumer that listens, and another one that enqueues",
         "`listen` is not implemented or not forwarded, or an enqueue sends no notification",
     );
-    let (store, calls) = (one.pending()?, Notify::new());
+    let store = one.pending()?;
+    let calls = Notify::new();
     let wake = || calls.notify_one();
     cx.step("began to listen");
     tokio::select! {

@@ -10,7 +10,8 @@ use crate::context::{Check, Context, expect};
 use crate::pending::{Change, LONG, expect_same};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, id) = (cx.consumer("repair").await?, cx.new_id());
+    let one = cx.consumer("repair").await?;
+    let id = cx.new_id();
     cx.needs_method(one.pending()?.repair(&one.message(id, Dead)).await)?;
     cx.case(
         format!("message {id}, which dies, is repaired, and is processed"),
@@ -47,7 +48,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
 }
 
 async fn repair(one: &Consumer, repaired: &PendingMessage, answer: bool) -> Check {
-    let (store, state, token) = (one.pending()?, repaired.state, repaired.message.token);
+    let store = one.pending()?;
+    let state = repaired.state;
+    let token = repaired.message.token;
     one.cx
         .step(format!("repaired it if it is {state:?} with token {token}"));
     let is_repaired = one.cx.retry(|| store.repair(repaired)).await?;

@@ -9,7 +9,8 @@ use crate::laws::pending::changes::change;
 use crate::pending::{HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, id) = (cx.consumer("restore").await?, cx.new_id());
+    let one = cx.consumer("restore").await?;
+    let id = cx.new_id();
     cx.case(
         "a dead letter that is discarded and restored",
         "the discard changes its token, or it does not become a dead letter",

@@ -33,7 +33,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
                 .take_batch(Take::new(10, LONG).per_key(10).bytes(bytes))
                 .await?;
             expect(!taken.is_empty(), "at least one message", "none")?;
-            let (ids, leases) = (ids_of(&taken), leases_of(&taken));
+            let ids = ids_of(&taken);
+            let leases = leases_of(&taken);
             expect(
                 leases.iter().all(|lease| lease.attempt == 1),
                 "first attempts",

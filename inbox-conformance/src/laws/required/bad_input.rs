@@ -52,7 +52,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 fn refused(name: &str, error: &Error) -> Check {
     // The error may contain only the beginning of a long name, and may escape it.
     let head: String = name.chars().take(12).collect();
-    let (text, escaped) = (error.to_string(), format!("{head:?}"));
+    let text = error.to_string();
+    let escaped = format!("{head:?}");
     let shown = text.contains(&head) || text.contains(escaped.trim_matches('"'));
     expect(
         error.kind() == ErrorKind::InvalidInput && shown,

@@ -6,7 +6,8 @@ use crate::consumer::{Consumer, answer, expect_answers};
 use crate::context::{Check, Context, Problem, Tasks, describe, expect};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("batches").await?, cx.consumer("batches").await?);
+    let one = cx.consumer("batches").await?;
+    let other = cx.consumer("batches").await?;
     empty(cx, &one).await?;
     mixed(cx, &one).await?;
     large(cx, &one).await?;

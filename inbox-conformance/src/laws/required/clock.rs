@@ -11,7 +11,9 @@ use crate::context::{Check, Context, Problem, expect};
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (before, during, after) = (cx.new_id(), cx.new_id(), cx.new_id());
+    let before = cx.new_id();
+    let during = cx.new_id();
+    let after = cx.new_id();
     cx.case(
         "messages claimed before and after the database's clock advances by 2 hours",
         "a record's time, or the cutoff of a purge, comes from the consumer's clock; or the time is that of the commit",

@@ -6,7 +6,8 @@ use crate::consumer::Consumer;
 use crate::context::{Check, Context, Problem, effect_of, expect};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("early end").await?, cx.consumer("early end").await?);
+    let one = cx.consumer("early end").await?;
+    let other = cx.consumer("early end").await?;
     for commits in [true, false] {
         for writes_afterwards in [false, true] {
             ended(cx, &one, &other, commits, writes_afterwards).await?;

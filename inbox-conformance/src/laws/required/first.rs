@@ -10,7 +10,8 @@ use crate::context::{Because, Check, Context, Problem, expect};
 const MICROSECOND: Duration = Duration::from_micros(1);
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("first").await?, cx.consumer("first").await?);
+    let one = cx.consumer("first").await?;
+    let other = cx.consumer("first").await?;
     for consumer in one.with_both_methods() {
         let id = cx.new_id();
         cx.case(

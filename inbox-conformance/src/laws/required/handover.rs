@@ -6,7 +6,8 @@ use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("handover").await?, cx.consumer("handover").await?);
+    let one = cx.consumer("handover").await?;
+    let other = cx.consumer("handover").await?;
     for (one, other) in one.with_both_methods().iter().zip(other.with_both_methods()) {
         for ending in ["committed", "rolled back", "dropped"] {
             hand_over(cx, one, &other, ending).await?;

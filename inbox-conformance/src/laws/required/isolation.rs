@@ -6,7 +6,8 @@ use crate::consumer::{Consumer, race};
 use crate::context::{Check, Context, Tasks};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("isolation").await?, cx.consumer("isolation").await?);
+    let one = cx.consumer("isolation").await?;
+    let other = cx.consumer("isolation").await?;
     for level in cx.fixture().isolation_levels() {
         for method in 0..2 {
             let [one, other] =
@@ -27,7 +28,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
 /// Another consumer processes a message after a transaction has taken its snapshot and before it claims the message.
 async fn after_its_snapshot(cx: &Context, one: &Consumer, other: &Consumer, level: &str) -> Check {
-    let (seen, id) = (cx.new_id(), cx.new_id());
+    let seen = cx.new_id();
+    let id = cx.new_id();
     cx.case(
         format!(
             "message {id}, committed while a transaction at isolation level {level:?} is open, which then claims it"

@@ -97,7 +97,8 @@ impl Network {
             Loss::Answer => "after the server has received",
         };
         for after_requests in 0..shape.most_requests {
-            let (ids, number) = (cx.new_ids(shape.messages), after_requests + 1);
+            let ids = cx.new_ids(shape.messages);
+            let number = after_requests + 1;
             cx.case(
                 format!("a transaction of {} message(s), whose connection breaks", ids.len()),
                 UNKNOWN,

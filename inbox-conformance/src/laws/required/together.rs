@@ -7,7 +7,8 @@ use crate::consumer::{Consumer, answer};
 use crate::context::{Check, Context, Tasks, effect_of, expect};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("together").await?, cx.consumer("together").await?);
+    let one = cx.consumer("together").await?;
+    let other = cx.consumer("together").await?;
     for consumer in one.with_both_methods() {
         committed(cx, &consumer, &other).await?;
         rolled_back(cx, &consumer, &other).await?;
@@ -29,10 +30,8 @@ async fn committed(cx: &Context, consumer: &Consumer, other: &Consumer) -> Check
     let look = {
         let other = other.clone();
         async move {
-            let (record, effects) = (
-                other.find(id).await?,
-                other.cx.fixture().count_effects(&effect_of(id)).await?,
-            );
+            let record = other.find(id).await?;
+            let effects = other.cx.fixture().count_effects(&effect_of(id)).await?;
             Ok((record.is_some(), effects))
         }
     };
@@ -72,10 +71,8 @@ async fn rolled_back(cx: &Context, consumer: &Consumer, other: &Consumer) -> Che
 async fn expect_both(cx: &Context, other: &Consumer, id: inbox_core::MessageId, both: bool) -> Check {
     cx.step("another consumer looked for the record and the effect");
     let record = other.find(id).await?.is_some();
-    let (expected, got) = (
-        if both { "a record" } else { "no record" },
-        if record { "a record" } else { "no record" },
-    );
+    let expected = if both { "a record" } else { "no record" };
+    let got = if record { "a record" } else { "no record" };
     expect(record == both, expected, got)?;
     cx.expect_effects(id, u64::from(both)).await
 }

@@ -10,7 +10,8 @@ const CAUSE: &str = "the claim broke or ended the transaction, for example with 
                      timeout without a savepoint, or with a rollback of the whole transaction";
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let (one, other) = (cx.consumer("usable").await?, cx.consumer("usable").await?);
+    let one = cx.consumer("usable").await?;
+    let other = cx.consumer("usable").await?;
     for (one, other) in one.with_both_methods().iter().zip(other.with_both_methods()) {
         after_duplicate(cx, one).await?;
         after_in_flight(cx, one, other).await?;
@@ -19,7 +20,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
 }
 
 async fn after_duplicate(cx: &Context, consumer: &Consumer) -> Check {
-    let (done, before, after) = (cx.new_id(), cx.new_id(), cx.new_id());
+    let done = cx.new_id();
+    let before = cx.new_id();
+    let after = cx.new_id();
     cx.case(format!("message {done}, claimed again between two new messages"), CAUSE);
     consumer.process_all(&[done]).await?;
     let mut tx = consumer.begin().await?;
@@ -32,7 +35,8 @@ async fn after_duplicate(cx: &Context, consumer: &Consumer) -> Check {
 }
 
 async fn after_in_flight(cx: &Context, one: &Consumer, other: Consumer) -> Check {
-    let (held, after) = (cx.new_id(), cx.new_id());
+    let held = cx.new_id();
+    let after = cx.new_id();
     cx.case(
         format!("message {held}, claimed while it is in flight, and then message {after} in the same transaction"),
         CAUSE,

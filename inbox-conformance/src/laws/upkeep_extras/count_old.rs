@@ -42,7 +42,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 }
 
 async fn expect_old(consumer: &Consumer, older_than: Duration, count: u64) -> Check {
-    let (cx, group) = (&consumer.cx, &consumer.group);
+    let cx = &consumer.cx;
+    let group = &consumer.group;
     // Some stores measure time in milliseconds.
     tokio::time::sleep(Duration::from_millis(2)).await;
     cx.step(format!("counted the records that are older than {older_than:?}"));

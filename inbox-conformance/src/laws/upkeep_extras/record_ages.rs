@@ -59,7 +59,8 @@ async fn dead_letters(cx: &Context, consumer: &Consumer) -> Check {
 }
 
 async fn ages(consumer: &Consumer) -> Check<RecordAges> {
-    let (cx, group) = (&consumer.cx, &consumer.group);
+    let cx = &consumer.cx;
+    let group = &consumer.group;
     cx.step(format!("asked for the ages of the records of group {group}"));
     cx.retry(|| consumer.store.record_ages(group)).await
 }

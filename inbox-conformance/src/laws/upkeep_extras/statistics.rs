@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::{ConsumerGroup, ErrorKind, RecordCounts};
 
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, bystander, expect, group_named};
+use crate::context::{Because, Check, Context, bystander, expect};
 use crate::pending::LONG;
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -70,7 +70,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
 /// Counts the records, and expects these numbers for the last minutes, newest first.
 async fn count(consumer: &Consumer, per_minute: &[u64]) -> Check<RecordCounts> {
-    let (cx, group) = (&consumer.cx, &consumer.group);
+    let cx = &consumer.cx;
+    let group = &consumer.group;
     cx.step(format!("counted the records of group {group}"));
     let counts = cx.retry(|| consumer.store.count_records(group)).await?;
     let mut expected = [0; 60];

@@ -125,7 +125,8 @@ impl<'r> Run<'r> {
             (seed >> 33) as usize % end
         };
         for _ in 0..steps {
-            let (operation, id) = (RANDOM[below(RANDOM.len())], self.ids[below(self.ids.len())]);
+            let operation = RANDOM[below(RANDOM.len())];
+            let id = self.ids[below(self.ids.len())];
             self.step(below(2), operation, id, usize::from(below(4) == 0)).await?;
         }
         Ok(())

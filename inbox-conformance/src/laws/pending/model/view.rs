@@ -80,7 +80,8 @@ struct Fields<'v> {
 
 impl Fields<'_> {
     fn add(&mut self, field: &'static str, value: Value) {
-        let (method, message) = (self.method, self.message);
+        let method = self.method;
+        let message = self.message;
         self.view.0.insert(
             Name {
                 is_of_group: message.is_none(),
@@ -186,7 +187,8 @@ impl Reader {
     }
 
     async fn message(&self, view: &mut View, id: MessageId) -> Result<()> {
-        let (store, key) = (&self.consumer.store, self.consumer.key(id));
+        let store = &self.consumer.store;
+        let key = self.consumer.key(id);
         let record = store.find(&key).await?;
         let mut fields = self.fields(view, "find", Some(id));
         fields.text("record", record.as_ref().map(|record| &record.key));
@@ -208,7 +210,8 @@ impl Reader {
     }
 
     async fn lists(&self, view: &mut View) -> Result<()> {
-        let (store, group) = (self.consumer.try_pending()?, &self.consumer.group);
+        let store = self.consumer.try_pending()?;
+        let group = &self.consumer.group;
         let mut listed = Vec::new();
         // A page may be short.
         while listed.len() < self.ids.len() {

@@ -123,7 +123,8 @@ impl Model {
             .collect();
         for row in &mut self.rows {
             if let Some(lease) = lease_of(row) {
-                (row.state, row.lease) = (state, Some(lease));
+                row.state = state;
+                row.lease = Some(lease);
             } else if row.state == State::Expired && leased.iter().any(|other| other.shares_key_with(row)) {
                 row.state = State::Revoked;
                 revoked.extend(row.lease);
