@@ -8,8 +8,8 @@ use inbox_core::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, Key, Record, 
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OptionalExtension, Transaction};
 
-use crate::hooks::Hooks;
-use crate::{Builder, SqliteInbox, SqliteTable, error, table};
+use crate::transaction::Hooks;
+use crate::{Builder, SqliteInbox, SqliteTable, error, schema};
 
 impl Builder {
     /// Creates a store that reads and writes on this connection.
@@ -25,7 +25,7 @@ impl Builder {
         blocking(move || {
             let table = SqliteTable::new(self.table.clone())?;
             let has_attached = connection.query_row(HAS_ATTACHED, [], |row| row.get(0));
-            if has_attached.map_err(|error| error::of_statement(WHAT, error))? || !connection.is_autocommit() {
+            if has_attached.map_err(error::could_not(WHAT))? || !connection.is_autocommit() {
                 let message = "the connection has an open transaction or an attached database; end or detach it first";
                 return Err(Error::new(ErrorKind::InvalidInput, message));
             }
@@ -88,7 +88,7 @@ impl SqliteInbox {
 impl SqliteTable {
     /// The name of the default table.
     #[deprecated(note = "use `SqliteTable::default`")]
-    pub const DEFAULT_NAME: &str = table::DEFAULT_NAME;
+    pub const DEFAULT_NAME: &str = schema::DEFAULT_NAME;
 
     /// Returns the name of the table.
     #[deprecated(note = "use `to_string`")]
@@ -109,8 +109,8 @@ impl SqliteTable {
     /// Returns driver errors.
     #[deprecated(note = "use `Inbox::find`")]
     pub fn find(&self, connection: &Connection, key: &Key) -> Result<Option<Record>> {
-        let found = self.record(connection, key.group(), key.id()).optional();
-        let found = found.map_err(|error| error::of_statement("look up the record", error))?;
+        let found = self.sql.claims.record(connection, key.group(), key.id()).optional();
+        let found = found.map_err(error::could_not("look up the record"))?;
         Ok(found.map(|processed| Record::new(key.clone(), processed)))
     }
 
@@ -126,7 +126,6 @@ impl SqliteTable {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Result<Claim>>> {
-        self.attached.check_connection(tx);
         let claims = self.claim(tx, group, deliveries)?.into_iter().zip(deliveries);
         Ok(claims.map(|(claim, delivery)| claim.verified(delivery)).collect())
     }

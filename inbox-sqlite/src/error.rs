@@ -65,6 +65,11 @@ pub(crate) fn of_statement(what: &str, error: rusqlite::Error) -> Error {
     Error::new(kind, format!("could not {what}: {error}{remedy}")).with_source(error)
 }
 
+/// Returns [`of_statement`] as an argument for `map_err`.
+pub(crate) fn could_not(what: &str) -> impl FnOnce(rusqlite::Error) -> Error {
+    move |error| of_statement(what, error)
+}
+
 /// Converts the error of a statement that writes or reads an answer. The table may have no column for answers.
 pub(crate) fn of_answer(error: rusqlite::Error, table: &str) -> Error {
     if kind_of(&error) != ErrorKind::Schema {

@@ -44,36 +44,21 @@
 //! SQLite 3.37 or later, and rusqlite 0.32 to 0.43. [`SqliteInbox`] also needs a tokio runtime. The feature `bundled`
 //! builds its own copy of SQLite.
 
-mod attached;
-mod check;
+mod builder;
 mod checkpoints;
 mod claim;
+mod connection;
 mod deprecated;
 mod error;
-mod files;
-mod gaps;
-mod hooks;
-mod log;
-mod park;
 mod pending;
-mod purge;
-mod renewals;
-mod row;
 mod schema;
-mod sql;
-#[cfg(feature = "sqlx")]
-mod sqlx;
 mod store;
-mod table;
-mod take;
-mod timers;
-mod tx;
+mod transaction;
 mod upkeep;
-mod url;
 
+pub use builder::Builder;
 /// The database driver, re-exported so that you can use the same version as this crate.
 #[doc(no_inline)]
 pub use rusqlite;
-pub use store::{Builder, SqliteInbox};
-pub use table::SqliteTable;
-pub use tx::SqliteTx;
+pub use store::{SqliteInbox, SqliteTable};
+pub use transaction::SqliteTx;

@@ -1,4 +1,14 @@
-//! The names that statements are built from.
+//! The names of the tables, their version, and the unit of their times.
+
+use std::time::Duration;
+
+use inbox_core::SchemaVersion;
+use rusqlite::Connection;
+
+pub(crate) const DEFAULT_NAME: &str = "inbox_events";
+
+/// The unit of times in the database.
+pub(crate) const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// The current time in milliseconds since 1970 (UTC). The simpler `unixepoch('subsec')` needs SQLite 3.42.
 pub(crate) const NOW: &str = "CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)";
@@ -19,7 +29,7 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    pub(super) fn new(table: &str) -> Self {
+    pub(crate) fn new(table: &str) -> Self {
         let pending = sibling(table, "pending");
         Self {
             plain: table.to_owned(),
@@ -37,6 +47,29 @@ impl Names {
     pub(crate) fn of_pending(&self, suffix: &str) -> String {
         quote(&format!("{}_{suffix}", sibling(&self.plain, "pending")))
     }
+
+    /// Returns the schema version. Versions 1 and 2 did not store it, and are recognised by their tables.
+    pub(crate) fn version(&self, connection: &Connection) -> rusqlite::Result<Option<SchemaVersion>> {
+        let stored: Option<u32> = if exists(connection, &self.versions)? {
+            let newest = format!("SELECT max(version) FROM {}", self.versions);
+            connection.query_row(&newest, [], |row| row.get(0))?
+        } else {
+            None
+        };
+        Ok(match stored.map(SchemaVersion::new) {
+            Some(newer) if newer > SchemaVersion::CURRENT => Some(newer),
+            // A program for version 1 creates this table again if it starts after the migration.
+            _ if exists(connection, &self.dead_letters)? => Some(SchemaVersion::V1),
+            None if exists(connection, &self.table)? => Some(SchemaVersion::V2),
+            stored => stored,
+        })
+    }
+}
+
+/// Returns whether the table with this quoted name exists.
+fn exists(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
+    const EXISTS: &str = r#"SELECT 1 FROM sqlite_schema WHERE printf('"%w"', name) = ?1 COLLATE NOCASE"#;
+    connection.prepare_cached(EXISTS)?.exists([table])
 }
 
 /// Returns the name of a table that is named after that of the records.
@@ -44,6 +77,13 @@ fn sibling(table: &str, suffix: &str) -> String {
     format!("{}_{suffix}", table.strip_suffix("_events").unwrap_or(table))
 }
 
-pub(super) fn quote(name: &str) -> String {
+pub(crate) fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// Returns a condition on the row `record`.
+pub(crate) fn is_not_pending(Names { pending, .. }: &Names) -> String {
+    format!(
+        "NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = record.event_id AND consumer_group = record.consumer_group)"
+    )
 }

@@ -23,7 +23,7 @@ impl AttachedFiles {
             let mut list = connection.prepare_cached(LIST_DATABASES)?;
             let mut rows = list.query([])?;
             while let Some(row) = rows.next()? {
-                self.check(&row.get::<_, String>(1)?, &row.get::<_, String>(2)?);
+                self.check(&row.get::<_, String>("name")?, &row.get::<_, String>("file")?);
             }
             Ok(())
         };

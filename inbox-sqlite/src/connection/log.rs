@@ -13,13 +13,14 @@ const KEPT_SIZE: u32 = 48 << 20;
 pub(crate) const ALARMING_SIZE: u64 = 64 << 20;
 
 const DEFAULT_CHECKPOINT_PAGES: u32 = 1_000;
+const DEFAULT_PAGE_SIZE: u32 = 4_096;
 
 /// Sets the sizes. Keeps the application's own checkpoint setting, which backup tools may rely on.
 pub(crate) fn set_sizes(connection: &Connection) -> Result<()> {
     let read = |name| connection.pragma_query_value(None, name, |row| row.get::<_, u32>(0));
     if read("wal_autocheckpoint")? == DEFAULT_CHECKPOINT_PAGES {
         // With SQLCipher, this pragma returns text.
-        let page_size = read("page_size").unwrap_or(4_096);
+        let page_size = read("page_size").unwrap_or(DEFAULT_PAGE_SIZE);
         connection.pragma_update(None, "wal_autocheckpoint", CHECKPOINT_SIZE / page_size)?;
     }
     connection.pragma_update(None, "journal_size_limit", KEPT_SIZE)

@@ -1,95 +1,76 @@
-//! Reads and changes many pending messages, for operators.
+//! Reads and changes pending messages, for operators.
 
-use inbox_core::uuid::Uuid;
 use inbox_core::{
-    ConsumerGroup, KeyQueue, MessageId, PendingChange, PendingMessage, PendingState, Result, Revision, ScanPage,
-    Scanned,
+    KeyQueue, MessageId, PendingChange, PendingCounts, PendingMessage, PendingState, Revision, Scanned, from_ticks,
 };
-use rusqlite::params;
+use rusqlite::{Result, Row};
 
-use crate::SqliteInbox;
-use crate::row::{query, read_with_content};
+use super::Messages;
+use super::row::{read, read_id, read_state, read_with_content};
+use crate::connection::{execute, query};
+use crate::schema::MILLISECOND;
 
-pub(super) async fn scan_pending(
-    store: &SqliteInbox,
-    group: &ConsumerGroup,
-    page: ScanPage<'_>,
-) -> Result<Vec<Scanned>> {
-    let (group, state) = (group.clone(), page.state.map(PendingState::as_str));
-    let (after, limit, whole_below) = (
-        page.after.map_or(i64::MIN, |last| last.position),
-        page.limit,
-        page.whole_below,
-    );
-    let scan = store.inspect("read the pending messages", move |table, connection| {
-        let params = (group.as_str(), state, after, limit, whole_below);
-        query(connection, &table.sql.operators.scan, params, |row| {
+/// The creation time and the id of the message after which a list continues, unless it begins.
+type After = Option<(i64, [u8; 16])>;
+
+impl Messages<'_> {
+    pub(crate) fn find(self, id: MessageId) -> Result<Option<PendingMessage>> {
+        let params = (id.as_bytes(), self.group.as_str());
+        let read = |row: &Row<'_>| read_with_content(row, self.group);
+        Ok(query(self.connection, &self.sql.find, params, read)?.pop())
+    }
+
+    pub(crate) fn list(self, state: Option<PendingState>, after: After, limit: u32) -> Result<Vec<PendingMessage>> {
+        let (time, id) = after.unwrap_or((i64::MIN, [0; 16]));
+        let params = (self.group.as_str(), state.map(PendingState::as_str), time, id, limit);
+        query(self.connection, &self.sql.list, params, |row| read(row, self.group))
+    }
+
+    pub(crate) fn count(self) -> Result<PendingCounts> {
+        let mut counts = PendingCounts::default();
+        let read = |row: &Row<'_>| Ok((read_state(row)?, row.get::<_, i64>("count")?, row.get("oldest")?));
+        for (state, count, oldest) in query(self.connection, &self.sql.count, [self.group.as_str()], read)? {
+            counts.set(state, count.unsigned_abs(), from_ticks(oldest, MILLISECOND));
+        }
+        Ok(counts)
+    }
+
+    pub(crate) fn scan(self, state: Option<&str>, after: i64, limit: u32, whole_below: u32) -> Result<Vec<Scanned>> {
+        let params = (self.group.as_str(), state, after, limit, whole_below);
+        query(self.connection, &self.sql.operators.scan, params, |row| {
             Ok(Scanned {
-                pending: read_with_content(row, &group)?,
+                pending: read_with_content(row, self.group)?,
                 is_whole: row.get("is_whole")?,
                 position: row.get("position")?,
             })
         })
-    });
-    scan.await
-}
+    }
 
-pub(super) async fn change_batch(
-    store: &SqliteInbox,
-    group: &ConsumerGroup,
-    change: PendingChange,
-    messages: &[Revision],
-) -> Result<Vec<bool>> {
-    let (group, messages, new_state) = (group.clone(), messages.to_vec(), change.result().as_str());
-    let changed = store.write("change the messages", move |table, tx| {
-        let mut update = tx.prepare_cached(&table.sql.operators.change)?;
-        let change = |seen: &Revision| {
-            let params = params![
-                group.as_str(),
-                seen.id.as_bytes(),
-                seen.state.as_str(),
-                seen.token,
-                new_state
-            ];
-            Ok(update.execute(params)? == 1)
-        };
-        messages.iter().map(change).collect()
-    });
-    changed.await
-}
+    pub(crate) fn change(self, seen: &Revision, change: PendingChange) -> Result<bool> {
+        let from = seen.state.as_str();
+        let to = change.result().as_str();
+        let params = (self.group.as_str(), seen.id.as_bytes(), from, seen.token, to);
+        execute(self.connection, &self.sql.operators.change, params)
+    }
 
-pub(super) async fn repair(store: &SqliteInbox, repaired: &PendingMessage) -> Result<bool> {
-    let message = &repaired.message;
-    let params = (
-        repaired.group.as_str().to_owned(),
-        *message.id.as_bytes(),
-        repaired.state.as_str(),
-        message.token,
-        message.headers.to_json(),
-        message.payload.clone(),
-    );
-    store
-        .change("repair the message", |sql| &sql.operators.repair, params)
-        .await
-}
+    pub(crate) fn repair(self, PendingMessage { message, state, .. }: &PendingMessage) -> Result<bool> {
+        let params = (
+            self.group.as_str(),
+            message.id.as_bytes(),
+            state.as_str(),
+            message.token,
+            message.headers.to_json(),
+            &message.payload,
+        );
+        execute(self.connection, &self.sql.operators.repair, params)
+    }
 
-pub(super) async fn queues(
-    store: &SqliteInbox,
-    group: &ConsumerGroup,
-    ordering_key: Option<&str>,
-    limit: u32,
-) -> Result<Vec<KeyQueue>> {
-    let params = (group.as_str().to_owned(), ordering_key.map(str::to_owned), limit);
-    let rows = store.inspect("look up blocked ordering keys", move |table, connection| {
-        query(connection, &table.sql.operators.queues, params, |row| {
-            Ok((row.get(0)?, row.get(1)?))
+    pub(crate) fn queues(self, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+        let params = (self.group.as_str(), ordering_key, limit);
+        query(self.connection, &self.sql.operators.queues, params, |row| {
+            let first = read_id(row)?;
+            let length = row.get::<_, i64>("length")?.unsigned_abs();
+            Ok(KeyQueue { first, length })
         })
-    });
-    let queue = |(first, length): ([u8; 16], i64)| {
-        Ok(KeyQueue {
-            first: MessageId::from_uuid(Uuid::from_bytes(first))?,
-            length: length.unsigned_abs(),
-        })
-    };
-    rows.await?.into_iter().map(queue).collect()
+    }
 }

@@ -1,103 +1,81 @@
-//! Inserts pending messages: those that are taken over from a broker, and those that are enqueued.
+//! Inserts pending messages: those that are taken over from a broker, those that are enqueued, and timers.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use inbox_core::for_consumers::{Enqueuing, OnConflict};
-use inbox_core::store::Blocker;
-use inbox_core::{ConsumerGroup, Enqueued, Error, NewMessage, PendingMessage, PendingState, Result, to_ticks};
-use rusqlite::{Connection, OptionalExtension, Transaction, params};
+use inbox_core::store::{Blocker, Due};
+use inbox_core::{Enqueued, Error, MessageId, PendingMessage, PendingState, Result, to_ticks};
+use rusqlite::{OptionalExtension, Row, params};
 
-use crate::row::millis;
-use crate::sql::MILLISECOND;
-use crate::{SqliteTable, error};
+use super::Messages;
+use super::row::{millis, read_with_content};
+use crate::connection::{execute, query};
+use crate::error;
+use crate::schema::MILLISECOND;
 
-impl SqliteTable {
-    /// Enqueues a message for `group` in `tx`, like [`Inbox::enqueue`](inbox_core::Inbox::enqueue).
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Inbox::enqueue`](inbox_core::Inbox::enqueue).
-    pub fn enqueue_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, message: NewMessage) -> Result<Enqueued> {
-        self.attached.check_connection(tx);
-        let new = Enqueuing::new(message, group.clone(), OnConflict::Warn);
-        new.finish(self.enqueue(tx, &new.pending, new.delay))
-    }
-
-    /// Enqueues a message for `group` in `tx`, like [`Inbox::enqueue_checked`](inbox_core::Inbox::enqueue_checked).
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Inbox::enqueue_checked`](inbox_core::Inbox::enqueue_checked).
-    pub fn enqueue_checked_in(
-        &self,
-        tx: &Transaction<'_>,
-        group: &ConsumerGroup,
-        message: NewMessage,
-    ) -> Result<Enqueued> {
-        self.attached.check_connection(tx);
-        let new = Enqueuing::new(message, group.clone(), OnConflict::Fail);
-        new.finish(self.enqueue(tx, &new.pending, new.delay))
-    }
-
-    /// Enqueues messages for `group` in `tx`, like [`Inbox::enqueue_batch`](inbox_core::Inbox::enqueue_batch). Returns one
-    /// answer per message.
-    ///
-    /// Messages with the same ordering key keep their order. If an id occurs twice, the second is a duplicate.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Inbox::enqueue`](inbox_core::Inbox::enqueue). After an error, `tx` may contain some of
-    /// the messages, so roll it back.
-    pub fn enqueue_batch_in(
-        &self,
-        tx: &Transaction<'_>,
-        group: &ConsumerGroup,
-        messages: impl IntoIterator<Item = NewMessage>,
-    ) -> Result<Vec<Enqueued>> {
-        let enqueue = |message| self.enqueue_in(tx, group, message);
-        messages.into_iter().map(enqueue).collect()
-    }
-
-    pub(crate) fn enqueue(&self, tx: &Connection, pending: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        error::ensure_open(tx)?;
-        let (group, id) = (&pending.group, pending.message.id);
+impl Messages<'_> {
+    pub(crate) fn enqueue(self, pending: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        error::ensure_open(self.connection)?;
         // Looking first is safe, because a transaction cannot write if another one has written since it read.
-        let record = self.record(tx, group, id).optional();
-        if let Some(record) = record.map_err(|error| error::of_statement("look up the record", error))? {
+        let record = self.claims.record(self.connection, self.group, pending.message.id);
+        if let Some(record) = record.optional().map_err(error::could_not("look up the record"))? {
             return Enqueued::duplicate_of(pending, record);
         }
         // The record comes last, so that a message that is refused leaves none.
-        if !self.park(tx, pending, delay)? {
+        if !self.park(pending, delay)? {
             return Err(Error::not_enqueued(&pending.key()));
         }
-        self.claim(tx, group, &[pending.delivery()]).map(|_| Enqueued::New)
+        self.claims.claim(self.connection, self.group, &[pending.delivery()])?;
+        Ok(Enqueued::New)
     }
 
-    pub(crate) fn park(&self, tx: &Connection, pending: &PendingMessage, delay: Duration) -> Result<bool> {
-        error::ensure_open(tx)?;
+    pub(crate) fn park(self, pending: &PendingMessage, delay: Duration) -> Result<bool> {
+        error::ensure_open(self.connection)?;
         let message = &pending.message;
         let is_dead = pending.state == PendingState::Dead;
         let blocker = Blocker::of(pending);
-        let insert = || {
-            tx.prepare_cached(&self.sql.pending.park)?.execute(params![
-                message.id.as_bytes(),
-                pending.group.as_str(),
-                blocker.map_or(message.token, |row| row.token),
-                blocker.map_or(pending.state, |row| row.state).as_str(),
-                message.attempt,
-                (!is_dead).then(|| millis(delay)),
-                message.original_id,
-                pending.error,
-                message.published_at.map(|time| to_ticks(time, MILLISECOND)),
-                message.subject,
-                message.origin,
-                pending.ordering_key,
-                message.headers.to_json(),
-                message.payload,
-                blocker.is_some(),
-                message.token,
-            ])
-        };
-        Ok(insert().map_err(|error| error::of_statement("store the message", error))? == 1)
+        let params = params![
+            *message.id.as_bytes(),
+            pending.group.as_str(),
+            blocker.map_or(message.token, |row| row.token),
+            blocker.map_or(pending.state, |row| row.state).as_str(),
+            message.attempt,
+            (!is_dead).then(|| millis(delay)),
+            message.original_id,
+            pending.error,
+            message.published_at.map(|time| to_ticks(time, MILLISECOND)),
+            message.subject,
+            message.origin,
+            pending.ordering_key,
+            message.headers.to_json(),
+            message.payload,
+            blocker.is_some(),
+            message.token,
+        ];
+        execute(self.connection, &self.sql.park, params).map_err(error::could_not("store the message"))
+    }
+
+    pub(crate) fn replace(self, id: MessageId, new: Option<(&PendingMessage, Due)>) -> Result<Option<PendingMessage>> {
+        error::ensure_open(self.connection)?;
+        let params = (id.as_bytes(), self.group.as_str());
+        let read = |row: &Row<'_>| read_with_content(row, self.group);
+        let deleted = query(self.connection, &self.sql.remove, params, read);
+        let previous = deleted.map_err(error::could_not("delete the message"))?.pop();
+        if let Some((message, due)) = new {
+            // SQLite runs in this process, so this is its clock.
+            self.park(message, due.delay(SystemTime::now()))?;
+        }
+        Ok(previous)
+    }
+
+    /// Returns the ordering keys behind which new messages must be parked.
+    pub(crate) fn blocked_keys(self, keys: &[String]) -> rusqlite::Result<Vec<String>> {
+        let mut is_blocked = self.connection.prepare_cached(&self.sql.is_blocked)?;
+        let mut blocked = Vec::new();
+        for key in keys {
+            if is_blocked.exists([self.group.as_str(), key])? {
+                blocked.push(key.clone());
+            }
+        }
+        Ok(blocked)
     }
 }

@@ -7,10 +7,11 @@ use inbox_core::{
     BoxError, ConsumerGroup, Headers, Message, MessageId, PendingMessage, PendingState, duration_to_ticks, from_ticks,
     to_ticks,
 };
+use rusqlite::Row;
 use rusqlite::types::Type;
-use rusqlite::{Connection, Params, Row};
 
-use crate::sql::{MILLISECOND, NEVER};
+use super::sql::NEVER;
+use crate::schema::MILLISECOND;
 
 /// Returns a duration in milliseconds, at most 100 years, so that it can be added to the current time.
 pub(crate) fn millis(duration: Duration) -> i64 {
@@ -22,14 +23,8 @@ pub(crate) fn new_token() -> i64 {
     to_ticks(SystemTime::now(), Duration::from_micros(1))
 }
 
-/// Runs a statement to its end, and converts its rows.
-pub(crate) fn query<T>(
-    connection: &Connection,
-    sql: &str,
-    params: impl Params,
-    read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
-) -> rusqlite::Result<Vec<T>> {
-    connection.prepare_cached(sql)?.query_map(params, read)?.collect()
+pub(crate) fn read_id(row: &Row<'_>) -> rusqlite::Result<MessageId> {
+    MessageId::from_uuid(Uuid::from_bytes(row.get("event_id")?)).map_err(unreadable)
 }
 
 pub(crate) fn read_state(row: &Row<'_>) -> rusqlite::Result<PendingState> {
@@ -43,8 +38,7 @@ pub(crate) fn read(row: &Row<'_>, group: &ConsumerGroup) -> rusqlite::Result<Pen
         let time: rusqlite::Result<Option<i64>> = row.get(column);
         time.map(|time| time.and_then(|time| from_ticks(time, MILLISECOND)))
     };
-    let id = MessageId::from_uuid(Uuid::from_bytes(row.get("event_id")?)).map_err(unreadable)?;
-    let mut message = Message::new(id, []);
+    let mut message = Message::new(read_id(row)?, []);
     message.original_id = row.get("message_id")?;
     message.subject = row.get("subject")?;
     message.origin = row.get("origin")?;
@@ -56,7 +50,8 @@ pub(crate) fn read(row: &Row<'_>, group: &ConsumerGroup) -> rusqlite::Result<Pen
     pending.error = row.get("error")?;
     pending.created_at = time("created_at")?.unwrap_or(SystemTime::UNIX_EPOCH);
     if row.get::<_, Option<i64>>("available_at")? == Some(NEVER) {
-        (pending.state, pending.blocks_key) = (PendingState::Dead, true);
+        pending.state = PendingState::Dead;
+        pending.blocks_key = true;
     } else {
         pending.available_at = time("available_at")?;
     }

@@ -1,13 +1,16 @@
 //! The statements for pending messages.
 
-use super::names::{NOW, Names};
+use crate::schema::{NOW, Names};
 
 /// A dead letter that blocks its key is stored as a [`Blocker`](inbox_core::store::Blocker) that is due at this time, in the
 /// year 9999. Earlier versions fail on a queue with a NULL.
 pub(crate) const NEVER: i64 = 253_370_764_800_000;
 
+/// Selects a message by its id and group, if the token is that of its current lease.
+const IS_HELD: &str = "event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')";
+
 /// Returns an expression for the state that callers see.
-pub(super) fn state() -> String {
+fn state() -> String {
     format!("iif(available_at = {NEVER}, 'dead', state)")
 }
 
@@ -34,15 +37,19 @@ pub(crate) struct Pending {
     pub(crate) list: String,
     pub(crate) count: String,
     pub(crate) is_held: String,
+    pub(crate) take: Take,
+    pub(crate) operators: Operators,
 }
 
 impl Pending {
-    pub(super) fn new(names: &Names) -> Self {
+    pub(crate) fn new(names: &Names) -> Self {
         let Names {
             table, pending, by_key, ..
         } = names;
         let state = state();
         Self {
+            take: Take::new(names),
+            operators: Operators::new(names),
             // Replaces the message's row, unless another consumer holds a lease.
             park: format!(
                 "REPLACE INTO {pending} (event_id, consumer_group, token, state, attempts, available_at, message_id,
@@ -65,33 +72,26 @@ impl Pending {
                 "SELECT coalesce(available_at - {NOW}, 0) FROM {pending}
                  WHERE event_id = ?1 AND consumer_group = ?2"
             ),
-            settle: format!(
-                "DELETE FROM {pending}
-                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')
-                 RETURNING state"
-            ),
+            settle: format!("DELETE FROM {pending} WHERE {IS_HELD} RETURNING state"),
             remove: format!(
                 "DELETE FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2 AND state <> 'leased' RETURNING *"
             ),
             set_time: format!("UPDATE {table} SET processed_at = {NOW} WHERE event_id = ?1 AND consumer_group = ?2"),
-            renew: format!(
-                "UPDATE {pending} SET available_at = {NOW} + ?4
-                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
-            ),
+            renew: format!("UPDATE {pending} SET available_at = {NOW} + ?4 WHERE {IS_HELD}"),
             fail: format!(
                 "UPDATE {pending} SET error = ?4, available_at = {NOW} + ?5, token = token + 1,
                      state = CASE WHEN ?5 IS NULL THEN 'dead' WHEN state = 'running' THEN 'waiting' ELSE state END
-                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
+                 WHERE {IS_HELD}"
             ),
             block: format!(
                 "UPDATE {pending} SET error = ?4, token = token + 1, state = iif(ordering_key IS NULL, 'dead', ?5),
                      available_at = iif(ordering_key IS NULL, NULL, {NEVER})
-                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
+                 WHERE {IS_HELD}"
             ),
             release: format!(
                 "UPDATE {pending} SET attempts = attempts - 1, available_at = {NOW} + ?4, token = token + 1,
                      error = coalesce(?5, error), state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
-                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
+                 WHERE {IS_HELD}"
             ),
             find_postponed: format!(
                 "SELECT position, token, available_at FROM {pending} INDEXED BY {due}
@@ -115,7 +115,7 @@ impl Pending {
             ),
             // Grouping by an expression would sort all messages.
             count: format!(
-                "SELECT state, sum(count), min(oldest) FROM (
+                "SELECT state, sum(count) AS count, min(oldest) AS oldest FROM (
                      SELECT state, count(*) AS count, min(created_at) AS oldest FROM {pending}
                      WHERE consumer_group = ?1 AND available_at IS NOT {NEVER} GROUP BY state
                      UNION ALL
@@ -124,10 +124,7 @@ impl Pending {
                      GROUP BY state)
                  GROUP BY state"
             ),
-            is_held: format!(
-                "SELECT 1 FROM {pending}
-                 WHERE event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')"
-            ),
+            is_held: format!("SELECT 1 FROM {pending} WHERE {IS_HELD}"),
         }
     }
 }
@@ -143,7 +140,7 @@ pub(crate) struct Take {
 }
 
 impl Take {
-    pub(super) fn new(names: &Names) -> Self {
+    fn new(names: &Names) -> Self {
         let Names {
             pending, heads, by_key, ..
         } = names;
@@ -163,7 +160,7 @@ impl Take {
             ),
             revoke: format!("UPDATE {pending} SET token = 0 WHERE position = ?1"),
             followers: format!(
-                "SELECT position, state, available_at <= {NOW} FROM {pending} INDEXED BY {by_key}
+                "SELECT position, state, available_at <= {NOW} AS is_due FROM {pending} INDEXED BY {by_key}
                  WHERE consumer_group = ?1 AND ordering_key = ?2 AND state IN ('waiting', 'running') AND position > ?3
                  ORDER BY position"
             ),
@@ -171,6 +168,55 @@ impl Take {
                 "UPDATE {pending}
                  SET state = 'running', attempts = attempts + 1, token = max(token + 1, ?2), available_at = {NOW} + ?3
                  WHERE position = ?1 RETURNING *"
+            ),
+        }
+    }
+}
+
+/// Reads and changes many messages, for operators. `?1` is the group.
+pub(crate) struct Operators {
+    /// Takes the state, the last position, the limit, and the size below which messages are whole.
+    pub(crate) scan: String,
+    /// Takes the id, the state and token to compare, and the new state.
+    pub(crate) change: String,
+    /// Takes the id, the state and token to compare, the headers and the payload.
+    pub(crate) repair: String,
+    /// Takes the ordering key or NULL, and the limit.
+    pub(crate) queues: String,
+}
+
+impl Operators {
+    fn new(Names { pending, by_key, .. }: &Names) -> Self {
+        let is_small = "length(payload) < ?5 AND length(payload) + length(CAST(headers AS BLOB)) < ?5";
+        let state = state();
+        let is_same = format!("consumer_group = ?1 AND event_id = ?2 AND {state} = ?3 AND token = coalesce(?4, token)");
+        Self {
+            // With an index, each page would sort the whole group.
+            scan: format!(
+                "SELECT event_id, message_id, state, attempts, error, available_at, created_at, published_at, subject,
+                     origin, ordering_key, position, token, {is_small} AS is_whole,
+                     iif({is_small}, headers, '[]') AS headers, iif({is_small}, payload, x'') AS payload
+                 FROM {pending} NOT INDEXED
+                 WHERE consumer_group = ?1 AND (?2 IS NULL OR {state} = ?2) AND position > ?3
+                 ORDER BY position LIMIT ?4"
+            ),
+            change: format!(
+                "UPDATE {pending} SET state = ?5, attempts = iif(?5 = 'waiting', 0, attempts),
+                     available_at = iif(?5 = 'dead', NULL, {NOW})
+                 WHERE {is_same}"
+            ),
+            repair: format!(
+                "UPDATE {pending}
+                 SET state = 'waiting', attempts = 0, available_at = {NOW}, token = token + 1, headers = ?5, payload = ?6
+                 WHERE {is_same}"
+            ),
+            queues: format!(
+                "SELECT event_id, length FROM (
+                     SELECT min(position) AS position, count(*) AS length FROM {pending} INDEXED BY {by_key}
+                     WHERE consumer_group = ?1 AND ordering_key = coalesce(?2, ordering_key)
+                         AND state IN ('waiting', 'running')
+                     GROUP BY ordering_key HAVING length > 1 ORDER BY 2 DESC, 1 LIMIT ?3)
+                 JOIN {pending} USING (position) ORDER BY length DESC, position"
             ),
         }
     }

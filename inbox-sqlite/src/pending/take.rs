@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Take};
 use rusqlite::{Connection, Result, Row, params};
 
-use crate::SqliteTable;
-use crate::row::{millis, new_token, query, read_state, read_with_content};
-use crate::sql;
+use super::row::{millis, new_token, read_state, read_with_content};
+use super::{Messages, sql};
+use crate::connection::{execute, query};
 
 /// A due message that no earlier one blocks, and whose key is free.
 struct Head {
@@ -25,18 +25,17 @@ struct Leased {
     lasts: bool,
 }
 
-impl SqliteTable {
-    pub(crate) fn is_due(&self, connection: &Connection, group: &ConsumerGroup) -> Result<bool> {
-        connection
-            .prepare_cached(&self.sql.take.is_due)?
-            .exists([group.as_str()])
+impl Messages<'_> {
+    pub(crate) fn is_due(self) -> Result<bool> {
+        let mut is_due = self.connection.prepare_cached(&self.sql.take.is_due)?;
+        is_due.exists([self.group.as_str()])
     }
 
-    pub(crate) fn take(&self, tx: &Connection, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    pub(crate) fn take(self, take: Take) -> Result<Vec<PendingMessage>> {
         let taking = Taking {
             sql: &self.sql.take,
-            tx,
-            group,
+            tx: self.connection,
+            group: self.group,
             take,
             taken: Vec::new(),
             bytes: 0,
@@ -75,7 +74,7 @@ impl Taking<'_> {
                 break;
             }
             for rival in &head.rivals {
-                self.tx.prepare_cached(&self.sql.revoke)?.execute([rival])?;
+                execute(self.tx, &self.sql.revoke, [rival])?;
             }
             self.lease(head.position, head.state)?;
         }
@@ -102,9 +101,8 @@ impl Taking<'_> {
     /// Leases a message, and adds it to the result with the state that it had.
     fn lease(&mut self, position: i64, state: PendingState) -> Result<()> {
         let params = (position, new_token(), millis(self.take.lease));
-        for mut pending in query(self.tx, &self.sql.lease, params, |row| {
-            read_with_content(row, self.group)
-        })? {
+        let read = |row: &Row<'_>| read_with_content(row, self.group);
+        for mut pending in query(self.tx, &self.sql.lease, params, read)? {
             pending.state = state;
             self.bytes += pending.message.payload.len();
             self.taken.push(pending);
@@ -152,8 +150,8 @@ impl Taking<'_> {
         }
         let mut statement = self.tx.prepare_cached(&self.sql.followers)?;
         let params = params![self.group.as_str(), head.ordering_key, head.position];
-        let rows = statement.query_map(params, |row| Ok((row.get(0)?, read_state(row)?, row.get(2)?)))?;
-        for row in rows.take(limit) {
+        let read = |row: &Row<'_>| Ok((row.get("position")?, read_state(row)?, row.get("is_due")?));
+        for row in statement.query_map(params, read)?.take(limit) {
             let (position, state, is_due): (i64, PendingState, bool) = row?;
             if !is_due || (self.take.isolates_interrupted && state == PendingState::Running) {
                 break;

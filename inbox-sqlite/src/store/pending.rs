@@ -1,93 +1,73 @@
-//! Stores pending messages (retries, dead letters and leases) in a separate table.
-
-mod bring_forward;
-mod operators;
+//! Implements [`Pending`]: chooses the connection of each call, and copies its arguments for another thread.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use inbox_core::store::Due;
 use inbox_core::store::internal::with_single_forms;
-use inbox_core::store::{Blocker, Due};
 use inbox_core::{
-    Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
-    PendingState, Result, Revision, ScanPage, Scanned, SchemaVersion, Take, from_ticks, to_ticks,
+    Acquired, ConsumerGroup, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
+    Result, Revision, ScanPage, Scanned, SchemaVersion, Take, to_ticks,
 };
-use rusqlite::{Connection, OptionalExtension, Params, params};
 
+use super::{SqliteInbox, Work};
 use crate::error;
-use crate::renewals::Held;
-use crate::row::{millis, new_token, query, read, read_state, read_with_content};
-use crate::sql::{MILLISECOND, Statements};
-use crate::{SqliteInbox, SqliteTable, SqliteTx};
+use crate::pending::Messages;
+use crate::pending::row::millis;
+use crate::schema::MILLISECOND;
+use crate::transaction::{Held, SqliteTx};
 
-/// Completes the message "could not .." if a renewal fails.
+// These complete the message "could not ..".
+const TAKE: &str = "take due messages";
 const RENEW: &str = "renew the lease";
+const FAIL: &str = "record that the message failed";
 
 with_single_forms!(
     SqliteTx,
     impl Pending for SqliteInbox {
         async fn park_batch(&self, tx: &mut SqliteTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-            messages.iter().map(|&(message, delay)| self.table.park(tx, message, delay)).collect()
+            let sql = &self.table.sql;
+            messages.iter().map(|&(message, delay)| sql.messages(tx, &message.group).park(message, delay)).collect()
         }
 
         async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-            const ACTION: &str = "take due messages";
             // Check first, because writing may have to wait for another consumer's handler.
-            let asked = group.clone();
-            if !self
-                .read(ACTION, move |table, connection| table.is_due(connection, &asked))
-                .await?
-            {
+            let is_due = on_messages(group, |messages: Messages<'_>| messages.is_due());
+            if !self.read(TAKE, is_due).await? {
                 return Ok(Vec::new());
             }
-            let group = group.clone();
-            self.write(ACTION, move |table, tx| table.take(tx, &group, take)).await
+            self.write(TAKE, on_messages(group, move |messages| messages.take(take))).await
         }
 
         async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-            let key = key.clone();
-            self.write("acquire a lease on the message", move |table, tx| {
-                // No other consumer can write a record until this transaction ends.
-                if let Some(processed) = table.record(tx, key.group(), key.id()).optional()? {
-                    return Ok(Acquired::Duplicate(processed));
-                }
-                let (id, group) = params_of(&key);
-                let leased = query(
-                    tx,
-                    &table.sql.pending.acquire,
-                    params![id, group, new_token(), millis(lease)],
-                    |row| {
-                        Ok(Lease {
-                            id: key.id(),
-                            token: row.get(0)?,
-                            attempt: row.get(1)?,
-                        })
-                    },
-                )?;
-                if let [lease] = leased[..] {
-                    return Ok(Acquired::Leased(lease));
-                }
-                let remaining: i64 = tx.query_row(&table.sql.pending.remaining, params![id, group], |row| row.get(0))?;
-                let remaining = Duration::from_millis(remaining.max(0).unsigned_abs());
-                Ok(Acquired::InFlight(InFlight::new().retry_after(remaining)))
-            })
-            .await
+            let id = key.id();
+            let acquire = on_messages(key.group(), move |messages| messages.acquire(id, lease));
+            self.write("acquire a lease on the message", acquire).await
         }
 
         async fn settle_batch(&self, tx: &mut SqliteTx, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<Option<PendingState>>> {
-            held(group, leases).iter().map(|(key, token)| self.settle_one(tx, key, *token)).collect()
+            leases.iter().map(|lease| self.settle_one(tx, group, lease)).collect()
         }
 
         /// Waits for the transactions of other processes, but not for those of this store.
         async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-            self.renew_all(held(group, leases), millis(duration)).await
+            let millis = millis(duration);
+            let held: Vec<Held> = leases.iter().map(|lease| held(group, lease)).collect();
+            let tx = tokio::select! {
+                biased;
+                Some(valid) = self.defer_renewals(&held, millis) => return Ok(valid),
+                tx = self.lock() => tx?,
+            };
+            let renewals = Arc::clone(&self.renewals);
+            self.write_in(tx, RENEW, move |_, tx| held.iter().map(|lease| renewals.write(tx, lease, millis)).collect())
+                .await
         }
 
         async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-            let (id, group) = params_of(key);
-            let params = (id, group, token, error.to_owned(), retry_after.map(millis));
-            self.change("record that the message failed", |sql| &sql.pending.fail, params)
-                .await
+            let id = key.id();
+            let error = error.to_owned();
+            let fail = on_messages(key.group(), move |messages| messages.fail(id, token, &error, retry_after));
+            self.write(FAIL, fail).await
         }
 
         async fn replace(
@@ -96,38 +76,24 @@ with_single_forms!(
             key: &Key,
             new: Option<(&PendingMessage, Due)>,
         ) -> Result<Option<PendingMessage>> {
-            self.table.replace(tx, key, new)
+            self.table.sql.messages(tx, key.group()).replace(key.id(), new)
         }
 
         async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-            let (id, group) = params_of(key);
-            let params = (id, group, token, error.to_owned(), Blocker::state_for(error).as_str());
-            self.change("record that the message failed", |sql| &sql.pending.block, params)
-                .await
+            let id = key.id();
+            let error = error.to_owned();
+            self.write(FAIL, on_messages(key.group(), move |messages| messages.block(id, token, &error))).await
         }
 
         async fn blocked_keys(&self, tx: &mut SqliteTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-            let find = || {
-                let mut is_blocked = tx.prepare_cached(&self.table.sql.pending.is_blocked)?;
-                let mut blocked = Vec::new();
-                for key in keys {
-                    if is_blocked.exists([group.as_str(), key])? {
-                        blocked.push(key.clone());
-                    }
-                }
-                Ok(blocked)
-            };
-            find().map_err(|error| error::of_statement("look up ordering keys", error))
+            let blocked = self.table.sql.messages(tx, group).blocked_keys(keys);
+            blocked.map_err(error::could_not("look up ordering keys"))
         }
 
         async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-            let (group, params) = (key.group().clone(), params_of(key));
-            let find = move |table: &SqliteTable, connection: &Connection| {
-                query(connection, &table.sql.pending.find, params, |row| {
-                    read_with_content(row, &group)
-                })
-            };
-            Ok(self.inspect("look up the pending message", find).await?.pop())
+            let id = key.id();
+            let find = on_messages(key.group(), move |messages| messages.find(id));
+            self.inspect("look up the pending message", find).await
         }
 
         async fn list_pending(
@@ -137,28 +103,14 @@ with_single_forms!(
             after: Option<&PendingMessage>,
             limit: u32,
         ) -> Result<Vec<PendingMessage>> {
-            let group = group.clone();
             let after = after.map(|after| (to_ticks(after.created_at, MILLISECOND), *after.message.id.as_bytes()));
-            let (time, id) = after.unwrap_or((i64::MIN, [0; 16]));
-            self.inspect("list the pending messages", move |table, connection| {
-                let params = params![group.as_str(), state.map(PendingState::as_str), time, id, limit];
-                query(connection, &table.sql.pending.list, params, |row| read(row, &group))
-            })
-            .await
+            let list = on_messages(group, move |messages| messages.list(state, after, limit));
+            self.inspect("list the pending messages", list).await
         }
 
         async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-            let group = group.as_str().to_owned();
-            let count = move |table: &SqliteTable, connection: &Connection| {
-                query(connection, &table.sql.pending.count, [group], |row| {
-                    Ok((read_state(row)?, row.get::<_, i64>(1)?, row.get(2)?))
-                })
-            };
-            let mut counts = PendingCounts::default();
-            for (state, count, oldest) in self.inspect("count the pending messages", count).await? {
-                counts.set(state, count.unsigned_abs(), from_ticks(oldest, MILLISECOND));
-            }
-            Ok(counts)
+            let count = on_messages(group, |messages: Messages<'_>| messages.count());
+            self.inspect("count the pending messages", count).await
         }
 
         async fn bring_forward(
@@ -168,11 +120,23 @@ with_single_forms!(
             from: SystemTime,
             limit: u32,
         ) -> Result<Vec<SystemTime>> {
-            bring_forward::bring_forward(self, group, reason, from, limit).await
+            let reason = reason.to_owned();
+            // The search can pass over many other messages, so it runs without the write lock.
+            let search = on_messages(group, move |messages| messages.find_postponed(&reason, from, limit));
+            let found = self.read("look for postponed messages", search).await?;
+            let times = found.iter().filter_map(|postponed| postponed.due).collect();
+            if !found.is_empty() {
+                let change = on_messages(group, move |messages| messages.bring_forward(&found));
+                self.write("make postponed messages due", change).await?;
+            }
+            Ok(times)
         }
 
         async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-            operators::scan_pending(self, group, page).await
+            let state = page.state.map(PendingState::as_str);
+            let after = page.after.map_or(i64::MIN, |last| last.position);
+            let scan = on_messages(group, move |messages| messages.scan(state, after, page.limit, page.whole_below));
+            self.inspect("read the pending messages", scan).await
         }
 
         async fn change_batch(
@@ -181,28 +145,29 @@ with_single_forms!(
             change: PendingChange,
             messages: &[Revision],
         ) -> Result<Vec<bool>> {
-            operators::change_batch(self, group, change, messages).await
+            let seen = messages.to_vec();
+            let work = on_messages(group, move |stored| seen.iter().map(|seen| stored.change(seen, change)).collect());
+            self.write("change the messages", work).await
         }
 
         async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-            operators::repair(self, repaired).await
+            let copy = repaired.clone();
+            self.write("repair the message", on_messages(&repaired.group, move |messages| messages.repair(&copy))).await
         }
 
         async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-            operators::queues(self, group, ordering_key, limit).await
+            let ordering_key = ordering_key.map(str::to_owned);
+            let find = on_messages(group, move |messages| messages.queues(ordering_key.as_deref(), limit));
+            self.inspect("look up blocked ordering keys", find).await
         }
     }
 );
 
 impl SqliteInbox {
     /// Like [`read`](Self::read), but fails if dead letters of version 1 would be missing from the result.
-    async fn inspect<T: Send + 'static>(
-        &self,
-        what: &'static str,
-        work: impl FnOnce(&SqliteTable, &Connection) -> rusqlite::Result<T> + Send + 'static,
-    ) -> Result<T> {
-        let read = self.read(what, |table, connection| {
-            Ok((table.version(connection)?, work(table, connection)?))
+    async fn inspect<T: Send + 'static>(&self, what: &'static str, work: impl Work<T>) -> Result<T> {
+        let read = self.read(what, |sql, connection| {
+            Ok((sql.version(connection)?, work(sql, connection)?))
         });
         match read.await? {
             (Some(old @ SchemaVersion::V1), value) => old.require_current().map(|()| value),
@@ -210,20 +175,12 @@ impl SqliteInbox {
         }
     }
 
-    fn settle_one(&self, tx: &mut SqliteTx, key: &Key, token: i64) -> Result<Option<PendingState>> {
+    fn settle_one(&self, tx: &SqliteTx, group: &ConsumerGroup, lease: &Lease) -> Result<Option<PendingState>> {
         error::ensure_open(tx)?;
-        let (id, group) = params_of(key);
-        let settle = || {
-            let state = query(tx, &self.table.sql.pending.settle, (id, &group, token), read_state)?.pop();
-            if state == Some(PendingState::Running) {
-                // The message has a record since it was parked.
-                execute(tx, &self.table.sql.pending.set_time, (id, &group))?;
-            }
-            Ok(state)
-        };
-        let state = settle().map_err(|error| error::of_statement("settle the message", error))?;
+        let settled = self.table.sql.messages(tx, group).settle(lease);
+        let state = settled.map_err(error::could_not("settle the message"))?;
         if state.is_some() {
-            self.renewals.settled((key.clone(), token));
+            self.renewals.settled(held(group, lease));
         }
         Ok(state)
     }
@@ -236,28 +193,13 @@ impl SqliteInbox {
         reason: Option<&str>,
         delay: Duration,
     ) -> Result<Vec<bool>> {
-        let (leases, delay_millis, reason) = (held(group, leases), millis(delay), reason.map(str::to_owned));
-        self.write("release the leases", move |table, tx| {
-            let release = |(key, token): &Held| {
-                let params = (*key.id().as_bytes(), key.group().as_str(), token, delay_millis, &reason);
-                execute(tx, &table.sql.pending.release, params)
-            };
+        let leases = leases.to_vec();
+        let reason = reason.map(str::to_owned);
+        let release_all = on_messages(group, move |messages| {
+            let release = |lease| messages.release(lease, reason.as_deref(), delay);
             leases.iter().map(release).collect()
-        })
-        .await
-    }
-
-    async fn renew_all(&self, leases: Vec<Held>, millis: i64) -> Result<Vec<bool>> {
-        let tx = tokio::select! {
-            biased;
-            Some(valid) = self.defer_renewals(&leases, millis) => return Ok(valid),
-            tx = self.lock() => tx?,
-        };
-        let renewals = Arc::clone(&self.renewals);
-        self.write_in(tx, RENEW, move |_, tx| {
-            leases.iter().map(|lease| renewals.write(tx, lease, millis)).collect()
-        })
-        .await
+        });
+        self.write("release the leases", release_all).await
     }
 
     /// Waits until a handler's transaction is open, and leaves the renewals to it. Returns which leases are valid, or
@@ -265,10 +207,8 @@ impl SqliteInbox {
     async fn defer_renewals(&self, leases: &[Held], millis: i64) -> Option<Vec<bool>> {
         loop {
             let (transaction, valid) = if self.has_reader() {
-                (
-                    self.renewals.transaction(&[]).await?,
-                    self.are_held(leases.to_vec()).await.ok()?,
-                )
+                let open = self.renewals.transaction(&[]).await?;
+                (open, self.are_held(leases.to_vec()).await.ok()?)
             } else {
                 (self.renewals.transaction(leases).await?, vec![true; leases.len()])
             };
@@ -279,36 +219,23 @@ impl SqliteInbox {
     }
 
     async fn are_held(&self, leases: Vec<Held>) -> Result<Vec<bool>> {
-        self.read(RENEW, move |table, connection| {
-            let is_held = |(key, token): &Held| table.is_held(connection, key, *token);
+        self.read(RENEW, move |sql, connection| {
+            let is_held = |(key, token): &Held| sql.messages(connection, key.group()).is_held(key.id(), *token);
             leases.iter().map(is_held).collect()
         })
         .await
     }
-
-    /// Runs a statement that changes at most one message. Returns whether it changed one.
-    async fn change(
-        &self,
-        what: &'static str,
-        sql: fn(&Statements) -> &str,
-        params: impl Params + Send + 'static,
-    ) -> Result<bool> {
-        self.write(what, move |table, tx| execute(tx, sql(&table.sql), params))
-            .await
-    }
 }
 
-/// Returns the parameters that select a message.
-fn params_of(key: &Key) -> ([u8; 16], String) {
-    (*key.id().as_bytes(), key.group().as_str().to_owned())
+/// Lets `work` use the pending messages of a group.
+fn on_messages<T, W>(group: &ConsumerGroup, work: W) -> impl Work<T> + use<T, W>
+where
+    W: FnOnce(Messages<'_>) -> rusqlite::Result<T> + Send + 'static,
+{
+    let group = group.clone();
+    move |sql, connection| work(sql.messages(connection, &group))
 }
 
-fn held(group: &ConsumerGroup, leases: &[Lease]) -> Vec<Held> {
-    let held = |lease: &Lease| (Key::new(group.clone(), lease.id), lease.token);
-    leases.iter().map(held).collect()
-}
-
-/// Runs a statement that changes at most one row. Returns whether it changed one.
-fn execute(tx: &Connection, sql: &str, params: impl Params) -> rusqlite::Result<bool> {
-    Ok(tx.prepare_cached(sql)?.execute(params)? == 1)
+fn held(group: &ConsumerGroup, lease: &Lease) -> Held {
+    (Key::new(group.clone(), lease.id), lease.token)
 }

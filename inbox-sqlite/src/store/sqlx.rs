@@ -2,9 +2,7 @@
 
 use std::path::Path;
 
-use inbox_core::{
-    Claim, ClaimIn, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, Processed, Result, async_trait, from_ticks,
-};
+use inbox_core::{Claim, ClaimIn, ConsumerGroup, Delivery, Error, ErrorKind, Result, async_trait};
 use rusqlite::ffi;
 use sqlx_core::connection::Connection;
 use sqlx_core::query::query;
@@ -13,8 +11,8 @@ use sqlx_core::sql_str::AssertSqlSafe;
 use sqlx_core::transaction::Transaction;
 use sqlx_sqlite::{Sqlite, SqliteConnection};
 
-use crate::attached::LIST_DATABASES;
-use crate::sql::MILLISECOND;
+use crate::claim::record_of;
+use crate::connection::attached::LIST_DATABASES;
 use crate::{SqliteInbox, error};
 
 /// Claims messages in a transaction of sqlx 0.9, whose pool has opened **the same file** as the store.
@@ -67,8 +65,9 @@ async fn claim(
     delivery: &Delivery,
 ) -> sqlx_core::Result<Claim> {
     let sql = &store.table.sql.claims;
-    let (id, fingerprint) = (delivery.id(), delivery.fingerprint());
-    let insert = query(AssertSqlSafe(sql.claim.as_str()))
+    let id = delivery.id();
+    let fingerprint = delivery.fingerprint();
+    let insert = query(AssertSqlSafe(sql.insert.as_str()))
         .bind(id.as_bytes().as_slice())
         .bind(group.as_str())
         .bind(fingerprint.map(|fingerprint| fingerprint.as_bytes().to_vec()));
@@ -81,8 +80,7 @@ async fn claim(
     let (time, stored): (i64, Option<Vec<u8>>) = find.fetch_one(tx).await?;
     let stored = stored.as_deref().map(<[u8; 16]>::try_from).transpose();
     let stored = stored.map_err(|error| sqlx_core::Error::Decode(error.into()))?;
-    let record = Processed::new(from_ticks(time, MILLISECOND), stored.map(Fingerprint::from_bytes));
-    Ok(Claim::Duplicate(record))
+    Ok(Claim::Duplicate(record_of(time, stored)))
 }
 
 async fn check_files(store: &SqliteInbox, tx: &mut SqliteConnection) -> Result<()> {

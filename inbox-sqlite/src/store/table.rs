@@ -1,15 +1,21 @@
-//! [`SqliteTable`], which claims messages in any transaction.
+//! [`SqliteTable`], which works in the application's own transactions.
 
+use std::fmt;
+
+use inbox_core::for_consumers::timers::{Rest, TimerChange};
+use inbox_core::for_consumers::{Enqueuing, OnConflict};
 use inbox_core::{
-    Claim, ConsumerGroup, Delivery, Fingerprint, Key, MessageId, Processed, Result, check_name, from_ticks,
+    Cancellation, Claim, ConsumerGroup, Delivery, Enqueued, MessageId, NewMessage, Result, SchemaVersion, Timer,
+    check_name,
 };
-use rusqlite::{Connection, OptionalExtension, Transaction, params};
+use rusqlite::{Connection, Transaction};
 
-use crate::attached::AttachedFiles;
-use crate::error;
-use crate::sql::{MILLISECOND, Statements};
+use crate::claim::Claims;
+use crate::connection::attached::AttachedFiles;
+use crate::pending::{self, Messages};
+use crate::schema::{DEFAULT_NAME, Names};
 
-pub(crate) const DEFAULT_NAME: &str = "inbox_events";
+const MAX_NAME_BYTES: usize = 63;
 
 /// An inbox for **synchronous** code. It claims messages in your own [`rusqlite::Transaction`].
 ///
@@ -63,11 +69,18 @@ impl SqliteTable {
     /// bytes, or contains a control character.
     pub fn new(name: impl Into<String>) -> Result<Self> {
         let name = name.into();
-        check_name("table name", &name, 63)?;
-        Ok(Self {
-            sql: Statements::new(&name),
+        check_name("table name", &name, MAX_NAME_BYTES)?;
+        Ok(Self::named(&name))
+    }
+
+    fn named(name: &str) -> Self {
+        let names = Names::new(name);
+        let claims = Claims::new(&names);
+        let pending = pending::sql::Pending::new(&names);
+        Self {
+            sql: Statements { names, claims, pending },
             attached: AttachedFiles::default(),
-        })
+        }
     }
 
     /// Claims a message in `tx`.
@@ -83,86 +96,145 @@ impl SqliteTable {
         group: &ConsumerGroup,
         delivery: impl Into<Delivery>,
     ) -> Result<Claim> {
-        self.attached.check_connection(tx);
         let delivery = delivery.into();
         self.claim(tx, group, &[delivery])?.remove(0).verified(&delivery)
     }
 
     pub(crate) fn claim(&self, tx: &Connection, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
-        error::ensure_open(tx)?;
-        self.insert(tx, group, deliveries)
-            .map_err(|error| error::of_statement("claim the message", error))
+        self.attached.check_connection(tx);
+        self.sql.claims.claim(tx, group, deliveries)
     }
 
-    fn insert(&self, tx: &Connection, group: &ConsumerGroup, deliveries: &[Delivery]) -> rusqlite::Result<Vec<Claim>> {
-        let mut insert = tx.prepare_cached(&self.sql.claims.claim)?;
-        let claims = deliveries.iter().map(|delivery| {
-            let (id, fingerprint) = (delivery.id(), delivery.fingerprint());
-            let fingerprint = fingerprint.as_ref().map(Fingerprint::as_bytes);
-            if insert.execute(params![id.as_bytes(), group.as_str(), fingerprint])? == 1 {
-                return Ok(Claim::New);
-            }
-            self.record(tx, group, id).map(Claim::Duplicate)
-        });
-        claims.collect()
+    /// Enqueues a message for `group` in `tx`, like [`Inbox::enqueue`](inbox_core::Inbox::enqueue).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::enqueue`](inbox_core::Inbox::enqueue).
+    pub fn enqueue_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, message: NewMessage) -> Result<Enqueued> {
+        self.enqueue(tx, &Enqueuing::new(message, group.clone(), OnConflict::Warn))
     }
 
-    /// Returns the record of a message.
-    pub(crate) fn record(
+    /// Enqueues a message for `group` in `tx`, like [`Inbox::enqueue_checked`](inbox_core::Inbox::enqueue_checked).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::enqueue_checked`](inbox_core::Inbox::enqueue_checked).
+    pub fn enqueue_checked_in(
         &self,
-        connection: &Connection,
+        tx: &Transaction<'_>,
         group: &ConsumerGroup,
-        id: MessageId,
-    ) -> rusqlite::Result<Processed> {
-        connection
-            .prepare_cached(&self.sql.claims.find)?
-            .query_row(params![id.as_bytes(), group.as_str()], |row| {
-                let fingerprint: Option<[u8; 16]> = row.get(1)?;
-                Ok(Processed::new(
-                    from_ticks(row.get(0)?, MILLISECOND),
-                    fingerprint.map(Fingerprint::from_bytes),
-                ))
-            })
+        message: NewMessage,
+    ) -> Result<Enqueued> {
+        self.enqueue(tx, &Enqueuing::new(message, group.clone(), OnConflict::Fail))
     }
 
-    /// Returns whether `token` belongs to the current lease on a message.
-    pub(crate) fn is_held(&self, connection: &Connection, key: &Key, token: i64) -> rusqlite::Result<bool> {
-        connection
-            .prepare_cached(&self.sql.pending.is_held)?
-            .exists((key.id().as_bytes(), key.group().as_str(), token))
+    /// Enqueues messages for `group` in `tx`, like [`Inbox::enqueue_batch`](inbox_core::Inbox::enqueue_batch). Returns one
+    /// answer per message.
+    ///
+    /// Messages with the same ordering key keep their order. If an id occurs twice, the second is a duplicate.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::enqueue`](inbox_core::Inbox::enqueue). After an error, `tx` may contain some of
+    /// the messages, so roll it back.
+    pub fn enqueue_batch_in(
+        &self,
+        tx: &Transaction<'_>,
+        group: &ConsumerGroup,
+        messages: impl IntoIterator<Item = NewMessage>,
+    ) -> Result<Vec<Enqueued>> {
+        let enqueue = |message| self.enqueue_in(tx, group, message);
+        messages.into_iter().map(enqueue).collect()
     }
 
-    pub(crate) fn write_answer(&self, tx: &Connection, key: &Key, answer: &[u8]) -> Result<()> {
-        let write = || {
-            tx.prepare_cached(&self.sql.claims.write_answer)?.execute(params![
-                key.id().as_bytes(),
-                key.group().as_str(),
-                answer
-            ])
-        };
-        write()
-            .map(drop)
-            .map_err(|error| error::of_answer(error, &self.sql.names.table))
+    fn enqueue(&self, tx: &Connection, new: &Enqueuing) -> Result<Enqueued> {
+        new.finish(self.messages(tx, &new.pending.group).enqueue(&new.pending, new.delay))
     }
 
-    pub(crate) fn find_answer(&self, connection: &Connection, key: &Key) -> Result<Option<Vec<u8>>> {
-        let find = || {
-            connection
-                .prepare_cached(&self.sql.claims.find_answer)?
-                .query_row(params![key.id().as_bytes(), key.group().as_str()], |row| row.get(0))
-                .optional()
-        };
-        find()
-            .map(Option::flatten)
-            .map_err(|error| error::of_answer(error, &self.sql.names.table))
+    /// Sets a timer of `group` in `tx`, like [`Inbox::set_timer`](inbox_core::Inbox::set_timer).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::set_timer`](inbox_core::Inbox::set_timer).
+    pub fn set_timer_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, timer: Timer) -> Result<()> {
+        self.change_timer(tx, &TimerChange::set(group, timer)?).map(drop)
+    }
+
+    /// Asks for one more run of a job of `group` in `tx`, like [`Inbox::request_run`](inbox_core::Inbox::request_run).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::request_run`](inbox_core::Inbox::request_run).
+    pub fn request_run_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, job: Timer) -> Result<()> {
+        self.change_timer(tx, &TimerChange::request(group, job)?).map(drop)
+    }
+
+    /// Cancels a timer of `group` in `tx`, like [`Inbox::cancel_timer`](inbox_core::Inbox::cancel_timer).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::cancel_timer`](inbox_core::Inbox::cancel_timer).
+    pub fn cancel_timer_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, name: &str) -> Result<Cancellation> {
+        self.change_timer(tx, &TimerChange::cancel(group, name)?)
+    }
+
+    /// Cancels an enqueued message of `group` in `tx`, like [`Inbox::cancel`](inbox_core::Inbox::cancel).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Inbox::cancel`](inbox_core::Inbox::cancel).
+    pub fn cancel_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, id: MessageId) -> Result<Cancellation> {
+        let deleted = self.messages(tx, group).replace(id, None)?;
+        Ok(Cancellation::of(deleted.as_ref()))
+    }
+
+    fn change_timer(&self, tx: &Transaction<'_>, change: &TimerChange) -> Result<Cancellation> {
+        let messages = self.messages(tx, change.slot.group());
+        let previous = messages.replace(change.slot.id(), change.replacement())?;
+        match change.next(previous.as_ref())? {
+            Rest::Nothing(answer) => Ok(answer),
+            Rest::Delete(key) => self.cancel_in(tx, key.group(), key.id()),
+        }
+    }
+
+    fn messages<'a>(&'a self, tx: &'a Connection, group: &'a ConsumerGroup) -> Messages<'a> {
+        self.attached.check_connection(tx);
+        self.sql.messages(tx, group)
     }
 }
 
 impl Default for SqliteTable {
     fn default() -> Self {
-        Self {
-            sql: Statements::new(DEFAULT_NAME),
-            attached: AttachedFiles::default(),
+        Self::named(DEFAULT_NAME)
+    }
+}
+
+/// The statements that run for each message. The others are built from the names when they are needed.
+pub(crate) struct Statements {
+    pub(crate) names: Names,
+    pub(crate) claims: Claims,
+    pub(crate) pending: pending::sql::Pending,
+}
+
+impl Statements {
+    pub(crate) const fn messages<'a>(&'a self, connection: &'a Connection, group: &'a ConsumerGroup) -> Messages<'a> {
+        Messages {
+            connection,
+            group,
+            sql: &self.pending,
+            claims: &self.claims,
         }
+    }
+
+    pub(crate) fn version(&self, connection: &Connection) -> rusqlite::Result<Option<SchemaVersion>> {
+        self.names.version(connection)
+    }
+}
+
+impl fmt::Debug for Statements {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Statements")
+            .field("table", &self.names.plain)
+            .finish_non_exhaustive()
     }
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use rusqlite::Connection;
 
 /// How many instructions of a statement run between two looks at the clock: less than a millisecond's work.
-const INSTRUCTIONS: i32 = 10_000;
+const INSTRUCTIONS_PER_CHECK: i32 = 10_000;
 
 /// What has happened to a connection's transaction.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -22,10 +22,10 @@ pub(crate) enum State {
 
 /// What a connection's hooks and its transactions tell each other. Clones share it.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Hooks(Arc<Mutex<Shared>>);
+pub(crate) struct Hooks(Arc<Mutex<Watched>>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct Watched {
     state: State,
     deadline: Option<Instant>,
 }
@@ -33,7 +33,8 @@ struct Shared {
 // Some versions of rusqlite need `&mut` to set a hook. That only fails on connections that rusqlite did not open.
 impl Hooks {
     pub(crate) fn watch_ends(&self, connection: &mut Connection) {
-        let (commits, rollbacks) = (self.clone(), self.clone());
+        let commits = self.clone();
+        let rollbacks = self.clone();
         let _ = connection.commit_hook(Some(move || commits.refuse_commit()));
         let _ = connection.rollback_hook(Some(move || rollbacks.note_rollback()));
     }
@@ -41,7 +42,7 @@ impl Hooks {
     pub(crate) fn watch_deadline(&self, connection: &mut Connection) {
         let hooks = self.clone();
         let is_late = move || hooks.lock().deadline.is_some_and(|deadline| deadline <= Instant::now());
-        let _ = connection.progress_handler(INSTRUCTIONS, Some(is_late));
+        let _ = connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(is_late));
     }
 
     pub(crate) fn state(&self) -> State {
@@ -54,7 +55,7 @@ impl Hooks {
 
     /// Allows commits again, and removes the deadline.
     pub(crate) fn close(&self) {
-        *self.lock() = Shared::default();
+        *self.lock() = Watched::default();
     }
 
     pub(crate) fn set_deadline(&self, deadline: Option<Instant>) {
@@ -77,7 +78,7 @@ impl Hooks {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shared> {
+    fn lock(&self) -> MutexGuard<'_, Watched> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,5 +1,9 @@
 //! [`SqliteTx`], an open transaction.
 
+mod gaps;
+mod guard;
+mod renewals;
+
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -8,16 +12,19 @@ use inbox_core::{ErrorKind, Result, blocking};
 use rusqlite::Connection;
 use tokio::sync::OwnedMutexGuard;
 
+pub(crate) use self::gaps::{Gaps, Locked};
+pub(crate) use self::guard::{Hooks, State};
+pub(crate) use self::renewals::{Deferred, Held, Renewals};
 use crate::error;
-use crate::gaps::{Gaps, Locked};
-use crate::hooks::{Hooks, State};
-use crate::renewals::{Deferred, Renewals};
 
 const BEGIN: &str = "begin a transaction";
 
 /// The pauses between two tries to get the write lock from another connection.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_millis(10);
+
+/// After a commit that took this long, the next one runs on another thread.
+const SLOW_COMMIT: Duration = Duration::from_millis(5);
 
 /// A connection, and what SQLite's hooks have reported since the current transaction began.
 #[derive(Debug)]
@@ -73,8 +80,7 @@ impl SqliteTx {
                 return Ok(tx);
             }
             tx.0.hooks.close();
-            tx.execute_batch("ROLLBACK")
-                .map_err(|error| error::of_statement(BEGIN, error))?;
+            tx.execute_batch("ROLLBACK").map_err(error::could_not(BEGIN))?;
         }
     }
 
@@ -117,7 +123,7 @@ impl SqliteTx {
     pub(crate) async fn commit(self) -> Result<()> {
         self.ensure_not_ended()?;
         self.0.hooks.close();
-        if self.0.last_commit < Duration::from_millis(5) {
+        if self.0.last_commit < SLOW_COMMIT {
             self.commit_here()
         } else {
             blocking(|| self.commit_here()).await
@@ -126,8 +132,7 @@ impl SqliteTx {
 
     fn commit_here(mut self) -> Result<()> {
         self.0.unwritten = self.0.renewals.close();
-        self.write_renewals()
-            .map_err(|error| error::of_statement("renew leases", error))?;
+        self.write_renewals().map_err(error::could_not("renew leases"))?;
         let start = Instant::now();
         self.prepare_cached("COMMIT")
             .and_then(|mut commit| commit.execute([]))

@@ -7,16 +7,18 @@ use inbox_core::store::internal::Consequence;
 use inbox_core::store::try_rollback;
 use inbox_core::{ConsumerGroup, ErrorKind, Health, Result, Transactions, blocking, try_tables};
 
-use crate::{SqliteInbox, SqliteTable, log, url};
+use super::setup;
+use crate::connection::{log, url};
+use crate::{SqliteInbox, checkpoints};
 
 /// How long a check waits for the write lock. If somebody holds it for longer, the database is evidently writable.
-const LOCK_PATIENCE: Duration = Duration::from_millis(100);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How many pending messages a check compares with their heads. It has to be fast.
 const MAX_COMPARED: u32 = 10_000;
 
 impl SqliteInbox {
-    pub(crate) async fn health(&self) -> Result<Health> {
+    pub(super) async fn health(&self) -> Result<Health> {
         let mut health = Health::new();
         Consequence::NoClaims.unless(self.examine(&mut health).await, &mut health)?;
         if let Some(path) = self.files.database() {
@@ -45,9 +47,9 @@ impl SqliteInbox {
         const WHAT: &str = "use the inbox's tables";
         // This comes first, because SQLite only notices changed tables when it runs a statement.
         self.ready().await?;
-        self.read(WHAT, SqliteTable::ensure_usable).await?;
-        let has_wrong_heads = self.read(WHAT, |table, connection| {
-            table.has_wrong_heads(connection, Some(MAX_COMPARED))
+        self.read(WHAT, setup::ensure_usable).await?;
+        let has_wrong_heads = self.read(WHAT, |sql, connection| {
+            setup::has_wrong_heads(sql, connection, Some(MAX_COMPARED))
         });
         if has_wrong_heads.await? {
             let names = &self.table.sql.names;
@@ -57,8 +59,17 @@ impl SqliteInbox {
             );
             health.fault(problem, "call `setup`");
         }
-        self.check_checkpoints(health).await?;
-        match tokio::time::timeout(LOCK_PATIENCE, self.lock()).await {
+        if !self.has_checkpoints().await? {
+            health.warning(
+                format!(
+                    "the table {} is missing or has other columns, so {}",
+                    self.table.sql.names.checkpoints,
+                    Consequence::NoCheckpoints
+                ),
+                "call `setup` or run `inbox setup`; if another program's table has this name, rename it first",
+            );
+        }
+        match tokio::time::timeout(LOCK_TIMEOUT, self.lock()).await {
             Ok(Ok(mut tx)) => try_tables(self, &mut tx).await?,
             Ok(Err(error)) if error.kind() != ErrorKind::Busy => return Err(error),
             _ => return Ok(()),
@@ -66,9 +77,16 @@ impl SqliteInbox {
         self.try_rollback_unless_busy().await
     }
 
+    pub(super) async fn has_checkpoints(&self) -> Result<bool> {
+        self.read("look for the checkpoints", |sql, connection| {
+            Ok(checkpoints::has_table(connection, &sql.names))
+        })
+        .await
+    }
+
     /// Gives up if somebody else is writing. A consumer's start waits for its turn instead.
-    pub(crate) async fn try_rollback_unless_busy(&self) -> Result<()> {
-        match tokio::time::timeout(LOCK_PATIENCE, try_rollback(self, &ConsumerGroup::internal())).await {
+    pub(super) async fn try_rollback_unless_busy(&self) -> Result<()> {
+        match tokio::time::timeout(LOCK_TIMEOUT, try_rollback(self, &ConsumerGroup::internal())).await {
             Ok(Err(error)) if error.kind() != ErrorKind::Busy => Err(error),
             _ => Ok(()),
         }

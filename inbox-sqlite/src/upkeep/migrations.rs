@@ -2,7 +2,7 @@
 
 use inbox_core::SchemaVersion;
 
-use super::names::{NOW, Names, quote};
+use crate::schema::{NOW, Names, quote};
 
 /// The suffixes of the triggers' names.
 pub(crate) const TRIGGERS: [&str; 4] = ["inserted", "updated", "deleted", "replaced"];

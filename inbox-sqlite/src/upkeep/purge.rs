@@ -1,42 +1,42 @@
 //! One step of a purge.
 
+use std::time::Duration;
+
 use inbox_core::{ConsumerGroup, Purge, PurgeCursor, Purged, Result};
 use rusqlite::types::Value;
 use rusqlite::{Connection, Row};
 
-use crate::row::query;
-use crate::upkeep::age_in_millis;
-use crate::{SqliteInbox, SqliteTable, sql};
+use crate::SqliteInbox;
+use crate::connection::{query, query_value};
+use crate::schema::{NOW, Names, is_not_pending};
 
 /// The id and the group of a record. Other programs may have written values that are not valid here.
 type RowKey = (Value, Value);
 
-impl SqliteInbox {
-    pub(crate) async fn purge_step(&self, purge: &Purge) -> Result<Purged> {
-        const WHAT: &str = "purge old records";
-        let asked = purge.clone();
-        // With a cursor, the search is short. Under the write lock, purges that run at once then never find the same records.
-        let found = if is_continued(purge) {
-            None
-        } else {
-            Some(
-                self.read(WHAT, move |table, connection| table.find_old(connection, &asked))
-                    .await?,
-            )
-        };
-        let purge = purge.clone();
-        self.write(WHAT, move |table, tx| {
-            let found = found.map_or_else(|| table.find_old(tx, &purge), Ok)?;
+pub(super) async fn step(store: &SqliteInbox, purge: &Purge) -> Result<Purged> {
+    const WHAT: &str = "purge old records";
+    let asked = purge.clone();
+    // With a cursor, the search is short. Under the write lock, purges that run at once then never find the same records.
+    let found = if is_continued(purge) {
+        None
+    } else {
+        let search = store.read(WHAT, move |sql, connection| find_old(connection, &sql.names, &asked));
+        Some(search.await?)
+    };
+    let purge = purge.clone();
+    store
+        .write(WHAT, move |sql, tx| {
+            let found = found.map_or_else(|| find_old(tx, &sql.names, &purge), Ok)?;
             let (mut keys, cursors): (Vec<RowKey>, Vec<_>) = found.into_iter().unzip();
             // In the order of the table, neighbours go together, and no page leaves the cache before its last change.
             keys.sort_unstable_by(|one, other| id_of(one).cmp(id_of(other)));
-            let (removed, step) = (table.delete_old(tx, &purge, &keys)?, purge.step.get());
+            let removed = delete_old(tx, &sql.names, &purge, &keys)?;
+            let step = purge.step.get();
             let mut purged = Purged::new(removed.into(), cursors.len() == step as usize || removed == step);
             purged.cursor = cursors.last().copied().unwrap_or(purge.cursor);
             Ok(purged)
         })
         .await
-    }
 }
 
 /// Returns whether the next step begins where this one ends. Otherwise, this one must read past all records that are kept.
@@ -44,47 +44,96 @@ const fn is_continued(purge: &Purge) -> bool {
     purge.group.is_some() && purge.follows_cursors
 }
 
-impl SqliteTable {
-    const fn purge_sql(&self, purge: &Purge) -> &sql::upkeep::Purge {
-        match purge.group {
-            Some(_) => &self.sql.purge_group,
-            None => &self.sql.purge_all,
-        }
-    }
+/// Returns the next old records, each with the cursor that continues after it.
+fn find_old(tx: &Connection, names: &Names, purge: &Purge) -> rusqlite::Result<Vec<(RowKey, Option<PurgeCursor>)>> {
+    let group = purge.group.as_ref().map(ConsumerGroup::as_str);
+    let after = group.and(purge.cursor);
+    let (time, id) = after.map(|after| (after.time, after.position.to_be_bytes())).unzip();
+    let params = (
+        group,
+        age_in_millis(purge.older_than),
+        purge.step.get(),
+        time,
+        id,
+        is_continued(purge),
+    );
+    let sql = find_old_sql(names, purge);
+    query(tx, &sql, params, |row| Ok((key_of(row)?, cursor_of(row))))
+}
 
-    /// Returns the next old records, each with the cursor that continues after it.
-    fn find_old(&self, connection: &Connection, purge: &Purge) -> rusqlite::Result<Vec<(RowKey, Option<PurgeCursor>)>> {
-        let group = purge.group.as_ref().map(ConsumerGroup::as_str);
-        let after = group.and(purge.cursor);
-        let (time, id) = after.map(|after| (after.time, after.position.to_be_bytes())).unzip();
-        let params = (
-            group,
-            age_in_millis(purge.older_than),
-            purge.step.get(),
-            time,
-            id,
-            is_continued(purge),
+/// Deletes the records that can be deleted, fills the step with discarded messages, and returns the number of records.
+fn delete_old(tx: &Connection, names: &Names, purge: &Purge, keys: &[RowKey]) -> rusqlite::Result<u32> {
+    let Names { table, pending, .. } = names;
+    let delete_old = format!(
+        "DELETE FROM {table} WHERE event_id = ?1 AND consumer_group = ?2 AND processed_at < {NOW} - ?3
+             AND NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2)"
+    );
+    let age = age_in_millis(purge.older_than);
+    let mut statement = tx.prepare_cached(&delete_old)?;
+    let mut delete = |keys: &[RowKey]| -> rusqlite::Result<u32> {
+        let delete = |(id, group): &RowKey| Ok(u32::from(statement.execute((id, group, age))? == 1));
+        keys.iter().map(delete).sum()
+    };
+    let removed = delete(keys)?;
+    let group = purge.group.as_ref().map(ConsumerGroup::as_str);
+    let params = (group, age, purge.step.get() - removed);
+    // Their records go with them, because the cursor may have passed those.
+    let ended = query(tx, &delete_ended_sql(names, purge), params, key_of)?;
+    Ok(removed + delete(&ended)?)
+}
+
+/// Takes the group, the age, the limit, the time and the id of a cursor, and whether to include records that must stay.
+fn find_old_sql(names: &Names, purge: &Purge) -> String {
+    let table = &names.table;
+    let is_not_pending = is_not_pending(names);
+    // There are two statements, because SQLite uses the index only if the condition always compares the group.
+    if purge.group.is_none() {
+        // A cursor has no room for a group.
+        return format!(
+            "SELECT event_id, consumer_group, NULL AS processed_at FROM {table} record
+             WHERE coalesce(?1, ?4, ?5) IS NULL AND processed_at < {NOW} - ?2 AND (?6 OR {is_not_pending})
+             LIMIT ?3"
         );
-        query(connection, &self.purge_sql(purge).records, params, |row| {
-            Ok((key_of(row)?, cursor_of(row)))
-        })
     }
+    // The index ends with the id, because that is the primary key. The rest of the cursor's millisecond is a query
+    // of its own, so that both begin with a seek, however many records have the same time.
+    format!(
+        "SELECT event_id, consumer_group, processed_at FROM {table}
+         WHERE consumer_group = ?1 AND processed_at = ?4 AND event_id > ?5
+         UNION ALL
+         SELECT event_id, consumer_group, processed_at FROM {table} record
+         WHERE consumer_group = ?1 AND processed_at > coalesce(?4, -1e19) AND processed_at < {NOW} - ?2
+             AND (?6 OR {is_not_pending})
+         ORDER BY processed_at, event_id LIMIT ?3"
+    )
+}
 
-    /// Deletes the records that can be deleted, fills the step with discarded messages, and returns the number of records.
-    fn delete_old(&self, tx: &Connection, purge: &Purge, keys: &[RowKey]) -> rusqlite::Result<u32> {
-        let age = age_in_millis(purge.older_than);
-        let mut statement = tx.prepare_cached(&self.sql.upkeep.delete_old)?;
-        let mut delete = |keys: &[RowKey]| -> rusqlite::Result<u32> {
-            let delete = |(id, group): &RowKey| Ok(u32::from(statement.execute((id, group, age))? == 1));
-            keys.iter().map(delete).sum()
-        };
-        let removed = delete(keys)?;
-        let group = purge.group.as_ref().map(ConsumerGroup::as_str);
-        let params = (group, age, purge.step.get() - removed);
-        // Their records go with them, because the cursor may have passed those.
-        let ended = query(tx, &self.purge_sql(purge).pending, params, key_of)?;
-        Ok(removed + delete(&ended)?)
-    }
+/// Deletes discarded messages, and then leases of messages that were never redelivered. Takes the group, age and limit.
+fn delete_ended_sql(Names { pending, .. }: &Names, purge: &Purge) -> String {
+    let of_group = purge.group.as_ref().map_or("?1 IS NULL", |_| "consumer_group = ?1");
+    format!(
+        "DELETE FROM {pending} WHERE position IN (
+             SELECT position FROM {pending}
+             WHERE {of_group} AND state IN ('discarded', 'leased') AND available_at < {NOW} - ?2
+             ORDER BY state LIMIT ?3)
+         RETURNING event_id, consumer_group"
+    )
+}
+
+/// Counts the records that a purge would delete.
+pub(super) fn count_old(tx: &Connection, names: &Names, group: &ConsumerGroup, age: Duration) -> rusqlite::Result<u64> {
+    let Names { table, pending, .. } = names;
+    let count_old = format!(
+        "SELECT count(*) FROM {table} record WHERE consumer_group = ?1 AND processed_at < {NOW} - ?2
+             AND NOT EXISTS (SELECT 1 FROM {pending}
+                             WHERE event_id = record.event_id AND consumer_group = record.consumer_group
+                               AND (state <> 'discarded' OR available_at >= {NOW} - ?2))"
+    );
+    query_value(tx, &count_old, (group.as_str(), age_in_millis(age))).map(i64::unsigned_abs)
+}
+
+fn age_in_millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
 fn id_of((id, _): &RowKey) -> &[u8] {
@@ -95,12 +144,12 @@ fn id_of((id, _): &RowKey) -> &[u8] {
 }
 
 fn key_of(row: &Row<'_>) -> rusqlite::Result<RowKey> {
-    Ok((row.get(0)?, row.get(1)?))
+    Ok((row.get("event_id")?, row.get("consumer_group")?))
 }
 
 fn cursor_of(row: &Row<'_>) -> Option<PurgeCursor> {
     Some(PurgeCursor {
-        time: row.get(2).ok()?,
-        position: u128::from_be_bytes(row.get(0).ok()?),
+        time: row.get("processed_at").ok()?,
+        position: u128::from_be_bytes(row.get("event_id").ok()?),
     })
 }

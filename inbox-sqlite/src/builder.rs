@@ -1,0 +1,208 @@
+//! [`Builder`], which opens and configures the store's connections.
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_core::{Error, ErrorKind, Result, blocking};
+use rusqlite::Connection;
+use rusqlite::limits::Limit;
+use tokio::sync::Mutex;
+
+use crate::connection::files::Files;
+use crate::connection::{log, query_value, url};
+use crate::schema::DEFAULT_NAME;
+use crate::transaction::{Gaps, Hooks, Renewals, Session};
+use crate::{SqliteInbox, SqliteTable, error};
+
+/// The handlers' statements share the cache with those of the store.
+const CACHED_STATEMENTS: usize = 64;
+
+impl SqliteInbox {
+    /// Opens a database file, and creates it if it does not exist. For tests, `:memory:` opens a database in memory.
+    ///
+    /// Pass a path, not a URL: `sqlite:app.db` opens a file with that whole name, and logs a warning.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Unavailable`] if the file cannot be opened, [`ErrorKind::Busy`] if another process locks
+    /// the file for longer than the busy timeout, and [`ErrorKind::Unsupported`] if the file system does not support
+    /// WAL mode.
+    pub async fn open(path: impl AsRef<Path>) -> Result<Self> {
+        Self::builder().open(path).await
+    }
+
+    /// Returns a builder, which has more options.
+    pub fn builder() -> Builder {
+        Builder {
+            table: DEFAULT_NAME.into(),
+            busy_timeout: Duration::from_secs(5),
+            on_connect: Box::new(|_| Ok(())),
+        }
+    }
+}
+
+/// Builds a [`SqliteInbox`]. Call [`SqliteInbox::builder`] to get one.
+///
+/// ```
+/// use std::time::Duration;
+/// use inbox_sqlite::SqliteInbox;
+///
+/// # #[tokio::main] async fn main() -> inbox_core::Result<()> {
+/// let store = SqliteInbox::builder()
+///     .table("billing_inbox")
+///     .busy_timeout(Duration::from_secs(10))
+///     .on_connect(|connection| connection.pragma_update(None, "foreign_keys", true))
+///     .open(":memory:")
+///     .await?;
+/// # let _ = store; Ok(()) }
+/// ```
+#[must_use]
+pub struct Builder {
+    pub(crate) table: String,
+    busy_timeout: Duration,
+    on_connect: Box<OnConnect>,
+}
+
+type OnConnect = dyn Fn(&Connection) -> rusqlite::Result<()> + Send + Sync;
+
+impl Builder {
+    /// Sets the name of the table. The default is `inbox_events`. See [`SqliteTable::new`] for valid names.
+    pub fn table(mut self, name: impl Into<String>) -> Self {
+        self.table = name.into();
+        self
+    }
+
+    /// Sets how long to wait for other transactions, in this process or in others. After that, a call fails with
+    /// [`ErrorKind::Busy`]. The default is 5 seconds.
+    ///
+    /// A busy store pauses for other connections for at most a quarter of this time, and not at all if it is below 500 ms.
+    pub fn busy_timeout(mut self, timeout: Duration) -> Self {
+        self.busy_timeout = timeout;
+        self
+    }
+
+    /// Calls `run` on each new connection before the store uses it. Use this to set `PRAGMA foreign_keys`, to add
+    /// functions, or to set an encryption key.
+    ///
+    /// `ATTACH` fails on the store's connections, because SQLite does not commit several files together. After a crash,
+    /// a message's record could exist without the effects.
+    pub fn on_connect(mut self, run: impl Fn(&Connection) -> rusqlite::Result<()> + Send + Sync + 'static) -> Self {
+        self.on_connect = Box::new(run);
+        self
+    }
+
+    /// Opens the database. See [`SqliteInbox::open`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`SqliteInbox::open`], and [`ErrorKind::InvalidInput`] if the table's name is
+    /// invalid.
+    pub async fn open(self, path: impl AsRef<Path>) -> Result<SqliteInbox> {
+        let path = path.as_ref().to_owned();
+        url::warn_of(&path);
+        blocking(move || {
+            let table = SqliteTable::new(self.table.clone())?;
+            let hooks = Hooks::default();
+            let writer = self.connect(&path, &hooks)?;
+            let reader = if Files::of(&writer).is_in_memory() {
+                None
+            } else {
+                Some(self.connect(&path, &Hooks::default())?)
+            };
+            Ok(self.build(table, writer, hooks, reader))
+        })
+        .await
+    }
+
+    /// Creates the store. Without a `reader`, it reads on the connection for writing.
+    pub(crate) fn build(
+        &self,
+        table: SqliteTable,
+        writer: Connection,
+        hooks: Hooks,
+        reader: Option<Connection>,
+    ) -> SqliteInbox {
+        let files = Arc::new(Files::of(&writer));
+        let renewals = Arc::new(Renewals::new(table.sql.pending.renew.clone()));
+        let session = |connection, hooks| {
+            let gaps = if files.is_in_memory() {
+                Gaps::default()
+            } else {
+                Gaps::within(self.busy_timeout)
+            };
+            Arc::new(Mutex::new(Session::new(connection, hooks, Arc::clone(&renewals), gaps)))
+        };
+        let writer = session(writer, hooks);
+        SqliteInbox {
+            table: Arc::new(table),
+            reader: reader.map_or_else(|| Arc::clone(&writer), |reader| session(reader, Hooks::default())),
+            writer,
+            renewals,
+            files,
+            busy_timeout: self.busy_timeout,
+        }
+    }
+
+    fn connect(&self, path: &Path, hooks: &Hooks) -> Result<Connection> {
+        let what = format!("open the database {}", path.display());
+        let mut connection = Connection::open(path).map_err(error::could_not(&what))?;
+        let _ = connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0);
+        connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+        hooks.watch_deadline(&mut connection); // first, so that the application's own progress handler stays
+        (self.on_connect)(&connection)
+            .map_err(|error| Error::new(ErrorKind::Store, format!("on_connect failed: {error}")).with_source(error))?;
+        self.make_durable(connection, &what)
+    }
+
+    /// Sets what a commit needs to survive a power failure. `what` completes the message "could not ..".
+    pub(crate) fn make_durable(&self, connection: Connection, what: &str) -> Result<Connection> {
+        let configure = || {
+            // Without `fullfsync`, macOS leaves commits in the disk's cache. Other systems ignore it.
+            connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON")?;
+            let mode = self.set_wal_mode(&connection)?;
+            connection.execute_batch("PRAGMA schema_version")?; // the first read creates the write-ahead log
+            log::set_sizes(&connection)?;
+            Ok(mode)
+        };
+        let mode = configure().map_err(error::could_not(what))?;
+        if !matches!(mode.as_str(), "wal" | "memory") {
+            let message = format!(
+                "could not {what}: SQLite is using journal mode {mode} instead of WAL; if the database is on a network \
+                 file system, move it to a local disk"
+            );
+            return Err(Error::new(ErrorKind::Unsupported, message));
+        }
+        Ok(connection)
+    }
+
+    /// Sets WAL mode, and returns the resulting journal mode. Waits for locks itself, because SQLite does not do this
+    /// here.
+    fn set_wal_mode(&self, connection: &Connection) -> rusqlite::Result<String> {
+        let start = Instant::now();
+        loop {
+            match query_value(connection, "PRAGMA journal_mode = wal", []) {
+                Err(error) if error::kind_of(&error) == ErrorKind::Busy && start.elapsed() < self.busy_timeout => {
+                    std::thread::sleep(Duration::from_millis(5));
+                }
+                mode => return mode,
+            }
+        }
+    }
+}
+
+impl Default for Builder {
+    fn default() -> Self {
+        SqliteInbox::builder()
+    }
+}
+
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder")
+            .field("table", &self.table)
+            .field("busy_timeout", &self.busy_timeout)
+            .finish_non_exhaustive()
+    }
+}

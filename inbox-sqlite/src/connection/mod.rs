@@ -1,0 +1,29 @@
+//! Runs statements on a connection, and watches its files.
+
+pub(crate) mod attached;
+pub(crate) mod files;
+pub(crate) mod log;
+pub(crate) mod url;
+
+use rusqlite::types::FromSql;
+use rusqlite::{Connection, Params, Result, Row};
+
+/// Runs a statement to its end, and converts its rows.
+pub(crate) fn query<T>(
+    connection: &Connection,
+    sql: &str,
+    params: impl Params,
+    read: impl FnMut(&Row<'_>) -> Result<T>,
+) -> Result<Vec<T>> {
+    connection.prepare_cached(sql)?.query_map(params, read)?.collect()
+}
+
+/// Runs a statement that returns one value. It does not push the handlers' statements out of the cache.
+pub(crate) fn query_value<T: FromSql>(connection: &Connection, sql: &str, params: impl Params) -> Result<T> {
+    connection.query_row(sql, params, |row| row.get(0))
+}
+
+/// Runs a statement that changes at most one row. Returns whether it changed one.
+pub(crate) fn execute(tx: &Connection, sql: &str, params: impl Params) -> Result<bool> {
+    Ok(tx.prepare_cached(sql)?.execute(params)? == 1)
+}

@@ -1,0 +1,22 @@
+//! Stores pending messages (retries, dead letters and leases) in a separate table.
+
+mod leases;
+mod operators;
+mod park;
+pub(crate) mod row;
+pub(crate) mod sql;
+mod take;
+
+use inbox_core::ConsumerGroup;
+use rusqlite::Connection;
+
+use crate::claim::Claims;
+
+/// The pending messages of one group, on one connection. To change them, the connection must be in a transaction.
+#[derive(Clone, Copy)]
+pub(crate) struct Messages<'a> {
+    pub(crate) connection: &'a Connection,
+    pub(crate) group: &'a ConsumerGroup,
+    pub(crate) sql: &'a sql::Pending,
+    pub(crate) claims: &'a Claims,
+}
