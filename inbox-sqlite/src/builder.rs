@@ -11,7 +11,7 @@ use rusqlite::limits::Limit;
 use tokio::sync::Mutex;
 
 use crate::connection::files::Files;
-use crate::connection::{log, query_value, url};
+use crate::connection::{log, query_value, recovery, url};
 use crate::schema::DEFAULT_NAME;
 use crate::transaction::{Gaps, Hooks, Renewals, Session};
 use crate::{SqliteInbox, SqliteTable, error};
@@ -174,6 +174,7 @@ impl Builder {
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
+        recovery::sync_log_once(&connection)?;
         Ok(connection)
     }
 

@@ -8,6 +8,7 @@ use inbox_core::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, Key, Record, 
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OptionalExtension, Transaction};
 
+use crate::connection::recovery::sync_log_once;
 use crate::transaction::Hooks;
 use crate::{Builder, SqliteInbox, SqliteTable, error, schema};
 
@@ -111,6 +112,7 @@ impl SqliteTable {
     pub fn find(&self, connection: &Connection, key: &Key) -> Result<Option<Record>> {
         let found = self.sql.claims.record(connection, key.group(), key.id()).optional();
         let found = found.map_err(error::could_not("look up the record"))?;
+        sync_log_once(connection)?;
         Ok(found.map(|processed| Record::new(key.clone(), processed)))
     }
 

@@ -85,6 +85,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "sqlite": [
         Tests(QUICK, "inbox-sqlite", "lib"),
+        Tests(CI, "inbox-sqlite", "sqlite", "^power::", needs="ext4"),
         Tests(QUICK, "inbox-sqlite", "sqlite"),
         Tests(CI, "inbox-system-tests", "sqlite_sqlx", features=("sqlite-sqlx",)),
     ],

@@ -3,6 +3,7 @@
 pub(crate) mod attached;
 pub(crate) mod files;
 pub(crate) mod log;
+pub(crate) mod recovery;
 pub(crate) mod url;
 
 use rusqlite::types::FromSql;

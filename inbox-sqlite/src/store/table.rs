@@ -12,6 +12,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::claim::Claims;
 use crate::connection::attached::AttachedFiles;
+use crate::connection::recovery::sync_log_once;
 use crate::pending::{self, Messages};
 use crate::schema::{DEFAULT_NAME, Names};
 
@@ -49,8 +50,8 @@ const MAX_NAME_BYTES: usize = 63;
 /// - Begin transactions with [`Immediate`](rusqlite::TransactionBehavior::Immediate). If another connection writes
 ///   after a deferred transaction has read, the claim fails with
 ///   [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict), whatever busy timeout you have set.
-/// - Keep `synchronous` at `FULL`, the default. Otherwise, a power failure can undo the commit of an acknowledged
-///   message. On macOS, also turn `fullfsync` on.
+/// - Set WAL mode, and keep `synchronous` at `FULL`, the default. Otherwise, a power failure can undo the commit of an
+///   acknowledged message. On macOS, also turn `fullfsync` on.
 /// - Write your changes to the same database file that contains the inbox. SQLite does not commit several attached
 ///   files together. The table logs one warning if it finds an attached file.
 #[derive(Debug)]
@@ -102,7 +103,12 @@ impl SqliteTable {
 
     pub(crate) fn claim(&self, tx: &Connection, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
         self.attached.check_connection(tx);
-        self.sql.claims.claim(tx, group, deliveries)
+        let claims = self.sql.claims.claim(tx, group, deliveries)?;
+        // A transaction that writes nothing does not sync at its commit.
+        if claims.iter().any(Claim::is_duplicate) {
+            sync_log_once(tx)?;
+        }
+        Ok(claims)
     }
 
     /// Enqueues a message for `group` in `tx`, like [`Inbox::enqueue`](inbox_core::Inbox::enqueue).
@@ -148,7 +154,12 @@ impl SqliteTable {
     }
 
     fn enqueue(&self, tx: &Connection, new: &Enqueuing) -> Result<Enqueued> {
-        new.finish(self.messages(tx, &new.pending.group).enqueue(&new.pending, new.delay))
+        let stored = self.messages(tx, &new.pending.group).enqueue(&new.pending, new.delay);
+        let answer = new.finish(stored)?;
+        if answer != Enqueued::New {
+            sync_log_once(tx)?;
+        }
+        Ok(answer)
     }
 
     /// Sets a timer of `group` in `tx`, like [`Inbox::set_timer`](inbox_core::Inbox::set_timer).
@@ -185,12 +196,18 @@ impl SqliteTable {
     /// Returns the same errors as [`Inbox::cancel`](inbox_core::Inbox::cancel).
     pub fn cancel_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, id: MessageId) -> Result<Cancellation> {
         let deleted = self.messages(tx, group).replace(id, None)?;
+        if deleted.is_none() {
+            sync_log_once(tx)?;
+        }
         Ok(Cancellation::of(deleted.as_ref()))
     }
 
     fn change_timer(&self, tx: &Transaction<'_>, change: &TimerChange) -> Result<Cancellation> {
         let messages = self.messages(tx, change.slot.group());
         let previous = messages.replace(change.slot.id(), change.replacement())?;
+        if previous.is_none() && change.replacement().is_none() {
+            sync_log_once(tx)?;
+        }
         match change.next(previous.as_ref())? {
             Rest::Nothing(answer) => Ok(answer),
             Rest::Delete(key) => self.cancel_in(tx, key.group(), key.id()),

@@ -13,7 +13,10 @@ pub(crate) struct Database {
 
 impl Database {
     pub(crate) fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        Self::in_folder(tempfile::tempdir().unwrap())
+    }
+
+    pub(crate) fn in_folder(folder: tempfile::TempDir) -> Self {
         let database = Self { folder };
         let create = "PRAGMA journal_mode = wal; CREATE TABLE effects (name TEXT NOT NULL)";
         database.connect().execute_batch(create).unwrap();

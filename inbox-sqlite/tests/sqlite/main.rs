@@ -12,6 +12,7 @@ mod heads;
 mod locks;
 mod pending;
 mod permissions;
+mod power;
 mod purge;
 mod released;
 mod schema;
