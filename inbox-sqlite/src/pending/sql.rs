@@ -9,6 +9,10 @@ pub(crate) const NEVER: i64 = 253_370_764_800_000;
 /// Selects a message by its id and group, if the token is that of its current lease.
 const IS_HELD: &str = "event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')";
 
+/// The columns of a message without its content. SQLite reads each selected column, even if nobody asks for its value.
+const SUMMARY: &str = "event_id, message_id, state, attempts, error, available_at, created_at, published_at, subject,
+    origin, ordering_key, token";
+
 /// Returns an expression for the state that callers see.
 fn state() -> String {
     format!("iif(available_at = {NEVER}, 'dead', state)")
@@ -109,7 +113,7 @@ impl Pending {
             ),
             find: format!("SELECT * FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2"),
             list: format!(
-                "SELECT * FROM {pending}
+                "SELECT {SUMMARY} FROM {pending}
                  WHERE consumer_group = ?1 AND (?2 IS NULL OR {state} = ?2) AND (created_at, event_id) > (?3, ?4)
                  ORDER BY created_at, event_id LIMIT ?5"
             ),
@@ -193,8 +197,7 @@ impl Operators {
         Self {
             // With an index, each page would sort the whole group.
             scan: format!(
-                "SELECT event_id, message_id, state, attempts, error, available_at, created_at, published_at, subject,
-                     origin, ordering_key, position, token, {is_small} AS is_whole,
+                "SELECT {SUMMARY}, position, {is_small} AS is_whole,
                      iif({is_small}, headers, '[]') AS headers, iif({is_small}, payload, x'') AS payload
                  FROM {pending} NOT INDEXED
                  WHERE consumer_group = ?1 AND (?2 IS NULL OR {state} = ?2) AND position > ?3

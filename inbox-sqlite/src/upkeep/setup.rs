@@ -52,6 +52,11 @@ impl SqliteTable {
     /// Returns [`Schema`](inbox_core::ErrorKind::Schema) if a table is incompatible or too new, and
     /// [`Busy`](inbox_core::ErrorKind::Busy) if another connection is writing for longer than the busy timeout.
     pub fn setup(&self, connection: &mut Connection) -> Result<()> {
+        // This reads all pending messages, so it must not hold the write lock.
+        let is_set_up = is_set_up(&self.sql, connection).map_err(error::could_not(SETUP))?;
+        if is_set_up && checkpoints::has_table(connection, &self.sql.names) {
+            return Ok(());
+        }
         let mut commit_step = || {
             let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
             let step = step(&self.sql, &tx)?;

@@ -8,6 +8,7 @@ mod database;
 mod enqueue;
 mod faults;
 mod fixture;
+mod growth;
 mod heads;
 mod locks;
 mod pending;
