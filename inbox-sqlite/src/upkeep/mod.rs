@@ -94,6 +94,14 @@ impl Upkeep for SqliteInbox {
         .await
     }
 
+    async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
+        let group = group.clone();
+        self.read("look up the age of the newest record", move |sql, connection| {
+            records::newest_age(connection, &sql.names.table, &group)
+        })
+        .await
+    }
+
     async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
         let group = group.clone();
         self.read("count old records", move |sql, connection| {

@@ -33,8 +33,17 @@ pub(super) fn ages(connection: &Connection, names: &Names, group: &ConsumerGroup
                 {NOW} - (SELECT max(processed_at) FROM {table} WHERE consumer_group = ?1)"
     );
     let (oldest, newest) = connection.query_row(&ages, [group.as_str()], |row| row.try_into())?;
-    let age = |millis: Option<i64>| Duration::from_millis(millis.unwrap_or(0).max(0).unsigned_abs());
     Ok(RecordAges::new(age(oldest), age(newest)))
+}
+
+/// Unlike [`ages`], this does not read past the records of all pending messages. A consumer's start waits for it.
+pub(super) fn newest_age(connection: &Connection, table: &str, group: &ConsumerGroup) -> Result<Duration> {
+    let newest = format!("SELECT {NOW} - (SELECT max(processed_at) FROM {table} WHERE consumer_group = ?1)");
+    query_value(connection, &newest, [group.as_str()]).map(age)
+}
+
+fn age(millis: Option<i64>) -> Duration {
+    Duration::from_millis(millis.unwrap_or(0).max(0).unsigned_abs())
 }
 
 pub(super) fn groups(connection: &Connection, Names { table, pending, .. }: &Names) -> Result<Vec<ConsumerGroup>> {

@@ -68,3 +68,18 @@ async fn caller_that_ignores_the_cursor_gets_past_dead_letters() {
         assert_eq!(steps, [(50, true), (50, true), (50, true), (50, true), (40, false)]);
     }
 }
+
+#[tokio::test]
+async fn age_of_the_newest_record_costs_the_same_however_many_messages_are_pending() {
+    let mut costs = Vec::new();
+    for count in [100, 1_000] {
+        let database = Database::new();
+        let instructions = Arc::default();
+        let inbox = crowded(&database, count, &instructions).await;
+        instructions.store(0, Ordering::Relaxed);
+        let age = inbox.store().newest_record_age(inbox.group()).await.unwrap();
+        assert!(!age.is_zero());
+        costs.push(instructions.load(Ordering::Relaxed));
+    }
+    assert_eq!(costs[0], costs[1]);
+}
