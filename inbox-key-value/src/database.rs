@@ -23,7 +23,8 @@ pub type Write = (Vec<u8>, Option<Vec<u8>>);
 ///    also holds for a key without a value, and for a transaction that writes only other keys. So snapshot isolation is not
 ///    enough. It is enough to compare the version of each locked key at the commit.
 /// 2. **Commit means stored.** A commit returns `Ok` only if all writes are durable, together with those of the handler.
-///    Otherwise, none of them is ever visible.
+///    Otherwise, none of them is ever visible. Others must not see a write before it is durable, because a duplicate is
+///    acknowledged without a commit. So a database that recovers its log after a kill must sync it before it answers.
 /// 3. **Scans are fresh, and never wait.** A [scan](Self::scan) shows one moment, after every commit that has returned.
 /// 4. **Keys are bytes**, and ordered as such, without a sign.
 ///
