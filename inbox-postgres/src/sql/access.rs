@@ -2,11 +2,12 @@
 
 use super::names::{Names, literal, regclass};
 
+#[derive(Debug)]
 pub(crate) struct AccessSql {
-    /// Returns the tables in which row security can hide rows from this role.
-    pub(crate) with_hidden_rows: String,
     /// Returns the schema in which the `search_path` would find the table of records, if the role could use it.
     pub(crate) skipped_schema: String,
+    /// Returns the tables in which row security can hide rows from this role.
+    pub(crate) with_hidden_rows: String,
     /// A condition.
     pub(crate) may_purge: String,
     /// Returns the roles that can write to a table, although nobody may have meant them to.

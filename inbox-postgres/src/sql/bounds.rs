@@ -64,6 +64,7 @@ fn timeline_of(names: &Names) -> String {
     timeline(&regclass(&names.pending), &regclass(&names.table))
 }
 
+#[derive(Debug)]
 pub(crate) struct BoundsSql {
     /// Returns the timeline, and the id of the oldest transaction that a snapshot needs, if that is not a recent one.
     pub(crate) holder: String,

@@ -5,6 +5,7 @@ use super::fragments::timeline;
 use super::names::{Names, regclass};
 use super::schema::has_checkpoints;
 
+#[derive(Debug)]
 pub(crate) struct CheckpointsSql {
     /// Returns whether the server is a standby, whether the table exists, whether the role may read it, whether it may
     /// change it, whether row security can hide rows, the time in microseconds, and the timeline.

@@ -9,6 +9,7 @@ use crate::identity::{HAS_STANDBYS, IDENTITY};
 /// Names the conflict target, so that a violation of another unique index is an error and not a duplicate.
 const UNLESS_IT_EXISTS: &str = "ON CONFLICT (event_id, consumer_group) DO NOTHING";
 
+#[derive(Debug)]
 pub(crate) struct ClaimSql {
     table: String,
     /// These do not name the column `fingerprint`, because the table of nats-outbox has none.
@@ -22,6 +23,7 @@ pub(crate) struct ClaimSql {
     pub(crate) find_answer: String,
 }
 
+#[derive(Debug)]
 pub(crate) struct Inserts {
     pub(crate) one: String,
     /// Returns the transaction's identity if the message is new.

@@ -16,6 +16,7 @@ const REFUSE: &str = "current_setting('inbox: a message was leased while it was 
 /// `undefined_object`
 pub(crate) const REFUSAL_CODE: &str = "42704";
 
+#[derive(Debug)]
 pub(crate) struct EnqueueSql {
     /// Returns the number of columns `fingerprint`, or no row if the table is missing. That of nats-outbox has none.
     pub(crate) count_fingerprints: String,
@@ -30,6 +31,7 @@ pub(crate) struct EnqueueSql {
 ///
 /// They return the transaction's identity, the bytes of the new ids, those of the ids that were leased, and the size of
 /// the table.
+#[derive(Debug)]
 pub(crate) struct Enqueues {
     /// Takes one message, and no arrays.
     one: String,

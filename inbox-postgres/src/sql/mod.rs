@@ -20,6 +20,8 @@ mod schema;
 mod settle;
 pub(crate) mod signatures;
 mod take;
+#[cfg(test)]
+mod tests;
 mod upkeep;
 
 pub(crate) use bounds::{MOST_STRAGGLERS, PREPARED, RECENT_TRANSACTIONS, server_row, writers_row};

@@ -3,6 +3,7 @@
 use super::fragments::{COLUMNS, STATE, bring_forward, by_id, has_id, next_waiting, queue};
 use super::names::{Names, regclass};
 
+#[derive(Debug)]
 pub(crate) struct OperatorsSql {
     /// Takes the state or NULL, the last time and id, the limit, and the size below which messages are whole.
     pub(crate) scan: String,

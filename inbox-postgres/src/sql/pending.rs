@@ -33,6 +33,7 @@ ON CONFLICT (event_id, consumer_group) DO UPDATE SET
 pub(super) const UNLESS_LEASED: &str =
     "WHERE p.state IN ('waiting', 'dead') OR p.token = excluded.token OR p.available_at <= clock_timestamp()";
 
+#[derive(Debug)]
 pub(crate) struct PendingSql {
     /// Returns the transaction's identity, the bytes of all stored ids, and the size of the table.
     pub(crate) park: String,

@@ -5,6 +5,7 @@
 use super::names::Names;
 use super::schema::Step;
 
+#[derive(Debug)]
 pub(crate) struct PositionsSql {
     /// Takes an unused id, and how many messages to look at (NULL for all). Returns whether one with an ordering key
     /// has a position that the sequence has not reached. Must be rolled back.

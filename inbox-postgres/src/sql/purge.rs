@@ -12,6 +12,7 @@ const CUTOFF: &str = "(now() - $2 * interval '1 microsecond')";
 /// How many records at each end of the index give the ages. Within a minute, the index has no order of time.
 const SAMPLE: u32 = 1_000;
 
+#[derive(Debug)]
 pub(crate) struct PurgeSql {
     /// Returns whether the table has the index for purging. The table of another library may not.
     pub(crate) has_index: String,

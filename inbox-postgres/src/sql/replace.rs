@@ -6,6 +6,7 @@ use super::pending::REPLACE;
 
 /// The first two return one row: the previous message or NULLs, its position, whether the statement has done its work (0 or
 /// 1), and the size of the table. It has not if another transaction has inserted the row meanwhile.
+#[derive(Debug)]
 pub(crate) struct ReplaceSql {
     /// Also takes the token, original id, subject, origin, headers, payload, time of publication, and the delay or the time.
     pub(crate) store: String,

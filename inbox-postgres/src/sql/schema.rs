@@ -16,6 +16,7 @@ pub(crate) const SETUP_LOCK: i64 = 0x69_6e62_6f78;
 /// The comment on a table, before the version. Unlike a row in another table, reading it needs no further privilege.
 const COMMENT: &str = "inbox-pattern schema ";
 
+#[derive(Debug)]
 pub(crate) struct SchemaSql {
     /// Returns the schema version, or NULL if the inbox is not set up.
     pub(crate) version: String,
@@ -28,6 +29,7 @@ pub(crate) struct SchemaSql {
     pub(crate) script: String,
 }
 
+#[derive(Debug)]
 pub(crate) struct Step {
     /// What the step does, as `setup` reports it.
     pub(crate) name: &'static str,

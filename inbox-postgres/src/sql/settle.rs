@@ -16,6 +16,7 @@ const IDS_BY_STATE: &str = "\
 string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'running'), \
 string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'leased')";
 
+#[derive(Debug)]
 pub(crate) struct SettleSql {
     /// Takes one id and token. Returns the transaction's identity and the previous state, unless the lease is lost.
     pub(crate) one: String,
@@ -26,6 +27,7 @@ pub(crate) struct SettleSql {
 }
 
 /// Two forms of a statement.
+#[derive(Debug)]
 pub(crate) struct Deletion {
     pub(crate) by_id: String,
     /// Also takes the [places](crate::caches::places), and misses rows that have moved.

@@ -37,6 +37,7 @@ use super::pending::LEASES;
 use super::signatures::{GiveWayPlaceholders, HintsPlaceholders, TakePlaceholders, WithoutKeysPlaceholders};
 
 /// Each statement takes the group first. [`signatures`](super::signatures) has the other arguments, and the rows.
+#[derive(Debug)]
 pub(crate) struct TakeSql {
     /// Takes the bounds for times. Returns a `glance_row`.
     pub(crate) glance: String,

@@ -3,6 +3,7 @@
 use super::names::{Names, regclass};
 use super::purge::MINUTE;
 
+#[derive(Debug)]
 pub(crate) struct UpkeepSql {
     pub(crate) unlogged: String,
     pub(crate) forget_discarded: String,
