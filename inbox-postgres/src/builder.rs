@@ -10,7 +10,6 @@ use sqlx::PgPool;
 use crate::bounds::Surveyors;
 use crate::caches::backlog::Backlog;
 use crate::caches::first_minute::FirstMinutes;
-use crate::caches::places::Places;
 use crate::caches::table_size::TableSize;
 use crate::driver::Pool;
 use crate::guard::Guard;
@@ -228,7 +227,6 @@ impl<P> Builder<P> {
                 first_minutes: FirstMinutes::default(),
                 records_size: TableSize::default(),
                 pending_size: TableSize::default(),
-                places: Places::default(),
                 could_read_checkpoints: false.into(),
                 forecast: self.is_optimistic.then(Default::default),
                 row_security_warning: Once::new(),

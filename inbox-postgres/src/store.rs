@@ -20,7 +20,6 @@ use crate::bounds::Surveyors;
 use crate::caches::backlog::Backlog;
 use crate::caches::first_minute::FirstMinutes;
 use crate::caches::forecast::Forecast;
-use crate::caches::places::Places;
 use crate::caches::table_size::TableSize;
 use crate::connection::one;
 use crate::driver::{Cause, Connection, Pool, Query, Row};
@@ -108,7 +107,6 @@ pub(crate) struct Shared {
     pub(crate) first_minutes: FirstMinutes,
     pub(crate) records_size: TableSize,
     pub(crate) pending_size: TableSize,
-    pub(crate) places: Places,
     /// Whether the last look at the table of checkpoints has found no obstacle.
     pub(crate) could_read_checkpoints: AtomicBool,
     /// `None` without optimistic batches.

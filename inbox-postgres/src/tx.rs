@@ -236,12 +236,6 @@ impl<P: Pool> PostgresTx<P> {
         self.close_if_broken(rows)
     }
 
-    /// Runs a statement, and returns the number of rows that it has changed.
-    pub(crate) async fn count_changes(&mut self, query: Query<'_>) -> Result<u64> {
-        let changed = self.conn().execute(query).await;
-        self.close_if_broken(changed.map_err(error::of_statement::<P::Connection>))
-    }
-
     /// Runs a query whose only row starts with the transaction's identity.
     pub(crate) async fn row_with_identity(&mut self, query: Query<'_>) -> Result<Row> {
         let mut row = one(self.rows(query).await?)?;

@@ -3,5 +3,4 @@
 pub(crate) mod backlog;
 pub(crate) mod first_minute;
 pub(crate) mod forecast;
-pub(crate) mod places;
 pub(crate) mod table_size;

@@ -5,9 +5,8 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Key, Lease, PendingState, Result};
 
 use super::row::state;
-use crate::driver::{Pool, Query};
+use crate::driver::Pool;
 use crate::identity::Identity;
-use crate::sql::Deletion;
 use crate::store::PostgresInbox;
 use crate::tx::PostgresTx;
 
@@ -34,14 +33,10 @@ impl<P: Pool> PostgresInbox<P> {
             return Ok(vec![self.settle_one(tx, &key, lease.token).await?]);
         }
         let mut states = HashMap::with_capacity(leases.len());
-        for deletion in self.deletions(&self.sql.settle.batch, group, leases) {
-            let mut row = tx.row_with_identity(deletion).await?;
-            for (column, state) in [(3, PendingState::Running), (4, PendingState::Leased)] {
-                states.extend(row.take::<Vec<Uuid>>(column)?.into_iter().map(|id| (id, state)));
-            }
-            if states.len() == leases.len() {
-                break;
-            }
+        let deletion = self.on_leases(&self.sql.settle.batch, group, leases);
+        let mut row = tx.row_with_identity(deletion).await?;
+        for (column, state) in [(3, PendingState::Running), (4, PendingState::Leased)] {
+            states.extend(row.take::<Vec<Uuid>>(column)?.into_iter().map(|id| (id, state)));
         }
         // A leased message is counted when it is claimed.
         let running = states.values().filter(|state| **state == PendingState::Running).count();
@@ -52,25 +47,7 @@ impl<P: Pool> PostgresInbox<P> {
     /// Does not wait for the disk. If the commit is lost, a relay only publishes the messages again.
     pub(crate) async fn delete_finished(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         let setup = format!("{}; SET LOCAL synchronous_commit = off", self.shared.with_indexes);
-        let mut tx = self.begin_with(&setup).await?;
-        for deletion in self.deletions(&self.sql.settle.finish, group, leases) {
-            if tx.count_changes(deletion).await? == leases.len() as u64 {
-                break;
-            }
-        }
-        tx.commit().await
-    }
-
-    /// Returns the queries to run until all messages are deleted. The last one misses only lost leases.
-    fn deletions<'a>(
-        &'a self,
-        sql: &'a Deletion,
-        group: &'a ConsumerGroup,
-        leases: &'a [Lease],
-    ) -> impl Iterator<Item = Query<'a>> {
-        let places = self.shared.places.recall(leases);
-        let by_place = places.map(|places| self.on_leases(&sql.by_place, group, leases).bind(places));
-        let by_id = std::iter::once_with(|| self.on_leases(&sql.by_id, group, leases));
-        by_place.into_iter().chain(by_id)
+        let deletion = self.on_leases(&self.sql.settle.finish, group, leases);
+        self.run_with(&setup, deletion).await.map(drop)
     }
 }

@@ -32,7 +32,6 @@ pub(crate) use inline::with_arguments;
 pub(crate) use names::Names;
 pub(crate) use pending::PARKED_TEXTS;
 pub(crate) use schema::{SETUP_LOCK, Step};
-pub(crate) use settle::Deletion;
 
 /// Settings for transactions that change pending messages. A backlog grows faster than the table's statistics follow,
 /// and reading indexes in their order is right at every size.

@@ -5,13 +5,6 @@ use super::names::Names;
 use super::pending::{HAS_LEASE, LEASE, LEASES};
 use crate::identity::IDENTITY;
 
-/// Like [`LEASES`], with the places `$4`.
-const PLACED_LEASES: &str = "\
-(SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[]), (SELECT $4::tid[])) LIMIT (SELECT cardinality($2))) \
-AS lease (event_id, token, place)";
-
-const IS_AT_PLACE: &str = "p.ctid = lease.place AND (p.event_id = lease.event_id AND p.consumer_group = $1) IS TRUE";
-
 const IDS_BY_STATE: &str = "\
 string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'running'), \
 string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'leased')";
@@ -21,24 +14,15 @@ pub(crate) struct SettleSql {
     /// Takes one id and token. Returns the transaction's identity and the previous state, unless the lease is lost.
     pub(crate) one: String,
     /// Returns the transaction's identity, and the bytes of the ids that were running and of those that were leased.
-    pub(crate) batch: Deletion,
+    pub(crate) batch: String,
     /// Leaves the records as they are, and returns no rows.
-    pub(crate) finish: Deletion,
-}
-
-/// Two forms of a statement.
-#[derive(Debug)]
-pub(crate) struct Deletion {
-    pub(crate) by_id: String,
-    /// Also takes the [places](crate::caches::places), and misses rows that have moved.
-    pub(crate) by_place: String,
+    pub(crate) finish: String,
 }
 
 impl SettleSql {
     pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
-        let delete = |leases: &str, is_its_row: &str| {
-            format!("DELETE FROM {pending} p USING {leases} WHERE {is_its_row} AND {HAS_LEASE}")
-        };
+        let has_leased_id = has_id("lease.event_id");
+        let delete = |leases| format!("DELETE FROM {pending} p USING {leases} WHERE {has_leased_id} AND {HAS_LEASE}");
         // A running message has a record since it was parked. Its time becomes that of this attempt. Unlike an UPDATE,
         // ON CONFLICT always finds it by the primary key.
         let settle = |delete: &str, order: &str, columns: &str| {
@@ -50,15 +34,10 @@ impl SettleSql {
                  ) SELECT {IDENTITY}, {columns} FROM settled"
             )
         };
-        let has_leased_id = has_id("lease.event_id");
-        let (by_id, by_place) = (delete(LEASES, &has_leased_id), delete(PLACED_LEASES, IS_AT_PLACE));
         Self {
-            one: settle(&delete(LEASE, &has_leased_id), "", "state"),
-            batch: Deletion {
-                by_id: settle(&by_id, "ORDER BY event_id", IDS_BY_STATE),
-                by_place: settle(&by_place, "ORDER BY event_id", IDS_BY_STATE),
-            },
-            finish: Deletion { by_id, by_place },
+            one: settle(&delete(LEASE), "", "state"),
+            batch: settle(&delete(LEASES), "ORDER BY event_id", IDS_BY_STATE),
+            finish: delete(LEASES),
         }
     }
 }

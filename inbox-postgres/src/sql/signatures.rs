@@ -58,17 +58,17 @@ pub(crate) mod message_row {
 
 /// What follows a whole message that was leased.
 pub(crate) mod leased_row {
-    super::columns! { super::message_row::PAYLOAD + 1 => POSITION, PLACE, }
+    super::columns! { super::message_row::PAYLOAD + 1 => POSITION, }
 }
 
 /// What follows those in a take without keys.
 pub(crate) mod without_keys_row {
-    super::columns! { super::leased_row::PLACE + 1 => TABLE_SIZE, }
+    super::columns! { super::leased_row::POSITION + 1 => TABLE_SIZE, }
 }
 
 /// What follows those in a take of any messages.
 pub(crate) mod take_row {
-    super::columns! { super::leased_row::PLACE + 1 =>
+    super::columns! { super::leased_row::POSITION + 1 =>
         /// If nothing was leased, there is one row, in which this column and all before it are NULL.
         PREVIOUS_STATE,
         /// The number of waiting messages that it has looked at.

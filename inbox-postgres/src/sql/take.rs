@@ -242,7 +242,7 @@ fn take_without_keys(pending: &str, state: &str, others_come_first: &str, lowest
     )
 }
 
-/// Returns a statement that leases the locked rows at `places`, and returns whole messages with their position and new place.
+/// Returns a statement that leases the locked rows at `places`, and returns whole messages with their position.
 ///
 /// It reads the clock only once, because it has all locks by then.
 fn lease(pending: &str, micros: Placeholder, places: &str) -> String {
@@ -250,7 +250,7 @@ fn lease(pending: &str, micros: Placeholder, places: &str) -> String {
     format!(
         "UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {token},
              available_at = (SELECT clock_timestamp() + {micros} * interval '1 microsecond'), is_behind = false
-         WHERE p.ctid = ANY (ARRAY({places})) RETURNING {COLUMNS}, p.headers, p.payload, p.position, p.ctid::text"
+         WHERE p.ctid = ANY (ARRAY({places})) RETURNING {COLUMNS}, p.headers, p.payload, p.position"
     )
 }
 

@@ -25,7 +25,6 @@ mod optimistic;
 mod ordered_ids;
 mod outages;
 mod pending;
-mod places;
 mod plans;
 mod pooler;
 mod privileges;
@@ -34,6 +33,7 @@ mod released;
 mod requests;
 mod roles;
 mod settings;
+mod settle;
 mod silence;
 #[path = "../../../tests/sql-stores/mod.rs"]
 mod sql;

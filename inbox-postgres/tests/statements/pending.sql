@@ -328,7 +328,7 @@ WITH interrupted AS MATERIALIZED (
              available_at = (SELECT clock_timestamp() + $4 * interval '1 microsecond'), is_behind = false
          WHERE p.ctid = ANY (ARRAY(SELECT place FROM chosen)) RETURNING p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
-    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position, p.ctid::text, CASE WHEN p.event_id IN (SELECT event_id FROM chosen WHERE state = 'running')
+    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position, CASE WHEN p.event_id IN (SELECT event_id FROM chosen WHERE state = 'running')
                  THEN 'running' ELSE 'waiting' END
          ), summary AS MATERIALIZED (
              SELECT count(*) AS looked_at, count(*) FILTER (
@@ -350,7 +350,7 @@ WITH due AS MATERIALIZED (
              AND p.available_at >= coalesce((timestamptz 'epoch' + $6 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at LIMIT 1)) IS NULL
              THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due) END)) RETURNING p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
-    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position, p.ctid::text, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
+    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
 
 -- take.interrupted_without_keys
 WITH due AS MATERIALIZED (
@@ -362,7 +362,7 @@ WITH due AS MATERIALIZED (
          WHERE p.ctid = ANY (ARRAY(SELECT place FROM due WHERE CASE WHEN coalesce(CASE WHEN $5 IS NULL THEN (SELECT true FROM "inbox_pending" q WHERE q.consumer_group COLLATE "POSIX" = $1 AND q.ordering_key COLLATE "POSIX" >= '' AND q.state NOT IN ('dead', 'discarded', 'leased') ORDER BY q.ordering_key COLLATE "POSIX", q.position LIMIT 1) END, NULL) IS NULL
              THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due) END)) RETURNING p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
-    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position, p.ctid::text, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
+    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
 
 -- take.set_hints
 WITH seen AS MATERIALIZED (SELECT place, ordering_key, position FROM (SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(p.payload) AS bytes,
@@ -464,7 +464,7 @@ WITH settled AS (DELETE FROM "inbox_pending" p USING (SELECT $2, $3) AS lease (e
                      ON CONFLICT (event_id, consumer_group) DO UPDATE SET processed_at = clock_timestamp()
                  ) SELECT txid_current_if_assigned(), pg_backend_pid()::bigint, octet_length(current_setting('synchronous_standby_names'))::bigint, state FROM settled
 
--- settle.batch.by_id
+-- settle.batch
 WITH settled AS (DELETE FROM "inbox_pending" p USING (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[])) LIMIT (SELECT cardinality($2))) AS lease (event_id, token) WHERE p.event_id = ANY (ARRAY[lease.event_id]) AND (p.consumer_group = $1) IS TRUE
          AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN lease.event_id IS NOT NULL THEN now() END]) AND (p.token = lease.token AND p.state IN ('running', 'leased')) IS TRUE RETURNING p.event_id, p.state), processed AS (
                      INSERT INTO "inbox_events" (consumer_group, event_id)
@@ -472,19 +472,9 @@ WITH settled AS (DELETE FROM "inbox_pending" p USING (SELECT * FROM unnest((SELE
                      ON CONFLICT (event_id, consumer_group) DO UPDATE SET processed_at = clock_timestamp()
                  ) SELECT txid_current_if_assigned(), pg_backend_pid()::bigint, octet_length(current_setting('synchronous_standby_names'))::bigint, string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'running'), string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'leased') FROM settled
 
--- settle.batch.by_place
-WITH settled AS (DELETE FROM "inbox_pending" p USING (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[]), (SELECT $4::tid[])) LIMIT (SELECT cardinality($2))) AS lease (event_id, token, place) WHERE p.ctid = lease.place AND (p.event_id = lease.event_id AND p.consumer_group = $1) IS TRUE AND (p.token = lease.token AND p.state IN ('running', 'leased')) IS TRUE RETURNING p.event_id, p.state), processed AS (
-                     INSERT INTO "inbox_events" (consumer_group, event_id)
-                     SELECT $1, event_id FROM settled WHERE state = 'running' ORDER BY event_id
-                     ON CONFLICT (event_id, consumer_group) DO UPDATE SET processed_at = clock_timestamp()
-                 ) SELECT txid_current_if_assigned(), pg_backend_pid()::bigint, octet_length(current_setting('synchronous_standby_names'))::bigint, string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'running'), string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'leased') FROM settled
-
--- settle.finish.by_id
+-- settle.finish
 DELETE FROM "inbox_pending" p USING (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[])) LIMIT (SELECT cardinality($2))) AS lease (event_id, token) WHERE p.event_id = ANY (ARRAY[lease.event_id]) AND (p.consumer_group = $1) IS TRUE
          AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN lease.event_id IS NOT NULL THEN now() END]) AND (p.token = lease.token AND p.state IN ('running', 'leased')) IS TRUE
-
--- settle.finish.by_place
-DELETE FROM "inbox_pending" p USING (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[]), (SELECT $4::tid[])) LIMIT (SELECT cardinality($2))) AS lease (event_id, token, place) WHERE p.ctid = lease.place AND (p.event_id = lease.event_id AND p.consumer_group = $1) IS TRUE AND (p.token = lease.token AND p.state IN ('running', 'leased')) IS TRUE
 
 -- bring_forward
 WITH found AS MATERIALIZED (

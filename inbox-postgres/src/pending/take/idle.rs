@@ -34,7 +34,6 @@ impl<P: Pool> PostgresInbox<P> {
         let rows = self.try_script(&self.shared.with_indexes, &lease, End::Commit).await?;
         surveyor.spent(began.elapsed());
         let mut round = self.read_without_keys(rows.unwrap_or_default(), group, PendingState::Waiting)?;
-        self.shared.places.remember(round.places);
         self.shared.backlog.set_busy(group, round.taken.len() > 1);
         round.taken.sort_by_key(|(position, _)| *position);
         Ok(round.taken.into_iter().map(|(_, pending)| pending).collect())

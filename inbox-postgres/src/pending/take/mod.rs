@@ -3,7 +3,6 @@
 mod idle;
 
 use std::collections::HashMap;
-use std::mem;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -50,7 +49,6 @@ struct Search {
 struct Round {
     /// The leased messages with their positions, in that order.
     taken: Vec<(i64, PendingMessage)>,
-    places: Vec<(Lease, String)>,
     /// Whether another round can find what this one could not.
     may_have_missed: bool,
     /// The next messages of its keys must not be due before this time, in microseconds since 1970.
@@ -58,13 +56,11 @@ struct Round {
 }
 
 impl Round {
-    /// Adds a whole message that is followed by its position and place.
+    /// Adds a whole message that is followed by its position.
     fn add(&mut self, mut row: Row, group: &ConsumerGroup, previous_state: PendingState) -> Result<()> {
         let position = row.take(leased_row::POSITION)?;
-        let place = row.take(leased_row::PLACE)?;
         let mut pending = read(row, group)?;
         pending.state = previous_state;
-        self.places.push((pending.message.lease(), place));
         self.taken.push((position, pending));
         Ok(())
     }
@@ -96,12 +92,11 @@ impl<P: Pool> PostgresInbox<P> {
         }
         loop {
             let began = Instant::now();
-            let mut round = self.commit_leases(group, &mut search).await?;
+            let round = self.commit_leases(group, &mut search).await?;
             surveyor.spent(began.elapsed());
             if round.taken.is_empty() && !round.may_have_missed {
                 return Ok(Vec::new());
             }
-            self.shared.places.remember(mem::take(&mut round.places));
             if let Some(bounds) = &search.bounds {
                 let keyed = round
                     .taken

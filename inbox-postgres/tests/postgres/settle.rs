@@ -1,4 +1,4 @@
-//! The store deletes a batch at the places where its take has left the rows. No answer depends on these places.
+//! A batch deletes only the rows of valid leases, also if they have changed since the take.
 
 use inbox_core::{Inbox, Lease, Pending, Transactions};
 use inbox_test_support::eventually;
@@ -14,20 +14,6 @@ async fn settle(inbox: &Inbox<Store>, leases: &[Lease]) -> usize {
     let states = inbox.store().settle_batch(&mut tx, inbox.group(), leases).await;
     inbox.store().commit(tx).await.unwrap();
     states.unwrap().into_iter().flatten().count()
-}
-
-#[tokio::test]
-async fn rows_in_their_places_need_no_index() {
-    const SEARCHES: &str = "SELECT idx_scan FROM pg_stat_user_tables WHERE relid = 'inbox_pending'::regclass";
-    let database = Database::new(1).await;
-    let inbox = database.inbox().await;
-    park(&inbox, 0..2_000, None, b"").await;
-    let leases = leases(&inbox, 100).await;
-    let before = database.statistic(SEARCHES).await;
-    assert_eq!(settle(&inbox, &leases[..50]).await, 50);
-    inbox.store().finish_batch(inbox.group(), &leases[50..]).await.unwrap();
-    assert_eq!(database.statistic(SEARCHES).await, before);
-    assert_eq!(database.number(LEFT).await, 1_900);
 }
 
 #[tokio::test]
