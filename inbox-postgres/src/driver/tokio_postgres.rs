@@ -1,5 +1,6 @@
 //! The driver tokio-postgres, with the connection pool deadpool-postgres.
 
+#[path = "../builder/listen_with.rs"]
 mod listener;
 
 use std::error::Error as StdError;

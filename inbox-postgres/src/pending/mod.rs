@@ -5,6 +5,7 @@ mod count;
 mod enqueue;
 mod operators;
 mod park;
+#[path = "../transaction/session.rs"]
 mod renew;
 mod replace;
 pub(crate) mod row;

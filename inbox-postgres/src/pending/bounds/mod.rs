@@ -15,6 +15,7 @@
 mod horizon;
 mod keys;
 mod need;
+#[path = "pause.rs"]
 mod rest;
 mod survey;
 mod writers;

@@ -1,27 +1,40 @@
 //! The statements on the inbox's tables. Each store builds them once, with the names of its tables.
 
+#[path = "../../upkeep/sql/access.rs"]
 mod access;
 mod bounds;
 mod bring_forward;
+#[path = "../../checkpoints/sql.rs"]
 mod checkpoints;
+#[path = "../../claim/sql.rs"]
 mod claim;
 mod enqueue;
 mod fragments;
+#[path = "../../upkeep/sql/functions.rs"]
 mod functions;
+#[path = "../../transaction/inline.rs"]
 mod inline;
+#[path = "placeholder.rs"]
 mod named;
+#[path = "../../schema/mod.rs"]
 mod names;
 mod operators;
+#[path = "messages.rs"]
 mod pending;
+#[path = "../../upkeep/sql/positions.rs"]
 mod positions;
+#[path = "../../upkeep/sql/purge.rs"]
 mod purge;
 mod replace;
+#[path = "../../upkeep/sql/setup.rs"]
 mod schema;
 mod settle;
 pub(crate) mod signatures;
 mod take;
 #[cfg(test)]
+#[path = "../../store/tests.rs"]
 mod tests;
+#[path = "../../upkeep/sql/look_ups.rs"]
 mod upkeep;
 
 pub(crate) use bounds::{MOST_STRAGGLERS, PREPARED, RECENT_TRANSACTIONS, server_row, writers_row};
