@@ -135,72 +135,19 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-#[path = "upkeep/check/access.rs"]
-mod access;
-#[path = "connection/any_pool.rs"]
-mod any_pool;
-#[path = "pending/bounds/mod.rs"]
-mod bounds;
 mod builder;
-mod caches;
-#[path = "upkeep/check/mod.rs"]
-mod check;
 mod checkpoints;
-#[path = "claim/claimer.rs"]
 mod claim;
-#[cfg(feature = "sqlx")]
-#[path = "builder/connect.rs"]
-mod connect;
-#[path = "connection/borrowed.rs"]
 mod connection;
-#[path = "upkeep/check/connection_limits.rs"]
-mod connection_limits;
 pub mod driver;
 mod error;
-#[path = "upkeep/check/catalog.rs"]
-mod facts;
-#[path = "transaction/guard.rs"]
-mod guard;
 #[cfg(feature = "http")]
 mod http;
-#[path = "transaction/identity.rs"]
-mod identity;
-#[path = "transaction/idle_limit.rs"]
-mod idle;
-#[path = "transaction/interrupt.rs"]
-mod interrupt;
-#[path = "upkeep/check/language.rs"]
-mod language;
-#[path = "pending/locate.rs"]
-mod locate;
-#[path = "claim/optimistic.rs"]
-mod optimistic;
 mod pending;
-#[path = "upkeep/positions.rs"]
-mod positions;
-#[path = "upkeep/purge.rs"]
-mod purge;
-#[path = "claim/mod.rs"]
-mod record;
-#[path = "transaction/script.rs"]
-mod script;
-#[path = "upkeep/setup.rs"]
-mod setup;
-#[path = "connection/spare_slot.rs"]
-mod spare;
-#[path = "connection/spares.rs"]
-mod spares;
-#[path = "pending/sql/mod.rs"]
-mod sql;
-#[path = "transaction/replicas.rs"]
-mod standby;
+mod schema;
 mod store;
-#[path = "transaction/mod.rs"]
-mod tx;
-#[path = "upkeep/look_ups.rs"]
+mod transaction;
 mod upkeep;
-#[path = "pending/wakeup/mod.rs"]
-mod wakeup;
 
 pub use builder::Builder;
 
@@ -221,4 +168,4 @@ pub use sea_orm;
 #[doc(no_inline)]
 pub use sqlx;
 pub use store::PostgresInbox;
-pub use tx::PostgresTx;
+pub use transaction::PostgresTx;

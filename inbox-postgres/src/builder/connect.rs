@@ -17,7 +17,7 @@ use crate::store::PostgresInbox;
 const CONNECTIONS: u32 = 20;
 
 /// The pool has tested a connection when it came back, so another test is only worth its round trip after this time.
-const TRUSTED: Duration = Duration::from_secs(1);
+const SKIP_PING_WITHIN: Duration = Duration::from_secs(1);
 
 /// If a connection was only slow, replacing it does no harm.
 const PING_TIME: Duration = Duration::from_secs(1);
@@ -36,10 +36,7 @@ impl PostgresInbox<PgPool> {
     /// the server does not answer within 30 seconds, the error is retryable.
     pub async fn connect(url: &str) -> Result<Self> {
         // sqlx takes any scheme, and would connect to the default server for a text such as `host:5432`.
-        if !["postgres://", "postgresql://"]
-            .iter()
-            .any(|scheme| url.starts_with(scheme))
-        {
+        if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
             return Err(Error::new(ErrorKind::InvalidInput, error::INVALID_URL));
         }
         let options = PgPoolOptions::new().max_connections(CONNECTIONS);
@@ -63,7 +60,7 @@ struct Pings {
 impl Pings {
     /// Returns an error instead of `false`, because the pool then closes the connection without sending anything.
     async fn test(self, connection: &mut PgConnection, idle_for: Duration) -> sqlx::Result<bool> {
-        if idle_for <= TRUSTED {
+        if idle_for <= SKIP_PING_WITHIN {
             return Ok(true);
         }
         let silent = || io::Error::new(io::ErrorKind::TimedOut, "an idle connection did not answer");

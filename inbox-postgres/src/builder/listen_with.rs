@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use deadpool_postgres::tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use deadpool_postgres::tokio_postgres::{AsyncMessage, Client, Config, Socket};
-use inbox_core::{BoxError, async_trait};
+use inbox_core::{BoxError, Result, async_trait};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 
-use crate::Builder;
+use super::Builder;
 use crate::driver::{Listener, OpenListener};
 
 impl Builder<deadpool_postgres::Pool> {
@@ -25,7 +25,7 @@ impl Builder<deadpool_postgres::Pool> {
         T::TlsConnect: Send,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
-        let opener = &self.spares.listeners.opener;
+        let opener = &self.spares.listener_opener;
         opener.get_or_init(|| Arc::new(Settings { config, tls }));
         self
     }

@@ -1,23 +1,27 @@
 //! [`Builder`]: the options of a store.
 
-use std::sync::{Arc, Once, OnceLock};
+#[cfg(feature = "sqlx")]
+mod connect;
+#[cfg(feature = "tokio-postgres")]
+mod listen_with;
+
+use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::store::internal::IDLE_MARGIN;
 use inbox_core::{Error, ErrorKind, Result, WaitPolicy};
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
 
-use crate::bounds::Surveyors;
-use crate::caches::backlog::Backlog;
-use crate::caches::first_minute::FirstMinutes;
-use crate::caches::table_size::TableSize;
+use crate::checkpoints::CheckpointsState;
+use crate::claim::Records;
+use crate::connection::Spares;
 use crate::driver::Pool;
-use crate::guard::Guard;
-use crate::idle::ServerLimit;
-use crate::pending::CountStarts;
-use crate::spares::Spares;
-use crate::sql::{Names, PLAN_WITH_INDEXES, Statements, install_functions};
-use crate::store::{PostgresInbox, Shared};
+use crate::pending::PendingTableState;
+use crate::schema::Names;
+use crate::store::{Parts, PostgresInbox};
+use crate::transaction::{Database, Guard, Setups};
+use crate::upkeep::UpkeepState;
 
 impl<P: Pool> PostgresInbox<P> {
     /// Creates a store that uses the table `inbox_events` in the first schema of the connection's `search_path`.
@@ -53,7 +57,7 @@ impl<P: Pool> PostgresInbox<P> {
 #[allow(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sqlx"))] P> {
     pool: P,
-    pub(crate) spares: Arc<Spares>,
+    spares: Arc<Spares>,
     schema: Option<String>,
     table: String,
     wait: WaitPolicy,
@@ -194,10 +198,6 @@ impl<P> Builder<P> {
             let given = self.partitions.to_string();
             return Err(Error::invalid("number of partitions", &given, "use 1 to 256"));
         }
-        // PostgreSQL takes 0 for no timeout.
-        let lock_timeout = self.longest_wait.as_millis().clamp(1, i32::MAX as u128);
-        let setup = format!("SET LOCAL lock_timeout = {lock_timeout}; SAVEPOINT inbox");
-        let read_committed = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {setup}");
         let guard = match self.strictness {
             Strictness::Off => Guard::NoMessage,
             Strictness::On => Guard::Strict,
@@ -207,39 +207,30 @@ impl<P> Builder<P> {
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
         };
-        let functions = self.has_functions.then(|| install_functions(&names));
-        Ok(PostgresInbox {
-            guard,
-            sql: Arc::new(Statements::new(names, self.partitions)),
-            shared: Arc::new(Shared {
-                with_indexes: format!("{read_committed}; {PLAN_WITH_INDEXES}"),
-                read_committed,
-                setup,
-                server_limit: ServerLimit::default(),
-                functions,
-                session: OnceLock::new(),
-                qualified: OnceLock::new(),
-                spares: self.spares,
-                has_wakeups: self.has_wakeups,
-                backlog: Backlog::default(),
-                surveyors: Surveyors::default(),
-                count_starts: CountStarts::default(),
-                first_minutes: FirstMinutes::default(),
-                records_size: TableSize::default(),
-                pending_size: TableSize::default(),
-                could_read_checkpoints: false.into(),
-                forecast: self.is_optimistic.then(Default::default),
-                row_security_warning: Once::new(),
-                has_seen_connection_limits: false.into(),
-            }),
+        let in_flight_after = match self.wait {
+            WaitPolicy::Wait => None,
+            WaitPolicy::DontWait => Some(Duration::ZERO),
+            WaitPolicy::AtMost(longest) => Some(longest),
+        };
+        let longest_call = self.longest_wait.max(in_flight_after.unwrap_or_default());
+        let db = Database {
             pool: self.pool,
-            in_flight_after: match self.wait {
-                WaitPolicy::Wait => None,
-                WaitPolicy::DontWait => Some(Duration::ZERO),
-                WaitPolicy::AtMost(longest) => Some(longest),
-            },
-            longest_wait: self.longest_wait,
+            spares: self.spares,
+            names: Arc::new(names),
+            setups: Arc::new(Setups::new(self.longest_wait)),
+            guard,
+            own_idle_limit: longest_call.saturating_add(IDLE_MARGIN),
             prepared: self.prepared,
+        };
+        Ok(PostgresInbox {
+            parts: Arc::new(Parts {
+                records: Records::new(&db, in_flight_after, self.is_optimistic),
+                pending: PendingTableState::new(&db.names, &db.spares, self.has_wakeups),
+                checkpoints: CheckpointsState::new(&db.names),
+                upkeep: UpkeepState::new(&db.names, self.partitions, self.has_functions),
+            }),
+            db,
+            longest_wait: self.longest_wait,
         })
     }
 }

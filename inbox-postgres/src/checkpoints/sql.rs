@@ -1,14 +1,15 @@
 //! Statements on the table of checkpoints. `$1` is the group.
 
-use super::access::with_hidden_rows;
-use super::fragments::timeline;
-use super::names::{Names, regclass};
-use super::schema::has_checkpoints;
+use crate::connection::columns;
+use crate::schema::catalog::{has_checkpoints, timeline, with_hidden_rows};
+use crate::schema::{Names, regclass};
+
+columns! { status_row { IS_STANDBY, HAS_TABLE, MAY_READ, MAY_CHANGE, HIDES_ROWS, NOW, TIMELINE } }
+columns! { checkpoint_row { NAME, VALUE } }
 
 #[derive(Debug)]
 pub(crate) struct CheckpointsSql {
-    /// Returns whether the server is a standby, whether the table exists, whether the role may read it, whether it may
-    /// change it, whether row security can hide rows, the time in microseconds, and the timeline.
+    /// Returns a [`status_row`], with the time in microseconds.
     pub(crate) state: String,
     /// Takes the prefix.
     pub(crate) read: String,

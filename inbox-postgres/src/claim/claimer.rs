@@ -3,25 +3,21 @@
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{
-    Checkpoints, Claim, ClaimIn, ConsumerGroup, Delivery, InFlight, InboxStore, Key, Result, Transactions, async_trait,
-};
+use inbox_core::{Claim, ConsumerGroup, Delivery, InFlight, Result};
 
-use crate::connection::{one, rows};
-use crate::driver::{Connection, Pool, Query, Transaction};
-use crate::error;
-use crate::identity::Identity;
-use crate::optimistic::Guess;
-use crate::sql::{Inserts, fingerprint};
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use super::Records;
+use super::sql::{batch_row, fingerprint};
+use crate::connection::{one, rows, run_statements};
+use crate::driver::{Connection, Query};
+use crate::error::{self, code};
+use crate::transaction::Identity;
 
 /// The maximum number of attempts per claim. An attempt fails if a purge deletes the existing record before the claim
 /// can read it.
 pub(crate) const ATTEMPTS: usize = 3;
 
 /// Who began the transaction in which messages are claimed.
-enum Owner<'a> {
+pub(crate) enum Owner<'a> {
     Application,
     /// The store, which needs the transaction's identity to end it.
     Store(&'a mut Option<Identity>),
@@ -34,31 +30,19 @@ enum Inserted {
 }
 
 /// Claims messages of one group in one transaction.
-struct Claimer<'a, P, C> {
-    store: &'a PostgresInbox<P>,
+pub(crate) struct Claimer<'a, C> {
+    records: &'a Records,
     conn: &'a mut C,
     owner: Owner<'a>,
     group: &'a ConsumerGroup,
 }
 
-impl<'a, P: Pool> Claimer<'a, P, P::Connection> {
-    fn of_store(store: &'a PostgresInbox<P>, tx: &'a mut PostgresTx<P>, group: &'a ConsumerGroup) -> Self {
-        let (conn, identity) = tx.parts();
+impl<'a, C: Connection> Claimer<'a, C> {
+    pub(crate) const fn new(records: &'a Records, conn: &'a mut C, owner: Owner<'a>, group: &'a ConsumerGroup) -> Self {
         Self {
-            store,
+            records,
             conn,
-            owner: Owner::Store(identity),
-            group,
-        }
-    }
-}
-
-impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
-    const fn of_application(store: &'a PostgresInbox<P>, conn: &'a mut C, group: &'a ConsumerGroup) -> Self {
-        Self {
-            store,
-            conn,
-            owner: Owner::Application,
+            owner,
             group,
         }
     }
@@ -68,26 +52,23 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
             if self.insert(delivery).await? {
                 return Ok(Claim::New);
             }
-            let ids = vec![delivery.id().as_uuid()];
-            if let Some(found) = self.store.find_durable(self.conn, self.group, ids).await?.pop() {
+            let find = self.records.by_ids(self.group, vec![delivery.id().as_uuid()]);
+            if let Some(found) = self.records.find_durable(self.conn, find).await?.pop() {
                 return Ok(Claim::Duplicate(found.processed));
             }
         }
-        Err(error::record_missing(&self.store.sql.names.table))
+        Err(error::record_missing(&self.records.sql.table))
     }
 
     /// Inserts a record, and returns `false` if it exists already.
     async fn insert(&mut self, delivery: Delivery) -> Result<bool> {
         let inserts = match delivery.fingerprint() {
-            None => &self.store.sql.claim.plain,
-            Some(_) => &self.store.sql.claim.with_fingerprint,
+            None => &self.records.sql.plain,
+            Some(_) => &self.records.sql.with_fingerprint,
         };
         let query = |sql| {
-            let mut query = self
-                .store
-                .query(sql)
-                .bind(self.group.as_str())
-                .bind(delivery.id().as_uuid());
+            let query = Query::new(sql, self.records.prepared);
+            let mut query = query.bind(self.group.as_str()).bind(delivery.id().as_uuid());
             query.arguments.extend(fingerprint(delivery).map(Into::into));
             query
         };
@@ -123,7 +104,8 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
             let others = deliveries.iter().zip(&claims).filter(|(_, claim)| claim.is_none());
             let others: Vec<Uuid> = others.map(|(delivery, _)| delivery.id().as_uuid()).collect();
             if !others.is_empty() {
-                for found in self.store.find_durable(self.conn, self.group, others).await? {
+                let find = self.records.by_ids(self.group, others);
+                for found in self.records.find_durable(self.conn, find).await? {
                     if let Ok(position) = position(found.id) {
                         claims[position] = Some(Claim::Duplicate(found.processed));
                     }
@@ -131,22 +113,20 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
             }
         }
         let claims: Option<Vec<Claim>> = claims.into_iter().collect();
-        claims.ok_or_else(|| error::record_missing(&self.store.sql.names.table))
+        claims.ok_or_else(|| error::record_missing(&self.records.sql.table))
     }
 
     /// Inserts the records that do not exist yet.
     async fn insert_batch(&mut self, deliveries: &[Delivery]) -> Result<Inserted> {
-        let insert = self
-            .store
-            .insert_query(self.group, deliveries, |inserts| &inserts.batch);
+        let insert = self.records.insert_query(self.group, deliveries, |sql| &sql.batch);
         let mut row = one(rows(self.conn, insert).await?)?;
         if let Owner::Store(identity) = &mut self.owner {
             Identity::remember(identity, &mut row)?;
         }
-        if usize::try_from(row.take::<i64>(3)?) == Ok(deliveries.len()) {
+        if usize::try_from(row.take::<i64>(batch_row::INSERTED)?) == Ok(deliveries.len()) {
             return Ok(Inserted::All);
         }
-        row.take(4).map(Inserted::Only)
+        row.take(batch_row::NEW_IDS).map(Inserted::Only)
     }
 
     /// Sets a savepoint and a lock timeout for the next claim.
@@ -159,7 +139,7 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
             "SAVEPOINT inbox_claim; SELECT set_config('inbox.lock_timeout', current_setting('lock_timeout'), true); \
              SET LOCAL lock_timeout = {timeout}"
         );
-        self.conn.run(&sql).await.map_err(error::of_statement::<C>)
+        run_statements(self.conn, &sql).await
     }
 
     /// Releases the savepoint, and restores the lock timeout. If the claim failed because of the lock timeout, rolls
@@ -171,18 +151,18 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
                 "SELECT set_config('lock_timeout', current_setting('inbox.lock_timeout'), true); \
                  RELEASE SAVEPOINT inbox_claim",
             ),
-            Err(error) if error::is_lock_timeout::<C>(&error) => {
+            Err(error) if error::has_code::<C>(&error, code::LOCK_NOT_AVAILABLE) => {
                 (None, "ROLLBACK TO SAVEPOINT inbox_claim; RELEASE SAVEPOINT inbox_claim")
             }
             Err(error) => return Err(error),
         };
-        self.conn.run(sql).await.map_err(error::of_statement::<C>)?;
+        run_statements(self.conn, sql).await?;
         Ok(claim)
     }
 
     /// Like [`claim`](Self::claim), but follows the store's wait policy.
-    async fn claim_by_policy(&mut self, delivery: Delivery) -> Result<Claim> {
-        match self.store.in_flight_after {
+    pub(crate) async fn claim_by_policy(&mut self, delivery: Delivery) -> Result<Claim> {
+        match self.records.in_flight_after {
             None => self.claim(delivery).await,
             Some(timeout) => self.claim_within(delivery, timeout).await,
         }
@@ -196,8 +176,8 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
     }
 
     /// Like [`claim_batch`](Self::claim_batch), but follows the store's wait policy.
-    async fn claim_batch_by_policy(&mut self, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
-        let Some(timeout) = self.store.in_flight_after else {
+    pub(crate) async fn claim_batch_by_policy(&mut self, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
+        let Some(timeout) = self.records.in_flight_after else {
             return self.claim_batch(deliveries).await;
         };
         self.enter_savepoint(timeout).await?;
@@ -211,114 +191,5 @@ impl<'a, P: Pool, C: Connection> Claimer<'a, P, C> {
             claims.push(self.claim_within(delivery, Duration::ZERO).await?);
         }
         Ok(claims)
-    }
-}
-
-impl<P: Pool> PostgresInbox<P> {
-    /// Binds a batch to one of the statements that insert records.
-    pub(crate) fn insert_query<'g>(
-        &self,
-        group: &'g ConsumerGroup,
-        deliveries: &[Delivery],
-        choose: fn(&Inserts) -> &str,
-    ) -> Query<'g> {
-        let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
-        let query = |inserts| self.on_records(choose(inserts), group).bind(ids);
-        if deliveries.iter().all(|delivery| delivery.fingerprint().is_none()) {
-            return query(&self.sql.claim.plain);
-        }
-        let fingerprints = deliveries
-            .iter()
-            .map(|delivery| fingerprint(*delivery).unwrap_or_default());
-        query(&self.sql.claim.with_fingerprint).bind(fingerprints.collect::<Vec<Uuid>>())
-    }
-
-    async fn claim_batch_in_own(
-        &self,
-        tx: &mut PostgresTx<P>,
-        group: &ConsumerGroup,
-        deliveries: &[Delivery],
-    ) -> Result<Vec<Claim>> {
-        let (Some(forecast), None) = (&self.shared.forecast, self.in_flight_after) else {
-            return Claimer::of_store(self, tx, group)
-                .claim_batch_by_policy(deliveries)
-                .await;
-        };
-        let guess = Guess::new(forecast, group, deliveries);
-        let claims = match guess.claim(self, tx).await? {
-            Some(claims) => claims,
-            None => Claimer::of_store(self, tx, group).claim_batch(deliveries).await?,
-        };
-        guess.compare_with(&claims);
-        Ok(claims)
-    }
-}
-
-#[async_trait]
-impl<P: Pool> InboxStore for PostgresInbox<P> {
-    type Tx = PostgresTx<P>;
-
-    /// Takes one round trip for a new message, and two for a duplicate.
-    async fn try_claim(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let claim = Claimer::of_store(self, tx, group).claim_by_policy(delivery).await;
-        let claim = tx.close_if_broken(claim)?;
-        tx.add_messages(claim.is_new().into()).await?;
-        Ok(claim)
-    }
-
-    /// Takes one round trip if all messages are new, and usually two otherwise. One more guards the batch against a
-    /// handler's `COMMIT`.
-    async fn try_claim_batch(
-        &self,
-        tx: &mut PostgresTx<P>,
-        group: &ConsumerGroup,
-        deliveries: &[Delivery],
-    ) -> Result<Vec<Claim>> {
-        let claims = self.claim_batch_in_own(tx, group, deliveries).await;
-        let claims = tx.close_if_broken(claims)?;
-        tx.add_messages(claims.iter().filter(|claim| claim.is_new()).count())
-            .await?;
-        Ok(claims)
-    }
-
-    async fn write_answer(&self, tx: &mut PostgresTx<P>, key: &Key, answer: &[u8]) -> Result<()> {
-        let written = tx
-            .conn()
-            .query(self.keyed(&self.sql.claim.write_answer, key).bind(answer))
-            .await;
-        let written = written.map_err(|error| error::of_answer::<P::Connection>(error, &self.sql.names.table));
-        for mut row in tx.close_if_broken(written)? {
-            self.shared.records_size.set(row.take(0)?);
-        }
-        Ok(())
-    }
-
-    async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
-        let mut tx = self.begin_read_committed().await?;
-        let answer = self.find_durable_answer(tx.conn(), key).await?;
-        self.rollback(tx).await?;
-        Ok(answer)
-    }
-
-    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
-        Some(self)
-    }
-}
-
-/// Claims messages in a transaction that you began with your database driver. If this is a savepoint, write the effects
-/// in the same savepoint.
-///
-/// If one of your statements fails, do not commit: PostgreSQL rolls back the transaction, but the driver's commit still
-/// returns `Ok`. The store's own transactions detect this.
-#[async_trait]
-impl<P: Pool, T: Transaction> ClaimIn<T> for PostgresInbox<P> {
-    async fn claim_in(&self, tx: &mut T, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        Claimer::of_application(self, tx, group).claim_by_policy(delivery).await
-    }
-
-    async fn claim_batch_in(&self, tx: &mut T, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
-        Claimer::of_application(self, tx, group)
-            .claim_batch_by_policy(deliveries)
-            .await
     }
 }

@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn is_reliable_after_a_streak_unless_it_has_just_failed() {
-        let (mut forecast, now) = (Forecast::default(), Instant::now());
+        let mut forecast = Forecast::default();
+        let now = Instant::now();
         for _ in 0..PROBATION {
             assert!(!forecast.is_reliable(now));
             forecast.learn(true);

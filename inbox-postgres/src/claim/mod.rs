@@ -1,83 +1,118 @@
-//! Reads records and their answers.
+//! [`Records`]: the table in which messages are claimed. The claim itself is in [`claimer`].
 
+mod claimer;
+mod find;
+mod forecast;
+mod optimistic;
+mod sql;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Fingerprint, Key, Processed, Result, from_ticks};
+use inbox_core::{Claim, ConsumerGroup, Delivery, Key, Result};
+use parking_lot::Mutex;
 
-use crate::connection::rows;
-use crate::driver::{Connection, Pool, Row};
+pub(crate) use self::claimer::{ATTEMPTS, Claimer, Owner};
+pub(crate) use self::find::Found;
+use self::forecast::Forecast;
+use self::optimistic::Guess;
+use self::sql::{ClaimSql, Inserts};
+pub(crate) use self::sql::{find_records, fingerprint};
+use crate::connection::{Spares, TableSize};
+use crate::driver::{Connection, Pool, Query};
 use crate::error;
-use crate::store::PostgresInbox;
+use crate::transaction::{Database, PostgresTx};
 
-/// A record that the server shows.
-pub(crate) struct Found {
-    pub(crate) id: Uuid,
-    pub(crate) processed: Processed,
-    /// Whether the server has synchronous standbys, which may not have the record yet.
-    has_standbys: bool,
+pub(crate) struct Records {
+    pub(crate) sql: ClaimSql,
+    /// How long a claim waits for another transaction before it returns `InFlight`. `None` if it never does.
+    pub(crate) in_flight_after: Option<Duration>,
+    /// `None` without optimistic batches.
+    forecast: Option<Mutex<Forecast>>,
+    size: TableSize,
+    spares: Arc<Spares>,
+    prepared: bool,
 }
 
-impl<P: Pool> PostgresInbox<P> {
-    /// Reads the columns of `find` from `first` on. Returns `None` if they are NULL.
-    pub(crate) fn read_record(&self, row: &mut Row, first: usize) -> Result<Option<Found>> {
-        let Some(id) = row.take(first)? else { return Ok(None) };
-        let time: Option<i64> = row.take(first + 1)?;
-        let fingerprint: Option<Uuid> = row.take(first + 2)?;
-        let processed = Processed::new(
-            time.and_then(|time| from_ticks(time, Duration::from_micros(1))),
-            fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes())),
-        );
-        self.shared.records_size.set(row.take(first + 4)?);
-        Ok(Some(Found {
-            id,
-            processed,
-            has_standbys: row.take::<i64>(first + 3)? != 0,
-        }))
-    }
-
-    pub(crate) async fn find_records<C: Connection>(
-        &self,
-        conn: &mut C,
-        group: &ConsumerGroup,
-        ids: Vec<Uuid>,
-    ) -> Result<Vec<Found>> {
-        let find = self.on_records(&self.sql.claim.find, group).bind(ids);
-        let mut records = Vec::new();
-        for mut row in rows(conn, find).await? {
-            records.extend(self.read_record(&mut row, 0)?);
+impl Records {
+    pub(crate) fn new<P>(db: &Database<P>, in_flight_after: Option<Duration>, is_optimistic: bool) -> Self {
+        Self {
+            sql: ClaimSql::new(&db.names),
+            in_flight_after,
+            forecast: (is_optimistic && in_flight_after.is_none()).then(Mutex::default),
+            size: TableSize::default(),
+            spares: Arc::clone(&db.spares),
+            prepared: db.prepared,
         }
-        Ok(records)
     }
 
-    /// Returns records that are as durable as a commit, so that their messages can be acknowledged.
-    pub(crate) async fn find_durable<C: Connection>(
+    /// Returns a claimer for a transaction of the store.
+    pub(crate) fn claimer<'a, P: Pool>(
+        &'a self,
+        tx: &'a mut PostgresTx<P>,
+        group: &'a ConsumerGroup,
+    ) -> Claimer<'a, P::Connection> {
+        let (conn, identity) = tx.parts();
+        Claimer::new(self, conn, Owner::Store(identity), group)
+    }
+
+    /// Claims a batch in a transaction of the store, [optimistically](optimistic) if that is worth a try.
+    pub(crate) async fn claim_batch<P: Pool>(
         &self,
-        conn: &mut C,
+        tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
-        ids: Vec<Uuid>,
-    ) -> Result<Vec<Found>> {
-        let records = self.find_records(conn, group, ids).await?;
-        self.wait_until_durable(conn, &records).await?;
-        Ok(records)
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
+        let Some(forecast) = &self.forecast else {
+            return self.claimer(tx, group).claim_batch_by_policy(deliveries).await;
+        };
+        let guess = Guess::new(forecast, group, deliveries);
+        let claims = match guess.claim(self, tx).await? {
+            Some(claims) => claims,
+            None => self.claimer(tx, group).claim_batch_by_policy(deliveries).await?,
+        };
+        guess.compare_with(&claims);
+        Ok(claims)
     }
 
-    pub(crate) async fn wait_until_durable<C: Connection>(&self, conn: &mut C, records: &[Found]) -> Result<()> {
-        if records.iter().any(|record| record.has_standbys) {
-            self.shared.spares.standbys.confirm(self.pool(), conn).await?;
+    /// Returns a claim that can be sent with `BEGIN`, unless the wait policy needs further statements.
+    pub(crate) fn claim_at_begin(&self, group: &ConsumerGroup, delivery: Delivery) -> Option<String> {
+        let waits = self.in_flight_after.is_none();
+        waits.then(|| self.sql.with_values(group, delivery))
+    }
+
+    pub(crate) async fn write_answer<C: Connection>(&self, conn: &mut C, key: &Key, answer: &[u8]) -> Result<()> {
+        let written = conn.query(self.keyed(&self.sql.write_answer, key).bind(answer)).await;
+        for mut row in written.map_err(|error| error::of_answer::<C>(error, &self.sql.table))? {
+            self.size.set(row.take(0)?);
         }
         Ok(())
     }
 
-    /// Returns an answer that is as durable as a commit.
-    pub(crate) async fn find_durable_answer<C: Connection>(&self, conn: &mut C, key: &Key) -> Result<Option<Vec<u8>>> {
-        let rows = conn.query(self.keyed(&self.sql.claim.find_answer, key)).await;
-        let mut rows = rows.map_err(|error| error::of_answer::<C>(error, &self.sql.names.table))?;
-        let Some(mut row) = rows.pop() else { return Ok(None) };
-        let has_standbys = row.take::<i64>(1)? != 0;
-        if has_standbys {
-            self.shared.spares.standbys.confirm(self.pool(), conn).await?;
+    /// Creates a query on the records of a group.
+    pub(crate) fn on_records<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
+        Query::new(self.size.mark(sql), self.prepared).bind(group.as_str())
+    }
+
+    /// Creates a query whose first arguments are the group and the id.
+    pub(crate) fn keyed<'a>(&self, sql: &str, key: &'a Key) -> Query<'a> {
+        self.on_records(sql, key.group()).bind(key.id().as_uuid())
+    }
+
+    /// Binds a batch to one of the statements that insert records.
+    fn insert_query<'g>(
+        &self,
+        group: &'g ConsumerGroup,
+        batch: &[Delivery],
+        choose: fn(&Inserts) -> &str,
+    ) -> Query<'g> {
+        let ids: Vec<Uuid> = batch.iter().map(|delivery| delivery.id().as_uuid()).collect();
+        let query = |inserts| self.on_records(choose(inserts), group).bind(ids);
+        if batch.iter().all(|delivery| delivery.fingerprint().is_none()) {
+            return query(&self.sql.plain);
         }
-        row.take(0)
+        let fingerprints = batch.iter().map(|one| fingerprint(*one).unwrap_or_default());
+        query(&self.sql.with_fingerprint).bind(fingerprints.collect::<Vec<Uuid>>())
     }
 }

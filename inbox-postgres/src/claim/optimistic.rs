@@ -7,12 +7,12 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{Claim, ConsumerGroup, Delivery, Result};
 use parking_lot::Mutex;
 
-use crate::caches::forecast::Forecast;
+use super::Records;
+use super::forecast::Forecast;
+use super::sql::batch_of_new_row;
 use crate::driver::Pool;
-use crate::error;
-use crate::identity::Identity;
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use crate::error::{self, code};
+use crate::transaction::{Identity, PostgresTx};
 
 /// With fewer messages, the round trips cost much more than the records.
 const SMALLEST_BATCH: usize = 50;
@@ -39,29 +39,26 @@ impl<'g> Guess<'g> {
 
     /// Reads the records of the known messages, and inserts the others. Returns `None` if it has claimed nothing, because the
     /// guess is wrong or not worth a try.
-    pub(crate) async fn claim<P: Pool>(
-        &self,
-        store: &PostgresInbox<P>,
-        tx: &mut PostgresTx<P>,
-    ) -> Result<Option<Vec<Claim>>> {
+    pub(crate) async fn claim<P: Pool>(&self, records: &Records, tx: &mut PostgresTx<P>) -> Result<Option<Vec<Claim>>> {
         let new: Vec<Delivery> = self.select(self.deliveries, false).copied().collect();
         if new.len() < SMALLEST_BATCH || tx.is_used() || !self.forecast.lock().is_reliable(Instant::now()) {
             return Ok(None);
         }
-        let known: Vec<Uuid> = self
-            .select(self.deliveries, true)
-            .map(|one| one.id().as_uuid())
-            .collect();
-        let insert = store.insert_query(self.group, &new, |inserts| &inserts.batch_of_new);
+        let known = self.select(self.deliveries, true);
+        let known: Vec<Uuid> = known.map(|one| one.id().as_uuid()).collect();
+        let insert = records.insert_query(self.group, &new, |inserts| &inserts.batch_of_new);
         let rows = match tx.rows(insert.bind(known)).await {
-            Err(error) if error::is_unique_violation::<P::Connection>(&error) => return self.undo(tx).await,
+            Err(error) if error::has_code::<P::Connection>(&error, code::UNIQUE_VIOLATION) => {
+                return self.undo(tx).await;
+            }
             rows => rows?,
         };
-        let (mut inserted, mut found) = (0_i64, Vec::new());
+        let mut inserted = 0_i64;
+        let mut found = Vec::new();
         for mut row in rows {
             Identity::remember(tx.parts().1, &mut row)?;
-            inserted = row.take(3)?;
-            found.extend(store.read_record(&mut row, 4)?);
+            inserted = row.take(batch_of_new_row::INSERTED)?;
+            found.extend(records.read_record(&mut row, batch_of_new_row::RECORD)?);
         }
         // Nothing is inserted then. The others may be in flight.
         if found.len() + new.len() != self.deliveries.len() {
@@ -70,15 +67,11 @@ impl<'g> Guess<'g> {
         if usize::try_from(inserted) != Ok(new.len()) {
             return self.undo(tx).await;
         }
-        store.wait_until_durable(tx.conn(), &found).await?;
-        let records: HashMap<_, _> = found.into_iter().map(|found| (found.id, found.processed)).collect();
-        let record = |one: &Delivery| records.get(&one.id().as_uuid()).copied();
-        Ok(Some(
-            self.deliveries
-                .iter()
-                .map(|one| record(one).map_or(Claim::New, Claim::Duplicate))
-                .collect(),
-        ))
+        records.wait_until_durable(tx.conn(), &found).await?;
+        let duplicates = found.iter().map(|found| (found.id, Claim::Duplicate(found.processed)));
+        let duplicates: HashMap<Uuid, Claim> = duplicates.collect();
+        let claim = |one: &Delivery| duplicates.get(&one.id().as_uuid()).cloned().unwrap_or(Claim::New);
+        Ok(Some(self.deliveries.iter().map(claim).collect()))
     }
 
     async fn undo<P: Pool>(&self, tx: &mut PostgresTx<P>) -> Result<Option<Vec<Claim>>> {

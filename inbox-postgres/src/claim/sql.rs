@@ -3,20 +3,26 @@
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Delivery};
 
-use super::names::{Names, literal, regclass};
-use crate::identity::{HAS_STANDBYS, IDENTITY};
+use crate::connection::columns;
+use crate::schema::{Names, literal, regclass};
+use crate::transaction::{HAS_STANDBYS, IDENTITY, identity_row};
 
 /// Names the conflict target, so that a violation of another unique index is an error and not a duplicate.
 const UNLESS_IT_EXISTS: &str = "ON CONFLICT (event_id, consumer_group) DO NOTHING";
 
+columns! { record_row { ID, PROCESSED_AT, FINGERPRINT, HAS_STANDBYS, TABLE_SIZE } }
+columns! { answer_row { ANSWER, HAS_STANDBYS } }
+columns! { batch_row after identity_row { INSERTED, NEW_IDS } }
+columns! { batch_of_new_row after identity_row { INSERTED, RECORD } }
+
 #[derive(Debug)]
 pub(crate) struct ClaimSql {
-    table: String,
+    pub(super) table: String,
     /// These do not name the column `fingerprint`, because the table of nats-outbox has none.
     pub(crate) plain: Inserts,
     /// `$3` is the fingerprint or the fingerprints. The nil UUID means none.
     pub(crate) with_fingerprint: Inserts,
-    /// Returns id, time, fingerprint, whether the server has synchronous standbys, and the size of the table.
+    /// Returns a [`record_row`] for each id that has a record.
     pub(crate) find: String,
     /// Returns the size of the table.
     pub(crate) write_answer: String,
@@ -56,7 +62,7 @@ impl ClaimSql {
                  FROM unnest($2::uuid[], $3::uuid[]) AS a (event_id, fingerprint)",
                 "$4",
             ),
-            find: find(table, "$2"),
+            find: find_records(table, "$2"),
             write_answer: format!(
                 "UPDATE {table} SET answer = $3 WHERE consumer_group = $1 AND event_id = $2 RETURNING {}",
                 size(table)
@@ -105,7 +111,7 @@ impl Inserts {
                          WHERE (SELECT count(*) = cardinality({known_ids}::uuid[]) FROM known) RETURNING 1)
                  SELECT summary.*, known.* FROM (SELECT {IDENTITY}, count(*) FROM claimed) AS summary
                  LEFT JOIN known ON true",
-                find = find(table, known_ids),
+                find = find_records(table, known_ids),
             ),
         }
     }
@@ -114,7 +120,7 @@ impl Inserts {
 /// If the table has no column `fingerprint`, this name means the column of `missing`. LIMIT makes the planner look up each
 /// id, instead of reading a group that it expects to be small. The subquery hides the number of ids, so that one plan serves all
 /// calls.
-fn find(table: &str, ids: &str) -> String {
+pub(crate) fn find_records(table: &str, ids: &str) -> String {
     format!(
         "SELECT a.event_id, record.*, {HAS_STANDBYS}, {size}
          FROM unnest((SELECT {ids}::uuid[])) AS a (event_id), (SELECT NULL::uuid AS fingerprint) AS missing, LATERAL (

@@ -4,7 +4,7 @@ use std::pin::Pin;
 
 use inbox_core::{BoxError, Error, Result, async_trait};
 
-use crate::connection::{Borrowed, Errand};
+use super::borrowed::{Borrowed, SingleQuery};
 use crate::driver::{Listener, Pool, Row, SpareConnection};
 use crate::error;
 
@@ -16,7 +16,7 @@ pub(crate) trait AnyPool: Send + Sync {
     fn has_closed(&self) -> bool;
 
     /// Runs a transaction on a connection from the pool.
-    async fn run(&self, errand: Errand<'_>) -> Result<Vec<Row>>;
+    async fn run(&self, single: SingleQuery<'_>) -> Result<Vec<Row>>;
 
     fn error_of_begin(&self, error: BoxError) -> Error;
     fn error_of_statement(&self, error: BoxError) -> Error;
@@ -36,11 +36,9 @@ impl<P: Pool> AnyPool for P {
         Pool::has_closed(self)
     }
 
-    async fn run(&self, errand: Errand<'_>) -> Result<Vec<Row>> {
-        let conn = Borrowed::acquire(self)
-            .await
-            .map_err(error::of_begin::<P::Connection>)?;
-        conn.run(errand).await
+    async fn run(&self, single: SingleQuery<'_>) -> Result<Vec<Row>> {
+        let conn = Borrowed::acquire(self).await;
+        conn.map_err(error::of_begin::<P::Connection>)?.run(single).await
     }
 
     fn error_of_begin(&self, error: BoxError) -> Error {

@@ -1,26 +1,10 @@
 //! Connections from the pool.
 
-use inbox_core::{BoxError, Error, ErrorKind, Result};
+use inbox_core::{BoxError, Result};
 
-use crate::driver::{Connection, Pool, Query, Row};
+use super::rows;
+use crate::driver::{Pool, Query, Row};
 use crate::error;
-
-/// Runs a query on any connection.
-pub(crate) async fn rows<C: Connection>(conn: &mut C, query: Query<'_>) -> Result<Vec<Row>> {
-    conn.query(query).await.map_err(error::of_statement::<C>)
-}
-
-/// Returns the row of a query that always has one.
-pub(crate) fn one(rows: Vec<Row>) -> Result<Row> {
-    let row = rows.into_iter().next();
-    row.ok_or_else(|| Error::new(ErrorKind::Store, "the database returned no row"))
-}
-
-/// Separates the row of such a query from those of the next one.
-pub(crate) fn first_and_rest(mut rows: Vec<Row>) -> Result<(Row, Vec<Row>)> {
-    let rest = rows.split_off(rows.len().min(1));
-    Ok((one(rows)?, rest))
-}
 
 /// A connection from the pool that may be in a transaction. Dropping it closes the connection.
 pub(crate) struct Borrowed<P: Pool>(Option<P::Connection>);
@@ -31,15 +15,11 @@ impl<P: Pool> Borrowed<P> {
     }
 
     pub(crate) fn get(&self) -> &P::Connection {
-        self.0
-            .as_ref()
-            .unwrap_or_else(|| unreachable!("the transaction has ended"))
+        self.0.as_ref().unwrap_or_else(|| unreachable!("given back"))
     }
 
     pub(crate) fn get_mut(&mut self) -> &mut P::Connection {
-        self.0
-            .as_mut()
-            .unwrap_or_else(|| unreachable!("the transaction has ended"))
+        self.0.as_mut().unwrap_or_else(|| unreachable!("given back"))
     }
 
     /// Returns the connection to the pool. The server must have confirmed the end of the transaction.
@@ -48,14 +28,12 @@ impl<P: Pool> Borrowed<P> {
     }
 
     /// Runs a whole transaction, and returns the connection to the pool.
-    pub(crate) async fn run(mut self, errand: Errand<'_>) -> Result<Vec<Row>> {
-        P::begin(self.get_mut(), errand.setup)
-            .await
-            .map_err(error::of_begin::<P::Connection>)?;
-        let rows = rows(self.get_mut(), errand.query).await?;
-        P::end(self.get_mut(), errand.end)
-            .await
-            .map_err(error::of_statement::<P::Connection>)?;
+    pub(crate) async fn run(mut self, single: SingleQuery<'_>) -> Result<Vec<Row>> {
+        let begun = P::begin(self.get_mut(), single.setup).await;
+        begun.map_err(error::of_begin::<P::Connection>)?;
+        let rows = rows(self.get_mut(), single.query).await?;
+        let ended = P::end(self.get_mut(), single.end).await;
+        ended.map_err(error::of_statement::<P::Connection>)?;
         self.give_back();
         Ok(rows)
     }
@@ -70,7 +48,7 @@ impl<P: Pool> Drop for Borrowed<P> {
 }
 
 /// A transaction with a single query.
-pub(crate) struct Errand<'a> {
+pub(crate) struct SingleQuery<'a> {
     /// The statements after `BEGIN`.
     pub(crate) setup: &'a str,
     pub(crate) query: Query<'a>,

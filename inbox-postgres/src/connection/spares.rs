@@ -4,53 +4,65 @@ use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{RefUnwindSafe, UnwindSafe};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
+use inbox_core::uuid::Uuid;
 use parking_lot::Mutex;
 
-use crate::any_pool::AnyPool;
-use crate::driver::Pool;
-use crate::spare::Spare;
-use crate::standby::Standbys;
-use crate::wakeup::{Announcer, Listeners};
+use super::any_pool::AnyPool;
+use super::spare_slot::SpareSlot;
+use crate::driver::{OpenListener, Pool};
 
-static OF_POOLS: Mutex<BTreeMap<(TypeId, usize), Weak<Spares>>> = Mutex::new(BTreeMap::new());
+/// By the type and the address of the pool.
+static OF_POOLS: Registry<(TypeId, usize), Spares> = Registry::new();
+
+/// Finds a value again for as long as somebody holds it.
+pub(crate) struct Registry<K, T>(Mutex<BTreeMap<K, Weak<T>>>);
+
+impl<K: Ord, T> Registry<K, T> {
+    pub(crate) const fn new() -> Self {
+        Self(Mutex::new(BTreeMap::new()))
+    }
+
+    pub(crate) fn get_or_insert(&self, key: K, new: Arc<T>) -> Arc<T> {
+        let mut known = self.0.lock();
+        known.retain(|_, value| value.strong_count() > 0);
+        let value = known.entry(key).or_default();
+        value.upgrade().unwrap_or_else(|| {
+            *value = Arc::downgrade(&new);
+            new
+        })
+    }
+}
 
 /// Each task has its own connection, so that none waits for another.
 pub(crate) struct Spares {
-    pub(crate) renewals: Spare,
-    pub(crate) interruptions: Spare,
-    pub(crate) standbys: Standbys,
-    pub(crate) announcer: Announcer,
-    pub(crate) listeners: Listeners,
+    pub(crate) renewals: SpareSlot,
+    pub(crate) interruptions: SpareSlot,
+    pub(crate) confirmations: SpareSlot,
+    /// The key of an advisory lock. A commit that waits for standbys keeps its server process even if the client gives
+    /// up, so each pool has only one confirmation at a time.
+    pub(crate) confirmation_lock: i64,
+    /// Opens the listening connection if the pool cannot.
+    pub(crate) listener_opener: OnceLock<Arc<dyn OpenListener>>,
     /// Also keeps the pool's address from passing to a pool of another database.
     pub(crate) pool: Arc<dyn AnyPool>,
 }
 
 impl Spares {
     pub(crate) fn of<P: Pool>(pool: &P) -> Arc<Self> {
-        Self::shared(Arc::new(pool.clone()), TypeId::of::<P>(), pool.shared_address())
-    }
-
-    fn shared(pool: Arc<dyn AnyPool>, driver: TypeId, address: Option<usize>) -> Arc<Self> {
         let new = Arc::new(Self {
-            renewals: Spare::default(),
-            interruptions: Spare::default(),
-            standbys: Standbys::new(),
-            announcer: Announcer::default(),
-            listeners: Listeners::default(),
-            pool,
+            renewals: SpareSlot::default(),
+            interruptions: SpareSlot::default(),
+            confirmations: SpareSlot::default(),
+            confirmation_lock: Uuid::new_v4().as_u64_pair().0.cast_signed(),
+            listener_opener: OnceLock::new(),
+            pool: Arc::new(pool.clone()),
         });
-        let Some(address) = address else {
-            return new;
-        };
-        let mut known = OF_POOLS.lock();
-        known.retain(|_, spares| spares.strong_count() > 0);
-        let spares = known.entry((driver, address)).or_default();
-        spares.upgrade().unwrap_or_else(|| {
-            *spares = Arc::downgrade(&new);
-            new
-        })
+        match pool.shared_address() {
+            Some(address) => OF_POOLS.get_or_insert((TypeId::of::<P>(), address), new),
+            None => new,
+        }
     }
 }
 

@@ -29,7 +29,8 @@ impl TableSize {
         let mut mark = self.0.lock();
         // A size that is only a little lower can be from a slower statement.
         if class(bytes.saturating_mul(4)) < mark.class {
-            (mark.class, mark.era) = (0, (mark.era + 1) % ERAS);
+            mark.class = 0;
+            mark.era = (mark.era + 1) % ERAS;
         }
         mark.class = mark.class.max(class(bytes));
     }

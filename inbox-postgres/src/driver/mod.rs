@@ -6,14 +6,7 @@
 //! implement [`Connection`] and [`Transaction`] for the driver's transaction type.
 
 /// Implements [`Connection`] for types that contain or borrow another connection. Errors go to the function `cause`.
-#[cfg(any(
-    feature = "diesel-async",
-    feature = "diesel-async-0_8",
-    feature = "sea-orm",
-    feature = "sqlx",
-    feature = "sqlx-0_8",
-    feature = "tokio-postgres"
-))]
+#[allow(unused_macros, reason = "an application may bring its own driver")]
 macro_rules! forward {
     ($($type:ty: |$outer:ident| $inner:expr),* $(,)?) => {$(
         impl Connection for $type {
@@ -302,13 +295,17 @@ pub struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    /// Creates a query that is rare, or whose best plan depends on its arguments.
-    pub(crate) fn unprepared(sql: impl Into<String>) -> Self {
+    pub(crate) fn new(sql: impl Into<String>, prepared: bool) -> Self {
         Self {
             sql: sql.into(),
             arguments: Vec::new(),
-            prepared: false,
+            prepared,
         }
+    }
+
+    /// Creates a query that is rare, or whose best plan depends on its arguments.
+    pub(crate) fn unprepared(sql: impl Into<String>) -> Self {
+        Self::new(sql, false)
     }
 
     pub(crate) fn bind(mut self, argument: impl Into<Value<'a>>) -> Self {

@@ -1,8 +1,5 @@
 //! The driver tokio-postgres, with the connection pool deadpool-postgres.
 
-#[path = "../builder/listen_with.rs"]
-mod listener;
-
 use std::error::Error as StdError;
 use std::ops::Deref;
 

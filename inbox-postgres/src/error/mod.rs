@@ -1,43 +1,19 @@
 //! Converts driver errors to inbox errors, by their SQLSTATE.
 
+pub(crate) mod code;
+
 use std::error::Error as StdError;
 
 use inbox_core::{BoxError, EarlyEnd, Error, ErrorKind};
 
 use crate::driver::{Cause, Connection};
 
-pub(crate) const DISK_FULL: &str = "53100";
-
 /// Returns the kind of a driver error from any statement, including those of handlers. Returns `None` for other errors.
 pub(crate) fn kind_of<C: Connection>(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
     Some(match C::cause(error)? {
-        Cause::Server(code) => kind_of_code(&code),
+        Cause::Server(code) => code::kind(&code),
         Cause::Driver(kind) => kind,
     })
-}
-
-fn kind_of_code(code: &str) -> ErrorKind {
-    match code {
-        // serialization_failure, deadlock_detected
-        "40001" | "40P01" => ErrorKind::Conflict,
-        // lock_not_available, query_canceled (a statement timeout or an administrator)
-        "55P03" | "57014" => ErrorKind::Busy,
-        // in_failed_sql_transaction, no_active_sql_transaction, invalid_savepoint_specification
-        "25P02" | "25P01" | "3B001" => ErrorKind::TransactionEnded,
-        // insufficient_privilege, invalid_authorization_specification, invalid_password
-        "42501" | "28000" | "28P01" => ErrorKind::Denied,
-        // read_only_sql_transaction (a standby, as after a failover), admin_shutdown, crash_shutdown,
-        // cannot_connect_now, the timeouts that end a session, and invalid_sql_statement_name and
-        // duplicate_prepared_statement (a pooler switched the server connection)
-        "25006" | "57P01" | "57P02" | "57P03" | "57P05" | "25P03" | "25P04" | "26000" | "42P05" => {
-            ErrorKind::Unavailable
-        }
-        // system_error, io_error, database_dropped (on a standby)
-        "58000" | "58030" | "57P04" => ErrorKind::Unavailable,
-        // connection_exception, insufficient_resources
-        _ if code.starts_with("08") || code.starts_with("53") => ErrorKind::Unavailable,
-        _ => ErrorKind::Store,
-    }
 }
 
 /// Returns the SQLSTATE of an error that the server returned.
@@ -77,26 +53,23 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
     };
     let (kind, code, text) = parts::<C>(&error);
     let (kind, message) = match (kind, code.as_str()) {
-        // undefined_table, invalid_schema_name
-        (_, "42P01" | "3F000") => (
+                (_, code::UNDEFINED_TABLE | code::UNDEFINED_SCHEMA) => (
             ErrorKind::Schema,
             format!("a table of the inbox does not exist: {text}; call `setup`, or grant USAGE on the schema"),
         ),
-        // undefined_column, invalid_column_reference (no such unique key), datatype_mismatch, feature_not_supported (a
-        // rule), string_data_right_truncation
-        (_, "42703" | "42P10" | "42804" | "0A000" | "22001") => (
+                (_, code) if code::means_unsuitable_table(code) => (
             ErrorKind::Schema,
             format!("a table is not suitable for an inbox: {text}; call `setup`, or compare it with `setup_sql`"),
         ),
-        // integrity_constraint_violation: no claim violates a constraint of the table that `setup` creates
-        (_, code) if code.starts_with("23") => (
+        // No claim violates a constraint of the table that `setup` creates.
+        (_, code) if code.starts_with(code::CONSTRAINT_CLASS) => (
             ErrorKind::Schema,
             format!(
                 "a constraint rejected a record of the inbox: {text}; drop this constraint, because an inbox needs only \
                  the primary key"
             ),
         ),
-        (_, "26000" | "42P05") => (
+        (_, code::UNDEFINED_STATEMENT | code::DUPLICATE_STATEMENT) => (
             ErrorKind::Unavailable,
             format!(
                 "a prepared statement was lost: {text}; if a pooler such as PgBouncer is in transaction mode, set its \
@@ -127,8 +100,8 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
             ErrorKind::Conflict,
             format!("another transaction conflicts with this one: {text}"),
         ),
-        // program_limit_exceeded: the server has run out of transaction ids, and refuses writes until a vacuum
-        (ErrorKind::Unavailable, _) | (_, "54000") => {
+        // At this limit, the server has run out of transaction ids, and refuses writes until a vacuum.
+        (ErrorKind::Unavailable, _) | (_, code::PROGRAM_LIMIT_EXCEEDED) => {
             (ErrorKind::Unavailable, format!("the database is unavailable: {text}"))
         }
         (kind, _) => (kind, format!("a statement on the inbox's tables failed: {text}")),
@@ -150,8 +123,7 @@ pub(crate) fn of_setup<C: Connection>(error: BoxError, sql: &str) -> Error {
 
 /// Converts the error of a statement that writes or reads an answer.
 pub(crate) fn of_answer<C: Connection>(error: BoxError, table: &str) -> Error {
-    // undefined_column
-    if code_of::<C>(&*error).as_deref() == Some("42703") {
+    if code_of::<C>(&*error).as_deref() == Some(code::UNDEFINED_COLUMN) {
         let message = format!("{table} has no column for answers; run ALTER TABLE {table} ADD COLUMN answer bytea");
         return Error::new(ErrorKind::Schema, message).with_source(error);
     }
@@ -168,30 +140,28 @@ pub(crate) fn of_begin<C: Connection>(error: BoxError) -> Error {
     };
     let (kind, code, text) = parts::<C>(&error);
     let (kind, message) = match (kind, code.as_str()) {
-        // feature_not_supported: the default isolation level is SERIALIZABLE, and this is a standby
-        (_, "0A000") => (
+        // The default isolation level is SERIALIZABLE, and this is a standby.
+        (_, code::FEATURE_NOT_SUPPORTED) => (
             ErrorKind::Unavailable,
             format!("the server is a standby: {text}; connect to the primary"),
         ),
-        // object_not_in_prerequisite_state: ALLOW_CONNECTIONS is off
-        (_, "55000") => (
+        // ALLOW_CONNECTIONS is off.
+        (_, code::OBJECT_IN_WRONG_STATE) => (
             ErrorKind::Unavailable,
             format!("the database is closed for maintenance: {text}"),
         ),
-        // in_failed_sql_transaction
-        (_, "25P02") => (
+        (_, code::FAILED_TRANSACTION) => (
             ErrorKind::Unavailable,
             "the connection pool returned a connection that is still in a failed transaction; find out which part of \
              the application does not end its transaction"
                 .into(),
         ),
-        // invalid_catalog_name
-        (_, "3D000") => (
+        (_, code::UNDEFINED_DATABASE) => (
             ErrorKind::Store,
             format!("could not connect: {text}; check the name of the database"),
         ),
-        // invalid_authorization_specification: the role is unknown, or no line of pg_hba.conf admits this connection
-        (_, "28000") => (
+        // The role is unknown, or no line of pg_hba.conf admits this connection.
+        (_, code::INVALID_AUTHORIZATION) => (
             kind,
             format!(
                 "access to the database was denied: {text}; check the role's name and pg_hba.conf; if the server demands \
@@ -217,10 +187,7 @@ pub(crate) fn of_begin<C: Connection>(error: BoxError) -> Error {
 const ENABLE_TLS: &str = "enable it in your driver (for sqlx, with its feature `tls-rustls-ring-native-roots`)";
 
 /// Only sqlx has a kind of error for that.
-#[cfg_attr(
-    not(any(feature = "sqlx", feature = "sqlx-0_8")),
-    allow(unused_variables, reason = "other drivers are not asked")
-)]
+#[allow(unused_variables, reason = "other drivers are not asked")]
 fn is_about_tls(error: &BoxError) -> bool {
     #[cfg(feature = "sqlx")]
     if let Some(sqlx::Error::Tls(_)) = error.downcast_ref() {
@@ -259,29 +226,26 @@ pub(crate) fn of_commit<C: Connection>(error: BoxError) -> Error {
         Err(error) => error,
     };
     let (kind, code, text) = parts::<C>(&error);
-    match kind {
-        ErrorKind::TransactionEnded if code == "25P02" => Error::new(
+    let converted = match kind {
+        ErrorKind::TransactionEnded if code == code::FAILED_TRANSACTION => Error::new(
             kind,
             "a statement failed, but the handler did not return the error, so PostgreSQL rolled back the transaction; \
              return the error, or run statements that may fail in a savepoint",
-        )
-        .with_source(error),
-        ErrorKind::TransactionEnded => handler_ended_it(error),
+        ),
+        ErrorKind::TransactionEnded => return handler_ended_it(error),
         // The server may have committed before the connection broke.
-        _ if code.is_empty() => outcome_unknown(&text).with_source(error),
-        ErrorKind::Unavailable if !matches!(code.as_str(), "25P03" | "25P04" | "57P05") => {
-            outcome_unknown(&text).with_source(error)
-        }
+        _ if code.is_empty() => outcome_unknown(&text),
+        ErrorKind::Unavailable if !code::is_session_timeout(&code) => outcome_unknown(&text),
         ErrorKind::Conflict | ErrorKind::Busy | ErrorKind::Unavailable => {
-            Error::new(kind, format!("the commit failed: {text}")).with_source(error)
+            Error::new(kind, format!("the commit failed: {text}"))
         }
         // The inbox's own table has no deferred constraints.
         _ => Error::new(
             ErrorKind::Handler,
             format!("PostgreSQL rejected the handler's changes at the commit: {text}"),
-        )
-        .with_source(error),
-    }
+        ),
+    };
+    converted.with_source(error)
 }
 
 /// Converts the error of a commit that was followed by a wait for standbys. A cancellation may have ended either.
@@ -301,8 +265,8 @@ pub(crate) fn of_unproven_rejection(error: &Error) -> Error {
 pub(crate) fn of_unknown_early_end<C: Connection>(error: &Error, cause: BoxError) -> Error {
     let message = format!("{error}; it is unknown whether the transaction was committed");
     match error.source().and_then(code_of::<C>).as_deref() {
-        // in_failed_sql_transaction: nothing suggests that the handler has ended it
-        Some("25P02") => Error::new(ErrorKind::OutcomeUnknown, message),
+        // Nothing suggests that the handler has ended it.
+        Some(code::FAILED_TRANSACTION) => Error::new(ErrorKind::OutcomeUnknown, message),
         _ => Error::new(ErrorKind::TransactionEnded, message).with_possible_effects(),
     }
     .with_source(cause)
@@ -310,8 +274,8 @@ pub(crate) fn of_unknown_early_end<C: Connection>(error: &Error, cause: BoxError
 
 /// Completes the error of a commit or rollback, once it is proven whether the transaction was committed before.
 pub(crate) fn of_early_end<C: Connection>(error: Error, was_committed: bool) -> Error {
-    // no_active_sql_transaction: the handler began no other transaction, so each later statement committed itself
-    let is_autocommit = error.source().and_then(code_of::<C>).as_deref() == Some("25P01");
+    // The handler began no other transaction, so each later statement committed itself.
+    let is_autocommit = has_code::<C>(&error, code::NO_TRANSACTION);
     match (was_committed, is_autocommit) {
         (true, true) => error.with_early_end(EarlyEnd::Committed),
         (true, false) => handler_ended_it(error.into()).with_early_end(EarlyEnd::PartlyCommitted),
@@ -333,8 +297,8 @@ pub(crate) fn of_guarded_end(error: Error) -> Error {
 /// Returns whether the error of a rollback belongs to an earlier statement whose future was dropped. sqlx returns such
 /// an error instead of sending the next statement.
 pub(crate) fn is_left_over<C: Connection>(error: &(dyn StdError + 'static)) -> bool {
-    let is_own = |code: &str| matches!(code, "25P01" | "3B001") || kind_of_code(code) == ErrorKind::Unavailable;
-    code_of::<C>(error).is_some_and(|code| !is_own(&code))
+    let Some(code) = code_of::<C>(error) else { return false };
+    !matches!(&*code, code::NO_TRANSACTION | code::UNDEFINED_SAVEPOINT) && code::kind(&code) != ErrorKind::Unavailable
 }
 
 /// Converts the error of a rollback. A server that cannot roll back is lost, whichever code a proxy has for that.
@@ -373,20 +337,10 @@ fn handler_ended_it(error: BoxError) -> Error {
     .with_source(error)
 }
 
-pub(crate) fn is_lock_timeout<C: Connection>(error: &Error) -> bool {
-    error.source().and_then(code_of::<C>).as_deref() == Some("55P03")
-}
-
-const UNIQUE_VIOLATION: &str = "23505";
-
-pub(crate) fn is_unique_violation<C: Connection>(error: &Error) -> bool {
-    error.source().and_then(code_of::<C>).as_deref() == Some(UNIQUE_VIOLATION)
-}
-
 /// Explains the error of an enqueue whose message somebody has leased after the statement had looked at it.
 pub(crate) fn of_enqueue<C: Connection>(error: Error) -> Error {
     let code = error.source().and_then(code_of::<C>);
-    if !matches!(code.as_deref(), Some(crate::sql::REFUSAL_CODE | UNIQUE_VIOLATION)) {
+    if !matches!(code.as_deref(), Some(code::UNDEFINED_OBJECT | code::UNIQUE_VIOLATION)) {
         return error;
     }
     let message = "could not enqueue a message, because someone else is working on one with its id and may still fail; \
@@ -398,4 +352,12 @@ pub(crate) fn of_enqueue<C: Connection>(error: Error) -> Error {
 /// Returns `true` if the server returned this error, so that this is not an outage.
 pub(crate) fn is_from_server<C: Connection>(error: &Error) -> bool {
     error.source().and_then(code_of::<C>).is_some()
+}
+
+pub(crate) fn has_code<C: Connection>(error: &Error, code: &str) -> bool {
+    error.source().and_then(code_of::<C>).as_deref() == Some(code)
+}
+
+pub(crate) fn no_answer() -> Error {
+    Error::new(ErrorKind::Unavailable, "the database did not answer in time")
 }

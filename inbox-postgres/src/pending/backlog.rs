@@ -26,7 +26,7 @@ pub(crate) enum Prospect {
 }
 
 /// An older wake-up does not show that the server still answers.
-const FRESH: Duration = Duration::from_millis(100);
+const WAKEUP_EXPIRY: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(crate) struct Backlog {
@@ -41,7 +41,7 @@ impl Backlog {
             let Some(woken_at) = group.woken_at.take() else {
                 return if is_idle { Prospect::Nothing } else { Prospect::Work };
             };
-            if is_idle && !group.uses_keys && woken_at.elapsed() < FRESH {
+            if is_idle && !group.uses_keys && woken_at.elapsed() < WAKEUP_EXPIRY {
                 return Prospect::NewMessage;
             }
             group.busy_since.get_or_insert(woken_at);
@@ -69,7 +69,8 @@ impl Backlog {
 
     pub(crate) fn note_glance(&self, group: &ConsumerGroup, glance: Glance) {
         self.with(group, |group| {
-            (group.busy_since, group.has_keys) = (glance.due.map(|_| Instant::now()), glance.has_keys);
+            group.busy_since = glance.due.map(|_| Instant::now());
+            group.has_keys = glance.has_keys;
             group.was_due = glance.due.is_some();
             if group.was_due || group.has_keys {
                 group.uses_keys = group.has_keys;

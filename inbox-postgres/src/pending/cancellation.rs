@@ -10,8 +10,8 @@ use std::task::{Context, Waker};
 use inbox_core::Result;
 use inbox_core::uuid::Uuid;
 
+use crate::connection::run_statements;
 use crate::driver::Transaction;
-use crate::error;
 
 /// Plain SQL has no better way to raise an error with a text.
 const FAIL: &str = "SELECT current_setting('inbox: an enqueue was cancelled, so this transaction must not commit')";
@@ -21,7 +21,7 @@ const CURSOR: &str = "inbox_enqueue_was_cancelled";
 
 /// How a call reaches the server.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sending {
+pub(crate) enum Sending {
     /// Its first poll sends all that it writes, so a cancellation comes too late to lose anything.
     AtOnce,
     InSteps,
@@ -38,32 +38,32 @@ enum Cursor {
 }
 
 /// Prevents the commit of a transaction if it is dropped before [`finish`](Self::finish).
-pub(super) struct Unfinished<'t, T: Transaction> {
-    pub(super) tx: &'t mut T,
+pub(crate) struct Unfinished<'t, T: Transaction> {
+    pub(crate) tx: &'t mut T,
     cursor: Cursor,
 }
 
 impl<'t, T: Transaction> Unfinished<'t, T> {
-    pub(super) async fn begin(tx: &'t mut T, sending: Sending) -> Result<Self> {
+    pub(crate) async fn begin(tx: &'t mut T, sending: Sending) -> Result<Self> {
         let cursor = match sending {
             _ if T::QUEUES_STATEMENTS => Cursor::OnDrop,
             Sending::AtOnce => Cursor::NotNeeded,
             Sending::InSteps => Cursor::InAdvance,
         };
         if cursor == Cursor::InAdvance {
-            tx.run(&declare(CURSOR)).await.map_err(error::of_statement::<T>)?;
+            run_statements(tx, &declare(CURSOR)).await?;
         }
         Ok(Self { tx, cursor })
     }
 
     /// Returns the call's `result`, unless the transaction cannot commit.
-    pub(super) async fn finish<R>(mut self, result: Result<R>) -> Result<R> {
+    pub(crate) async fn finish<R>(mut self, result: Result<R>) -> Result<R> {
         if std::mem::replace(&mut self.cursor, Cursor::NotNeeded) != Cursor::InAdvance {
             return result;
         }
-        let closed = self.tx.run(&format!("CLOSE {CURSOR}")).await;
+        let closed = run_statements(self.tx, &format!("CLOSE {CURSOR}")).await;
         let answer = result?;
-        closed.map(|()| answer).map_err(error::of_statement::<T>)
+        closed.map(|()| answer)
     }
 }
 

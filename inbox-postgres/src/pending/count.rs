@@ -1,76 +1,75 @@
-//! Counts pending messages. Gauges do that all the time, so it uses the [bounds](crate::bounds) too.
+//! Counts pending messages. Gauges do that all the time, so it uses the [bounds](crate::pending::bounds) too.
 
-use std::collections::HashMap;
 use std::time::Instant;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, PendingCounts, Result, Transactions};
-use parking_lot::Mutex;
+use inbox_core::{ConsumerGroup, PendingCounts, Result};
 
-use super::row::{state, time};
-use crate::bounds::Bounds;
+use super::PendingTable;
+use super::bounds::{Bounds, Surveyor};
+use super::row::state;
+use super::sql::bounds::MOST_STRAGGLERS;
+use super::sql::signatures::{count_row, oldest_row};
+use crate::connection::time;
 use crate::driver::{Pool, Query, Row};
-use crate::sql::MOST_STRAGGLERS;
-use crate::store::PostgresInbox;
 
-/// Where the last count of each group has begun.
-#[derive(Default)]
-pub(crate) struct CountStarts(Mutex<HashMap<ConsumerGroup, Start>>);
-
+/// Where a count begins.
 #[derive(Clone, Default)]
-struct Start {
+pub(super) struct CountStart {
     timeline: String,
     /// In microseconds since 1970. Only the stragglers were created before.
     bound: Option<i64>,
     stragglers: Vec<Uuid>,
 }
 
-impl Start {
+impl CountStart {
     fn bind<'a>(&self, query: Query<'a>) -> Query<'a> {
         query.bind(self.stragglers.clone()).bind(self.bound)
     }
 }
 
-impl<P: Pool> PostgresInbox<P> {
-    pub(super) async fn count_all(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        let surveyor = self.shared.surveyors.of(group);
-        let (bounds, began) = (surveyor.bounds(self, group).await?, Instant::now());
+impl<P: Pool> PendingTable<'_, P> {
+    pub(crate) async fn count_all(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+        let surveyor = self.state.surveyors.of(group);
+        let bounds = surveyor.bounds(self, group).await?;
+        let began = Instant::now();
         let rows = if let Some(bounds) = bounds {
-            self.count_within(group, &bounds).await?
+            self.count_within(group, &bounds, &surveyor).await?
         } else {
-            let count = self.on_pending(&self.sql.pending.count, group);
-            self.inspect_often(&self.shared.read_committed, count).await?
+            let count = self.on_pending(&self.sql.messages.count, group);
+            self.inspect_often(&self.db.setups.read_committed, count).await?
         };
         surveyor.spent(began.elapsed());
         let mut counts = PendingCounts::default();
         for mut row in rows {
-            let count: i64 = row.take(1)?;
-            counts.set(state(&mut row, 0)?, count.unsigned_abs(), time(&mut row, 2)?);
+            let count: i64 = row.take(count_row::COUNT)?;
+            let oldest = time(&mut row, count_row::OLDEST)?;
+            counts.set(state(&mut row, count_row::STATE)?, count.unsigned_abs(), oldest);
         }
         Ok(counts)
     }
 
-    async fn count_within(&self, group: &ConsumerGroup, bounds: &Bounds) -> Result<Vec<Row>> {
-        let starts = &self.shared.count_starts.0;
-        let earlier = starts.lock().get(group).cloned();
+    async fn count_within(&self, group: &ConsumerGroup, bounds: &Bounds, surveyor: &Surveyor) -> Result<Vec<Row>> {
+        let earlier = surveyor.count_start.lock().clone();
         let earlier = earlier.filter(|start| start.timeline == bounds.timeline);
         let query = (earlier.unwrap_or_default()).bind(self.on_pending(&self.sql.bounds.oldest, group));
 
-        let (mut tx, mut oldest) = (self.begin_with(&self.shared.with_indexes).await?, Vec::new());
+        let mut tx = self.db.begin_with(&self.db.setups.with_indexes).await?;
+        let mut oldest = Vec::new();
         for mut row in tx.rows(query.bind(bounds.settled)).await? {
-            oldest.push((row.take::<Uuid>(0)?, row.take::<i64>(1)?));
+            oldest.push((row.take(oldest_row::ID)?, row.take(oldest_row::CREATED_AT)?));
         }
         let bound = oldest.get(MOST_STRAGGLERS).map_or(bounds.settled, |(_, time)| *time);
         oldest.retain(|(_, time)| *time < bound);
-        let start = Start {
+        let start = CountStart {
             timeline: bounds.timeline.clone(),
             bound: Some(bound),
             stragglers: oldest.into_iter().map(|(id, _)| id).collect(),
         };
-        let query = start.bind(self.on_pending(&self.sql.pending.count_within, group));
-        starts.lock().insert(group.clone(), start);
+        let query = start.bind(self.on_pending(&self.sql.messages.count_within, group));
+        *surveyor.count_start.lock() = Some(start);
         let rows = tx.rows(query).await?;
-        self.rollback(tx).await?;
+        tx.rollback().await?;
         Ok(rows)
     }
 }

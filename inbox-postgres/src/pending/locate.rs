@@ -1,15 +1,13 @@
 //! Finds the schemas in which the pool's connections see the tables. Enqueuing happens between the application's
 //! statements, so it cannot rely on the `search_path`.
 
-use std::sync::Arc;
-
 use inbox_core::Result;
 
-use crate::connection::rows;
+use super::PendingTable;
+use super::sql::Statements;
+use crate::connection::{columns, rows};
 use crate::driver::{Connection, Pool, Query, Row};
-use crate::sql::Statements;
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use crate::transaction::PostgresTx;
 
 /// Returns the names of the tables `$1` and `$2` with their schemas, or no row if one is missing.
 const LOCATE: &str = "\
@@ -22,46 +20,40 @@ const IF_BEYOND_DOUBT: &str = "\
 AND NOT EXISTS (SELECT FROM pg_class other WHERE other.relname IN (r.relname, p.relname) AND other.oid NOT IN (r.oid, p.oid))
 AND (SELECT setting = reset_val FROM pg_settings WHERE name = 'search_path')";
 
-impl<P: Pool> PostgresInbox<P> {
-    /// Returns statements that name the schemas of the tables. The first call asks `conn`, and another connection only if
+columns! { located_row { RECORDS, PENDING } }
+
+impl<'s, P: Pool> PendingTable<'s, P> {
+    /// Switches to statements that name the schemas. The first call asks `conn`, and another connection only if
     /// that leaves a doubt, because a pooler may have none to spare.
-    pub(crate) async fn qualified_statements<C: Connection>(&self, conn: &mut C) -> Result<Arc<Statements>> {
-        if let Some(known) = self.known_statements() {
-            return Ok(known);
+    pub(crate) async fn with_qualified_names<C: Connection>(&self, conn: &mut C) -> Result<Self> {
+        if self.known_statements().is_none() {
+            self.qualify(rows(conn, self.locate(IF_BEYOND_DOUBT)).await?)?;
         }
-        match rows(conn, self.locate(IF_BEYOND_DOUBT)).await?.pop() {
-            Some(row) => self.qualify(row),
-            None => self.statements_of_pool().await,
-        }
+        let sql = self.statements_of_pool().await?;
+        Ok(Self { sql, ..*self })
     }
 
-    /// Like [`qualified_statements`](Self::qualified_statements), for a caller without a connection.
-    pub(crate) async fn statements_of_pool(&self) -> Result<Arc<Statements>> {
-        if let Some(known) = self.known_statements() {
-            return Ok(known);
+    /// Returns those statements, for a caller without a connection.
+    pub(super) async fn statements_of_pool(&self) -> Result<&'s Statements> {
+        if self.known_statements().is_none() {
+            self.qualify(Box::pin(self.db.run_urgently(self.locate(""))).await?)?;
         }
-        let mut found = Box::pin(self.run_urgently(self.locate(""))).await?;
-        self.qualify(found.pop().ok_or_else(|| self.tables_missing())?)
+        self.known_statements().ok_or_else(|| self.sql.names.tables_missing())
     }
 
     /// Notes the schemas, if the tables exist. No handler may have used `tx`.
     pub(crate) async fn remember_tables(&self, tx: &mut PostgresTx<P>) -> Result<()> {
-        if self.known_statements().is_none()
-            && let Some(row) = tx.rows(self.locate("")).await?.pop()
-        {
-            self.qualify(row)?;
+        if self.known_statements().is_none() {
+            self.qualify(tx.rows(self.locate("")).await?)?;
         }
         Ok(())
     }
 
-    pub(crate) fn known_statements(&self) -> Option<Arc<Statements>> {
-        let has_schema = self.sql.names.schema.is_some();
-        let known = if has_schema {
-            Some(&self.sql)
-        } else {
-            self.shared.qualified.get()
-        };
-        known.cloned()
+    pub(super) fn known_statements(&self) -> Option<&'s Statements> {
+        match self.sql.names.schema {
+            Some(_) => Some(self.sql),
+            None => self.state.qualified.get(),
+        }
     }
 
     fn locate(&self, condition: &str) -> Query<'_> {
@@ -71,10 +63,12 @@ impl<P: Pool> PostgresInbox<P> {
             .bind(&*names.pending)
     }
 
-    fn qualify(&self, mut row: Row) -> Result<Arc<Statements>> {
+    fn qualify(&self, mut located: Vec<Row>) -> Result<()> {
+        let Some(mut row) = located.pop() else { return Ok(()) };
         let mut names = self.sql.names.clone();
-        (names.table, names.pending) = (row.take(0)?, row.take(1)?);
-        let statements = || Arc::new(Statements::new(names, 1));
-        Ok(Arc::clone(self.shared.qualified.get_or_init(statements)))
+        names.table = row.take(located_row::RECORDS)?;
+        names.pending = row.take(located_row::PENDING)?;
+        self.state.qualified.get_or_init(|| Statements::new(names));
+        Ok(())
     }
 }

@@ -8,13 +8,13 @@ use inbox_core::store::Blocker;
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Message, PendingMessage, PendingState, Result, duration_to_micros};
 
-use super::row::{stored_key, text, ticks};
-use crate::connection::{one, rows};
-use crate::driver::{Connection, Pool, Query};
-use crate::identity::Identity;
-use crate::sql::PARKED_TEXTS;
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use super::PendingTable;
+use super::row::{stored_key, text};
+use super::sql::messages::PARKED_TEXTS;
+use super::sql::signatures::parked_row;
+use crate::connection::ticks;
+use crate::driver::{Pool, Query};
+use crate::transaction::PostgresTx;
 
 /// A message, and the time until it is due.
 pub(crate) type Delayed<'m> = (&'m PendingMessage, Duration);
@@ -28,48 +28,32 @@ const ROW_BYTES: usize = 512;
 /// A larger payload could not be backed up: a value has at most 1 GB, and a dump writes two digits per byte.
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 500_000_000;
 
-impl<P: Pool> PostgresInbox<P> {
-    /// Returns the ids of the messages that were stored.
-    pub(super) async fn park_all<C: Connection>(
-        &self,
-        conn: &mut C,
-        identity: &mut Option<Identity>,
-        messages: &[Delayed<'_>],
-    ) -> Result<HashSet<Uuid>> {
+impl<P: Pool> PendingTable<'_, P> {
+    /// Returns for each message whether it was stored.
+    pub(crate) async fn park(&self, tx: &mut PostgresTx<P>, messages: &[Delayed<'_>]) -> Result<Vec<bool>> {
         let mut parked = HashSet::with_capacity(messages.len());
         for portion in portions(messages)? {
-            parked.extend(self.park_portion(conn, identity, &portion[0].0.group, portion).await?);
+            parked.extend(self.park_portion(tx, &portion[0].0.group, portion).await?);
         }
-        Ok(parked)
+        let ids = messages.iter().map(|(pending, _)| pending.message.id.as_uuid());
+        Ok(ids.map(|id| parked.contains(&id)).collect())
     }
 
-    /// Runs the statement without a message, which still needs its privileges.
-    pub(crate) async fn park_nothing(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<()> {
-        let (conn, identity) = tx.parts();
-        let parked = self.park_portion(conn, identity, group, &[]).await;
-        tx.close_if_broken(parked.map(drop))
-    }
-
-    async fn park_portion<C: Connection>(
+    /// Returns the ids of the messages that were stored. Needs its privileges also without a message.
+    pub(crate) async fn park_portion(
         &self,
-        conn: &mut C,
-        identity: &mut Option<Identity>,
+        tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
         messages: &[Delayed<'_>],
     ) -> Result<Vec<Uuid>> {
-        let query = bind_all(self.on_pending(&self.sql.pending.park, group), messages);
-        let mut row = one(rows(conn, query).await?)?;
-        Identity::remember(identity, &mut row)?;
-        self.shared.pending_size.set(row.take(4)?);
-        let parked: Vec<Uuid> = row.take(3)?;
+        let query = bind_all(self.on_pending(&self.sql.messages.park, group), messages);
+        let mut row = tx.row_with_identity(query).await?;
+        self.state.size.set(row.take(parked_row::TABLE_SIZE)?);
+        let parked: Vec<Uuid> = row.take(parked_row::IDS)?;
         if parked.len() < messages.len() && messages.iter().any(|(pending, _)| pending.ordering_key.is_some()) {
             // Others may have got their hint behind a message that was refused.
-            rows(
-                conn,
-                self.on_pending(&self.sql.pending.clear_hints, group)
-                    .bind(parked.clone()),
-            )
-            .await?;
+            let clear = self.on_pending(&self.sql.messages.clear_hints, group);
+            tx.rows(clear.bind(parked.clone())).await?;
         }
         Ok(parked)
     }

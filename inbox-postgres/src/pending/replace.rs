@@ -5,16 +5,17 @@ use std::time::Duration;
 use inbox_core::store::Due;
 use inbox_core::{Error, ErrorKind, Key, PendingMessage, Result, duration_to_micros};
 
+use super::PendingTable;
 use super::park::check_size;
-use super::row::{read, text, ticks};
-use crate::connection::{one, rows};
+use super::row::{bind_message, read};
+use super::sql::signatures::replaced_row;
+use crate::connection::{one, rows, ticks};
 use crate::driver::{Connection, Pool, Query};
-use crate::store::PostgresInbox;
 
 /// Each further attempt follows the commit of another transaction.
 const ATTEMPTS: usize = 20;
 
-impl<P: Pool> PostgresInbox<P> {
+impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn replace_on<C: Connection>(
         &self,
         conn: &mut C,
@@ -22,19 +23,19 @@ impl<P: Pool> PostgresInbox<P> {
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
         new.map_or(Ok(()), |(pending, _)| check_size(&pending.message))?;
-        let store = self.with_qualified_names(conn).await?;
+        let table = self.with_qualified_names(conn).await?;
         for _ in 0..ATTEMPTS {
-            let mut row = one(rows(conn, store.replace_query(key, new)).await?)?;
-            self.shared.pending_size.set(row.take(16)?);
-            if row.take::<i64>(15)? == 0 {
+            let mut row = one(rows(conn, table.replace_query(key, new)).await?)?;
+            self.state.size.set(row.take(replaced_row::TABLE_SIZE)?);
+            if row.take::<i64>(replaced_row::IS_DONE)? == 0 {
                 continue;
             }
-            let Some(position) = row.take::<Option<i64>>(14)? else {
+            let Some(position) = row.take::<Option<i64>>(replaced_row::POSITION)? else {
                 return Ok(None);
             };
             let previous = read(row, key.group())?;
             if let Some(ordering_key) = &previous.ordering_key {
-                let hand_over = store.on_pending(&store.sql.replace.hand_over, key.group());
+                let hand_over = table.on_pending(&table.sql.replace.hand_over, key.group());
                 rows(conn, hand_over.bind(ordering_key.as_str()).bind(position)).await?;
             }
             return Ok(Some(previous));
@@ -51,13 +52,8 @@ impl<P: Pool> PostgresInbox<P> {
             Due::After(delay) => (delay, None),
             Due::At(time) => (Duration::ZERO, Some(ticks(time))),
         };
-        self.on_message(&self.sql.replace.store, key)
-            .bind(message.token)
-            .bind(text(&message.original_id))
-            .bind(text(&message.subject))
-            .bind(text(&message.origin))
-            .bind(message.headers.to_json())
-            .bind(&message.payload[..])
+        let query = self.on_message(&self.sql.replace.store, key).bind(message.token);
+        bind_message(query, message)
             .bind(message.published_at.map(ticks))
             .bind(duration_to_micros(delay))
             .bind(time)

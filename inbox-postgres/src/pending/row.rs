@@ -1,22 +1,14 @@
 //! Converts between pending messages and the values in their table.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use inbox_core::{
-    ConsumerGroup, Headers, Message, MessageId, PendingMessage, PendingState, Result, from_ticks, stored_ordering_key,
-    to_ticks,
+    ConsumerGroup, Headers, Message, MessageId, PendingMessage, PendingState, Result, stored_ordering_key,
 };
 
-use crate::driver::Row;
-use crate::sql::signatures::message_row;
-
-const MICROSECOND: Duration = Duration::from_micros(1);
-
-/// Converts a time to microseconds since 1970. Limits it to the years 1 to 9999, which PostgreSQL and its clients can
-/// represent.
-pub(crate) fn ticks(time: SystemTime) -> i64 {
-    to_ticks(time, MICROSECOND).clamp(-62_135_596_800_000_000, 253_402_300_799_999_999)
-}
+use super::sql::signatures::message_row;
+use crate::connection::time;
+use crate::driver::{Query, Row};
 
 /// Replaces NUL characters, because PostgreSQL cannot store them.
 pub(super) fn text(text: &str) -> String {
@@ -53,16 +45,19 @@ pub(super) fn read(mut row: Row, group: &ConsumerGroup) -> Result<PendingMessage
     pending.created_at = time(&mut row, message_row::CREATED_AT)?.unwrap_or(SystemTime::UNIX_EPOCH);
     pending.available_at = time(&mut row, message_row::AVAILABLE_AT)?;
     if matches!(pending.state, PendingState::Waiting | PendingState::Running) && pending.available_at.is_none() {
-        (pending.state, pending.blocks_key) = (PendingState::Dead, true);
+        pending.state = PendingState::Dead;
+        pending.blocks_key = true;
     }
     Ok(pending)
 }
 
-pub(crate) fn time(row: &mut Row, column: usize) -> Result<Option<SystemTime>> {
-    let ticks: Option<i64> = row.take(column)?;
-    Ok(ticks.and_then(|ticks| from_ticks(ticks, MICROSECOND)))
-}
-
 pub(super) fn attempt(attempts: i64) -> u32 {
     u32::try_from(attempts.max(0)).unwrap_or(u32::MAX)
+}
+
+/// Adds the original id, subject, origin, headers and payload.
+pub(super) fn bind_message<'q>(query: Query<'q>, message: &'q Message) -> Query<'q> {
+    let texts = [&message.original_id, &message.subject, &message.origin];
+    let query = texts.into_iter().fold(query, |query, one| query.bind(text(one)));
+    query.bind(message.headers.to_json()).bind(&message.payload[..])
 }

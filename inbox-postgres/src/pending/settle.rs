@@ -1,28 +1,28 @@
 //! Deletes pending messages under their leases.
 
-use foldhash::{HashMap, HashMapExt};
+use foldhash::HashMap;
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Key, Lease, PendingState, Result};
 
+use super::PendingTable;
 use super::row::state;
+use super::sql::signatures::{settled_batch_row, settled_row};
 use crate::driver::Pool;
-use crate::identity::Identity;
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use crate::transaction::{Identity, PostgresTx};
 
-impl<P: Pool> PostgresInbox<P> {
+impl<P: Pool> PendingTable<'_, P> {
     async fn settle_one(&self, tx: &mut PostgresTx<P>, key: &Key, token: i64) -> Result<Option<PendingState>> {
         let settle = self.on_message(&self.sql.settle.one, key).bind(token);
         let Some(mut row) = tx.rows(settle).await?.pop() else {
             return Ok(None);
         };
         Identity::remember(tx.parts().1, &mut row)?;
-        let previous = state(&mut row, 3)?;
+        let previous = state(&mut row, settled_row::STATE)?;
         tx.add_messages((previous == PendingState::Running).into()).await?;
         Ok(Some(previous))
     }
 
-    pub(super) async fn settle_all(
+    pub(crate) async fn settle_all(
         &self,
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
@@ -32,22 +32,21 @@ impl<P: Pool> PostgresInbox<P> {
             let key = Key::new(group.clone(), lease.id);
             return Ok(vec![self.settle_one(tx, &key, lease.token).await?]);
         }
-        let mut states = HashMap::with_capacity(leases.len());
         let deletion = self.on_leases(&self.sql.settle.batch, group, leases);
         let mut row = tx.row_with_identity(deletion).await?;
-        for (column, state) in [(3, PendingState::Running), (4, PendingState::Leased)] {
-            states.extend(row.take::<Vec<Uuid>>(column)?.into_iter().map(|id| (id, state)));
-        }
+        let running: Vec<Uuid> = row.take(settled_batch_row::RUNNING)?;
+        let acquired: Vec<Uuid> = row.take(settled_batch_row::LEASED)?;
         // A leased message is counted when it is claimed.
-        let running = states.values().filter(|state| **state == PendingState::Running).count();
-        tx.add_messages(running).await?;
+        tx.add_messages(running.len()).await?;
+        let mut states: HashMap<_, _> = running.into_iter().map(|id| (id, PendingState::Running)).collect();
+        states.extend(acquired.into_iter().map(|id| (id, PendingState::Leased)));
         Ok(leases.iter().map(|lease| states.remove(&lease.id.as_uuid())).collect())
     }
 
     /// Does not wait for the disk. If the commit is lost, a relay only publishes the messages again.
     pub(crate) async fn delete_finished(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
-        let setup = format!("{}; SET LOCAL synchronous_commit = off", self.shared.with_indexes);
+        let setup = format!("{}; SET LOCAL synchronous_commit = off", self.db.setups.with_indexes);
         let deletion = self.on_leases(&self.sql.settle.finish, group, leases);
-        self.run_with(&setup, deletion).await.map(drop)
+        self.db.run_with(&setup, deletion).await.map(drop)
     }
 }

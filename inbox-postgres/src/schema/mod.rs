@@ -1,6 +1,8 @@
 //! The names of a store's tables and indexes, and how to quote text.
 
-use inbox_core::{Result, check_name};
+pub(crate) mod catalog;
+
+use inbox_core::{Error, ErrorKind, Result, check_name};
 
 /// Names as they appear in SQL: quoted, and for tables with their schema.
 #[derive(Clone)]
@@ -13,7 +15,7 @@ pub(crate) struct Names {
     /// The table of checkpoints.
     pub(crate) checkpoints: String,
     /// The name of the table of records, as it was set.
-    pub(super) base: String,
+    pub(crate) base: String,
 }
 
 impl Names {
@@ -32,21 +34,27 @@ impl Names {
         })
     }
 
+    pub(crate) fn tables_missing(&self) -> Error {
+        let Self { table, pending, .. } = self;
+        let message = format!("the table {table} or {pending} does not exist; call `setup`");
+        Error::new(ErrorKind::Schema, message)
+    }
+
     /// Returns the name of the table of records without a schema.
-    pub(super) fn bare_table(&self) -> String {
+    pub(crate) fn bare_table(&self) -> String {
         quoted(&self.base)
     }
 
     /// Returns the name of another table or a function without a schema.
-    pub(super) fn bare_sibling(&self, suffix: &str) -> String {
+    pub(crate) fn bare_sibling(&self, suffix: &str) -> String {
         quoted(&sibling(&self.base, suffix))
     }
 
-    pub(super) fn index(&self, suffix: &str) -> String {
+    pub(crate) fn index(&self, suffix: &str) -> String {
         quoted(&format!("{}_{suffix}", self.base))
     }
 
-    pub(super) fn other_table(&self, suffix: &str) -> String {
+    pub(crate) fn other_table(&self, suffix: &str) -> String {
         qualified(self.schema.as_deref(), &format!("{}_{suffix}", self.base))
     }
 }
@@ -67,11 +75,11 @@ fn quoted(name: &str) -> String {
 }
 
 /// Quotes text. With an E, backslashes have the same meaning whatever the server's settings are.
-pub(super) fn literal(text: &str) -> String {
+pub(crate) fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
 }
 
 /// Returns an expression for the id of a table in the catalog, which is NULL if the table does not exist.
-pub(super) fn regclass(table: &str) -> String {
+pub(crate) fn regclass(table: &str) -> String {
     format!("to_regclass({})", literal(table))
 }

@@ -4,7 +4,8 @@ use std::fmt::{Debug, Write};
 
 use expect_test::expect_file;
 
-use super::{Names, Statements, install_functions};
+use super::PostgresInbox;
+use crate::schema::catalog::{schema_version, skipped_schema};
 
 /// Writes each text under the path of its field. `Debug` finds them, so that no new statement is forgotten.
 fn render(name: &str, statements: &dyn Debug) -> String {
@@ -30,16 +31,17 @@ fn compare(concern: &str, parts: &[(&str, &dyn Debug)]) {
     expect_file![format!("{}/tests/statements/{concern}.sql", env!("CARGO_MANIFEST_DIR"))].assert_eq(&rendered);
 }
 
-#[test]
-fn statements_are_those_of_the_snapshots() {
-    let names = Names::new(None, "inbox_events").unwrap();
-    let sql = Statements::new(names.clone(), 1);
-    compare("claim", &[("claim", &sql.claim)]);
-    compare("checkpoints", &[("checkpoints", &sql.checkpoints)]);
+#[tokio::test]
+async fn statements_are_those_of_the_snapshots() {
+    let pool = sqlx::PgPool::connect_lazy("postgres://localhost/unused").unwrap();
+    let PostgresInbox { db, parts, .. } = PostgresInbox::builder(pool).sql_functions(true).build().unwrap();
+    let sql = &parts.pending.sql;
+    compare("claim", &[("claim", &parts.records.sql)]);
+    compare("checkpoints", &[("checkpoints", &parts.checkpoints.sql)]);
     compare(
         "pending",
         &[
-            ("messages", &sql.pending),
+            ("messages", &sql.messages),
             ("enqueue", &sql.enqueue),
             ("replace", &sql.replace),
             ("take", &sql.take),
@@ -52,12 +54,14 @@ fn statements_are_those_of_the_snapshots() {
     compare(
         "upkeep",
         &[
-            ("look_ups", &sql.upkeep),
-            ("purge", &sql.purge),
-            ("access", &sql.access),
-            ("positions", &sql.positions),
-            ("setup", &sql.schema),
-            ("functions", &install_functions(&names)),
+            ("look_ups", &parts.upkeep.look_ups),
+            ("purge", &parts.upkeep.purge),
+            ("access.skipped_schema", &skipped_schema(&db.names)),
+            ("access", &parts.upkeep.access),
+            ("positions", &parts.upkeep.positions),
+            ("setup.version", &schema_version(&db.names)),
+            ("setup", &parts.upkeep.setup),
+            ("functions", &parts.upkeep.functions),
         ],
     );
 }

@@ -8,7 +8,7 @@
 /// privilege for `set_config` only when the cursor is declared, so a guard that exists also works.
 ///
 /// The store does not close it by its name, because a rollback to a savepoint may have done that.
-pub(crate) const DECLARE: &str = "\
+pub(crate) const DECLARE_GUARD: &str = "\
 DECLARE inbox_guard NO SCROLL CURSOR WITH HOLD FOR \
 SELECT ('handlers must not send COMMIT' || left(pg_catalog.set_config('exit_on_error', 'on', true), 0))::int";
 
@@ -39,8 +39,8 @@ impl Guard {
     pub(crate) fn begin(self) -> String {
         match self {
             Self::NoMessage | Self::OneMessage => String::new(),
-            Self::Declared => format!("{DECLARE}; "),
-            Self::Strict => format!("{READ_ONLY_OUTSIDE}; {DECLARE}; "),
+            Self::Declared => format!("{DECLARE_GUARD}; "),
+            Self::Strict => format!("{READ_ONLY_OUTSIDE}; {DECLARE_GUARD}; "),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use inbox_core::Result;
 
+use crate::connection::columns;
 use crate::driver::Row;
 
 /// A column that is not 0 if the server has synchronous standbys.
@@ -11,6 +12,8 @@ pub(crate) const HAS_STANDBYS: &str = "octet_length(current_setting('synchronous
 pub(crate) const IDENTITY: &str = "\
 txid_current_if_assigned(), pg_backend_pid()::bigint, \
 octet_length(current_setting('synchronous_standby_names'))::bigint";
+
+columns! { identity_row { TRANSACTION, PROCESS, HAS_STANDBYS } }
 
 /// A transaction as the server knows it. A pooler can move a client to another process, so both numbers are needed.
 #[derive(Debug, Clone, Copy)]
@@ -24,11 +27,11 @@ impl Identity {
     /// Reads the first columns of `row` into `known`. Keeps an earlier identity, because a handler may have begun
     /// another transaction since. A transaction that has written nothing has none.
     pub(crate) fn remember(known: &mut Option<Self>, row: &mut Row) -> Result<()> {
-        if let (None, Some(transaction)) = (&known, row.take(0)?) {
+        if let (None, Some(transaction)) = (&known, row.take(identity_row::TRANSACTION)?) {
             *known = Some(Self {
                 transaction,
-                process: row.take(1)?,
-                has_standbys: row.take::<i64>(2)? != 0,
+                process: row.take(identity_row::PROCESS)?,
+                has_standbys: row.take::<i64>(identity_row::HAS_STANDBYS)? != 0,
             });
         }
         Ok(())

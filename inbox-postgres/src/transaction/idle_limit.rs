@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::BoxError;
+use inbox_core::{BoxError, Result};
 use parking_lot::Mutex;
 
 use crate::connection::one;

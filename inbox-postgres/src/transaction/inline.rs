@@ -1,7 +1,7 @@
-//! Writes the arguments of a query into its text, for a [script](crate::script).
+//! Writes the arguments of a query into its text, for a [script](crate::transaction::Database::try_script).
 
-use super::names::literal;
 use crate::driver::{Query, Value};
+use crate::schema::literal;
 
 /// Returns `None` if an argument is missing, or has no constant. The statement's comments must not contain quotes.
 pub(crate) fn with_arguments(query: &Query<'_>) -> Option<String> {

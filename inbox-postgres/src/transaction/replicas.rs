@@ -8,14 +8,12 @@
 //! commits an empty transaction, which waits for everything before it, unless that wait is cancelled too.
 
 use inbox_core::store::internal::IDLE_MARGIN;
-use inbox_core::uuid::Uuid;
 use inbox_core::{Error, ErrorKind, Result};
 
-use crate::any_pool::AnyPool;
-use crate::connection::{Errand, one, rows};
+use super::idle_limit::lower_by_query;
+use crate::connection::{SingleQuery, Spares, columns, one, rows, run_statements};
 use crate::driver::{Connection, Query};
-use crate::spare::Spare;
-use crate::{error, idle};
+use crate::schema::catalog::SERVER_START;
 
 /// Whether this session's commits wait for standbys.
 pub(crate) const COMMITS_WAIT: &str = "\
@@ -26,16 +24,13 @@ pub(crate) const COMMITS_WAIT: &str = "\
 pub(crate) const SEES_POSITIONS: &str = "pg_has_role('pg_read_all_stats', 'USAGE')";
 
 /// How many standbys a commit waits for: 2 for `ANY 2 (a, b, c)`, and 1 for a plain list.
-pub(crate) const REQUIRED: &str = "\
+pub(crate) const REQUIRED_STANDBYS: &str = "\
 coalesce(substring(lower(current_setting('synchronous_standby_names')) \
                    FROM '^[[:space:]]*(?:any|first)?[[:space:]]*([0-9]+)[[:space:]]*[(]')::int, 1)";
 
 /// A commit only waits if its transaction has written to the log. The store rolls this back to a savepoint, so readers
 /// of logical replication never get it.
 const WRITE_TO_LOG: &str = "pg_logical_emit_message(true, 'inbox', '')";
-
-/// Distinguishes a server from the one that replaced it.
-pub(crate) const SERVER: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint";
 
 const NOT_CONFIRMED: &str =
     "the synchronous standbys have not confirmed the latest commits; check that they are connected";
@@ -51,7 +46,7 @@ pub(crate) fn confirmation() -> String {
              target := pg_current_wal_flush_lsn();
              FOR pause IN 1..75 LOOP -- milliseconds: about three seconds in all
                  IF (SELECT count(*) FROM pg_stat_get_wal_senders()
-                     WHERE sync_state IN ('sync', 'quorum') AND flush_lsn >= target) >= {REQUIRED} THEN RETURN; END IF;
+                     WHERE sync_state IN ('sync', 'quorum') AND flush_lsn >= target) >= {REQUIRED_STANDBYS} THEN RETURN; END IF;
                  PERFORM pg_sleep(pause / 1000.0);
              END LOOP;
              RAISE cannot_connect_now USING MESSAGE = '{NOT_CONFIRMED}';
@@ -67,53 +62,38 @@ pub(crate) fn confirmed(commit: &str) -> String {
     )
 }
 
-/// Confirms what an open transaction has read.
-pub(crate) struct Standbys {
-    spare: Spare,
-    /// The key of an advisory lock. A waiting commit keeps its server process even if the client gives up, so each
-    /// pool has only one at a time.
-    lock: i64,
+columns! { server_row { COMMITS_WAIT, SEES_POSITIONS, STARTED_AT } }
+
+/// Waits until everything that `conn` has seen of other transactions is as durable as a commit.
+pub(crate) async fn confirm<C: Connection>(spares: &Spares, conn: &mut C) -> Result<()> {
+    let ask = format!("SELECT {COMMITS_WAIT}::text, {SEES_POSITIONS}::text, {SERVER_START}");
+    let mut row = one(rows(conn, Query::unprepared(ask)).await?)?;
+    let commits_wait = row.take(server_row::COMMITS_WAIT)?;
+    match (commits_wait, row.take(server_row::SEES_POSITIONS)?) {
+        (false, _) => Ok(()),
+        (true, true) => run_statements(conn, &confirmation()).await,
+        (true, false) => commit_on(spares, row.take(server_row::STARTED_AT)?).await,
+    }
 }
 
-impl Standbys {
-    pub(crate) fn new() -> Self {
-        Self {
-            spare: Spare::default(),
-            lock: Uuid::new_v4().as_u64_pair().0.cast_signed(),
-        }
+/// Commits an empty transaction on another connection, which must lead to the same server.
+async fn commit_on(spares: &Spares, server: i64) -> Result<()> {
+    let setup = format!(
+        "{}; SET LOCAL synchronous_commit = on; SET LOCAL lock_timeout = '1s'; SELECT pg_advisory_xact_lock({}); \
+         SAVEPOINT confirm; SELECT {WRITE_TO_LOG}; ROLLBACK TO SAVEPOINT confirm",
+        lower_by_query(IDLE_MARGIN),
+        spares.confirmation_lock
+    );
+    let single = SingleQuery {
+        setup: &setup,
+        query: Query::unprepared(format!("SELECT {SERVER_START}")),
+        end: "COMMIT",
+    };
+    let committed = spares.confirmations.run(&*spares.pool, single).await;
+    let committed = committed.map_err(|error| Error::new(ErrorKind::Unavailable, NOT_CONFIRMED).with_source(error));
+    if one(committed?)?.take::<i64>(0)? != server {
+        let message = "another server has become the primary during this transaction; run it again";
+        return Err(Error::new(ErrorKind::Unavailable, message));
     }
-
-    /// Waits until everything that `conn` has seen of other transactions is as durable as a commit.
-    pub(crate) async fn confirm<C: Connection>(&self, pool: &dyn AnyPool, conn: &mut C) -> Result<()> {
-        let ask = format!("SELECT {COMMITS_WAIT}::text, {SEES_POSITIONS}::text, {SERVER}");
-        let mut row = one(rows(conn, Query::unprepared(ask)).await?)?;
-        let (commits_wait, sees_positions) = (row.take(0)?, row.take(1)?);
-        match (commits_wait, sees_positions) {
-            (false, _) => Ok(()),
-            (true, true) => conn.run(&confirmation()).await.map_err(error::of_statement::<C>),
-            (true, false) => self.commit_on(pool, row.take(2)?).await,
-        }
-    }
-
-    /// Commits an empty transaction on another connection, which must lead to the same server.
-    async fn commit_on(&self, pool: &dyn AnyPool, server: i64) -> Result<()> {
-        let setup = format!(
-            "{}; SET LOCAL synchronous_commit = on; SET LOCAL lock_timeout = '1s'; SELECT pg_advisory_xact_lock({}); \
-             SAVEPOINT confirm; SELECT {WRITE_TO_LOG}; ROLLBACK TO SAVEPOINT confirm",
-            idle::lower_by_query(IDLE_MARGIN),
-            self.lock
-        );
-        let errand = Errand {
-            setup: &setup,
-            query: Query::unprepared(format!("SELECT {SERVER}")),
-            end: "COMMIT",
-        };
-        let committed = self.spare.run(pool, errand).await;
-        let committed = committed.map_err(|error| Error::new(ErrorKind::Unavailable, NOT_CONFIRMED).with_source(error));
-        if one(committed?)?.take::<i64>(0)? != server {
-            let message = "another server has become the primary during this transaction; run it again";
-            return Err(Error::new(ErrorKind::Unavailable, message));
-        }
-        Ok(())
-    }
+    Ok(())
 }

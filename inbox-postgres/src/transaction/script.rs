@@ -5,13 +5,11 @@
 
 use inbox_core::{Error, ErrorKind, Result};
 
+use super::Database;
+use super::inline::with_arguments;
 use crate::connection::Borrowed;
 use crate::driver::{Pool, Query, Row, TextRow};
-use crate::error;
-use crate::sql::with_arguments;
-use crate::store::PostgresInbox;
-
-const INSUFFICIENT_PRIVILEGE: &str = "42501";
+use crate::error::{self, code};
 
 #[derive(Clone, Copy)]
 pub(crate) enum End {
@@ -19,10 +17,10 @@ pub(crate) enum End {
     Rollback,
 }
 
-impl<P: Pool> PostgresInbox<P> {
+impl<P: Pool> Database<P> {
     /// Returns whether scripts are worth a try. The first transaction has to [note the session](Self::remember_session).
     pub(crate) fn has_scripts(&self) -> bool {
-        P::RUNS_SCRIPTS && self.shared.session.get().is_some()
+        P::RUNS_SCRIPTS && self.setups.session.get().is_some()
     }
 
     /// Runs `queries` in one request, and returns the rows of all. They must be safe to repeat. If the future is dropped, the
@@ -57,9 +55,8 @@ impl<P: Pool> PostgresInbox<P> {
             Ok(results) => return Ok(Some((rows_of_queries(results, queries.len())?, conn))),
             Err(error) => error,
         };
-        let lacks_privilege = error::code_of::<P::Connection>(&*error).as_deref() == Some(INSUFFICIENT_PRIVILEGE);
         let error = error::of_statement::<P::Connection>(error);
-        if lacks_privilege || error.is_retryable() {
+        if error::has_code::<P::Connection>(&error, code::INSUFFICIENT_PRIVILEGE) || error.is_retryable() {
             return Err(error);
         }
         tracing::debug!(%error, "a transaction in one request has failed; sending its statements one by one");
@@ -82,10 +79,8 @@ fn text(setup: &str, queries: &[Query<'_>], end: End) -> Option<String> {
 /// Counts from the end, because the setup can have any number of statements.
 fn rows_of_queries(results: Vec<Vec<TextRow>>, queries: usize) -> Result<Vec<Row>> {
     let Some(first) = results.len().checked_sub(queries + 1) else {
-        return Err(Error::new(
-            ErrorKind::Store,
-            "the database did not answer each statement",
-        ));
+        let message = "the database did not answer each statement";
+        return Err(Error::new(ErrorKind::Store, message));
     };
     Ok(results.into_iter().skip(first).flatten().map(Row::from_texts).collect())
 }

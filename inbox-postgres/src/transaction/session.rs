@@ -1,15 +1,15 @@
-//! Renews leases, also while handlers occupy the whole pool.
+//! What the pool's sessions see, and how a spare connection gets to see the same.
 
 use std::time::Duration;
 
-use inbox_core::Result;
+use inbox_core::{Error, ErrorKind, Result, SchemaVersion};
 
-use crate::connection::{Borrowed, Errand, one};
+use super::{Database, PostgresTx};
+use crate::connection::{Borrowed, SingleQuery};
 use crate::driver::{Pool, Query, Row};
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use crate::schema::catalog::{schema_version, skipped_schema};
 
-/// How long a renewal waits for the pool before it uses the spare connection.
+/// How long an urgent query waits for the pool before it uses the spare connection.
 const POOL_PATIENCE: Duration = Duration::from_millis(50);
 
 /// Returns a statement that gives another transaction the same tables and privileges as this one.
@@ -17,31 +17,59 @@ pub(crate) const COPY_SESSION: &str = "\
 SELECT format('SELECT set_config(''search_path'', %L, true), set_config(''role'', %L, true)',
               current_setting('search_path'), current_setting('role'))";
 
-impl<P: Pool> PostgresInbox<P> {
+impl<P: Pool> Database<P> {
     /// Notes the settings of a connection from the pool before the first lease. Hooks of the pool may have set them,
     /// and not all of those can run on a spare connection.
     pub(crate) async fn remember_session(&self, tx: &mut PostgresTx<P>) -> Result<()> {
-        if self.shared.session.get().is_none() {
-            let statement = one(tx.rows(Query::unprepared(COPY_SESSION)).await?)?.take(0)?;
-            self.shared.session.get_or_init(|| statement);
+        if self.setups.session.get().is_none() {
+            let statement = tx.value(Query::unprepared(COPY_SESSION)).await?;
+            self.setups.session.get_or_init(|| statement);
         }
         Ok(())
     }
 
+    pub(crate) async fn version(&self, tx: &mut PostgresTx<P>) -> Result<Option<SchemaVersion>> {
+        // Programs read the version at their start, before `enqueue` may need a spare connection.
+        self.remember_session(tx).await?;
+        let number: Option<i64> = tx.value(self.query(schema_version(&self.names))).await?;
+        if number.is_none() {
+            self.require_usable_schema(tx).await?;
+        }
+        Ok(number.map(|number| SchemaVersion::new(number.try_into().unwrap_or(u32::MAX))))
+    }
+
+    pub(crate) async fn require_current_version(&self, tx: &mut PostgresTx<P>) -> Result<()> {
+        let version = self.version(tx).await?;
+        version.ok_or_else(|| self.names.tables_missing())?.require_current()
+    }
+
+    /// Fails if the tables only seem to be missing. `setup` would create others, in which every message is new.
+    async fn require_usable_schema(&self, tx: &mut PostgresTx<P>) -> Result<()> {
+        if self.names.schema.is_some() {
+            return Ok(()); // The server reports that itself.
+        }
+        let Some(mut row) = tx.rows(Query::unprepared(skipped_schema(&self.names))).await?.pop() else {
+            return Ok(());
+        };
+        let schema: String = row.take(0)?;
+        let message = format!("access to the inbox's tables was denied; grant USAGE on the schema {schema}");
+        Err(Error::new(ErrorKind::Denied, message))
+    }
+
     /// Like [`run`](Self::run), but does not wait for an exhausted pool.
     pub(crate) async fn run_urgently(&self, query: Query<'_>) -> Result<Vec<Row>> {
-        let setup = self.shared.server_limit.lower_to(self.own_idle_limit()) + &self.shared.with_indexes;
-        let mut errand = Errand {
+        let setup = self.setups.server_limit.lower_to(self.own_idle_limit) + &self.setups.with_indexes;
+        let mut single = SingleQuery {
             setup: &setup,
             query,
             end: "COMMIT",
         };
-        if let Ok(Ok(conn)) = tokio::time::timeout(POOL_PATIENCE, Borrowed::acquire(self.pool())).await {
-            return conn.run(errand).await;
+        if let Ok(Ok(conn)) = tokio::time::timeout(POOL_PATIENCE, Borrowed::acquire(&self.pool)).await {
+            return conn.run(single).await;
         }
-        let session = self.shared.session.get().map_or("", String::as_str);
-        let setup = format!("{}; {session}", errand.setup);
-        errand.setup = &setup;
-        self.shared.spares.renewals.run(self.pool(), errand).await
+        let session = self.setups.session.get().map_or("", String::as_str);
+        let setup = format!("{}; {session}", single.setup);
+        single.setup = &setup;
+        self.spares.renewals.run(&self.pool, single).await
     }
 }

@@ -4,19 +4,18 @@
 use inbox_core::uuid::Uuid;
 use inbox_core::{Health, Result};
 
-use crate::connection::one;
+use super::Maintenance;
 use crate::driver::{Pool, Query};
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use crate::transaction::PostgresTx;
 
 /// How many messages `check` looks at. No index helps, and it has to be fast.
 const MAX_CHECKED: i64 = 100_000;
 
-impl<P: Pool> PostgresInbox<P> {
+impl<P: Pool> Maintenance<'_, P> {
     /// Looks at no more than `limit` messages. Roll back `tx` afterwards.
     pub(crate) async fn is_sequence_behind(&self, tx: &mut PostgresTx<P>, limit: Option<i64>) -> Result<bool> {
-        let query = Query::unprepared(&self.sql.positions.are_ahead);
-        one(tx.rows(query.bind(Uuid::new_v4()).bind(limit)).await?)?.take(0)
+        let query = Query::unprepared(&self.state.positions.are_ahead);
+        tx.value(query.bind(Uuid::new_v4()).bind(limit)).await
     }
 
     pub(crate) async fn check_positions(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
@@ -24,7 +23,7 @@ impl<P: Pool> PostgresInbox<P> {
             let problem = format!(
                 "the sequence of {} is behind its rows, as after logical replication: new messages overtake older ones \
                  with their ordering key",
-                self.sql.names.pending
+                self.db.names.pending
             );
             health.fault(problem, "call `setup`");
         }

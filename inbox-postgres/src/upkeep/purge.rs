@@ -4,13 +4,14 @@
 //! minute that earlier steps have kept or deleted. But the records of a busy minute lie close together in the table. So
 //! steps follow them there, and return to the index when they run out. The index finds whatever they have missed.
 
-use inbox_core::{Purge, PurgeCursor, Purged, Result, Transactions};
+use inbox_core::{Purge, PurgeCursor, Purged, Result};
 
+use super::Maintenance;
+use super::look_ups::micros;
+use super::sql::purge::{by_index_row, by_place_row};
 use crate::connection::one;
 use crate::driver::{Pool, Query};
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
-use crate::upkeep::micros;
+use crate::transaction::PostgresTx;
 
 /// Where a step begins.
 #[derive(Clone, Copy)]
@@ -61,7 +62,8 @@ struct Place {
 }
 
 impl Place {
-    fn parse(text: &str) -> Option<Self> {
+    fn parse(text: Option<String>) -> Option<Self> {
+        let text = text?;
         let (block, row) = text.trim_matches(['(', ')']).split_once(',')?;
         Some(Self {
             block: block.parse().ok()?,
@@ -95,24 +97,20 @@ impl<'a> Step<'a> {
     }
 }
 
-impl<P: Pool> PostgresInbox<P> {
+impl<P: Pool> Maintenance<'_, P> {
     pub(crate) async fn purge_step(&self, purge: &Purge) -> Result<Purged> {
         let Some(age) = micros(purge.older_than) else {
             return Ok(Purged::default());
         };
         let size = purge.step.get();
         let Some(group) = &purge.group else {
-            let Some(mut row) = self.run(self.query(&self.sql.purge.find_group).bind(age)).await?.pop() else {
+            let find = self.db.query(&self.state.purge.find_group).bind(age);
+            let Some(mut row) = self.db.run(find).await?.pop() else {
                 return Ok(Purged::default());
             };
             let group: String = row.take(0)?;
-            let purged = self
-                .purge_anywhere(Step {
-                    group: &group,
-                    age,
-                    size,
-                })
-                .await?;
+            let group = group.as_str();
+            let purged = self.purge_anywhere(Step { group, age, size }).await?;
             return Ok(Purged::new(purged.removed, true));
         };
         let step = Step {
@@ -124,15 +122,15 @@ impl<P: Pool> PostgresInbox<P> {
             None => self.first_minute(group).await?,
             Some(_) => None,
         };
-        let mut tx = self.begin_in_index_order().await?;
+        let mut tx = self.db.begin_in_index_order().await?;
         if purge.cursor.is_none() && !self.has_purge_index(&mut tx).await? {
-            self.rollback(tx).await?;
+            tx.rollback().await?;
             return self.purge_anywhere(step).await;
         }
         let look_at = purge.follows_cursors.then_some(size);
         let (removed, next) = match purge.cursor.map_or(Next::Start { round: 0 }, Next::from) {
             Next::Start { round } => {
-                let messages = tx.rows(step.query(&self.sql.purge.pending)).await?.len();
+                let messages = tx.rows(step.query(&self.state.purge.pending)).await?.len();
                 let first_minute = first_minute.filter(|_| messages == 0);
                 let (removed, next) = self.purge_by_index(&mut tx, step, first_minute, look_at).await?;
                 let is_unfinished = step.is_full(messages as u64) && (purge.follows_cursors || removed > 0);
@@ -145,7 +143,7 @@ impl<P: Pool> PostgresInbox<P> {
             Next::Index { minute } => self.purge_by_index(&mut tx, step, Some(minute), look_at).await?,
             Next::Table { minute, after } => self.purge_by_place(&mut tx, step, minute, after).await?,
         };
-        self.commit(tx).await?;
+        tx.commit().await?;
         Ok(match next {
             Some(next) => Purged::new(removed, true).continued_at(next.into()),
             None => Purged::new(removed, false),
@@ -153,15 +151,15 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     pub(crate) async fn has_purge_index(&self, tx: &mut PostgresTx<P>) -> Result<bool> {
-        one(tx.rows(Query::unprepared(&self.sql.purge.has_index)).await?)?.take(0)
+        tx.value(Query::unprepared(&self.state.purge.has_index)).await
     }
 
     /// Leaves it to the server to find old records, and has no cursor.
     async fn purge_anywhere(&self, step: Step<'_>) -> Result<Purged> {
-        let mut tx = self.begin_read_committed().await?;
-        tx.rows(step.query(&self.sql.purge.pending)).await?;
-        let rows = tx.rows(step.query(&self.sql.purge.anywhere)).await?;
-        self.commit(tx).await?;
+        let mut tx = self.db.begin_read_committed().await?;
+        tx.rows(step.query(&self.state.purge.pending)).await?;
+        let rows = tx.rows(step.query(&self.state.purge.anywhere)).await?;
+        tx.commit().await?;
         let removed = one(rows)?.take::<i64>(0)?.unsigned_abs();
         Ok(Purged::new(removed, step.is_full(removed)))
     }
@@ -173,18 +171,15 @@ impl<P: Pool> PostgresInbox<P> {
         first_minute: Option<i64>,
         look_at: Option<u32>,
     ) -> Result<(u64, Option<Next>)> {
-        let query = step
-            .query(&self.sql.purge.by_index)
-            .bind(first_minute)
-            .bind(look_at.map(i64::from));
-        let mut row = one(tx.rows(query).await?)?;
-        let removed = row.take::<i64>(0)?.unsigned_abs();
+        let query = step.query(&self.state.purge.by_index).bind(first_minute);
+        let mut row = tx.row(query.bind(look_at.map(i64::from))).await?;
+        let removed = row.take::<i64>(by_index_row::REMOVED)?.unsigned_abs();
         if !step.is_full(removed) {
-            let finished: Option<i64> = row.take(2)?;
+            let finished: Option<i64> = row.take(by_index_row::FINISHED_MINUTE)?;
             return Ok((removed, finished.map(|minute| Next::Index { minute: minute + 1 })));
         }
-        let minute = row.take(1)?;
-        let after = row.take::<Option<String>>(3)?.as_deref().and_then(Place::parse);
+        let minute = row.take(by_index_row::LAST_MINUTE)?;
+        let after = Place::parse(row.take(by_index_row::LAST_PLACE)?);
         Ok((removed, Some(Next::within(minute, after))))
     }
 
@@ -200,9 +195,10 @@ impl<P: Pool> PostgresInbox<P> {
             block: after.block.saturating_add(2 + step.size / 4),
             row: 0,
         };
-        let query = step.query(&self.sql.purge.by_place).bind(minute);
-        let mut row = one(tx.rows(query.bind(after.text()).bind(end.text())).await?)?;
-        let after = row.take::<Option<String>>(1)?.as_deref().and_then(Place::parse);
-        Ok((row.take::<i64>(0)?.unsigned_abs(), Some(Next::within(minute, after))))
+        let query = step.query(&self.state.purge.by_place).bind(minute);
+        let mut row = tx.row(query.bind(after.text()).bind(end.text())).await?;
+        let after = Place::parse(row.take(by_place_row::LAST_PLACE)?);
+        let removed = row.take::<i64>(by_place_row::REMOVED)?.unsigned_abs();
+        Ok((removed, Some(Next::within(minute, after))))
     }
 }

@@ -2,14 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{Error, ErrorKind, Result, SchemaVersion, SetupProgress, Transactions};
+use inbox_core::store::try_rollback;
+use inbox_core::{
+    ConsumerGroup, Error, ErrorKind, Pending, Result, SchemaVersion, SetupProgress, Transactions, try_tables,
+};
 
+use super::Maintenance;
+use super::sql::setup::{SETUP_LOCK, Step};
 use crate::connection::one;
 use crate::driver::{Connection, Pool, Query};
 use crate::error;
-use crate::sql::{SETUP_LOCK, Step};
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use crate::transaction::PostgresTx;
 
 /// Other statements queue up behind one that waits to change a table. So a step waits briefly, lets them pass, and
 /// tries again for longer. The longest wait exceeds the second after which an automatic vacuum gives way.
@@ -28,54 +31,73 @@ enum Advance {
     Finished,
 }
 
-impl<P: Pool> PostgresInbox<P> {
-    /// Returns a script that does the same as [`Upkeep::setup`](inbox_core::Upkeep::setup): it creates the tables, or
-    /// migrates those of an older version. It can run any number of times.
-    ///
-    /// Use it if the application's role may not create or change tables: run it as a privileged role, then grant the
-    /// application's role SELECT, INSERT, UPDATE and DELETE on the new tables.
-    pub fn setup_sql(&self) -> String {
-        let functions = self.shared.functions.as_ref().map(Step::for_script);
-        self.sql.schema.script.clone() + &functions.unwrap_or_default()
-    }
-
-    pub(crate) async fn version(&self, tx: &mut PostgresTx<P>) -> Result<Option<SchemaVersion>> {
-        // Programs read the version at their start, before `enqueue` may need a spare connection.
-        self.remember_session(tx).await?;
-        let number: Option<i64> = one(tx.rows(self.query(&self.sql.schema.version)).await?)?.take(0)?;
-        if number.is_none() {
-            self.require_usable_schema(tx).await?;
+impl<P: Pool> Maintenance<'_, P> {
+    pub(crate) async fn set_up(
+        &self,
+        store: &(impl Pending<Tx = PostgresTx<P>> + Transactions),
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        match self.schema_version().await? {
+            None => self.migrate(&|_| {}).await?,
+            Some(version) if version < SchemaVersion::CURRENT => self.migrate(progress).await?,
+            Some(version) => version.require_known()?,
         }
-        Ok(number.map(|number| SchemaVersion::new(number.try_into().unwrap_or(u32::MAX))))
+        let mut tx = self.db.begin_read_committed().await?;
+        try_tables(store, &mut tx).await?;
+        self.messages.remember_tables(&mut tx).await?;
+        let is_sequence_behind = self.is_sequence_behind(&mut tx, None).await?;
+        let has_checkpoints = !self.is_needed(&mut tx, &self.state.setup.create_checkpoints).await?;
+        let has_running_index = !self.is_needed(&mut tx, &self.state.setup.index_running).await?;
+        tx.rollback().await?;
+        try_rollback(store, &ConsumerGroup::internal()).await?;
+        if is_sequence_behind {
+            self.complete(&self.state.positions.repair, progress).await?;
+        }
+        if !has_checkpoints {
+            self.set_up_checkpoints().await?;
+        }
+        if !has_running_index {
+            self.index_running().await;
+        }
+        if let Some(functions) = &self.state.functions {
+            self.complete(functions, progress).await?;
+        }
+        Ok(())
     }
 
-    pub(crate) async fn require_current_version(&self, tx: &mut PostgresTx<P>) -> Result<()> {
-        self.version(tx)
-            .await?
-            .ok_or_else(|| self.tables_missing())?
-            .require_current()
-    }
-
-    pub(crate) fn tables_missing(&self) -> Error {
-        let names = &self.sql.names;
-        let message = format!(
-            "the table {} or {} does not exist; call `setup`",
-            names.table, names.pending
-        );
-        Error::new(ErrorKind::Schema, message)
+    pub(crate) async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
+        let mut tx = self.db.begin_read_committed().await?;
+        let version = self.db.version(&mut tx).await?;
+        tx.rollback().await?;
+        Ok(version)
     }
 
     /// Runs the steps that this database needs.
-    pub(crate) async fn migrate(&self, progress: Progress<'_>) -> Result<()> {
-        for step in &self.sql.schema.steps {
+    async fn migrate(&self, progress: Progress<'_>) -> Result<()> {
+        for step in &self.state.setup.steps {
             self.complete(step, progress).await?;
         }
         Ok(())
     }
 
+    /// Creates the table of checkpoints if the server lets this role do so. The store works without it.
+    async fn set_up_checkpoints(&self) -> Result<()> {
+        match self.complete(&self.state.setup.create_checkpoints, &|_| {}).await {
+            Err(error) if !error.is_retryable() => {
+                let cause = std::error::Error::source(&error).map(ToString::to_string);
+                tracing::info!(
+                    cause,
+                    "cannot create the table of checkpoints; `check` says what to run"
+                );
+                Ok(())
+            }
+            completed => completed,
+        }
+    }
+
     /// Adds the index of running messages if the server lets this role do so within a few seconds. The store works without it.
-    pub(crate) async fn index_running(&self) {
-        let step = &self.sql.schema.index_running;
+    async fn index_running(&self) {
+        let step = &self.state.setup.index_running;
         if let Err(error) = self.complete_within(step, PATIENCE_FOR_ADDITIONS, &|_| {}).await {
             let cause = std::error::Error::source(&error).map(ToString::to_string);
             tracing::info!(
@@ -85,7 +107,7 @@ impl<P: Pool> PostgresInbox<P> {
         }
     }
 
-    pub(crate) async fn complete(&self, step: &Step, progress: Progress<'_>) -> Result<()> {
+    async fn complete(&self, step: &Step, progress: Progress<'_>) -> Result<()> {
         self.complete_within(step, PATIENCE, progress).await
     }
 
@@ -124,33 +146,33 @@ impl<P: Pool> PostgresInbox<P> {
         let setup = format!(
             "{}; SET LOCAL lock_timeout = '1min'; SELECT pg_advisory_xact_lock({SETUP_LOCK}); \
              SELECT FROM pg_class LIMIT 0; SET LOCAL lock_timeout = {}",
-            self.shared.read_committed,
+            self.db.setups.read_committed,
             lock_wait.as_millis(),
         );
-        let mut tx = self.begin_with(&setup).await?;
+        let mut tx = self.db.begin_with(&setup).await?;
         if self.is_needed(&mut tx, step).await? {
             return Ok(Some(tx));
         }
-        self.rollback(tx).await?;
+        tx.rollback().await?;
         Ok(None)
     }
 
-    pub(crate) async fn is_needed(&self, tx: &mut PostgresTx<P>, step: &Step) -> Result<bool> {
+    async fn is_needed(&self, tx: &mut PostgresTx<P>, step: &Step) -> Result<bool> {
         let is_needed = Query::unprepared(format!("SELECT (({}) IS TRUE)::text", step.is_needed));
-        one(tx.rows(is_needed).await?)?.take(0)
+        tx.value(is_needed).await
     }
 
     async fn advance(&self, mut tx: PostgresTx<P>, step: &Step) -> Result<Advance> {
-        let failed = |error| error::of_setup::<P::Connection>(error, &self.setup_sql());
+        let failed = |error| error::of_setup::<P::Connection>(error, &self.state.script());
         if let Some(portion) = &step.portion {
             let rows = tx.conn().query(Query::unprepared(portion)).await.map_err(failed)?;
             if let count @ 1.. = one(rows)?.take::<i64>(0)? {
-                self.commit(tx).await?;
+                tx.commit().await?;
                 return Ok(Advance::Rows(count.unsigned_abs()));
             }
         }
         tx.conn().run(&step.statements).await.map_err(failed)?;
-        self.commit(tx).await?;
+        tx.commit().await?;
         Ok(Advance::Finished)
     }
 }

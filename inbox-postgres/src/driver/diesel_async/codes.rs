@@ -1,7 +1,7 @@
 //! The SQLSTATE of an error.
 //!
 //! Diesel 2.4 reports it. Diesel 2.3 keeps only a kind for a few codes, and the text. So with that version alone, the store must
-//! read PostgreSQL's English texts, and [refuses a server](crate::language) that speaks another language.
+//! read PostgreSQL's English texts, and refuses a server that speaks another language.
 
 use diesel::result::{DatabaseErrorInformation, DatabaseErrorKind};
 

@@ -3,7 +3,7 @@
 //! A transaction locks the table of pending messages before it reads the clock or gets a position, and until its commit is
 //! visible. So once all that had this lock at some moment have ended, the times and positions up to that moment are *settled*.
 
-use crate::sql::PREPARED;
+use crate::pending::sql::bounds::PREPARED;
 
 /// A time in microseconds since 1970, and a position that was assigned before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

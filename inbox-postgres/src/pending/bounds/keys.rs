@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 
 /// A key is busy after this many messages.
-const BUSY: u32 = 16;
+const BUSY_AFTER: u32 = 16;
 
 /// Each take sends the bounds of all busy keys, so their size is limited. A key counts with some more bytes for its bound.
 const MOST_BYTES: usize = 128 << 10;
@@ -15,7 +15,7 @@ const BYTES_PER_BOUND: usize = 16;
 const MOST_COUNTED_BYTES: usize = 2 << 20;
 
 /// A key without messages gives up its place after this time.
-const IDLE: Duration = Duration::from_mins(1);
+const KEY_EXPIRY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct BusyKeys {
@@ -48,7 +48,8 @@ impl BusyKeys {
         }
         let now = Instant::now();
         for (key, position) in messages {
-            (self.last_message, self.position) = (Some(now), self.position.max(Some(position)));
+            self.last_message = Some(now);
+            self.position = self.position.max(Some(position));
             match self.busy.get_mut(key) {
                 Some(last) => *last = now,
                 None => self.count(key, now),
@@ -58,26 +59,27 @@ impl BusyKeys {
 
     fn count(&mut self, key: &str, now: Instant) {
         if self.counted_bytes > MOST_COUNTED_BYTES {
-            (self.counts, self.counted_bytes) = Default::default();
+            self.counts = HashMap::default();
+            self.counted_bytes = 0;
         }
         let count = self.counts.entry(key.into()).or_insert_with(|| {
             self.counted_bytes += size(key);
             0
         });
         *count = count.saturating_add(1);
-        if *count >= BUSY && self.busy_bytes + size(key) <= MOST_BYTES {
+        if *count >= BUSY_AFTER && self.busy_bytes + size(key) <= MOST_BYTES {
             self.busy_bytes += size(key);
             self.busy.insert(key.into(), now);
         }
     }
 
     pub(super) fn has_any(&self) -> bool {
-        self.last_message.is_some_and(|last| last.elapsed() < IDLE)
+        self.last_message.is_some_and(|last| last.elapsed() < KEY_EXPIRY)
     }
 
     /// Returns the busy keys.
     pub(super) fn list(&mut self) -> Vec<String> {
-        self.busy.retain(|_, last| last.elapsed() < IDLE);
+        self.busy.retain(|_, last| last.elapsed() < KEY_EXPIRY);
         self.busy_bytes = self.busy.keys().map(|key| size(key)).sum();
         self.busy.keys().cloned().collect()
     }

@@ -15,8 +15,7 @@
 mod horizon;
 mod keys;
 mod need;
-#[path = "pause.rs"]
-mod rest;
+mod pause;
 mod survey;
 mod writers;
 
@@ -28,10 +27,11 @@ use inbox_core::{ConsumerGroup, ErrorKind, Result};
 use parking_lot::Mutex;
 
 use self::keys::BusyKeys;
-pub(crate) use self::rest::Rest;
+pub(crate) use self::pause::Pause;
 use self::survey::Survey;
+use super::PendingTable;
+use super::count::CountStart;
 use crate::driver::{Pool, Query};
-use crate::store::PostgresInbox;
 
 /// Without bounds, a survey is due once searches have taken this long.
 const WORTH_A_SURVEY: Duration = Duration::from_millis(20);
@@ -39,12 +39,12 @@ const WORTH_A_SURVEY: Duration = Duration::from_millis(20);
 /// Idle polls may take this many times as long. Most of their time is the way to the server, and no message waits for them.
 const IDLE_DISCOUNT: u32 = 10;
 
-/// With bounds, a survey is due once they have taken this many times as long as the last survey, or else after [`SLOW`].
+/// With bounds, a survey is due once they have taken this many times as long as the last survey, or else after [`SURVEY_INTERVAL`].
 const SEARCHES_PER_SURVEY: u32 = 4;
 
 /// The shortest time between two surveys, without and with bounds.
-const SLOW: Duration = Duration::from_secs(1);
-const QUICK: Duration = Duration::from_millis(100);
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL_WITH_BOUNDS: Duration = Duration::from_millis(100);
 
 /// The same after the server has refused a survey.
 const AFTER_REFUSAL: Duration = Duration::from_mins(1);
@@ -92,6 +92,8 @@ impl Surveyors {
 pub(crate) struct Surveyor {
     state: Mutex<State>,
     survey: tokio::sync::Mutex<Survey>,
+    /// Where the last count with bounds has begun.
+    pub(super) count_start: Mutex<Option<CountStart>>,
 }
 
 struct State {
@@ -108,7 +110,7 @@ impl Default for State {
     fn default() -> Self {
         Self {
             bounds: None,
-            next_survey: Instant::now() + SLOW,
+            next_survey: Instant::now() + SURVEY_INTERVAL,
             budget: WORTH_A_SURVEY,
             searched: Duration::ZERO,
             keys: BusyKeys::default(),
@@ -135,13 +137,23 @@ struct SurveyEnd<'s> {
 impl Drop for SurveyEnd<'_> {
     fn drop(&mut self) {
         let (bounds, pause, budget) = match &self.finding {
-            Finding::Bounds(bounds, took) => (Some(Arc::clone(bounds)), QUICK, *took * SEARCHES_PER_SURVEY),
-            Finding::NoNeed => (None, SLOW, WORTH_A_SURVEY),
-            Finding::Failed => (None, SLOW + self.began.elapsed() * SEARCHES_PER_SURVEY, WORTH_A_SURVEY),
+            Finding::Bounds(bounds, took) => (
+                Some(Arc::clone(bounds)),
+                INTERVAL_WITH_BOUNDS,
+                *took * SEARCHES_PER_SURVEY,
+            ),
+            Finding::NoNeed => (None, SURVEY_INTERVAL, WORTH_A_SURVEY),
+            Finding::Failed => (
+                None,
+                SURVEY_INTERVAL + self.began.elapsed() * SEARCHES_PER_SURVEY,
+                WORTH_A_SURVEY,
+            ),
             Finding::Refused => (None, AFTER_REFUSAL, WORTH_A_SURVEY),
         };
         let mut state = self.state.lock();
-        (state.bounds, state.next_survey, state.budget) = (bounds, Instant::now() + pause, budget);
+        state.bounds = bounds;
+        state.next_survey = Instant::now() + pause;
+        state.budget = budget;
     }
 }
 
@@ -150,7 +162,7 @@ impl Surveyor {
     /// in an outage. Cancel safe.
     pub(crate) async fn bounds<P: Pool>(
         &self,
-        store: &PostgresInbox<P>,
+        table: &PendingTable<'_, P>,
         group: &ConsumerGroup,
     ) -> Result<Option<Arc<Bounds>>> {
         if let (true, Ok(mut survey)) = (self.is_survey_due(), self.survey.try_lock()) {
@@ -160,7 +172,7 @@ impl Surveyor {
                 finding: Finding::Failed,
             };
             // Boxed, because each take would otherwise carry this large future.
-            match Box::pin(survey.run(store, group, &self.state)).await {
+            match Box::pin(survey.run(table, group, &self.state)).await {
                 Ok(Some((bounds, took))) => end.finding = Finding::Bounds(Arc::new(bounds), took),
                 Ok(None) => end.finding = Finding::NoNeed,
                 Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
@@ -180,8 +192,9 @@ impl Surveyor {
     }
 
     fn is_survey_due(&self) -> bool {
-        let (state, now) = (self.state.lock(), Instant::now());
-        let is_outdated = state.bounds.is_some() && state.next_survey + SLOW <= now;
+        let state = self.state.lock();
+        let now = Instant::now();
+        let is_outdated = state.bounds.is_some() && state.next_survey + SURVEY_INTERVAL <= now;
         is_outdated || (state.next_survey <= now && state.budget.is_zero())
     }
 

@@ -4,8 +4,8 @@
 
 use std::time::Instant;
 
-use super::SLOW;
-use crate::sql::RECENT_TRANSACTIONS;
+use super::SURVEY_INTERVAL;
+use crate::pending::sql::bounds::RECENT_TRANSACTIONS;
 
 /// Bounds end after so many checks in a row without a lasting snapshot. That gives the next one time to be noticed.
 const CHECKS_TO_END: u8 = 5;
@@ -34,7 +34,7 @@ impl Need {
     /// Notes the ids of the oldest transaction that a snapshot needs, and of the server's next one.
     pub(super) fn note(&mut self, at: Instant, holder: Option<i64>, next_transaction: i64) {
         if let Some(last) = self.last_check {
-            if at < last.at + SLOW {
+            if at < last.at + SURVEY_INTERVAL {
                 return;
             }
             self.checks_left = match holder {
@@ -61,7 +61,7 @@ mod tests {
         let check = |(number, age): (u32, &i64)| {
             let next = (1 << 32) - 2_000 + 1_000 * i64::from(number);
             let holder = (*age > RECENT_TRANSACTIONS).then_some((next - age) % (1 << 32));
-            need.note(start + SLOW * number, holder, next);
+            need.note(start + SURVEY_INTERVAL * number, holder, next);
             if need.exists() { '+' } else { '-' }
         };
         (0..).zip(ages).map(check).collect()

@@ -1,4 +1,4 @@
-//! [`Rest`]: keeps searches from the start of an index rare.
+//! [`Pause`]: keeps searches from the start of an index rare.
 
 use std::time::{Duration, Instant};
 
@@ -7,11 +7,11 @@ const SHARE: u32 = 30;
 
 /// The time after a search in which no other begins.
 #[derive(Default, Clone, Copy)]
-pub(crate) struct Rest {
+pub(crate) struct Pause {
     end: Option<Instant>,
 }
 
-impl Rest {
+impl Pause {
     /// Begins after a search that `took` so long, and lasts `at_least` so long.
     pub(crate) fn after(took: Duration, at_least: Duration) -> Self {
         Self {

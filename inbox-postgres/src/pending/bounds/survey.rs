@@ -2,23 +2,22 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{ConsumerGroup, Result, Transactions};
+use inbox_core::{ConsumerGroup, Result};
 use parking_lot::Mutex;
 
 use super::keys::BusyKeys;
 use super::need::Need;
-use super::rest::Rest;
+use super::pause::Pause;
 use super::writers::{Searches, Writers};
 use super::{Bounds, State};
 use crate::connection::one;
 use crate::driver::{Pool, Row};
-use crate::script::End;
-use crate::sql::server_row;
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use crate::pending::PendingTable;
+use crate::pending::sql::bounds::{server_row, times_row};
+use crate::transaction::{End, PostgresTx};
 
 /// The shortest time between two searches from the start.
-const SHORTEST_REST: Duration = Duration::from_secs(2);
+const SHORTEST_PAUSE: Duration = Duration::from_secs(2);
 
 /// Each statement of such a search is given up after this time, because takes wait for it.
 const LONGEST_SEARCH: Duration = Duration::from_secs(3);
@@ -29,7 +28,7 @@ pub(super) struct Survey {
     timeline: String,
     need: Need,
     writers: Writers,
-    rest: Rest,
+    pause: Pause,
 }
 
 impl Survey {
@@ -37,47 +36,48 @@ impl Survey {
     /// nothing is settled yet.
     pub(super) async fn run<P: Pool>(
         &mut self,
-        store: &PostgresInbox<P>,
+        table: &PendingTable<'_, P>,
         group: &ConsumerGroup,
         state: &Mutex<State>,
     ) -> Result<Option<(Bounds, Duration)>> {
-        if self.still_has_no_need(store, state).await? {
+        if self.still_has_no_need(table, state).await? {
             return Ok(None);
         }
-        let (mut tx, began) = (store.begin_in_index_order().await?, Instant::now());
-        let found = self.move_on(store, &mut tx, group, state).await?;
+        let mut tx = table.db.begin_in_index_order().await?;
+        let began = Instant::now();
+        let found = self.move_on(table, &mut tx, group, state).await?;
         let took = began.elapsed();
-        store.rollback(tx).await?;
+        tx.rollback().await?;
         let Some((mut bounds, is_first)) = found else {
             return Ok(None);
         };
         if is_first {
             tracing::debug!(%group, "a long transaction keeps deleted messages in the table; takes skip them");
-            self.rest = Rest::after(took, SHORTEST_REST);
+            self.pause = Pause::after(took, SHORTEST_PAUSE);
             return Ok(Some((bounds, Duration::ZERO)));
         }
-        if self.rest.is_over() {
+        if self.pause.is_over() {
             let began = Instant::now();
             // For the case that it is cancelled.
-            self.rest = Rest::after(LONGEST_SEARCH, SHORTEST_REST);
-            if let Err(error) = search_from_the_start(store, group, &mut bounds).await {
+            self.pause = Pause::after(LONGEST_SEARCH, SHORTEST_PAUSE);
+            if let Err(error) = search_from_the_start(table, group, &mut bounds).await {
                 tracing::debug!(%group, %error, "cannot look for messages behind the bounds; trying again later");
             }
-            self.rest = Rest::after(began.elapsed(), SHORTEST_REST);
+            self.pause = Pause::after(began.elapsed(), SHORTEST_PAUSE);
         }
         Ok(Some((bounds, took)))
     }
 
     /// Most surveys end here, after one request.
-    async fn still_has_no_need<P: Pool>(&mut self, store: &PostgresInbox<P>, state: &Mutex<State>) -> Result<bool> {
+    async fn still_has_no_need<P: Pool>(&mut self, table: &PendingTable<'_, P>, state: &Mutex<State>) -> Result<bool> {
         if self.need.exists() {
             return Ok(false);
         }
-        let server = [store.query(&store.sql.bounds.server)];
-        let Some(rows) = store
-            .try_script(&store.in_index_order(), &server, End::Rollback)
-            .await?
-        else {
+        let server = [table.db.query(&table.sql.bounds.server)];
+        let script = table
+            .db
+            .try_script(&table.db.setups.in_index_order, &server, End::Rollback);
+        let Some(rows) = script.await? else {
             return Ok(false);
         };
         self.note_server(&mut one(rows)?, state)?;
@@ -108,13 +108,13 @@ impl Survey {
     /// Returns the new bounds, and whether they are the first. Each statement must see what was committed before it.
     async fn move_on<P: Pool>(
         &mut self,
-        store: &PostgresInbox<P>,
+        table: &PendingTable<'_, P>,
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
         state: &Mutex<State>,
     ) -> Result<Option<(Bounds, bool)>> {
-        let sql = &store.sql.bounds;
-        let mut server = one(tx.rows(store.query(&sql.server)).await?)?;
+        let sql = &table.sql.bounds;
+        let mut server = tx.row(table.db.query(&sql.server)).await?;
         self.note_server(&mut server, state)?;
         if !self.need.exists() {
             return Ok(None);
@@ -130,25 +130,25 @@ impl Survey {
             };
             (state.bounds.clone(), searches, state.keys.has_any(), keys)
         };
-        let Some(settled) = self.writers.settled(store, tx, group, searches).await? else {
+        let Some(settled) = self.writers.settled(table, tx, group, searches).await? else {
             return Ok(None);
         };
 
         let mut positions = None;
         if !keys.is_empty() && settled.position.is_some() && server.take(server_row::HAS_RUNNING_INDEX)? {
-            let query = store
+            let query = table
                 .on_pending(&sql.positions, group)
                 .bind(earlier.as_ref().and_then(|earlier| earlier.positions.clone()))
                 .bind(self.timeline.clone())
                 .bind(keys)
                 .bind(settled.position);
-            positions = one(tx.rows(query).await?)?.take(0)?;
+            positions = tx.value(query).await?;
         }
-        let query = store.on_pending(&sql.times, group).bind_times(earlier.as_deref());
-        let mut row = one(tx.rows(query.bind(positions.clone()).bind(settled.time)).await?)?;
+        let query = table.on_pending(&sql.times, group).bind_times(earlier.as_deref());
+        let mut row = tx.row(query.bind(positions.clone()).bind(settled.time)).await?;
         let bounds = Bounds {
-            waiting: row.take(0)?,
-            running: row.take(1)?,
+            waiting: row.take(times_row::WAITING)?,
+            running: row.take(times_row::RUNNING)?,
             positions,
             has_keys,
             settled: settled.time,
@@ -160,18 +160,20 @@ impl Survey {
 
 /// Lowers the bounds for times to the messages that handwritten SQL, an older version or the clock has put behind them.
 async fn search_from_the_start<P: Pool>(
-    store: &PostgresInbox<P>,
+    table: &PendingTable<'_, P>,
     group: &ConsumerGroup,
     bounds: &mut Bounds,
 ) -> Result<()> {
-    let (settings, limit) = (&store.shared.with_indexes, LONGEST_SEARCH.as_millis());
+    let settings = &table.db.setups.with_indexes;
+    let limit = LONGEST_SEARCH.as_millis();
     let setup = format!("{settings}; SET LOCAL statement_timeout = {limit}");
-    let mut tx = store.begin_with(&setup).await?;
-    let query = store.on_pending(&store.sql.bounds.times, group).bind_times(None);
+    let mut tx = table.db.begin_with(&setup).await?;
+    let query = table.on_pending(&table.sql.bounds.times, group).bind_times(None);
     let query = query.bind(bounds.positions.clone()).bind(bounds.settled);
-    let mut row = one(tx.rows(query).await?)?;
-    (bounds.waiting, bounds.running) = (row.take(0)?, row.take(1)?);
+    let mut row = tx.row(query).await?;
+    bounds.waiting = row.take(times_row::WAITING)?;
+    bounds.running = row.take(times_row::RUNNING)?;
     // This passes the deleted rows of all keys too. The next search finds what it has repaired.
-    store.sweep(&mut tx, group).await?;
-    store.commit(tx).await
+    table.sweep(&mut tx, group).await?;
+    tx.commit().await
 }

@@ -11,11 +11,10 @@ use inbox_core::{ConsumerGroup, Result};
 
 use super::SEARCHES_PER_SURVEY;
 use super::horizon::{Horizon, Moment};
-use crate::connection::one;
 use crate::driver::Pool;
-use crate::sql::writers_row;
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use crate::pending::PendingTable;
+use crate::pending::sql::bounds::writers_row;
+use crate::transaction::PostgresTx;
 
 /// Fewer index entries than this cost a search next to nothing.
 const WORTH_A_LOOK: i64 = 100;
@@ -46,7 +45,7 @@ impl Writers {
     /// Returns the latest settled moment, after a look if one is due.
     pub(super) async fn settled<P: Pool>(
         &mut self,
-        store: &PostgresInbox<P>,
+        table: &PendingTable<'_, P>,
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
         searches: Searches,
@@ -55,15 +54,15 @@ impl Writers {
         let began = Instant::now();
         let is_due = match settled {
             _ if searches.time < self.paid_off_at => false,
-            Some(moment) => has_grown_since(store, tx, group, moment.time).await?,
+            Some(moment) => has_grown_since(table, tx, group, moment.time).await?,
             None => true,
         };
         if !is_due {
             return Ok(settled);
         }
 
-        let query = store.on_pending(&store.sql.bounds.writers, group).bind(self.looked_at);
-        let mut row = one(tx.rows(query).await?)?;
+        let query = table.on_pending(&table.sql.bounds.writers, group).bind(self.looked_at);
+        let mut row = tx.row(query).await?;
         let now = Moment {
             time: row.take(writers_row::NOW)?,
             position: searches.position.max(row.take(writers_row::NEWEST_POSITION)?),
@@ -80,18 +79,18 @@ impl Writers {
 ///
 /// No query returns the rows that other processes have deleted, but the server counts the entries that a search passes.
 async fn has_grown_since<P: Pool>(
-    store: &PostgresInbox<P>,
+    table: &PendingTable<'_, P>,
     tx: &mut PostgresTx<P>,
     group: &ConsumerGroup,
     time: i64,
 ) -> Result<bool> {
-    let sql = &store.sql.bounds;
-    let before: Option<i64> = one(tx.rows(store.query(&sql.entries_read)).await?)?.take(0)?;
+    let sql = &table.sql.bounds;
+    let before: Option<i64> = tx.value(table.db.query(&sql.entries_read)).await?;
     let Some(before) = before else {
         return Ok(true);
     };
-    let search = store.on_pending(&sql.pass_entries, group).bind(time).bind(WORTH_A_LOOK);
+    let search = table.on_pending(&sql.pass_entries, group).bind(time).bind(WORTH_A_LOOK);
     tx.rows(search).await?;
-    let after: Option<i64> = one(tx.rows(store.query(&sql.entries_read)).await?)?.take(0)?;
+    let after: Option<i64> = tx.value(table.db.query(&sql.entries_read)).await?;
     Ok(after.is_none_or(|after| after - before >= WORTH_A_LOOK))
 }

@@ -1,9 +1,10 @@
-//! Statements that find the [bounds](crate::bounds) of a group, and the conditions with which others use them.
+//! Statements that find the [bounds](crate::pending::bounds) of a group, and the conditions with which others use them.
 
-use super::fragments::{POSIX, by_id, moment, previous, queue, ready, ticks, timeline};
-use super::named::{Placeholder, columns};
-use super::names::{Names, regclass};
-use super::schema::has_running_index;
+use super::fragments::{POSIX, by_id, moment, previous, queue, ready, ticks};
+use super::placeholder::Placeholder;
+use crate::connection::columns;
+use crate::schema::catalog::{has_running_index, timeline};
+use crate::schema::{Names, regclass};
 
 /// A survey passes at most this many messages that wait behind another one.
 const MOST_PASSED: u32 = 1_000;
@@ -85,25 +86,24 @@ pub(crate) struct BoundsSql {
     pub(crate) oldest: String,
 }
 
-pub(crate) mod server_row {
-    super::columns! { 0 =>
-        TIMELINE,
-        /// As in the statement `holder`.
-        HOLDER,
-        NEXT_TRANSACTION,
-        NOW,
-        HAS_RUNNING_INDEX,
-    }
-}
+columns! { server_row {
+    TIMELINE,
+    /// As in the statement `holder`.
+    HOLDER,
+    NEXT_TRANSACTION,
+    NOW,
+    HAS_RUNNING_INDEX,
+} }
 
-pub(crate) mod writers_row {
-    super::columns! { 0 =>
-        NOW,
-        NEWEST_POSITION,
-        /// The transactions that may be writing messages, separated by spaces.
-        WRITERS,
-    }
-}
+columns! { holder_row { TIMELINE, HOLDER } }
+columns! { times_row { WAITING, RUNNING } }
+
+columns! { writers_row {
+    NOW,
+    NEWEST_POSITION,
+    /// The transactions that may be writing messages, separated by spaces.
+    WRITERS,
+} }
 
 /// The name of all prepared transactions among the writers.
 pub(crate) const PREPARED: &str = "prepared";
@@ -179,7 +179,8 @@ pub(super) fn all_messages(pending: &str) -> String {
 }
 
 fn stragglers(pending: &str) -> String {
-    let (by_id, bound) = (by_id("SELECT unnest($2::uuid[])"), moment("$3"));
+    let by_id = by_id("SELECT unnest($2::uuid[])");
+    let bound = moment("$3");
     format!("SELECT {COUNTED} FROM {pending} p, {by_id} AND (p.created_at < {bound}) IS TRUE")
 }
 
@@ -193,7 +194,8 @@ fn from_bound(pending: &str) -> String {
 /// A message that waits behind another one can do so for days, and must not hold the bound back. The hand-over of its key
 /// brings it forward.
 fn times(names: &Names) -> String {
-    let (pending, lowest) = (&names.pending, Lowest::from_argument(names, Placeholder::GROUP.next()));
+    let pending = &names.pending;
+    let lowest = Lowest::from_argument(names, Placeholder::GROUP.next());
     let due = |state| ready(pending, state, &lowest.time(state), &moment("$5"));
     format!(
         "SELECT coalesce((SELECT {time} FROM (SELECT *, row_number() OVER () AS number FROM (

@@ -1,7 +1,7 @@
 //! The statement that makes postponed messages due.
 
 use super::fragments::{POSIX, by_id, moment, ticks};
-use super::names::Names;
+use crate::schema::Names;
 
 /// Takes the group, the error, the earliest due time and the limit. Returns the due times that the messages had.
 ///

@@ -5,16 +5,13 @@
 
 use std::sync::OnceLock;
 
-use super::names::{Names, regclass};
-use super::pending::{PARKED_TEXTS, REPLACE, UNLESS_LEASED, insert_messages};
-use crate::identity::IDENTITY;
-use crate::wakeup::HOLD_LOCK;
+use super::messages::{PARKED_TEXTS, REPLACE, UNLESS_LEASED, insert_messages};
+use crate::pending::wakeup::HOLD_LOCK;
+use crate::schema::{Names, regclass};
+use crate::transaction::IDENTITY;
 
-/// Fails with [`REFUSAL_CODE`]. Plain SQL has no other way to raise an error with a text for the server's log.
+/// Fails with `UNDEFINED_OBJECT`. Plain SQL has no other way to raise an error with a text for the server's log.
 const REFUSE: &str = "current_setting('inbox: a message was leased while it was being enqueued')";
-
-/// `undefined_object`
-pub(crate) const REFUSAL_CODE: &str = "42704";
 
 #[derive(Debug)]
 pub(crate) struct EnqueueSql {

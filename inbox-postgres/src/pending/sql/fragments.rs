@@ -1,7 +1,5 @@
 //! Parts of several statements on pending messages. In them, `p` is a pending message, and `$1` is the group.
 
-use crate::standby::SERVER;
-
 /// The columns of a message, without its headers and payload. Times are in microseconds since 1970.
 /// `date_part` is faster than `extract`, and exact until the year 2100.
 pub(super) const COLUMNS: &str = "\
@@ -34,7 +32,7 @@ pub(super) fn next_token(clock: &str) -> String {
 /// - The last condition always holds. It makes the index `list`, whose last column is the id, seem dearer. It mentions the id, so
 ///   that a join cannot begin with that index.
 /// - With a plain `=` for the id, the planner could leave that condition out, or read the whole primary key for a join.
-pub(super) fn has_id(id: &str) -> String {
+pub(crate) fn has_id(id: &str) -> String {
     format!(
         "p.event_id = ANY (ARRAY[{id}]) AND (p.consumer_group = $1) IS TRUE
          AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN {id} IS NOT NULL THEN now() END])"
@@ -45,7 +43,7 @@ pub(super) fn has_id(id: &str) -> String {
 ///
 /// With the unknown limit, the planner expects one id, and looks each up. For a list of ids and the statistics of an empty
 /// table, PostgreSQL 18 would read all of the index `list`.
-pub(super) fn by_id(query: &str) -> String {
+pub(crate) fn by_id(query: &str) -> String {
     let is_wanted = has_id("wanted.id");
     format!("(SELECT unnest(ARRAY({query})) LIMIT (SELECT NULL::bigint)) AS wanted (id) WHERE {is_wanted}")
 }
@@ -58,10 +56,10 @@ pub(super) fn update_unlocked(pending: &str, assignments: &str, join: &str) -> S
 
 /// Orders bytes like the collation "C", but only the indexes of ready and of queued messages have it. With it, a
 /// condition cannot use another index, whatever the statistics say.
-pub(super) const POSIX: &str = "COLLATE \"POSIX\"";
+pub(crate) const POSIX: &str = "COLLATE \"POSIX\"";
 
 /// Waiting or running, in words that only match the index of queued messages.
-pub(super) const IS_QUEUED: &str = "state NOT IN ('dead', 'discarded', 'leased')";
+pub(crate) const IS_QUEUED: &str = "state NOT IN ('dead', 'discarded', 'leased')";
 
 /// Returns a table `q` with the waiting and running messages whose ordering key meets a `comparison`, such as `= $2`.
 /// More conditions can follow.
@@ -70,7 +68,7 @@ pub(super) fn queue(pending: &str, comparison: &str) -> String {
 }
 
 /// Running, in words that only match the index of running messages.
-pub(super) const IS_RUNNING: &str = "(state = 'running') IS TRUE";
+pub(crate) const IS_RUNNING: &str = "(state = 'running') IS TRUE";
 
 /// Returns a table `p` with the messages in a state that have no hint and become due between two times, in that order.
 pub(super) fn ready(pending: &str, state: &str, from: &str, until: &str) -> String {
@@ -112,23 +110,5 @@ pub(super) fn next_waiting(pending: &str, condition: &str) -> String {
         "SELECT q.event_id, q.is_behind, q.available_at FROM {same_key} AND q.position > p.position
          AND (q.state = 'waiting') IS TRUE AND {condition} ORDER BY q.position LIMIT 1",
         same_key = queue(pending, "= p.ordering_key"),
-    )
-}
-
-/// Returns an expression that changes whenever commits can have been lost. Every role may read its parts:
-///
-/// | part | changes with |
-/// | --- | --- |
-/// | the server's start | a restart, a failover, a restore of the files |
-/// | the end of the last recovery | the crash of one server process, after which the start stays the same |
-/// | the id of the database | a copy of the database that gets its name |
-/// | the files of both tables | a restore from a dump, which drops or truncates them |
-///
-/// Amazon Aurora rejects questions about the log.
-pub(super) fn timeline(table_id: &str, records_id: &str) -> String {
-    format!(
-        "concat_ws(' ', {SERVER}, CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_last_wal_replay_lsn() END,
-             (SELECT oid FROM pg_database WHERE datname = current_database()),
-             pg_relation_filenode({table_id}), pg_relation_filenode({records_id}))"
     )
 }

@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use super::bounds::all_messages;
 use super::fragments::{CLOCK, COLUMNS, STATE, clear_hints, has_id, next_token, queue, ticks, update_unlocked};
-use super::names::{Names, regclass};
-use crate::identity::IDENTITY;
+use crate::schema::{Names, regclass};
+use crate::transaction::IDENTITY;
 
 /// The leases with the ids `$2` and the tokens `$3`. The subqueries hide their number, so that one plan serves all
 /// calls. With the unknown limit, the planner expects a single lease, and looks it up even if the table has no
@@ -21,7 +21,7 @@ pub(super) const HAS_LEASE: &str = "(p.token = lease.token AND p.state IN ('runn
 pub(super) const LEASE: &str = "(SELECT $2, $3) AS lease (event_id, token)";
 
 /// Lets a new pending message replace the row `p`. A condition can follow.
-pub(super) const REPLACE: &str = "\
+pub(crate) const REPLACE: &str = "\
 ON CONFLICT (event_id, consumer_group) DO UPDATE SET
     state = excluded.state, attempts = excluded.attempts, available_at = excluded.available_at,
     token = excluded.token, message_id = excluded.message_id, error = excluded.error,
@@ -30,11 +30,11 @@ ON CONFLICT (event_id, consumer_group) DO UPDATE SET
     created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind";
 
 /// The condition that nobody else holds a lease on that row.
-pub(super) const UNLESS_LEASED: &str =
+pub(crate) const UNLESS_LEASED: &str =
     "WHERE p.state IN ('waiting', 'dead') OR p.token = excluded.token OR p.available_at <= clock_timestamp()";
 
 #[derive(Debug)]
-pub(crate) struct PendingSql {
+pub(crate) struct MessagesSql {
     /// Returns the transaction's identity, the bytes of all stored ids, and the size of the table.
     pub(crate) park: String,
     /// Takes the ids of messages that the transaction has parked.
@@ -55,7 +55,7 @@ pub(crate) struct PendingSql {
     pub(crate) count_within: String,
 }
 
-impl PendingSql {
+impl MessagesSql {
     pub(super) fn new(Names { pending, .. }: &Names) -> Self {
         let is_this = has_id("$2");
         let is_leased = format!("{} AND {HAS_LEASE}", has_id("lease.event_id"));
@@ -147,7 +147,8 @@ pub(crate) const PARKED_TEXTS: [(&str, &str); 14] = [
 ///
 /// `$3` contains all payloads, and the [`PARKED_TEXTS`] follow.
 pub(super) fn insert_messages(pending: &str, condition: &str, has_hints: &str) -> String {
-    let (mut arrays, mut texts) = (String::new(), String::new());
+    let mut arrays = String::new();
+    let mut texts = String::new();
     for ((name, usual), number) in PARKED_TEXTS.iter().zip(4..) {
         let _ = write!(arrays, ", unnest((SELECT ${number}::text[])) AS {name}");
         let _ = write!(texts, ", coalesce({name}, '{usual}') AS {name}");

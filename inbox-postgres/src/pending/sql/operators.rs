@@ -1,7 +1,7 @@
 //! The statements with which operators read and change many pending messages. `$1` is the group.
 
 use super::fragments::{COLUMNS, STATE, bring_forward, by_id, has_id, next_waiting, queue};
-use super::names::{Names, regclass};
+use crate::schema::{Names, regclass};
 
 #[derive(Debug)]
 pub(crate) struct OperatorsSql {
@@ -22,7 +22,8 @@ pub(crate) struct OperatorsSql {
 
 impl OperatorsSql {
     pub(super) fn new(Names { pending, .. }: &Names) -> Self {
-        let (is_this, is_seen) = (has_id("$2"), has_id("seen.event_id"));
+        let is_this = has_id("$2");
+        let is_seen = has_id("seen.event_id");
         let is_small = "octet_length(p.headers) + octet_length(p.payload) < $6";
         // Each search ends at the key's next discarded message, so that none passes over all of them.
         let next_in_line = format!(

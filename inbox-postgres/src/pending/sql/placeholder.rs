@@ -1,4 +1,4 @@
-//! Names for the arguments and columns of statements. The compiler turns them into numbers.
+//! Names for the arguments of statements. The compiler turns them into numbers.
 
 use std::fmt;
 
@@ -40,13 +40,13 @@ macro_rules! arguments {
         }
 
         pub(super) struct $placeholders {
-            $(pub(super) $name: Placeholder,)+
-            pub(super) bounds: Placeholder,
+            $(pub(super) $name: super::placeholder::Placeholder,)+
+            pub(super) bounds: super::placeholder::Placeholder,
         }
 
         impl $placeholders {
             pub(super) const ALL: Self = {
-                let next = Placeholder::$previous.next();
+                let next = super::placeholder::Placeholder::$previous.next();
                 $(
                     let $name = next;
                     let next = next.next();
@@ -57,14 +57,4 @@ macro_rules! arguments {
     };
 }
 
-/// Declares a constant with the number of each column, counting from the first expression.
-macro_rules! columns {
-    ($number:expr =>) => {};
-    ($number:expr => $(#[$doc:meta])* $name:ident, $($rest:tt)*) => {
-        $(#[$doc])*
-        pub(crate) const $name: usize = $number;
-        $crate::sql::named::columns! { $name + 1 => $($rest)* }
-    };
-}
-
-pub(super) use {arguments, columns};
+pub(super) use arguments;

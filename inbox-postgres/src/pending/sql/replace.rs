@@ -1,8 +1,8 @@
 //! Statements that replace or delete one pending message in any transaction. They take the group and the id first.
 
 use super::fragments::{COLUMNS, bring_forward, by_id, has_id, moment, next_waiting};
-use super::names::{Names, regclass};
-use super::pending::REPLACE;
+use super::messages::REPLACE;
+use crate::schema::{Names, regclass};
 
 /// The first two return one row: the previous message or NULLs, its position, whether the statement has done its work (0 or
 /// 1), and the size of the table. It has not if another transaction has inserted the row meanwhile.

@@ -1,9 +1,9 @@
 //! Statements that delete pending messages under their leases. `$1` is the group, `$2` the ids, and `$3` the tokens.
 
 use super::fragments::has_id;
-use super::names::Names;
-use super::pending::{HAS_LEASE, LEASE, LEASES};
-use crate::identity::IDENTITY;
+use super::messages::{HAS_LEASE, LEASE, LEASES};
+use crate::schema::Names;
+use crate::transaction::IDENTITY;
 
 const IDS_BY_STATE: &str = "\
 string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'running'), \

@@ -1,8 +1,10 @@
-//! The arguments and columns of the statements that [take](super::take) messages. Times are in microseconds since 1970.
+//! The arguments and columns of the statements on pending messages. Times are in microseconds since 1970.
 
 use inbox_core::uuid::Uuid;
 
-use super::named::{Placeholder, arguments, columns};
+use super::placeholder::arguments;
+use crate::connection::columns;
+use crate::transaction::identity_row;
 
 arguments! {
     TakeArguments, TakePlaceholders after GROUP {
@@ -48,52 +50,51 @@ arguments! {
     }
 }
 
-/// A whole message: the fragment `COLUMNS`, headers and payload.
-pub(crate) mod message_row {
-    super::columns! { 0 =>
-        ID, STATE, ATTEMPTS, TOKEN, ORIGINAL_ID, ERROR, SUBJECT, ORIGIN, ORDERING_KEY,
-        PUBLISHED_AT, CREATED_AT, AVAILABLE_AT, HEADERS, PAYLOAD,
-    }
-}
+// A whole message: the fragment `COLUMNS`, headers and payload.
+columns! { message_row {
+    ID, STATE, ATTEMPTS, TOKEN, ORIGINAL_ID, ERROR, SUBJECT, ORIGIN, ORDERING_KEY,
+    PUBLISHED_AT, CREATED_AT, AVAILABLE_AT, HEADERS, PAYLOAD,
+} }
 
-/// What follows a whole message that was leased.
-pub(crate) mod leased_row {
-    super::columns! { super::message_row::PAYLOAD + 1 => POSITION, }
-}
+// What follows a whole message that was leased.
+columns! { leased_row after message_row { POSITION } }
 
-/// What follows those in a take without keys.
-pub(crate) mod without_keys_row {
-    super::columns! { super::leased_row::POSITION + 1 => TABLE_SIZE, }
-}
+// What follows those in a take without keys.
+columns! { without_keys_row after leased_row { TABLE_SIZE } }
 
-/// What follows those in a take of any messages.
-pub(crate) mod take_row {
-    super::columns! { super::leased_row::POSITION + 1 =>
-        /// If nothing was leased, there is one row, in which this column and all before it are NULL.
-        PREVIOUS_STATE,
-        /// The number of waiting messages that it has looked at.
-        LOOKED_AT,
-        /// How many of those lack a hint.
-        UNHINTED,
-        TABLE_SIZE,
-        /// The due time of the first waiting message that it has leased.
-        FRONT,
-    }
-}
+// What follows those in a take of any messages.
+columns! { take_row after leased_row {
+    /// If nothing was leased, there is one row, in which this column and all before it are NULL.
+    PREVIOUS_STATE,
+    /// The number of waiting messages that it has looked at.
+    LOOKED_AT,
+    /// How many of those lack a hint.
+    UNHINTED,
+    TABLE_SIZE,
+    /// The due time of the first waiting message that it has leased.
+    FRONT,
+} }
 
-pub(crate) mod glance_row {
-    super::columns! { 0 =>
-        /// The state of a message that may be due, where `running` comes first.
-        DUE_STATE,
-        /// Whether any message has an ordering key. With bounds, it does not look for keys.
-        HAS_KEYS,
-    }
-}
+columns! { glance_row {
+    /// The state of a message that may be due, where `running` comes first.
+    DUE_STATE,
+    /// Whether any message has an ordering key. With bounds, it does not look for keys.
+    HAS_KEYS,
+} }
 
-pub(crate) mod sweep_row {
-    super::columns! { 0 =>
-        /// The key to continue with, or NULL at the end.
-        NEXT_KEY,
-        CLEARED_HINTS,
-    }
-}
+columns! { sweep_row {
+    /// The key to continue with, or NULL at the end.
+    NEXT_KEY,
+    CLEARED_HINTS,
+} }
+
+columns! { parked_row after identity_row { IDS, TABLE_SIZE } }
+columns! { enqueued_row after identity_row { NEW, LEASED, TABLE_SIZE } }
+columns! { settled_row after identity_row { STATE } }
+columns! { settled_batch_row after identity_row { RUNNING, LEASED } }
+columns! { replaced_row after message_row { POSITION, IS_DONE, TABLE_SIZE } }
+columns! { scanned_row after message_row { IS_WHOLE } }
+columns! { acquired_row { ATTEMPTS, TOKEN } }
+columns! { count_row { STATE, COUNT, OLDEST } }
+columns! { oldest_row { ID, CREATED_AT } }
+columns! { queue_row { FIRST, LENGTH } }

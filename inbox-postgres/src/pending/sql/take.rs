@@ -24,17 +24,17 @@
 //!
 //! Older versions of this library do not keep the rule, nor does a handwritten `DELETE`. `sweep` repairs what they leave.
 //!
-//! [`Bounds`]: crate::bounds::Bounds
+//! [`Bounds`]: crate::pending::bounds::Bounds
 
 use super::bounds::{Lowest, position};
 use super::fragments::{
     CLOCK, COLUMNS, IS_RUNNING, POSIX, bring_forward, by_id, clear_hints, has_id, moment, next_token, next_waiting,
     previous, queue, ready, ticks, update_unlocked,
 };
-use super::named::Placeholder;
-use super::names::{Names, regclass};
-use super::pending::LEASES;
+use super::messages::LEASES;
+use super::placeholder::Placeholder;
 use super::signatures::{GiveWayPlaceholders, HintsPlaceholders, TakePlaceholders, WithoutKeysPlaceholders};
+use crate::schema::{Names, regclass};
 
 /// Each statement takes the group first. [`signatures`](super::signatures) has the other arguments, and the rows.
 #[derive(Debug)]
@@ -60,7 +60,8 @@ pub(crate) struct TakeSql {
 
 impl TakeSql {
     pub(super) fn new(names: &Names) -> Self {
-        let (pending, lowest) = (&names.pending, |argument| Lowest::from_argument(names, argument));
+        let pending = &names.pending;
+        let lowest = |argument| Lowest::from_argument(names, argument);
         let without_keys = lowest(WithoutKeysPlaceholders::ALL.bounds);
         let interrupted = is_any_due(pending, "running", &without_keys);
         Self {
@@ -122,7 +123,8 @@ fn is_any_due(pending: &str, state: &str, lowest: &Lowest<'_>) -> String {
 /// Returns an expression that is true if a waiting or running message has an ordering key, and otherwise NULL. No bound can
 /// help this search, so it is left out while there are some.
 fn has_keys(pending: &str, lowest: &Lowest<'_>) -> String {
-    let (keyed, is_cheap) = (queue(pending, ">= ''"), lowest.is_absent());
+    let keyed = queue(pending, ">= ''");
+    let is_cheap = lowest.is_absent();
     format!(
         "CASE WHEN {is_cheap} THEN (SELECT true FROM {keyed} ORDER BY q.ordering_key {POSIX}, q.position LIMIT 1) END"
     )

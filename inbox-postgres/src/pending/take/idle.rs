@@ -1,18 +1,18 @@
-//! The takes of an idle consumer, as [scripts](crate::script). An ordinary take follows if these cannot decide.
+//! The takes of an idle consumer, as [scripts](crate::transaction::Database::try_script). An ordinary take follows if these cannot decide.
 
 use std::time::Instant;
 
 use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Result, Take};
 
-use crate::bounds::{Bounds, Surveyor};
 use crate::driver::Pool;
-use crate::script::End;
-use crate::store::PostgresInbox;
+use crate::pending::PendingTable;
+use crate::pending::bounds::{Bounds, Surveyor};
+use crate::transaction::End;
 
 /// A script commits its leases before its answer has arrived, so that must not take long. It leases nothing if more bytes are due.
 const MOST_BYTES: usize = 64 * 1024;
 
-impl<P: Pool> PostgresInbox<P> {
+impl<P: Pool> PendingTable<'_, P> {
     /// Leases waiting messages without keys in one request. Can lease nothing although messages are due.
     ///
     /// Only call this just after the server has answered. A request that is sent into an outage could commit after its time limit,
@@ -23,27 +23,30 @@ impl<P: Pool> PostgresInbox<P> {
         mut take: Take,
         surveyor: &Surveyor,
     ) -> Result<Vec<PendingMessage>> {
-        if !self.has_scripts() || surveyor.has_bounds() {
+        if !self.db.has_scripts() || surveyor.has_bounds() {
             // The ordinary take then does without a glance.
-            self.shared.backlog.set_busy(group, true);
+            self.state.backlog.set_busy(group, true);
             return Ok(Vec::new());
         }
         take.bytes = take.bytes.min(MOST_BYTES);
         let lease = [self.without_keys_query(&self.sql.take.waiting_without_keys, group, take, None)];
         let began = Instant::now();
-        let rows = self.try_script(&self.shared.with_indexes, &lease, End::Commit).await?;
+        let rows = self
+            .db
+            .try_script(&self.db.setups.with_indexes, &lease, End::Commit)
+            .await?;
         surveyor.spent(began.elapsed());
         let mut round = self.read_without_keys(rows.unwrap_or_default(), group, PendingState::Waiting)?;
-        self.shared.backlog.set_busy(group, round.taken.len() > 1);
+        self.state.backlog.set_busy(group, round.taken.len() > 1);
         round.taken.sort_by_key(|(position, _)| *position);
         Ok(round.taken.into_iter().map(|(_, pending)| pending).collect())
     }
 
     /// Returns `true` only if no message is due. Takes one request, and one more when it is time for a sweep.
     pub(super) async fn is_still_idle(&self, group: &ConsumerGroup, bounds: Option<&Bounds>) -> Result<bool> {
-        let setup = &self.shared.with_indexes;
+        let setup = &self.db.setups.with_indexes;
         let glance = [self.glance_query(group, bounds)];
-        let Some(rows) = self.try_script(setup, &glance, End::Rollback).await? else {
+        let Some(rows) = self.db.try_script(setup, &glance, End::Rollback).await? else {
             return Ok(false);
         };
         let glance = self.read_glance(rows, group, bounds)?;
@@ -57,12 +60,10 @@ impl<P: Pool> PostgresInbox<P> {
         let Some(sweep) = self.start_sweep(group) else {
             return Ok(true);
         };
-        let rows = match self
-            .try_script(setup, std::slice::from_ref(&sweep), End::Commit)
-            .await?
-        {
+        let script = self.db.try_script(setup, std::slice::from_ref(&sweep), End::Commit);
+        let rows = match script.await? {
             Some(rows) => rows,
-            None => self.run_with(setup, sweep).await?,
+            None => self.db.run_with(setup, sweep).await?,
         };
         let has_repaired = self.end_sweep(rows, group)?;
         Ok(!has_repaired)

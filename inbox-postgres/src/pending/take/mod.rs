@@ -4,24 +4,22 @@ mod idle;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{
-    ConsumerGroup, Lease, Pending, PendingMessage, PendingState, Result, Take, Transactions, duration_to_micros,
-};
+use inbox_core::{ConsumerGroup, Lease, PendingMessage, PendingState, Result, Take, duration_to_micros};
 
+use super::PendingTable;
+use super::backlog::{Glance, Prospect};
+use super::bounds::Bounds;
 use super::row::read;
-use crate::bounds::Bounds;
-use crate::caches::backlog::{Glance, Prospect};
-use crate::connection::one;
-use crate::driver::{Pool, Query, Row};
-use crate::sql::signatures::{
+use super::sql::signatures::{
     GiveWayArguments, HintsArguments, TakeArguments, WithoutKeysArguments, glance_row, leased_row, sweep_row, take_row,
     without_keys_row,
 };
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use crate::connection::{one, values};
+use crate::driver::{Pool, Query, Row};
+use crate::transaction::PostgresTx;
 
 /// How many waiting messages a statement looks at besides those that it takes.
 const LOOKAHEAD: i64 = 2_000;
@@ -56,6 +54,12 @@ struct Round {
 }
 
 impl Round {
+    /// Returns the messages that have an ordering key, with that key and their position.
+    fn keyed(&self) -> impl Iterator<Item = (&str, i64, &PendingMessage)> {
+        let taken = self.taken.iter();
+        taken.filter_map(|(position, pending)| Some((pending.ordering_key.as_deref()?, *position, pending)))
+    }
+
     /// Adds a whole message that is followed by its position.
     fn add(&mut self, mut row: Row, group: &ConsumerGroup, previous_state: PendingState) -> Result<()> {
         let position = row.take(leased_row::POSITION)?;
@@ -66,10 +70,10 @@ impl Round {
     }
 }
 
-impl<P: Pool> PostgresInbox<P> {
-    pub(super) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        let surveyor = self.shared.surveyors.of(group);
-        let prospect = self.shared.backlog.start_take(group);
+impl<P: Pool> PendingTable<'_, P> {
+    pub(crate) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        let surveyor = self.state.surveyors.of(group);
+        let prospect = self.state.backlog.start_take(group);
         if prospect == Prospect::NewMessage {
             let taken = self.take_new(group, take, &surveyor).await?;
             if !taken.is_empty() {
@@ -98,26 +102,18 @@ impl<P: Pool> PostgresInbox<P> {
                 return Ok(Vec::new());
             }
             if let Some(bounds) = &search.bounds {
-                let keyed = round
-                    .taken
-                    .iter()
-                    .filter_map(|(position, pending)| Some((pending.ordering_key.as_deref()?, *position)));
-                surveyor.taken(bounds, keyed);
+                surveyor.taken(bounds, round.keyed().map(|(key, position, _)| (key, position)));
             }
             let keys = self.give_way(group, &round, search.bounds.as_deref()).await;
             let mut taken: Vec<_> = round.taken.into_iter().map(|(_, pending)| pending).collect();
             if keys.is_err() {
                 // The leases are committed. If they expired, each message would lose an attempt.
                 let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
-                let _ = self.release_batch(group, &leases).await;
+                let _ = Box::pin(self.give_back(group, &leases, None, Duration::ZERO)).await;
             }
             search.busy.extend(keys?);
-            taken.retain(|pending| {
-                pending
-                    .ordering_key
-                    .as_ref()
-                    .is_none_or(|key| !search.busy.contains(key))
-            });
+            let is_busy = |key: &String| search.busy.contains(key);
+            taken.retain(|pending| !pending.ordering_key.as_ref().is_some_and(is_busy));
             if !taken.is_empty() {
                 return Ok(taken);
             }
@@ -133,8 +129,7 @@ impl<P: Pool> PostgresInbox<P> {
         let mut leases: Vec<Lease> = Vec::new();
         let mut interrupted: Vec<Uuid> = Vec::new();
         let mut last_positions = HashMap::new();
-        for (position, pending) in &round.taken {
-            let Some(key) = &pending.ordering_key else { continue };
+        for (key, position, pending) in round.keyed() {
             last_positions.insert(key, position);
             leases.push(pending.message.lease());
             if pending.state == PendingState::Running {
@@ -144,13 +139,9 @@ impl<P: Pool> PostgresInbox<P> {
         if leases.is_empty() {
             return Ok(Vec::new());
         }
-        let (keys, last_positions): (Vec<String>, Vec<String>) = last_positions
-            .into_iter()
-            .map(|(key, position)| (key.clone(), position.to_string()))
-            .unzip();
         let arguments = GiveWayArguments {
-            keys,
-            last_positions,
+            keys: last_positions.keys().map(ToString::to_string).collect(),
+            last_positions: last_positions.values().map(ToString::to_string).collect(),
             interrupted,
             front: round.front,
             has_bounds: i64::from(bounds.is_some()),
@@ -160,14 +151,13 @@ impl<P: Pool> PostgresInbox<P> {
             Some(lowest) => query(&self.sql.take.give_way_within_bounds).bind(lowest),
             None => query(&self.sql.take.give_way),
         };
-        let busy = self.run_urgently(query).await?;
-        busy.into_iter().map(|mut row| row.take(0)).collect()
+        values(self.db.run_urgently(query).await?)
     }
 
     async fn commit_leases(&self, group: &ConsumerGroup, search: &mut Search) -> Result<Round> {
-        let mut tx = self.begin_with(&self.shared.with_indexes).await?;
-        self.remember_session(&mut tx).await?;
-        let backlog = &self.shared.backlog;
+        let mut tx = self.db.begin_with(&self.db.setups.with_indexes).await?;
+        self.db.remember_session(&mut tx).await?;
+        let backlog = &self.state.backlog;
         // The statement that takes any message is expensive to plan and to start, so cheaper ones come first.
         let guess = backlog.guess(group);
         let mut glance = match guess {
@@ -189,7 +179,7 @@ impl<P: Pool> PostgresInbox<P> {
         if glance.has_keys && search.bounds.is_none() {
             round.may_have_missed |= self.sweep(&mut tx, group).await?;
         }
-        self.commit(tx).await?;
+        tx.commit().await?;
         round.taken.sort_by_cached_key(|(position, _)| *position);
         Ok(round)
     }
@@ -210,7 +200,7 @@ impl<P: Pool> PostgresInbox<P> {
             due: optional_state(&mut row, glance_row::DUE_STATE)?,
             has_keys: row.take(glance_row::HAS_KEYS)? || bounds.is_some_and(|bounds| bounds.has_keys),
         };
-        self.shared.backlog.note_glance(group, glance);
+        self.state.backlog.note_glance(group, glance);
         Ok(glance)
     }
 
@@ -251,7 +241,7 @@ impl<P: Pool> PostgresInbox<P> {
     fn read_without_keys(&self, mut rows: Vec<Row>, group: &ConsumerGroup, state: PendingState) -> Result<Round> {
         let mut round = Round::default();
         if let Some(first) = rows.first_mut() {
-            self.shared.pending_size.set(first.take(without_keys_row::TABLE_SIZE)?);
+            self.state.size.set(first.take(without_keys_row::TABLE_SIZE)?);
         }
         round.taken.reserve(rows.len());
         for row in rows {
@@ -275,23 +265,26 @@ impl<P: Pool> PostgresInbox<P> {
             .bind(self.on_pending(&self.sql.take.take, group))
             .bind_bounds(search.bounds.as_deref());
         let mut round = Round::default();
-        let (mut looked_at, mut unhinted, mut size) = (0, 0, 0);
-        for mut row in tx.rows(query).await? {
-            looked_at = row.take(take_row::LOOKED_AT)?;
-            unhinted = row.take(take_row::UNHINTED)?;
-            size = row.take(take_row::TABLE_SIZE)?;
-            round.front = row.take(take_row::FRONT)?;
+        let mut rows = tx.rows(query).await?;
+        // Each row repeats the summary.
+        let Some(summary) = rows.first_mut() else {
+            return Ok(round);
+        };
+        let looked_at: i64 = summary.take(take_row::LOOKED_AT)?;
+        let unhinted: i64 = summary.take(take_row::UNHINTED)?;
+        self.state.size.set(summary.take(take_row::TABLE_SIZE)?);
+        round.front = summary.take(take_row::FRONT)?;
+        for mut row in rows {
             if let Some(previous_state) = optional_state(&mut row, take_row::PREVIOUS_STATE)? {
                 round.add(row, group, previous_state)?;
             }
         }
-        self.shared.pending_size.set(size);
 
         let mut hinted = 0;
         let tolerated = i64::try_from(round.taken.len() * PASSED_PER_MESSAGE).unwrap_or(i64::MAX);
         if unhinted >= WORTH_HINTS.max(tolerated) {
             let query = HintsArguments { reach: looked_at }.bind(self.on_pending(&self.sql.take.set_hints, group));
-            hinted = one(tx.rows(query.bind_bounds(search.bounds.as_deref())).await?)?.take(0)?;
+            hinted = tx.value(query.bind_bounds(search.bounds.as_deref())).await?;
         }
         // Setting hints locks messages, so another take may have passed over them.
         round.may_have_missed = looked_at == search.reach || hinted > 0;
@@ -309,18 +302,16 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     fn start_sweep<'a>(&self, group: &'a ConsumerGroup) -> Option<Query<'a>> {
-        let first_key = self.shared.backlog.start_sweep(group)?;
+        let first_key = self.state.backlog.start_sweep(group)?;
         let query = self.on_pending(&self.sql.take.sweep, group);
         Some(query.bind(first_key).bind(KEYS_PER_SWEEP))
     }
 
     fn end_sweep(&self, rows: Vec<Row>, group: &ConsumerGroup) -> Result<bool> {
         let mut row = one(rows)?;
-        let next_key: Option<String> = row.take(sweep_row::NEXT_KEY)?;
+        let next_key = row.take::<Option<String>>(sweep_row::NEXT_KEY)?.unwrap_or_default();
         let has_repaired = row.take::<i64>(sweep_row::CLEARED_HINTS)? > 0;
-        self.shared
-            .backlog
-            .end_sweep(group, next_key.unwrap_or_default(), has_repaired);
+        self.state.backlog.end_sweep(group, next_key, has_repaired);
         Ok(has_repaired)
     }
 }

@@ -9,16 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, Result};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CHANNEL, Topic, in_time, open_spare};
-use crate::any_pool::AnyPool;
-use crate::connection::one;
+use super::{CHANNEL, Topic, Wakeups, in_time};
+use crate::connection::{AnyPool, one};
 use crate::driver::{Query, SpareConnection};
-use crate::spares::Spares;
 
 /// A column that takes an advisory lock until the transaction ends. It never waits. The key is the transaction's number,
 /// mixed with [`LOCK_MASK`].
@@ -57,29 +55,25 @@ struct Enqueuer {
 pub(crate) struct Announcer(Mutex<Option<Sender<Enqueuer>>>);
 
 impl Announcer {
-    pub(super) fn watch(spares: &Arc<Spares>, transaction: i64, topic: Topic) {
-        let mut slot = spares.announcer.sender();
+    pub(super) fn watch(wakeups: &Arc<Wakeups>, transaction: i64, topic: Topic) {
+        let mut slot = wakeups.announcer.0.lock();
         // The task may have ended with its runtime.
         if slot.as_ref().is_none_or(Sender::is_closed) {
             let Ok(runtime) = Handle::try_current() else { return };
             let (sender, receiver) = mpsc::channel(CAPACITY);
             let task = Task {
-                pool: Arc::clone(&spares.pool),
+                pool: Arc::clone(&wakeups.spares.pool),
                 receiver,
                 open: HashMap::new(),
                 conn: None,
                 can_wait: true,
             };
-            runtime.spawn(task.run(Arc::clone(spares)));
+            runtime.spawn(task.run(Arc::clone(wakeups)));
             *slot = Some(sender);
         }
         if let Some(sender) = &*slot {
             let _ = sender.try_send(Enqueuer { transaction, topic });
         }
-    }
-
-    fn sender(&self) -> MutexGuard<'_, Option<Sender<Enqueuer>>> {
-        self.0.lock()
     }
 }
 
@@ -94,9 +88,10 @@ struct Task {
 }
 
 impl Task {
-    /// Holds on to `spares`, so that stores that live for one request share the task and its connection.
-    async fn run(mut self, spares: Arc<Spares>) {
-        let (mut pause, mut last_round) = (PAUSE, Instant::now());
+    /// Holds on to `wakeups`, so that stores that live for one request share the task and its connection.
+    async fn run(mut self, wakeups: Arc<Wakeups>) {
+        let mut pause = PAUSE;
+        let mut last_round = Instant::now();
         loop {
             let newest = self.open.values().max();
             let patience = newest.map_or(TICK, |since| TICK.min(since.elapsed() / 4));
@@ -113,9 +108,9 @@ impl Task {
                 };
                 last_round = Instant::now();
                 sleep(pause).await;
-            } else if last_round.elapsed() > LIFETIME || Arc::strong_count(&spares) == 1 || self.pool.has_closed() {
+            } else if last_round.elapsed() > LIFETIME || Arc::strong_count(&wakeups) == 1 || self.pool.has_closed() {
                 // Nobody can send while this lock is held.
-                let mut sender = spares.announcer.sender();
+                let mut sender = wakeups.announcer.0.lock();
                 if self.receiver.is_empty() {
                     *sender = None;
                     return;
@@ -137,7 +132,7 @@ impl Task {
     async fn round(&mut self, new: &[Enqueuer]) -> Result<()> {
         // The connection is out of its slot meanwhile, so an error closes it.
         let conn = match self.conn.take() {
-            None => open_spare(&*self.pool).await?,
+            None => in_time(&*self.pool, self.pool.open_spare()).await?,
             conn => conn,
         };
         let Some(mut conn) = conn else {
@@ -172,10 +167,7 @@ impl Task {
         );
         let start = std::time::Instant::now();
         let waited = in_time(&*self.pool, conn.run(&statements)).await;
-        self.can_wait = waited
-            .as_ref()
-            .err()
-            .is_none_or(|error| error.kind() != ErrorKind::Denied);
+        self.can_wait = !matches!(&waited, Err(error) if error.kind() == ErrorKind::Denied);
         waited?;
         // A block returns nothing. But if it has taken less time than the timeout, it has got the lock.
         if start.elapsed() < WAIT {
@@ -191,7 +183,8 @@ impl Task {
         let snapshot: String = one(in_time(&*self.pool, conn.query(snapshot)).await?)?.take(0)?;
         // The oldest open transaction, the first that is too new to have ended, and the open ones before it.
         let mut numbers = snapshot.split([':', ',']).filter_map(|number| number.parse().ok());
-        let (too_new, running): (i64, HashSet<i64>) = (numbers.nth(1).unwrap_or(0), numbers.collect());
+        let too_new: i64 = numbers.nth(1).unwrap_or(0);
+        let running: HashSet<i64> = numbers.collect();
         let is_open = |open: &Enqueuer| open.transaction >= too_new || running.contains(&open.transaction);
         let ended = self.open.keys().filter(|open| !is_open(open));
         let statements = notify(ended.map(|ended| ended.topic)) + "COMMIT";

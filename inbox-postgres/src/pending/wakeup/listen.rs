@@ -1,7 +1,7 @@
 //! Receives notifications on one connection per pool, which is open while a consumer listens.
 
 use std::collections::HashMap;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
@@ -11,19 +11,17 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::{CHANNEL, Topic, in_time, open_spare};
-use crate::any_pool::AnyPool;
+use super::{CHANNEL, Topic, in_time};
+use crate::connection::{AnyPool, Spares};
 use crate::driver::{Listener, OpenListener};
 
 /// After this long without a notification, the connection is tested. This also keeps firewalls from dropping it.
-const SILENCE: Duration = Duration::from_secs(10);
+const PING_AFTER: Duration = Duration::from_secs(10);
 
 /// All calls of `listen` on one pool.
 #[derive(Default)]
 pub(crate) struct Listeners {
     session: Mutex<Weak<Session>>,
-    /// Opens the connection if the pool cannot.
-    pub(crate) opener: OnceLock<Arc<dyn OpenListener>>,
 }
 
 /// The time of one connection. Dropping it closes the connection.
@@ -46,14 +44,9 @@ enum State {
 }
 
 impl Listeners {
-    pub(super) async fn listen(
-        &self,
-        pool: &Arc<dyn AnyPool>,
-        topic: Topic,
-        wake: &(dyn Fn() + Send + Sync),
-    ) -> Result<()> {
+    pub(super) async fn listen(&self, spares: &Spares, topic: Topic, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
         const PROBLEM: &str = "cannot listen for new messages";
-        let session = self.join(pool);
+        let session = self.join(spares);
         let mut notified = session.subscribe(topic);
         let mut states = session.state.clone();
         loop {
@@ -74,14 +67,16 @@ impl Listeners {
     }
 
     /// Returns the running session, or starts one.
-    fn join(&self, pool: &Arc<dyn AnyPool>) -> Arc<Session> {
+    fn join(&self, spares: &Spares) -> Arc<Session> {
         let mut slot = self.session.lock();
         if let Some(session) = slot.upgrade().filter(|session| session.is_running()) {
             return session;
         }
         let (states, state) = watch::channel(State::Opening);
-        let (pool, opener) = (pool.clone(), self.opener.get().cloned());
-        let (subscribers, mut task) = (Arc::<Subscribers>::default(), JoinSet::new());
+        let pool = Arc::clone(&spares.pool);
+        let opener = spares.listener_opener.get().cloned();
+        let subscribers = Arc::<Subscribers>::default();
+        let mut task = JoinSet::new();
         let to_wake = Arc::clone(&subscribers);
         task.spawn(async move {
             let listen = async {
@@ -151,7 +146,7 @@ async fn open(pool: &dyn AnyPool, opener: Option<Arc<dyn OpenListener>>) -> Resu
 /// would get all notifications of the real channel.
 async fn gets_notifications(pool: &dyn AnyPool, conn: &mut dyn Listener) -> Result<bool> {
     let channel = format!("inbox_probe_{}", Uuid::new_v4().simple());
-    let Some(mut other) = open_spare(pool).await? else {
+    let Some(mut other) = in_time(pool, pool.open_spare()).await? else {
         return Ok(false);
     };
     in_time(pool, conn.run(&format!("LISTEN {channel}"))).await?;
@@ -166,7 +161,7 @@ async fn gets_notifications(pool: &dyn AnyPool, conn: &mut dyn Listener) -> Resu
 /// Wakes subscribers until the connection fails.
 async fn receive(pool: &dyn AnyPool, conn: &mut dyn Listener, subscribers: &Subscribers) -> Error {
     loop {
-        match next(pool, conn, SILENCE).await {
+        match next(pool, conn, PING_AFTER).await {
             Ok(Some(payload)) => {
                 if let Some(sender) = subscribers.lock().get(&payload) {
                     sender.send_replace(());

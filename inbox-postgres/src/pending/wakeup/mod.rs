@@ -7,44 +7,71 @@ mod announce;
 mod listen;
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{BoxError, ConsumerGroup, Error, ErrorKind, Result};
+use inbox_core::{BoxError, ConsumerGroup, Result};
 
-pub(crate) use self::announce::{Announcer, HOLD_LOCK};
-pub(crate) use self::listen::Listeners;
-use crate::any_pool::AnyPool;
-use crate::driver::{Pool, SpareConnection};
-use crate::identity::Identity;
-use crate::sql::Names;
-use crate::store::PostgresInbox;
+use self::announce::Announcer;
+pub(crate) use self::announce::HOLD_LOCK;
+use self::listen::Listeners;
+use super::PendingTable;
+use crate::connection::{AnyPool, Registry, Spares};
+use crate::driver::Pool;
+use crate::error;
+use crate::schema::Names;
+use crate::transaction::Identity;
 
 /// The channel of all notifications. Their payload is a [`Topic`].
 const CHANNEL: &str = "inbox_wakeups";
 
-impl<P: Pool> PostgresInbox<P> {
+/// By the address of the spares, which each of these holds.
+static OF_POOLS: Registry<usize, Wakeups> = Registry::new();
+
+/// What all stores on a pool share to send and receive wake-ups.
+pub(super) struct Wakeups {
+    spares: Arc<Spares>,
+    announcer: Announcer,
+    listeners: Listeners,
+}
+
+impl Wakeups {
+    pub(super) fn of(spares: &Arc<Spares>) -> Arc<Self> {
+        let new = Self {
+            spares: Arc::clone(spares),
+            announcer: Announcer::default(),
+            listeners: Listeners::default(),
+        };
+        OF_POOLS.get_or_insert(Arc::as_ptr(spares).addr(), Arc::new(new))
+    }
+}
+
+impl<P: Pool> PendingTable<'_, P> {
+    pub(crate) const fn has_wakeups(&self) -> bool {
+        self.state.wakeups.is_some()
+    }
+
     /// Wakes the group's consumers when the transaction has ended. It must have evaluated [`HOLD_LOCK`], and the store's
     /// statements must be the qualified ones.
     pub(crate) fn announce(&self, identity: Option<Identity>, group: &ConsumerGroup) {
         // The consumers of this process do not wait for the notification.
-        self.shared.backlog.note_wakeup(group);
-        if let Some(identity) = identity.filter(|_| self.shared.has_wakeups) {
+        self.state.backlog.note_wakeup(group);
+        if let Some((identity, wakeups)) = identity.zip(self.state.wakeups.as_ref()) {
             let topic = Topic::of(&self.sql.names, group);
-            Announcer::watch(&self.shared.spares, identity.transaction, topic);
+            Announcer::watch(wakeups, identity.transaction, topic);
         }
     }
 
     pub(crate) async fn listen_for(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
-        if !self.shared.has_wakeups {
+        let Some(wakeups) = &self.state.wakeups else {
             return Ok(());
-        }
+        };
         let topic = Topic::of(&self.statements_of_pool().await?.names, group);
         let wake = || {
-            self.shared.backlog.note_wakeup(group);
+            self.state.backlog.note_wakeup(group);
             wake();
         };
-        let spares = &self.shared.spares;
-        spares.listeners.listen(&spares.pool, topic, &wake).await
+        wakeups.listeners.listen(&wakeups.spares, topic, &wake).await
     }
 }
 
@@ -73,13 +100,6 @@ impl fmt::Display for Topic {
 async fn in_time<T>(pool: &dyn AnyPool, call: impl Future<Output = Result<T, BoxError>>) -> Result<T> {
     match tokio::time::timeout(Duration::from_secs(10), call).await {
         Ok(answer) => answer.map_err(|error| pool.error_of_begin(error)),
-        Err(_) => Err(Error::new(
-            ErrorKind::Unavailable,
-            "the database did not answer in time",
-        )),
+        Err(_) => Err(error::no_answer()),
     }
-}
-
-async fn open_spare(pool: &dyn AnyPool) -> Result<Option<SpareConnection>> {
-    in_time(pool, pool.open_spare()).await
 }

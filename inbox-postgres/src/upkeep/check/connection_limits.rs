@@ -5,9 +5,10 @@ use std::sync::atomic::Ordering;
 
 use inbox_core::{Health, Result};
 
+use crate::connection::columns;
 use crate::driver::{Pool, Query};
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use crate::transaction::PostgresTx;
+use crate::upkeep::Maintenance;
 
 /// Those that renew leases, stop statements and wait for standbys.
 const SPARES: i64 = 3;
@@ -27,13 +28,17 @@ SELECT owner, allowed::bigint, used FROM (
 ) AS limits (owner, allowed, used)
 WHERE allowed >= 0 AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = session_user)";
 
-impl<P: Pool> PostgresInbox<P> {
+columns! { limit_row { OWNER, ALLOWED, USED } }
+
+impl<P: Pool> Maintenance<'_, P> {
     pub(crate) async fn check_connection_limits(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
-        let pool = self.pool.connection_limit().and_then(|pool| i64::try_from(pool).ok());
-        let spares = SPARES + if self.shared.has_wakeups { SPARES_FOR_WAKEUPS } else { 0 };
+        let pool = self.db.pool.connection_limit().and_then(|size| size.try_into().ok());
+        let spares = SPARES + SPARES_FOR_WAKEUPS * i64::from(self.messages.has_wakeups());
         let needed = spares.saturating_add(pool.unwrap_or(1));
         for mut row in tx.rows(Query::unprepared(LIMITS)).await? {
-            let (owner, allowed, used): (String, i64, i64) = (row.take(0)?, row.take(1)?, row.take(2)?);
+            let owner: String = row.take(limit_row::OWNER)?;
+            let allowed: i64 = row.take(limit_row::ALLOWED)?;
+            let used: i64 = row.take(limit_row::USED)?;
             if allowed < needed || used >= allowed {
                 health.warning(
                     format!(
@@ -52,7 +57,7 @@ impl<P: Pool> PostgresInbox<P> {
 
     /// Looks once per store. `tx` may be fit only for a rollback afterwards.
     pub(crate) async fn warn_of_connection_limits(&self, tx: &mut PostgresTx<P>) {
-        if self.shared.has_seen_connection_limits.swap(true, Ordering::Relaxed) {
+        if self.state.has_seen_connection_limits.swap(true, Ordering::Relaxed) {
             return;
         }
         let mut health = Health::new();

@@ -1,19 +1,16 @@
 //! Checks that a driver which [infers the codes of errors](Pool::infers_codes) understands the server.
 
-use inbox_core::{Error, ErrorKind, Health, Result, Transactions};
+use inbox_core::{Error, ErrorKind, Health, Result};
 
-use crate::driver::{Connection, Pool};
-use crate::error;
-use crate::store::PostgresInbox;
-
-/// `invalid_savepoint_specification`, by which the store notices that a handler has replaced its transaction.
-const NO_SUCH_SAVEPOINT: &str = "3B001";
+use crate::driver::Pool;
+use crate::error::{self, code};
+use crate::upkeep::Maintenance;
 
 const PROBLEM: &str = "the driver reports no codes of errors, and the server's texts are not in English: the store does \
                        not recognize deadlocks and timeouts, and a handler that sends its own ROLLBACK can repeat effects";
 const REMEDY: &str = "set lc_messages = 'C' for this role, or update to diesel 2.4";
 
-impl<P: Pool> PostgresInbox<P> {
+impl<P: Pool> Maintenance<'_, P> {
     pub(crate) async fn check_language(&self, health: &mut Health) -> Result<()> {
         if !self.understands_errors().await? {
             health.fault(PROBLEM, REMEDY);
@@ -33,22 +30,16 @@ impl<P: Pool> PostgresInbox<P> {
         if !P::infers_codes() {
             return Ok(true);
         }
-        let mut tx = self.begin_read_committed().await?;
-        let provoked = tx.conn().run("RELEASE SAVEPOINT inbox_checks_the_language").await;
+        let mut tx = self.db.begin_read_committed().await?;
+        let provoked = tx.run("RELEASE SAVEPOINT inbox_checks_the_language").await;
         // This fails if the error was that of a lost connection.
-        self.rollback(tx).await?;
-        let Err(provoked) = provoked else {
-            return Ok(false);
-        };
-        let code = error::code_of::<P::Connection>(&*provoked);
-        if code.as_deref() == Some(NO_SUCH_SAVEPOINT) {
-            return Ok(true);
-        }
-        let error = error::of_statement::<P::Connection>(provoked);
-        match error.kind() {
-            ErrorKind::Store => Ok(false),
+        tx.rollback().await?;
+        match provoked {
+            // By this code, the store notices that a handler has replaced its transaction.
+            Err(error) if error::has_code::<P::Connection>(&error, code::UNDEFINED_SAVEPOINT) => Ok(true),
             // A cancelled statement, for example, says nothing about the language.
-            _ => Err(error),
+            Err(error) if error.kind() != ErrorKind::Store => Err(error),
+            _ => Ok(false),
         }
     }
 }

@@ -1,14 +1,20 @@
 //! Looks for settings and tables with which PostgreSQL can lose commits or refuse claims.
 
-use inbox_core::store::internal::{Consequence, answered, require_rolled_back, unless_provided, write_test_message};
-use inbox_core::{Health, Key, Result, SchemaVersion, Severity, Transactions};
+mod access;
+mod catalog;
+mod connection_limits;
+mod language;
 
+use inbox_core::store::internal::{Consequence, answered, require_rolled_back, unless_provided, write_test_message};
+use inbox_core::{Error, ErrorKind, Health, Key, Pending, Result, Severity, Transactions};
+
+use self::catalog::Catalog;
+use super::Maintenance;
+use crate::connection::columns;
 use crate::driver::Pool;
 use crate::error;
-use crate::facts::Facts;
-use crate::standby::{COMMITS_WAIT, SEES_POSITIONS};
-use crate::store::PostgresInbox;
-use crate::tx::PostgresTx;
+use crate::transaction::replicas::{self, COMMITS_WAIT, SEES_POSITIONS};
+use crate::transaction::{HAS_STANDBYS, PostgresTx};
 
 /// A problem that the server has if `condition` is true.
 struct Rule {
@@ -84,23 +90,47 @@ fn rules() -> [Rule; 8] {
     ]
 }
 
-impl<P: Pool> PostgresInbox<P> {
-    pub(crate) async fn health(&self) -> Result<Health> {
+columns! { ready_row { IS_READ_ONLY, HAS_STANDBYS } }
+
+impl<P: Pool> Maintenance<'_, P> {
+    pub(crate) async fn ready(&self) -> Result<()> {
+        let mut tx = self.db.begin_read_committed().await?;
+        let state = format!("SELECT current_setting('transaction_read_only'), {HAS_STANDBYS}");
+        let mut state = tx.row(self.db.query(state)).await?;
+        if state.take::<String>(ready_row::IS_READ_ONLY)? == "on" {
+            let message = "the database is read-only; connect to the primary";
+            return Err(Error::new(ErrorKind::Unavailable, message));
+        }
+        self.db.require_current_version(&mut tx).await?;
+        self.messages.remember_tables(&mut tx).await?;
+        let has_standbys = state.take::<i64>(ready_row::HAS_STANDBYS)? != 0;
+        self.try_privileges(&mut tx, has_standbys).await?;
+        self.warn_of_row_security(&mut tx).await?;
+        if has_standbys {
+            replicas::confirm(&self.db.spares, tx.conn()).await?;
+        }
+        self.warn_of_connection_limits(&mut tx).await;
+        tx.rollback().await?;
+        self.require_language().await
+    }
+
+    /// Tries a claim through `store`, as an application would.
+    pub(crate) async fn check(&self, store: &(impl Pending<Tx = PostgresTx<P>> + Transactions)) -> Result<Health> {
         let mut health = Health::new();
-        if !self.guard.is_declared() {
+        if !self.db.guard.is_declared() {
             health.note(
                 "unless the application sets `strict_transactions`, a handler that sends its own COMMIT or ROLLBACK can \
                  lose or repeat effects; set that option, or use only savepoints in handlers",
             );
         }
         self.check_language(&mut health).await?;
-        let mut tx = self.begin_read_committed().await?;
-        let examined = self.examine(&mut tx, &mut health).await;
+        let mut tx = self.db.begin_read_committed().await?;
+        let examined = self.examine(store, &mut tx, &mut health).await;
         if examined.is_ok() {
-            self.rollback(tx).await?;
+            tx.rollback().await?;
         }
         let tried = match examined {
-            Ok(Some(record)) => require_rolled_back(self, &record).await,
+            Ok(Some(record)) => require_rolled_back(store, &record).await,
             examined => examined.map(drop),
         };
         Consequence::NoClaims.unless(answered(tried, error::is_from_server::<P::Connection>), &mut health)?;
@@ -108,23 +138,28 @@ impl<P: Pool> PostgresInbox<P> {
     }
 
     /// Returns the record that the trial has written, if there was one.
-    async fn examine(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<Option<Key>> {
-        let facts = self.check_settings(tx, health).await?;
-        if facts.has_connection_limits {
+    async fn examine(
+        &self,
+        store: &impl Pending<Tx = PostgresTx<P>>,
+        tx: &mut PostgresTx<P>,
+        health: &mut Health,
+    ) -> Result<Option<Key>> {
+        let catalog = self.check_settings(tx, health).await?;
+        if catalog.has_connection_limits {
             self.check_connection_limits(tx, health).await?;
         }
-        for table in &facts.unlogged {
+        for table in &catalog.unlogged {
             health.fault(
                 format!("the table {table} is unlogged: a crash of the server or a failover empties it"),
                 format!("run ALTER TABLE {table} SET LOGGED"),
             );
         }
-        if facts.version != Some(SchemaVersion::CURRENT) {
+        if !catalog.has_current_version {
             // This finds the reason.
-            self.require_current_version(tx).await?;
+            self.db.require_current_version(tx).await?;
         }
-        self.report_access(&facts, health);
-        if facts.lacks_standbys {
+        self.report_access(&catalog, health);
+        if catalog.lacks_standbys {
             health.fault(
                 "too few synchronous standbys are connected: commits wait until they are back",
                 "start the standbys in synchronous_standby_names",
@@ -133,32 +168,32 @@ impl<P: Pool> PostgresInbox<P> {
             return Ok(None);
         }
         // First, because the trial would take a missing privilege for standbys that do not answer.
-        self.try_guards(tx, facts.has_standbys).await?;
-        let record = write_test_message(self, tx).await?;
+        self.try_guards(tx, catalog.has_standbys).await?;
+        let record = write_test_message(store, tx).await?;
         self.check_positions(tx, health).await?;
-        if facts.lacks_running_index {
+        if catalog.lacks_running_index {
             health.note(format!(
                 "{} lacks the index of running messages, so ordering keys slow down during a backup; call `setup` as the \
                  table's owner, or run the output of `inbox setup --print-sql`",
-                self.sql.names.pending
+                self.db.names.pending
             ));
         }
-        self.check_checkpoints(tx, health).await?;
+        self.checkpoints.check(tx, health).await?;
         Ok(Some(record))
     }
 
     /// Also returns the other facts, which come with the same query.
-    async fn check_settings(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<Facts> {
+    async fn check_settings(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<Catalog> {
         let rules = rules();
         let conditions = rules.each_ref().map(|rule| rule.condition.as_str());
-        let facts = self.facts(tx, &conditions).await?;
-        for (rule, applies) in rules.into_iter().zip(&facts.conditions) {
+        let catalog = self.read_catalog(tx, &conditions).await?;
+        for (rule, applies) in rules.into_iter().zip(&catalog.conditions) {
             match (applies, rule.severity) {
                 (true, Severity::Fault) => health.fault(rule.problem, rule.remedy),
                 (true, Severity::Warning) => health.warning(rule.problem, rule.remedy),
                 (false, _) => {}
             }
         }
-        Ok(facts)
+        Ok(catalog)
     }
 }

@@ -5,9 +5,10 @@
 
 use inbox_core::MessageId;
 
-use super::names::{Names, literal, regclass};
-use super::pending::{REPLACE, UNLESS_LEASED};
-use super::schema::{Step, block, schema_of};
+use super::setup::{Step, block};
+use crate::pending::sql::messages::{REPLACE, UNLESS_LEASED};
+use crate::schema::catalog::schema_of;
+use crate::schema::{Names, literal, regclass};
 
 /// Raise this when a function changes, so that `setup` replaces it.
 const VERSION: u32 = 1;
@@ -21,8 +22,11 @@ const HAS_CONTROL: &str = "'^(..)*([01].|7f|c2[89].)'";
 pub(crate) fn install_functions(names: &Names) -> Step {
     let in_schema = |table: &str, name: &str| format!("{}::text || {}", schema_of(table), literal(&format!(".{name}")));
     let function = |suffix| in_schema(&names.pending, &names.bare_sibling(suffix));
-    let (records, pending) = (in_schema(&names.table, &names.bare_table()), function("pending"));
-    let (message_id, enqueue, send) = (function("message_id"), function("enqueue"), function("send"));
+    let records = in_schema(&names.table, &names.bare_table());
+    let pending = function("pending");
+    let message_id = function("message_id");
+    let enqueue = function("enqueue");
+    let send = function("send");
     let create = |name: &str, signature: &str, body: &str| {
         let head = format!("({signature} LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS ");
         format!(

@@ -1,10 +1,14 @@
 //! Statements that count and forget records. Ages are in microseconds.
 
-use super::names::{Names, regclass};
 use super::purge::MINUTE;
+use crate::connection::columns;
+use crate::schema::{Names, regclass};
+
+columns! { total_row { COUNT, OLDEST } }
+columns! { minute_row { MINUTES_AGO, COUNT } }
 
 #[derive(Debug)]
-pub(crate) struct UpkeepSql {
+pub(crate) struct LookUpsSql {
     pub(crate) unlogged: String,
     pub(crate) forget_discarded: String,
     pub(crate) forget: String,
@@ -19,16 +23,11 @@ pub(crate) struct UpkeepSql {
     pub(crate) estimate: String,
 }
 
-impl UpkeepSql {
-    pub(super) fn new(
-        Names {
-            table,
-            pending,
-            checkpoints,
-            ..
-        }: &Names,
-    ) -> Self {
-        let (record_parts, pending_parts) = (parts(table), parts(pending));
+impl LookUpsSql {
+    pub(crate) fn new(names: &Names) -> Self {
+        let Names { table, pending, .. } = names;
+        let record_parts = parts(table);
+        let pending_parts = parts(pending);
         let scale = format!("(SELECT greatest(1, sum(pg_relation_size(relid)) / 8e6) FROM ({record_parts}) AS parts)");
         // For `NOT EXISTS`, the server may read all pending messages.
         let is_processed = format!(
@@ -39,7 +38,7 @@ impl UpkeepSql {
             unlogged: format!(
                 "SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
                      AND oid = ANY (ARRAY({record_parts} UNION {pending_parts} UNION SELECT {checkpoints})::oid[])",
-                checkpoints = regclass(checkpoints),
+                checkpoints = regclass(&names.checkpoints),
             ),
             forget_discarded: format!(
                 "DELETE FROM {pending} WHERE consumer_group = $1 AND event_id = $2 AND state = 'discarded'

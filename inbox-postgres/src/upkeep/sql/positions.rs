@@ -2,8 +2,8 @@
 //!
 //! They insert a row to learn the next position, because that needs no privilege on the sequence.
 
-use super::names::Names;
-use super::schema::Step;
+use super::setup::Step;
+use crate::schema::Names;
 
 #[derive(Debug)]
 pub(crate) struct PositionsSql {
@@ -14,7 +14,7 @@ pub(crate) struct PositionsSql {
 }
 
 impl PositionsSql {
-    pub(super) fn new(Names { pending, .. }: &Names) -> Self {
+    pub(crate) fn new(Names { pending, .. }: &Names) -> Self {
         const NIL: &str = "'00000000-0000-0000-0000-000000000000'";
         // A statement only sees rows that got their position before it began.
         const IS_AHEAD: &str = "ordering_key IS NOT NULL AND position >= (SELECT position FROM next)";

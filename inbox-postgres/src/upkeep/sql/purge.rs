@@ -1,8 +1,9 @@
 //! Statements that delete old records. `$1` is the group, `$2` the age in microseconds, and `$3` the size of a step.
 //! Minutes count from 1970.
 
-use super::fragments::{by_id, has_id};
-use super::names::{Names, regclass};
+use crate::connection::columns;
+use crate::pending::sql::fragments::{by_id, has_id};
+use crate::schema::{Names, regclass};
 
 /// The expression in the index for purging.
 pub(super) const MINUTE: &str = "date_trunc('minute', processed_at AT TIME ZONE 'UTC')";
@@ -11,6 +12,10 @@ const CUTOFF: &str = "(now() - $2 * interval '1 microsecond')";
 
 /// How many records at each end of the index give the ages. Within a minute, the index has no order of time.
 const SAMPLE: u32 = 1_000;
+
+columns! { by_index_row { REMOVED, LAST_MINUTE, FINISHED_MINUTE, LAST_PLACE } }
+columns! { by_place_row { REMOVED, LAST_PLACE } }
+columns! { ages_row { OLDEST, NEWEST } }
 
 #[derive(Debug)]
 pub(crate) struct PurgeSql {
@@ -38,7 +43,7 @@ pub(crate) struct PurgeSql {
 }
 
 impl PurgeSql {
-    pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
+    pub(crate) fn new(Names { table, pending, .. }: &Names) -> Self {
         let is_free = is_free(pending);
         let last_old_minute = format!("date_trunc('minute', {CUTOFF} AT TIME ZONE 'UTC')");
         // The minute uses the index, and the time is exact.

@@ -7,19 +7,17 @@ use std::fmt::Write as _;
 
 use inbox_core::SchemaVersion;
 
-use super::fragments::{IS_QUEUED, IS_RUNNING, POSIX};
-use super::names::{Names, literal, regclass};
+use crate::pending::sql::fragments::{IS_QUEUED, IS_RUNNING, POSIX};
+use crate::schema::catalog::{
+    VERSION_COMMENT, has_checkpoints, has_hint, has_old_records, has_running_index, saved_version, schema_of,
+};
+use crate::schema::{Names, literal, regclass};
 
 /// The key of the advisory lock that each step takes: "inbox" in ASCII.
 pub(crate) const SETUP_LOCK: i64 = 0x69_6e62_6f78;
 
-/// The comment on a table, before the version. Unlike a row in another table, reading it needs no further privilege.
-const COMMENT: &str = "inbox-pattern schema ";
-
 #[derive(Debug)]
-pub(crate) struct SchemaSql {
-    /// Returns the schema version, or NULL if the inbox is not set up.
-    pub(crate) version: String,
+pub(crate) struct SetupSql {
     pub(crate) steps: Vec<Step>,
     /// An addition to the current version. The store works without it.
     pub(crate) create_checkpoints: Step,
@@ -41,8 +39,8 @@ pub(crate) struct Step {
     pub(crate) statements: String,
 }
 
-impl SchemaSql {
-    pub(super) fn new(names: &Names, partitions: u16) -> Self {
+impl SetupSql {
+    pub(crate) fn new(names: &Names, partitions: u16) -> Self {
         let mut steps = Vec::from_iter(names.schema.as_deref().map(create_schema));
         steps.extend([
             create_records(names, partitions),
@@ -52,22 +50,17 @@ impl SchemaSql {
             // Last, so that the table of records is locked only briefly even if the script runs in one transaction.
             add_answers(names),
         ]);
-        let version = version(names);
         let mut script = block(&format!(
             "IF ({saved}) > {current} THEN\n\
              RAISE 'the tables of the inbox have a newer schema version than this script';\nEND IF;",
             saved = saved_version(&names.pending),
             current = SchemaVersion::CURRENT,
         ));
-        let (create_checkpoints, index_running) = (create_checkpoints(names), index_running(names));
-        script.extend(
-            steps
-                .iter()
-                .chain([&create_checkpoints, &index_running])
-                .map(Step::for_script),
-        );
+        let create_checkpoints = create_checkpoints(names);
+        let index_running = index_running(names);
+        let additions = [&create_checkpoints, &index_running];
+        script.extend(steps.iter().chain(additions).map(Step::for_script));
         Self {
-            version,
             steps,
             create_checkpoints,
             index_running,
@@ -78,19 +71,14 @@ impl SchemaSql {
 
 impl Step {
     pub(crate) fn for_script(&self) -> String {
-        let Self {
-            name,
-            is_needed,
-            statements,
-            ..
-        } = self;
         // Reading any table makes the session notice what was created while it waited.
         let block = block(&format!(
             "SET LOCAL lock_timeout = '1min';\nPERFORM pg_advisory_xact_lock({SETUP_LOCK});\n\
              PERFORM FROM pg_class LIMIT 0;\nSET LOCAL lock_timeout = '2s';\n\
-             IF {is_needed} THEN\n{statements}\nEND IF;"
+             IF {} THEN\n{}\nEND IF;",
+            self.is_needed, self.statements
         ));
-        format!("\n-- {name}\n{block}")
+        format!("\n-- {}\n{block}", self.name)
     }
 }
 
@@ -103,41 +91,11 @@ pub(super) fn block(statements: &str) -> String {
     format!("DO {tag}$ BEGIN\n{statements}\nEND {tag}$;\n")
 }
 
-/// The comment only tells of newer versions. Known ones are recognized by their tables, because a dump can omit
-/// comments.
-fn version(names: &Names) -> String {
-    format!(
-        "SELECT CASE WHEN {saved} > {current} THEN {saved}
-                     WHEN {letters} IS NOT NULL OR {has_old_records} THEN 1
-                     WHEN {table} IS NULL OR {pending} IS NULL THEN NULL
-                     WHEN {has_hint} THEN {current} ELSE 2 END::bigint",
-        saved = saved_version(&names.pending),
-        current = SchemaVersion::CURRENT,
-        letters = regclass(&names.other_table("dead_letters")),
-        has_old_records = has_old_records(names),
-        table = regclass(&names.table),
-        pending = regclass(&names.pending),
-        has_hint = has_hint(names),
-    )
-}
-
-fn saved_version(table: &str) -> String {
-    let table = regclass(table);
-    format!("substring(obj_description({table}, 'pg_class') FROM '^{COMMENT}([0-9]{{1,9}})')::bigint")
-}
-
 fn save_version(table: &str) -> String {
-    format!("COMMENT ON TABLE {table} IS '{COMMENT}{}';", SchemaVersion::CURRENT)
-}
-
-/// Version 1 wrote a 1 or a 2 on the table of records if it had created that table.
-fn has_old_records(names: &Names) -> String {
-    format!("{} <= 2", saved_version(&names.table))
-}
-
-fn has_hint(names: &Names) -> String {
-    let pending = regclass(&names.pending);
-    format!("EXISTS (SELECT FROM pg_attribute WHERE attrelid = {pending} AND attname = 'is_behind')")
+    format!(
+        "COMMENT ON TABLE {table} IS '{VERSION_COMMENT}{}';",
+        SchemaVersion::CURRENT
+    )
 }
 
 fn create_schema(schema: &str) -> Step {
@@ -153,7 +111,8 @@ fn create_schema(schema: &str) -> Step {
 /// purging. It contains times in whole minutes, because PostgreSQL stores equal keys only once: 7 bytes per record
 /// instead of 30.
 fn create_records(names: &Names, partitions: u16) -> Step {
-    let (table, purge_index) = (&names.table, names.index("purge"));
+    let table = &names.table;
+    let purge_index = names.index("purge");
     let mut partitioning = String::new();
     if partitions > 1 {
         partitioning += " PARTITION BY HASH (event_id)";
@@ -236,23 +195,6 @@ CREATE INDEX IF NOT EXISTS {order_index} ON {pending} (consumer_group, ordering_
     }
 }
 
-/// Returns the condition that the table of checkpoints is in the schema of the records. One that the `search_path`
-/// finds in another schema belongs to another inbox.
-pub(super) fn has_checkpoints(names: &Names) -> String {
-    format!(
-        "({} = {}) IS TRUE",
-        schema_of(&names.checkpoints),
-        schema_of(&names.table)
-    )
-}
-
-pub(super) fn schema_of(table: &str) -> String {
-    format!(
-        "(SELECT relnamespace::regnamespace FROM pg_class WHERE oid = {})",
-        regclass(table)
-    )
-}
-
 /// The schema of the records need not be the first one of the `search_path`, so only the server knows its name.
 fn create_checkpoints(names: &Names) -> Step {
     let definition = format!(
@@ -290,17 +232,9 @@ CREATE INDEX IF NOT EXISTS {queued} ON {pending}
     )
 }
 
-pub(super) fn has_running_index(names: &Names) -> String {
-    format!(
-        "EXISTS (SELECT FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid
-                 WHERE indrelid = {} AND indisvalid AND relname = {})",
-        regclass(&names.pending),
-        literal(&format!("{}_running", names.base))
-    )
-}
-
 fn index_running(names: &Names) -> Step {
-    let (pending, running) = (&names.pending, names.index("running"));
+    let pending = &names.pending;
+    let running = names.index("running");
     Step {
         name: "indexing running messages",
         is_needed: format!("NOT {}", has_running_index(names)),

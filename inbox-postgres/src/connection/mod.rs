@@ -1,0 +1,73 @@
+//! Connections inside and outside the pool, and how to read their rows.
+
+mod any_pool;
+mod borrowed;
+mod spare_slot;
+mod spares;
+mod table_size;
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::{Error, ErrorKind, Result, from_ticks, to_ticks};
+
+pub(crate) use self::any_pool::AnyPool;
+pub(crate) use self::borrowed::{Borrowed, SingleQuery};
+pub(crate) use self::spares::{Registry, Spares};
+pub(crate) use self::table_size::TableSize;
+use crate::driver::{Column, Connection, Query, Row};
+use crate::error;
+
+/// Declares a module with the number of each column of a row. The row can begin with the columns of another one.
+macro_rules! columns {
+    ($row:ident $(after $first:ident)? { $($(#[$doc:meta])* $column:ident),+ $(,)? }) => {
+        #[allow(dead_code, non_camel_case_types, clippy::upper_case_acronyms, reason = "the enum only counts")]
+        pub(crate) mod $row {
+            enum Number { $($column,)+ End }
+            const START: usize = 0 $(+ super::$first::END)?;
+            $($(#[$doc])* pub(crate) const $column: usize = START + Number::$column as usize;)+
+            pub(crate) const END: usize = START + Number::End as usize;
+        }
+    };
+}
+
+pub(crate) use columns;
+
+const MICROSECOND: Duration = Duration::from_micros(1);
+
+/// Runs a query on any connection.
+pub(crate) async fn rows<C: Connection>(conn: &mut C, query: Query<'_>) -> Result<Vec<Row>> {
+    conn.query(query).await.map_err(error::of_statement::<C>)
+}
+
+/// Runs statements without arguments, and ignores their rows.
+pub(crate) async fn run_statements<C: Connection>(conn: &mut C, statements: &str) -> Result<()> {
+    conn.run(statements).await.map_err(error::of_statement::<C>)
+}
+
+/// Returns the row of a query that always has one.
+pub(crate) fn one(rows: Vec<Row>) -> Result<Row> {
+    let row = rows.into_iter().next();
+    row.ok_or_else(|| Error::new(ErrorKind::Store, "the database returned no row"))
+}
+
+/// Separates the row of such a query from those of the next one.
+pub(crate) fn first_and_rest(mut rows: Vec<Row>) -> Result<(Row, Vec<Row>)> {
+    let rest = rows.split_off(rows.len().min(1));
+    Ok((one(rows)?, rest))
+}
+
+/// Collects the rows of a query with a single column.
+pub(crate) fn values<T: Column, C: FromIterator<T>>(rows: Vec<Row>) -> Result<C> {
+    rows.into_iter().map(|mut row| row.take(0)).collect()
+}
+
+/// Converts a time to microseconds since 1970. Limits it to the years 1 to 9999, which PostgreSQL and its clients can
+/// represent.
+pub(crate) fn ticks(time: SystemTime) -> i64 {
+    to_ticks(time, MICROSECOND).clamp(-62_135_596_800_000_000, 253_402_300_799_999_999)
+}
+
+pub(crate) fn time(row: &mut Row, column: usize) -> Result<Option<SystemTime>> {
+    let ticks: Option<i64> = row.take(column)?;
+    Ok(ticks.and_then(|ticks| from_ticks(ticks, MICROSECOND)))
+}

@@ -1,0 +1,81 @@
+//! Reads pending messages without taking them.
+
+use std::collections::HashSet;
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, Key, PendingMessage, PendingState, Result, SchemaVersion};
+
+use super::PendingTable;
+use super::row::{read, stored_key};
+use crate::connection::{first_and_rest, ticks, values};
+use crate::driver::{Pool, Query, Row};
+use crate::schema::catalog::schema_version;
+use crate::transaction::{End, PostgresTx};
+
+impl<P: Pool> PendingTable<'_, P> {
+    pub(crate) async fn blocked_keys(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        keys: &[String],
+    ) -> Result<Vec<String>> {
+        let texts: Vec<String> = keys.iter().map(|key| stored_key(key)).collect();
+        let query = self.on_pending(&self.sql.messages.blocked_keys, group).bind(texts);
+        let blocked: HashSet<String> = values(tx.rows(query).await?)?;
+        let is_blocked = |key: &&String| blocked.contains(&stored_key(key));
+        Ok(keys.iter().filter(is_blocked).cloned().collect())
+    }
+
+    pub(crate) async fn find(&self, key: &Key) -> Result<Option<PendingMessage>> {
+        let find = self.on_message(&self.sql.messages.find, key);
+        let rows = self.inspect(&self.db.setups.read_committed, find).await?;
+        rows.into_iter().next().map(|row| read(row, key.group())).transpose()
+    }
+
+    pub(crate) async fn list(
+        &self,
+        group: &ConsumerGroup,
+        state: Option<PendingState>,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        let states = state.map_or(PendingState::ALL.to_vec(), |state| vec![state]);
+        let states: Vec<String> = states.iter().map(|state| state.as_str().to_owned()).collect();
+        let list = self.on_pending(&self.sql.messages.list, group).bind(states);
+        let list = bind_page(list, after, limit);
+        let rows = self.inspect_often(&self.db.setups.in_index_order, list).await?;
+        rows.into_iter().map(|row| read(row, group)).collect()
+    }
+
+    /// Runs a query for operators. Fails if messages may be in tables of another version, where it would miss them.
+    pub(super) async fn inspect(&self, setup: &str, query: Query<'_>) -> Result<Vec<Row>> {
+        let mut tx = self.db.begin_with(setup).await?;
+        match self.db.version(&mut tx).await? {
+            None | Some(SchemaVersion::V2) => {}
+            Some(version) => version.require_current()?,
+        }
+        let rows = tx.rows(query).await?;
+        tx.rollback().await?;
+        Ok(rows)
+    }
+
+    /// Like [`inspect`](Self::inspect), for a query without payloads that idle consumers repeat.
+    pub(super) async fn inspect_often(&self, setup: &str, query: Query<'_>) -> Result<Vec<Row>> {
+        let queries = [self.db.query(schema_version(&self.db.names)), query.clone()];
+        if let Some(rows) = self.db.try_script(setup, &queries, End::Rollback).await? {
+            let (mut version, rows) = first_and_rest(rows)?;
+            if version.take::<Option<i64>>(0)? == Some(SchemaVersion::CURRENT.get().into()) {
+                return Ok(rows);
+            }
+        }
+        self.inspect(setup, query).await
+    }
+}
+
+/// Adds the arguments of a page. Read it in the order of the index: with statistics from before a backlog, the server
+/// would rather sort the whole group for each page.
+pub(super) fn bind_page<'q>(query: Query<'q>, after: Option<&PendingMessage>, limit: u32) -> Query<'q> {
+    let created_at = after.map_or(0, |last| ticks(last.created_at));
+    let id = after.map_or(Uuid::nil(), |last| last.message.id.as_uuid());
+    query.bind(created_at).bind(id).bind(i64::from(limit))
+}

@@ -1,0 +1,97 @@
+//! Acquires, renews and ends leases, each in a transaction of its own.
+
+use std::collections::HashSet;
+use std::time::{Duration, SystemTime};
+
+use inbox_core::store::Blocker;
+use inbox_core::uuid::Uuid;
+use inbox_core::{Acquired, ConsumerGroup, InFlight, Key, Lease, Result, duration_to_micros};
+
+use super::PendingTable;
+use super::row::{attempt, text};
+use super::sql::signatures::acquired_row;
+use crate::connection::{ticks, time, values};
+use crate::driver::{Pool, Row};
+
+impl<P: Pool> PendingTable<'_, P> {
+    pub(crate) async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        let mut tx = self.db.begin_read_committed().await?;
+        self.db.remember_session(&mut tx).await?;
+        let acquire = self.on_message(&self.sql.messages.acquire, key);
+        let leased = tx.rows(acquire.bind(duration_to_micros(lease))).await?;
+        // This needs a separate statement, to see records that were committed while the first one waited.
+        let find = self.records.by_ids(key.group(), vec![key.id().as_uuid()]);
+        if let Some(found) = self.records.find_durable(tx.conn(), find).await?.pop() {
+            tx.rollback().await?;
+            return Ok(Acquired::Duplicate(found.processed));
+        }
+        if let Some(mut row) = leased.into_iter().next() {
+            let lease = Lease {
+                id: key.id(),
+                token: row.take(acquired_row::TOKEN)?,
+                attempt: attempt(row.take(acquired_row::ATTEMPTS)?),
+            };
+            tx.commit().await?;
+            return Ok(Acquired::Leased(lease));
+        }
+        let remaining = tx.rows(self.on_message(&self.sql.messages.remaining, key)).await?;
+        tx.rollback().await?;
+        let remaining: Option<i64> = remaining.into_iter().next().map_or(Ok(None), |mut row| row.take(0))?;
+        Ok(Acquired::InFlight(match remaining {
+            Some(micros @ 1..) => InFlight::new().retry_after(Duration::from_micros(micros.unsigned_abs())),
+            // The lease has ended, but its holder is committing.
+            _ => InFlight::new(),
+        }))
+    }
+
+    pub(crate) async fn renew(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        let renew = self.on_leases(&self.sql.messages.renew, group, leases);
+        let renew = renew.bind(duration_to_micros(duration));
+        were_returned(leases, self.db.run_urgently(renew).await?)
+    }
+
+    pub(crate) async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        let fail = self.on_message(&self.sql.messages.fail, key).bind(token);
+        self.change(fail.bind(text(error)).bind(retry_after.map(duration_to_micros)))
+            .await
+    }
+
+    pub(crate) async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        let block = self.on_message(&self.sql.messages.block, key).bind(token);
+        let block = block.bind(text(error)).bind(None::<i64>);
+        self.change(block.bind(text(Blocker::state_for(error).as_str()))).await
+    }
+
+    pub(crate) async fn bring_forward(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: u32,
+    ) -> Result<Vec<SystemTime>> {
+        let query = self.on_pending(&self.sql.bring_forward, group).bind(text(reason));
+        let query = query.bind(ticks(from)).bind(i64::from(limit));
+        let rows = self.db.run_with(&self.db.setups.with_indexes, query).await?;
+        let due = |mut row: Row| time(&mut row, 0).transpose();
+        rows.into_iter().filter_map(due).collect()
+    }
+
+    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    pub(crate) async fn give_back(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        let release = self.on_leases(&self.sql.messages.release, group, leases);
+        let release = release.bind(reason.map(text)).bind(duration_to_micros(delay));
+        were_returned(leases, self.db.run_with(&self.db.setups.with_indexes, release).await?)
+    }
+}
+
+/// Returns for each lease whether one of the rows has its id.
+fn were_returned(leases: &[Lease], rows: Vec<Row>) -> Result<Vec<bool>> {
+    let ids: HashSet<Uuid> = values(rows)?;
+    Ok(leases.iter().map(|lease| ids.contains(&lease.id.as_uuid())).collect())
+}

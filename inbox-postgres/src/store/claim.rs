@@ -1,0 +1,70 @@
+//! Implements the traits for claims.
+
+use inbox_core::{Checkpoints, Claim, ClaimIn, ConsumerGroup, Delivery, InboxStore, Key, Result, async_trait};
+
+use super::PostgresInbox;
+use crate::claim::{Claimer, Owner};
+use crate::driver::{Pool, Transaction};
+use crate::transaction::PostgresTx;
+
+#[async_trait]
+impl<P: Pool> InboxStore for PostgresInbox<P> {
+    type Tx = PostgresTx<P>;
+
+    /// Takes one round trip for a new message, and two for a duplicate.
+    async fn try_claim(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
+        let claim = self.parts.records.claimer(tx, group).claim_by_policy(delivery).await;
+        let claim = tx.close_if_broken(claim)?;
+        tx.add_messages(claim.is_new().into()).await?;
+        Ok(claim)
+    }
+
+    /// Takes one round trip if all messages are new, and usually two otherwise. One more guards the batch against a
+    /// handler's `COMMIT`.
+    async fn try_claim_batch(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
+        let claims = self.parts.records.claim_batch(tx, group, deliveries).await;
+        let claims = tx.close_if_broken(claims)?;
+        tx.add_messages(claims.iter().filter(|claim| claim.is_new()).count())
+            .await?;
+        Ok(claims)
+    }
+
+    async fn write_answer(&self, tx: &mut PostgresTx<P>, key: &Key, answer: &[u8]) -> Result<()> {
+        let written = self.parts.records.write_answer(tx.conn(), key, answer).await;
+        tx.close_if_broken(written)
+    }
+
+    async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
+        let mut tx = self.db.begin_read_committed().await?;
+        let answer = self.parts.records.find_durable_answer(tx.conn(), key).await?;
+        tx.rollback().await?;
+        Ok(answer)
+    }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        Some(self)
+    }
+}
+
+/// Claims messages in a transaction that you began with your database driver. If this is a savepoint, write the effects
+/// in the same savepoint.
+///
+/// If one of your statements fails, do not commit: PostgreSQL rolls back the transaction, but the driver's commit still
+/// returns `Ok`. The store's own transactions detect this.
+#[async_trait]
+impl<P: Pool, T: Transaction> ClaimIn<T> for PostgresInbox<P> {
+    async fn claim_in(&self, tx: &mut T, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
+        let mut claimer = Claimer::new(&self.parts.records, tx, Owner::Application, group);
+        claimer.claim_by_policy(delivery).await
+    }
+
+    async fn claim_batch_in(&self, tx: &mut T, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
+        let mut claimer = Claimer::new(&self.parts.records, tx, Owner::Application, group);
+        claimer.claim_batch_by_policy(deliveries).await
+    }
+}

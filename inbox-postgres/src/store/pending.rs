@@ -1,0 +1,175 @@
+//! Implements the traits for pending messages.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::store::Due;
+use inbox_core::store::internal::with_single_forms;
+use inbox_core::{
+    Acquired, ConsumerGroup, EnqueueIn, Enqueued, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts,
+    PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait,
+};
+
+use super::PostgresInbox;
+use crate::driver::{Pool, Transaction};
+use crate::pending::{Sending, Unfinished};
+use crate::transaction::PostgresTx;
+
+// Each method for batches runs one or two statements, however many messages there are.
+with_single_forms!(
+    PostgresTx<P>,
+    impl<P: Pool> Pending for PostgresInbox<P> {
+        async fn park_batch(
+            &self,
+            tx: &mut PostgresTx<P>,
+            messages: &[(&PendingMessage, Duration)],
+        ) -> Result<Vec<bool>> {
+            self.messages().park(tx, messages).await
+        }
+
+        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+            self.messages().take_due(group, take).await
+        }
+
+        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+            self.messages().acquire(key, lease).await
+        }
+
+        async fn settle_batch(
+            &self,
+            tx: &mut PostgresTx<P>,
+            group: &ConsumerGroup,
+            leases: &[Lease],
+        ) -> Result<Vec<Option<PendingState>>> {
+            self.messages().settle_all(tx, group, leases).await
+        }
+
+        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+            self.messages().renew(group, leases, duration).await
+        }
+
+        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+            self.messages().fail(key, token, error, retry_after).await
+        }
+
+        async fn bring_forward(
+            &self,
+            group: &ConsumerGroup,
+            reason: &str,
+            from: SystemTime,
+            limit: u32,
+        ) -> Result<Vec<SystemTime>> {
+            self.messages().bring_forward(group, reason, from, limit).await
+        }
+
+        /// Takes one round trip, and one more for a message with an ordering key.
+        async fn replace(
+            &self,
+            tx: &mut PostgresTx<P>,
+            key: &Key,
+            new: Option<(&PendingMessage, Due)>,
+        ) -> Result<Option<PendingMessage>> {
+            let previous = self.messages().replace_on(tx.conn(), key, new).await;
+            tx.close_if_broken(previous)
+        }
+
+        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+            self.messages().block(key, token, error).await
+        }
+
+        async fn blocked_keys(
+            &self,
+            tx: &mut PostgresTx<P>,
+            group: &ConsumerGroup,
+            keys: &[String],
+        ) -> Result<Vec<String>> {
+            self.messages().blocked_keys(tx, group, keys).await
+        }
+
+        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+            self.messages().find(key).await
+        }
+
+        async fn list_pending(
+            &self,
+            group: &ConsumerGroup,
+            state: Option<PendingState>,
+            after: Option<&PendingMessage>,
+            limit: u32,
+        ) -> Result<Vec<PendingMessage>> {
+            self.messages().list(group, state, after, limit).await
+        }
+
+        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+            self.messages().count_all(group).await
+        }
+
+        async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+            self.messages().listen_for(group, wake).await
+        }
+
+        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+            self.messages().scan_pending(group, page).await
+        }
+
+        async fn change_batch(
+            &self,
+            group: &ConsumerGroup,
+            change: PendingChange,
+            messages: &[Revision],
+        ) -> Result<Vec<bool>> {
+            self.messages().change_batch(group, change, messages).await
+        }
+
+        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+            self.messages().repair(repaired).await
+        }
+
+        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+            self.messages().queues(group, ordering_key, limit).await
+        }
+    }
+);
+
+impl<P: Pool> PostgresInbox<P> {
+    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    async fn give_back(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.messages().give_back(group, leases, reason, delay).await
+    }
+}
+
+/// Enqueues messages in a transaction that you began with your database driver. They go to the tables that the store's
+/// pool uses, whatever the transaction's `search_path` is.
+///
+/// A call that fails or is cancelled leaves no record without its message, or makes PostgreSQL reject the whole transaction.
+/// A commit after a cancellation stores the messages, or fails.
+#[async_trait]
+impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
+    async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        self.enqueue_batch_in(tx, &[(message, delay)]).await?.remove(0)
+    }
+
+    async fn enqueue_batch_in(
+        &self,
+        tx: &mut T,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        self.messages().enqueue_for_caller(tx, messages).await
+    }
+
+    async fn replace_in(
+        &self,
+        tx: &mut T,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let unfinished = Unfinished::begin(tx, Sending::InSteps).await?;
+        let previous = self.messages().replace_on(&mut *unfinished.tx, key, new).await;
+        unfinished.finish(previous).await
+    }
+}

@@ -1,0 +1,108 @@
+//! Implements [`Transactions`].
+
+use std::error::Error as StdError;
+use std::time::Duration;
+
+use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::{
+    ConsumerGroup, Delivery, Enqueued, ErrorKind, Lease, Pending, PendingMessage, Result, Transactions, async_trait,
+};
+
+use super::PostgresInbox;
+use crate::driver::Pool;
+use crate::error::{self, code};
+use crate::transaction::PostgresTx;
+
+/// Beginning, committing and rolling back take one round trip each. (With SeaORM, beginning takes two.)
+#[async_trait]
+impl<P: Pool> Transactions for PostgresInbox<P> {
+    async fn begin(&self) -> Result<PostgresTx<P>> {
+        Ok(self.db.begin_for_caller(None, None).await?.0)
+    }
+
+    async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(PostgresTx<P>, bool)> {
+        let claim = self.parts.records.claim_at_begin(group, delivery);
+        self.db.begin_for_caller(None, claim.as_deref()).await
+    }
+
+    async fn begin_limited(
+        &self,
+        idle_limit: Duration,
+        claim: Option<(&ConsumerGroup, Delivery)>,
+    ) -> Result<(PostgresTx<P>, bool)> {
+        let claim = claim.and_then(|(group, delivery)| self.parts.records.claim_at_begin(group, delivery));
+        self.db.begin_for_caller(Some(idle_limit), claim.as_deref()).await
+    }
+
+    async fn keep_open(&self, tx: &mut PostgresTx<P>) -> Result<()> {
+        tx.keep_open().await
+    }
+
+    async fn commit(&self, tx: PostgresTx<P>) -> Result<()> {
+        tx.commit().await
+    }
+
+    async fn rollback(&self, tx: PostgresTx<P>) -> Result<()> {
+        tx.rollback().await
+    }
+
+    /// Also fails if the role lacks a privilege that a consumer needs, if the driver does not understand the server's
+    /// errors, and while synchronous standbys are missing, because every commit would wait for them.
+    async fn ready(&self) -> Result<()> {
+        self.upkeep().ready().await
+    }
+
+    fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+        error::kind_of::<P::Connection>(error)
+    }
+
+    fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
+        error::code_of::<P::Connection>(cause).is_some_and(|code| code == code::DISK_FULL)
+    }
+
+    async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
+        self.messages().delete_finished(group, leases).await
+    }
+
+    fn can_begin_early(&self) -> bool {
+        // Declaring the guard takes a snapshot.
+        !self.db.guard.is_declared()
+    }
+
+    fn pool_size(&self) -> Option<usize> {
+        self.db.pool.connection_limit()
+    }
+
+    fn longest_wait(&self) -> Duration {
+        let of_claims = self.parts.records.in_flight_after;
+        self.longest_wait.max(of_claims.unwrap_or_default())
+    }
+
+    fn pending(&self) -> Option<&dyn Pending<Tx = PostgresTx<P>>> {
+        Some(self)
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut PostgresTx<P>) -> Option<&'t mut UnfinishedEnqueues> {
+        Some(&mut tx.enqueues)
+    }
+
+    /// Takes one round trip for a new message, and two for a duplicate. Waits for another open transaction with the
+    /// same message, whatever the wait policy is.
+    async fn enqueue(&self, tx: &mut PostgresTx<P>, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        self.enqueue_batch(tx, &[(message, delay)]).await?.remove(0)
+    }
+
+    /// Takes one round trip, and one more if there are duplicates. Waits like [`enqueue`](Self::enqueue).
+    ///
+    /// A batch of more than 30,000 messages or 16 MB takes more. If two such batches overlap, one can fail with
+    /// [`ErrorKind::Conflict`].
+    async fn enqueue_batch(
+        &self,
+        tx: &mut PostgresTx<P>,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        let (conn, identity) = tx.parts();
+        let enqueued = self.messages().enqueue_on(conn, identity, messages).await;
+        tx.close_if_broken(enqueued)
+    }
+}

@@ -1,0 +1,82 @@
+//! Implements [`Upkeep`].
+
+use std::time::Duration;
+
+use inbox_core::{
+    ConsumerGroup, Health, Key, Purge, Purged, Record, RecordAges, RecordCounts, Result, SchemaVersion, SetupProgress,
+    Upkeep, async_trait,
+};
+
+use super::PostgresInbox;
+use crate::driver::Pool;
+
+impl<P: Pool> PostgresInbox<P> {
+    /// Returns a script that does the same as [`Upkeep::setup`]: it creates the tables, or
+    /// migrates those of an older version. It can run any number of times.
+    ///
+    /// Use it if the application's role may not create or change tables: run it as a privileged role, then grant the
+    /// application's role SELECT, INSERT, UPDATE and DELETE on the new tables.
+    pub fn setup_sql(&self) -> String {
+        self.parts.upkeep.script()
+    }
+}
+
+#[async_trait]
+impl<P: Pool> Upkeep for PostgresInbox<P> {
+    /// Creates the tables if they do not exist, and also the schema if one was set, or migrates those of an older
+    /// version. Then tries a claim, to report existing tables that are not suitable. The table of nats-outbox is
+    /// suitable. If the tables were moved without their sequence, restores the order of pending messages.
+    ///
+    /// A role that may not create the table of checkpoints gets no error. Consumers then work without them.
+    async fn setup(&self) -> Result<()> {
+        self.setup_with_progress(&|_| {}).await
+    }
+
+    async fn setup_with_progress(&self, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
+        self.upkeep().set_up(self, progress).await
+    }
+
+    async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
+        self.upkeep().schema_version().await
+    }
+
+    /// Tries a claim and rolls it back. Also reports settings with which PostgreSQL or a failover can lose committed
+    /// data, missing privileges, row security that can hide rows, and a sequence that is behind its table.
+    async fn check(&self) -> Result<Health> {
+        self.upkeep().check(self).await
+    }
+
+    async fn find(&self, key: &Key) -> Result<Option<Record>> {
+        let mut found = self.upkeep().find_records(key.group(), &[key.id()]).await?;
+        Ok(found.pop().map(|found| Record::new(key.clone(), found.processed)))
+    }
+
+    async fn forget(&self, key: &Key) -> Result<bool> {
+        self.upkeep().forget(key).await
+    }
+
+    /// Skips records that other transactions have locked.
+    async fn purge(&self, purge: &Purge) -> Result<Purged> {
+        self.upkeep().purge_step(purge).await
+    }
+
+    /// In a minute with more than a thousand records, an age can be off by up to a minute. Returns
+    /// [`ErrorKind::Unsupported`] if the table has no [index for purging](PostgresInbox::setup_sql).
+    async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
+        self.upkeep().record_ages(group).await
+    }
+
+    async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
+        self.upkeep().count_old(group, older_than).await
+    }
+
+    /// Reads the whole table if it has no [index for purging](PostgresInbox::setup_sql).
+    async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
+        self.upkeep().groups().await
+    }
+
+    /// Counts up to 500,000 records, and otherwise estimates their number from a sample of the table.
+    async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
+        self.upkeep().count(group).await
+    }
+}

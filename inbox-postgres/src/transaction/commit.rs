@@ -1,0 +1,96 @@
+//! Ends a transaction, and finds out what became of one that a handler has ended.
+
+use std::sync::Arc;
+
+use inbox_core::{BoxError, ErrorKind, Result};
+
+use super::interrupt::{keep_cancelling, terminate_later};
+use super::{Identity, PostgresTx, replicas};
+use crate::driver::{Connection, Pool, Query};
+use crate::error;
+
+impl<P: Pool> PostgresTx<P> {
+    pub(crate) async fn commit(mut self) -> Result<()> {
+        if let Err(refusal) = self.enqueues.check() {
+            return Box::pin(self.rollback()).await.and(Err(refusal));
+        }
+        // A commit is never interrupted, because that would make it visible before the standbys have it.
+        let identity = self.identity.take();
+        let commit = self.guard.commit();
+        let ended = if identity.is_some_and(|identity| identity.has_standbys) {
+            let ended = P::end(self.conn(), &replicas::confirmed(commit)).await;
+            ended.map_err(error::of_confirmed_commit::<P::Connection>)
+        } else {
+            let ended = P::end(self.conn(), commit).await;
+            ended.map_err(error::of_commit::<P::Connection>)
+        };
+        self.finish(ended, identity).await
+    }
+
+    pub(crate) async fn rollback(mut self) -> Result<()> {
+        let conn = self.conn.get_mut();
+        let statements = self.guard.rollback();
+        let roll_back = async {
+            match P::end(conn, statements).await {
+                Err(error) if error::is_left_over::<P::Connection>(&*error) => P::end(conn, statements).await,
+                ended => ended,
+            }
+        };
+        let ended = tokio::select! {
+            biased;
+            ended = roll_back => ended,
+            never = keep_cancelling(&self.spares, self.identity) => match never {},
+        };
+        let identity = self.identity.take();
+        self.finish(ended.map_err(error::of_rollback::<P::Connection>), identity)
+            .await
+    }
+
+    /// Returns the connection to the pool if the transaction ended as planned. If it ended earlier, finds out how.
+    async fn finish(mut self, ended: Result<()>, identity: Option<Identity>) -> Result<()> {
+        match ended {
+            Ok(()) if !self.broken => {
+                self.conn.give_back();
+                Ok(())
+            }
+            Err(error) if error.kind() == ErrorKind::TransactionEnded => match self.was_committed(identity).await {
+                Ok(was_committed) => Err(error::of_early_end::<P::Connection>(error, was_committed)),
+                Err(cause) => Err(error::of_unknown_early_end::<P::Connection>(&error, cause)),
+            },
+            // The error can also be a proxy's, or that of a statement after the commit.
+            Err(error) if error.kind() == ErrorKind::Handler => match self.status(identity).await {
+                Ok(status) if status.as_deref().is_none_or(|status| status == "aborted") => Err(error),
+                _ => Err(error::of_unproven_rejection(&error)),
+            },
+            Err(error) if self.guard.is_declared() => Err(error::of_guarded_end(error)),
+            ended => ended,
+        }
+    }
+
+    /// Asks the server about this very transaction. A record would prove nothing: a failed statement frees the claims
+    /// at once, so another consumer may have written it.
+    async fn was_committed(&mut self, identity: Option<Identity>) -> Result<bool, BoxError> {
+        let Some(identity) = identity else { return Ok(false) };
+        let is_committed = self.status(Some(identity)).await?.as_deref() == Some("committed");
+        if is_committed && identity.has_standbys {
+            self.conn().run(&replicas::confirmed("COMMIT")).await?;
+        }
+        Ok(is_committed)
+    }
+
+    /// Returns what became of the transaction, or `None` if it has claimed nothing. Fails if the connection is lost.
+    async fn status(&mut self, identity: Option<Identity>) -> Result<Option<String>, BoxError> {
+        self.conn().run("ROLLBACK; BEGIN").await?;
+        let transaction = identity.map(|identity| identity.transaction);
+        let status = Query::unprepared("SELECT pg_catalog.txid_status($1)").bind(transaction);
+        Ok(self.value(status).await?)
+    }
+}
+
+impl<P: Pool> Drop for PostgresTx<P> {
+    fn drop(&mut self) {
+        if let Some(identity) = self.identity {
+            terminate_later(Arc::clone(&self.spares), identity);
+        }
+    }
+}

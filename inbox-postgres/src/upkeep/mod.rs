@@ -1,0 +1,64 @@
+//! Sets up and checks the tables, and looks up and purges records.
+
+mod check;
+mod first_minute;
+mod look_ups;
+mod positions;
+mod purge;
+mod setup;
+mod sql;
+
+use std::sync::Once;
+use std::sync::atomic::AtomicBool;
+
+use self::first_minute::FirstMinutes;
+use crate::checkpoints::CheckpointTable;
+use crate::claim::Records;
+use crate::pending::PendingTable;
+use crate::schema::Names;
+use crate::transaction::Database;
+
+/// What the clones of a store share for their upkeep: the statements, and what earlier calls have found.
+pub(crate) struct UpkeepState {
+    pub(crate) setup: sql::setup::SetupSql,
+    /// Installs the SQL functions, if the application has asked for them.
+    pub(crate) functions: Option<sql::setup::Step>,
+    pub(crate) access: sql::access::AccessSql,
+    pub(crate) positions: sql::positions::PositionsSql,
+    pub(crate) purge: sql::purge::PurgeSql,
+    pub(crate) look_ups: sql::look_ups::LookUpsSql,
+    first_minutes: FirstMinutes,
+    row_security_warning: Once,
+    has_seen_connection_limits: AtomicBool,
+}
+
+impl UpkeepState {
+    pub(crate) fn new(names: &Names, partitions: u16, has_functions: bool) -> Self {
+        Self {
+            setup: sql::setup::SetupSql::new(names, partitions),
+            functions: has_functions.then(|| sql::functions::install_functions(names)),
+            access: sql::access::AccessSql::new(names),
+            positions: sql::positions::PositionsSql::new(names),
+            purge: sql::purge::PurgeSql::new(names),
+            look_ups: sql::look_ups::LookUpsSql::new(names),
+            first_minutes: FirstMinutes::default(),
+            row_security_warning: Once::new(),
+            has_seen_connection_limits: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns all steps of the setup, for a database client.
+    pub(crate) fn script(&self) -> String {
+        let functions = self.functions.as_ref().map(sql::setup::Step::for_script);
+        self.setup.script.clone() + &functions.unwrap_or_default()
+    }
+}
+
+/// The operations of the upkeep. They reach all tables.
+pub(crate) struct Maintenance<'s, P> {
+    pub(crate) db: &'s Database<P>,
+    pub(crate) records: &'s Records,
+    pub(crate) messages: PendingTable<'s, P>,
+    pub(crate) checkpoints: CheckpointTable<'s, P>,
+    pub(crate) state: &'s UpkeepState,
+}

@@ -1,0 +1,8 @@
+//! The statements for setup, checks, purges and look-ups.
+
+pub(super) mod access;
+pub(super) mod functions;
+pub(super) mod look_ups;
+pub(super) mod positions;
+pub(super) mod purge;
+pub(super) mod setup;
