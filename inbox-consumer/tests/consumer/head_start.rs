@@ -51,8 +51,8 @@ async fn unused_transaction_is_rolled_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn further_transactions_begin_early_only_if_the_pool_of_ten_has_room() {
-    for (workers, early) in [(1, 1), (6, 2), (9, 1)] {
+async fn only_one_transaction_begins_early() {
+    for workers in [1, 6, 9] {
         let (setup, has_run) = (remote(), Notify::new());
         setup.publish((0..100).map(|n| n.to_string()));
         // This store does not count a transaction whose commit hangs as open.
@@ -70,10 +70,6 @@ async fn further_transactions_begin_early_only_if_the_pool_of_ten_has_room() {
             (offered, setup.store().open.load(Ordering::Relaxed))
         };
         let (counts, open) = tokio::join!(run, during_the_commits);
-        assert_eq!(
-            (counts.unwrap().processed, open),
-            (100, (early, 0)),
-            "{workers} workers"
-        );
+        assert_eq!((counts.unwrap().processed, open), (100, (1, 0)), "{workers} workers");
     }
 }
