@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use inbox::{Inbox, Message, MessageId, Pending, PendingMessage, PendingState, Purge, Transactions, Upkeep};
+use inbox::{
+    Inbox, Message, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Purge, Transactions, Upkeep,
+};
 use tokio::runtime::Runtime;
 
 /// Returns whether the command line names this case, or none. `binlog` is no case, but a setting of the server.
@@ -151,7 +153,12 @@ async fn operate<S: Upkeep + Pending>(inbox: &Inbox<S>, dead_letter: MessageId) 
         inbox.list_pending(PendingState::Dead, None, 1_000),
     )
     .await;
-    print_time("count_errors, of 10,000 dead letters", inbox.count_errors()).await;
+    let dead = PendingFilter::new().state(PendingState::Dead);
+    print_time(
+        "group_errors, of 10,000 dead letters",
+        inbox.group_errors(&dead, usize::MAX),
+    )
+    .await;
     print_time("find", inbox.find(dead_letter)).await;
     print_time("find_pending", inbox.find_pending(dead_letter)).await;
     println!("{:<52} {}", "records of the group, about", counts.total);

@@ -14,8 +14,8 @@ use async_trait::async_trait;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::{
-    BoxError, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, Headers, Health, Inbox, Key, Message, MessageId,
-    Outcome, Pending, PendingMessage, PendingState, Processed, Result, Transactions, boxed,
+    BoxError, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, Headers, Health, Inbox, Key, Lease, Message,
+    MessageId, Outcome, Pending, PendingMessage, PendingState, Processed, Result, Transactions, boxed,
 };
 
 impl Health {
@@ -48,8 +48,14 @@ impl From<[u8; 16]> for Fingerprint {
     }
 }
 
-/// # Deprecated: retries
+/// # Deprecated: leases and retries
 impl<S: Transactions> Inbox<S> {
+    /// Calls [`for_consumers::renew_during`](crate::for_consumers::renew_during).
+    #[deprecated(note = "use `for_consumers::renew_during`")]
+    pub async fn hold<T>(&self, leases: &[Lease], duration: Duration, work: impl Future<Output = T>) -> Option<T> {
+        self.renew_during(leases, duration, work).await
+    }
+
     /// Returns an inbox that also retries a transaction if `is_transient` returns `true` for the handler's error.
     #[deprecated(note = "return `Error::transient` from the handler")]
     pub fn retry_if<E, P: Fn(&E) -> bool>(&self, is_transient: P) -> RetryIf<'_, S, P> {

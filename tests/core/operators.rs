@@ -1,5 +1,7 @@
 //! `Inbox::stats`, `Inbox::count_errors`, `Inbox::select_pending` and `Inbox::retry_outcome`.
 
+#![allow(deprecated, reason = "released programs still call these methods")]
+
 use std::time::Duration;
 
 use inbox_core::{Error, Inbox, MemoryInbox, Message, MessageId, Pending, PendingMessage, PendingState, Transactions};

@@ -1,6 +1,6 @@
 //! Prints and retries dead letters.
 
-use inbox::{Inbox, Pending, PendingMessage, PendingState};
+use inbox::{Inbox, Pending, PendingFilter, PendingMessage, PendingState};
 
 use crate::Result;
 
@@ -28,8 +28,15 @@ pub(super) async fn print<S: Pending>(inboxes: impl Iterator<Item = &Inbox<S>>) 
 pub(super) async fn retry<S: Pending>(inboxes: impl Iterator<Item = &Inbox<S>>) -> Result<usize> {
     let mut count = 0;
     for inbox in inboxes {
-        let is_safe = |pending: &PendingMessage| !pending.may_have_effects();
-        for id in inbox.select_pending(PendingState::Dead, is_safe).await? {
+        // All are read first, so that one which fails again is not retried twice.
+        let mut safe = Vec::new();
+        let mut scan = inbox.scan(&PendingFilter::new().state(PendingState::Dead));
+        while let Some(dead) = scan.next().await? {
+            if !dead.may_have_effects() {
+                safe.push(dead.message.id);
+            }
+        }
+        for id in safe {
             count += usize::from(inbox.retry_checked(id).await?);
         }
     }

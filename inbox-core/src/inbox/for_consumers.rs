@@ -119,6 +119,19 @@ pub async fn find_processed<S: Transactions>(inbox: &Inbox<S>, delivery: Deliver
     answer(inbox, inbox.find_processed(delivery)).await
 }
 
+/// Runs `work` for any time, and keeps renewing the leases for `duration`. If all are lost, drops `work` and returns
+/// `None`. Applications use [`Inbox::process_leased`] instead.
+///
+/// If you drop the future, the leases are released in the background. Requires a tokio runtime.
+pub async fn renew_during<S: Transactions, T>(
+    inbox: &Inbox<S>,
+    leases: &[Lease],
+    duration: Duration,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    inbox.renew_during(leases, duration, work).await
+}
+
 /// Ends leases without counting their attempts.
 ///
 /// # Errors

@@ -1,4 +1,4 @@
-//! [`Inbox::process_leased`] and [`Inbox::hold`], for work outside a transaction by one consumer at a time.
+//! [`Inbox::process_leased`], for work outside a transaction by one consumer at a time.
 
 use std::time::Duration;
 
@@ -143,12 +143,12 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
-    /// Runs `work`, and renews the leases until it completes. If all leases are lost, drops `work` and returns `None`.
-    ///
-    /// This is a building block for consumers. Applications use [`process_leased`](Self::process_leased).
-    ///
-    /// If you drop the future, the leases are released in the background. Requires a tokio runtime.
-    pub async fn hold<T>(&self, leases: &[Lease], duration: Duration, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn renew_during<T>(
+        &self,
+        leases: &[Lease],
+        duration: Duration,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
         let (done, lost) = self.keep_renewing(leases, duration);
         tokio::select! {
             biased;

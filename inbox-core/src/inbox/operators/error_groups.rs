@@ -50,6 +50,7 @@ impl<S: Pending> Inbox<S> {
     /// # Errors
     ///
     /// Returns the errors of [`Pending::scan_pending`].
+    #[deprecated(note = "use `group_errors`, with a filter for `PendingState::Dead`")]
     pub async fn count_errors(&self) -> Result<Vec<ErrorCount>> {
         let dead = PendingFilter::new().state(PendingState::Dead);
         Ok(self.group_errors(&dead, usize::MAX).await?.groups)

@@ -197,11 +197,12 @@ impl<S: Pending> Inbox<S> {
     }
 
     /// Returns the ids of all messages in this state for which `select` returns `true`, oldest first. `select` gets the
-    /// messages without headers and payloads. To change messages, prefer [`select`](Self::select).
+    /// messages without headers and payloads.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Scan::next`].
+    #[deprecated(note = "use `scan` to read messages, or `select` to change them")]
     pub async fn select_pending(
         &self,
         state: PendingState,
