@@ -92,6 +92,12 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         self.0.store().commit(tx.ok_or_else(kept)?).await
     }
 
+    async fn commit_and_chain(&self, tx: Self::Tx, idle_limit: Duration) -> Result<Option<Self::Tx>> {
+        let tx = tx.ok_or_else(kept)?;
+        let next = self.0.store().commit_and_chain(tx, idle_limit).await?;
+        Ok(next.map(Some))
+    }
+
     async fn rollback(&self, tx: Self::Tx) -> Result<()> {
         self.0.store().rollback(tx.ok_or_else(kept)?).await
     }

@@ -67,7 +67,7 @@ impl<'p> Dispatcher<'p> {
                 }
             } else {
                 parts.status.report(Status::Stopping, false, now);
-                parts.commits.early_begin.set_wanted(false);
+                parts.commits.next.set_wanted(false);
                 while let Some(batch) = self.scheduler.next_begun_batch(now) {
                     workers.push(start_worker(batch));
                 }
@@ -123,7 +123,7 @@ impl<'p> Dispatcher<'p> {
             self.store.refill(&mut self.scheduler.caps, now);
         }
         let has_ready_jobs = self.scheduler.has_ready_jobs();
-        parts.commits.early_begin.set_wanted(has_ready_jobs);
+        parts.commits.next.set_wanted(has_ready_jobs);
         if !has_ready_jobs {
             parts.acks.hurry();
         }

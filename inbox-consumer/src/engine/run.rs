@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join};
 use futures_util::stream::FuturesUnordered;
 use inbox_core::for_consumers::Reading;
-use inbox_core::{Error, Result, Transactions};
+use inbox_core::{Error, Result};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -15,7 +15,6 @@ use crate::broker::DeliveryOrder;
 use crate::engine::counts::ConsumerCounts;
 use crate::engine::dispatch::{Dispatcher, StartWorker, Work};
 use crate::engine::extension::{Background, Extension};
-use crate::engine::options::StepMode;
 use crate::engine::parts::Parts;
 use crate::engine::source::broker::BrokerSource;
 use crate::engine::source::gate::StartGate;
@@ -89,13 +88,13 @@ impl Engine {
             shutdown_began.get_or_init(Instant::now);
             sleep(9 * tenth).await;
         };
-        let early_begin = &parts.commits.early_begin;
         tokio::select! {
             biased;
             result = work => result.unwrap_or_else(&stop),
-            () = early_begin.keep_offering(&parts.shards[0].inbox, &parts.options), if begins_early(&parts) => {}
+            () = parts.commits.next.run(&parts.shards[0].inbox) => {}
             () = time_is_up => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
         }
+        parts.commits.next.close();
 
         let spent = shutdown_began.get().map_or(Duration::ZERO, Instant::elapsed);
         Ok(Stopping {
@@ -145,9 +144,4 @@ pub(crate) fn in_own_task(work: Work) -> Work {
     let mut task = JoinSet::new();
     task.spawn(work);
     Box::pin(async { task.join_all().await.remove(0) })
-}
-
-/// With shards, it is unknown whose transaction is next. With a step, the transaction would wait for it.
-fn begins_early(parts: &Parts) -> bool {
-    parts.options.step == StepMode::None && matches!(&parts.shards[..], [only] if only.inbox.store().can_begin_early())
 }

@@ -92,6 +92,17 @@ pub async fn commit<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx) -> Result<()> 
     Ok(inbox.commit(tx, deadline(inbox)).await?)
 }
 
+/// Like [`commit`], but with [`Transactions::commit_and_chain`].
+#[doc(hidden)]
+pub async fn commit_and_chain<S: Transactions>(
+    inbox: &Inbox<S>,
+    tx: S::Tx,
+    idle_limit: Duration,
+) -> Result<Option<S::Tx>> {
+    let commit = inbox.store().commit_and_chain(tx, idle_limit);
+    Ok(inbox.await_commit(commit, deadline(inbox)).await?)
+}
+
 /// Rolls back a transaction. Waits only five seconds, because the store can continue in the background.
 ///
 /// # Errors

@@ -18,7 +18,7 @@
 //! | records that expire | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) |
 //! | migrations | [`schema_version`](Upkeep::schema_version), [`setup_with_progress`](Upkeep::setup_with_progress) |
 //! | **operators** | [`check`](Upkeep::check), [`groups`](Upkeep::groups), [`count_records`](Upkeep::count_records), [`count_old`](Upkeep::count_old), [`record_ages`](Upkeep::record_ages), and the methods of [`Pending`] that search and repair |
-//! | **only speed** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen), [`newest_record_age`](Upkeep::newest_record_age), [`visit_pending`](Pending::visit_pending) |
+//! | **only speed** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`commit_and_chain`](Transactions::commit_and_chain), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen), [`newest_record_age`](Upkeep::newest_record_age), [`visit_pending`](Pending::visit_pending) |
 
 pub(crate) mod blocking;
 pub(crate) mod checkpoints;
@@ -280,6 +280,24 @@ pub trait Transactions: InboxStore {
     ///
     /// After any other error, the transaction must be rolled back.
     async fn commit(&self, tx: Self::Tx) -> Result<()>;
+
+    /// [Commits](Self::commit), and may return the next transaction, begun on the same connection and in the same
+    /// request. A consumer calls this while further messages are ready, if the store
+    /// [can begin early](Self::can_begin_early).
+    ///
+    /// The new transaction is like one of [`begin_limited`](Self::begin_limited): it is empty, and has no lock and no
+    /// snapshot. Return `None` every few transactions, and whenever others may be waiting for a connection. The default
+    /// implementation always does. It is as cancel safe as `commit`.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the errors of [`commit`](Self::commit). A failure that may have come after the commit is
+    /// [`ErrorKind::OutcomeUnknown`].
+    async fn commit_and_chain(&self, tx: Self::Tx, idle_limit: Duration) -> Result<Option<Self::Tx>> {
+        let _ = idle_limit;
+        self.commit(tx).await?;
+        Ok(None)
+    }
 
     /// Rolls back the transaction, and waits until that is done. Stops a statement that a cancelled handler has left
     /// running, because the claims stay locked until it ends.

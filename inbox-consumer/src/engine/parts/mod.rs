@@ -127,6 +127,8 @@ impl Parts {
         for ShardStore { inbox, .. } in &stores {
             options.batch = fitting(inbox.store(), options.batch);
         }
+        let inboxes: Vec<&AnyInbox> = stores.iter().map(|store| &store.inbox).collect();
+        let commits = Commits::new(&inboxes, &options);
         let shutdown = CancellationToken::new();
         let shard = |ShardStore { inbox, upkeep }| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
@@ -145,7 +147,7 @@ impl Parts {
             check_taken: |_| Ok(()),
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
             shards: stores.into_iter().map(shard).collect(),
-            commits: Commits::new(),
+            commits,
             broker_health: Arc::new(BrokerHealth::new(group)),
             options,
             broker,

@@ -83,8 +83,7 @@ impl<'p> Worker<'p> {
             self.evidence = self.shard.health.effects.evidence();
             let Parts { options, commits, .. } = self.parts;
             let inbox = &self.shard.inbox;
-            let mut tx =
-                transaction::begin_and_claim(self.shard, options, &commits.early_begin, &mut self.jobs).await?;
+            let mut tx = transaction::begin_and_claim(self.shard, options, &commits.next, &mut self.jobs).await?;
             match transaction::park(inbox, &mut tx, &mut self.jobs).await {
                 Ok(()) => Ok(tx),
                 Err(abort) => Err(transaction::roll_back(inbox, tx, abort).await),
@@ -116,10 +115,9 @@ impl<'p> Worker<'p> {
             } else {
                 0
             };
-            self.parts
-                .commits
-                .run(fetched, transaction::commit(inbox, tx, &self.jobs))
-                .await
+            let commits = &self.parts.commits;
+            let commit = transaction::commit(inbox, &commits.next, tx, &self.jobs);
+            commits.run(fetched, commit).await
         })
     }
 

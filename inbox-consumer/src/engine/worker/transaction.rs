@@ -12,7 +12,7 @@ use crate::engine::job::decision::Ending;
 use crate::engine::job::{BatchLimit, Job, Origin, Parking, Payloads, Progress, Task, separate_id};
 use crate::engine::options::Options;
 use crate::engine::parts::Shard;
-use crate::engine::parts::commits::EarlyBegin;
+use crate::engine::parts::commits::NextTransactions;
 use crate::engine::parts::reused_ids::ReusedIds;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
@@ -48,11 +48,11 @@ impl From<Error> for Abort {
 pub(super) async fn begin_and_claim(
     Shard { inbox, reused_ids, .. }: &Shard,
     options: &Options,
-    early_begin: &EarlyBegin,
+    next: &NextTransactions,
     jobs: &mut [Job],
 ) -> Result<AnyTx, Abort> {
     let deliveries = deliveries(reused_ids, jobs);
-    let (tx, mut claims) = match early_begin.take().await {
+    let (tx, mut claims) = match next.take().await {
         Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
         None => for_consumers::begin_limited(inbox, &deliveries, longest_call(options, jobs)).await?,
     };
@@ -206,15 +206,15 @@ pub(super) fn claimed(jobs: &mut [Job]) -> Vec<&mut Job> {
         .collect()
 }
 
-pub(super) async fn commit(inbox: &AnyInbox, tx: AnyTx, jobs: &[Job]) -> Result<(), Abort> {
+pub(super) async fn commit(inbox: &AnyInbox, next: &NextTransactions, tx: AnyTx, jobs: &[Job]) -> Result<(), Abort> {
     if jobs
         .iter()
         .any(|job| matches!(job.progress, Progress::Handled | Progress::Parked(_)))
     {
-        return Ok(for_consumers::commit(inbox, tx).await?);
+        return Ok(next.commit(inbox, tx).await?);
     }
     // Nothing was written, so the records of the duplicates were committed before.
-    let _ = for_consumers::roll_back(inbox, tx).await;
+    let _ = next.roll_back(inbox, tx).await;
     Ok(())
 }
 

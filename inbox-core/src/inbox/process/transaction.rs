@@ -107,8 +107,16 @@ impl<S: Transactions> Inbox<S> {
     }
 
     pub(crate) async fn commit(&self, tx: S::Tx, deadline: Deadline) -> Result<(), Failure> {
+        self.await_commit(self.store.commit(tx), deadline).await
+    }
+
+    pub(crate) async fn await_commit<T>(
+        &self,
+        commit: impl Future<Output = Result<T>>,
+        deadline: Deadline,
+    ) -> Result<T, Failure> {
         let _time = meter::time_commit(self.group());
-        let committed = deadline.answer(self.store.commit(tx), ErrorKind::TimedOut).await;
+        let committed = deadline.answer(commit, ErrorKind::TimedOut).await;
         self.wakeups.committed();
         committed.map_err(|error| {
             let error = match error.kind() {

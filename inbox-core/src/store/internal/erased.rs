@@ -99,6 +99,7 @@ forward! {
         enqueue_batch(tx.get: &mut AnyTx, messages: &[(&PendingMessage, Duration)]) -> Vec<Result<Enqueued>>;
         rollback(tx.take: AnyTx) -> ();
         commit(tx.take: AnyTx) -> ();
+        commit_and_chain(tx.take: AnyTx, idle_limit: Duration) -> Option<AnyTx> => |next| next.map(AnyTx::new);
         mark_processed(group: &ConsumerGroup, deliveries: &[Delivery]) -> ();
         finish_batch(group: &ConsumerGroup, leases: &[Lease]) -> ();
     } {

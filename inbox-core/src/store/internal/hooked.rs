@@ -164,6 +164,7 @@ forward! {
         Plain enqueue_batch(tx: &mut S::Tx, messages: &[(&PendingMessage, Duration)]) -> Vec<Result<Enqueued>>;
         Plain rollback(tx: S::Tx) -> ();
         Commit commit(tx: S::Tx) -> ();
+        Commit commit_and_chain(tx: S::Tx, idle_limit: Duration) -> Option<S::Tx>;
         Commit mark_processed(group: &ConsumerGroup, deliveries: &[Delivery]) -> ();
         Commit finish_batch(group: &ConsumerGroup, leases: &[Lease]) -> ();
     }

@@ -1,34 +1,37 @@
 //! [`Commits`]: uses the time in which a commit waits for the disk.
 //!
 //! That is the cheapest time to fetch, because later the request would compete with the next batch's statements. It is also
-//! when the next transaction [begins early](early_begin).
+//! when the [next] transaction begins.
 
+mod chained;
 mod early_begin;
+mod next;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-pub(crate) use self::early_begin::EarlyBegin;
+pub(crate) use self::next::NextTransactions;
+use crate::engine::options::Options;
+use crate::engine::store::AnyInbox;
 
 pub(crate) struct Commits {
     messages: AtomicUsize,
     begun: Notify,
-    pub(crate) early_begin: EarlyBegin,
+    pub(crate) next: NextTransactions,
 }
 
 impl Commits {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(shards: &[&AnyInbox], options: &Options) -> Self {
         Self {
             messages: AtomicUsize::new(0),
             begun: Notify::new(),
-            early_begin: EarlyBegin::new(),
+            next: NextTransactions::new(shards, options),
         }
     }
 
     /// Runs the commit of this many messages from the broker. Only the end of the consumer cancels it.
     pub(crate) async fn run<T>(&self, messages: usize, commit: impl Future<Output = T>) -> T {
-        self.early_begin.committing();
         if messages > 0 {
             self.messages.fetch_add(messages, Ordering::Relaxed);
             self.begun.notify_one();

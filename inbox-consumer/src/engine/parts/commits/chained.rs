@@ -1,0 +1,55 @@
+//! [`Chained`]: the transactions that commits have begun, until the next workers take them.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use inbox_core::for_consumers::roll_back;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use crate::engine::store::{AnyInbox, AnyTx};
+
+/// The next worker comes at once, unless others have got all ready messages, or it has to wait for something itself.
+/// An unused transaction is rolled back within twice this time.
+const LIFETIME: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct Chained {
+    /// With the times at which they were added, the oldest first.
+    unused: Mutex<Vec<(Instant, AnyTx)>>,
+    added: Notify,
+}
+
+impl Chained {
+    pub(super) fn add(&self, tx: AnyTx) {
+        self.unused.lock().push((Instant::now(), tx));
+        self.added.notify_one();
+    }
+
+    /// Returns the newest, so that those which nobody needs expire.
+    pub(super) fn take(&self) -> Option<AnyTx> {
+        self.unused.lock().pop().map(|(_, tx)| tx)
+    }
+
+    pub(super) fn clear(&self) {
+        self.unused.lock().clear();
+    }
+
+    /// Rolls back those that no worker has taken, in an endless loop.
+    pub(super) async fn keep_expiring(&self, inbox: &AnyInbox) {
+        loop {
+            self.added.notified().await;
+            let noticed = Instant::now();
+            sleep(LIFETIME).await;
+            let expired = self.take_added_until(noticed);
+            join_all(expired.into_iter().map(|tx| roll_back(inbox, tx))).await;
+        }
+    }
+
+    fn take_added_until(&self, time: Instant) -> Vec<AnyTx> {
+        let mut unused = self.unused.lock();
+        let count = unused.partition_point(|(added, _)| *added <= time);
+        unused.drain(..count).map(|(_, tx)| tx).collect()
+    }
+}

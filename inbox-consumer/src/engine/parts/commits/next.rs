@@ -1,0 +1,105 @@
+//! [`NextTransactions`]: opens the next transaction of a busy consumer while the previous one commits.
+//!
+//! Getting a connection and beginning take two of a message's five round trips. A store saves them if it chains the
+//! transaction to the commit. Otherwise, one begins early on another connection, which hides them. Nothing is claimed
+//! early, so handlers still see all earlier commits.
+
+use std::future::pending;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join;
+use inbox_core::store::internal::idle_limit;
+use inbox_core::{Result, Transactions, for_consumers};
+
+use super::chained::Chained;
+use super::early_begin::EarlyBegin;
+use crate::engine::options::{Options, StepMode};
+use crate::engine::store::{AnyInbox, AnyTx};
+
+pub(crate) struct NextTransactions {
+    /// It has room for any route. It is `None` if each worker must begin its own transaction.
+    idle_limit: Option<Duration>,
+    is_wanted: AtomicBool,
+    /// Whether the store has ever chained a transaction.
+    store_chains: AtomicBool,
+    chained: Chained,
+    early_begin: EarlyBegin,
+}
+
+impl NextTransactions {
+    pub(super) fn new(shards: &[&AnyInbox], options: &Options) -> Self {
+        // With shards, it is unknown whose transaction is next. With a step, the transaction would wait for it.
+        let idle_limit = match shards {
+            [only] if options.step == StepMode::None && only.store().can_begin_early() => {
+                Some(idle_limit(only.store(), options.longest_timeout()))
+            }
+            _ => None,
+        };
+        Self {
+            idle_limit,
+            is_wanted: AtomicBool::new(false),
+            store_chains: AtomicBool::new(false),
+            chained: Chained::default(),
+            early_begin: EarlyBegin::default(),
+        }
+    }
+
+    /// Says whether a batch starts as soon as a worker has finished.
+    pub(crate) fn set_wanted(&self, is_wanted: bool) {
+        self.is_wanted.store(is_wanted, Ordering::Relaxed);
+    }
+
+    /// Returns the idle limit of the next transaction, if one is wanted.
+    fn wanted(&self) -> Option<Duration> {
+        self.idle_limit.filter(|_| self.is_wanted.load(Ordering::Relaxed))
+    }
+
+    /// Commits, and prepares the next transaction if one is wanted.
+    pub(crate) async fn commit(&self, inbox: &AnyInbox, tx: AnyTx) -> Result<()> {
+        let Some(idle_limit) = self.wanted() else {
+            return for_consumers::commit(inbox, tx).await;
+        };
+        if !self.store_chains.load(Ordering::Relaxed) {
+            self.early_begin.start();
+        }
+        if let Some(next) = for_consumers::commit_and_chain(inbox, tx, idle_limit).await? {
+            self.store_chains.store(true, Ordering::Relaxed);
+            self.chained.add(next);
+        }
+        Ok(())
+    }
+
+    /// Rolls back a transaction that has found only duplicates, and prepares the next one if one is wanted.
+    pub(crate) async fn roll_back(&self, inbox: &AnyInbox, tx: AnyTx) -> Result<()> {
+        if self.wanted().is_some() {
+            self.early_begin.start();
+        }
+        for_consumers::roll_back(inbox, tx).await
+    }
+
+    /// Returns an empty transaction, if one was prepared.
+    pub(crate) async fn take(&self) -> Option<Result<AnyTx>> {
+        match self.chained.take() {
+            Some(tx) => Some(Ok(tx)),
+            None => self.early_begin.take().await,
+        }
+    }
+
+    /// Begins transactions early, and rolls back unused ones. It never returns.
+    pub(crate) async fn run(&self, inbox: &AnyInbox) {
+        let Some(idle_limit) = self.idle_limit else {
+            return pending().await;
+        };
+        join(
+            self.early_begin.keep_offering(inbox, idle_limit),
+            self.chained.keep_expiring(inbox),
+        )
+        .await;
+    }
+
+    /// Drops the unused transactions, because the rest of the shutdown may need their connections.
+    pub(crate) fn close(&self) {
+        self.chained.clear();
+    }
+}
