@@ -10,7 +10,7 @@ use inbox_core::{ConsumerGroup, Error, Message, MessageId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::engine::job::{Job, Payloads, Progress};
+use crate::engine::job::{Job, Origin, Payloads, Progress};
 use crate::engine::options::Comparison;
 
 /// What Java, JavaScript and Python make of a missing id when they convert it to text.
@@ -55,6 +55,12 @@ impl ReusedIds {
             Comparison::Warn if self.keeps_dead_letters && has_placeholder_id(message) => Comparison::DeadLetter,
             setting => setting,
         }
+    }
+
+    /// Returns whether a delivery has a placeholder, and so may have become a dead letter under another id.
+    pub(crate) fn shares_its_id(&self, job: &Job) -> bool {
+        let message = job.message();
+        job.origin != Origin::Store && has_placeholder_id(message) && self.comparison(message) == Comparison::DeadLetter
     }
 
     /// Reports a skipped duplicate if something shows that it is no copy. Call this only after its transaction, because

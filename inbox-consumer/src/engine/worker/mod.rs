@@ -9,6 +9,7 @@ mod ending;
 pub(crate) mod guard;
 mod idle;
 mod phases;
+mod separation;
 mod transaction;
 
 use inbox_core::Result;

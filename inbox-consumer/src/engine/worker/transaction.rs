@@ -4,17 +4,18 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use inbox_core::for_consumers::{self, is_early_end};
-use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::{Claim, Delivery, Error, ErrorKind, PendingMessage, PendingState, Result, Transactions};
 
+use super::separation::{separate, separate_again};
 use crate::broker::aliases;
 use crate::engine::job::conflicts::is_caused_by_a_rival;
 use crate::engine::job::decision::Ending;
-use crate::engine::job::{BatchLimit, Job, Origin, Parking, Payloads, Progress, Task, separate_id};
+use crate::engine::job::{BatchLimit, Job, Origin, Parking, Payloads, Progress, Task};
 use crate::engine::options::Options;
 use crate::engine::parts::Shard;
 use crate::engine::parts::commits::NextTransactions;
 use crate::engine::parts::reused_ids::ReusedIds;
-use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
+use crate::engine::store::{AnyInbox, AnyTx, begin_own, with_store_timeout};
 
 /// Why a transaction was not committed.
 pub(super) enum Abort {
@@ -51,6 +52,14 @@ pub(super) async fn begin_and_claim(
     next: &NextTransactions,
     jobs: &mut [Job],
 ) -> Result<AnyTx, Abort> {
+    let with_placeholders: Vec<&mut Job> = jobs.iter_mut().filter(|job| reused_ids.shares_its_id(job)).collect();
+    if !with_placeholders.is_empty() {
+        let tx = match next.take().await {
+            Some(tx) => tx?,
+            None => begin_own(inbox).await?,
+        };
+        Box::pin(separate_again(inbox, tx, with_placeholders)).await?;
+    }
     let deliveries = deliveries(reused_ids, jobs);
     let (tx, mut claims) = match next.take().await {
         Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
@@ -121,18 +130,6 @@ fn longest_call(options: &Options, jobs: &[Job]) -> Duration {
         .map(|job| job.timeout(options.handler_timeout))
         .max()
         .unwrap_or_default()
-}
-
-/// Gives a message whose id is taken an id of its own, which is the same for all its deliveries. This is part of the stored
-/// format.
-fn separate(job: &mut Job) -> Result<(), Error> {
-    let message = &mut job.pending.message;
-    let fingerprint = Fingerprint::of(&message.payload);
-    message.id = separate_id(message.id, fingerprint)?;
-    if let Some(id) = &mut job.aliases.other_form {
-        *id = separate_id(*id, fingerprint)?;
-    }
-    Ok(())
 }
 
 /// Lets the store take over the messages whose task that is, and those that have to wait for an earlier one.

@@ -1,0 +1,60 @@
+//! The id of a message whose producer has given its id to another message too.
+
+use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, Result, for_consumers};
+
+use crate::engine::job::{Job, separate_id};
+use crate::engine::store::{AnyInbox, AnyTx};
+
+/// Gives a message whose id is taken an id of its own, which is the same for all its deliveries. This is part of the stored
+/// format.
+pub(super) fn separate(job: &mut Job) -> Result<()> {
+    let message = &mut job.pending.message;
+    let fingerprint = Fingerprint::of(&message.payload);
+    message.id = separate_id(message.id, fingerprint)?;
+    if let Some(id) = &mut job.aliases.other_form {
+        *id = separate_id(*id, fingerprint)?;
+    }
+    Ok(())
+}
+
+/// Separates the messages that an earlier delivery has separated. Their plain id no longer shows that once its record,
+/// which is older than theirs, is purged.
+///
+/// Uses up the empty transaction `tx`, because a claim that is rolled back is the one look that every store has.
+pub(super) async fn separate_again(inbox: &AnyInbox, tx: AnyTx, jobs: Vec<&mut Job>) -> Result<()> {
+    let mut deliveries = Vec::new();
+    for job in &jobs {
+        let message = job.message();
+        let id = separate_id(message.id, Fingerprint::of(&message.payload))?;
+        deliveries.push(Delivery::new(id));
+    }
+    // A second claim of an id would find this transaction's own record.
+    let mut distinct = deliveries.clone();
+    distinct.sort_by_key(Delivery::id);
+    distinct.dedup();
+    let (tx, claims) = for_consumers::claim(inbox, tx, &distinct).await?;
+    for_consumers::roll_back(inbox, tx).await?;
+
+    let mut recorded = Vec::new();
+    for (delivery, claim) in distinct.into_iter().zip(claims) {
+        match claim {
+            Ok(Claim::New) => {}
+            Ok(Claim::InFlight(_)) => {
+                return Err(Error::new(
+                    ErrorKind::InFlight,
+                    "another transaction has a copy of this message",
+                ));
+            }
+            Ok(Claim::Duplicate(_)) => recorded.push(delivery),
+            // Its record is unfinished.
+            Err(error) if error.may_have_effects() => recorded.push(delivery),
+            Err(error) => return Err(error),
+        }
+    }
+    for (job, delivery) in jobs.into_iter().zip(deliveries) {
+        if recorded.contains(&delivery) {
+            separate(job)?;
+        }
+    }
+    Ok(())
+}
