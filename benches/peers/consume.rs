@@ -30,8 +30,13 @@ pub(crate) async fn when_idle<P: Driver>(inbox: Billing<P>, total: u32) -> Resul
     report(EFFECTS, total, 0.0).await
 }
 
-pub(crate) async fn singly<P: Driver>(inbox: Billing<P>, total: u32, prefetch: Option<usize>) -> Result {
-    let consumer = Consumer::from_store(inbox).concurrency(16);
+pub(crate) async fn singly<P: Driver>(
+    inbox: Billing<P>,
+    total: u32,
+    workers: usize,
+    prefetch: Option<usize>,
+) -> Result {
+    let consumer = Consumer::from_store(inbox).concurrency(workers);
     let (consumer, rate) = timed(prefetch.into_iter().fold(consumer, Consumer::prefetch), total);
     consumer
         .run(async |tx, message| P::one(tx, ONE, from_json(message)).await)

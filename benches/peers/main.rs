@@ -1,7 +1,8 @@
 //! Our side of the comparison with other libraries. `benches/peers/run` starts it, and describes its commands.
 //!
-//! The first argument is the driver: `sqlx` with the pool of `PostgresInbox::connect`, `sqlx-large` with more connections,
-//! `sqlx-default` with sqlx's default pool, or `tokio-postgres`. The database is in `DATABASE_URL`.
+//! The first argument is the driver: `sqlx` with the pool of `PostgresInbox::connect`,
+//! `sqlx-unchained` without chained transactions, `sqlx-default` with sqlx's default pool, or `tokio-postgres`.
+//! The database is in `DATABASE_URL`.
 //!
 //! With `proxy PORT`, it is the proxy for all contenders.
 
@@ -26,6 +27,9 @@ use self::driver::Driver;
 type Result<T = ()> = std::result::Result<T, BoxError>;
 type Billing<P> = Inbox<PostgresInbox<P>>;
 
+/// How many single messages run at once.
+const WORKERS: usize = 16;
+
 /// The payload of a message from the store.
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Order {
@@ -41,7 +45,7 @@ async fn main() -> Result {
     match &arguments[..] {
         ["sqlx", command @ ..] if !is_cargo => run(PgPool::open, command).await,
         ["sqlx-default", command @ ..] if !is_cargo => run(async |url| Ok(PgPool::connect(url).await?), command).await,
-        ["sqlx-large", command @ ..] if !is_cargo => run(large_pool, command).await,
+        ["sqlx-unchained", command @ ..] if !is_cargo => run(own_pool, command).await,
         ["tokio-postgres", command @ ..] if !is_cargo => run(deadpool_postgres::Pool::open, command).await,
         ["proxy", port] if !is_cargo => {
             println!("port {}", latency::before(port.parse()?));
@@ -54,10 +58,10 @@ async fn main() -> Result {
     }
 }
 
-/// With the two connections for wake-ups, that makes as many as Awa has.
-async fn large_pool(url: &str) -> Result<PgPool> {
+/// Has the options of `PostgresInbox::connect`, but the store takes it for the application's.
+async fn own_pool(url: &str) -> Result<PgPool> {
     let options = PgPool::open(url).await?.options().clone();
-    Ok(options.max_connections(26).connect(url).await?)
+    Ok(options.connect(url).await?)
 }
 
 async fn run<P: Driver>(open: impl AsyncFn(&str) -> Result<P>, command: &[&str]) -> Result {
@@ -74,8 +78,9 @@ async fn run<P: Driver>(open: impl AsyncFn(&str) -> Result<P>, command: &[&str])
         ["writers", total, _] => enqueue::with_writers(&pool, &inbox, total.parse()?).await,
         ["send", total] => enqueue::slowly(&pool, &inbox, total.parse()?).await,
         ["listen", total] => consume::when_idle(inbox, total.parse()?).await,
-        ["single", total] => consume::singly(inbox, total.parse()?, None).await,
-        ["single", total, prefetch] => consume::singly(inbox, total.parse()?, Some(prefetch.parse()?)).await,
+        ["single", total] => consume::singly(inbox, total.parse()?, WORKERS, None).await,
+        ["serial", total] => consume::singly(inbox, total.parse()?, 1, None).await,
+        ["single", total, prefetch] => consume::singly(inbox, total.parse()?, WORKERS, Some(prefetch.parse()?)).await,
         ["consumer", seconds, keys] => {
             lasting::consume(inbox, Duration::from_secs(seconds.parse()?), keys.parse()?).await
         }

@@ -123,9 +123,16 @@ def work_singly(queue: Queue, ours: str, count: int) -> Comparison:
         "Awa, defaults": queue.work([AWA, "default:record"], awa_filler, *single),
         "Awa, 256 workers": queue.work([AWA, "256:record"], awa_filler, *single),
     }
-    programs = drivers(ours) | {"ours, sqlx, 28": [ours, "sqlx-large"]}
+    programs = drivers(ours) | {"ours, unchained": [ours, "sqlx-unchained"]}
     own = {name: queue.work(program, [ours, "sqlx"], *single) for name, program in programs.items()}
     return Comparison("work, 1 per transaction, 16 at once", contenders(own), contenders(peers))
+
+
+def work_serially(queue: Queue, ours: str, count: int) -> Comparison:
+    def side(driver: str) -> list[Contender]:
+        return [Contender(driver, queue.work([ours, driver], [ours, "sqlx"], "serial", count))]
+
+    return Comparison("work, 1 per transaction, 1 at once", side("sqlx"), side("sqlx-unchained"))
 
 
 def idle(ours: str, end: str, measure: Callable[[Command], Measure]) -> Comparison:
@@ -145,6 +152,7 @@ def distant_cases(stack: ExitStack, ours: str) -> list[Comparison]:
     comparisons = [
         enqueue(queue, ours, TOTAL // 200, 1),
         work_singly(queue, ours, TOTAL // 10),
+        work_serially(queue, ours, TOTAL // 100),
         idle(ours, "the effect's commit", queue.until_commit),
     ]
     return [comparison for comparison in comparisons if is_wanted(comparison.title)]
@@ -163,6 +171,7 @@ def cases(stack: ExitStack, ours: str) -> list[Comparison]:
             [Contender("without wake-up", queue.rate([*sqlx, "writers", TOTAL // 4, "off"]))],
         ),
         work_singly(queue, ours, singles),
+        work_serially(queue, ours, TOTAL // 40),
         Comparison(
             "settings, 1 per transaction, 16 at once",
             [

@@ -1,6 +1,7 @@
 //! A busy consumer opens its next transaction while the previous one commits.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use inbox_core::{BoxError, ErrorKind};
@@ -72,4 +73,49 @@ async fn only_one_transaction_begins_early() {
         let (counts, open) = tokio::join!(run, during_the_commits);
         assert_eq!((counts.unwrap().processed, open), (100, (1, 0)), "{workers} workers");
     }
+}
+
+/// Also returns the number of chained transactions.
+fn chaining() -> (Setup, Arc<AtomicU32>) {
+    let chained = Arc::default();
+    let mut store = Store::new();
+    store.latency = Some(LATENCY);
+    store.chained = Some(Arc::clone(&chained));
+    (Setup::with(store), chained)
+}
+
+#[tokio::test(start_paused = true)]
+async fn chained_transactions_end_when_no_message_is_ready() {
+    for workers in [1, 4, 9] {
+        let (setup, chained) = chaining();
+        setup.publish((0..101).map(|n| n.to_string()));
+        let failures = [Commit::IsUnknown, Commit::Fails(ErrorKind::Unavailable)];
+        setup
+            .store()
+            .next_commits([Commit::Succeeds; 20].into_iter().chain(failures));
+        let observer = setup.clone();
+        let consumer = setup.consumer().concurrency(workers).prefetch(50).until(async move {
+            observer.done().await;
+            sleep(3 * LATENCY).await;
+            assert_eq!(observer.store().open.load(Ordering::Relaxed), 0);
+        });
+        assert_eq!(consumer.run(handle).await.unwrap().failed, 0);
+        assert_eq!(setup.store().effects().len(), 101);
+        assert!(chained.load(Ordering::Relaxed) > 80, "{chained:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_chained_for_a_lone_message_or_with_a_step() {
+    let (setup, chained) = chaining();
+    setup.publish(["alone"]);
+    setup.consumer().run(handle).await.unwrap();
+    setup.publish(["a", "b", "c", "d"]);
+    let consumer = setup.consumer().prepare(async |_| Ok::<_, BoxError>(()));
+    consumer
+        .run(async |tx, message, ()| handle(tx, message).await)
+        .await
+        .unwrap();
+    assert_eq!(setup.store().effects().len(), 5);
+    assert_eq!(chained.load(Ordering::Relaxed), 0);
 }

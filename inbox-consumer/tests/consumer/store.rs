@@ -42,6 +42,8 @@ pub(crate) struct Store {
     pub(crate) counts: Arc<AtomicU32>,
     /// If set, beginning and committing take this long each, and transactions can begin early.
     pub(crate) latency: Option<Duration>,
+    /// If set, a commit can begin the next transaction. It counts how often that happens.
+    pub(crate) chained: Option<Arc<AtomicU32>>,
     /// The number of transactions that were neither committed nor rolled back.
     pub(crate) open: Arc<AtomicU32>,
     /// Whether the database user lacks the privileges to settle and acquire.
@@ -80,6 +82,7 @@ impl Store {
             time_per_message: Arc::default(),
             counts: Arc::default(),
             latency: None,
+            chained: None,
             open: Arc::default(),
             denies_leases: Arc::default(),
             unfinished: Arc::default(),
@@ -212,6 +215,14 @@ impl Transactions for Store {
             Commit::Fails(kind) => Err(Error::new(kind, "test: the commit failed")),
             Commit::Hangs => std::future::pending().await,
         }
+    }
+
+    async fn commit_and_chain(&self, tx: Tx, _: Duration) -> Result<Option<Tx>> {
+        self.commit(tx).await?;
+        let Some(chained) = &self.chained else { return Ok(None) };
+        chained.fetch_add(1, Ordering::Relaxed);
+        self.open.fetch_add(1, Ordering::Relaxed);
+        self.memory.begin().await.map(Some)
     }
 
     async fn rollback(&self, tx: Tx) -> Result<()> {

@@ -1,12 +1,13 @@
 //! [`PostgresInbox::connect`], which opens a pool with the options that suit a consumer.
 
+use std::any::Any;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
-use sqlx::postgres::PgPoolOptions;
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{Connection, PgConnection, PgPool};
 use tokio::time::timeout;
 
@@ -21,6 +22,9 @@ const SKIP_PING_WITHIN: Duration = Duration::from_secs(1);
 
 /// If a connection was only slow, replacing it does no harm.
 const PING_TIME: Duration = Duration::from_secs(1);
+
+/// The pools that `connect` has opened. Each has its own options, and sqlx has no other weak handle to a pool.
+static OPENED: Mutex<Vec<Weak<PgConnectOptions>>> = Mutex::new(Vec::new());
 
 impl PostgresInbox<PgPool> {
     /// Connects to a URL such as `postgres://user:password@host/database`, and creates a store like [`new`](Self::new). Use
@@ -44,10 +48,25 @@ impl PostgresInbox<PgPool> {
         let options = options
             .test_before_acquire(false)
             .before_acquire(move |connection, usage| Box::pin(pings.clone().test(connection, usage.idle_for)));
-        let pool = options.connect(url).await;
+        let pool = options.connect(url).await.inspect(note_opened);
         pool.map(Self::new)
             .map_err(|error| error::of_connect::<PgConnection>(error.into()))
     }
+}
+
+fn note_opened(pool: &PgPool) {
+    let mut opened = OPENED.lock();
+    opened.retain(|options| options.strong_count() > 0);
+    opened.push(Arc::downgrade(&pool.connect_options()));
+}
+
+/// Returns whether `pool` is from `connect`, and so has no hook of the application.
+pub(super) fn has_opened(pool: &dyn Any) -> bool {
+    let Some(pool) = pool.downcast_ref::<PgPool>() else {
+        return false;
+    };
+    let options = Arc::downgrade(&pool.connect_options());
+    OPENED.lock().iter().any(|opened| opened.ptr_eq(&options))
 }
 
 /// Tests the idle connections of one pool.

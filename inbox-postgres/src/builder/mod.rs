@@ -36,6 +36,10 @@ impl<P: Pool> PostgresInbox<P> {
     pub fn builder(pool: P) -> Builder<P> {
         Builder {
             spares: Spares::of(&pool),
+            #[cfg(feature = "sqlx")]
+            chains_transactions: connect::has_opened(&pool),
+            #[cfg(not(feature = "sqlx"))]
+            chains_transactions: false,
             pool,
             schema: None,
             table: "inbox_events".into(),
@@ -63,6 +67,7 @@ pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sql
     wait: WaitPolicy,
     longest_wait: Duration,
     prepared: bool,
+    chains_transactions: bool,
     strictness: Strictness,
     partitions: u16,
     has_wakeups: bool,
@@ -145,6 +150,19 @@ impl<P> Builder<P> {
         self
     }
 
+    /// Sets whether a busy consumer keeps a connection, and begins its next transaction in the request of the commit.
+    /// The default is `true` for the pool of `PostgresInbox::connect`, and `false` for any other.
+    ///
+    /// **The pool's hooks do not run between these transactions.** Leave this off if a hook resets what a handler has
+    /// set for the session, such as a tenant's role.
+    ///
+    /// A commit returns the connection after 16 transactions or 100 ms, if the pool has no free one, and if no message
+    /// is ready. The option acts only with sqlx, and not with strict transactions, synchronous standbys, shards or steps.
+    pub const fn chained_transactions(mut self, are_chained: bool) -> Self {
+        self.chains_transactions = are_chained;
+        self
+    }
+
     /// Sets into how many partitions `setup` divides a new table of records, by a hash of the message id. The default is
     /// 1, which is a plain table. An existing table stays as it is, and works with any value.
     ///
@@ -221,6 +239,7 @@ impl<P> Builder<P> {
             guard,
             own_idle_limit: longest_call.saturating_add(IDLE_MARGIN),
             prepared: self.prepared,
+            chains_transactions: self.chains_transactions,
         };
         Ok(PostgresInbox {
             parts: Arc::new(Parts {

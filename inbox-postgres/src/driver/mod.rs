@@ -90,6 +90,13 @@ pub trait Pool: Clone + Send + Sync + 'static {
         false
     }
 
+    /// Returns whether a connection may run `COMMIT; BEGIN` instead of returning to the pool. The driver must not mind
+    /// that, and nobody may be waiting for a connection.
+    #[doc(hidden)]
+    fn allows_chain(&self) -> bool {
+        false
+    }
+
     /// Returns whether the driver drops the codes of errors, so that [`Connection::cause`] must infer them from their texts.
     #[doc(hidden)]
     fn infers_codes() -> bool {

@@ -42,6 +42,11 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         tx.commit().await
     }
 
+    /// See [`chained_transactions`](crate::Builder::chained_transactions).
+    async fn commit_and_chain(&self, tx: PostgresTx<P>, idle_limit: Duration) -> Result<Option<PostgresTx<P>>> {
+        self.db.commit_and_chain(tx, idle_limit).await
+    }
+
     async fn rollback(&self, tx: PostgresTx<P>) -> Result<()> {
         tx.rollback().await
     }

@@ -9,7 +9,7 @@ use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{BoxError, Result};
 
 use super::idle_limit::ServerLimit;
-use super::{Guard, Identity, NO_STATEMENT, PostgresTx};
+use super::{Chain, Guard, Identity, NO_STATEMENT, PostgresTx};
 use crate::connection::{Borrowed, Spares};
 use crate::driver::{Connection, Pool, Query, Row};
 use crate::error;
@@ -33,6 +33,7 @@ pub(crate) struct Database<P> {
     /// The idle limit for a task of the store itself.
     pub(crate) own_idle_limit: Duration,
     pub(crate) prepared: bool,
+    pub(crate) chains_transactions: bool,
 }
 
 /// The statements after `BEGIN`. Each of the texts sets the savepoint `inbox`.
@@ -66,6 +67,14 @@ impl Setups {
             server_limit: ServerLimit::default(),
             session: OnceLock::new(),
         }
+    }
+
+    pub(super) fn for_chained(&self, idle_limit: Duration) -> String {
+        self.statements(Opening {
+            guard: Guard::NoMessage,
+            idle_limit: Some(idle_limit),
+            setup: &self.for_handlers,
+        })
     }
 
     /// The limit comes before the savepoint, because a failed statement would otherwise undo it.
@@ -128,6 +137,7 @@ impl<P: Pool> Database<P> {
             conn: Borrowed::acquire(&self.pool).await?,
             identity: None,
             guard: opening.guard,
+            chain: Chain::new(),
             spares: Arc::clone(&self.spares),
             broken: false,
             is_used: AtomicBool::new(false),

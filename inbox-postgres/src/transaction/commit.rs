@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use inbox_core::{BoxError, ErrorKind, Result};
+use inbox_core::{BoxError, Error, ErrorKind, Result};
 
 use super::interrupt::{keep_cancelling, terminate_later};
 use super::{Identity, PostgresTx, replicas};
@@ -47,7 +47,7 @@ impl<P: Pool> PostgresTx<P> {
     }
 
     /// Returns the connection to the pool if the transaction ended as planned. If it ended earlier, finds out how.
-    async fn finish(mut self, ended: Result<()>, identity: Option<Identity>) -> Result<()> {
+    pub(super) async fn finish(mut self, ended: Result<()>, identity: Option<Identity>) -> Result<()> {
         match ended {
             Ok(()) if !self.broken => {
                 self.conn.give_back();
@@ -58,12 +58,17 @@ impl<P: Pool> PostgresTx<P> {
                 Err(cause) => Err(error::of_unknown_early_end::<P::Connection>(&error, cause)),
             },
             // The error can also be a proxy's, or that of a statement after the commit.
-            Err(error) if error.kind() == ErrorKind::Handler => match self.status(identity).await {
-                Ok(status) if status.as_deref().is_none_or(|status| status == "aborted") => Err(error),
-                _ => Err(error::of_unproven_rejection(&error)),
-            },
+            Err(error) if error.kind() == ErrorKind::Handler => Err(self.prove_rollback(error, identity).await),
             Err(error) if self.guard.is_declared() => Err(error::of_guarded_end(error)),
             ended => ended,
+        }
+    }
+
+    /// Returns the `error` of a commit if the server confirms that nothing is stored. Otherwise, the outcome is unknown.
+    pub(super) async fn prove_rollback(&mut self, error: Error, identity: Option<Identity>) -> Error {
+        match self.status(identity).await {
+            Ok(status) if status.as_deref().is_none_or(|status| status == "aborted") => error,
+            _ => error::of_unproven_rejection(&error),
         }
     }
 

@@ -1,6 +1,7 @@
 //! [`PostgresTx`], an open transaction of the store. A [`Database`] begins it, and [`commit`] ends it.
 
 mod begin;
+mod chain;
 mod commit;
 mod guard;
 mod identity;
@@ -22,6 +23,7 @@ use inbox_core::{ErrorKind, Result};
 use sqlx::PgPool;
 
 pub(crate) use self::begin::{Database, Setups};
+use self::chain::Chain;
 pub(crate) use self::guard::{DECLARE_GUARD, Guard};
 pub(crate) use self::identity::{HAS_STANDBYS, IDENTITY, Identity, identity_row};
 pub(crate) use self::script::End;
@@ -58,6 +60,7 @@ pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(featu
     /// Known from the first claim until the transaction ends.
     identity: Option<Identity>,
     guard: Guard,
+    chain: Chain,
     spares: Arc<Spares>,
     /// Whether to close the connection after the transaction.
     broken: bool,

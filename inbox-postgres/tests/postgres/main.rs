@@ -5,6 +5,7 @@
 mod backup;
 #[cfg(feature = "diesel-async")]
 mod cancel;
+mod chains;
 mod checkpoints;
 mod claims;
 mod conformance;

@@ -215,6 +215,10 @@ impl Transactions for Shards {
         self.only()?.commit(tx).await
     }
 
+    async fn commit_and_chain(&self, tx: RedisTx, idle_limit: Duration) -> Result<Option<RedisTx>> {
+        self.only()?.commit_and_chain(tx, idle_limit).await
+    }
+
     async fn rollback(&self, tx: RedisTx) -> Result<()> {
         self.only()?.rollback(tx).await
     }

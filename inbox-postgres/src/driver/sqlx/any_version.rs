@@ -33,6 +33,12 @@ impl Pool for PgPool {
         self.is_closed()
     }
 
+    /// sqlx does not say whether somebody waits, but nobody does while a connection is free.
+    fn allows_chain(&self) -> bool {
+        let can_grow = self.size() < self.options().get_max_connections();
+        (can_grow || self.num_idle() > 0) && !self.is_closed()
+    }
+
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError> {
         let Some(pool) = pool_of_one(self) else { return Ok(None) };
         Ok(Some(SpareConnection::new(pool.acquire().await?.detach())))

@@ -1,0 +1,77 @@
+//! Begins a busy consumer's next transaction in the request of a commit, on the same connection.
+
+use std::time::{Duration, Instant};
+
+use inbox_core::{ErrorKind, Result};
+
+use super::{Database, Guard, PostgresTx};
+use crate::driver::{Connection, Pool};
+use crate::error;
+
+/// A longer chain would gain little more.
+const MOST_TRANSACTIONS: u32 = 16;
+
+/// Bounds the wait of those whom the pool does not see, such as other clients of PgBouncer.
+const LONGEST_CHAIN: Duration = Duration::from_millis(100);
+
+/// The transactions that a connection has had since it left the pool.
+#[derive(Clone, Copy)]
+pub(super) struct Chain {
+    began: Instant,
+    transactions: u32,
+}
+
+impl Chain {
+    pub(super) fn new() -> Self {
+        Self {
+            began: Instant::now(),
+            transactions: 1,
+        }
+    }
+
+    fn may_continue(self) -> bool {
+        self.transactions < MOST_TRANSACTIONS && self.began.elapsed() < LONGEST_CHAIN
+    }
+}
+
+impl<P: Pool> Database<P> {
+    pub(crate) async fn commit_and_chain(
+        &self,
+        mut tx: PostgresTx<P>,
+        idle_limit: Duration,
+    ) -> Result<Option<PostgresTx<P>>> {
+        if !self.may_chain(&tx) {
+            tx.commit().await?;
+            return Ok(None);
+        }
+        let identity = tx.identity.take();
+        let statements = format!("{}; BEGIN; {}", tx.guard.commit(), self.setups.for_chained(idle_limit));
+        let answer = tx.conn().run(&statements).await;
+        let Err(error) = answer.map_err(error::of_commit::<P::Connection>) else {
+            tx.guard = Guard::NoMessage;
+            *tx.is_used.get_mut() = false;
+            tx.chain.transactions += 1;
+            return Ok(Some(tx));
+        };
+        match error.kind() {
+            ErrorKind::TransactionEnded | ErrorKind::OutcomeUnknown => {
+                tx.finish(Err(error), identity).await.map(|()| None)
+            }
+            // A statement after the `COMMIT` may have failed.
+            _ => Err(tx.prove_rollback(error, identity).await),
+        }
+    }
+
+    fn may_chain(&self, tx: &PostgresTx<P>) -> bool {
+        // Without an identity, nothing says whether there are standbys, or what became of a failed commit.
+        let needs_no_standby = tx.identity.is_some_and(|identity| !identity.has_standbys);
+        let is_plain_commit =
+            needs_no_standby && tx.guard != Guard::Strict && !tx.broken && tx.enqueues.check().is_ok();
+        let is_plain_begin = self.setups.server_limit.is_current();
+        self.chains_transactions
+            && is_plain_commit
+            && is_plain_begin
+            && tx.chain.may_continue()
+            && self.pool.allows_chain()
+    }
+}
