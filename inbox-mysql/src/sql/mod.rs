@@ -5,16 +5,25 @@
 //!
 //! A statement that can wait for locks selects its rows by their primary key, see [`for_ids`].
 
+#[path = "../pending/sql/bring_forward.rs"]
 mod bring_forward;
+#[path = "../checkpoints/sql.rs"]
 mod checkpoints;
+#[path = "../schema/fragments.rs"]
 mod fragments;
+#[path = "../upkeep/sql.rs"]
 mod old;
+#[path = "../pending/sql/operators.rs"]
 mod operators;
+#[path = "../pending/sql/mod.rs"]
 mod pending;
 mod qualified;
+#[path = "../pending/sql/queue.rs"]
 mod queue;
+#[path = "../claim/sql.rs"]
 mod records;
 mod schema;
+#[path = "../transaction/sql.rs"]
 mod witnesses;
 
 use inbox_core::uuid::Uuid;
