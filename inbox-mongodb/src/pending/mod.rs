@@ -10,6 +10,7 @@ mod operators;
 mod park;
 mod queue;
 mod replace;
+#[path = "../schema/row.rs"]
 pub(crate) mod row;
 mod take;
 
