@@ -15,9 +15,46 @@ pub(crate) const IN_TRANSACTION: u16 = 1568;
 /// `ER_XAER_RMFAIL`: the statement would end an XA transaction, or the server has already rolled that back.
 pub(crate) const REFUSED_IN_XA: u16 = 1399;
 
+const DUPLICATE_KEY: u16 = 1062;
+const UNKNOWN_COLUMN: u16 = 1054;
+const UNKNOWN_DATABASE: u16 = 1049;
+const SYNTAX_ERROR: u16 = 1064;
+const PACKET_TOO_LARGE: u16 = 1153;
+
+/// `ER_BINLOG_STMT_MODE_AND_ROW_ENGINE`
+const NEEDS_ROW_LOGGING: u16 = 1665;
+
+/// The table does not exist, or no database is selected.
+const NO_TABLE: &[u16] = &[1146, 1046];
+
+/// A column, an index or a default is missing; a value is too long or has the wrong type; a view allows no inserts.
+const UNSUITABLE_TABLE: &[u16] = &[UNKNOWN_COLUMN, 1176, 1364, 1406, 1366, 1471];
+
+/// A unique key, a foreign key, or a check of MySQL or MariaDB. No claim violates one of those that `setup` creates.
+const VIOLATED_CONSTRAINT: &[u16] = &[DUPLICATE_KEY, 1452, 3819, 4025];
+
+/// The test for a binary log has set a wrong value, or Galera does not support XA.
+const NO_XA: &[u16] = &[1231, 1235];
+
+/// A savepoint is missing; a wait for a lock has ended (with `innodb_rollback_on_timeout`); there are too many locks.
+const POSSIBLE_ROLLBACK: &[u16] = &[DOES_NOT_EXIST, 1205, 1206];
+
+/// A deadlock or a conflict with another node of Galera; a row (MariaDB) or a table has changed after the snapshot;
+/// Group Replication has refused the commit.
+const CONFLICT: &[u16] = &[1213, 1020, 1412, 3101];
+
+/// A lock was not free in time, or at once; the statement was interrupted, or took too long (MySQL, MariaDB).
+const BUSY: &[u16] = &[1205, 3572, 1317, 3024, 1969];
+
+/// For the database, a table, a column or an operation.
+const MISSING_PRIVILEGE: &[u16] = &[1044, 1142, 1143, 1227];
+
+/// The disk or the table is full.
+const OUT_OF_SPACE: &[u16] = &[1021, 1114];
+
 /// Too many connections (of all users, of this user, per hour), threads, transactions or prepared statements (closing
-/// the connection deletes its own); no memory; a full disk or table.
-const OVERLOADED: &[u16] = &[1040, 1203, 1226, 1135, 1637, 1461, 1037, 1041, 1021, 1114];
+/// the connection deletes its own); no memory.
+const OVERLOADED: &[u16] = &[1040, 1203, 1226, 1135, 1637, 1461, 1037, 1041];
 
 /// The server is stopping, starting or in `offline_mode`; it is not part of its Galera cluster or replication group; it
 /// has ended the connection; its network has failed.
@@ -41,23 +78,21 @@ pub(crate) fn number(error: &sqlx::Error) -> u16 {
 
 /// Returns whether a unique key rejected a row.
 pub(crate) fn is_duplicate(error: &sqlx::Error) -> bool {
-    number(error) == 1062
+    number(error) == DUPLICATE_KEY
 }
 
 /// Returns whether a transaction could not begin because the server no longer suits XA.
 pub(crate) fn has_other_features(error: &sqlx::Error) -> bool {
-    // ER_WRONG_VALUE_FOR_VAR (from the test for a binary log), ER_NOT_SUPPORTED_YET (Galera)
-    matches!(number(error), 1231 | 1235)
+    NO_XA.contains(&number(error))
 }
 
 /// Returns whether the whole transaction may be undone after the error with this number.
 pub(crate) fn may_have_rolled_back(number: u16) -> bool {
-    // ER_LOCK_WAIT_TIMEOUT (with `innodb_rollback_on_timeout`), ER_LOCK_TABLE_FULL
-    matches!(number, DOES_NOT_EXIST | 1205 | 1206) || is_conflict(number)
+    POSSIBLE_ROLLBACK.contains(&number) || is_conflict(number)
 }
 
 pub(crate) fn is_conflict(number: u16) -> bool {
-    kind_of_number(number) == ErrorKind::Conflict
+    CONFLICT.contains(&number)
 }
 
 /// Returns the kind of a driver error from any statement, including those of handlers.
@@ -90,29 +125,17 @@ pub(crate) fn classify(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
 pub(crate) fn is_out_of_space(cause: &(dyn StdError + 'static)) -> bool {
     let of_server = cause.downcast_ref::<Box<dyn DatabaseError>>();
     let of_server = of_server.and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
-    // ER_DISK_FULL, ER_RECORD_FILE_FULL
-    of_server.is_some_and(|error| matches!(error.number(), 1021 | 1114))
+    of_server.is_some_and(|error| OUT_OF_SPACE.contains(&error.number()))
 }
 
 fn kind_of_number(number: u16) -> ErrorKind {
+    let is = |numbers: &[u16]| numbers.contains(&number);
     match number {
-        // ER_LOCK_DEADLOCK (also a conflict with another node of Galera), ER_CHECKREAD (MariaDB: the row changed after
-        // the snapshot), ER_TABLE_DEF_CHANGED, ER_TRANSACTION_ROLLBACK_DURING_COMMIT (Group Replication)
-        1213 | 1020 | 1412 | 3101 => ErrorKind::Conflict,
-        // ER_LOCK_WAIT_TIMEOUT, ER_LOCK_NOWAIT, ER_QUERY_INTERRUPTED, and the time limits for statements of MySQL and
-        // MariaDB
-        1205 | 3572 | 1317 | 3024 | 1969 => ErrorKind::Busy,
-        // ER_DBACCESS_DENIED, ER_TABLEACCESS_DENIED, ER_COLUMNACCESS_DENIED, ER_SPECIFIC_ACCESS_DENIED
-        1044 | 1142 | 1143 | 1227 => ErrorKind::Denied,
-        _ if REFUSED_LOGIN.contains(&number) => ErrorKind::Denied,
-        // ER_NET_PACKET_TOO_LARGE
-        1153 => ErrorKind::InvalidInput,
-        _ if [OVERLOADED, OFFLINE, READ_ONLY]
-            .iter()
-            .any(|numbers| numbers.contains(&number)) =>
-        {
-            ErrorKind::Unavailable
-        }
+        PACKET_TOO_LARGE => ErrorKind::InvalidInput,
+        _ if is(CONFLICT) => ErrorKind::Conflict,
+        _ if is(BUSY) => ErrorKind::Busy,
+        _ if is(MISSING_PRIVILEGE) || is(REFUSED_LOGIN) => ErrorKind::Denied,
+        _ if is(OVERLOADED) || is(OUT_OF_SPACE) || is(OFFLINE) || is(READ_ONLY) => ErrorKind::Unavailable,
         _ => ErrorKind::Store,
     }
 }
@@ -123,60 +146,44 @@ pub(crate) fn of_statement(error: sqlx::Error) -> Error {
 }
 
 fn convert(kind: ErrorKind, error: sqlx::Error) -> Error {
-    let (kind, message) = match (kind, number(&error)) {
-        // ER_NO_SUCH_TABLE, ER_NO_DB
-        (_, 1146 | 1046) => (
-            ErrorKind::Schema,
-            format!("a table of the inbox does not exist: {error}; call `setup`"),
-        ),
-        // ER_BAD_DB
-        (_, 1049) => (
-            ErrorKind::Schema,
-            format!("the database does not exist: {error}; create it, or correct the URL"),
-        ),
-        // ER_BAD_FIELD, ER_KEY_DOES_NOT_EXIST, ER_NO_DEFAULT_FOR_FIELD, ER_DATA_TOO_LONG,
-        // ER_TRUNCATED_WRONG_VALUE_FOR_FIELD, ER_NON_INSERTABLE_TABLE
-        (_, 1054 | 1176 | 1364 | 1406 | 1366 | 1471) => (
-            ErrorKind::Schema,
-            format!("a table is not suitable for the inbox: {error}; call `setup`, or compare it with `setup_sql`"),
-        ),
-        // ER_BINLOG_STMT_MODE_AND_ROW_ENGINE
-        (_, 1665) => (
-            ErrorKind::Schema,
-            format!("the server cannot log the inbox's changes: {error}; set binlog_format to ROW or MIXED"),
-        ),
-        // ER_PARSE_ERROR
-        (_, 1064) => (
-            ErrorKind::Schema,
-            format!("the server is too old: {error}; use MySQL 8.0.13 or later, or MariaDB 10.6 or later"),
-        ),
-        // ER_DUP_ENTRY, ER_NO_REFERENCED_ROW_2, and violated CHECK constraints of MySQL and MariaDB: no claim violates
-        // a constraint of the table that `setup` creates
-        (_, 1062 | 1452 | 3819 | 4025) => (
-            ErrorKind::Schema,
-            format!("a constraint rejected a record: {error}; drop it, because an inbox needs only the primary key"),
-        ),
-        (_, number) if REFUSED_LOGIN.contains(&number) => (
-            ErrorKind::Denied,
-            format!("access was denied: {error}; check the user and the password"),
-        ),
-        (ErrorKind::Denied, _) => (
-            ErrorKind::Denied,
-            format!("access was denied: {error}; grant SELECT, INSERT, UPDATE and DELETE on the inbox's tables"),
-        ),
-        (ErrorKind::Busy, 0) => (
-            ErrorKind::Busy,
-            format!("no connection was available in time: {error}; enlarge the pool, or begin fewer transactions"),
-        ),
-        (ErrorKind::Busy, _) => (ErrorKind::Busy, format!("a lock was not available in time: {error}")),
-        (ErrorKind::Conflict, _) => (
-            ErrorKind::Conflict,
-            format!("another transaction conflicts with this one: {error}"),
-        ),
-        (ErrorKind::Unavailable, _) => (ErrorKind::Unavailable, format!("the database is unavailable: {error}")),
-        (kind, _) => (kind, format!("a statement failed: {error}")),
+    if let Some(message) = schema_problem(&error) {
+        return Error::new(ErrorKind::Schema, message).with_source(error);
+    }
+    let message = match kind {
+        ErrorKind::Denied if REFUSED_LOGIN.contains(&number(&error)) => {
+            format!("access was denied: {error}; check the user and the password")
+        }
+        ErrorKind::Denied => {
+            format!("access was denied: {error}; grant SELECT, INSERT, UPDATE and DELETE on the inbox's tables")
+        }
+        ErrorKind::Busy if matches!(error, sqlx::Error::PoolTimedOut) => {
+            format!("no connection was available in time: {error}; enlarge the pool, or begin fewer transactions")
+        }
+        ErrorKind::Busy => format!("a lock was not available in time: {error}"),
+        ErrorKind::Conflict => format!("another transaction conflicts with this one: {error}"),
+        ErrorKind::Unavailable => format!("the database is unavailable: {error}"),
+        _ => format!("a statement failed: {error}"),
     };
     Error::new(kind, message).with_source(error)
+}
+
+/// Describes an error that says that the server or its tables do not suit the inbox.
+fn schema_problem(error: &sqlx::Error) -> Option<String> {
+    Some(match number(error) {
+        UNKNOWN_DATABASE => format!("the database does not exist: {error}; create it, or correct the URL"),
+        SYNTAX_ERROR => format!("the server is too old: {error}; use MySQL 8.0.13 or later, or MariaDB 10.6 or later"),
+        NEEDS_ROW_LOGGING => {
+            format!("the server cannot log the inbox's changes: {error}; set binlog_format to ROW or MIXED")
+        }
+        number if NO_TABLE.contains(&number) => format!("a table of the inbox does not exist: {error}; call `setup`"),
+        number if UNSUITABLE_TABLE.contains(&number) => {
+            format!("a table is not suitable for the inbox: {error}; call `setup`, or compare it with `setup_sql`")
+        }
+        number if VIOLATED_CONSTRAINT.contains(&number) => {
+            format!("a constraint rejected a record: {error}; drop it, because an inbox needs only the primary key")
+        }
+        _ => return None,
+    })
 }
 
 /// Converts the error of a statement that creates or migrates the inbox's tables.
@@ -206,8 +213,7 @@ pub(crate) fn of_checkpoints(error: sqlx::Error, table: &str) -> Error {
 
 /// Converts the error of a statement that writes or reads an answer.
 pub(crate) fn of_answer(error: sqlx::Error, table: &str) -> Error {
-    // ER_BAD_FIELD
-    if number(&error) == 1054 {
+    if number(&error) == UNKNOWN_COLUMN {
         let message =
             format!("{table} has no column for answers; run ALTER TABLE {table} ADD COLUMN answer MEDIUMBLOB");
         return Error::new(ErrorKind::Schema, message).with_source(error);
@@ -257,11 +263,8 @@ pub(crate) fn outcome_unknown(error: impl StdError + Send + Sync + 'static) -> E
 
 /// Converts the error of a rollback, which fails only if the connection is lost.
 pub(crate) fn of_rollback(error: sqlx::Error) -> Error {
-    Error::new(
-        unknown_as_outage(kind_of(&error)),
-        format!("the rollback failed: {error}"),
-    )
-    .with_source(error)
+    let message = format!("the rollback failed: {error}");
+    Error::new(unknown_as_outage(kind_of(&error)), message).with_source(error)
 }
 
 pub(crate) fn ended_early(end: EarlyEnd) -> Error {

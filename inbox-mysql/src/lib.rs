@@ -62,55 +62,23 @@
 //! for the runtime and for TLS in your own `Cargo.toml`: `sqlx = { version = "0.9.1", features = ["runtime-tokio",
 //! "tls-rustls"] }`. To log in to MySQL with a password but without TLS, also enable `mysql-rsa`.
 
-#[path = "pending/bounds.rs"]
-mod bounds;
-#[path = "upkeep/check.rs"]
-mod check;
+mod builder;
 mod checkpoints;
 mod claim;
-#[path = "connection/mod.rs"]
-mod connections;
-#[path = "transaction/commit.rs"]
-mod end;
+mod connection;
 mod error;
-#[path = "upkeep/facts.rs"]
-mod facts;
 #[cfg(feature = "http")]
 mod http;
-#[path = "connection/idle.rs"]
-mod idle;
 mod pending;
-#[path = "upkeep/purge.rs"]
-mod purge;
-mod random;
-#[path = "transaction/replicas.rs"]
-mod replicas;
-#[path = "pending/row.rs"]
-mod row;
-#[path = "connection/script.rs"]
-mod script;
-#[path = "connection/server.rs"]
-mod server;
-#[path = "transaction/session.rs"]
-mod session;
-#[path = "upkeep/setup.rs"]
-mod setup;
-mod sql;
+mod schema;
 mod store;
-#[path = "pending/sweep.rs"]
-mod sweep;
-#[path = "upkeep/trial.rs"]
-mod trial;
-#[path = "transaction/mod.rs"]
-mod tx;
-#[path = "transaction/unfinished.rs"]
-mod unfinished;
+mod transaction;
 mod upkeep;
-#[path = "transaction/guard.rs"]
-mod witness;
 
 /// The database driver, re-exported so that you can use the same version as this crate.
 #[doc(no_inline)]
 pub use sqlx;
-pub use store::{Builder, MySqlInbox};
-pub use tx::MySqlTx;
+
+pub use self::builder::Builder;
+pub use self::store::MySqlInbox;
+pub use self::transaction::MySqlTx;

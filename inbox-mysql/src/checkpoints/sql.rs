@@ -1,41 +1,14 @@
 //! The table of checkpoints, and its statements.
 
-use inbox_core::{CheckpointSwap, ConsumerGroup};
+use inbox_core::{CheckpointSwap, ConsumerGroup, Key};
 
-use super::fragments::{EPOCH, NOW, is_group, literal};
-use super::schema::Schema;
-use crate::server::Replication;
+use crate::connection::server::Replication;
+use crate::schema::Schema;
+use crate::schema::fragments::{EPOCH, NOW, is_group, is_message, literal, time};
 
-pub(crate) struct Checkpoints {
-    table: String,
-    timeline_of_server: String,
-    timeline_of_cluster: String,
-}
-
-impl Checkpoints {
-    pub(super) fn new(schema: &Schema) -> Self {
-        Self {
-            table: schema.checkpoints.clone(),
-            // The server counts its uptime to the beginning of the statement, so the difference is exactly the second in
-            // which it started. Restoring a dump creates the table of records again.
-            timeline_of_server: format!(
-                "SELECT @@hostname, @@port, @@server_id, /*!80000 @@server_uuid, */ UNIX_TIMESTAMP() - {}, \
-                     (SELECT UNIX_TIMESTAMP(create_time) FROM information_schema.tables WHERE {})",
-                status("Uptime"),
-                schema.is_table
-            ),
-            // The nodes agree on these. The second changes whenever one joins or leaves.
-            timeline_of_cluster: format!(
-                "SELECT {}, {}",
-                status("wsrep_cluster_state_uuid"),
-                status("wsrep_cluster_conf_id")
-            ),
-        }
-    }
-
-    pub(crate) fn create(&self) -> String {
-        format!(
-            "\
+pub(crate) fn create(schema: &Schema) -> String {
+    format!(
+        "\
 CREATE TABLE IF NOT EXISTS {} (
     consumer_group VARBINARY(255) NOT NULL,
     name           VARBINARY(64) NOT NULL,
@@ -43,57 +16,88 @@ CREATE TABLE IF NOT EXISTS {} (
     PRIMARY KEY (consumer_group, name)
 ) ENGINE = InnoDB;
 ",
-            self.table
-        )
-    }
+        schema.checkpoints
+    )
+}
 
-    /// Selects one row, whose columns together are the timeline.
-    pub(crate) fn timeline(&self, replication: Replication) -> String {
-        match replication {
-            Replication::Galera => self.timeline_of_cluster.clone(),
-            _ => self.timeline_of_server.clone(),
-        }
+/// Selects one row, whose columns together are the timeline.
+pub(crate) fn timeline(schema: &Schema, replication: Replication) -> String {
+    if replication == Replication::Galera {
+        // The nodes agree on these. The second changes whenever one joins or leaves.
+        let [cluster, members] = ["wsrep_cluster_state_uuid", "wsrep_cluster_conf_id"].map(status);
+        return format!("SELECT {cluster}, {members}");
     }
+    // The server counts its uptime to the beginning of the statement, so the difference is exactly the second in
+    // which it started. Restoring a dump creates the table of records again.
+    format!(
+        "SELECT @@hostname, @@port, @@server_id, /*!80000 @@server_uuid, */ UNIX_TIMESTAMP() - {}, \
+                     (SELECT UNIX_TIMESTAMP(create_time) FROM information_schema.tables WHERE {})",
+        status("Uptime"),
+        schema.is_table
+    )
+}
 
-    /// Selects the time in microseconds since 1970, and then the names and texts.
-    pub(crate) fn read(&self, group: &ConsumerGroup, prefix: &str) -> [String; 2] {
-        let (first, end) = (literal(prefix), literal([prefix.as_bytes(), &[0xff]].concat()));
-        [
-            format!("SELECT TIMESTAMPDIFF(MICROSECOND, {EPOCH}, {NOW})"),
-            format!(
-                "SELECT name, content FROM {} WHERE {} AND name >= {first} AND name < {end}",
-                self.table,
-                is_group(group)
-            ),
-        ]
-    }
+/// Selects the time in microseconds since 1970, and then the names and texts.
+pub(crate) fn read(schema: &Schema, group: &ConsumerGroup, prefix: &str) -> [String; 2] {
+    let first = literal(prefix);
+    let end = literal([prefix.as_bytes(), &[0xff]].concat());
+    [
+        format!("SELECT TIMESTAMPDIFF(MICROSECOND, {EPOCH}, {NOW})"),
+        format!(
+            "SELECT name, content FROM {} WHERE {} AND name >= {first} AND name < {end}",
+            schema.checkpoints,
+            is_group(group)
+        ),
+    ]
+}
 
-    /// Changes no row, or fails with a duplicate key, unless the row is as expected.
-    pub(crate) fn swap(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> String {
-        let (table, name, new) = (&self.table, literal(swap.name), swap.new.map(literal));
-        let Some(expected) = swap.expected.map(literal) else {
-            let (group, new) = (literal(group.as_str()), new.unwrap_or_else(|| "NULL".into()));
-            return format!("INSERT INTO {table} (consumer_group, name, content) VALUES ({group}, {name}, {new})");
-        };
-        let is_expected = format!("{} AND name = {name} AND content = {expected}", is_group(group));
-        match new {
-            Some(new) => format!("UPDATE {table} SET content = {new} WHERE {is_expected}"),
-            None => format!("DELETE FROM {table} WHERE {is_expected}"),
-        }
+/// Changes no row, or fails with a duplicate key, unless the row is as expected.
+pub(crate) fn swap(schema: &Schema, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> String {
+    let table = &schema.checkpoints;
+    let name = literal(swap.name);
+    let new = swap.new.map(literal);
+    let Some(expected) = swap.expected.map(literal) else {
+        let group = literal(group.as_str());
+        let new = new.unwrap_or_else(|| "NULL".into());
+        return format!("INSERT INTO {table} (consumer_group, name, content) VALUES ({group}, {name}, {new})");
+    };
+    let is_expected = format!("{} AND name = {name} AND content = {expected}", is_group(group));
+    match new {
+        Some(new) => format!("UPDATE {table} SET content = {new} WHERE {is_expected}"),
+        None => format!("DELETE FROM {table} WHERE {is_expected}"),
     }
+}
 
-    /// Fails if the table, a column or a privilege is missing. Locks and changes nothing.
-    pub(crate) fn try_privileges(&self) -> [String; 4] {
-        let table = &self.table;
-        [
-            format!("SELECT consumer_group, name, content FROM {table} WHERE FALSE"),
-            format!(
-                "INSERT INTO {table} (consumer_group, name, content) SELECT x'00', x'00', x'00' FROM DUAL WHERE FALSE"
-            ),
-            format!("UPDATE {table} SET content = content WHERE FALSE"),
-            format!("DELETE FROM {table} WHERE FALSE"),
-        ]
-    }
+/// Fails if the table, a column or a privilege is missing. Locks and changes nothing.
+pub(crate) fn try_privileges(schema: &Schema) -> [String; 4] {
+    let table = &schema.checkpoints;
+    [
+        format!("SELECT consumer_group, name, content FROM {table} WHERE FALSE"),
+        format!("INSERT INTO {table} (consumer_group, name, content) SELECT x'00', x'00', x'00' FROM DUAL WHERE FALSE"),
+        format!("UPDATE {table} SET content = content WHERE FALSE"),
+        format!("DELETE FROM {table} WHERE FALSE"),
+    ]
+}
+
+/// Changes the time of a record if it is as expected, and selects it. All are in microseconds since 1970.
+pub(crate) fn redate(schema: &Schema, key: &Key, expected: i64, new: i64) -> [String; 2] {
+    let table = &schema.table;
+    let is_key = is_message(key.group(), key.id().as_uuid());
+    let [expected, new] = [expected, new].map(time);
+    [
+        format!(
+            "UPDATE {table} FORCE INDEX (PRIMARY) SET processed_at = {new} WHERE {is_key} AND processed_at = {expected}"
+        ),
+        format!("SELECT TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at) FROM {table} WHERE {is_key}"),
+    ]
+}
+
+/// Selects a row if the group has a record without a pending message.
+pub(crate) fn any_processed(schema: &Schema, group: &ConsumerGroup) -> String {
+    let table = &schema.table;
+    let is_free = schema.is_free();
+    let is_group = is_group(group);
+    format!("SELECT 1 FROM {table} r WHERE {is_group} AND {is_free} ORDER BY processed_at LIMIT 1")
 }
 
 /// An expression for a status variable. Both tables need no privilege.

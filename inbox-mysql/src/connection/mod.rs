@@ -1,5 +1,9 @@
 //! The application's pool, and spare connections for work that cannot wait for it.
 
+mod idle;
+pub(crate) mod script;
+pub(crate) mod server;
+
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -19,7 +23,7 @@ const HEAD_START: Duration = Duration::from_millis(100);
 static IN_USE: Mutex<Vec<Weak<Connections>>> = Mutex::new(Vec::new());
 
 pub(crate) struct Connections {
-    pool: MySqlPool,
+    pub(crate) pool: MySqlPool,
     spares: OnceLock<MySqlPool>,
 }
 

@@ -4,10 +4,9 @@ use futures_util::TryStreamExt;
 use inbox_core::Result;
 use inbox_core::uuid::Uuid;
 use sqlx::mysql::MySqlRow;
-use sqlx::{AssertSqlSafe, Decode, Either, MySql, MySqlConnection, Row, Type, raw_sql};
+use sqlx::{AssertSqlSafe, Decode, Either, FromRow, MySql, MySqlConnection, Row, Type, raw_sql};
 
 use crate::error;
-use crate::sql::MySqlQuery;
 
 /// The size in bytes after which further statements take another round trip. It is far below the default
 /// `max_allowed_packet`.
@@ -54,8 +53,13 @@ impl Replies {
 }
 
 /// Runs statements in their order. Takes no round trip if there are none.
-pub(crate) async fn run(conn: &mut MySqlConnection, statements: Vec<String>) -> sqlx::Result<Replies> {
+pub(crate) async fn run(conn: &mut MySqlConnection, statements: Vec<String>) -> Result<Replies> {
     Sending::Together.run(conn, statements).await
+}
+
+/// Like [`run`], for callers that look at the driver's error.
+pub(crate) async fn try_run(conn: &mut MySqlConnection, statements: Vec<String>) -> sqlx::Result<Replies> {
+    send(conn, requests(statements)).await
 }
 
 /// Runs queries in one round trip, and returns the rows of each.
@@ -88,17 +92,21 @@ pub(crate) enum Sending {
 
 impl Sending {
     /// Runs statements in their order.
-    pub(crate) async fn run(self, conn: &mut MySqlConnection, statements: Vec<String>) -> sqlx::Result<Replies> {
+    pub(crate) async fn run(self, conn: &mut MySqlConnection, statements: Vec<String>) -> Result<Replies> {
         let requests = match self {
             Self::Together => requests(statements),
             Self::OneByOne => statements,
         };
-        let mut replies = Replies::default();
-        for request in requests {
-            replies.collect(conn, request).await?;
-        }
-        Ok(replies)
+        send(conn, requests).await.map_err(error::of_statement)
     }
+}
+
+async fn send(conn: &mut MySqlConnection, requests: Vec<String>) -> sqlx::Result<Replies> {
+    let mut replies = Replies::default();
+    for request in requests {
+        replies.collect(conn, request).await?;
+    }
+    Ok(replies)
 }
 
 /// How the values of a statement reach the server.
@@ -122,11 +130,6 @@ pub(crate) fn requests(statements: Vec<String>) -> Vec<String> {
     requests
 }
 
-/// Inserts rows. Returns `false` and inserts nothing if one of them exists.
-pub(crate) async fn insert(conn: &mut MySqlConnection, query: MySqlQuery) -> Result<bool> {
-    is_inserted(query.execute(conn).await)
-}
-
 /// Returns `false` if an `INSERT` has failed because one of its rows exists.
 pub(crate) fn is_inserted<T>(result: sqlx::Result<T>) -> Result<bool> {
     match result {
@@ -139,8 +142,8 @@ pub(crate) fn is_inserted<T>(result: sqlx::Result<T>) -> Result<bool> {
 /// Returns the size in bytes of the largest request. After a larger one, the server closes the connection, which looks
 /// like an outage.
 pub(crate) async fn max_allowed_packet(conn: &mut MySqlConnection) -> Result<usize> {
-    let replies = run(conn, vec!["SELECT @@max_allowed_packet".into()]).await;
-    Ok(parse::<u32>(&replies.map_err(error::of_statement)?.rows[0], 0)? as usize)
+    let replies = run(conn, vec!["SELECT @@max_allowed_packet".into()]).await?;
+    Ok(parse::<u32>(&replies.rows[0], 0)? as usize)
 }
 
 /// Fails if a request with `size` bytes is too large. Takes a round trip only for large ones.
@@ -152,6 +155,11 @@ pub(crate) async fn check_size(conn: &mut MySqlConnection, what: &str, size: usi
         }
     }
     Ok(())
+}
+
+/// Reads the first columns as a tuple.
+pub(crate) fn columns<'r, T: FromRow<'r, MySqlRow>>(row: &'r MySqlRow) -> Result<T> {
+    T::from_row(row).map_err(error::of_statement)
 }
 
 /// Reads a column.

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use sqlx::mysql::MySqlRow;
 use sqlx::{MySqlConnection, Row, raw_sql};
 
+use super::idle::{self, IdleVariables};
 use crate::error;
-use crate::idle::{self, IdleVariables};
 
 /// Unlike `SELECT @@name`, this statement does not fail if the server lacks a variable.
 pub(crate) const SETTINGS: &str = "\
@@ -18,6 +18,9 @@ SHOW VARIABLES WHERE variable_name LIKE 'rpl_semi_sync%' OR variable_name IN (
 pub(crate) const STATUS: &str = "\
 SHOW GLOBAL STATUS WHERE variable_name LIKE 'Rpl_semi_sync%'
     OR variable_name IN ('wsrep_cluster_size', 'Slaves_connected')";
+
+/// The column with the value, in the reply to `SHOW VARIABLES` or `SHOW STATUS`.
+pub(crate) const VALUE: usize = 1;
 
 /// Variables of the server, by their names in lower case.
 pub(crate) struct Variables(HashMap<String, String>);
@@ -31,7 +34,7 @@ impl Variables {
         let mut variables = HashMap::new();
         for row in rows {
             let name: &str = row.try_get_unchecked(0)?;
-            let value: Option<String> = row.try_get_unchecked(1)?;
+            let value: Option<String> = row.try_get_unchecked(VALUE)?;
             variables.insert(name.to_lowercase(), value.unwrap_or_default());
         }
         Ok(Self(variables))

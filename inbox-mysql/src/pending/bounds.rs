@@ -12,20 +12,20 @@ use std::time::{Duration, Instant};
 use inbox_core::{ConsumerGroup, PendingState};
 use parking_lot::Mutex;
 
-use crate::row::Entry;
+use super::row::Entry;
 
 /// A search from the start is slow if it takes this much longer than a round trip.
-const SLOW: Duration = Duration::from_millis(3);
+const SLOW_DELAY: Duration = Duration::from_millis(3);
 
 /// So many in a row must be slow, because a busy machine delays single ones too.
-const EVIDENCE: usize = 8;
+const SLOW_SEARCHES: usize = 8;
 
-/// Searches from the start get one part in so many of the time, unless they would then be further apart than the longest rest.
-const SHARE: u32 = 30;
-const LONGEST_REST: Duration = Duration::from_secs(4);
+/// Searches from the start get one part in so many of the time, but are at most `MAX_INTERVAL` apart.
+const INTERVAL_PER_DELAY: u32 = 30;
+const MAX_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Most transactions commit within this many microseconds after their enqueue.
-const MARGIN: i64 = 1_000_000;
+const COMMIT_MARGIN: i64 = 1_000_000;
 
 /// The earliest due times, in microseconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl Bounds {
             let firsts = due.iter().filter(|entry| entry.state == state && !entry.is_behind);
             firsts
                 .map(|entry| entry.cursor.available_at)
-                .fold(now - MARGIN, i64::min)
+                .fold(now - COMMIT_MARGIN, i64::min)
         };
         Self {
             running: first(PendingState::Running),
@@ -80,9 +80,9 @@ impl Searches {
         let mut groups = self.0.lock();
         let Group { delays, bounds } = groups.entry(group.clone()).or_default();
         delays.push_front(delay);
-        delays.truncate(EVIDENCE);
-        let is_slow = delays.len() == EVIDENCE && delays.iter().all(|delay| *delay >= SLOW);
-        *bounds = is_slow.then(|| (found, now + LONGEST_REST.min(delay * SHARE)));
+        delays.truncate(SLOW_SEARCHES);
+        let is_slow = delays.len() == SLOW_SEARCHES && delays.iter().all(|delay| *delay >= SLOW_DELAY);
+        *bounds = is_slow.then(|| (found, now + MAX_INTERVAL.min(delay * INTERVAL_PER_DELAY)));
     }
 }
 
@@ -92,14 +92,16 @@ mod tests {
 
     #[test]
     fn bounds_need_several_slow_searches_and_last_a_few_seconds_at_most() {
-        let (searches, group) = (Searches::default(), ConsumerGroup::new("billing").unwrap());
-        let (found, now) = (Bounds::after(&[], 5 * MARGIN), Instant::now());
-        for _ in 0..EVIDENCE {
+        let searches = Searches::default();
+        let group = ConsumerGroup::new("billing").unwrap();
+        let found = Bounds::after(&[], 5 * COMMIT_MARGIN);
+        let now = Instant::now();
+        for _ in 0..SLOW_SEARCHES {
             assert_eq!(searches.bounds(&group, now), None);
             searches.restart(&group, found, Duration::from_secs(1), now);
         }
         assert_eq!(searches.bounds(&group, now), Some(found));
-        assert_eq!(searches.bounds(&group, now + LONGEST_REST), None);
+        assert_eq!(searches.bounds(&group, now + MAX_INTERVAL), None);
         searches.restart(&group, found, Duration::ZERO, now);
         assert_eq!(searches.bounds(&group, now), None);
     }

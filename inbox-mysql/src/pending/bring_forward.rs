@@ -3,31 +3,33 @@
 use std::time::SystemTime;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Result, Transactions, from_ticks};
+use inbox_core::{ConsumerGroup, Result, from_ticks};
 
-use crate::row::{MICROSECOND, ticks};
-use crate::script::get;
-use crate::sql::for_ids;
-use crate::store::MySqlInbox;
+use super::PendingMessages;
+use crate::connection::script::columns;
+use crate::schema::fragments::{MICROSECOND, for_ids, ticks};
 
-pub(super) async fn bring_forward(
-    store: &MySqlInbox,
-    group: &ConsumerGroup,
-    reason: &str,
-    from: SystemTime,
-    limit: u32,
-) -> Result<Vec<SystemTime>> {
-    let sql = &store.sql.bring_forward;
-    let mut tx = store.begin_own().await?;
-    let found = tx.script(vec![sql.find(group, reason, ticks(from), limit)]).await?;
-    let ids: Vec<Uuid> = found.ids()?;
-    let locked = tx.script(for_ids(&ids, |ids| sql.lock(group, reason, ids))).await?;
-    let locked: Vec<Uuid> = locked.ids()?;
-    tx.script(for_ids(&locked, |ids| sql.change(group, ids))).await?;
-    store.commit(tx).await?;
-    let mut times = Vec::new();
-    for row in &found.rows {
-        times.extend(from_ticks(get(row, 1)?, MICROSECOND));
+impl PendingMessages {
+    pub(crate) async fn bring_forward(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: u32,
+    ) -> Result<Vec<SystemTime>> {
+        let mut tx = self.sessions.begin_own().await?;
+        let find = self.sql.find_postponed(group, reason, ticks(from), limit);
+        let found = tx.script(vec![find]).await?;
+        let ids: Vec<Uuid> = found.ids()?;
+        let locks = for_ids(&ids, |ids| self.sql.lock_postponed(group, reason, ids));
+        let locked: Vec<Uuid> = tx.script(locks).await?.ids()?;
+        tx.script(for_ids(&locked, |ids| self.sql.make_due(group, ids))).await?;
+        tx.commit().await?;
+        let mut times = Vec::new();
+        for row in &found.rows {
+            let (_, due): (Uuid, i64) = columns(row)?;
+            times.extend(from_ticks(due, MICROSECOND));
+        }
+        Ok(times)
     }
-    Ok(times)
 }

@@ -4,27 +4,23 @@
 //! running messages are found by a read without a lock, and are not claimed. Only committed messages are taken, so this is
 //! right even in a transaction that reads uncommitted rows.
 //!
-//! Applications can cancel an enqueue, so it prepares no statement: see [`Protocol::Text`].
+//! Applications can cancel an enqueue, so it prepares no statement: see `Protocol::Text`.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use inbox_core::store::{Due, UnfinishedEnqueues};
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::uuid::Uuid;
-use inbox_core::{
-    Claim, ConsumerGroup, Delivery, EnqueueIn, Enqueued, Error, Key, PendingMessage, Processed, Result, Transactions,
-    async_trait,
-};
-use sqlx::{MySql, MySqlConnection, Transaction};
+use inbox_core::{Claim, ConsumerGroup, Delivery, Enqueued, Error, PendingMessage, Processed, Result};
+use sqlx::MySqlConnection;
 
+use super::PendingMessages;
 use super::insert::{Inserts, NewRow};
-use super::savepoint::all_or_nothing;
-use crate::claim::{Target, find_records};
+use super::sql::Statements;
+use crate::claim::{Claimer, Records, find_records};
+use crate::connection::script::{self, Replies, Sending};
 use crate::error;
-use crate::script::{self, Protocol, REQUEST_SIZE, Replies, Sending};
-use crate::sql::{LIST_SIZE, Qualified, ReadLock};
-use crate::store::MySqlInbox;
-use crate::tx::MySqlTx;
+use crate::schema::fragments::{LIST_SIZE, ReadLock};
 
 /// The number of messages that one statement claims.
 const CLAIMS: usize = 1_000;
@@ -32,47 +28,15 @@ const CLAIMS: usize = 1_000;
 /// The records that were there before, by message id.
 type Duplicates = HashMap<Uuid, Processed>;
 
-/// Enqueues messages in a transaction that you began with sqlx. They go to the database that the store's pool uses,
-/// even after a `USE`.
-///
-/// Enqueuing reads a table. At REPEATABLE READ, the first read of a transaction fixes its snapshot.
-///
-/// A call that fails or is cancelled is undone by a savepoint, which costs two round trips. If that fails, the store ends
-/// the connection. sqlx offers no way to refuse the commit after a cancellation, so the inbox logs a warning.
-#[async_trait]
-impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
-    async fn enqueue_in(
-        &self,
-        tx: &mut Transaction<'c, MySql>,
-        message: &PendingMessage,
-        delay: Duration,
-    ) -> Result<Enqueued> {
-        self.enqueue_batch_in(tx, &[(message, delay)]).await?.remove(0)
-    }
-
-    async fn enqueue_batch_in(
-        &self,
-        tx: &mut Transaction<'c, MySql>,
-        messages: &[(&PendingMessage, Duration)],
-    ) -> Result<Vec<Result<Enqueued>>> {
-        let mut enqueues = UnfinishedEnqueues::default();
-        all_or_nothing(tx, async |conn| self.enqueue_on(conn, &mut enqueues, messages).await).await
-    }
-
-    async fn replace_in(
-        &self,
-        tx: &mut Transaction<'c, MySql>,
-        key: &Key,
-        new: Option<(&PendingMessage, Due)>,
-    ) -> Result<Option<PendingMessage>> {
-        let mut enqueues = UnfinishedEnqueues::default();
-        all_or_nothing(tx, async |conn| self.replace_on(conn, &mut enqueues, key, new).await).await
-    }
+/// Statements that name the database, because they can run after a handler's `USE`.
+pub(super) struct Qualified {
+    records: Records,
+    pub(super) pending: Statements,
 }
 
-impl MySqlInbox {
+impl PendingMessages {
     /// Notes in `enqueues` whether a record may lack its message.
-    pub(crate) async fn enqueue_on(
+    pub(crate) async fn enqueue(
         &self,
         conn: &mut MySqlConnection,
         enqueues: &mut UnfinishedEnqueues,
@@ -82,21 +46,13 @@ impl MySqlInbox {
             return Ok(Vec::new());
         };
         let sql = self.qualified_statements(conn).await?;
-        let mut rows: Vec<NewRow> = messages
-            .iter()
-            .map(|&(pending, delay)| NewRow::new(pending, delay))
-            .collect();
-        let sizes = rows.iter().map(|row| row.size_in(Protocol::Text));
-        let limit = if sizes.fold(0, usize::saturating_add) > REQUEST_SIZE {
-            script::max_allowed_packet(conn).await?
-        } else {
-            REQUEST_SIZE
-        };
-        let inserts = Inserts::new(&sql.pending, Protocol::Text, limit, &rows)?;
+        let mut rows = NewRow::all(messages);
+        let inserts = Inserts::as_text(conn, &sql.pending, &rows).await?;
 
         let mut deliveries: Vec<Delivery> = rows.iter().map(|row| row.pending.delivery()).collect();
         deliveries.sort_unstable_by_key(|delivery| delivery.id().as_uuid());
-        let (sending, mut duplicates) = (self.sending_for_caller(conn).await?, Duplicates::new());
+        let sending = self.sessions.sending_for_caller(conn).await?;
+        let mut duplicates = Duplicates::new();
         enqueues.begin();
         for deliveries in deliveries.chunks(CLAIMS) {
             duplicates.extend(match deliveries {
@@ -131,16 +87,16 @@ impl MySqlInbox {
         group: &ConsumerGroup,
         delivery: Delivery,
     ) -> Result<Duplicates> {
-        let (id, mut replies) = (delivery.id().as_uuid(), Replies::default());
-        let claim = sql
-            .records
-            .claim_unless(&sql.pending.find_running(group, &[id]), group, delivery);
+        let mut replies = Replies::default();
+        let running = sql.pending.find_running(group, &[delivery.id().as_uuid()]);
+        let claim = sql.records.claim_unless(&running, group, delivery);
         match replies.collect(conn, claim).await {
             Ok(()) if replies.changed.last() == Some(&1) => Ok(Duplicates::new()),
             Ok(()) => self.claim_many(conn, sql, group, &[delivery]).await,
             Err(error) => {
-                let claim = self.rejected(Target::of_enqueue(conn, &sql.records), group, delivery, error);
-                Ok(duplicate(delivery, &claim.await?).into_iter().collect())
+                let mut claimer = Claimer::of_caller(&self.claims, conn, group).unprepared(&sql.records);
+                let claim = claimer.rejected(delivery, error).await?;
+                Ok(duplicate(delivery, &claim).into_iter().collect())
             }
         }
     }
@@ -155,40 +111,37 @@ impl MySqlInbox {
     ) -> Result<Duplicates> {
         let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
         let find = ids.chunks(LIST_SIZE).map(|ids| sql.pending.find_running(group, ids));
-        let running: Vec<Uuid> = script::run(conn, find.collect())
-            .await
-            .map_err(error::of_statement)?
-            .ids()?;
+        let running: Vec<Uuid> = script::run(conn, find.collect()).await?.ids()?;
         let mut found = find_records(conn, &sql.records, group, &running, ReadLock::None).await?;
-        self.replicas.confirm(conn, found.primary).await?;
+        self.claims.replicas.confirm(conn, found.primary).await?;
 
         let mut others = deliveries.to_vec();
         others.retain(|delivery| !found.records.contains_key(&delivery.id().as_uuid()));
-        let claims = self
-            .claim_batch(Target::of_enqueue(conn, &sql.records), group, &others)
-            .await?;
-        let duplicates = others
-            .into_iter()
-            .zip(claims)
-            .filter_map(|(delivery, claim)| duplicate(delivery, &claim));
-        found.records.extend(duplicates);
+        let mut claimer = Claimer::of_caller(&self.claims, conn, group).unprepared(&sql.records);
+        let claims = claimer.claim_batch(&others).await?;
+        for (delivery, claim) in others.into_iter().zip(&claims) {
+            found.records.extend(duplicate(delivery, claim));
+        }
         Ok(found.records)
     }
 
     /// Needs another connection only if the store has had no transaction yet, and `conn` is not in the URL's database. The
     /// `USE` may then be the application's, or that of a hook of the pool.
     pub(super) async fn qualified_statements(&self, conn: &mut MySqlConnection) -> Result<&Qualified> {
-        if self.sessions.qualified().is_err()
-            && let Some(expected) = self.pool.connect_options().get_database()
+        if self.sessions.database().is_err()
+            && let Some(expected) = self.sessions.connections.pool.connect_options().get_database()
         {
             let found = self.sessions.find_database(conn, Some(expected)).await;
             found.map_err(error::of_statement)?;
         }
-        if self.sessions.qualified().is_err() {
-            self.rollback(Box::pin(MySqlTx::open_urgently(&self.sessions)).await?)
-                .await?;
+        if self.sessions.database().is_err() {
+            Box::pin(self.sessions.begin_urgently()).await?.roll_back().await?;
         }
-        self.sessions.qualified()
+        let schema = &self.sessions.database()?.schema;
+        Ok(self.qualified.get_or_init(|| Qualified {
+            records: Records::new(schema),
+            pending: Statements::new(&schema.pending),
+        }))
     }
 }
 

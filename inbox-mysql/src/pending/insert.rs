@@ -8,10 +8,10 @@ use inbox_core::store::Blocker;
 use inbox_core::{PendingMessage, PendingState, Result, duration_to_micros, stored_ordering_key};
 use sqlx::{AssertSqlSafe, MySqlConnection};
 
+use super::sql::Statements;
+use crate::connection::script::{self, Protocol, REQUEST_SIZE, Sending};
 use crate::error;
-use crate::row::ticks;
-use crate::script::{self, Protocol, Sending};
-use crate::sql::{MySqlQuery, ParkedRow, Pending, bind_key, literal};
+use crate::schema::fragments::{EPOCH, MySqlQuery, NOW, bind_key, literal, ticks};
 
 const ROWS_PER_INSERT: usize = 500;
 
@@ -23,7 +23,7 @@ const STATEMENT_OVERHEAD: usize = 1_024;
 
 /// How to insert some rows.
 pub(super) struct Inserts<'s> {
-    sql: &'s Pending,
+    sql: &'s Statements,
     protocol: Protocol,
     /// The bytes of a request that are left for rows.
     room: usize,
@@ -31,7 +31,7 @@ pub(super) struct Inserts<'s> {
 
 impl<'s> Inserts<'s> {
     /// Fails if one of the rows is larger than `limit`, the size of the largest request.
-    pub(super) fn new(sql: &'s Pending, protocol: Protocol, limit: usize, rows: &[NewRow]) -> Result<Self> {
+    pub(super) fn new(sql: &'s Statements, protocol: Protocol, limit: usize, rows: &[NewRow]) -> Result<Self> {
         match rows.iter().map(NewRow::size).max() {
             Some(largest) if largest > limit => Err(error::too_large("the message", largest, limit)),
             _ => Ok(Self {
@@ -40,6 +40,16 @@ impl<'s> Inserts<'s> {
                 room: limit.saturating_sub(STATEMENT_OVERHEAD).max(ROW_OVERHEAD),
             }),
         }
+    }
+
+    /// Like [`new`](Self::new), for [`Protocol::Text`]. Asks the server for its limit only if the rows are large.
+    pub(super) async fn as_text(conn: &mut MySqlConnection, sql: &'s Statements, rows: &[NewRow<'_>]) -> Result<Self> {
+        let sizes = rows.iter().map(|row| row.size_in(Protocol::Text));
+        let limit = match sizes.fold(0, usize::saturating_add) {
+            ..=REQUEST_SIZE => REQUEST_SIZE,
+            _ => script::max_allowed_packet(conn).await?,
+        };
+        Self::new(sql, Protocol::Text, limit, rows)
     }
 
     /// Inserts rows, up to the first request in which a message has a row already. Returns how many it has inserted. Marks
@@ -68,7 +78,7 @@ impl<'s> Inserts<'s> {
     pub(super) async fn replace(&self, conn: &mut MySqlConnection, row: &NewRow<'_>) -> Result<bool> {
         let PendingMessage { group, message, .. } = row.pending;
         let make_room = self.sql.make_room(group, message.id.as_uuid(), message.token);
-        script::run(conn, vec![make_room]).await.map_err(error::of_statement)?;
+        script::run(conn, vec![make_room]).await?;
         self.insert(conn, std::slice::from_ref(row)).await
     }
 
@@ -88,15 +98,14 @@ impl<'s> Inserts<'s> {
             (Protocol::Prepared, _) => {
                 // A server allows a limited number of prepared statements, so keep only the usual one.
                 let query = sqlx::query(AssertSqlSafe(self.sql.park(rows.len()))).persistent(rows.len() == 1);
-                script::insert(conn, rows.iter().fold(query, |query, row| row.bind(query))).await
+                let query = rows.iter().fold(query, |query, row| row.bind(query));
+                script::is_inserted(query.execute(conn).await)
             }
             (Protocol::Text, [row]) if row.size_in(Protocol::Text) > self.room => self.insert_in_parts(conn, row).await,
             (Protocol::Text, _) => {
-                let rows: Vec<_> = rows
-                    .iter()
-                    .map(|row| row.in_script(row.contents().map(literal)))
-                    .collect();
-                script::is_inserted(script::run(conn, vec![self.sql.park_in_script(&rows)]).await)
+                let values = |row: &NewRow| row.in_script(&row.contents().map(literal));
+                let rows: Vec<_> = rows.iter().map(values).collect();
+                script::is_inserted(script::try_run(conn, vec![self.sql.insert(&rows)]).await)
             }
         }
     }
@@ -111,12 +120,11 @@ impl<'s> Inserts<'s> {
             let append = |part| format!("SET {variable} = CONCAT({variable}, {})", literal(part));
             collect.extend(content.chunks(self.room / 2).map(append));
         }
-        let collected = Sending::OneByOne.run(conn, collect).await;
-        collected.map_err(error::of_statement)?;
-        let insert = self.sql.park_in_script(&[row.in_script(variables)]);
-        let is_inserted = script::is_inserted(script::run(conn, vec![insert]).await)?;
+        Sending::OneByOne.run(conn, collect).await?;
+        let insert = self.sql.insert(&[row.in_script(&variables)]);
+        let is_inserted = script::is_inserted(script::try_run(conn, vec![insert]).await)?;
         // Otherwise, the connection would keep their memory.
-        script::run(conn, vec![clear]).await.map_err(error::of_statement)?;
+        script::run(conn, vec![clear]).await?;
         Ok(is_inserted)
     }
 }
@@ -148,6 +156,11 @@ impl<'m> NewRow<'m> {
         }
     }
 
+    pub(super) fn all(messages: &[(&'m PendingMessage, Duration)]) -> Vec<Self> {
+        let row = |&(pending, delay)| Self::new(pending, delay);
+        messages.iter().map(row).collect()
+    }
+
     fn ordering_key(&self) -> Option<&[u8]> {
         self.ordering_key.as_deref().map(str::as_bytes)
     }
@@ -172,27 +185,30 @@ impl<'m> NewRow<'m> {
     }
 
     /// Returns the same for a request with this protocol. A literal has two digits per byte.
-    pub(super) fn size_in(&self, protocol: Protocol) -> usize {
+    fn size_in(&self, protocol: Protocol) -> usize {
         match protocol {
             Protocol::Prepared => self.size(),
             Protocol::Text => self.size().saturating_mul(2),
         }
     }
 
-    fn in_script(&self, contents: [String; 6]) -> ParkedRow<'_> {
+    /// Returns the row's values for a statement. `contents` are literals or variables for the last columns.
+    fn in_script(&self, contents: &[String; 6]) -> String {
         let PendingMessage { group, message, .. } = self.pending;
-        ParkedRow {
-            group,
-            id: message.id.as_uuid(),
-            state: self.state,
-            attempts: message.attempt,
-            delay: self.delay.map(duration_to_micros),
-            token: self.token,
-            published_at: message.published_at.map(ticks),
-            is_behind: self.is_behind,
-            ordering_key: self.ordering_key(),
-            contents,
-        }
+        let number = |number: Option<i64>| number.map_or("NULL".into(), |number| number.to_string());
+        format!(
+            "({}, {}, '{}', {}, {NOW} + INTERVAL {} MICROSECOND, {}, {EPOCH} + INTERVAL {} MICROSECOND, {}, {}, {})",
+            literal(message.id.as_uuid()),
+            literal(group.as_str()),
+            self.state.as_str(),
+            message.attempt,
+            number(self.delay.map(duration_to_micros)),
+            self.token,
+            number(message.published_at.map(ticks)),
+            self.is_behind,
+            self.ordering_key().map_or("NULL".into(), literal),
+            contents.join(", ")
+        )
     }
 
     fn bind(&self, query: MySqlQuery) -> MySqlQuery {

@@ -3,26 +3,26 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use inbox_core::store::Blocker;
 use inbox_core::uuid::Uuid;
-use inbox_core::{Acquired, ConsumerGroup, InFlight, Key, Lease, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::{
+    Acquired, ConsumerGroup, InFlight, Key, Lease, PendingMessage, PendingState, Result, duration_to_micros,
+};
 
+use super::PendingMessages;
+use super::ordering::Queues;
+use super::row;
 use crate::claim::find_records;
-use crate::script::get;
-use crate::sql::{LIST_SIZE, ReadLock, Statements, for_ids, keyed};
-use crate::store::MySqlInbox;
-use crate::tx::MySqlTx;
-use crate::{error, row};
+use crate::connection::script::{self, get};
+use crate::error;
+use crate::schema::fragments::{LIST_SIZE, ReadLock, bind_key, for_ids, keyed, query};
+use crate::transaction::MySqlTx;
 
 /// Counts an attempt of messages that `tx` has locked, leases them, and returns them in the same order.
-pub(super) async fn grant(
-    tx: &mut MySqlTx,
-    sql: &Statements,
-    group: &ConsumerGroup,
-    ids: &[Uuid],
-    duration: Duration,
-) -> Result<Vec<PendingMessage>> {
-    let mut statements = for_ids(ids, |ids| sql.pending.lease(group, ids, duration));
-    statements.extend(ids.chunks(LIST_SIZE).map(|ids| sql.pending.find_all(group, ids)));
+pub(super) async fn grant(queues: &mut Queues<'_>, ids: &[Uuid], duration: Duration) -> Result<Vec<PendingMessage>> {
+    let Queues { tx, sql, group } = queues;
+    let mut statements = for_ids(ids, |ids| sql.lease(group, ids, duration));
+    statements.extend(ids.chunks(LIST_SIZE).map(|ids| sql.find_all(group, ids)));
     let mut leased = HashMap::new();
     for row in tx.script(statements).await?.rows {
         let pending = row::message(&row, group)?;
@@ -31,114 +31,134 @@ pub(super) async fn grant(
     Ok(ids.iter().filter_map(|id| leased.remove(id)).collect())
 }
 
-pub(super) async fn acquire(store: &MySqlInbox, key: &Key, duration: Duration) -> Result<Acquired> {
-    let sql = &store.sql;
-    let (group, id) = (key.group(), key.id().as_uuid());
-    let mut tx = store.begin_own().await?;
-    let rows = tx.rows(keyed(&sql.pending.remaining, key)).await?;
-    let remaining: Option<Option<i64>> = rows.first().map(|row| get(row, 0)).transpose()?;
-    let is_ours = match remaining {
-        // If another consumer inserts its lease at the same time, this inserts nothing.
-        None => tx.insert(keyed(&sql.pending.create_lease, key)).await?,
-        // Skips the row if an open transaction has locked it to settle the message.
-        Some(Some(..=0)) => {
-            let lock = sql.pending.lock_due(group, id, PendingState::Leased);
-            !tx.script(vec![lock]).await?.rows.is_empty()
+impl PendingMessages {
+    pub(crate) async fn acquire(&self, key: &Key, duration: Duration) -> Result<Acquired> {
+        let group = key.group();
+        let id = key.id().as_uuid();
+        let mut tx = self.sessions.begin_own().await?;
+        let rows = tx.rows(keyed(&self.sql.remaining, key)).await?;
+        let remaining: Option<Option<i64>> = rows.first().map(|row| get(row, 0)).transpose()?;
+        let is_ours = match remaining {
+            // If another consumer inserts its lease at the same time, this inserts nothing.
+            None => script::is_inserted(keyed(&self.sql.create_lease, key).execute(&mut *tx.conn).await)?,
+            // Skips the row if an open transaction has locked it to settle the message.
+            Some(Some(..=0)) => {
+                let lock = self.sql.lock_due(group, id, PendingState::Leased);
+                !tx.select(lock).await?.is_empty()
+            }
+            Some(_) => false,
+        };
+        let mut queues = Queues::new(&mut tx, &self.sql, group);
+        let leased = grant(&mut queues, is_ours.then_some(id).as_slice(), duration).await?;
+        // Look for a record only now, to see one that was committed while the first statements waited.
+        let found = find_records(&mut tx.conn, &self.claims.sql, group, &[id], ReadLock::None).await?;
+        if let Some(processed) = found.records.get(&id) {
+            self.claims.replicas.confirm(&mut tx.conn, found.primary).await?;
+            tx.roll_back().await?;
+            return Ok(Acquired::Duplicate(*processed));
         }
-        Some(_) => false,
-    };
-    let leased = grant(&mut tx, sql, group, is_ours.then_some(id).as_slice(), duration).await?;
-    // Look for a record only now, to see one that was committed while the first statements waited.
-    let found = find_records(&mut tx.conn, &store.sql.records, group, &[id], ReadLock::None).await?;
-    if let Some(processed) = found.records.get(&id) {
-        store.replicas.confirm(&mut tx.conn, found.primary).await?;
-        store.rollback(tx).await?;
-        return Ok(Acquired::Duplicate(*processed));
+        tx.commit().await?;
+        Ok(match (leased.first(), remaining.flatten()) {
+            (Some(leased), _) => Acquired::Leased(leased.message.lease()),
+            (None, Some(micros @ 1..)) => {
+                Acquired::InFlight(InFlight::new().retry_after(Duration::from_micros(micros.unsigned_abs())))
+            }
+            // The lease has ended, but its holder is committing.
+            (None, _) => Acquired::InFlight(InFlight::new()),
+        })
     }
-    store.commit(tx).await?;
-    Ok(match (leased.first(), remaining.flatten()) {
-        (Some(leased), _) => Acquired::Leased(leased.message.lease()),
-        (None, Some(micros @ 1..)) => {
-            Acquired::InFlight(InFlight::new().retry_after(Duration::from_micros(micros.unsigned_abs())))
-        }
-        // The lease has ended, but its holder is committing.
-        (None, _) => Acquired::InFlight(InFlight::new()),
-    })
-}
 
-pub(super) async fn settle(
-    tx: &mut MySqlTx,
-    sql: &Statements,
-    group: &ConsumerGroup,
-    leases: &[Lease],
-) -> Result<Vec<Option<PendingState>>> {
-    // A statement cannot return the state, so try one state after the other.
-    let error = tx.traces.is_some().then(error::committed_while_running);
-    let as_running = |lease| match &error {
-        Some(error) => sql.pending.settle_as_dead(group, lease, error),
-        None => sql.pending.settle(group, lease, PendingState::Running),
-    };
-    let running = tx.script(leases.iter().map(as_running).collect()).await?.changed;
-    let mut statements = Vec::with_capacity(leases.len());
-    let mut settled = Vec::new();
-    for (lease, changed) in leases.iter().zip(&running) {
-        if *changed > 0 {
-            // The message has a record since it was parked.
-            statements.push(sql.records.set_time(group, lease.id.as_uuid()));
-            settled.push(*lease);
-        } else {
-            statements.push(sql.pending.settle(group, lease, PendingState::Leased));
+    pub(crate) async fn settle(
+        &self,
+        tx: &mut MySqlTx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        // A statement cannot return the state, so try one state after the other.
+        let error = tx.traces.is_some().then(error::committed_while_running);
+        let as_running = |lease| match &error {
+            Some(error) => self.sql.settle_as_dead(group, lease, error),
+            None => self.sql.settle(group, lease, PendingState::Running),
+        };
+        let running = tx.script(leases.iter().map(as_running).collect()).await?.changed;
+        let mut statements = Vec::with_capacity(leases.len());
+        let mut settled = Vec::new();
+        for (lease, changed) in leases.iter().zip(&running) {
+            if *changed > 0 {
+                // The message has a record since it was parked.
+                statements.push(self.claims.sql.set_time(group, lease.id.as_uuid()));
+                settled.push(*lease);
+            } else {
+                statements.push(self.sql.settle(group, lease, PendingState::Leased));
+            }
         }
-    }
-    let others = tx.script(statements).await?.changed;
-    if let Some(traces) = &mut tx.traces {
-        traces.add_dead_letters(group, &settled);
-    }
-    tx.add_witness(group, &[], settled.len()).await?;
-    tx.remember(group, settled.iter().map(|lease| lease.id.as_uuid()));
-    let states = running.into_iter().zip(others).map(|changed| match changed {
-        (0, 0) => None,
-        (0, _) => Some(PendingState::Leased),
-        _ => Some(PendingState::Running),
-    });
-    Ok(states.collect())
-}
-
-pub(super) async fn renew(
-    store: &MySqlInbox,
-    group: &ConsumerGroup,
-    leases: &[Lease],
-    duration: Duration,
-) -> Result<Vec<bool>> {
-    let sql = &store.sql.pending;
-    let mut tx = MySqlTx::open_urgently(&store.sessions).await?;
-    let locks = leases.iter().map(|lease| sql.lock_lease(group, lease)).collect();
-    let mut valid: HashSet<Uuid> = tx.script(locks).await?.ids()?;
-    let mut statements = Vec::with_capacity(leases.len());
-    for lease in leases {
-        statements.push(if valid.contains(&lease.id.as_uuid()) {
-            sql.renew(group, lease, duration)
-        } else {
-            // If an open transaction has settled the message, its row is locked but still visible: the lease is valid.
-            sql.find_lease(group, lease)
+        let others = tx.script(statements).await?.changed;
+        if let Some(traces) = &mut tx.traces {
+            traces.add_dead_letters(group, &settled);
+        }
+        tx.add_witness(group, &[], settled.len()).await?;
+        tx.remember(group, settled.iter().map(|lease| lease.id.as_uuid()));
+        let states = running.into_iter().zip(others).map(|changed| match changed {
+            (0, 0) => None,
+            (0, _) => Some(PendingState::Leased),
+            _ => Some(PendingState::Running),
         });
+        Ok(states.collect())
     }
-    valid.extend(tx.script(statements).await?.ids::<Vec<_>>()?);
-    store.commit(tx).await?;
-    Ok(leases.iter().map(|lease| valid.contains(&lease.id.as_uuid())).collect())
-}
 
-/// Ends leases without counting their attempts. A `reason` becomes the error of their messages.
-pub(super) async fn release(
-    store: &MySqlInbox,
-    group: &ConsumerGroup,
-    leases: &[Lease],
-    reason: Option<&str>,
-    delay: Duration,
-) -> Result<Vec<bool>> {
-    let mut tx = store.begin_own().await?;
-    let release = |lease| store.sql.pending.release(group, lease, reason, delay);
-    let changed = tx.script(leases.iter().map(release).collect()).await?.changed;
-    store.commit(tx).await?;
-    Ok(changed.into_iter().map(|rows| rows > 0).collect())
+    pub(crate) async fn renew(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        let mut tx = self.sessions.begin_urgently().await?;
+        let locks = leases.iter().map(|lease| self.sql.lock_lease(group, lease)).collect();
+        let mut valid: HashSet<Uuid> = tx.script(locks).await?.ids()?;
+        let mut statements = Vec::with_capacity(leases.len());
+        for lease in leases {
+            statements.push(if valid.contains(&lease.id.as_uuid()) {
+                self.sql.renew(group, lease, duration)
+            } else {
+                // If an open transaction has settled the message, its row is locked but still visible: the lease is valid.
+                self.sql.find_lease(group, lease)
+            });
+        }
+        valid.extend(tx.script(statements).await?.ids::<Vec<_>>()?);
+        tx.commit().await?;
+        Ok(leases.iter().map(|lease| valid.contains(&lease.id.as_uuid())).collect())
+    }
+
+    /// Ends leases without counting their attempts. A `reason` becomes the error of their messages.
+    pub(crate) async fn release(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        let mut tx = self.sessions.begin_own().await?;
+        let release = |lease| self.sql.release(group, lease, reason, delay);
+        let changed = tx.script(leases.iter().map(release).collect()).await?.changed;
+        tx.commit().await?;
+        Ok(changed.into_iter().map(|rows| rows > 0).collect())
+    }
+
+    pub(crate) async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        let fail = || {
+            query(&self.sql.fail)
+                .bind(error.as_bytes())
+                .bind(retry_after.map(duration_to_micros))
+                .bind(retry_after.is_none())
+        };
+        self.sessions.change(|| bind_key(fail(), key).bind(token)).await
+    }
+
+    pub(crate) async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        let state = Blocker::state_for(error).as_str();
+        let block = || query(&self.sql.block).bind(error.as_bytes()).bind(state);
+        self.sessions.change(|| bind_key(block(), key).bind(token)).await
+    }
+
+    /// Returns whether a consumer is processing the pending message. A statement that changes it would then wait for
+    /// the consumer's transaction.
+    pub(crate) async fn is_leased(&self, key: &Key) -> Result<bool> {
+        let leased = self.sessions.read(keyed(&self.sql.find_any_lease, key)).await?;
+        Ok(!leased.is_empty())
+    }
 }

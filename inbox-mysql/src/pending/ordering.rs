@@ -22,17 +22,19 @@
 //! guard, so it locks no other one.
 //!
 //! The nodes of Galera do not see each other's locks, but only one of two transactions that write a row commits. So there,
-//! a locked guard is also written. Older programs do not keep these rules; a [sweep](crate::sweep) cleans up after them.
+//! a locked guard is also written. Older programs do not keep these rules; a [sweep](super::sweep) cleans up after them.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Result};
 
-use crate::row::{Entry, ids};
-use crate::server::Replication;
-use crate::sql::{IfLocked, LIST_SIZE, Statements, for_ids};
-use crate::tx::MySqlTx;
+use super::row::{Entry, ids};
+use super::sql::Statements;
+use super::sql::queue::IfLocked;
+use crate::connection::server::Replication;
+use crate::schema::fragments::{LIST_SIZE, for_ids};
+use crate::transaction::MySqlTx;
 
 /// One message for each of some ordering keys.
 pub(super) type ByKey = HashMap<Vec<u8>, Entry>;
@@ -60,15 +62,13 @@ impl<'t> Queues<'t> {
     /// Reads the first message of each key's queue.
     pub(super) async fn heads(&mut self, keys: &[&[u8]]) -> Result<ByKey> {
         let keys: HashSet<&[u8]> = keys.iter().copied().collect();
-        let queries = keys.iter().map(|key| self.sql.queue.of_key(self.group, key, 0, 1));
+        let queries = keys.iter().map(|key| self.sql.of_key(self.group, key, 0, 1));
         Ok(by_key(Entry::select(self.tx, queries.collect()).await?))
     }
 
     /// Like [`heads`](Self::heads), but faster if all queues are empty.
     pub(super) async fn rare_heads(&mut self, keys: &[&[u8]]) -> Result<ByKey> {
-        let any = keys
-            .chunks(LIST_SIZE)
-            .map(|keys| self.sql.queue.of_any_key(self.group, keys));
+        let any = keys.chunks(LIST_SIZE).map(|keys| self.sql.of_any_key(self.group, keys));
         if self.tx.script(any.collect()).await?.rows.is_empty() {
             return Ok(ByKey::new());
         }
@@ -79,7 +79,7 @@ impl<'t> Queues<'t> {
     /// Returns them as they are now, in the same order.
     pub(super) async fn lock(&mut self, entries: &[&Entry], if_locked: IfLocked) -> Result<Vec<Entry>> {
         let ids = ids(entries.iter().copied());
-        let lock = |ids: &[Uuid]| self.sql.queue.lock(self.group, ids, if_locked);
+        let lock = |ids: &[Uuid]| self.sql.lock(self.group, ids, if_locked);
         let locks = match if_locked {
             IfLocked::Skip => for_ids(&ids, lock),
             IfLocked::Wait => ids.chunks(1).map(lock).collect(),
@@ -100,7 +100,7 @@ impl<'t> Queues<'t> {
         for key in leaving.iter().filter(|entry| entry.is_waiting()).filter_map(Entry::key) {
             *lengths.entry(key).or_insert(1) += 1;
         }
-        let read = |(key, length)| self.sql.queue.waiting_of_key(self.group, key, length);
+        let read = |(key, length)| self.sql.waiting_of_key(self.group, key, length);
         let mut first = Entry::select(self.tx, lengths.into_iter().map(read).collect()).await?;
         let leaving: HashSet<Uuid> = leaving.iter().map(|entry| entry.id).collect();
         first.retain(|entry| !leaving.contains(&entry.id));
@@ -139,7 +139,7 @@ impl<'t> Queues<'t> {
     }
 
     async fn set_behind(&mut self, ids: &[Uuid], is_behind: bool) -> Result<()> {
-        let updates = for_ids(ids, |ids| self.sql.queue.set_behind(self.group, ids, is_behind));
+        let updates = for_ids(ids, |ids| self.sql.set_behind(self.group, ids, is_behind));
         self.tx.script(updates).await.map(drop)
     }
 }

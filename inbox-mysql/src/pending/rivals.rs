@@ -7,44 +7,44 @@
 use std::collections::HashSet;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Result};
 
-use crate::row::Entry;
-use crate::store::MySqlInbox;
-use crate::tx::MySqlTx;
+use super::PendingMessages;
+use super::row::Entry;
 
 /// Ordering keys of which another message has a lease that lasts, or is being settled.
 pub(super) type BusyKeys = HashSet<Vec<u8>>;
 
-/// Gives back the messages of busy keys, and returns these keys. Revokes the expired leases of rivals.
-pub(super) async fn give_way(store: &MySqlInbox, group: &ConsumerGroup, taken: &[PendingMessage]) -> Result<BusyKeys> {
-    let keys: HashSet<&[u8]> = taken.iter().filter_map(key_of).collect();
-    if keys.is_empty() {
-        return Ok(BusyKeys::new());
-    }
-    let own: HashSet<Uuid> = taken.iter().map(|pending| pending.message.id.as_uuid()).collect();
-    let sql = &store.sql;
-    let mut tx = MySqlTx::open_urgently(&store.sessions).await?;
-    let mut rivals = Entry::select(&mut tx, vec![sql.queue.leased(group)]).await?;
-    rivals.retain(|entry| {
-        !own.contains(&entry.id) && entry.ordering_key.as_deref().is_some_and(|key| keys.contains(key))
-    });
+impl PendingMessages {
+    /// Gives back the messages of busy keys, and returns these keys. Revokes the expired leases of rivals.
+    pub(super) async fn give_way(&self, group: &ConsumerGroup, taken: &[PendingMessage]) -> Result<BusyKeys> {
+        let keys: HashSet<&[u8]> = taken.iter().filter_map(key_of).collect();
+        if keys.is_empty() {
+            return Ok(BusyKeys::new());
+        }
+        let own: HashSet<Uuid> = taken.iter().map(|pending| pending.message.id.as_uuid()).collect();
+        let mut tx = self.sessions.begin_urgently().await?;
+        let mut rivals = Entry::select(&mut tx, vec![self.sql.leased(group)]).await?;
+        rivals.retain(|entry| {
+            !own.contains(&entry.id) && entry.ordering_key.as_deref().is_some_and(|key| keys.contains(key))
+        });
 
-    let expired = rivals.iter().filter(|rival| rival.is_due());
-    let locks = expired
-        .map(|rival| sql.pending.lock_due(group, rival.id, PendingState::Running))
-        .collect();
-    let abandoned: HashSet<Uuid> = tx.script(locks).await?.ids()?;
-    rivals.retain(|rival| !abandoned.contains(&rival.id));
-    let busy: BusyKeys = rivals.into_iter().filter_map(|rival| rival.ordering_key).collect();
+        let expired = rivals.iter().filter(|rival| rival.is_due());
+        let locks = expired
+            .map(|rival| self.sql.lock_due(group, rival.id, PendingState::Running))
+            .collect();
+        let abandoned: HashSet<Uuid> = tx.script(locks).await?.ids()?;
+        rivals.retain(|rival| !abandoned.contains(&rival.id));
+        let busy: BusyKeys = rivals.into_iter().filter_map(|rival| rival.ordering_key).collect();
 
-    let mut statements: Vec<String> = abandoned.iter().map(|id| sql.pending.revoke(group, *id)).collect();
-    for pending in taken.iter().filter(|pending| is_busy(&busy, pending)) {
-        statements.push(sql.pending.undo_lease(group, &pending.message.lease(), pending.state));
+        let mut statements: Vec<String> = abandoned.iter().map(|id| self.sql.revoke(group, *id)).collect();
+        for pending in taken.iter().filter(|pending| is_busy(&busy, pending)) {
+            statements.push(self.sql.undo_lease(group, &pending.message.lease(), pending.state));
+        }
+        tx.script(statements).await?;
+        tx.commit().await?;
+        Ok(busy)
     }
-    tx.script(statements).await?;
-    store.commit(tx).await?;
-    Ok(busy)
 }
 
 pub(super) fn is_busy(busy: &BusyKeys, pending: &PendingMessage) -> bool {

@@ -3,16 +3,39 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{
-    ConsumerGroup, Headers, Message, MessageId, PendingMessage, PendingState, Result, from_ticks, to_ticks,
-};
+use inbox_core::{ConsumerGroup, Headers, Message, MessageId, PendingMessage, PendingState, Result, from_ticks};
 use sqlx::mysql::MySqlRow;
 
-use crate::script::get;
-use crate::sql::Cursor;
-use crate::tx::MySqlTx;
+use super::sql::queue::Cursor;
+use crate::connection::script::{columns, get};
+use crate::schema::fragments::MICROSECOND;
+use crate::transaction::MySqlTx;
 
-pub(crate) const MICROSECOND: Duration = Duration::from_micros(1);
+// The columns of a whole message.
+const ID: usize = 0;
+const STATE: usize = 1;
+const ATTEMPTS: usize = 2;
+const TOKEN: usize = 3;
+const ORIGINAL_ID: usize = 4;
+const ERROR: usize = 5;
+const SUBJECT: usize = 6;
+const ORIGIN: usize = 7;
+const ORDERING_KEY: usize = 8;
+const PUBLISHED_AT: usize = 9;
+const CREATED_AT: usize = 10;
+const AVAILABLE_AT: usize = 11;
+const HEADERS: usize = 12;
+const PAYLOAD: usize = 13;
+
+// Those that follow if it is removed.
+pub(super) const POSITION: usize = 14;
+pub(super) const SERVER_TIME: usize = 15;
+
+// Those that follow in a scan.
+pub(super) const IS_WHOLE: usize = 14;
+pub(super) const SCAN_POSITION: usize = 15;
+
+type EntryColumns<'r> = (Uuid, Option<Vec<u8>>, &'r str, bool, Option<i64>, i64, Option<i64>);
 
 /// What decides when it is a pending message's turn.
 #[derive(Clone)]
@@ -34,15 +57,15 @@ impl Entry {
     }
 
     pub(crate) fn read(row: &MySqlRow) -> Result<Self> {
-        let due_in: Option<i64> = get(row, 6)?;
+        let (id, ordering_key, name, is_behind, available_at, position, due_in) = columns::<EntryColumns>(row)?;
         Ok(Self {
-            id: get(row, 0)?,
-            ordering_key: get(row, 1)?,
-            state: state(row, 2)?,
-            is_behind: get(row, 3)?,
+            id,
+            ordering_key,
+            state: state(name),
+            is_behind,
             cursor: Cursor {
-                available_at: get::<Option<i64>>(row, 4)?.unwrap_or_default(),
-                position: get(row, 5)?,
+                available_at: available_at.unwrap_or_default(),
+                position,
             },
             due_in: due_in.map_or(Duration::MAX, |micros| {
                 Duration::from_micros(micros.max(0).unsigned_abs())
@@ -67,14 +90,9 @@ pub(crate) fn ids<'e>(entries: impl IntoIterator<Item = &'e Entry>) -> Vec<Uuid>
     entries.into_iter().map(|entry| entry.id).collect()
 }
 
-/// Converts a time to microseconds since 1970. Limits it to the years 1 to 9999, which the server can represent.
-pub(crate) fn ticks(time: SystemTime) -> i64 {
-    to_ticks(time, MICROSECOND).clamp(-62_135_596_800_000_000, 253_402_300_799_999_999)
-}
-
-pub(crate) fn state(row: &MySqlRow, column: usize) -> Result<PendingState> {
+pub(crate) fn state(name: &str) -> PendingState {
     // The column's type allows only valid names.
-    Ok(PendingState::from_name(get(row, column)?).unwrap_or(PendingState::Dead))
+    PendingState::from_name(name).unwrap_or(PendingState::Dead)
 }
 
 /// Reads a whole message.
@@ -83,22 +101,23 @@ pub(crate) fn message(row: &MySqlRow, group: &ConsumerGroup) -> Result<PendingMe
         let ticks: Option<i64> = get(row, column)?;
         Ok(ticks.and_then(|ticks| from_ticks(ticks, MICROSECOND)))
     };
-    let mut message = Message::new(MessageId::from_uuid(get(row, 0)?)?, get::<Vec<u8>>(row, 13)?);
-    message.attempt = u32::try_from(get::<i64>(row, 2)?.max(0)).unwrap_or(u32::MAX);
-    message.token = get(row, 3)?;
-    message.original_id = get(row, 4)?;
-    message.subject = get(row, 6)?;
-    message.origin = get(row, 7)?;
-    message.published_at = time(9)?;
-    message.headers = Headers::from_json(get(row, 12)?)?;
-    let mut pending = PendingMessage::new(group.clone(), message, state(row, 1)?);
-    pending.error = get(row, 5)?;
-    let ordering_key: Option<Vec<u8>> = get(row, 8)?;
+    let mut message = Message::new(MessageId::from_uuid(get(row, ID)?)?, get::<Vec<u8>>(row, PAYLOAD)?);
+    message.attempt = u32::try_from(get::<i64>(row, ATTEMPTS)?.max(0)).unwrap_or(u32::MAX);
+    message.token = get(row, TOKEN)?;
+    message.original_id = get(row, ORIGINAL_ID)?;
+    message.subject = get(row, SUBJECT)?;
+    message.origin = get(row, ORIGIN)?;
+    message.published_at = time(PUBLISHED_AT)?;
+    message.headers = Headers::from_json(get(row, HEADERS)?)?;
+    let mut pending = PendingMessage::new(group.clone(), message, state(get(row, STATE)?));
+    pending.error = get(row, ERROR)?;
+    let ordering_key: Option<Vec<u8>> = get(row, ORDERING_KEY)?;
     pending.ordering_key = ordering_key.map(|key| String::from_utf8_lossy(&key).into_owned());
-    pending.created_at = time(10)?.unwrap_or(SystemTime::UNIX_EPOCH);
-    pending.available_at = time(11)?;
+    pending.created_at = time(CREATED_AT)?.unwrap_or(SystemTime::UNIX_EPOCH);
+    pending.available_at = time(AVAILABLE_AT)?;
     if matches!(pending.state, PendingState::Waiting | PendingState::Running) && pending.available_at.is_none() {
-        (pending.state, pending.blocks_key) = (PendingState::Dead, true);
+        pending.state = PendingState::Dead;
+        pending.blocks_key = true;
     }
     Ok(pending)
 }

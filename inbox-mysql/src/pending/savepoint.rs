@@ -8,11 +8,11 @@ use std::mem::ManuallyDrop;
 use inbox_core::Result;
 use sqlx::{Connection, MySql, MySqlConnection, Transaction};
 
+use crate::connection::script;
 use crate::error::{self, may_have_rolled_back, number};
-use crate::script;
 
 /// Runs `work` in a savepoint of an open transaction, and keeps its changes only if it succeeds.
-pub(super) async fn all_or_nothing<T>(
+pub(crate) async fn all_or_nothing<T>(
     conn: &mut MySqlConnection,
     work: impl AsyncFnOnce(&mut MySqlConnection) -> Result<T>,
 ) -> Result<T> {
@@ -34,7 +34,7 @@ pub(super) async fn all_or_nothing<T>(
     };
     if !is_safe {
         // Nothing else keeps the caller from going on. The reply is always an error.
-        let _ = script::run(conn, vec!["KILL CONNECTION_ID()".into()]).await;
+        let _ = script::try_run(conn, vec!["KILL CONNECTION_ID()".into()]).await;
     }
     Err(error)
 }

@@ -7,11 +7,11 @@ use std::collections::{HashMap, HashSet};
 
 use inbox_core::{PendingState, Result, Take};
 
+use super::bounds::Bounds;
 use super::ordering::{ByKey, Queues};
 use super::rivals::BusyKeys;
-use crate::bounds::Bounds;
-use crate::row::Entry;
-use crate::sql::{Cursor, IfLocked};
+use super::row::Entry;
+use super::sql::queue::{Cursor, IfLocked};
 
 const MAX_PAGE: usize = 1_000;
 
@@ -65,7 +65,7 @@ impl Search {
             let mut heads = ByKey::new();
             let mut page = MAX_PAGE.min(limit);
             while found.heads.len() < limit && !found.has_many_followers() {
-                let read = queues.sql.queue.due(queues.group, state, *after, page);
+                let read = queues.sql.due(queues.group, state, *after, page);
                 let mut candidates = Entry::select(queues.tx, vec![read]).await?;
                 *after = candidates.last().map_or(*after, |last| last.cursor);
                 let is_last_page = candidates.len() < page;

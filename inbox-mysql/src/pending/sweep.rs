@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use inbox_core::{ConsumerGroup, Result};
 use parking_lot::Mutex;
 
-use crate::row::Entry;
-use crate::sql::{Statements, for_ids};
-use crate::tx::MySqlTx;
+use super::row::Entry;
+use super::sql::Statements;
+use crate::schema::fragments::for_ids;
+use crate::transaction::MySqlTx;
 
 const ROWS_PER_STEP: usize = 50;
 const STEPS: usize = 10;
@@ -20,10 +21,10 @@ const STEPS: usize = 10;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A take waits for its sweep and holds locks meanwhile. So a sweep begins no further step after this time.
-const BUDGET: Duration = Duration::from_millis(500);
+const MAX_TIME: Duration = Duration::from_millis(500);
 
 /// It replaces the interval after such a slow sweep.
-const REST: Duration = Duration::from_secs(20);
+const SLOW_INTERVAL: Duration = Duration::from_secs(20);
 
 struct LastSweep {
     next_at: Instant,
@@ -46,26 +47,30 @@ impl Sweeps {
         let mut locks = Vec::new();
         let began = Instant::now();
         for _ in 0..STEPS {
-            let step = sql.queue.of_next_keys(group, key.as_deref(), ROWS_PER_STEP);
+            let step = sql.of_next_keys(group, key.as_deref(), ROWS_PER_STEP);
             let entries = Entry::select(tx, vec![step]).await?;
             for queue in entries.chunk_by(|one, next| one.ordering_key == next.ordering_key) {
                 if queue[0].is_behind {
-                    locks.push(sql.pending.lock_due(group, queue[0].id, queue[0].state));
+                    locks.push(sql.lock_due(group, queue[0].id, queue[0].state));
                 }
             }
             // The next step skips the remaining messages of the last key.
             key = entries
                 .get(ROWS_PER_STEP - 1)
                 .and_then(|last| last.ordering_key.clone());
-            if key.is_none() || began.elapsed() >= BUDGET {
+            if key.is_none() || began.elapsed() >= MAX_TIME {
                 break;
             }
         }
         let wrong: Vec<_> = tx.script(locks).await?.ids()?;
-        tx.script(for_ids(&wrong, |ids| sql.queue.set_behind(group, ids, false)))
+        tx.script(for_ids(&wrong, |ids| sql.set_behind(group, ids, false)))
             .await?;
-        let rest = if began.elapsed() >= BUDGET { REST } else { INTERVAL };
-        let next_at = Instant::now() + rest;
+        let interval = if began.elapsed() >= MAX_TIME {
+            SLOW_INTERVAL
+        } else {
+            INTERVAL
+        };
+        let next_at = Instant::now() + interval;
         self.0.lock().insert(group.clone(), LastSweep { next_at, key });
         Ok(!wrong.is_empty())
     }

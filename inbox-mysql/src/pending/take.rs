@@ -7,91 +7,94 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, PendingMessage, Result, Take, Transactions};
+use inbox_core::{ConsumerGroup, PendingMessage, Result, Take};
 
-use super::lease;
+use super::bounds::Bounds;
 use super::ordering::Queues;
 use super::rivals::{self, BusyKeys};
+use super::row::{Entry, ids};
 use super::search::{Found, Search};
-use crate::bounds::Bounds;
-use crate::row::{Entry, ids};
-use crate::script::{get, parse};
-use crate::sql::{IfLocked, LIST_SIZE};
-use crate::store::{MySqlInbox, repeat_after_conflict};
-use crate::tx::MySqlTx;
+use super::sql::queue::IfLocked;
+use super::{PendingMessages, lease};
+use crate::connection::script::{get, parse};
+use crate::schema::fragments::LIST_SIZE;
+use crate::transaction::{MySqlTx, repeat_after_conflict};
 
 /// The number of payloads that are measured before anything is known about their sizes.
-const SAMPLE: usize = 8;
+const FIRST_MEASURED: usize = 8;
 
-pub(super) async fn take(store: &MySqlInbox, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-    let mut busy = BusyKeys::new();
-    loop {
-        let mut taken = commit_leases(store, group, take, &mut busy).await?;
-        if taken.is_empty() {
-            return Ok(taken);
-        }
-        let keys = repeat_after_conflict(|| rivals::give_way(store, group, &taken)).await;
-        if keys.is_err() {
-            // The leases are committed. If they expired, each message would lose an attempt.
-            let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
-            let _ = lease::release(store, group, &leases, None, Duration::ZERO).await;
-        }
-        busy.extend(keys?);
-        taken.retain(|pending| !rivals::is_busy(&busy, pending));
-        if !taken.is_empty() {
-            return Ok(taken);
+impl PendingMessages {
+    pub(crate) async fn take(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        let mut busy = BusyKeys::new();
+        loop {
+            let mut taken = self.commit_leases(group, take, &mut busy).await?;
+            if taken.is_empty() {
+                return Ok(taken);
+            }
+            let keys = repeat_after_conflict(|| self.give_way(group, &taken)).await;
+            if keys.is_err() {
+                // The leases are committed. If they expired, each message would lose an attempt.
+                let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
+                let _ = self.release(group, &leases, None, Duration::ZERO).await;
+            }
+            busy.extend(keys?);
+            taken.retain(|pending| !rivals::is_busy(&busy, pending));
+            if !taken.is_empty() {
+                return Ok(taken);
+            }
         }
     }
-}
 
-/// Takes one round trip between the beginning and the commit if nothing is due.
-async fn commit_leases(
-    store: &MySqlInbox,
-    group: &ConsumerGroup,
-    take: Take,
-    busy: &mut BusyKeys,
-) -> Result<Vec<PendingMessage>> {
-    let (sql, mut search) = (&*store.sql, None);
-    loop {
-        let (mut tx, due) = begin_with_due(store, group).await?;
-        let begin_search = || Search::within(store.searches.bounds(group, Instant::now()));
-        let mut queues = Queues::new(&mut tx, sql, group);
-        let found = search
-            .get_or_insert_with(begin_search)
-            .run(&mut queues, take, &due, busy)
-            .await?;
-        let taken = lease_found(&mut queues, take, &found, busy).await?;
-        let needs_sweep = due.iter().any(|entry| entry.is_behind) && store.sweeps.is_due(group, taken.is_empty());
-        let has_unmarked = needs_sweep && store.sweeps.run(&mut tx, sql, group).await?;
-        store.commit(tx).await?;
-        if !taken.is_empty() {
-            return Ok(taken);
-        }
-        // If first messages were found, their keys have become busy.
-        if has_unmarked || !found.heads.is_empty() {
-            search = None;
-        } else if !found.has_many_followers() {
-            return Ok(taken);
+    /// Takes one round trip between the beginning and the commit if nothing is due.
+    async fn commit_leases(
+        &self,
+        group: &ConsumerGroup,
+        take: Take,
+        busy: &mut BusyKeys,
+    ) -> Result<Vec<PendingMessage>> {
+        let mut search = None;
+        loop {
+            let (mut tx, due) = self.begin_with_due(group).await?;
+            let begin_search = || Search::within(self.searches.bounds(group, Instant::now()));
+            let mut queues = Queues::new(&mut tx, &self.sql, group);
+            let found = search
+                .get_or_insert_with(begin_search)
+                .run(&mut queues, take, &due, busy)
+                .await?;
+            let taken = lease_found(&mut queues, take, &found, busy).await?;
+            let needs_sweep = due.iter().any(|entry| entry.is_behind) && self.sweeps.is_due(group, taken.is_empty());
+            let has_unmarked = needs_sweep && self.sweeps.run(&mut tx, &self.sql, group).await?;
+            tx.commit().await?;
+            if !taken.is_empty() {
+                return Ok(taken);
+            }
+            // If first messages were found, their keys have become busy.
+            if has_unmarked || !found.heads.is_empty() {
+                search = None;
+            } else if !found.has_many_followers() {
+                return Ok(taken);
+            }
         }
     }
-}
 
-/// Begins a transaction, and returns the first due message of each kind.
-async fn begin_with_due(store: &MySqlInbox, group: &ConsumerGroup) -> Result<(MySqlTx, Vec<Entry>)> {
-    let asked = Instant::now();
-    let (mut tx, began) = (store.begin_own().await?, Instant::now());
-    let bounds = store.searches.bounds(group, began);
-    let rows = tx.script(store.sql.queue.any_due(group, bounds)).await?.rows;
-    let due: Vec<Entry> = rows.iter().skip(1).map(Entry::read).collect::<Result<_>>()?;
-    let now = rows.first().map(|row| get(row, 0)).transpose()?;
-    let found = Bounds::after(&due, now.unwrap_or_default());
-    if bounds.is_some() {
-        store.searches.advance(group, found);
-    } else {
-        let delay = began.elapsed().saturating_sub(began - asked);
-        store.searches.restart(group, found, delay, Instant::now());
+    /// Begins a transaction, and returns the first due message of each kind.
+    async fn begin_with_due(&self, group: &ConsumerGroup) -> Result<(MySqlTx, Vec<Entry>)> {
+        let asked = Instant::now();
+        let mut tx = self.sessions.begin_own().await?;
+        let began = Instant::now();
+        let bounds = self.searches.bounds(group, began);
+        let rows = tx.script(self.sql.any_due(group, bounds)).await?.rows;
+        let due: Vec<Entry> = rows.iter().skip(1).map(Entry::read).collect::<Result<_>>()?;
+        let now = rows.first().map(|row| get(row, 0)).transpose()?;
+        let found = Bounds::after(&due, now.unwrap_or_default());
+        if bounds.is_some() {
+            self.searches.advance(group, found);
+        } else {
+            let delay = began.elapsed().saturating_sub(began - asked);
+            self.searches.restart(group, found, delay, Instant::now());
+        }
+        Ok((tx, due))
     }
-    Ok((tx, due))
 }
 
 /// Leases first messages with their followers, and marks other followers. Adds the keys that it cannot hand over to `busy`.
@@ -113,7 +116,7 @@ async fn lease_found(
     chosen.retain(|entry| entry.key().is_none_or(|key| !guards.missed.contains(key)));
     busy.extend(guards.missed);
 
-    let mut leased = lease::grant(queues.tx, queues.sql, queues.group, &ids(&chosen), take.lease).await?;
+    let mut leased = lease::grant(queues, &ids(&chosen), take.lease).await?;
     let states: HashMap<Uuid, _> = chosen.iter().map(|entry| (entry.id, entry.state)).collect();
     for pending in &mut leased {
         pending.state = states[&pending.message.id.as_uuid()]; // the row has the new state
@@ -129,21 +132,15 @@ fn can_share(entry: &Entry, take: Take) -> bool {
 /// Locks the messages that follow the `chosen` ones without a gap, and appends them. The keys share the room equally, and
 /// what one does not use goes to the others in the next round.
 async fn add_followers(queues: &mut Queues<'_>, take: Take, chosen: &mut Vec<Entry>) -> Result<()> {
-    let (limit, per_key) = (take.limit as usize, take.per_key as usize);
+    let limit = take.limit as usize;
+    let per_key = take.per_key as usize;
     // The last message of each key that may have more. All these keys have `length` messages so far.
     let mut ends: Vec<Entry> = chosen.iter().filter(|head| head.key().is_some()).cloned().collect();
     let mut length = 1;
     while !ends.is_empty() && length < per_key && chosen.len() < limit {
         let room = limit - chosen.len();
         let share = room.div_ceil(ends.len()).min(per_key - length);
-        let read = |end: &Entry| {
-            Some(
-                queues
-                    .sql
-                    .queue
-                    .of_key(queues.group, end.key()?, end.cursor.position, share),
-            )
-        };
+        let read = |end: &Entry| Some(queues.sql.of_key(queues.group, end.key()?, end.cursor.position, share));
         let next = Entry::select(queues.tx, ends.iter().filter_map(read).collect()).await?;
         let runs: Vec<&[Entry]> = next.chunk_by(|one, next| one.key() == next.key()).collect();
         let mut wanted = Vec::new();
@@ -174,12 +171,12 @@ async fn count_fitting(queues: &mut Queues<'_>, ids: &[Uuid], bytes: usize) -> R
     if bytes == usize::MAX || ids.len() < 2 {
         return Ok(ids.len());
     }
-    let (mut count, mut sum, mut step) = (0, 0, SAMPLE);
+    let mut count = 0;
+    let mut sum = 0;
+    let mut step = FIRST_MEASURED;
     while count < ids.len() && sum < bytes {
         let next = &ids[count..][..step.min(ids.len() - count)];
-        let queries = next
-            .chunks(LIST_SIZE)
-            .map(|ids| queues.sql.pending.sizes(queues.group, ids));
+        let queries = next.chunks(LIST_SIZE).map(|ids| queues.sql.sizes(queues.group, ids));
         let mut sizes: HashMap<Uuid, u32> = HashMap::new();
         for row in &queues.tx.script(queries.collect()).await?.rows {
             sizes.insert(get(row, 0)?, parse(row, 1)?);

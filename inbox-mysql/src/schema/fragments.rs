@@ -1,32 +1,34 @@
 //! Parts that several statements share, and how values get into statements.
+//!
+//! Statements that share a round trip cannot be prepared, so they are built with their values. These are numbers and
+//! hexadecimal literals, never users' text.
+//!
+//! A statement that can wait for locks selects its rows by their primary key, see [`for_ids`].
 
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Key};
+use inbox_core::{ConsumerGroup, Key, to_ticks};
 use sqlx::mysql::MySqlArguments;
 use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, MySql, SqlSafeStr, SqlStr};
 
 pub(crate) type MySqlQuery = Query<'static, MySql, MySqlArguments>;
 
-pub(super) const NOW: &str = "UTC_TIMESTAMP(6)";
+pub(crate) const NOW: &str = "UTC_TIMESTAMP(6)";
 
 /// The time of a record. It is a whole millisecond, because some older programs recognise their own records by the
 /// digits after that.
-pub(super) const TIME: &str = "UTC_TIMESTAMP(3)";
+pub(crate) const TIME: &str = "UTC_TIMESTAMP(3)";
 
-pub(super) const EPOCH: &str = "TIMESTAMP'1970-01-01 00:00:00'";
+pub(crate) const EPOCH: &str = "TIMESTAMP'1970-01-01 00:00:00'";
 
 /// A parameter for bytes that may be empty. In MariaDB's mode `EMPTY_STRING_IS_NULL`, these arrive as NULL.
-pub(super) const BYTES: &str = "COALESCE(?, x'')";
-
-/// The state that users see. A dead letter that blocks its key is stored as a [`Blocker`](inbox_core::store::Blocker), without
-/// a due time.
-pub(super) const STATE: &str = "IF(state IN ('waiting', 'running') AND available_at IS NULL, 'dead', state)";
+pub(crate) const BYTES: &str = "COALESCE(?, x'')";
 
 /// Selects the message that [`bind_key`] binds.
-pub(super) const IS_KEY: &str = "event_id = ? AND consumer_group = ?";
+pub(crate) const IS_KEY: &str = "event_id = ? AND consumer_group = ?";
 
 /// Returns a hexadecimal literal such as `x'0f'`, which is safe in SQL whatever the bytes are.
 pub(crate) fn literal(bytes: impl AsRef<[u8]>) -> String {
@@ -34,29 +36,29 @@ pub(crate) fn literal(bytes: impl AsRef<[u8]>) -> String {
 }
 
 /// Returns a list of [literals](literal).
-pub(super) fn literals(values: &[impl AsRef<[u8]>]) -> String {
+pub(crate) fn literals(values: &[impl AsRef<[u8]>]) -> String {
     values.iter().map(literal).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the time that is this many microseconds after 1970.
-pub(super) fn time(micros: i64) -> String {
+pub(crate) fn time(micros: i64) -> String {
     format!("{EPOCH} + INTERVAL {micros} MICROSECOND")
 }
 
-pub(super) fn is_group(group: &ConsumerGroup) -> String {
+pub(crate) fn is_group(group: &ConsumerGroup) -> String {
     format!("consumer_group = {}", literal(group.as_str()))
 }
 
-pub(super) fn is_message(group: &ConsumerGroup, id: Uuid) -> String {
+pub(crate) fn is_message(group: &ConsumerGroup, id: Uuid) -> String {
     format!("event_id = {} AND {}", literal(id), is_group(group))
 }
 
-pub(super) fn are_messages(group: &ConsumerGroup, ids: &[Uuid]) -> String {
+pub(crate) fn are_messages(group: &ConsumerGroup, ids: &[Uuid]) -> String {
     format!("event_id IN ({}) AND {}", literals(ids), is_group(group))
 }
 
 /// Makes a statement cheap to clone.
-pub(super) fn shared(sql: String) -> SqlStr {
+pub(crate) fn shared(sql: String) -> SqlStr {
     AssertSqlSafe(Arc::<str>::from(sql)).into_sql_str()
 }
 
@@ -76,4 +78,40 @@ pub(crate) fn grouped(sql: &SqlStr, group: &ConsumerGroup) -> MySqlQuery {
 
 pub(crate) fn bind_key(query: MySqlQuery, key: &Key) -> MySqlQuery {
     query.bind(key.id().as_uuid()).bind(key.group().as_str().as_bytes())
+}
+
+/// The maximum number of values after `IN`. Servers stop using the index for very long lists.
+pub(crate) const LIST_SIZE: usize = 100;
+
+/// Builds statements that lock or change rows. Lists are much faster, but in a small table the server may read all rows
+/// for them, and wait for a handler. So a few ids get a statement each.
+pub(crate) fn for_ids(ids: &[Uuid], build: impl Fn(&[Uuid]) -> String) -> Vec<String> {
+    let size = if ids.len() < LIST_SIZE { 1 } else { LIST_SIZE };
+    ids.chunks(size).map(build).collect()
+}
+
+pub(crate) const MICROSECOND: Duration = Duration::from_micros(1);
+
+/// Converts a time to microseconds since 1970. Limits it to the years 1 to 9999, which the server can represent.
+pub(crate) fn ticks(time: SystemTime) -> i64 {
+    to_ticks(time, MICROSECOND).clamp(-62_135_596_800_000_000, 253_402_300_799_999_999)
+}
+
+/// The lock with which a record is read. With a lock, the statement sees what is committed now, and not a snapshot that
+/// the transaction took earlier.
+#[derive(Clone, Copy)]
+pub(crate) enum ReadLock {
+    None,
+    Shared,
+    Exclusive,
+}
+
+impl ReadLock {
+    pub(crate) const fn clause(self) -> &'static str {
+        match self {
+            Self::None => "",
+            Self::Shared => "LOCK IN SHARE MODE",
+            Self::Exclusive => "FOR UPDATE",
+        }
+    }
 }

@@ -1,9 +1,11 @@
 //! The tables, their version, and the migration.
 
-use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, SchemaVersion};
+pub(crate) mod fragments;
 
-use super::fragments::{is_message, literal};
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, Key, MessageId, Result, SchemaVersion};
+
+use self::fragments::{is_message, literal};
 
 /// The comment of the table of pending messages, without the version's number. A comment changes in the same statement
 /// as the table, and reading it needs no further privilege.
@@ -13,6 +15,7 @@ pub(crate) const VERSION_COMMENT: &str = "inbox schema version ";
 const IS_BEHIND: &str = "is_behind      BOOLEAN NOT NULL DEFAULT FALSE";
 const BY_TURN: &str = "KEY by_turn (consumer_group, state, is_behind, available_at, position)";
 
+#[derive(Clone)]
 pub(crate) struct Schema {
     /// The table of records, quoted.
     pub(crate) table: String,
@@ -21,13 +24,13 @@ pub(crate) struct Schema {
     /// The table of checkpoints, quoted.
     pub(crate) checkpoints: String,
     /// Selects the table of records in `information_schema`.
-    pub(super) is_table: String,
+    pub(crate) is_table: String,
     /// The same for the table of pending messages.
     is_pending: String,
 }
 
 impl Schema {
-    pub(super) fn new(table: &str) -> Self {
+    pub(crate) fn new(table: &str) -> Self {
         let stem = table.strip_suffix("_events").unwrap_or(table);
         let pending = format!("{stem}_pending");
         Self {
@@ -37,6 +40,31 @@ impl Schema {
             is_table: format!("table_schema = DATABASE() AND table_name = {}", text(table)),
             is_pending: format!("table_schema = DATABASE() AND table_name = {}", text(&pending)),
         }
+    }
+
+    /// Returns the same tables with the name of their database, for statements that can run after a handler's `USE`.
+    pub(crate) fn in_database(&self, database: &str) -> Self {
+        let database = quoted(database);
+        Self {
+            table: format!("{database}.{}", self.table),
+            pending: format!("{database}.{}", self.pending),
+            ..self.clone()
+        }
+    }
+
+    /// Selects the pending message `p` of the record `r`.
+    pub(crate) fn its_row(&self) -> String {
+        let pending = &self.pending;
+        format!("SELECT 1 FROM {pending} p WHERE p.event_id = r.event_id AND p.consumer_group = r.consumer_group")
+    }
+
+    /// Whether the record `r` has no pending message. For `NOT EXISTS`, the server may read all of them.
+    pub(crate) fn is_free(&self) -> String {
+        let pending = &self.pending;
+        format!(
+            "(SELECT 1 FROM {pending} p FORCE INDEX (PRIMARY) \
+              WHERE p.event_id = r.event_id AND p.consumer_group = r.consumer_group) IS NULL"
+        )
     }
 
     /// Creates the tables of records and of pending messages, if they are missing.
@@ -187,7 +215,7 @@ CREATE TABLE IF NOT EXISTS {pending} (
     }
 }
 
-pub(super) fn quoted(name: &str) -> String {
+pub(crate) fn quoted(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 
@@ -198,4 +226,12 @@ fn text(text: &str) -> String {
     } else {
         format!("'{}'", text.replace('\'', "''"))
     }
+}
+
+/// Returns a key that no message has.
+pub(crate) fn unused_key() -> Result<Key> {
+    Ok(Key::new(
+        ConsumerGroup::new("inbox check")?,
+        MessageId::from_uuid(Uuid::new_v4())?,
+    ))
 }

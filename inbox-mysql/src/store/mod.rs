@@ -1,28 +1,24 @@
-//! [`MySqlInbox`]: the store, its builder, begin and commit.
+//! [`MySqlInbox`]: the public type, which implements the traits by calling its parts.
+
+mod pending;
+pub(crate) mod ready;
 
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::store::{UnfinishedEnqueues, internal};
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
-    ConsumerGroup, Delivery, Enqueued, ErrorKind, Lease, Pending, PendingMessage, Result, Transactions, async_trait,
-    check_name,
+    Checkpoints, Claim, ClaimIn, ConsumerGroup, Delivery, Enqueued, ErrorKind, InboxStore, Key, Lease, Pending,
+    PendingMessage, Result, Transactions, async_trait,
 };
-use sqlx::MySqlPool;
-use sqlx::mysql::MySqlRow;
+use sqlx::{MySql, MySqlPool, Transaction};
 
-use crate::bounds::Searches;
-use crate::replicas::Replicas;
-use crate::session::Sessions;
-use crate::sql::{MySqlQuery, Statements};
-use crate::sweep::Sweeps;
-use crate::tx::MySqlTx;
-use crate::{end, error, unfinished};
-
-/// How often the store runs a transaction of its own again after a conflict.
-const REPEATS: u64 = 10;
+use crate::claim::{Claimer, Claims};
+use crate::error;
+use crate::pending::PendingMessages;
+use crate::transaction::{MySqlTx, Sessions, repeat_after_conflict};
 
 /// A store that keeps its records in a table of MySQL or MariaDB, and connects through a pool of
 /// [`sqlx`](crate::sqlx). Cheap to clone.
@@ -57,111 +53,90 @@ const REPEATS: u64 = 10;
 #[derive(Clone)]
 pub struct MySqlInbox {
     pub(crate) pool: MySqlPool,
-    pub(crate) sql: Arc<Statements>,
+
     pub(crate) sessions: Arc<Sessions>,
-    pub(crate) replicas: Arc<Replicas>,
-    pub(crate) sweeps: Arc<Sweeps>,
-    pub(crate) searches: Arc<Searches>,
+    pub(crate) claims: Arc<Claims>,
+    pub(crate) pending: Arc<PendingMessages>,
 }
 
 impl MySqlInbox {
-    /// Creates a store that uses the table `inbox_events` in the connection's database.
-    pub fn new(pool: MySqlPool) -> Self {
-        match Self::builder(pool).build() {
-            Ok(store) => store,
-            Err(_) => unreachable!("the default name is valid"),
-        }
-    }
-
-    /// Returns a builder, with which you can set the table and other options.
-    pub fn builder(pool: MySqlPool) -> Builder {
-        Builder {
-            pool,
-            table: "inbox_events".into(),
-            longest_wait: Duration::from_secs(5),
-        }
-    }
-
     /// Returns the connection pool.
     pub const fn pool(&self) -> &MySqlPool {
         &self.pool
     }
+}
 
-    /// Begins a transaction for a task of the store itself.
-    pub(crate) async fn begin_own(&self) -> Result<MySqlTx> {
-        internal::begin_own(self).await
+#[async_trait]
+impl InboxStore for MySqlInbox {
+    type Tx = MySqlTx;
+
+    /// Takes one round trip for a new message, and two for a duplicate. With semi-synchronous replication, a duplicate
+    /// also waits for a replica.
+    async fn try_claim(&self, tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
+        self.claims.claim(tx, group, delivery).await
     }
 
-    async fn begin_for_caller(
+    /// Takes one round trip if all messages are new, and three otherwise, or about five for more than 100 messages. Takes one
+    /// more to prepare the statement, unless the size of the batch is a multiple of ten or a power of two.
+    async fn try_claim_batch(
         &self,
-        idle_limit: Option<Duration>,
-        claim: Option<(&ConsumerGroup, Delivery)>,
-    ) -> Result<(MySqlTx, bool)> {
-        if let Some((group, delivery)) = claim {
-            let conn = self.pool.acquire().await.map_err(error::of_begin)?;
-            match MySqlTx::open(
-                &self.sessions,
-                conn,
-                idle_limit,
-                Some((&self.sql.records, group, delivery)),
-            )
-            .await
-            {
-                // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
-                Err(error) if error::is_from_server(&error) => {}
-                opened => return opened,
-            }
-        }
-        let conn = self.pool.acquire().await.map_err(error::of_begin)?;
-        let (tx, _) = MySqlTx::open(&self.sessions, conn, idle_limit, None).await?;
-        Ok((tx, false))
+        tx: &mut MySqlTx,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
+        self.claims.claim_batch(tx, group, deliveries).await
     }
 
-    /// Runs a query in a separate transaction.
-    pub(crate) async fn read(&self, query: MySqlQuery) -> Result<Vec<MySqlRow>> {
-        let mut tx = self.begin_own().await?;
-        let rows = tx.rows(query).await?;
-        self.rollback(tx).await?;
-        Ok(rows)
+    async fn write_answer(&self, tx: &mut MySqlTx, key: &Key, answer: &[u8]) -> Result<()> {
+        self.claims.write_answer(tx, key, answer).await
     }
 
-    /// Runs a statement in a separate transaction. Returns whether it changed a row.
-    pub(crate) async fn change(&self, query: impl Fn() -> MySqlQuery) -> Result<bool> {
-        repeat_after_conflict(|| async {
-            let mut tx = self.begin_own().await?;
-            let is_changed = tx.change(query()).await?;
-            self.commit(tx).await?;
-            Ok(is_changed)
-        })
-        .await
+    async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
+        self.claims.find_answer(key).await
+    }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        Some(self)
     }
 }
 
-/// Runs a transaction without a handler. The nodes of a cluster do not see each other's locks, so where a transaction
-/// would wait or skip a row on a single server, it gets a conflict.
-pub(crate) async fn repeat_after_conflict<T, F>(transaction: impl Fn() -> F) -> Result<T>
-where
-    F: Future<Output = Result<T>>,
-{
-    for pause in 0..REPEATS {
-        match transaction().await {
-            Err(error) if error.kind() == ErrorKind::Conflict => {}
-            result => return result,
-        }
-        tokio::time::sleep(Duration::from_millis(pause)).await;
+/// Claims messages in a transaction that you began with sqlx. If this is a savepoint, write the effects in the same
+/// savepoint.
+///
+/// After a deadlock, the server has rolled back the **whole** transaction, but it accepts further statements, and
+/// commits them. So if a claim or one of your statements fails, do not continue: run the transaction again.
+#[async_trait]
+impl<'c> ClaimIn<Transaction<'c, MySql>> for MySqlInbox {
+    async fn claim_in(
+        &self,
+        tx: &mut Transaction<'c, MySql>,
+        group: &ConsumerGroup,
+        delivery: Delivery,
+    ) -> Result<Claim> {
+        Claimer::of_caller(&self.claims, tx, group).claim(delivery).await
     }
-    transaction().await
+
+    async fn claim_batch_in(
+        &self,
+        tx: &mut Transaction<'c, MySql>,
+        group: &ConsumerGroup,
+        deliveries: &[Delivery],
+    ) -> Result<Vec<Claim>> {
+        Claimer::of_caller(&self.claims, tx, group)
+            .claim_batch(deliveries)
+            .await
+    }
 }
 
 /// Beginning, committing and rolling back take one round trip each.
 #[async_trait]
 impl Transactions for MySqlInbox {
     async fn begin(&self) -> Result<MySqlTx> {
-        Ok(self.begin_for_caller(None, None).await?.0)
+        self.sessions.begin(None).await
     }
 
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(MySqlTx, bool)> {
-        self.begin_for_caller(None, Some((group, delivery))).await
+        self.claims.begin_with(None, Some((group, delivery))).await
     }
 
     async fn begin_limited(
@@ -169,7 +144,7 @@ impl Transactions for MySqlInbox {
         idle_limit: Duration,
         claim: Option<(&ConsumerGroup, Delivery)>,
     ) -> Result<(MySqlTx, bool)> {
-        self.begin_for_caller(Some(idle_limit), claim).await
+        self.claims.begin_with(Some(idle_limit), claim).await
     }
 
     async fn keep_open(&self, tx: &mut MySqlTx) -> Result<()> {
@@ -178,25 +153,22 @@ impl Transactions for MySqlInbox {
     }
 
     async fn commit(&self, tx: MySqlTx) -> Result<()> {
-        if let Err(refusal) = tx.enqueues.check() {
-            return self.rollback(tx).await.and(Err(refusal));
-        }
-        end::commit(tx).await
+        tx.commit().await
     }
 
     async fn rollback(&self, tx: MySqlTx) -> Result<()> {
-        end::rollback(tx).await
+        tx.roll_back().await
     }
 
     async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
-        repeat_after_conflict(|| unfinished::mark_processed(self, group, deliveries)).await
+        repeat_after_conflict(|| self.claims.mark_processed(group, deliveries)).await
     }
 
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
-        let mut tx = self.begin_own().await?;
+        let mut tx = self.sessions.begin_own().await?;
         tx.traces = None; // no handler runs
         self.settle_batch(&mut tx, group, leases).await?;
-        self.commit(tx).await
+        tx.commit().await
     }
 
     fn pool_size(&self) -> Option<usize> {
@@ -204,7 +176,7 @@ impl Transactions for MySqlInbox {
     }
 
     async fn ready(&self) -> Result<()> {
-        self.try_version_and_claim().await
+        ready::try_version_and_claim(self).await
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
@@ -216,7 +188,7 @@ impl Transactions for MySqlInbox {
     }
 
     fn longest_wait(&self) -> Duration {
-        Duration::from_secs(self.sessions.longest_wait)
+        self.sessions.longest_wait
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = MySqlTx>> {
@@ -239,7 +211,7 @@ impl Transactions for MySqlInbox {
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
         tx.session.restores_database = true;
-        let enqueued = self.enqueue_on(&mut tx.conn, &mut tx.enqueues, messages).await;
+        let enqueued = self.pending.enqueue(&mut tx.conn, &mut tx.enqueues, messages).await;
         tx.close_if_broken(enqueued)
     }
 }
@@ -247,68 +219,8 @@ impl Transactions for MySqlInbox {
 impl fmt::Debug for MySqlInbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MySqlInbox")
-            .field("table", &self.sql.schema.table)
-            .field("longest_wait", &self.sessions.longest_wait)
+            .field("table", &self.sessions.schema.table)
+            .field("longest_wait", &self.sessions.longest_wait.as_secs())
             .finish_non_exhaustive()
-    }
-}
-
-/// Builds a [`MySqlInbox`]. Call [`MySqlInbox::builder`] to get one.
-#[derive(Debug, Clone)]
-#[must_use]
-pub struct Builder {
-    pool: MySqlPool,
-    table: String,
-    longest_wait: Duration,
-}
-
-impl Builder {
-    /// Sets the name of the table. The default is `inbox_events`.
-    pub fn table(mut self, table: impl Into<String>) -> Self {
-        self.table = table.into();
-        self
-    }
-
-    /// Sets how long the store's transactions wait for a lock, such as that of another consumer that is processing the
-    /// same message. The default is 5 seconds. After that, the statement fails with [`ErrorKind::Busy`], which is
-    /// retryable.
-    ///
-    /// The server waits for whole seconds, at least one. The limit also applies to the handler's statements. In
-    /// transactions that you begin yourself, the connection's `innodb_lock_wait_timeout` applies, which is 50 seconds
-    /// by default.
-    ///
-    /// It also takes this long, and ten seconds more, to notice that a connection is lost.
-    pub const fn longest_wait(mut self, longest: Duration) -> Self {
-        self.longest_wait = longest;
-        self
-    }
-
-    /// Creates the store, without connecting to the database.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorKind::InvalidInput`] if the table's name is empty, contains a control character, or is longer
-    /// than 50 bytes.
-    pub fn build(self) -> Result<MySqlInbox> {
-        check_name("table name", &self.table, 50)?;
-        let seconds = self
-            .longest_wait
-            .as_secs()
-            .saturating_add(u64::from(self.longest_wait.subsec_nanos() > 0));
-        let sql = Arc::new(Statements::new(&self.table));
-        // The maximum is a year.
-        let sessions = Arc::new(Sessions::new(
-            &self.pool,
-            Arc::clone(&sql),
-            seconds.clamp(1, 31_536_000),
-        ));
-        Ok(MySqlInbox {
-            pool: self.pool,
-            replicas: Arc::new(Replicas::new(Arc::clone(&sessions), Arc::clone(&sql))?),
-            sweeps: Arc::default(),
-            searches: Arc::default(),
-            sessions,
-            sql,
-        })
     }
 }

@@ -11,17 +11,17 @@ use inbox_core::{EarlyEnd, Error, ErrorKind, Result};
 use sqlx::{Connection, MySqlConnection};
 use tokio::time::timeout;
 
+use super::begin::Sessions;
+use super::guard::ROLLBACKS;
+use super::session::Kill;
+use super::sql::HAS_COMMITTED_NOTHING;
+use super::{MySqlTx, State, unfinished};
+use crate::connection::script::{self, Replies, parse};
+use crate::connection::server::{Replication, VALUE};
 use crate::error::{self, DOES_NOT_EXIST, REFUSED_IN_XA, is_conflict, may_have_rolled_back, number};
-use crate::script::{self, Replies, parse};
-use crate::server::Replication;
-use crate::session::{Kill, Sessions};
-use crate::sql::HAS_COMMITTED_NOTHING;
-use crate::tx::{MySqlTx, State};
-use crate::unfinished;
-use crate::witness::ROLLBACKS;
 
 /// How long a rollback waits for a running statement before it stops it.
-const GRACE: Duration = Duration::from_millis(200);
+const KILL_AFTER: Duration = Duration::from_millis(200);
 
 /// How long the server may take to restore the settings of a connection. After that, the connection is closed.
 const RESTORE_TIME: Duration = Duration::from_secs(10);
@@ -32,19 +32,22 @@ const LOOKUP_TIME: Duration = Duration::from_secs(3);
 /// How long to wait for the deletion of witnesses that list no unfinished message. They do no harm if they stay.
 const CLEANUP_TIME: Duration = Duration::from_secs(1);
 
+/// The column in the reply to `SHOW ERRORS`.
+const ERROR_CODE: usize = 1;
+
 /// If somebody kills a commit that waits for a replica, MariaDB reports success. Only a counter shows it.
 const COMMIT_WITH_REPLICA: &str = "\
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; COMMIT; \
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_status'";
 
-pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
+pub(super) async fn commit(mut tx: MySqlTx) -> Result<()> {
     let was_lent = tx.state == State::Lent;
     // Never kill a commit: it would stop waiting for the replicas.
     tx.state = State::Open;
     let mut replies = Replies::default();
     let mut statements = vec!["RELEASE SAVEPOINT inbox".to_owned()];
     if let Some(traces) = tx.traces.as_ref().filter(|traces| !traces.witnesses().is_empty()) {
-        statements.extend(traces.erase(tx.session.shared.qualified()?));
+        statements.extend(traces.erase(tx.session.shared.database()?));
     }
     let replication = tx.session.features.replication;
     statements.extend(match replication {
@@ -90,7 +93,7 @@ pub(crate) async fn commit(mut tx: MySqlTx) -> Result<()> {
 
 async fn erase_traces(tx: &mut MySqlTx) -> Result<()> {
     let Some(traces) = &tx.traces else { return Ok(()) };
-    let mut statements = traces.erase(tx.session.shared.qualified()?);
+    let mut statements = traces.erase(tx.session.shared.database()?);
     statements.push("COMMIT".into());
     tx.script(statements).await.map(drop)
 }
@@ -98,7 +101,7 @@ async fn erase_traces(tx: &mut MySqlTx) -> Result<()> {
 /// Keeps only the witnesses of unfinished messages. The process may die before it has parked these.
 async fn dismiss_witnesses(tx: &mut MySqlTx) -> Result<()> {
     let Some(traces) = &tx.traces else { return Ok(()) };
-    let sql = &tx.session.shared.qualified()?.records;
+    let sql = &tx.session.shared.database()?.witnesses;
     unfinished::dismiss(&mut tx.conn, sql, traces.witnesses()).await?;
     tx.script(vec!["COMMIT".into()]).await.map(drop)
 }
@@ -112,7 +115,11 @@ async fn return_connection(mut tx: MySqlTx) {
 
 /// Fails if the replies to [`COMMIT_WITH_REPLICA`] show that a commit has ended its wait, although commits should wait.
 fn require_replica(replies: &Replies) -> Result<()> {
-    let values: Vec<&str> = replies.rows.iter().map(|row| parse(row, 1)).collect::<Result<_>>()?;
+    let values: Vec<&str> = replies
+        .rows
+        .iter()
+        .map(|row| parse(row, VALUE))
+        .collect::<Result<_>>()?;
     match values[..] {
         [before, after, "ON"] if before != after => Err(Error::new(
             ErrorKind::OutcomeUnknown,
@@ -123,7 +130,7 @@ fn require_replica(replies: &Replies) -> Result<()> {
     }
 }
 
-pub(crate) async fn rollback(mut tx: MySqlTx) -> Result<()> {
+pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
     let was_lent = tx.state == State::Lent;
     let mut last_errors = stop_statement(&mut tx).await.map_err(error::of_rollback)?;
     tx.state = State::Open;
@@ -136,7 +143,7 @@ pub(crate) async fn rollback(mut tx: MySqlTx) -> Result<()> {
     );
     let rolled_back = replies.collect(&mut tx.conn, rollback).await;
     for row in &replies.rows {
-        last_errors.push(parse(row, 1)?);
+        last_errors.push(parse(row, ERROR_CODE)?);
     }
     let was_refused = last_errors.contains(&REFUSED_IN_XA);
     let error = match rolled_back {
@@ -181,7 +188,8 @@ async fn examine(tx: &mut MySqlTx, may_have_continued: bool) -> Result<EarlyEnd>
         return Ok(EarlyEnd::RolledBack);
     };
     let sessions = Arc::clone(&tx.session.shared);
-    let (Some(proof), rollbacks) = (traces.proof(sessions.qualified()?), traces.rollbacks) else {
+    let rollbacks = traces.rollbacks;
+    let Some(proof) = traces.proof(sessions.database()?) else {
         return Ok(EarlyEnd::RolledBack);
     };
     drain(&mut tx.conn).await.map_err(error::of_statement)?;
@@ -214,16 +222,16 @@ async fn has_committed_nothing(tx: &mut MySqlTx) -> bool {
 
 /// Returns `true` if it is certain that neither a handler nor the server has rolled anything back.
 async fn has_undone_nothing(tx: &mut MySqlTx, before: Option<u64>) -> Result<bool> {
-    let counter = tx.script(vec![ROLLBACKS.into()]).await?.rows.pop();
-    let rollbacks = counter.map(|row| parse(&row, 1)).transpose()?;
+    let counter = tx.select(ROLLBACKS.into()).await?.pop();
+    let rollbacks = counter.map(|row| parse(&row, VALUE)).transpose()?;
     Ok(rollbacks.is_some() && rollbacks == before)
 }
 
 /// Returns whether another connection finds a row in time. The transaction's own would also find an uncommitted one.
 async fn is_found_by_others(sessions: &Arc<Sessions>, query: String) -> Result<bool> {
     let find = async {
-        let mut other = MySqlTx::open_urgently(sessions).await?;
-        Ok(!other.script(vec![query]).await?.rows.is_empty())
+        let mut other = sessions.begin_urgently().await?;
+        Ok(!other.select(query).await?.is_empty())
     };
     timeout(LOOKUP_TIME, Box::pin(find)).await.unwrap_or(Ok(false))
 }
@@ -232,13 +240,13 @@ async fn is_found_by_others(sessions: &Arc<Sessions>, query: String) -> Result<b
 async fn stop_statement(tx: &mut MySqlTx) -> sqlx::Result<Vec<u16>> {
     let errors = {
         let mut drained = pin!(drain(&mut tx.conn));
-        if let Ok(errors) = timeout(GRACE, &mut drained).await {
+        if let Ok(errors) = timeout(KILL_AFTER, &mut drained).await {
             return errors;
         }
         loop {
             // If this fails, the statement may still end by itself.
             let _ = tx.session.kill(Kill::Query).await;
-            if let Ok(errors) = timeout(GRACE, &mut drained).await {
+            if let Ok(errors) = timeout(KILL_AFTER, &mut drained).await {
                 break errors;
             }
         }

@@ -1,26 +1,36 @@
 //! [`MySqlTx`], an open transaction of the store.
 
+mod begin;
+mod commit;
+mod guard;
+mod replicas;
+mod session;
+mod sql;
+pub(crate) mod unfinished;
+
 use std::collections::HashMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::store::UnfinishedEnqueues;
-use inbox_core::store::internal::IDLE_MARGIN;
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Delivery, ErrorKind, Result};
+use inbox_core::{ConsumerGroup, ErrorKind, Result};
 use sqlx::mysql::MySqlRow;
 use sqlx::pool::PoolConnection;
-use sqlx::{AssertSqlSafe, Connection, MySql, MySqlConnection};
+use sqlx::{Connection, MySql, MySqlConnection};
 use tokio::runtime::Handle;
 
+pub(crate) use self::begin::{Sessions, repeat_after_conflict};
+use self::guard::{ROLLBACKS, Traces};
+pub(crate) use self::replicas::{Primary, Replicas};
+use self::session::{Kill, Session};
+pub(crate) use self::sql::{Clock, List, Witnesses};
+use self::unfinished::Times;
+use crate::connection::script::{self, Replies, parse};
+use crate::connection::server::VALUE;
 use crate::error;
-use crate::script::{self, Replies, parse};
-use crate::session::{Kill, Session, Sessions};
-use crate::sql::{Clock, MySqlQuery, Records};
-use crate::unfinished::Times;
-use crate::witness::{ROLLBACKS, Traces};
+use crate::schema::fragments::MySqlQuery;
 
 /// How long a dropped transaction tries to stop its statement.
 const KILL_TIME: Duration = Duration::from_secs(10);
@@ -55,12 +65,12 @@ pub struct MySqlTx {
     /// The times of the unfinished records that its claims have found.
     pub(crate) unfinished: Times,
     pub(crate) enqueues: UnfinishedEnqueues,
-    pub(crate) state: State,
+    state: State,
 }
 
 /// What must happen to the connection if the transaction is dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum State {
+enum State {
     /// Only statements of the store can be running, and they end soon. The connection is closed.
     Open,
     /// A handler has used the connection. Closing it is not enough, because the server notices that only after the
@@ -71,58 +81,6 @@ pub(crate) enum State {
 }
 
 impl MySqlTx {
-    /// Begins a transaction for a task of the store itself, even if handlers occupy the whole pool.
-    pub(crate) async fn open_urgently(sessions: &Arc<Sessions>) -> Result<Self> {
-        let conn = sessions.connections.acquire_urgently().await.map_err(error::of_begin)?;
-        let idle_limit = Duration::from_secs(sessions.longest_wait) + IDLE_MARGIN;
-        let (tx, _) = Self::open(sessions, conn, Some(idle_limit), None).await?;
-        Ok(tx)
-    }
-
-    /// Begins a transaction, and claims a message in it. Returns `false` if that has changed nothing, because there is
-    /// a record.
-    pub(crate) async fn open(
-        sessions: &Arc<Sessions>,
-        conn: PoolConnection<MySql>,
-        idle_limit: Option<Duration>,
-        claim: Option<(&Records, &ConsumerGroup, Delivery)>,
-    ) -> Result<(Self, bool)> {
-        let mut tx = Self {
-            session: Session::new(sessions, idle_limit),
-            conn,
-            written: HashMap::new(),
-            traces: None,
-            unfinished: Times::new(),
-            enqueues: UnfinishedEnqueues::default(),
-            state: State::Open,
-        };
-        // Only now, so that the connection is closed if this is cancelled.
-        tx.session.features = sessions.features(&mut tx.conn).await.map_err(error::of_begin)?;
-        sessions
-            .find_database(&mut tx.conn, None)
-            .await
-            .map_err(error::of_begin)?;
-        tx.traces = (!tx.session.features.uses_xa).then(|| Traces::new(tx.session.lock));
-        let first = claim.map(|(sql, group, delivery)| tx.claim_script(sql, group, delivery));
-        let begin = tx.session.begin(first.transpose()?.as_deref());
-        let mut guard = tx.conn.begin_with(AssertSqlSafe(begin)).await;
-        let is_new = !matches!(&guard, Err(error) if error::is_duplicate(error));
-        if !is_new {
-            drop(guard);
-            guard = tx.conn.begin_with("SAVEPOINT inbox").await;
-        }
-        if guard.as_ref().is_err_and(error::has_other_features) {
-            sessions.forget_features();
-        }
-        // sqlx counts this transaction on the connection, so that `begin` in a handler sets a savepoint. sqlx's guard
-        // would return the connection to the pool in any state, so `MySqlTx` takes over from it.
-        std::mem::forget(guard.map_err(error::of_begin)?);
-        if let Some((_, group, delivery)) = claim.filter(|_| is_new) {
-            tx.remember_claim(group, delivery);
-        }
-        Ok((tx, is_new))
-    }
-
     pub(crate) const fn clock(&self) -> Clock {
         match self.traces {
             Some(_) => Clock::Transaction,
@@ -130,24 +88,20 @@ impl MySqlTx {
         }
     }
 
-    /// Returns the statements that insert a record, and its witness if it needs one. If they succeed, call
-    /// [`remember_claim`](Self::remember_claim).
-    pub(crate) fn claim_script(&self, sql: &Records, group: &ConsumerGroup, delivery: Delivery) -> Result<String> {
-        let claim = sql.claim_in_script(group, delivery, self.clock());
-        let Some(traces) = &self.traces else { return Ok(claim) };
-        let witness = traces.next_witness(self.session.shared.qualified()?, group, &[delivery.id().as_uuid()]);
-        Ok(format!("{claim}; {witness}"))
+    /// Commits, unless an enqueue is unfinished.
+    pub(crate) async fn commit(self) -> Result<()> {
+        if let Err(refusal) = self.enqueues.check() {
+            return self.roll_back().await.and(Err(refusal));
+        }
+        Box::pin(commit::commit(self)).await
     }
 
-    pub(crate) fn remember_claim(&mut self, group: &ConsumerGroup, delivery: Delivery) {
-        if let Some(traces) = &mut self.traces {
-            traces.add_witness();
-        }
-        self.remember(group, [delivery.id().as_uuid()]);
+    pub(crate) async fn roll_back(self) -> Result<()> {
+        Box::pin(commit::rollback(self)).await
     }
 
     /// Lets the connection return to the pool, after the server has ended the transaction.
-    pub(crate) async fn set_ended(&mut self) {
+    async fn set_ended(&mut self) {
         // sqlx still counts the transaction. The next call makes sqlx queue a ROLLBACK, which the pool sends when it
         // tests the returned connection. Without a transaction, a ROLLBACK does nothing.
         drop(self.conn.begin_with("").await);
@@ -167,10 +121,10 @@ impl MySqlTx {
         let Some(traces) = self.traces.as_ref().filter(|_| count > 0) else {
             return Ok(());
         };
-        let mut statements = vec![traces.next_witness(self.session.shared.qualified()?, group, claimed)];
+        let mut statements = vec![traces.next_witness(self.session.shared.database()?, group, claimed)];
         statements.extend((count > 1 && traces.witnesses().is_empty()).then(|| ROLLBACKS.to_owned()));
         let counter = self.script(statements).await?.rows.pop();
-        let rollbacks = counter.map(|row| parse(&row, 1)).transpose()?;
+        let rollbacks = counter.map(|row| parse(&row, VALUE)).transpose()?;
         if let Some(traces) = &mut self.traces {
             traces.add_witness();
             traces.rollbacks = traces.rollbacks.or(rollbacks);
@@ -189,16 +143,15 @@ impl MySqlTx {
         Ok(self.close_if_broken(done.map_err(error::of_statement))?.rows_affected() > 0)
     }
 
-    /// Inserts rows. Returns `false` and inserts nothing if one of them exists.
-    pub(crate) async fn insert(&mut self, query: MySqlQuery) -> Result<bool> {
-        let inserted = script::insert(&mut self.conn, query).await;
-        self.close_if_broken(inserted)
-    }
-
     /// Runs statements in one round trip.
     pub(crate) async fn script(&mut self, statements: Vec<String>) -> Result<Replies> {
         let replies = script::run(&mut self.conn, statements).await;
-        self.close_if_broken(replies.map_err(error::of_statement))
+        self.close_if_broken(replies)
+    }
+
+    /// Runs a query that is not prepared.
+    pub(crate) async fn select(&mut self, query: String) -> Result<Vec<MySqlRow>> {
+        Ok(self.script(vec![query]).await?.rows)
     }
 
     pub(crate) async fn max_allowed_packet(&mut self) -> Result<usize> {

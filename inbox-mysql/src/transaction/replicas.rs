@@ -7,16 +7,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{Error, ErrorKind, Key, Result};
+use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use sqlx::MySqlConnection;
 
-use crate::script::parse;
-use crate::server::Variables;
-use crate::session::Sessions;
-use crate::sql::{Clock, Statements};
-use crate::tx::MySqlTx;
-use crate::{end, error, random};
+use super::begin::Sessions;
+use crate::connection::script::parse;
+use crate::connection::server::Variables;
+use crate::error;
 
 /// How long the store relies on a setting that it has read. Administrators can change it at any time.
 const SETTING_LIFETIME: Duration = Duration::from_secs(1);
@@ -34,24 +32,24 @@ struct Setting {
 
 pub(crate) struct Replicas {
     sessions: Arc<Sessions>,
-    sql: Arc<Statements>,
     setting: Mutex<Option<Setting>>,
-    /// The record that the store changes. A commit waits on the server even after its connection is closed. Later
-    /// changes of the same record end with a lock timeout instead, so they do not use up the server's connections.
-    key: Key,
+    /// Statements that insert a record and delete it again. This leaves nothing, but reaches the binary log.
+    ///
+    /// It is always the same record. A commit waits on the server even after its connection is closed. Later changes
+    /// then end with a lock timeout, so they do not use up the server's connections.
+    change: Vec<String>,
     /// Where and when the last confirmed change began. It is locked during a change.
     confirmed: tokio::sync::Mutex<Option<(Primary, Instant)>>,
 }
 
 impl Replicas {
-    pub(crate) fn new(sessions: Arc<Sessions>, sql: Arc<Statements>) -> Result<Self> {
-        Ok(Self {
+    pub(crate) fn new(sessions: Arc<Sessions>, change: Vec<String>) -> Self {
+        Self {
             sessions,
-            sql,
             setting: Mutex::default(),
-            key: random::key()?,
+            change,
             confirmed: tokio::sync::Mutex::default(),
-        })
+        }
     }
 
     /// Waits until what `conn` has read from `primary` is as durable as a commit.
@@ -60,8 +58,7 @@ impl Replicas {
         if !self.commits_wait(conn, primary).await? {
             return Ok(());
         }
-        let longest_wait = Duration::from_secs(self.sessions.longest_wait);
-        match tokio::time::timeout(longest_wait, Box::pin(self.wait_for_a_change(primary))).await {
+        match tokio::time::timeout(self.sessions.longest_wait, Box::pin(self.wait_for_a_change(primary))).await {
             Ok(Err(error)) if error.is_retryable() => Err(unconfirmed().with_source(error)),
             Ok(committed) => committed,
             Err(_) => Err(unconfirmed()),
@@ -98,22 +95,15 @@ impl Replicas {
         Ok(())
     }
 
-    /// Inserts a record and deletes it again. This leaves nothing, but reaches the binary log.
     async fn commit_a_change(&self, primary: Primary) -> Result<()> {
-        let key = &self.key;
-        let mut tx = MySqlTx::open_urgently(&self.sessions).await?;
-        let change = vec![
-            self.sql
-                .records
-                .claim_in_script(key.group(), key.id().into(), Clock::Statement),
-            self.sql.records.delete(key.group(), key.id().as_uuid()),
-            "SELECT @@server_id".to_owned(),
-        ];
+        let mut tx = self.sessions.begin_urgently().await?;
+        let mut change = self.change.clone();
+        change.push("SELECT @@server_id".to_owned());
         // After a failover, this connection may lead to a server that never got the record.
         if Primary(parse(&tx.script(change).await?.rows[0], 0)?) != primary {
             return Err(unconfirmed());
         }
-        end::commit(tx).await
+        tx.commit().await
     }
 }
 

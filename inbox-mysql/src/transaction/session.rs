@@ -1,96 +1,15 @@
 //! The settings that a connection has during a transaction of the store.
 
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{Error, ErrorKind, Result};
-use parking_lot::Mutex;
-use sqlx::{AssertSqlSafe, MySqlConnection, MySqlPool, Row, raw_sql};
+use sqlx::{AssertSqlSafe, Row, raw_sql};
 
-use crate::connections::Connections;
-use crate::script::Sending;
-use crate::server::{Features, Replication};
-use crate::sql::{Qualified, Statements, witness_variables};
-
-/// How often a server with a binary log is asked for its features, because its replication can change at any time.
-const FEATURES_LIFETIME: Duration = Duration::from_secs(10);
-
-/// What all transactions of a store share.
-pub(crate) struct Sessions {
-    pub(crate) connections: Arc<Connections>,
-    /// How long a statement waits for a lock, in seconds.
-    pub(crate) longest_wait: u64,
-    features: Mutex<Option<(Features, Instant)>>,
-    sql: Arc<Statements>,
-    qualified: OnceLock<Qualified>,
-}
-
-impl Sessions {
-    pub(crate) fn new(pool: &MySqlPool, sql: Arc<Statements>, longest_wait: u64) -> Self {
-        Self {
-            connections: Connections::of(pool),
-            longest_wait,
-            features: Mutex::new(None),
-            sql,
-            qualified: OnceLock::new(),
-        }
-    }
-
-    /// Returns the statements for the pool's database, which is known from the first transaction on.
-    pub(crate) fn qualified(&self) -> Result<&Qualified> {
-        let message = "the pool's connections have no database; name one in the URL";
-        self.qualified
-            .get()
-            .ok_or_else(|| Error::new(ErrorKind::Schema, message))
-    }
-
-    /// Asks a connection from the pool for its database, unless that is known. Ignores any but the `expected` one.
-    pub(crate) async fn find_database(&self, conn: &mut MySqlConnection, expected: Option<&str>) -> sqlx::Result<()> {
-        if self.qualified.get().is_none() {
-            let schema = &self.sql.schema;
-            for row in raw_sql(AssertSqlSafe(schema.database())).fetch_all(conn).await? {
-                if let Some(database) = row.try_get_unchecked::<Option<&str>, _>(0)?
-                    && expected.is_none_or(|expected| expected == database)
-                {
-                    let has_answers = row.try_get_unchecked(1)?;
-                    self.qualified
-                        .get_or_init(|| Qualified::new(database, schema, has_answers));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns how to send statements in a transaction that may be the caller's, where autocommit is on.
-    pub(crate) async fn sending_for_caller(&self, conn: &mut MySqlConnection) -> sqlx::Result<Sending> {
-        let known = *self.features.lock();
-        let features = match known {
-            Some((features, _)) => features,
-            None => self.features(conn).await?,
-        };
-        Ok(match features.replication {
-            Replication::Galera => Sending::OneByOne,
-            Replication::None | Replication::Async | Replication::SemiSync => Sending::Together,
-        })
-    }
-
-    pub(crate) fn forget_features(&self) {
-        *self.features.lock() = None;
-    }
-
-    /// Asks the server for its features, unless they are known.
-    pub(crate) async fn features(&self, conn: &mut MySqlConnection) -> sqlx::Result<Features> {
-        if let Some((known, read_at)) = *self.features.lock()
-            && (!known.replication.can_change() || read_at.elapsed() < FEATURES_LIFETIME)
-        {
-            return Ok(known);
-        }
-        let features = Features::detect(conn).await?;
-        *self.features.lock() = Some((features, Instant::now()));
-        Ok(features)
-    }
-}
+use super::begin::Sessions;
+use super::sql::witness_variables;
+use crate::connection::server::{Features, Replication};
+use crate::schema::quoted;
 
 /// What [`Session::kill`] ends.
 #[derive(Clone, Copy)]
@@ -126,7 +45,7 @@ impl Session {
     /// Returns the statements that begin the transaction, and run `first` in it.
     pub(crate) fn begin(&self, first: Option<&str>) -> String {
         let features = self.features;
-        let wait = self.shared.longest_wait;
+        let wait = self.shared.longest_wait.as_secs();
         // The value 2 is an error, by which the store notices that the server has been restarted with replication.
         let off = if features.uses_xa { "IF(@@log_bin, 2, 0)" } else { "0" };
         // The isolation level applies to the next transaction only. The comments are code for one of the servers,
@@ -198,10 +117,10 @@ impl Session {
             sql += ", wsrep_sync_wait = @inbox_sync";
         }
         if self.restores_database
-            && let Ok(qualified) = self.shared.qualified()
+            && let Ok(database) = self.shared.database()
         {
             // First, while autocommit is still off: see `Sending`.
-            sql = format!("{}; {sql}", qualified.use_database);
+            sql = format!("USE {}; {sql}", quoted(&database.name));
         }
         sql
     }

@@ -1,4 +1,4 @@
-//! Statements for [witnesses](crate::witness), and their format.
+//! Statements for [witnesses](super::guard), and their format.
 //!
 //! A witness is a record in the internal group, without a fingerprint. It has the same time as the records that it
 //! lists, so a claim finds it with one look into the index `by_age`.
@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, duration_to_micros};
+use inbox_core::{ConsumerGroup, Key, duration_to_micros};
 
-use super::fragments::{EPOCH, NOW, TIME, is_group, is_message, literal, time};
-use super::records::{Clock, ReadLock};
+use crate::schema::Schema;
+use crate::schema::fragments::{EPOCH, NOW, ReadLock, TIME, is_group, is_message, literal, time};
 
 /// The ids of a transaction's witnesses begin with this many bytes of the transaction's id.
 const SHARED_BYTES: usize = 12;
@@ -35,6 +35,23 @@ pub(crate) fn witness_variables(transaction: Uuid) -> String {
 pub(crate) const HAS_COMMITTED_NOTHING: &str =
     "SELECT 0 /*M! OR (@@log_bin AND @@sql_log_bin AND @inbox_commit <=> @@last_gtid) */";
 
+/// Where a new record gets its time from.
+#[derive(Clone, Copy)]
+pub(crate) enum Clock {
+    Statement,
+    /// The beginning of the store's transaction, which its witnesses have, too.
+    Transaction,
+}
+
+impl Clock {
+    pub(crate) const fn time(self) -> &'static str {
+        match self {
+            Self::Statement => TIME,
+            Self::Transaction => "@inbox_time",
+        }
+    }
+}
+
 /// The messages of a witness. Its column `answer` has the group, a zero byte, and the ids.
 pub(crate) struct List {
     pub(crate) group: ConsumerGroup,
@@ -59,7 +76,7 @@ impl List {
 }
 
 pub(crate) struct Witnesses {
-    table: String,
+    schema: Schema,
     /// Selects the id, the time in microseconds since 1970, and `answer` if the table has this column.
     select: String,
     /// A transaction also sees its own witnesses, which say nothing.
@@ -67,9 +84,10 @@ pub(crate) struct Witnesses {
 }
 
 impl Witnesses {
-    pub(super) fn new(table: &str) -> Self {
+    pub(crate) fn new(schema: &Schema) -> Self {
+        let table = &schema.table;
         Self {
-            table: table.to_owned(),
+            schema: schema.clone(),
             select: format!("SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), w.* FROM {table} w"),
             is_stored: format!(
                 "w.{} AND w.fingerprint IS NULL AND NOT (LEFT(w.event_id, {SHARED_BYTES}) <=> @inbox_witnesses)",
@@ -82,7 +100,7 @@ impl Witnesses {
         let (column, value) = list.map_or_else(Default::default, |list| (", answer", format!(", {}", literal(list))));
         format!(
             "INSERT INTO {} (event_id, consumer_group, processed_at{column}) VALUES ({}, {}, {}{value})",
-            self.table,
+            self.schema.table,
             literal(id),
             literal(ConsumerGroup::internal().as_str()),
             Clock::Transaction.time()
@@ -91,7 +109,7 @@ impl Witnesses {
 
     pub(crate) fn delete(&self, id: Uuid) -> String {
         let is_witness = is_message(&ConsumerGroup::internal(), id);
-        format!("DELETE FROM {} WHERE {is_witness}", self.table)
+        format!("DELETE FROM {} WHERE {is_witness}", self.schema.table)
     }
 
     pub(crate) fn find(&self, id: Uuid, lock: ReadLock) -> String {
@@ -101,22 +119,42 @@ impl Witnesses {
 
     /// Selects the stored witnesses with this time, in microseconds since 1970.
     pub(crate) fn at(&self, micros: i64) -> String {
-        let (select, is_stored) = (&self.select, &self.is_stored);
+        let Self { select, is_stored, .. } = self;
         format!("{select} WHERE {is_stored} AND processed_at = {}", time(micros))
     }
 
     /// Selects the oldest stored witnesses that have at least this age.
     pub(crate) fn oldest(&self, age: Duration, limit: u32) -> String {
-        let (select, is_stored, age) = (&self.select, &self.is_stored, duration_to_micros(age));
+        let Self { select, is_stored, .. } = self;
+        let age = duration_to_micros(age);
         format!(
             "{select} WHERE {is_stored} AND processed_at <= {NOW} - INTERVAL {age} MICROSECOND \
              ORDER BY processed_at LIMIT {limit}"
         )
     }
 
+    /// Selects `label` and the id of each record that has this time, unless the store has taken its message over.
+    pub(crate) fn not_pending_at(&self, label: usize, group: &ConsumerGroup, micros: i64) -> String {
+        format!(
+            "SELECT {label}, event_id FROM {} r WHERE {} AND processed_at = {} AND NOT EXISTS ({} AND p.state <> 'leased')",
+            self.schema.table,
+            is_group(group),
+            time(micros),
+            self.schema.its_row()
+        )
+    }
+
+    /// Deletes the dead letter that a transaction has left in place of a settled message.
+    pub(crate) fn delete_dead_letter(&self, key: &Key, token: i64) -> String {
+        let table = &self.schema.pending;
+        let is_key = is_message(key.group(), key.id().as_uuid());
+        format!("DELETE p FROM {table} p FORCE INDEX (PRIMARY) WHERE {is_key} AND token = {token} AND state = 'dead'")
+    }
+
     /// An expression that says whether a stored witness has the time of the record `r`.
-    pub(super) fn exist_for_record(&self) -> String {
-        let (table, is_stored) = (&self.table, &self.is_stored);
+    pub(crate) fn exist_for_record(&self) -> String {
+        let table = &self.schema.table;
+        let is_stored = &self.is_stored;
         format!("EXISTS (SELECT 1 FROM {table} w WHERE {is_stored} AND w.processed_at = r.processed_at)")
     }
 }

@@ -1,27 +1,33 @@
 //! Reports settings and tables with which effects can be lost or repeated.
 
-use inbox_core::store::internal::{Consequence, answered, require_rolled_back, unless_provided};
-use inbox_core::{ErrorKind, Health, Result, Transactions};
+use std::time::Duration;
 
+use inbox_core::store::internal::{Consequence, answered, require_rolled_back, unless_provided};
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, ErrorKind, Health, Result};
+
+use super::facts::Facts;
+use super::trial;
 use crate::claim::MAX_BATCH;
-use crate::facts::Facts;
-use crate::server::{Features, Variables};
-use crate::store::{MySqlInbox, repeat_after_conflict};
-use crate::tx::MySqlTx;
-use crate::{error, trial, unfinished};
+use crate::connection::server::{Features, Variables};
+use crate::error;
+use crate::store::MySqlInbox;
+use crate::transaction::{List, MySqlTx, unfinished};
 
 /// A day, in milliseconds. A shorter wait for a replica may end before somebody has repaired it.
 const SHORTEST_REPLICA_TIMEOUT: u64 = 86_400_000;
 
-pub(crate) async fn check(store: &MySqlInbox) -> Result<Health> {
-    repeat_after_conflict(|| check_once(store)).await
-}
+/// How many witnesses `check` reads.
+const CHECKED_WITNESSES: u32 = 1_000;
+
+/// How many messages of a group `check` names.
+const NAMED_MESSAGES: usize = 10;
 
 /// The trials share a transaction, which saves round trips. A refused statement does not end it.
-async fn check_once(store: &MySqlInbox) -> Result<Health> {
+pub(super) async fn check(store: &MySqlInbox) -> Result<Health> {
     let mut health = Health::new();
-    let mut tx = store.begin_own().await?;
-    let facts = Facts::read(&mut tx, &store.sql).await?;
+    let mut tx = store.sessions.begin_own().await?;
+    let facts = Facts::read(&mut tx, &store.sessions.schema).await?;
     check_server(&mut health, store, &facts, tx.session.features);
     let tried = try_statements(store, tx, &facts, &mut health).await;
     passes(tried, Consequence::NoClaims, &mut health)?;
@@ -34,15 +40,15 @@ async fn try_statements(store: &MySqlInbox, mut tx: MySqlTx, facts: &Facts, heal
         version.require_current()?;
     }
     // Later, this would find the witness of the trial itself.
-    unfinished::report(store, &mut tx, health).await?;
+    report_unfinished(store, &mut tx, health).await?;
     let record = trial::try_claims(store, &mut tx, &facts.of_other_engines).await?;
     let queue = trial::try_queue(store, &mut tx, facts.view.as_deref()).await;
     if passes(queue, Consequence::NoQueue, health)? {
         passes(trial::try_upkeep(store, &mut tx).await, Consequence::NoUpkeep, health)?;
     }
-    let checkpoints = trial::try_checkpoints(&mut tx, &store.sql).await;
+    let checkpoints = trial::try_checkpoints(&mut tx, &store.sessions.schema).await;
     passes(checkpoints, Consequence::NoCheckpoints, health)?;
-    store.rollback(tx).await?;
+    tx.roll_back().await?;
     require_rolled_back(store, &record).await
 }
 
@@ -99,8 +105,8 @@ fn check_server(health: &mut Health, store: &MySqlInbox, facts: &Facts, features
 }
 
 fn check_early_commits(health: &mut Health, store: &MySqlInbox) {
-    if store.sessions.qualified().is_ok_and(|sql| !sql.has_answers) {
-        let table = &store.sql.schema.table;
+    if store.sessions.database().is_ok_and(|database| !database.has_answers) {
+        let table = &store.sessions.schema.table;
         health.warning(
             format!(
                 "{table} has no column for answers: a crash after a handler's own COMMIT loses the rest of its batch"
@@ -208,4 +214,44 @@ fn check_semi_sync(health: &mut Health, prefix: &str, settings: &Variables, stat
             format!("set {prefix}_wait_point to AFTER_SYNC"),
         );
     }
+}
+
+/// Reports the witnesses that are left. These are warnings, because other messages can be processed.
+async fn report_unfinished(store: &MySqlInbox, tx: &mut MySqlTx, health: &mut Health) -> Result<()> {
+    let sql = &store.claims.sql.witnesses;
+    let all = sql.oldest(Duration::ZERO, CHECKED_WITNESSES);
+    let witnesses = unfinished::read(&mut tx.conn, sql, vec![all]).await?;
+
+    let without_list = witnesses.iter().filter(|witness| witness.list.is_none()).count();
+    if without_list > 0 {
+        health.warning(
+            format!(
+                "handlers have committed {without_list} transactions that nobody has finished, and their messages are \
+                 not known: some may have a record but no effects"
+            ),
+            format!(
+                "look up the times in the group {} of {}, and check the effects of the records just before them",
+                ConsumerGroup::internal(),
+                store.sessions.schema.table
+            ),
+        );
+    }
+    let mut lists: Vec<List> = witnesses.into_iter().filter_map(|witness| witness.list).collect();
+    lists.retain(|list| !list.ids.is_empty());
+    lists.sort_by(|one, other| one.group.cmp(&other.group));
+    for lists in lists.chunk_by(|one, next| one.group == next.group) {
+        let ids = || lists.iter().flat_map(|list| &list.ids);
+        let named: Vec<String> = ids().take(NAMED_MESSAGES).map(Uuid::to_string).collect();
+        health.warning(
+            format!(
+                "a handler of the group {} has committed the records of unfinished messages ({}), such as {}",
+                lists[0].group,
+                ids().count(),
+                named.join(", ")
+            ),
+            "a consumer makes each a dead letter when it is delivered again; otherwise, check its effects, and forget \
+             it to process it again",
+        );
+    }
+    Ok(())
 }

@@ -3,12 +3,20 @@
 use inbox_core::{Result, SchemaVersion};
 use sqlx::mysql::MySqlRow;
 
+use crate::connection::script::{self, parse};
+use crate::connection::server::{SETTINGS, STATUS, Variables};
 use crate::error;
-use crate::script::{self, parse};
-use crate::server::{SETTINGS, STATUS, Variables};
-use crate::setup::{OTHER_ENGINES, version_of};
-use crate::sql::Statements;
-use crate::tx::MySqlTx;
+use crate::schema::Schema;
+use crate::store::ready::version_of;
+use crate::transaction::MySqlTx;
+
+/// The tables of the connection's database that do not take part in transactions.
+pub(crate) const OTHER_ENGINES: &str = "\
+SELECT CONCAT('`', REPLACE(table_name, '`', '``'), '`') FROM information_schema.tables
+WHERE table_schema = DATABASE() AND table_type = 'BASE TABLE' AND engine <> 'InnoDB'";
+
+/// The column in the reply to `SHOW PROCESSLIST`.
+const COMMAND: usize = 4;
 
 pub(crate) struct Facts {
     pub(crate) settings: Variables,
@@ -26,20 +34,20 @@ pub(crate) struct Facts {
 
 impl Facts {
     /// Also works without the tables.
-    pub(crate) async fn read(tx: &mut MySqlTx, sql: &Statements) -> Result<Self> {
+    pub(crate) async fn read(tx: &mut MySqlTx, schema: &Schema) -> Result<Self> {
         let queries = [
             SETTINGS,
             STATUS,
             // MySQL 9 fails to read `information_schema.processlist` while any statement has a binary argument.
             "SHOW PROCESSLIST",
             OTHER_ENGINES,
-            &sql.schema.size_of_records(),
-            &sql.schema.version(),
-            &sql.schema.views(),
+            &schema.size_of_records(),
+            &schema.version(),
+            &schema.views(),
         ];
         let results = script::rows_of_each(&mut tx.conn, queries).await;
         let [settings, status, connections, others, size, version, views] = results.map_err(error::of_statement)?;
-        let commands = texts(&connections, 4)?;
+        let commands = texts(&connections, COMMAND)?;
         Ok(Self {
             settings: Variables::of(&settings).map_err(error::of_statement)?,
             status: Variables::of(&status).map_err(error::of_statement)?,
@@ -52,6 +60,6 @@ impl Facts {
     }
 }
 
-fn texts(rows: &[MySqlRow], column: usize) -> Result<Vec<String>> {
+pub(super) fn texts(rows: &[MySqlRow], column: usize) -> Result<Vec<String>> {
     rows.iter().map(|row| parse(row, column)).collect()
 }

@@ -1,56 +1,99 @@
-//! Statements that find and delete old rows.
+//! Statements that count records, and that find and delete old rows.
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Purge, PurgeCursor, duration_to_micros};
 
-use super::fragments::{EPOCH, NOW, are_messages, is_group, is_message, literal, time};
-use super::schema::Schema;
+use crate::schema::Schema;
+use crate::schema::fragments::{
+    EPOCH, MySqlQuery, NOW, are_messages, grouped, is_group, is_message, literal, query, shared, time,
+};
 
 const IDS_PER_DELETE: usize = 1_000;
 
 /// MariaDB turns a list of 1,000 values into a subquery, and may then read other rows.
 const IDS_PER_LOCK: usize = 500;
 
-pub(crate) struct Old {
-    table: String,
-    pending: String,
-    /// Whether the record `r` has no pending message. For `NOT EXISTS`, the server may read all of them.
-    is_free: String,
+/// Selects the ages in microseconds of the oldest record without a pending message, and of the newest record.
+pub(crate) fn ages(schema: &Schema, group: &ConsumerGroup) -> String {
+    let table = &schema.table;
+    let is_free = schema.is_free();
+    let is_group = is_group(group);
+    let age = format!(
+        "SELECT TIMESTAMPDIFF(MICROSECOND, processed_at, {NOW}) FROM {table} r \
+             WHERE {is_group} AND processed_at IS NOT NULL"
+    );
+    format!("SELECT ({age} AND {is_free} ORDER BY processed_at LIMIT 1), ({age} ORDER BY processed_at DESC LIMIT 1)")
 }
 
-impl Old {
-    pub(super) fn new(Schema { table, pending, .. }: &Schema) -> Self {
+/// Counts the records that a purge would delete. Takes their age in microseconds, twice.
+pub(crate) fn count_old(schema: &Schema, group: &ConsumerGroup) -> MySqlQuery {
+    let table = &schema.table;
+    let its_row = schema.its_row();
+    let is_old = format!("r.consumer_group = ? AND r.processed_at < {NOW} - INTERVAL ? MICROSECOND");
+    let count = format!(
+        "SELECT COUNT(*) FROM {table} r WHERE {is_old} AND NOT EXISTS ( \
+             {its_row} AND (p.state <> 'discarded' OR p.available_at >= {NOW} - INTERVAL ? MICROSECOND))"
+    );
+    grouped(&shared(count), group)
+}
+
+/// Counts the newest records by their age in minutes. Takes their number.
+pub(crate) fn count_by_minute(Schema { table, .. }: &Schema, group: &ConsumerGroup) -> MySqlQuery {
+    let count = format!(
+        "SELECT age, COUNT(*) FROM ( \
+             SELECT TIMESTAMPDIFF(MINUTE, processed_at, {NOW}) AS age FROM {table} \
+             WHERE consumer_group = ? ORDER BY processed_at DESC LIMIT ? \
+         ) newest GROUP BY age ORDER BY age"
+    );
+    grouped(&shared(count), group)
+}
+
+pub(crate) fn oldest(Schema { table, .. }: &Schema, group: &ConsumerGroup) -> MySqlQuery {
+    let oldest =
+        format!("SELECT TIMESTAMPDIFF(MICROSECOND, {EPOCH}, MIN(processed_at)) FROM {table} WHERE consumer_group = ?");
+    grouped(&shared(oldest), group)
+}
+
+pub(crate) fn groups(Schema { table, pending, .. }: &Schema) -> MySqlQuery {
+    query(&shared(format!(
+        "SELECT DISTINCT consumer_group FROM {table} UNION SELECT DISTINCT consumer_group FROM {pending} ORDER BY 1"
+    )))
+}
+
+/// Selects a plan whose column `rows` estimates the number of a group's records.
+pub(crate) fn estimate(Schema { table, .. }: &Schema, group: &ConsumerGroup) -> String {
+    let is_group = is_group(group);
+    format!("EXPLAIN FORMAT=TRADITIONAL SELECT 1 FROM {table} WHERE {is_group}")
+}
+
+/// The statements for one step of a purge.
+pub(crate) struct OldRows<'p> {
+    schema: &'p Schema,
+    group: &'p ConsumerGroup,
+    /// The group's records `r`, read by their age.
+    by_age: String,
+    is_free: String,
+    cutoff: String,
+    pub(super) limit: u32,
+}
+
+impl<'p> OldRows<'p> {
+    pub(super) fn new(schema: &'p Schema, group: &'p ConsumerGroup, purge: &Purge) -> Self {
         Self {
-            table: table.clone(),
-            pending: pending.clone(),
-            is_free: format!(
-                "(SELECT 1 FROM {pending} p FORCE INDEX (PRIMARY) \
-                  WHERE p.event_id = r.event_id AND p.consumer_group = r.consumer_group) IS NULL"
-            ),
+            schema,
+            group,
+            by_age: format!("{} r FORCE INDEX (by_age) WHERE {}", schema.table, is_group(group)),
+            is_free: schema.is_free(),
+            cutoff: format!("{NOW} - INTERVAL {} MICROSECOND", duration_to_micros(purge.older_than)),
+            limit: purge.step.get(),
         }
     }
 
-    /// Selects the ages in microseconds of the oldest record without a pending message, and of the newest record.
-    pub(crate) fn ages(&self, group: &ConsumerGroup) -> String {
-        let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
-        let age = format!(
-            "SELECT TIMESTAMPDIFF(MICROSECOND, processed_at, {NOW}) FROM {table} r \
-             WHERE {is_group} AND processed_at IS NOT NULL"
-        );
-        format!(
-            "SELECT ({age} AND {is_free} ORDER BY processed_at LIMIT 1), ({age} ORDER BY processed_at DESC LIMIT 1)"
-        )
-    }
-
-    /// Selects a row if the group has a record without a pending message.
-    pub(crate) fn any_processed(&self, group: &ConsumerGroup) -> String {
-        let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
-        format!("SELECT 1 FROM {table} r WHERE {is_group} AND {is_free} ORDER BY processed_at LIMIT 1")
-    }
-
     /// Locks discarded messages, and leases of messages that were never redelivered.
-    pub(crate) fn lock_ended(&self, group: &ConsumerGroup, purge: &Purge) -> String {
-        let (pending, is_group, cutoff, limit) = (&self.pending, is_group(group), cutoff(purge), purge.step);
+    pub(crate) fn lock_ended(&self) -> String {
+        let Self { cutoff, limit, .. } = self;
+        let pending = &self.schema.pending;
+        let is_group = is_group(self.group);
         format!(
             "SELECT event_id FROM {pending} FORCE INDEX (by_due_time) \
              WHERE {is_group} AND state IN ('discarded', 'leased') AND available_at < {cutoff} \
@@ -60,75 +103,75 @@ impl Old {
 
     /// Selects the next old records: their ids, their times in microseconds since 1970, and whether they have no pending
     /// message.
-    pub(crate) fn page(&self, group: &ConsumerGroup, purge: &Purge, after: Option<PurgeCursor>) -> String {
-        let (is_free, records, limit) = (&self.is_free, self.in_order(group, purge, after), purge.step);
+    pub(crate) fn page(&self, after: Option<PurgeCursor>) -> String {
+        let Self { is_free, limit, .. } = self;
+        let records = self.in_order(after);
         format!("SELECT {}, {is_free} FROM {records} LIMIT {limit}", cursor())
     }
 
     /// Selects the id and the time of the first record of a [page](Self::page), and those of the last if it is full.
-    pub(crate) fn ends_of_page(&self, group: &ConsumerGroup, purge: &Purge, after: Option<PurgeCursor>) -> Vec<String> {
-        let records = self.in_order(group, purge, after);
+    pub(crate) fn ends_of_page(&self, after: Option<PurgeCursor>) -> Vec<String> {
+        let records = self.in_order(after);
         let at = |offset: u32| format!("SELECT {} FROM {records} LIMIT 1 OFFSET {offset}", cursor());
-        vec![at(0), at(purge.step.get() - 1)]
+        vec![at(0), at(self.limit - 1)]
     }
 
     /// Every index ends with the primary key, so `by_age` has this order.
-    fn in_order(&self, group: &ConsumerGroup, purge: &Purge, after: Option<PurgeCursor>) -> String {
-        let (table, is_group, cutoff) = (&self.table, is_group(group), cutoff(purge));
-        let is_next = after.map_or("TRUE".into(), is_after);
-        format!(
-            "{table} r FORCE INDEX (by_age) WHERE {is_group} AND processed_at < {cutoff} AND {is_next} \
-             ORDER BY processed_at, event_id"
-        )
+    fn in_order(&self, after: Option<PurgeCursor>) -> String {
+        let Self { by_age, cutoff, .. } = self;
+        let is_next = after.map_or("TRUE".into(), |last| compare_by_age(">", ">", last));
+        format!("{by_age} AND processed_at < {cutoff} AND {is_next} ORDER BY processed_at, event_id")
     }
 
     /// Selects a row if a record from `first` to `last` has a pending message.
-    pub(crate) fn any_to_keep(&self, group: &ConsumerGroup, first: PurgeCursor, last: PurgeCursor) -> String {
-        let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
+    pub(crate) fn any_to_keep(&self, first: PurgeCursor, last: PurgeCursor) -> String {
+        let Self { by_age, is_free, .. } = self;
         format!(
-            "SELECT 1 FROM {table} r FORCE INDEX (by_age) WHERE {is_group} AND {} AND {} AND NOT ({is_free}) LIMIT 1",
+            "SELECT 1 FROM {by_age} AND {} AND {} AND NOT ({is_free}) LIMIT 1",
             compare_by_age(">", ">=", first),
             compare_by_age("<", "<=", last)
         )
     }
 
     /// Locks those of the records that are still old, and that nobody else has locked. Selects their ids.
-    pub(crate) fn lock_records(&self, group: &ConsumerGroup, purge: &Purge, ids: &[Uuid]) -> Vec<String> {
-        let (table, cutoff) = (&self.table, cutoff(purge));
+    pub(crate) fn lock_records(&self, ids: &[Uuid]) -> Vec<String> {
+        let table = &self.schema.table;
+        let cutoff = &self.cutoff;
         // No join as in `delete`, because MySQL refuses `FOR UPDATE` beside `JSON_TABLE`.
         let statement = |ids| {
             format!(
                 "SELECT event_id FROM {table} FORCE INDEX (PRIMARY) WHERE {} AND processed_at < {cutoff} \
                  FOR UPDATE SKIP LOCKED",
-                are_messages(group, ids)
+                are_messages(self.group, ids)
             )
         };
         ids.chunks(IDS_PER_LOCK).map(statement).collect()
     }
 
-    pub(crate) fn delete_pending(&self, group: &ConsumerGroup, ids: &[Uuid]) -> Vec<String> {
-        delete(&self.pending, group, ids, "TRUE")
+    pub(crate) fn delete_pending(&self, ids: &[Uuid]) -> Vec<String> {
+        delete(&self.schema.pending, self.group, ids, "TRUE")
     }
 
     /// Keeps a record if its message has just become pending: a redelivery would then be new.
-    pub(crate) fn delete_records(&self, group: &ConsumerGroup, ids: &[Uuid]) -> Vec<String> {
-        delete(&self.table, group, ids, &self.is_free)
+    pub(crate) fn delete_records(&self, ids: &[Uuid]) -> Vec<String> {
+        delete(&self.schema.table, self.group, ids, &self.is_free)
     }
 
     /// Like [`delete_records`](Self::delete_records), for all from `first` to `last`. On MariaDB, these statements fail at
     /// once if they meet a lock, and so does the rest of the transaction.
-    pub(crate) fn delete_range(&self, group: &ConsumerGroup, first: PurgeCursor, last: PurgeCursor) -> Vec<String> {
-        let (table, is_free, is_group) = (&self.table, &self.is_free, is_group(group));
+    pub(crate) fn delete_range(&self, first: PurgeCursor, last: PurgeCursor) -> Vec<String> {
+        let Self { by_age, is_free, .. } = self;
+        let table = &self.schema.table;
         // A scan also locks the record at which it stops. So the ends are deleted by their ids.
         let between = format!(
-            "DELETE r FROM {table} r FORCE INDEX (by_age) WHERE {is_group} AND {} AND {} AND {is_free}",
-            is_after(first),
-            is_before(last)
+            "DELETE r FROM {by_age} AND {} AND {} AND {is_free}",
+            compare_by_age(">", ">", first),
+            compare_by_age("<", "<", last)
         );
         let end = |record: PurgeCursor| {
             format!(
                 "DELETE r FROM {table} r FORCE INDEX (PRIMARY) WHERE {} AND processed_at = {} AND {is_free}",
-                is_message(group, Uuid::from_u128(record.position)),
+                is_message(self.group, Uuid::from_u128(record.position)),
                 time(record.time)
             )
         };
@@ -145,21 +188,10 @@ fn cursor() -> String {
     format!("event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at)")
 }
 
-fn is_after(record: PurgeCursor) -> String {
-    compare_by_age(">", ">", record)
-}
-
-fn is_before(record: PurgeCursor) -> String {
-    compare_by_age("<", "<", record)
-}
-
 fn compare_by_age(for_time: &str, for_id: &str, record: PurgeCursor) -> String {
-    let (time, id) = (time(record.time), literal(record.position.to_be_bytes()));
+    let time = time(record.time);
+    let id = literal(record.position.to_be_bytes());
     format!("(processed_at {for_time} {time} OR (processed_at = {time} AND event_id {for_id} {id}))")
-}
-
-fn cutoff(purge: &Purge) -> String {
-    format!("{NOW} - INTERVAL {} MICROSECOND", duration_to_micros(purge.older_than))
 }
 
 /// Unlike a list after `IN`, a join never reads other rows, and so never waits for a consumer. The server reads the ids from

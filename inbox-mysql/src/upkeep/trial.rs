@@ -5,27 +5,17 @@ use std::time::Duration;
 use inbox_core::store::internal::write_test_message;
 use inbox_core::{Error, ErrorKind, Key, Message, Pending, PendingMessage, PendingState, Result};
 
-use crate::row::Entry;
-use crate::script::{self, get};
-use crate::sql::{Cursor, Statements};
+use crate::connection::script::{self, get};
+use crate::pending::sql::queue::Cursor;
+use crate::schema::{Schema, unused_key};
 use crate::store::MySqlInbox;
-use crate::tx::MySqlTx;
-use crate::{error, random};
-
-/// Fails unless the user has the privileges that consumers need. Locks and changes nothing.
-pub(crate) async fn try_privileges(tx: &mut MySqlTx, sql: &Statements) -> Result<()> {
-    tx.script(needed_privileges(tx, sql)).await.map(drop)
-}
-
-fn needed_privileges(tx: &MySqlTx, sql: &Statements) -> Vec<String> {
-    // With XA, only a purge deletes records.
-    let deletes_records = !tx.session.features.uses_xa;
-    sql.schema.try_privileges(deletes_records)
-}
+use crate::store::ready::needed_privileges;
+use crate::transaction::MySqlTx;
+use crate::{checkpoints, error};
 
 /// Claims and parks a message, and returns its key. It writes nothing to a table of another engine.
 pub(crate) async fn try_claims(store: &MySqlInbox, tx: &mut MySqlTx, of_other_engines: &[String]) -> Result<Key> {
-    let schema = &store.sql.schema;
+    let schema = &store.sessions.schema;
     for table in [&schema.table, &schema.pending] {
         if of_other_engines.contains(table) {
             let message = format!("the table {table} cannot roll back; run ALTER TABLE {table} ENGINE = InnoDB");
@@ -39,7 +29,7 @@ pub(crate) async fn try_claims(store: &MySqlInbox, tx: &mut MySqlTx, of_other_en
 
 /// Fails with [`ErrorKind::Schema`] if pending messages would be hidden, or get the wrong order.
 pub(crate) async fn try_queue(store: &MySqlInbox, tx: &mut MySqlTx, view: Option<&str>) -> Result<()> {
-    let schema = &store.sql.schema;
+    let schema = &store.sessions.schema;
     if let Some(name) = view {
         let message = format!("{name} is a view, which can hide rows; use the table itself");
         return Err(Error::new(ErrorKind::Schema, message));
@@ -58,33 +48,35 @@ pub(crate) async fn try_queue(store: &MySqlInbox, tx: &mut MySqlTx, view: Option
 /// Parks a message, and looks for it as a consumer would. Tools that copy tables can drop `AUTO_INCREMENT`, or turn
 /// `blocked_key` into a plain column. A trigger can change the row.
 async fn new_message_is_last(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<bool> {
-    let (sql, key) = (&store.sql, random::key()?);
+    let sql = &store.pending.sql;
+    let key = unused_key()?;
     // The trial of the privileges returns no rows, so it can share this request.
-    let mut statements = needed_privileges(tx, sql);
-    statements.push(sql.schema.last_position());
+    let mut statements = needed_privileges(tx);
+    statements.push(store.sessions.schema.last_position());
     let last = tx.script(statements).await?.rows.pop();
     let last: i64 = last.map(|row| get(&row, 0)).transpose()?.unwrap_or_default();
-    let (group, ordering_key) = (key.group(), key.id().to_string());
+    let group = key.group();
+    let ordering_key = key.id().to_string();
     let searches = vec![
-        sql.queue.due(group, PendingState::Waiting, Cursor::default(), 1),
-        sql.queue.of_key(group, ordering_key.as_bytes(), last, 1),
+        sql.due(group, PendingState::Waiting, Cursor::default(), 1),
+        sql.of_key(group, ordering_key.as_bytes(), last, 1),
     ];
     let mut message = PendingMessage::new(group.clone(), Message::new(key.id(), ""), PendingState::Waiting);
     message.ordering_key = Some(ordering_key);
-    Ok(store.park(tx, &message, Duration::ZERO).await? && Entry::select(tx, searches).await?.len() == 2)
+    Ok(store.park(tx, &message, Duration::ZERO).await? && tx.script(searches).await?.rows.len() == 2)
 }
 
 /// Fails if the user or the tables do not allow purging and listing messages.
 pub(crate) async fn try_upkeep(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<()> {
-    let mut statements = store.sql.schema.try_privileges(true);
-    statements.extend(store.sql.schema.try_indexes());
+    let mut statements = store.sessions.schema.try_privileges(true);
+    statements.extend(store.sessions.schema.try_indexes());
     tx.script(statements).await.map(drop)
 }
 
 /// Fails unless the user can read and change the checkpoints.
-pub(crate) async fn try_checkpoints(tx: &mut MySqlTx, sql: &Statements) -> Result<()> {
-    let mut statements = vec![sql.checkpoints.timeline(tx.session.features.replication)];
-    statements.extend(sql.checkpoints.try_privileges());
-    let tried = script::run(&mut tx.conn, statements).await.map(drop);
-    tried.map_err(|error| error::of_checkpoints(error, &sql.schema.checkpoints))
+pub(crate) async fn try_checkpoints(tx: &mut MySqlTx, schema: &Schema) -> Result<()> {
+    let mut statements = vec![checkpoints::sql::timeline(schema, tx.session.features.replication)];
+    statements.extend(checkpoints::sql::try_privileges(schema));
+    let tried = script::try_run(&mut tx.conn, statements).await.map(drop);
+    tried.map_err(|error| error::of_checkpoints(error, &schema.checkpoints))
 }

@@ -3,22 +3,16 @@
 use inbox_core::ConsumerGroup;
 use inbox_core::uuid::Uuid;
 
-use super::fragments::{EPOCH, NOW, are_messages, is_group, literal, time};
+use super::Statements;
+use crate::schema::fragments::{EPOCH, NOW, are_messages, is_group, literal, time};
 
-pub(crate) struct BringForward {
-    table: String,
-}
-
-impl BringForward {
-    pub(super) fn new(table: &str) -> Self {
-        Self {
-            table: table.to_owned(),
-        }
-    }
-
+impl Statements {
     /// Selects ids and due times, without a lock. `from` is in microseconds since 1970.
-    pub(crate) fn find(&self, group: &ConsumerGroup, reason: &str, from: i64, limit: u32) -> String {
-        let (table, is_group, is_postponed, from) = (&self.table, is_group(group), is_postponed(reason), time(from));
+    pub(crate) fn find_postponed(&self, group: &ConsumerGroup, reason: &str, from: i64, limit: u32) -> String {
+        let table = &self.table;
+        let is_group = is_group(group);
+        let is_postponed = is_postponed(reason);
+        let from = time(from);
         format!(
             "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, available_at) FROM {table} FORCE INDEX (by_due_time) \
              WHERE {is_group} AND {is_postponed} AND available_at >= {from} ORDER BY available_at LIMIT {limit}"
@@ -26,15 +20,18 @@ impl BringForward {
     }
 
     /// Locks those that are still postponed, unless another transaction has locked them. Selects their ids.
-    pub(crate) fn lock(&self, group: &ConsumerGroup, reason: &str, ids: &[Uuid]) -> String {
-        let (table, are_these, is_postponed) = (&self.table, are_messages(group, ids), is_postponed(reason));
+    pub(crate) fn lock_postponed(&self, group: &ConsumerGroup, reason: &str, ids: &[Uuid]) -> String {
+        let table = &self.table;
+        let are_these = are_messages(group, ids);
+        let is_postponed = is_postponed(reason);
         format!(
             "SELECT event_id FROM {table} FORCE INDEX (PRIMARY) WHERE {are_these} AND {is_postponed} FOR UPDATE SKIP LOCKED"
         )
     }
 
-    pub(crate) fn change(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
-        let (table, are_these) = (&self.table, are_messages(group, ids));
+    pub(crate) fn make_due(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
+        let table = &self.table;
+        let are_these = are_messages(group, ids);
         format!("UPDATE {table} FORCE INDEX (PRIMARY) SET available_at = {NOW} WHERE {are_these}")
     }
 }

@@ -1,58 +1,32 @@
 //! Statements that create, read, change and delete pending messages.
 
+mod bring_forward;
+mod operators;
+pub(crate) mod queue;
+
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Lease, PendingState, duration_to_micros};
 use sqlx::SqlStr;
 
-use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, STATE, are_messages, is_group, is_message, literal, shared};
+use crate::schema::fragments::{BYTES, EPOCH, IS_KEY, NOW, are_messages, is_group, is_message, literal, shared};
+
+/// The state that users see. A dead letter that blocks its key is stored as a [`Blocker`](inbox_core::store::Blocker), without
+/// a due time.
+const STATE: &str = "IF(state IN ('waiting', 'running') AND available_at IS NULL, 'dead', state)";
 
 const IS_LEASED: &str = "state IN ('running', 'leased')";
 
-/// The values of a message for [`Pending::park_in_script`].
-pub(crate) struct ParkedRow<'m> {
-    pub(crate) group: &'m ConsumerGroup,
-    pub(crate) id: Uuid,
-    pub(crate) state: PendingState,
-    pub(crate) attempts: u32,
-    /// In microseconds. `None` for a dead letter.
-    pub(crate) delay: Option<i64>,
-    pub(crate) token: i64,
-    /// In microseconds since 1970.
-    pub(crate) published_at: Option<i64>,
-    pub(crate) is_behind: bool,
-    pub(crate) ordering_key: Option<&'m [u8]>,
-    /// Literals or variables for the last columns.
-    pub(crate) contents: [String; 6],
-}
-
-impl ParkedRow<'_> {
-    fn values(&self) -> String {
-        let number = |number: Option<i64>| number.map_or("NULL".into(), |number| number.to_string());
-        format!(
-            "({}, {}, '{}', {}, {NOW} + INTERVAL {} MICROSECOND, {}, {EPOCH} + INTERVAL {} MICROSECOND, {}, {}, {})",
-            literal(self.id),
-            literal(self.group.as_str()),
-            self.state.as_str(),
-            self.attempts,
-            number(self.delay),
-            self.token,
-            number(self.published_at),
-            self.is_behind,
-            self.ordering_key.map_or("NULL".into(), literal),
-            self.contents.join(", ")
-        )
-    }
-}
-
-pub(crate) struct Pending {
+pub(crate) struct Statements {
     table: String,
     /// The table, read by its primary key. Otherwise, in a small table, the server may read all rows, and wait for those
     /// that other transactions have locked.
     row: String,
     /// The columns of a message, without its headers and payload. Times are in microseconds since 1970.
     columns: String,
+    /// The beginning of all queries for the entries of queues.
+    entries: String,
     /// A token that is greater than all earlier tokens of the message, even if its row was deleted in between.
     next_token: String,
     pub(crate) remaining: SqlStr,
@@ -60,13 +34,15 @@ pub(crate) struct Pending {
     pub(crate) find_any_lease: SqlStr,
     pub(crate) fail: SqlStr,
     pub(crate) block: SqlStr,
+    /// Takes the headers, the payload and the key.
+    pub(crate) replace_content: SqlStr,
     pub(crate) forget_discarded: SqlStr,
     pub(crate) find: SqlStr,
     pub(crate) list: SqlStr,
     pub(crate) count: SqlStr,
 }
 
-impl Pending {
+impl Statements {
     pub(super) fn new(table: &str) -> Self {
         let row = format!("{table} p FORCE INDEX (PRIMARY)");
         let columns = format!(
@@ -108,6 +84,13 @@ impl Pending {
                 "SELECT {STATE}, COUNT(*), TIMESTAMPDIFF(MICROSECOND, {EPOCH}, MIN(created_at)) \
                  FROM {table} WHERE consumer_group = ? GROUP BY 1"
             )),
+            replace_content: shared(format!(
+                "UPDATE {table} FORCE INDEX (PRIMARY) SET token = token + 1, headers = ?, payload = {BYTES} WHERE {IS_KEY}"
+            )),
+            entries: format!(
+                "SELECT event_id, ordering_key, state, is_behind, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, available_at), \
+                     position, TIMESTAMPDIFF(MICROSECOND, {NOW}, available_at) FROM {table}"
+            ),
             table: table.to_owned(),
             row,
             columns,
@@ -124,12 +107,7 @@ impl Pending {
         self.insert(&vec![values; messages])
     }
 
-    /// Like [`park`](Self::park), but with the values in the statement.
-    pub(crate) fn park_in_script(&self, rows: &[ParkedRow]) -> String {
-        self.insert(&rows.iter().map(ParkedRow::values).collect::<Vec<_>>())
-    }
-
-    fn insert(&self, rows: &[String]) -> String {
+    pub(crate) fn insert(&self, rows: &[String]) -> String {
         format!(
             "INSERT INTO {} (event_id, consumer_group, state, attempts, available_at, token, published_at, is_behind, \
                              ordering_key, message_id, error, subject, origin, headers, payload) VALUES {}",
@@ -212,13 +190,15 @@ impl Pending {
 
     /// Selects messages with their headers and payloads, in any order.
     pub(crate) fn find_all(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
-        let (columns, row, are_messages) = (&self.columns, &self.row, are_messages(group, ids));
+        let Self { columns, row, .. } = self;
+        let are_messages = are_messages(group, ids);
         format!("SELECT {columns}, headers, payload FROM {row} WHERE {are_messages}")
     }
 
     /// Selects the ids of messages and the bytes of their payloads, in any order.
     pub(crate) fn sizes(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
-        let (row, are_messages) = (&self.row, are_messages(group, ids));
+        let row = &self.row;
+        let are_messages = are_messages(group, ids);
         format!("SELECT event_id, OCTET_LENGTH(payload) FROM {row} WHERE {are_messages}")
     }
 

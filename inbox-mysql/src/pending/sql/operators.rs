@@ -2,29 +2,16 @@
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, PendingChange, PendingState, ScanPage};
-use sqlx::SqlStr;
 
-use super::fragments::{BYTES, EPOCH, IS_KEY, NOW, STATE, is_group, literal, literals, shared};
+use super::{STATE, Statements};
+use crate::schema::fragments::{NOW, are_messages, is_group, literal};
 
-pub(crate) struct Operators {
-    table: String,
-    /// Takes the headers, the payload and the key.
-    pub(crate) replace_content: SqlStr,
-}
-
-impl Operators {
-    pub(super) fn new(table: &str) -> Self {
-        Self {
-            table: table.to_owned(),
-            replace_content: shared(format!(
-                "UPDATE {table} FORCE INDEX (PRIMARY) SET token = token + 1, headers = ?, payload = {BYTES} WHERE {IS_KEY}"
-            )),
-        }
-    }
-
+impl Statements {
     /// Selects a row if a scan has more than one page.
     pub(crate) fn has_many(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> String {
-        let (table, is_asked, limit) = (&self.table, is_asked(group, page), page.limit);
+        let table = &self.table;
+        let is_asked = is_asked(group, page);
+        let limit = page.limit;
         format!("SELECT 1 FROM {table} FORCE INDEX (by_due_time) WHERE {is_asked} LIMIT 1 OFFSET {limit}")
     }
 
@@ -32,7 +19,9 @@ impl Operators {
     ///
     /// No index has a group's messages in order. So a few are sorted, and many are picked from those of all groups.
     pub(crate) fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>, has_many: bool) -> String {
-        let (table, is_asked, limit) = (&self.table, is_asked(group, page), page.limit);
+        let Self { table, columns, .. } = self;
+        let is_asked = is_asked(group, page);
+        let limit = page.limit;
         let index = if has_many { "by_position" } else { "by_due_time" };
         let after = page.after.map_or(0, |last| last.position);
         let content = match page.whole_below {
@@ -44,20 +33,16 @@ impl Operators {
             }
         };
         format!(
-            "SELECT event_id, state, attempts, token, message_id, error, subject, origin, ordering_key, \
-                 TIMESTAMPDIFF(MICROSECOND, {EPOCH}, published_at), TIMESTAMPDIFF(MICROSECOND, {EPOCH}, created_at), \
-                 TIMESTAMPDIFF(MICROSECOND, {EPOCH}, available_at), {content}, position \
+            "SELECT {columns}, {content}, position \
              FROM {table} FORCE INDEX ({index}) WHERE {is_asked} AND position > {after} ORDER BY position LIMIT {limit}"
         )
     }
 
     /// Selects the ids, states and tokens of messages, and the keys that they block.
     pub(crate) fn read(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
-        let (table, ids, is_group) = (&self.table, literals(ids), is_group(group));
-        format!(
-            "SELECT event_id, {STATE}, token, blocked_key FROM {table} FORCE INDEX (PRIMARY) \
-             WHERE event_id IN ({ids}) AND {is_group}"
-        )
+        let table = &self.table;
+        let are_messages = are_messages(group, ids);
+        format!("SELECT event_id, {STATE}, token, blocked_key FROM {table} FORCE INDEX (PRIMARY) WHERE {are_messages}")
     }
 
     /// Like [`read`](Self::read), but locks the messages, and skips those that another transaction has locked.
@@ -66,23 +51,25 @@ impl Operators {
     }
 
     /// Like [`read`](Self::read), but waits for the lock of one message.
-    pub(crate) fn lock(&self, group: &ConsumerGroup, id: Uuid) -> String {
+    pub(crate) fn lock_one(&self, group: &ConsumerGroup, id: Uuid) -> String {
         format!("{} FOR UPDATE", self.read(group, &[id]))
     }
 
     pub(crate) fn change(&self, group: &ConsumerGroup, change: PendingChange, ids: &[Uuid]) -> String {
-        let (table, ids, is_group) = (&self.table, literals(ids), is_group(group));
+        let table = &self.table;
+        let are_messages = are_messages(group, ids);
         let values = match change {
             PendingChange::Retry => format!("state = 'waiting', attempts = 0, available_at = {NOW}, is_behind = FALSE"),
             PendingChange::Discard => format!("state = 'discarded', available_at = {NOW}"),
             PendingChange::Restore => "state = 'dead', available_at = NULL".to_owned(),
         };
-        format!("UPDATE {table} FORCE INDEX (PRIMARY) SET {values} WHERE event_id IN ({ids}) AND {is_group}")
+        format!("UPDATE {table} FORCE INDEX (PRIMARY) SET {values} WHERE {are_messages}")
     }
 
     /// Selects the first id and the length of the longest queues.
     pub(crate) fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> String {
-        let (table, is_group) = (&self.table, is_group(group));
+        let table = &self.table;
+        let is_group = is_group(group);
         let is_asked = ordering_key.map_or("IS NOT NULL".to_owned(), |key| format!("= {}", literal(key)));
         format!(
             "SELECT event_id, messages FROM (\

@@ -3,8 +3,9 @@
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, PendingState};
 
-use super::fragments::{EPOCH, NOW, are_messages, is_group, is_message, literal, literals, time};
-use crate::bounds::Bounds;
+use super::Statements;
+use crate::pending::bounds::Bounds;
+use crate::schema::fragments::{EPOCH, NOW, are_messages, is_group, is_message, literal, literals, time};
 
 /// A position among the due messages.
 #[derive(Clone, Copy, Default)]
@@ -32,31 +33,17 @@ pub(crate) enum IfLocked {
     Wait,
 }
 
-pub(crate) struct Queue {
-    table: String,
-    /// The beginning of all queries, which select the same columns.
-    select: String,
-}
-
-impl Queue {
-    pub(super) fn new(table: &str) -> Self {
-        Self {
-            table: table.to_owned(),
-            select: format!(
-                "SELECT event_id, ordering_key, state, is_behind, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, available_at), \
-                     position, TIMESTAMPDIFF(MICROSECOND, {NOW}, available_at) FROM {table}"
-            ),
-        }
-    }
-
-    pub(crate) fn find(&self, group: &ConsumerGroup, id: Uuid) -> String {
-        format!("{} WHERE {}", self.select, is_message(group, id))
+impl Statements {
+    pub(crate) fn entry(&self, group: &ConsumerGroup, id: Uuid) -> String {
+        format!("{} WHERE {}", self.entries, is_message(group, id))
     }
 
     /// Selects the time, and then the first due message of each kind that exists: interrupted, waiting, and marked. Within
     /// bounds, it leaves out the marked one.
     pub(crate) fn any_due(&self, group: &ConsumerGroup, bounds: Option<Bounds>) -> Vec<String> {
-        let (select, is_group, [running, waiting]) = (&self.select, is_group(group), Cursor::at(bounds));
+        let select = &self.entries;
+        let is_group = is_group(group);
+        let [running, waiting] = Cursor::at(bounds);
         let mut queries = vec![
             format!("SELECT TIMESTAMPDIFF(MICROSECOND, {EPOCH}, {NOW})"),
             self.due(group, PendingState::Running, running, 1),
@@ -80,7 +67,7 @@ impl Queue {
         format!(
             "{} FORCE INDEX (PRIMARY) WHERE {} AND (state = 'waiting' OR state = 'running' AND available_at <= {NOW}) \
              FOR UPDATE {skip}",
-            self.select,
+            self.entries,
             are_messages(group, ids)
         )
     }
@@ -92,7 +79,7 @@ impl Queue {
             "{} FORCE INDEX (by_turn) WHERE {} AND state = '{}' AND is_behind = FALSE AND available_at <= {NOW} \
                  AND (available_at > {time} OR available_at = {time} AND position > {}) \
              ORDER BY available_at, position LIMIT {limit}",
-            self.select,
+            self.entries,
             is_group(group),
             state.as_str(),
             after.position
@@ -103,20 +90,22 @@ impl Queue {
     pub(crate) fn leased(&self, group: &ConsumerGroup) -> String {
         format!(
             "{} FORCE INDEX (by_turn) WHERE {} AND state = 'running' AND ordering_key IS NOT NULL AND token <> 0",
-            self.select,
+            self.entries,
             is_group(group)
         )
     }
 
     /// Selects the first waiting or running messages of an ordering key whose position is greater than `after`.
     pub(crate) fn of_key(&self, group: &ConsumerGroup, key: &[u8], after: i64, limit: usize) -> String {
-        let (select, key) = (self.by_ordering_key(group), literal(key));
+        let select = self.by_ordering_key(group);
+        let key = literal(key);
         format!("{select} AND blocked_key = {key} AND position > {after} ORDER BY position LIMIT {limit}")
     }
 
     /// Selects the first waiting messages of an ordering key.
     pub(crate) fn waiting_of_key(&self, group: &ConsumerGroup, key: &[u8], limit: usize) -> String {
-        let (select, key) = (self.by_ordering_key(group), literal(key));
+        let select = self.by_ordering_key(group);
+        let key = literal(key);
         format!("{select} AND blocked_key = {key} AND state = 'waiting' ORDER BY position LIMIT {limit}")
     }
 
@@ -147,7 +136,7 @@ impl Queue {
     fn by_ordering_key(&self, group: &ConsumerGroup) -> String {
         format!(
             "{} FORCE INDEX (by_ordering_key) WHERE {}",
-            self.select,
+            self.entries,
             is_group(group)
         )
     }

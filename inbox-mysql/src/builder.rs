@@ -1,0 +1,87 @@
+//! [`Builder`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Result, check_name};
+use sqlx::MySqlPool;
+
+use crate::claim::Claims;
+use crate::pending::PendingMessages;
+use crate::schema::Schema;
+use crate::store::MySqlInbox;
+use crate::transaction::Sessions;
+
+/// A year, which is the most that the server accepts.
+const MAX_WAIT_SECONDS: u64 = 31_536_000;
+
+impl MySqlInbox {
+    /// Creates a store that uses the table `inbox_events` in the connection's database.
+    pub fn new(pool: MySqlPool) -> Self {
+        match Self::builder(pool).build() {
+            Ok(store) => store,
+            Err(_) => unreachable!("the default name is valid"),
+        }
+    }
+
+    /// Returns a builder, with which you can set the table and other options.
+    pub fn builder(pool: MySqlPool) -> Builder {
+        Builder {
+            pool,
+            table: "inbox_events".into(),
+            longest_wait: Duration::from_secs(5),
+        }
+    }
+}
+
+/// Builds a [`MySqlInbox`]. Call [`MySqlInbox::builder`] to get one.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Builder {
+    pool: MySqlPool,
+    table: String,
+    longest_wait: Duration,
+}
+
+impl Builder {
+    /// Sets the name of the table. The default is `inbox_events`.
+    pub fn table(mut self, table: impl Into<String>) -> Self {
+        self.table = table.into();
+        self
+    }
+
+    /// Sets how long the store's transactions wait for a lock, such as that of another consumer that is processing the
+    /// same message. The default is 5 seconds. After that, the statement fails with
+    /// [`ErrorKind::Busy`](inbox_core::ErrorKind::Busy), which is retryable.
+    ///
+    /// The server waits for whole seconds, at least one. The limit also applies to the handler's statements. In
+    /// transactions that you begin yourself, the connection's `innodb_lock_wait_timeout` applies, which is 50 seconds
+    /// by default.
+    ///
+    /// It also takes this long, and ten seconds more, to notice that a connection is lost.
+    pub const fn longest_wait(mut self, longest: Duration) -> Self {
+        self.longest_wait = longest;
+        self
+    }
+
+    /// Creates the store, without connecting to the database.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the table's name is empty, contains
+    /// a control character, or is longer than 50 bytes.
+    pub fn build(self) -> Result<MySqlInbox> {
+        check_name("table name", &self.table, 50)?;
+        let seconds = self.longest_wait.as_secs();
+        let seconds = seconds.saturating_add(u64::from(self.longest_wait.subsec_nanos() > 0));
+        let longest_wait = Duration::from_secs(seconds.clamp(1, MAX_WAIT_SECONDS));
+        let sessions = Arc::new(Sessions::new(&self.pool, Schema::new(&self.table), longest_wait));
+        let claims = Arc::new(Claims::new(&sessions)?);
+        Ok(MySqlInbox {
+            pool: self.pool,
+            pending: Arc::new(PendingMessages::new(&sessions, &claims)),
+            sessions,
+            claims,
+        })
+    }
+}

@@ -1,0 +1,179 @@
+//! Inserts records, and reads those that reject a claim.
+
+use std::collections::HashMap;
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, Processed, Result};
+use sqlx::MySqlConnection;
+
+use super::sql::Records;
+use super::{Claims, RECORDS_PER_STATEMENT, find_records};
+use crate::connection::script::{self, Protocol, Sending};
+use crate::error;
+use crate::schema::fragments::{LIST_SIZE, ReadLock};
+use crate::transaction::{Clock, MySqlTx};
+
+/// The maximum number of messages in a batch. Its statements are then far below the default `max_allowed_packet`.
+pub(crate) const MAX_BATCH: usize = 10_000;
+
+/// Claims messages of one group in one transaction.
+pub(crate) struct Claimer<'t> {
+    claims: &'t Claims,
+    conn: &'t mut MySqlConnection,
+    sql: &'t Records,
+    group: &'t ConsumerGroup,
+    /// The records of the group that the transaction is known to have written.
+    written: &'t [Uuid],
+    clock: Clock,
+    /// Whether autocommit may be on.
+    is_callers: bool,
+    /// That of a batch.
+    protocol: Protocol,
+}
+
+impl<'t> Claimer<'t> {
+    pub(super) fn of_store(claims: &'t Claims, tx: &'t mut MySqlTx, group: &'t ConsumerGroup) -> Self {
+        Self {
+            clock: tx.clock(),
+            is_callers: false,
+            written: tx.written.get(group).map_or(&[], Vec::as_slice),
+            ..Self::of_caller(claims, &mut tx.conn, group)
+        }
+    }
+
+    pub(crate) const fn of_caller(claims: &'t Claims, conn: &'t mut MySqlConnection, group: &'t ConsumerGroup) -> Self {
+        Self {
+            claims,
+            conn,
+            sql: &claims.sql,
+            group,
+            written: &[],
+            clock: Clock::Statement,
+            is_callers: true,
+            protocol: Protocol::Prepared,
+        }
+    }
+
+    /// Uses other statements, and prepares none for a batch.
+    pub(crate) const fn unprepared(mut self, sql: &'t Records) -> Self {
+        self.sql = sql;
+        self.protocol = Protocol::Text;
+        self
+    }
+
+    pub(crate) async fn claim(&mut self, delivery: Delivery) -> Result<Claim> {
+        // Error 1062 says that there is a record. The server then keeps a shared lock on this record, so that nobody can
+        // delete it before the claim has read it. The transaction stays usable. The alternatives are worse: INSERT IGNORE
+        // hides other errors, and with ON DUPLICATE KEY UPDATE, the driver cannot distinguish a new record from an
+        // existing one.
+        let insert = self.sql.claim(self.group, delivery);
+        match insert.execute(&mut *self.conn).await {
+            Ok(_) => Ok(Claim::New),
+            Err(error) => self.rejected(delivery, error).await,
+        }
+    }
+
+    /// Returns the answer to a claim whose record the server has rejected.
+    pub(crate) async fn rejected(&mut self, delivery: Delivery, error: sqlx::Error) -> Result<Claim> {
+        if !error::is_duplicate(&error) {
+            return Err(error::of_statement(error));
+        }
+        let id = delivery.id().as_uuid();
+        let mut duplicates = self.find_duplicates(&[id], ReadLock::Shared).await?;
+        match duplicates.remove(&id) {
+            Some(processed) => Ok(Claim::Duplicate(processed)),
+            // Another unique key has rejected the record.
+            None => Err(error::of_statement(error)),
+        }
+    }
+
+    pub(crate) async fn claim_batch(&mut self, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
+        if deliveries.len() > MAX_BATCH {
+            let message = format!("a batch has more than {MAX_BATCH} messages; claim them in smaller batches");
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        let error = match self.insert_all(deliveries).await {
+            Ok(()) => return Ok(vec![Claim::New; deliveries.len()]),
+            Err(error) if error::is_duplicate(&error) => error,
+            Err(error) => return Err(error::of_statement(error)),
+        };
+        // At least one message is a duplicate, so the statement has inserted nothing. A small batch saves the round trips
+        // of a look at the records.
+        let mut duplicates = HashMap::new();
+        if deliveries.len() > LIST_SIZE {
+            duplicates = self.lock_visible_records(deliveries).await?;
+        }
+        let mut others = deliveries.to_vec();
+        others.retain(|delivery| !duplicates.contains_key(&delivery.id().as_uuid()));
+        if duplicates.is_empty() || !script::is_inserted(self.insert_all(&others).await)? {
+            let inserted = self.insert_or_ignore(&others, 1).await?;
+            let ignored = others.iter().zip(inserted).filter(|(_, inserted)| *inserted == 0);
+            let ignored: Vec<Uuid> = ignored.map(|(delivery, _)| delivery.id().as_uuid()).collect();
+            let found = self.find_duplicates(&ignored, ReadLock::Shared).await?;
+            if found.len() < ignored.len() {
+                // The server has ignored a row for another reason.
+                return Err(error::of_statement(error));
+            }
+            duplicates.extend(found);
+        }
+        let record_of = |delivery: &Delivery| duplicates.get(&delivery.id().as_uuid()).copied();
+        let claim = |delivery| record_of(delivery).map_or(Claim::New, Claim::Duplicate);
+        Ok(deliveries.iter().map(claim).collect())
+    }
+
+    /// Returns the records that the transaction sees, and locks them as a rejected claim does.
+    ///
+    /// A read with a lock would need a statement per record: for a list, the server may lock other rows and gaps, too.
+    async fn lock_visible_records(&mut self, deliveries: &[Delivery]) -> Result<HashMap<Uuid, Processed>> {
+        let mut ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
+        let seen = find_records(self.conn, self.sql, self.group, &ids, ReadLock::None).await?;
+        ids.retain(|id| seen.records.contains_key(id));
+        let mut visible = deliveries.to_vec();
+        visible.retain(|delivery| seen.records.contains_key(&delivery.id().as_uuid()));
+        let inserted = self.insert_or_ignore(&visible, RECORDS_PER_STATEMENT).await?;
+        // Only now are they certainly committed, whatever the isolation level is.
+        let locked = self.find_duplicates(&ids, ReadLock::None).await?;
+        if inserted.iter().any(|&rows| rows > 0) || locked.len() < ids.len() {
+            let message = "a record was deleted while its message was being claimed; run the transaction again";
+            return Err(Error::new(ErrorKind::Conflict, message));
+        }
+        Ok(locked)
+    }
+
+    /// Inserts records in statements of this size. Returns how many each has inserted, and locks the others.
+    async fn insert_or_ignore(&mut self, deliveries: &[Delivery], size: usize) -> Result<Vec<u64>> {
+        let sending = if self.is_callers {
+            self.claims.sessions.sending_for_caller(self.conn).await?
+        } else {
+            Sending::Together
+        };
+        let insert = |deliveries| self.sql.claim_or_ignore(self.group, deliveries, self.clock);
+        let inserts = deliveries.chunks(size).map(insert).collect();
+        Ok(sending.run(self.conn, inserts).await?.changed)
+    }
+
+    /// Reads the records that have rejected claims, and waits until they are durable.
+    async fn find_duplicates(&mut self, ids: &[Uuid], lock: ReadLock) -> Result<HashMap<Uuid, Processed>> {
+        let found = find_records(self.conn, self.sql, self.group, ids, lock).await?;
+        if !ids.iter().all(|id| self.written.contains(id)) {
+            self.claims.replicas.confirm(self.conn, found.primary).await?;
+        }
+        Ok(found.records)
+    }
+
+    /// Inserts the records of all messages, or none.
+    async fn insert_all(&mut self, deliveries: &[Delivery]) -> sqlx::Result<()> {
+        if deliveries.is_empty() {
+            return Ok(());
+        }
+        if self.protocol == Protocol::Text {
+            let insert = self.sql.claim_in_script(self.group, deliveries, self.clock);
+            return script::try_run(self.conn, vec![insert]).await.map(drop);
+        }
+        // Keep the prepared statement only for round sizes, because a server allows a limited number of them.
+        let is_round = deliveries.len().is_multiple_of(10) || deliveries.len().is_power_of_two();
+        let mut insert = self.sql.claim_all(self.group, deliveries, self.clock);
+        let inserted = insert.build().persistent(is_round).execute(&mut *self.conn).await;
+        inserted.map(drop)
+    }
+}

@@ -1,0 +1,162 @@
+//! Implements the traits for pending messages.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::store::internal::with_single_forms;
+use inbox_core::store::{Due, UnfinishedEnqueues};
+use inbox_core::{
+    Acquired, ConsumerGroup, EnqueueIn, Enqueued, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts,
+    PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait,
+};
+use sqlx::{MySql, Transaction};
+
+use super::MySqlInbox;
+use crate::pending::savepoint::all_or_nothing;
+use crate::transaction::{MySqlTx, repeat_after_conflict};
+
+with_single_forms!(
+    MySqlTx,
+    impl Pending for MySqlInbox {
+        /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput), and parks nothing, if a message is larger
+        /// than the server's `max_allowed_packet`.
+        async fn park_batch(&self, tx: &mut MySqlTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+            self.pending.park(tx, messages).await
+        }
+
+        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+            repeat_after_conflict(|| self.pending.take(group, take)).await
+        }
+
+        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+            repeat_after_conflict(|| self.pending.acquire(key, lease)).await
+        }
+
+        async fn settle_batch(
+            &self,
+            tx: &mut MySqlTx,
+            group: &ConsumerGroup,
+            leases: &[Lease],
+        ) -> Result<Vec<Option<PendingState>>> {
+            self.pending.settle(tx, group, leases).await
+        }
+
+        /// Opens a spare connection if the pool has none left.
+        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+            repeat_after_conflict(|| self.pending.renew(group, leases, duration)).await
+        }
+
+        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> { self.pending.fail(key, token, error, retry_after).await }
+
+        async fn replace(
+            &self,
+            tx: &mut MySqlTx,
+            key: &Key,
+            new: Option<(&PendingMessage, Due)>,
+        ) -> Result<Option<PendingMessage>> {
+            if tx.traces.as_ref().is_some_and(|traces| traces.has_settled(key)) {
+                return Ok(None);
+            }
+            tx.session.restores_database = true;
+            let previous = self.pending.replace(&mut tx.conn, &mut tx.enqueues, key, new).await;
+            tx.close_if_broken(previous)
+        }
+
+        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> { self.pending.block(key, token, error).await }
+
+        async fn blocked_keys(&self, tx: &mut MySqlTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> { self.pending.blocked_keys(tx, group, keys).await }
+
+        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> { self.pending.find(key).await }
+
+        async fn list_pending(
+            &self,
+            group: &ConsumerGroup,
+            state: Option<PendingState>,
+            after: Option<&PendingMessage>,
+            limit: u32,
+        ) -> Result<Vec<PendingMessage>> { self.pending.list(group, state, after, limit).await }
+
+        async fn bring_forward(
+            &self,
+            group: &ConsumerGroup,
+            reason: &str,
+            from: SystemTime,
+            limit: u32,
+        ) -> Result<Vec<SystemTime>> {
+            repeat_after_conflict(|| self.pending.bring_forward(group, reason, from, limit)).await
+        }
+
+        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> { self.pending.count(group).await }
+
+        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+            self.pending.scan(group, page).await
+        }
+
+        async fn change_batch(
+            &self,
+            group: &ConsumerGroup,
+            change: PendingChange,
+            messages: &[Revision],
+        ) -> Result<Vec<bool>> {
+            repeat_after_conflict(|| self.pending.change_batch(group, change, messages)).await
+        }
+
+        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+            repeat_after_conflict(|| self.pending.repair(repaired)).await
+        }
+
+        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+            self.pending.queues(group, ordering_key, limit).await
+        }
+    }
+);
+
+impl MySqlInbox {
+    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    async fn give_back(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        repeat_after_conflict(|| self.pending.release(group, leases, reason, delay)).await
+    }
+}
+
+/// Enqueues messages in a transaction that you began with sqlx. They go to the database that the store's pool uses,
+/// even after a `USE`.
+///
+/// Enqueuing reads a table. At REPEATABLE READ, the first read of a transaction fixes its snapshot.
+///
+/// A call that fails or is cancelled is undone by a savepoint, which costs two round trips. If that fails, the store ends
+/// the connection. sqlx offers no way to refuse the commit after a cancellation, so the inbox logs a warning.
+#[async_trait]
+impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
+    async fn enqueue_in(
+        &self,
+        tx: &mut Transaction<'c, MySql>,
+        message: &PendingMessage,
+        delay: Duration,
+    ) -> Result<Enqueued> {
+        self.enqueue_batch_in(tx, &[(message, delay)]).await?.remove(0)
+    }
+
+    async fn enqueue_batch_in(
+        &self,
+        tx: &mut Transaction<'c, MySql>,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        let enqueues = &mut UnfinishedEnqueues::default();
+        all_or_nothing(tx, async |conn| self.pending.enqueue(conn, enqueues, messages).await).await
+    }
+
+    async fn replace_in(
+        &self,
+        tx: &mut Transaction<'c, MySql>,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let enqueues = &mut UnfinishedEnqueues::default();
+        all_or_nothing(tx, async |conn| self.pending.replace(conn, enqueues, key, new).await).await
+    }
+}

@@ -1,0 +1,57 @@
+//! Tries whether a consumer can start.
+
+use inbox_core::{Result, SchemaVersion};
+use sqlx::mysql::MySqlRow;
+
+use super::MySqlInbox;
+use crate::claim::find_records;
+use crate::connection::script::parse;
+use crate::schema::fragments::ReadLock;
+use crate::schema::{VERSION_COMMENT, unused_key};
+use crate::transaction::MySqlTx;
+
+/// Tries to claim a message, and rolls back. Also fails if a privilege is missing, or if commits would wait for a
+/// replica in vain.
+pub(crate) async fn try_version_and_claim(store: &MySqlInbox) -> Result<()> {
+    let mut tx = begin_on_current_version(store).await?;
+    let key = unused_key()?;
+    let _ = store.claims.claim(&mut tx, key.group(), key.id().into()).await?;
+    let ids = [key.id().as_uuid()];
+    let found = find_records(&mut tx.conn, &store.claims.sql, key.group(), &ids, ReadLock::None).await?;
+    tx.script(needed_privileges(&tx)).await?;
+    store.claims.replicas.confirm(&mut tx.conn, found.primary).await?;
+    tx.roll_back().await
+}
+
+/// Begins a transaction, unless the tables have another version. Missing tables are left to its statements.
+pub(crate) async fn begin_on_current_version(store: &MySqlInbox) -> Result<MySqlTx> {
+    let mut tx = store.sessions.begin_own().await?;
+    if let Some(version) = read_version(store, &mut tx).await? {
+        version.require_current()?;
+    }
+    Ok(tx)
+}
+
+pub(crate) async fn read_version(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<Option<SchemaVersion>> {
+    let table = tx.select(store.sessions.schema.version()).await?.pop();
+    table.as_ref().map(version_of).transpose()
+}
+
+pub(crate) fn version_of(table: &MySqlRow) -> Result<SchemaVersion> {
+    let comment: Option<&str> = parse(table, 0)?;
+    let number = comment.and_then(|comment| comment.strip_prefix(VERSION_COMMENT)?.parse().ok());
+    // Version 2 has no comment, and tools that copy tables may drop it.
+    let by_columns = if parse(table, 1)? {
+        SchemaVersion::CURRENT
+    } else {
+        SchemaVersion::V2
+    };
+    Ok(number.map_or(by_columns, SchemaVersion::new))
+}
+
+/// Returns statements that fail unless the user has the privileges that consumers need. They lock and change nothing.
+pub(crate) fn needed_privileges(tx: &MySqlTx) -> Vec<String> {
+    // With XA, only a purge deletes records.
+    let deletes_records = !tx.session.features.uses_xa;
+    tx.session.shared.schema.try_privileges(deletes_records)
+}

@@ -1,0 +1,224 @@
+//! Begins transactions, and runs those that the store needs for itself.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::store::internal::IDLE_MARGIN;
+use inbox_core::{Error, ErrorKind, Result};
+use parking_lot::Mutex;
+use sqlx::mysql::MySqlRow;
+use sqlx::pool::PoolConnection;
+use sqlx::{AssertSqlSafe, Connection, MySql, MySqlConnection, MySqlPool, Row};
+
+use super::guard::Traces;
+use super::session::Session;
+use super::sql::Witnesses;
+use super::unfinished::Times;
+use super::{MySqlTx, State};
+use crate::connection::Connections;
+use crate::connection::script::{self, Sending};
+use crate::connection::server::{Features, Replication};
+use crate::error;
+use crate::schema::Schema;
+use crate::schema::fragments::MySqlQuery;
+
+/// How often a server with a binary log is asked for its features, because its replication can change at any time.
+const FEATURES_LIFETIME: Duration = Duration::from_secs(10);
+
+/// How often the store runs a transaction of its own again after a conflict.
+const REPEATS: u64 = 10;
+
+/// The database of the pool's connections. Its statements name it, because they can run after a handler's `USE`.
+pub(crate) struct Database {
+    pub(super) name: String,
+    pub(super) witnesses: Witnesses,
+    pub(crate) schema: Schema,
+    /// Whether records have the column `answer`, which a table of another program may lack.
+    pub(crate) has_answers: bool,
+}
+
+/// What all transactions of a store share.
+pub(crate) struct Sessions {
+    pub(crate) connections: Arc<Connections>,
+    /// How long a statement waits for a lock. These are whole seconds.
+    pub(crate) longest_wait: Duration,
+    features: Mutex<Option<(Features, Instant)>>,
+    pub(crate) schema: Schema,
+    database: OnceLock<Database>,
+}
+
+impl Sessions {
+    pub(crate) fn new(pool: &MySqlPool, schema: Schema, longest_wait: Duration) -> Self {
+        Self {
+            connections: Connections::of(pool),
+            longest_wait,
+            features: Mutex::new(None),
+            schema,
+            database: OnceLock::new(),
+        }
+    }
+
+    pub(crate) async fn acquire(&self) -> Result<PoolConnection<MySql>> {
+        self.connections.pool.acquire().await.map_err(error::of_begin)
+    }
+
+    pub(crate) async fn begin(self: &Arc<Self>, idle_limit: Option<Duration>) -> Result<MySqlTx> {
+        let mut tx = MySqlTx::prepare(self, self.acquire().await?, idle_limit).await?;
+        tx.start(None).await?;
+        Ok(tx)
+    }
+
+    /// Begins a transaction for a task of the store itself.
+    pub(crate) async fn begin_own(self: &Arc<Self>) -> Result<MySqlTx> {
+        Box::pin(self.begin(Some(self.longest_wait + IDLE_MARGIN))).await
+    }
+
+    /// Like [`begin_own`](Self::begin_own), even if handlers occupy the whole pool.
+    pub(crate) async fn begin_urgently(self: &Arc<Self>) -> Result<MySqlTx> {
+        let conn = self.connections.acquire_urgently().await.map_err(error::of_begin)?;
+        let mut tx = MySqlTx::prepare(self, conn, Some(self.longest_wait + IDLE_MARGIN)).await?;
+        tx.start(None).await?;
+        Ok(tx)
+    }
+
+    /// Runs a query in a separate transaction.
+    pub(crate) async fn read(self: &Arc<Self>, query: MySqlQuery) -> Result<Vec<MySqlRow>> {
+        let mut tx = self.begin_own().await?;
+        let rows = tx.rows(query).await?;
+        tx.roll_back().await?;
+        Ok(rows)
+    }
+
+    /// Like [`read`](Self::read), for a query that is not prepared.
+    pub(crate) async fn read_text(self: &Arc<Self>, query: String) -> Result<Vec<MySqlRow>> {
+        let mut tx = self.begin_own().await?;
+        let rows = tx.select(query).await?;
+        tx.roll_back().await?;
+        Ok(rows)
+    }
+
+    /// Runs a statement in a separate transaction. Returns whether it changed a row.
+    pub(crate) async fn change(self: &Arc<Self>, query: impl Fn() -> MySqlQuery) -> Result<bool> {
+        repeat_after_conflict(|| async {
+            let mut tx = self.begin_own().await?;
+            let is_changed = tx.change(query()).await?;
+            tx.commit().await?;
+            Ok(is_changed)
+        })
+        .await
+    }
+
+    /// Returns the pool's database, which is known from the first transaction on.
+    pub(crate) fn database(&self) -> Result<&Database> {
+        let message = "the pool's connections have no database; name one in the URL";
+        self.database
+            .get()
+            .ok_or_else(|| Error::new(ErrorKind::Schema, message))
+    }
+
+    /// Asks a connection from the pool for its database, unless that is known. Ignores any but the `expected` one.
+    pub(crate) async fn find_database(&self, conn: &mut MySqlConnection, expected: Option<&str>) -> sqlx::Result<()> {
+        if self.database.get().is_none()
+            && let Some(row) = script::try_run(conn, vec![self.schema.database()]).await?.rows.pop()
+            && let Some(name) = row.try_get_unchecked::<Option<String>, _>(0)?
+            && expected.is_none_or(|expected| expected == name)
+        {
+            let has_answers = row.try_get_unchecked(1)?;
+            let schema = self.schema.in_database(&name);
+            self.database.get_or_init(|| Database {
+                name,
+                witnesses: Witnesses::new(&schema),
+                schema,
+                has_answers,
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns how to send statements in a transaction that may be the caller's, where autocommit is on.
+    pub(crate) async fn sending_for_caller(&self, conn: &mut MySqlConnection) -> Result<Sending> {
+        let known = *self.features.lock();
+        let features = match known {
+            Some((features, _)) => features,
+            None => self.features(conn).await.map_err(error::of_statement)?,
+        };
+        Ok(match features.replication {
+            Replication::Galera => Sending::OneByOne,
+            Replication::None | Replication::Async | Replication::SemiSync => Sending::Together,
+        })
+    }
+
+    /// Asks the server for its features, unless they are known.
+    async fn features(&self, conn: &mut MySqlConnection) -> sqlx::Result<Features> {
+        if let Some((known, read_at)) = *self.features.lock()
+            && (!known.replication.can_change() || read_at.elapsed() < FEATURES_LIFETIME)
+        {
+            return Ok(known);
+        }
+        let features = Features::detect(conn).await?;
+        *self.features.lock() = Some((features, Instant::now()));
+        Ok(features)
+    }
+}
+
+/// Runs a transaction without a handler. The nodes of a cluster do not see each other's locks, so where a transaction
+/// would wait or skip a row on a single server, it gets a conflict.
+pub(crate) async fn repeat_after_conflict<T, F>(transaction: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    for pause in 0..REPEATS {
+        match transaction().await {
+            Err(error) if error.kind() == ErrorKind::Conflict => {}
+            result => return result,
+        }
+        tokio::time::sleep(Duration::from_millis(pause)).await;
+    }
+    transaction().await
+}
+
+impl MySqlTx {
+    /// Learns what a transaction must know about the server. [`start`](Self::start) must follow.
+    pub(crate) async fn prepare(
+        sessions: &Arc<Sessions>,
+        conn: PoolConnection<MySql>,
+        idle_limit: Option<Duration>,
+    ) -> Result<Self> {
+        let mut tx = Self {
+            session: Session::new(sessions, idle_limit),
+            conn,
+            written: HashMap::new(),
+            traces: None,
+            unfinished: Times::new(),
+            enqueues: UnfinishedEnqueues::default(),
+            state: State::Open,
+        };
+        // Only now, so that the connection is closed if this is cancelled.
+        tx.session.features = sessions.features(&mut tx.conn).await.map_err(error::of_begin)?;
+        let found = sessions.find_database(&mut tx.conn, None).await;
+        found.map_err(error::of_begin)?;
+        tx.traces = (!tx.session.features.uses_xa).then(|| Traces::new(tx.session.lock));
+        Ok(tx)
+    }
+
+    /// Begins the transaction, and runs a `claim` in the same request. Returns `false` if that has changed nothing,
+    /// because there is a record.
+    pub(crate) async fn start(&mut self, claim: Option<&str>) -> Result<bool> {
+        let begin = self.session.begin(claim);
+        let mut guard = self.conn.begin_with(AssertSqlSafe(begin)).await;
+        let is_new = !matches!(&guard, Err(error) if error::is_duplicate(error));
+        if !is_new {
+            drop(guard);
+            guard = self.conn.begin_with("SAVEPOINT inbox").await;
+        }
+        if guard.as_ref().is_err_and(error::has_other_features) {
+            *self.session.shared.features.lock() = None;
+        }
+        // sqlx counts this transaction on the connection, so that `begin` in a handler sets a savepoint. sqlx's guard
+        // would return the connection to the pool in any state, so `MySqlTx` takes over from it.
+        std::mem::forget(guard.map_err(error::of_begin)?);
+        Ok(is_new)
+    }
+}
