@@ -12,13 +12,11 @@ use mongodb::bson::{Bson, DateTime, Document, bson, doc};
 use mongodb::options::ReadConcern;
 use serde::Deserialize;
 
-use crate::MongoInbox;
+use crate::connection::{PRIMARY, read};
 use crate::error::{During, Meaning, OUTSIDE_STABLE_API, cause_of, code_of, convert};
-use crate::record;
-use crate::schema::by_id;
-use crate::server::Topology;
-use crate::setup::primary;
-use crate::work::{self, Work};
+use crate::schema::{BY_ID, Topology, record};
+use crate::store::MongoInbox;
+use crate::transaction::Work;
 
 #[derive(Deserialize)]
 struct Row {
@@ -39,16 +37,15 @@ impl Checkpoints for MongoInbox {
             doc! { "$match": { "_id": { "$gte": key(group, prefix), "$lt": key(group, &end) } } },
             doc! { "$project": { "name": "$_id.name", "text": 1 } },
         ];
-        let rows: Vec<Row> = work::read(&self.0.checkpoints, by_id(), pipeline)
-            .await
-            .during("read the checkpoints")?;
+        let rows = read(&self.conn.checkpoints, BY_ID, pipeline).await;
+        let rows: Vec<Row> = rows.during("read the checkpoints")?;
         let rows = rows.into_iter().map(|row| (row.name, row.text));
         Ok(CheckpointRows::new(rows, now.to_system_time(), timeline))
     }
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
-        let mut tx = self.begin_own().await?;
-        let is_written = tx.run(self, |work| Box::pin(write(work, group, swap))).await?;
+        let mut tx = self.conn.begin_own().await?;
+        let is_written = tx.run(&self.conn, |work| Box::pin(write(work, group, swap))).await?;
         // A transaction survives no change of the timeline. So if it commits, this is the timeline of its write.
         if self.timeline().await?.0 == swap.timeline && is_written {
             return self.commit(tx).await.map(|()| true);
@@ -60,18 +57,19 @@ impl Checkpoints for MongoInbox {
         let mut filter = record::one(key);
         filter.insert("at", DateTime::from_system_time(expected));
         let change = doc! { "$set": { "at": DateTime::from_system_time(new) } };
-        let result = self.0.records.update_one(filter, change).await;
+        let result = self.conn.records.update_one(filter, change).await;
         Ok((result.during("change the time of a record")?.matched_count == 1).then_some(new))
     }
 
     async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
-        self.require_setup().await?;
-        Ok(self.oldest_without_message(group).await?.is_some())
+        self.conn.require_setup().await?;
+        Ok(self.conn.oldest_without_message(group).await?.is_some())
     }
 }
 
-async fn write(work: Work<'_, '_>, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
-    let (rows, session) = (&work.store.0.checkpoints, work.session);
+async fn write(work: &mut Work<'_, '_>, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+    let rows = &work.conn.checkpoints;
+    let session = &mut *work.session;
     let mut filter = doc! { "_id": key(group, swap.name) };
     filter.extend(swap.expected.map(|text| ("text".to_owned(), text.into())));
     let is_written = match (swap.expected, swap.new) {
@@ -98,13 +96,9 @@ impl MongoInbox {
     /// No failover loses what a majority has, but a restore or a forced reconfiguration can. Each of these restarts a
     /// primary, elects one, or creates the collection of records again.
     async fn timeline(&self) -> Result<(String, DateTime)> {
-        let (hello, records) = try_join(self.hello(), self.identity_of_records()).await?;
+        let (hello, records) = try_join(self.conn.hello(), self.identity_of_records()).await?;
         let primaries = match hello.topology()? {
-            Topology::ReplicaSet => [hello.process(), hello.election()]
-                .iter()
-                .flatten()
-                .map(|id| id.to_hex())
-                .collect(),
+            Topology::ReplicaSet => hello.term(),
             Topology::Cluster => self.primaries_of_shards().await?,
         };
         Ok((format!("{records} {}", primaries.join(" ")), hello.now()?))
@@ -113,9 +107,9 @@ impl MongoInbox {
     /// Returns the UUID of the collection of records. Fails if that of checkpoints is missing.
     async fn identity_of_records(&self) -> Result<String> {
         const ACTION: &str = "use listCollections, which checkpoints need";
-        let names = [self.0.records.name(), self.0.checkpoints.name()];
+        let names = [self.conn.records.name(), self.conn.checkpoints.name()];
         let list = doc! { "listCollections": 1, "filter": { "name": { "$in": names.as_slice() } } };
-        let list = self.database().run_cursor_command(list).selection_criteria(primary());
+        let list = self.database().run_cursor_command(list).selection_criteria(PRIMARY);
         let found: Vec<Document> = list.await.during(ACTION)?.try_collect().await.during(ACTION)?;
         let [records, checkpoints] = names.map(|name| {
             let collection = found
@@ -140,13 +134,13 @@ impl MongoInbox {
             doc! { "$project": { "host": 1, "since": "$accesses.since" } },
             doc! { "$sort": { "host": 1 } },
         ];
-        let read = self.0.records.aggregate(pipeline).read_concern(ReadConcern::local());
+        let read = self.conn.records.aggregate(pipeline).read_concern(ReadConcern::local());
         let primaries: Vec<Document> = match read.await {
             Ok(cursor) => cursor.try_collect().await.during(ACTION)?,
             Err(error) if Meaning::of(&error) == Meaning::Privilege => {
                 let message = format!(
                     "the user lacks indexStats on {}, which checkpoints need in a cluster; grant it",
-                    self.0.records.namespace()
+                    self.conn.records.namespace()
                 );
                 return Err(Error::new(ErrorKind::Denied, message).with_source(cause_of(&error)));
             }

@@ -10,6 +10,22 @@ pub(crate) const NO_SUCH_TRANSACTION: i32 = 251;
 /// The client has asked for the strict Stable API, and the command is not a part of it.
 pub(crate) const OUTSIDE_STABLE_API: i32 = 323;
 pub(crate) const DUPLICATE_KEY: i32 = 11_000;
+pub(crate) const TIME_LIMIT_EXPIRED: i32 = 50;
+const UNAUTHORIZED: i32 = 13;
+const AUTHENTICATION_FAILED: i32 = 18;
+const LOCK_TIMEOUT: i32 = 24;
+const WRITE_CONFLICT: i32 = 112;
+const TRANSACTION_TOO_OLD: i32 = 225;
+const LIFETIME_EXCEEDED: i32 = 290;
+const OUT_OF_DISK_SPACE: i32 = 14_031;
+/// A server or shard is unreachable or shuts down.
+const UNREACHABLE: &[i32] = &[6, 7, 89, 91, 9_001, 11_600];
+/// A server is no primary, or has no majority.
+const NO_PRIMARY: &[i32] = &[64, 133, 134, 189, 10_058, 10_107, 11_602, 13_435, 13_436];
+/// The operation was interrupted, or ran out of time or cache.
+const INTERRUPTED: &[i32] = &[43, TIME_LIMIT_EXPIRED, 175, 202, 237, 262, 365, 11_601];
+/// The transaction or a document.
+const TOO_LARGE: &[i32] = &[257, 388, 10_334, 17_419, 17_420];
 
 /// Returns the server's code of an error.
 pub(crate) fn code_of(error: &DriverError) -> Option<i32> {
@@ -70,23 +86,16 @@ impl Meaning {
         meaning
     }
 
-    pub(crate) const fn of_code(code: i32) -> Self {
+    pub(crate) fn of_code(code: i32) -> Self {
         match code {
-            // LockTimeout, WriteConflict
-            24 | 112 => Self::Conflict,
-            // TransactionTooOld, NoSuchTransaction, TransactionExceededLifetimeLimitSeconds
-            225 | NO_SUCH_TRANSACTION | 290 => Self::Aborted,
-            // A server or shard is unreachable, shuts down, is no primary, or has no majority.
-            6 | 7 | 64 | 89 | 91 | 133 | 134 | 189 | 9_001 | 10_058 | 10_107 | 11_600 | 11_602 | 13_435 | 13_436
-            // The operation was interrupted, or ran out of time or cache.
-            | 43 | 50 | 175 | 202 | 237 | 262 | 365 | 11_601 => Self::NoAnswer,
-            // OutOfDiskSpace
-            14_031 => Self::OutOfSpace,
-            18 => Self::Login,
-            13 => Self::Privilege,
-            // The transaction or a document.
-            257 | 388 | 10_334 | 17_419 | 17_420 => Self::TooLarge,
+            LOCK_TIMEOUT | WRITE_CONFLICT => Self::Conflict,
+            TRANSACTION_TOO_OLD | NO_SUCH_TRANSACTION | LIFETIME_EXCEEDED => Self::Aborted,
+            OUT_OF_DISK_SPACE => Self::OutOfSpace,
+            AUTHENTICATION_FAILED => Self::Login,
+            UNAUTHORIZED => Self::Privilege,
             NAMESPACE_NOT_FOUND => Self::Missing,
+            _ if [UNREACHABLE, NO_PRIMARY, INTERRUPTED].concat().contains(&code) => Self::NoAnswer,
+            _ if TOO_LARGE.contains(&code) => Self::TooLarge,
             _ => Self::Other,
         }
     }

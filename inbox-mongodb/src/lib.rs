@@ -38,62 +38,21 @@
 //! server's whole answer. Inside the driver's `and_run2`, convert errors with [`driver_error`].
 
 mod builder;
-#[path = "upkeep/check.rs"]
-mod check;
 mod checkpoints;
 mod claim;
-#[path = "transaction/collection.rs"]
-mod collection;
-#[path = "builder/connect.rs"]
-mod connect;
-#[path = "claim/duplicates.rs"]
-mod duplicates;
-#[path = "transaction/early_end.rs"]
-mod early_end;
-#[path = "transaction/commit.rs"]
-mod end;
+mod connection;
 mod error;
-#[path = "transaction/guard.rs"]
-mod guard;
 #[cfg(feature = "http")]
 mod http;
-#[path = "transaction/lifetime.rs"]
-mod lifetime;
-#[path = "transaction/pauses.rs"]
-mod pauses;
 mod pending;
-#[path = "schema/placement.rs"]
-mod placement;
-#[path = "connection/privileges.rs"]
-mod privileges;
-#[path = "upkeep/purge.rs"]
-mod purge;
-#[path = "schema/record.rs"]
-mod record;
 mod schema;
-#[path = "connection/server.rs"]
-mod server;
-#[path = "store/session.rs"]
-mod session;
-#[path = "upkeep/setup.rs"]
-mod setup;
 mod store;
-#[path = "schema/time.rs"]
-mod time;
-#[path = "claim/too_large.rs"]
-mod too_large;
-#[path = "transaction/traces.rs"]
-mod traces;
-#[path = "transaction/mod.rs"]
-mod tx;
+mod transaction;
 mod upkeep;
-#[path = "transaction/work.rs"]
-mod work;
 
 pub use builder::Builder;
-pub use collection::TxCollection;
 pub use error::driver_error;
 pub use mongodb;
-pub use placement::{id_beside, stored_id};
+pub use schema::placement::{id_beside, stored_id};
 pub use store::MongoInbox;
-pub use tx::MongoTx;
+pub use transaction::{MongoTx, TxCollection};

@@ -6,11 +6,11 @@ use inbox_core::{Error, ErrorKind, Result};
 use mongodb::Client;
 use mongodb::options::{ClientOptions, ConnectionString};
 
-use crate::MongoInbox;
+use crate::connection::require_majority;
 use crate::error::{During, Meaning, convert};
-use crate::server::require_majority;
+use crate::store::MongoInbox;
 
-const FORM: &str = "write it as mongodb://USER:PASSWORD@HOST:27017,HOST:27017/DATABASE?OPTION=VALUE, and \
+const URL_ADVICE: &str = "write it as mongodb://USER:PASSWORD@HOST:27017,HOST:27017/DATABASE?OPTION=VALUE, and \
                     percent-encode special characters";
 
 impl MongoInbox {
@@ -59,13 +59,16 @@ impl MongoInbox {
         let client = Client::with_options(options).during("use the options of the MongoDB URL")?;
         let database = client.default_database();
         let store = Self::new(database.ok_or_else(|| invalid_url("it names no database"))?);
-        store.hello().await?.topology()?;
+        store.conn.hello().await?.topology()?;
         Ok(store)
     }
 }
 
 fn invalid_url(why: &str) -> Error {
-    Error::new(ErrorKind::InvalidInput, format!("invalid MongoDB URL: {why}; {FORM}"))
+    Error::new(
+        ErrorKind::InvalidInput,
+        format!("invalid MongoDB URL: {why}; {URL_ADVICE}"),
+    )
 }
 
 /// Returns what the driver says about the options alone, unless they may be a part of the password.

@@ -1,34 +1,44 @@
 //! [`Builder`].
 
+mod connect;
+
 use std::time::Duration;
 
 use inbox_core::{Error, Result, check_name};
 use mongodb::Database;
 
-use crate::MongoInbox;
-
-pub(crate) const DEFAULT_COLLECTION: &str = "inbox_events";
+use crate::connection::Connection;
+use crate::schema::DEFAULT_COLLECTION;
+use crate::store::MongoInbox;
 
 /// Builds a [`MongoInbox`]. Call [`MongoInbox::builder`] to get one.
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct Builder {
-    pub(crate) database: Database,
-    pub(crate) collection: String,
-    pub(crate) longest_wait: Duration,
-    pub(crate) transaction_lifetime: Option<Duration>,
+    database: Database,
+    collection: String,
+    longest_wait: Duration,
+    transaction_lifetime: Option<Duration>,
 }
 
-impl Builder {
-    pub(crate) fn new(database: Database) -> Self {
-        Self {
+impl MongoInbox {
+    /// Creates a store with the default settings, without connecting to the database.
+    pub fn new(database: Database) -> Self {
+        Self::builder(database).into_store()
+    }
+
+    /// Returns a builder, to change the settings.
+    pub fn builder(database: Database) -> Builder {
+        Builder {
             database,
             collection: DEFAULT_COLLECTION.into(),
             longest_wait: Duration::from_secs(5),
             transaction_lifetime: None,
         }
     }
+}
 
+impl Builder {
     /// Sets the name of the collection of records. The default is `inbox_events`, with `inbox_pending` and
     /// `inbox_checkpoints` beside it. With another name, these two are `NAME_pending` and `NAME_checkpoints`.
     pub fn collection(mut self, name: impl Into<String>) -> Self {
@@ -71,6 +81,12 @@ impl Builder {
             let why = "MongoDB allows no `$` in it, and no `.` or `system.` at its start";
             return Err(Error::invalid("collection name", name, why));
         }
-        Ok(MongoInbox::from_builder(self))
+        Ok(self.into_store())
+    }
+
+    fn into_store(self) -> MongoInbox {
+        let lifetime = self.transaction_lifetime;
+        let conn = Connection::new(self.database, &self.collection, self.longest_wait, lifetime);
+        MongoInbox { conn }
     }
 }

@@ -13,11 +13,11 @@ use mongodb::bson::{Document, doc};
 use mongodb::options::{ReadConcern, SelectionCriteria};
 use parking_lot::Mutex;
 
-use crate::MongoInbox;
+use crate::connection::{Connection, read};
 use crate::error::During;
-use crate::record::{StoredRecord, some_records};
-use crate::schema::by_id;
-use crate::work::{self, Owner, Work};
+use crate::schema::BY_ID;
+use crate::schema::record::{StoredRecord, some_records};
+use crate::transaction::Work;
 
 const ACTION: &str = "read the record of a duplicate";
 
@@ -28,18 +28,18 @@ fn records_of(group: &ConsumerGroup, ids: &[MessageId]) -> Vec<Document> {
     ]
 }
 
-impl MongoInbox {
+impl Connection {
     /// Returns those records of some messages that a majority has.
     pub(crate) async fn durable_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<StoredRecord>> {
-        let records = work::read(&self.0.records, by_id(), records_of(group, ids)).await;
+        let records = read(&self.records, BY_ID, records_of(group, ids)).await;
         records.during(ACTION)
     }
 
     /// Returns the ids whose records a primary has committed. During a failover, routers can disagree about the
     /// primary, so this asks each of them. Returns `None` if a load balancer hides them.
     async fn committed_anywhere(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Option<HashSet<MessageId>>> {
-        let read = async |server: SelectionCriteria| {
-            let records = self.0.records.clone_with_type::<StoredRecord>();
+        let read_on = async |server: SelectionCriteria| {
+            let records = self.records.clone_with_type::<StoredRecord>();
             let find = records
                 .find(some_records(group, ids))
                 .projection(StoredRecord::fields());
@@ -60,14 +60,14 @@ impl MongoInbox {
                 ServerType::RsPrimary | ServerType::Mongos | ServerType::LoadBalancer
             )
         }));
-        let mut committed = HashSet::from_iter(read(any).await.during(ACTION)?);
+        let mut committed = HashSet::from_iter(read_on(any).await.during(ACTION)?);
         let servers = servers.lock().clone();
         for (address, kind) in servers {
             match kind {
                 ServerType::LoadBalancer => return Ok(None),
                 ServerType::Mongos => {
                     let router = SelectionCriteria::Predicate(Arc::new(move |server| *server.address() == address));
-                    committed.extend(read(router).await.during(ACTION)?);
+                    committed.extend(read_on(router).await.during(ACTION)?);
                 }
                 _ => {}
             }
@@ -87,7 +87,7 @@ impl Work<'_, '_> {
             return Ok(HashMap::new());
         }
         let duplicate = |record: StoredRecord| (record.id(), Claim::Duplicate(record.processed()));
-        let durable = self.store.durable_records(group, ids).await?;
+        let durable = self.conn.durable_records(group, ids).await?;
         let mut answers: HashMap<MessageId, Claim> = durable.into_iter().map(duplicate).collect();
         let doubtful: Vec<MessageId> = ids.iter().copied().filter(|id| !answers.contains_key(id)).collect();
         if !doubtful.is_empty() {
@@ -102,19 +102,19 @@ impl Work<'_, '_> {
     }
 
     pub(crate) async fn records(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<StoredRecord>> {
-        let records = self.read(&self.store.0.records, by_id(), records_of(group, ids)).await;
+        let records = self.read(&self.conn.records, BY_ID, records_of(group, ids)).await;
         records.during(ACTION)
     }
 
     async fn own_records(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<StoredRecord>> {
-        if let Owner::Store { stamp, .. } = self.owner {
+        if let Some(stamp) = self.traces.as_ref().map(|traces| traces.stamp) {
             let mut records = self.records(group, ids).await?;
             records.retain(|record| record.by == Some(stamp));
             return Ok(records);
         }
         // A record is the caller's own if nobody else sees it on the same primary. The transaction reads after the
         // others, which proves that there was no failover in between.
-        let Some(committed) = self.store.committed_anywhere(group, ids).await? else {
+        let Some(committed) = self.conn.committed_anywhere(group, ids).await? else {
             return Ok(Vec::new());
         };
         let mut records = self.records(group, ids).await?;

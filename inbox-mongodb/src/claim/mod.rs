@@ -3,6 +3,10 @@
 //! The unique `_id` decides: if another transaction has written the same one, and this one cannot see that, the server
 //! aborts this one. A plain insert would also abort it for a duplicate.
 
+pub(crate) mod by_age;
+mod duplicates;
+mod too_large;
+
 use std::collections::HashSet;
 
 use inbox_core::store::internal::only;
@@ -10,11 +14,10 @@ use inbox_core::{Claim, ConsumerGroup, Delivery, Key, MessageId, Result};
 use mongodb::bson::{DateTime, doc};
 use serde::Deserialize;
 
-use crate::early_end::Witness;
 use crate::error::During;
-use crate::record::{self, IDS_PER_COMMAND, Stamp, StoredKey, StoredRecord, binary};
-use crate::schema::by_id;
-use crate::work::{Owner, Work};
+use crate::schema::BY_ID;
+use crate::schema::record::{self, IDS_PER_COMMAND, StoredKey, StoredRecord, binary};
+use crate::transaction::Work;
 
 const ACTION: &str = "claim a message";
 
@@ -55,7 +58,7 @@ impl Work<'_, '_> {
         // `$setOnInsert` cannot use the server's time.
         let pipeline = vec![doc! { "$replaceWith": { "$cond": ["$at", "$$ROOT", new] } }];
         let filter = record::one(&Key::new(group.clone(), delivery.id()));
-        let upsert = self.store.0.records.update_one(filter, pipeline).upsert(true);
+        let upsert = self.conn.records.update_one(filter, pipeline).upsert(true);
         let result = upsert.session(&mut *self.session).await.during(ACTION)?;
         Ok(Vec::from_iter(result.upserted_id.is_none().then_some(delivery.id())))
     }
@@ -63,7 +66,7 @@ impl Work<'_, '_> {
     /// Claims messages in two round trips, which cost the server much less than an upsert for each. Returns the ids
     /// that have a record already.
     async fn insert_missing(&mut self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<MessageId>> {
-        let records = &self.store.0.records;
+        let records = &self.conn.records;
         let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
         let pipeline = vec![
             doc! { "$match": record::some_records(group, &ids) },
@@ -71,7 +74,7 @@ impl Work<'_, '_> {
             doc! { "$facet": { "records": [{ "$project": { "_id": 1 } }] } },
             doc! { "$set": { "now": "$$NOW" } },
         ];
-        let Existing { now, records: existing } = only(self.read(records, by_id(), pipeline).await.during(ACTION)?)?;
+        let Existing { now, records: existing } = only(self.read(records, BY_ID, pipeline).await.during(ACTION)?)?;
         let existing: HashSet<MessageId> = existing.iter().map(StoredRecord::id).collect();
 
         let stamp = self.stamp();
@@ -94,20 +97,10 @@ impl Work<'_, '_> {
         Ok(existing.into_iter().collect())
     }
 
-    pub(crate) fn stamp(&self) -> Stamp {
-        match self.owner {
-            Owner::Store { stamp, .. } => stamp,
-            Owner::Caller => Stamp::random(),
-        }
-    }
-
-    /// Notes that the record of a message now has this transaction's stamp.
-    pub(crate) fn has_written(&mut self, group: &ConsumerGroup, id: MessageId) {
-        if let Owner::Store { witness, .. } = &mut self.owner {
-            witness.get_or_insert_with(|| Witness {
-                records: self.store.0.records.clone(),
-                key: Key::new(group.clone(), id),
-            });
-        }
+    pub(crate) async fn write_answer(&mut self, key: &Key, answer: &[u8]) -> Result<()> {
+        let change = doc! { "$set": { "answer": binary(answer) } };
+        let update = self.conn.records.update_one(record::one(key), change);
+        update.session(&mut *self.session).await.during("store the answer")?;
+        Ok(())
     }
 }

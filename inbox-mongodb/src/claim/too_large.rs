@@ -4,26 +4,27 @@
 
 use inbox_core::{ConsumerGroup, Delivery, Error, ErrorKind, Result};
 
-use crate::record::IDS_PER_COMMAND;
-use crate::{MongoInbox, MongoTx};
+use crate::connection::Connection;
+use crate::schema::record::IDS_PER_COMMAND;
+use crate::transaction::MongoTx;
 
 /// A batch with fewer bytes, and the ids of one command, fits into the smallest cache.
-const SMALL: usize = 1 << 20;
+const LARGE_BATCH_BYTES: usize = 1 << 20;
 
 impl MongoTx {
     /// Corrects the error of a large batch that has conflicted until its time was up, if no transaction has its messages.
-    pub(crate) async fn blame_the_cache(
+    pub(crate) async fn explain_large_batch(
         &mut self,
         error: Error,
         group: &ConsumerGroup,
         deliveries: &[Delivery],
         bytes: usize,
     ) -> Error {
-        let is_large = deliveries.len() > IDS_PER_COMMAND || bytes >= SMALL;
+        let is_large = deliveries.len() > IDS_PER_COMMAND || bytes >= LARGE_BATCH_BYTES;
         if error.kind() != ErrorKind::Busy || !is_large {
             return error;
         }
-        if self.session.abort().await.is_err() || self.store.try_claims(group, deliveries).await.is_err() {
+        if self.session.abort().await.is_err() || self.conn.try_claims(group, deliveries).await.is_err() {
             return error;
         }
         let message = format!(
@@ -40,7 +41,7 @@ impl MongoTx {
     }
 }
 
-impl MongoInbox {
+impl Connection {
     /// Claims messages in small transactions, and rolls each back.
     async fn try_claims(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
         for part in deliveries.chunks(IDS_PER_COMMAND) {

@@ -4,7 +4,7 @@ use inbox_core::{Error, ErrorKind, Result};
 use mongodb::Namespace;
 use mongodb::bson::{Bson, Document, doc};
 
-use crate::MongoInbox;
+use super::Connection;
 use crate::error::{During, OUTSIDE_STABLE_API, code_of};
 use crate::schema::Part;
 
@@ -43,10 +43,10 @@ fn covers(resource: &Document, namespace: &Namespace) -> bool {
     resource.contains_key("anyResource") || (names("db", &namespace.db) && names("collection", &namespace.coll))
 }
 
-impl MongoInbox {
+impl Connection {
     pub(crate) async fn privileges(&self) -> Result<Privileges> {
         let ask = doc! { "connectionStatus": 1, "showPrivileges": true };
-        let status = match self.database().run_command(ask).await {
+        let status = match self.database.run_command(ask).await {
             Err(error) if code_of(&error) == Some(OUTSIDE_STABLE_API) => return Ok(Privileges(None)),
             status => status.during("read the user's privileges")?,
         };
@@ -59,6 +59,6 @@ impl MongoInbox {
     pub(crate) async fn require_privileges(&self) -> Result<()> {
         let privileges = self.privileges().await?;
         let mut parts = Part::REQUIRED.into_iter();
-        parts.try_for_each(|part| privileges.require(&part.of(self).namespace()))
+        parts.try_for_each(|part| privileges.require(&self.collection(part).namespace()))
     }
 }

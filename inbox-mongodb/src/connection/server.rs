@@ -5,14 +5,9 @@ use mongodb::bson::oid::ObjectId;
 use mongodb::bson::{DateTime, Document, doc};
 use mongodb::options::{Acknowledgment, WriteConcern};
 
-use crate::MongoInbox;
+use super::Connection;
 use crate::error::During;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Topology {
-    ReplicaSet,
-    Cluster,
-}
+use crate::schema::Topology;
 
 /// The answer of a primary or a router to `hello`.
 pub(crate) struct Hello(Document);
@@ -37,20 +32,18 @@ impl Hello {
         now.map_err(|_| Error::new(ErrorKind::Store, "the server does not tell its time; is it MongoDB?"))
     }
 
-    /// Identifies one run of one server.
-    pub(crate) fn process(&self) -> Option<ObjectId> {
-        let version = self.0.get_document("topologyVersion").ok()?;
-        version.get_object_id("processId").ok()
-    }
-
-    pub(crate) fn election(&self) -> Option<ObjectId> {
-        self.0.get_object_id("electionId").ok()
+    /// Identifies one run of one server, and its election.
+    pub(crate) fn term(&self) -> Vec<String> {
+        let version = self.0.get_document("topologyVersion");
+        let process = version.and_then(|version| version.get_object_id("processId"));
+        let election = self.0.get_object_id("electionId");
+        process.into_iter().chain(election).map(ObjectId::to_hex).collect()
     }
 }
 
-impl MongoInbox {
+impl Connection {
     pub(crate) async fn hello(&self) -> Result<Hello> {
-        let answer = self.database().run_command(doc! { "hello": 1 }).await;
+        let answer = self.database.run_command(doc! { "hello": 1 }).await;
         answer.during("reach MongoDB").map(Hello)
     }
 

@@ -1,20 +1,21 @@
 //! Makes postponed messages due. They keep their stage, so their [queues](super::queue) stay as they are.
 
+use std::collections::HashMap;
 use std::time::SystemTime;
 
 use inbox_core::{ConsumerGroup, MessageId, Result};
 use mongodb::bson::{DateTime, doc};
 
 use super::READ;
-use super::row::{Brief, Stage, stored_error};
-use crate::MongoInbox;
+use crate::connection::{Connection, read};
 use crate::error::During;
-use crate::schema::by_time;
-use crate::work::{self, Work};
+use crate::schema::BY_TIME;
+use crate::schema::row::{Brief, Stage, stored_error};
+use crate::transaction::Work;
 
-impl MongoInbox {
+impl Connection {
     /// The search can pass over many other messages, so it runs outside the transaction.
-    pub(super) async fn make_due(
+    pub(crate) async fn make_due(
         &self,
         group: &ConsumerGroup,
         reason: &str,
@@ -37,31 +38,22 @@ impl MongoInbox {
             doc! { "$limit": i64::from(limit) },
             doc! { "$project": Brief::fields() },
         ];
-        let found: Vec<Brief> = work::read(&self.0.pending, by_time(), pipeline).await.during(READ)?;
+        let found: Vec<Brief> = read(&self.pending, BY_TIME, pipeline).await.during(READ)?;
         if !found.is_empty() {
             let found = &found[..];
-            self.transact(|mut work| Box::pin(async move { work.make_due(group, found).await }))
-                .await?;
+            self.transact(|work| Box::pin(work.make_due(group, found))).await?;
         }
-        Ok(found
-            .iter()
-            .filter_map(|row| row.available_at)
-            .map(DateTime::to_system_time)
-            .collect())
+        let times = found.iter().filter_map(|row| row.available_at);
+        Ok(times.map(DateTime::to_system_time).collect())
     }
 }
 
 impl Work<'_, '_> {
     async fn make_due(&mut self, group: &ConsumerGroup, found: &[Brief]) -> Result<()> {
-        let ids: Vec<MessageId> = found.iter().map(Brief::id).collect();
-        let mut rows = self.rows(group, &ids).await?;
-        let was_found = |row: &Brief| {
-            found
-                .iter()
-                .any(|seen| seen.token == row.token && seen.id() == row.id())
-        };
-        rows.retain(|row| row.state == Stage::Waiting && was_found(row));
-        let ids: Vec<MessageId> = rows.iter().map(Brief::id).collect();
-        self.set(group, &ids, &doc! { "available_at": "$$NOW" }).await
+        let tokens: HashMap<MessageId, i64> = found.iter().map(|row| (row.id(), row.token)).collect();
+        let mut rows = self.rows(group, &Brief::ids(found)).await?;
+        rows.retain(|row| row.state == Stage::Waiting && tokens.get(&row.id()) == Some(&row.token));
+        let due_now = doc! { "available_at": "$$NOW" };
+        self.set(group, &Brief::ids(&rows), &due_now).await
     }
 }

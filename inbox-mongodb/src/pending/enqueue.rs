@@ -5,8 +5,8 @@ use std::time::Duration;
 use inbox_core::{Claim, Delivery, Enqueued, Error, Key, MessageId, PendingMessage, Result};
 
 use super::park::rows_of;
-use super::row::Stage;
-use crate::work::Work;
+use crate::schema::row::Stage;
+use crate::transaction::Work;
 
 impl Work<'_, '_> {
     /// A handler may ignore an error and commit. So no error leaves a record without its message, unless it ends the

@@ -9,17 +9,17 @@ use inbox_core::{
 use mongodb::bson::{Bson, Document, bson, doc};
 
 use super::WRITE;
-use super::row::{Brief, Row, Stage, stored_error};
-use crate::MongoInbox;
+use crate::connection::Connection;
 use crate::error::During;
-use crate::record::{self, IDS_PER_COMMAND, some_records};
-use crate::schema::by_id;
-use crate::time::{age, from_now, to_micros};
-use crate::work::Work;
+use crate::schema::BY_ID;
+use crate::schema::record::{self, IDS_PER_COMMAND, some_records};
+use crate::schema::row::{Brief, Row, Stage, stored_error};
+use crate::schema::time::{age, from_now, to_micros};
+use crate::transaction::Work;
 
 /// How a lease ends without its message being processed.
 #[derive(Clone, Copy)]
-pub(super) enum Ending<'a> {
+pub(crate) enum Ending<'a> {
     Failed { error: &'a str, delay: Duration },
     Dead { error: &'a str },
     Blocking { error: &'a str },
@@ -71,7 +71,7 @@ impl Work<'_, '_> {
         Ok(leases.iter().map(stage).collect())
     }
 
-    pub(super) async fn settle(
+    pub(crate) async fn settle(
         &mut self,
         group: &ConsumerGroup,
         leases: &[Lease],
@@ -87,8 +87,8 @@ impl Work<'_, '_> {
         let running = ids_where(leases, &stages, |stage| stage == Stage::Running);
         for ids in running.chunks(IDS_PER_COMMAND) {
             let change = doc! { "$currentDate": { "at": true }, "$set": { "by": self.stamp().0 } };
-            let update = self.store.0.records.update_many(some_records(group, ids), change);
-            let updated = update.hint(by_id()).session(&mut *self.session).await;
+            let update = self.conn.records.update_many(some_records(group, ids), change);
+            let updated = update.hint(BY_ID.hint()).session(&mut *self.session).await;
             // Somebody may have deleted a record by hand.
             if updated.during("update the record of a retry")?.matched_count == ids.len() as u64 {
                 self.has_written(group, ids[0]);
@@ -111,7 +111,8 @@ impl Work<'_, '_> {
 
     /// Returns `None` if the message has a record.
     async fn lease(&mut self, key: &Key, duration: Duration) -> Result<Option<Acquired>> {
-        let (group, id) = (key.group(), key.id());
+        let group = key.group();
+        let id = key.id();
         // In this order, because the record can be on another shard. If the last lease is gone, its record is there. If
         // it goes later, the write below conflicts.
         let before = self.look(group, &[id]).await?;
@@ -150,10 +151,10 @@ fn ids_where(leases: &[Lease], stages: &[Option<Stage>], is_meant: impl Fn(Stage
     meant.map(|(lease, _)| lease.id).collect()
 }
 
-impl MongoInbox {
-    pub(super) async fn lease(&self, key: &Key, duration: Duration) -> Result<Acquired> {
+impl Connection {
+    pub(crate) async fn lease(&self, key: &Key, duration: Duration) -> Result<Acquired> {
         // The commit waits for a majority even if nothing was written, so a record is durable by then.
-        let leased = self.try_transact(|mut work| Box::pin(async move { work.lease(key, duration).await }));
+        let leased = self.try_transact(|work| Box::pin(work.lease(key, duration)));
         let in_flight = Acquired::InFlight(InFlight::new());
         Ok(match leased.await? {
             Some(Some(answer)) => answer,
@@ -168,37 +169,25 @@ impl MongoInbox {
     }
 
     /// Returns `None` if another transaction has written one of the messages.
-    pub(super) async fn try_renew(
+    pub(crate) async fn try_renew(
         &self,
         group: &ConsumerGroup,
         leases: &[Lease],
         duration: Duration,
     ) -> Result<Option<Vec<bool>>> {
         let fields = &doc! { "available_at": from_now(duration) };
-        self.try_transact(|mut work| Box::pin(async move { work.set_where_valid(group, leases, fields).await }))
+        self.try_transact(|work| Box::pin(work.set_where_valid(group, leases, fields)))
             .await
     }
 
-    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
-    pub(super) async fn give_back(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: Option<&str>,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.end_leases(group, leases, Ending::GivenBack { reason, delay })
-            .await
-    }
-
-    pub(super) async fn end_leases(
+    pub(crate) async fn end_leases(
         &self,
         group: &ConsumerGroup,
         leases: &[Lease],
         ending: Ending<'_>,
     ) -> Result<Vec<bool>> {
         let fields = &ending.fields();
-        self.transact(|mut work| Box::pin(async move { work.set_where_valid(group, leases, fields).await }))
+        self.transact(|work| Box::pin(work.set_where_valid(group, leases, fields)))
             .await
     }
 
@@ -213,7 +202,11 @@ impl MongoInbox {
             for ids in ids.chunks(IDS_PER_COMMAND) {
                 let mut filter = record::some(group, ids);
                 filter.extend(doc! { "token": token, "state": Stage::any_of(&[Stage::Running, Stage::Leased]) });
-                self.0.pending.delete_many(filter).hint(by_id()).await.during(WRITE)?;
+                self.pending
+                    .delete_many(filter)
+                    .hint(BY_ID.hint())
+                    .await
+                    .during(WRITE)?;
             }
         }
         Ok(())

@@ -10,13 +10,13 @@ use mongodb::bson::{Document, doc};
 use serde::Deserialize;
 
 use super::READ;
-use super::row::{self, Brief, Row, Stage, queue_of};
-use crate::MongoInbox;
+use crate::connection::{Connection, read};
 use crate::error::During;
-use crate::record::Id;
-use crate::schema::{by_position, by_queue};
-use crate::time::from_micros;
-use crate::work::{self, Work};
+use crate::schema::record::Id;
+use crate::schema::row::{self, Brief, Row, Stage, queue_of};
+use crate::schema::time::from_micros;
+use crate::schema::{BY_POSITION, BY_QUEUE};
+use crate::transaction::Work;
 
 fn fields_of(change: PendingChange) -> Document {
     match change {
@@ -29,7 +29,7 @@ fn fields_of(change: PendingChange) -> Document {
 }
 
 impl Work<'_, '_> {
-    pub(super) async fn change(
+    pub(crate) async fn change(
         &mut self,
         group: &ConsumerGroup,
         change: PendingChange,
@@ -51,8 +51,10 @@ impl Work<'_, '_> {
         Ok(seen.iter().map(|seen| unchanged(seen).is_some()).collect())
     }
 
-    pub(super) async fn repair(&mut self, repaired: &PendingMessage) -> Result<bool> {
-        let (new, group, ids) = (Row::new(repaired)?, &repaired.group, [repaired.message.id]);
+    pub(crate) async fn repair(&mut self, repaired: &PendingMessage) -> Result<bool> {
+        let new = Row::new(repaired)?;
+        let group = &repaired.group;
+        let ids = [repaired.message.id];
         let is_unchanged = |row: &Brief| (row.state.state(), row.token) == (repaired.state, repaired.message.token);
         if !PendingChange::Retry.applies_to(repaired) || !self.rows(group, &ids).await?.iter().any(is_unchanged) {
             return Ok(false);
@@ -81,8 +83,8 @@ struct Queue {
     length: u64,
 }
 
-impl MongoInbox {
-    pub(super) async fn scan(
+impl Connection {
+    pub(crate) async fn scan(
         &self,
         group: &ConsumerGroup,
         page: ScanPage<'_>,
@@ -102,9 +104,7 @@ impl MongoInbox {
             doc! { "$limit": i64::from(page.limit) },
             doc! { "$set": { "headers": if_small("$headers"), "payload": if_small("$payload") } },
         ];
-        let rows: Vec<Row> = work::read(&self.0.pending, by_position(), pipeline)
-            .await
-            .during(READ)?;
+        let rows: Vec<Row> = read(&self.pending, BY_POSITION, pipeline).await.during(READ)?;
         let scanned = |row: Row| {
             Ok(Scanned {
                 is_whole: row.payload.is_some(),
@@ -115,7 +115,7 @@ impl MongoInbox {
         rows.into_iter().map(scanned).collect()
     }
 
-    pub(super) async fn count_by_state(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+    pub(crate) async fn count_by_state(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
         self.require_setup().await?;
         let pipeline = vec![
             doc! { "$match": { "_id.group": group.as_str() } },
@@ -123,9 +123,7 @@ impl MongoInbox {
                 "_id": "$state", "messages": { "$sum": 1 }, "first_position": { "$min": "$position" },
             } },
         ];
-        let found: Vec<Count> = work::read(&self.0.pending, by_position(), pipeline)
-            .await
-            .during(READ)?;
+        let found: Vec<Count> = read(&self.pending, BY_POSITION, pipeline).await.during(READ)?;
         let mut counts = PendingCounts::default();
         for state in PendingState::ALL {
             let stages = found.iter().filter(|count| count.stage.state() == state);
@@ -135,7 +133,7 @@ impl MongoInbox {
         Ok(counts)
     }
 
-    pub(super) async fn longest_queues(
+    pub(crate) async fn longest_queues(
         &self,
         group: &ConsumerGroup,
         key: Option<&str>,
@@ -160,7 +158,7 @@ impl MongoInbox {
             doc! { "$sort": { "length": -1, "first": 1 } },
             doc! { "$limit": i64::from(limit) },
         ];
-        let queues: Vec<Queue> = work::read(&self.0.pending, by_queue(), pipeline).await.during(READ)?;
+        let queues: Vec<Queue> = read(&self.pending, BY_QUEUE, pipeline).await.during(READ)?;
         let queue = |queue: Queue| KeyQueue {
             first: queue.first.0,
             length: queue.length,

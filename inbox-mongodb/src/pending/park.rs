@@ -8,13 +8,13 @@ use inbox_core::{ConsumerGroup, MessageId, PendingMessage, PendingState, Result}
 use mongodb::bson::{DateTime, doc};
 use serde::Deserialize;
 
-use super::row::{Brief, Row, Stage};
 use super::{READ, WRITE};
 use crate::error::During;
-use crate::record::{IDS_PER_COMMAND, some};
-use crate::schema::by_id;
-use crate::time::{later, to_micros};
-use crate::work::Work;
+use crate::schema::BY_ID;
+use crate::schema::record::{IDS_PER_COMMAND, some};
+use crate::schema::row::{Brief, Row, Stage};
+use crate::schema::time::{later, to_micros};
+use crate::transaction::Work;
 
 /// What the store has of some messages before it writes them.
 pub(super) struct Before {
@@ -46,7 +46,7 @@ pub(super) fn rows_of(messages: &[(&PendingMessage, Duration)]) -> Result<Vec<(R
 }
 
 impl Work<'_, '_> {
-    pub(super) async fn park(&mut self, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+    pub(crate) async fn park(&mut self, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
         let Some(&(PendingMessage { group, .. }, _)) = messages.first() else {
             return Ok(Vec::new());
         };
@@ -62,7 +62,7 @@ impl Work<'_, '_> {
 
     pub(super) async fn look(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Before> {
         let (first, rest) = ids.split_at(ids.len().min(IDS_PER_COMMAND));
-        let pending = &self.store.0.pending;
+        let pending = &self.conn.pending;
         let last = [
             doc! { "$match": { "_id.group": group.as_str(), "state": Stage::matching(None) } },
             doc! { "$sort": { "position": -1, "_id.id": -1 } },
@@ -75,7 +75,7 @@ impl Work<'_, '_> {
             doc! { "$lookup": { "from": pending.name(), "pipeline": last.as_slice(), "as": "last" } },
             doc! { "$project": { "now": "$$NOW", "rows": 1, "last_position": { "$first": "$last.position" } } },
         ];
-        let found: Found = only(self.read(pending, by_id(), pipeline).await.during(READ)?)?;
+        let found: Found = only(self.read(pending, BY_ID, pipeline).await.during(READ)?)?;
         let rows = found.rows.into_iter().chain(self.rows(group, rest).await?);
         Ok(Before {
             now: found.now,
@@ -92,8 +92,7 @@ impl Work<'_, '_> {
         before: &Before,
     ) -> Result<()> {
         let replaced: Vec<&Brief> = rows.iter().filter_map(|(row, _)| before.rows.get(&row.id())).collect();
-        let ids: Vec<MessageId> = replaced.iter().map(|row| row.id()).collect();
-        self.delete_rows(group, &ids).await?;
+        self.delete_rows(group, &Brief::ids(replaced.iter().copied())).await?;
         self.hand_over(group, &replaced).await?;
 
         let mut lines = HashSet::new();
@@ -109,7 +108,7 @@ impl Work<'_, '_> {
             placed.push(row);
         }
         if !placed.is_empty() {
-            let pending = self.store.0.pending.clone_with_type::<Row>();
+            let pending = self.conn.pending.clone_with_type::<Row>();
             let insert = pending.insert_many(placed);
             insert.session(&mut *self.session).await.during(WRITE)?;
         }

@@ -18,10 +18,10 @@ use mongodb::bson::{Document, doc};
 use serde::Deserialize;
 
 use super::READ;
-use super::row::{Brief, Stage, queue_of};
 use crate::error::During;
-use crate::schema::by_queue;
-use crate::work::Work;
+use crate::schema::BY_QUEUE;
+use crate::schema::row::{Brief, Stage, queue_of};
+use crate::transaction::Work;
 
 /// The name of a queue has up to 2,256 bytes.
 const QUEUES_PER_COMMAND: usize = 1_000;
@@ -47,7 +47,7 @@ impl Work<'_, '_> {
     ///
     /// The server plans a query for each queue, which costs as much as reading 50 messages.
     pub(super) async fn fronts(&mut self, queues: &[&str], depth: u32, stages: &[Stage]) -> Result<Vec<Front>> {
-        let pending = &self.store.0.pending;
+        let pending = &self.conn.pending;
         let mut fields = Brief::fields();
         fields.remove("queue");
         let first = [
@@ -69,7 +69,7 @@ impl Work<'_, '_> {
                     "pipeline": first.as_slice(), "as": "rows",
                 } },
             ];
-            let found: Vec<Front> = self.read(pending, by_queue(), pipeline).await.during(READ)?;
+            let found: Vec<Front> = self.read(pending, BY_QUEUE, pipeline).await.during(READ)?;
             fronts.extend(found);
         }
         Ok(fronts)
@@ -79,20 +79,14 @@ impl Work<'_, '_> {
     pub(super) async fn running(&mut self, queues: &[&str]) -> Result<Vec<Brief>> {
         let mut rows = Vec::new();
         for queues in queues.chunks(QUEUES_PER_COMMAND) {
-            let pipeline = vec![
-                doc! { "$match": { "queue": { "$in": queues }, "state": Stage::Running } },
-                doc! { "$project": Brief::fields() },
-            ];
-            let found: Vec<Brief> = self
-                .read(&self.store.0.pending, by_queue(), pipeline)
-                .await
-                .during(READ)?;
+            let pipeline = Brief::matching(doc! { "queue": { "$in": queues }, "state": Stage::Running });
+            let found: Vec<Brief> = self.read(&self.conn.pending, BY_QUEUE, pipeline).await.during(READ)?;
             rows.extend(found);
         }
         Ok(rows)
     }
 
-    pub(super) async fn blocked_keys(&mut self, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+    pub(crate) async fn blocked_keys(&mut self, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
         let queues: Vec<String> = keys.iter().map(|key| queue_of(group, key)).collect();
         let names: Vec<&str> = queues.iter().map(String::as_str).collect();
         let fronts = self.fronts(&names, 1, &Stage::QUEUED).await?;

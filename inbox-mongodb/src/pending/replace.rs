@@ -5,11 +5,10 @@ use inbox_core::{Key, PendingMessage, PendingState, Result};
 use mongodb::bson::doc;
 
 use super::READ;
-use super::row::Row;
 use crate::error::During;
-use crate::record;
-use crate::schema::by_id;
-use crate::work::Work;
+use crate::schema::row::Row;
+use crate::schema::{BY_ID, record};
+use crate::transaction::Work;
 
 impl Work<'_, '_> {
     pub(crate) async fn replace(
@@ -17,7 +16,8 @@ impl Work<'_, '_> {
         key: &Key,
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
-        let (group, id) = (key.group(), key.id());
+        let group = key.group();
+        let id = key.id();
         let new = new
             .map(|(message, due)| Row::new(message).map(|row| (row, due)))
             .transpose()?;
@@ -28,7 +28,7 @@ impl Work<'_, '_> {
         let mut previous: Vec<Row> = Vec::new();
         if found.is_some() {
             let find = vec![doc! { "$match": record::one(key) }];
-            previous = self.read(&self.store.0.pending, by_id(), find).await.during(READ)?;
+            previous = self.read(&self.conn.pending, BY_ID, find).await.during(READ)?;
         }
         if let Some((row, due)) = new {
             self.insert(group, vec![(row, due.delay(before.now.into()))], &before)

@@ -1,42 +1,42 @@
-//! The indexes of the store's collections. The documents are described in `record` and `pending::row`.
+//! The indexes of the store's collections. The documents are described in `record` and `row`.
+
+pub(crate) mod placement;
+pub(crate) mod record;
+pub(crate) mod row;
+pub(crate) mod time;
 
 use inbox_core::SchemaVersion;
-use mongodb::Collection;
 use mongodb::bson::{Document, doc};
 use mongodb::options::Hint;
 
-use crate::MongoInbox;
-use crate::server::Topology;
+pub(crate) const DEFAULT_COLLECTION: &str = "inbox_events";
 
-const BY_AGE: &str = "by_age";
-const BY_TIME: &str = "by_time";
-/// Its name ends with the schema version, which so needs no collection or privilege of its own.
-const BY_POSITION: &str = "by_position_v3";
-const VERSION_PREFIX: &str = "by_position_v";
-const BY_QUEUE: &str = "by_queue";
-
-pub(crate) fn by_id() -> Hint {
-    Hint::Name("_id_".into())
-}
-
+pub(crate) const BY_ID: Index = Index("_id_");
 /// Records by group, time and id.
-pub(crate) fn by_age() -> Hint {
-    Hint::Name(BY_AGE.into())
-}
-
+pub(crate) const BY_AGE: Index = Index("by_age");
 /// Pending messages by group, state, `available_at` and position.
-pub(crate) fn by_time() -> Hint {
-    Hint::Name(BY_TIME.into())
-}
-
-/// Pending messages by group, state, position and id.
-pub(crate) fn by_position() -> Hint {
-    Hint::Name(BY_POSITION.into())
-}
-
+pub(crate) const BY_TIME: Index = Index("by_time");
 /// Pending messages by queue, state, position and id.
-pub(crate) fn by_queue() -> Hint {
-    Hint::Name(BY_QUEUE.into())
+pub(crate) const BY_QUEUE: Index = Index("by_queue");
+/// Pending messages by group, state, position and id. The name ends with the schema version, which so needs no
+/// collection or privilege of its own.
+pub(crate) const BY_POSITION: Index = Index("by_position_v3");
+const VERSION_PREFIX: &str = "by_position_v";
+
+/// The name of an index.
+#[derive(Clone, Copy)]
+pub(crate) struct Index(&'static str);
+
+impl Index {
+    pub(crate) fn hint(self) -> Hint {
+        Hint::Name(self.0.into())
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Topology {
+    ReplicaSet,
+    Cluster,
 }
 
 /// Returns the version that the name of an index states.
@@ -57,14 +57,6 @@ impl Part {
     /// Consumers can work without checkpoints.
     pub(crate) const REQUIRED: [Self; 2] = [Self::Records, Self::Pending];
 
-    pub(crate) fn of(self, store: &MongoInbox) -> &Collection<Document> {
-        match self {
-            Self::Records => &store.0.records,
-            Self::Pending => &store.0.pending,
-            Self::Checkpoints => &store.0.checkpoints,
-        }
-    }
-
     /// Returns the indexes as `createIndexes` takes them.
     ///
     /// An `_id` is unique only within a shard. But a cluster refuses every shard key with which it cannot keep the
@@ -73,15 +65,15 @@ impl Part {
         let unique = |key: Document| doc! { "name": "unique_key", "key": key, "unique": true };
         match (self, topology) {
             (Self::Records, _) => {
-                let by_age = doc! { "name": BY_AGE, "key": { "_id.group": 1, "at": 1, "_id.id": 1 } };
+                let by_age = doc! { "name": BY_AGE.0, "key": { "_id.group": 1, "at": 1, "_id.id": 1 } };
                 let shard_key = (topology == Topology::Cluster).then(|| unique(doc! { "_id.id": 1, "_id.group": 1 }));
                 [by_age].into_iter().chain(shard_key).collect()
             }
             (Self::Pending, _) => vec![
-                doc! { "name": BY_TIME, "key": { "_id.group": 1, "state": 1, "available_at": 1, "position": 1 } },
-                doc! { "name": BY_POSITION, "key": { "_id.group": 1, "state": 1, "position": 1, "_id.id": 1 } },
+                doc! { "name": BY_TIME.0, "key": { "_id.group": 1, "state": 1, "available_at": 1, "position": 1 } },
+                doc! { "name": BY_POSITION.0, "key": { "_id.group": 1, "state": 1, "position": 1, "_id.id": 1 } },
                 doc! {
-                    "name": BY_QUEUE,
+                    "name": BY_QUEUE.0,
                     "key": { "queue": 1, "state": 1, "position": 1, "_id.id": 1 },
                     "partialFilterExpression": { "queue": { "$exists": true } },
                 },

@@ -6,7 +6,7 @@ use inbox_core::MessageId;
 use mongodb::bson::Bson;
 use uuid::Uuid;
 
-use crate::record::Id;
+use super::record::Id;
 
 /// Returns an id as records store it in their shard key `_id.id`: a BSON UUID.
 ///

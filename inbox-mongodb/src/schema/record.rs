@@ -1,6 +1,6 @@
 //! The stored form of records, and of the key that they share with pending messages.
 
-use inbox_core::{ConsumerGroup, Fingerprint, Key, MessageId, Processed};
+use inbox_core::{ConsumerGroup, Fingerprint, Key, MessageId, Processed, Result};
 use mongodb::bson::spec::BinarySubtype;
 use mongodb::bson::{self, Binary, Bson, DateTime, Document, bson, doc};
 use serde::{Deserialize, Serialize};
@@ -84,8 +84,9 @@ pub(crate) fn binary(bytes: impl Into<Vec<u8>>) -> Binary {
 #[serde(transparent)]
 pub(crate) struct Stamp(pub(crate) i64);
 
-impl Stamp {
-    pub(crate) fn random() -> Self {
+/// Draws a new number.
+impl Default for Stamp {
+    fn default() -> Self {
         let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
         Self((high ^ low).cast_signed())
     }
@@ -100,7 +101,7 @@ pub(crate) struct StoredRecord {
     pub(crate) by: Option<Stamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fingerprint: Option<Binary>,
-    /// See [`crate::traces`].
+    /// See `transaction::traces`.
     #[serde(default, skip_serializing)]
     pub(crate) unfinished: bool,
 }

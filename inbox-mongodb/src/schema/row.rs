@@ -9,8 +9,8 @@ use inbox_core::{
 use mongodb::bson::{Binary, Bson, DateTime, Document, bson, doc};
 use serde::{Deserialize, Serialize};
 
-use crate::record::{StoredKey, binary};
-use crate::time::{from_micros, to_micros};
+use super::record::{Id, StoredKey, binary};
+use super::time::{from_micros, to_micros};
 
 /// A document has at most 16 MiB. The rest is for the error of a later attempt, and for the other fields.
 const MAX_MESSAGE_BYTES: usize = 15 << 20;
@@ -138,8 +138,10 @@ pub(crate) struct Row {
 impl Row {
     /// Converts a message, which has no position and no time yet.
     pub(crate) fn new(pending: &PendingMessage) -> Result<Self> {
-        let (group, message) = (&pending.group, &pending.message);
-        let (headers, key) = (message.headers.to_json(), pending.ordering_key.as_deref());
+        let group = &pending.group;
+        let message = &pending.message;
+        let headers = message.headers.to_json();
+        let key = pending.ordering_key.as_deref();
         let texts = [&headers, &message.original_id, &message.subject, &message.origin];
         let bytes = message.payload.len() + key.map_or(0, str::len) + texts.map(String::len).iter().sum::<usize>();
         if bytes > MAX_MESSAGE_BYTES {
@@ -175,7 +177,8 @@ impl Row {
 
     /// Makes a dead letter of a message that has a lease.
     pub(crate) fn give_up(&mut self, error: &str) {
-        (self.state, self.available_at) = (Stage::Dead, None);
+        self.state = Stage::Dead;
+        self.available_at = None;
         self.token += 1;
         error.clone_into(&mut self.error);
     }
@@ -183,12 +186,16 @@ impl Row {
     pub(crate) fn into_message(self, group: &ConsumerGroup) -> Result<PendingMessage> {
         let mut message = Message::new(self.id(), self.payload.map(|payload| payload.bytes).unwrap_or_default());
         message.headers = self.headers.as_deref().map_or(Ok(Headers::new()), Headers::from_json)?;
-        (message.original_id, message.subject, message.origin) = (self.message_id, self.subject, self.origin);
+        message.original_id = self.message_id;
+        message.subject = self.subject;
+        message.origin = self.origin;
         message.published_at = self.published_at.map(from_micros);
-        (message.attempt, message.token) = (u32::try_from(self.attempts).unwrap_or(u32::MAX), self.token);
+        message.attempt = u32::try_from(self.attempts).unwrap_or(u32::MAX);
+        message.token = self.token;
 
         let mut pending = PendingMessage::new(group.clone(), message, self.state.state());
-        (pending.ordering_key, pending.error) = (self.ordering_key, self.error);
+        pending.ordering_key = self.ordering_key;
+        pending.error = self.error;
         pending.created_at = from_micros(self.position);
         pending.available_at = self.available_at.map(SystemTime::from);
         pending.blocks_key = self.state == Stage::Blocking;
@@ -212,6 +219,11 @@ pub(crate) struct Brief {
 }
 
 impl Brief {
+    /// Returns the pipeline that reads the messages that match `filter`.
+    pub(crate) fn matching(filter: Document) -> Vec<Document> {
+        vec![doc! { "$match": filter }, doc! { "$project": Self::fields() }]
+    }
+
     pub(crate) fn fields() -> Document {
         doc! {
             "state": 1, "position": 1, "available_at": 1, "token": 1, "attempts": 1, "queue": 1,
@@ -221,6 +233,10 @@ impl Brief {
 
     pub(crate) const fn id(&self) -> MessageId {
         self.key.id.0
+    }
+
+    pub(crate) fn ids<'r>(rows: impl IntoIterator<Item = &'r Self>) -> Vec<MessageId> {
+        rows.into_iter().map(Self::id).collect()
     }
 
     /// The order in a queue. Transactions that overlap can choose the same position.
@@ -246,7 +262,7 @@ impl Brief {
 pub(crate) fn after((position, id): (i64, MessageId)) -> Document {
     let later = [
         doc! { "position": { "$gt": position } },
-        doc! { "_id.id": { "$gt": crate::record::Id(id) } },
+        doc! { "_id.id": { "$gt": Id(id) } },
     ];
     doc! { "position": { "$gte": position }, "$or": later.as_slice() }
 }

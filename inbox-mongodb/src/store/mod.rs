@@ -1,27 +1,24 @@
-//! [`MongoInbox`].
+//! [`MongoInbox`]: the public type, which implements the traits by calling its parts.
+
+mod pending;
+mod session;
 
 use std::error::Error as StdError;
 use std::fmt;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_core::store::internal::only;
 use inbox_core::{
     Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, ErrorKind, InboxStore, Key, Lease, Pending, PendingMessage,
     Result, Transactions, async_trait,
 };
-use mongodb::bson::{Document, doc};
-use mongodb::options::{
-    CollectionOptions, ReadConcern, ReadConcernLevel, ReadPreference, SelectionCriteria, TransactionOptions,
-    WriteConcern,
-};
-use mongodb::{Collection, Database};
-use parking_lot::Mutex;
+use mongodb::Database;
+use mongodb::options::ReadConcernLevel;
 
-use crate::builder::DEFAULT_COLLECTION;
+use crate::connection::Connection;
 use crate::error::{During, Meaning, is_out_of_space};
-use crate::record::{self, binary};
-use crate::{Builder, MongoTx};
+use crate::schema::record;
+use crate::transaction::MongoTx;
 
 /// The store for MongoDB. Cheap to clone.
 ///
@@ -33,85 +30,20 @@ use crate::{Builder, MongoTx};
 /// write concern is weaker than `majority`. The driver hides the write concern of a transaction, so do not set a weaker
 /// one there.
 #[derive(Clone)]
-pub struct MongoInbox(pub(crate) Arc<Shared>);
-
-pub(crate) struct Shared {
-    database: Database,
-    pub(crate) records: Collection<Document>,
-    pub(crate) pending: Collection<Document>,
-    pub(crate) checkpoints: Collection<Document>,
-    pub(crate) transaction: TransactionOptions,
-    pub(crate) longest_wait: Duration,
-    pub(crate) transaction_lifetime: Option<Duration>,
-    /// When the collections were last found suitable.
-    pub(crate) verified_at: Mutex<Option<Instant>>,
+pub struct MongoInbox {
+    pub(crate) conn: Connection,
 }
 
 impl MongoInbox {
-    /// Creates a store with the default settings, without connecting to the database.
-    pub fn new(database: Database) -> Self {
-        Self::from_builder(Builder::new(database))
-    }
-
-    /// Returns a builder, to change the settings.
-    pub fn builder(database: Database) -> Builder {
-        Builder::new(database)
-    }
-
     /// Returns the database. What you write through it is not a part of any transaction.
     pub fn database(&self) -> &Database {
-        &self.0.database
-    }
-
-    pub(crate) fn from_builder(builder: Builder) -> Self {
-        let Builder {
-            database,
-            collection,
-            longest_wait,
-            transaction_lifetime,
-        } = builder;
-        let primary = SelectionCriteria::ReadPreference(ReadPreference::Primary);
-        let mut majority = WriteConcern::majority();
-        majority.w_timeout = Some(longest_wait);
-        // Inside a transaction, its options replace these.
-        let options = CollectionOptions::builder()
-            .selection_criteria(primary.clone())
-            .read_concern(ReadConcern::majority())
-            .write_concern(majority.clone())
-            .build();
-        let open = |name: &str| database.collection_with_options(name, options.clone());
-        let prefix = if collection == DEFAULT_COLLECTION {
-            "inbox"
-        } else {
-            &collection
-        };
-        let snapshot = database.read_concern();
-        let snapshot = snapshot.filter(|concern| concern.level == ReadConcernLevel::Snapshot);
-        let transaction = TransactionOptions::builder()
-            .selection_criteria(primary)
-            .read_concern(snapshot.cloned().unwrap_or_else(ReadConcern::local))
-            .write_concern(majority)
-            .build();
-        Self(Arc::new(Shared {
-            records: open(&collection),
-            pending: open(&format!("{prefix}_pending")),
-            checkpoints: open(&format!("{prefix}_checkpoints")),
-            transaction,
-            longest_wait,
-            transaction_lifetime,
-            verified_at: Mutex::default(),
-            database,
-        }))
+        &self.conn.database
     }
 }
 
-/// Omits the client, whose options can contain secrets.
 impl fmt::Debug for MongoInbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MongoInbox")
-            .field("database", &self.database().name())
-            .field("collection", &self.0.records.name())
-            .finish_non_exhaustive()
+        self.conn.fmt(f)
     }
 }
 
@@ -129,29 +61,21 @@ impl InboxStore for MongoInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        let claims = tx.run(self, |mut work| {
-            Box::pin(async move { work.claim(group, deliveries).await })
-        });
+        let claims = tx.run(&self.conn, |work| Box::pin(work.claim(group, deliveries)));
         match claims.await {
-            Err(error) => Err(Box::pin(tx.blame_the_cache(error, group, deliveries, 0)).await),
+            Err(error) => Err(Box::pin(tx.explain_large_batch(error, group, deliveries, 0)).await),
             claims => claims,
         }
     }
 
     async fn write_answer(&self, tx: &mut MongoTx, key: &Key, answer: &[u8]) -> Result<()> {
-        tx.run(self, |work| {
-            Box::pin(async move {
-                let change = doc! { "$set": { "answer": binary(answer) } };
-                let update = work.store.0.records.update_one(record::one(key), change);
-                update.session(work.session).await.during("store the answer").map(drop)
-            })
-        })
-        .await
+        tx.run(&self.conn, |work| Box::pin(work.write_answer(key, answer)))
+            .await
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
-        self.require_setup().await?;
-        let record = self.0.records.find_one(record::one(key)).await;
+        self.conn.require_setup().await?;
+        let record = self.conn.records.find_one(record::one(key)).await;
         let record = record.during("read the answer")?;
         Ok(record.and_then(|record| record.get_binary_generic("answer").ok().cloned()))
     }
@@ -164,8 +88,12 @@ impl InboxStore for MongoInbox {
 #[async_trait]
 impl Transactions for MongoInbox {
     async fn begin(&self) -> Result<MongoTx> {
-        self.require_setup().await?;
-        MongoTx::begin(self, self.0.transaction.clone()).await
+        self.conn.require_setup().await?;
+        let mut options = self.conn.transaction_options();
+        let own = self.database().read_concern();
+        let snapshot = own.filter(|concern| concern.level == ReadConcernLevel::Snapshot);
+        options.read_concern = snapshot.cloned().or(options.read_concern);
+        MongoTx::begin(&self.conn, options).await
     }
 
     async fn commit(&self, tx: MongoTx) -> Result<()> {
@@ -177,8 +105,8 @@ impl Transactions for MongoInbox {
     }
 
     async fn ready(&self) -> Result<()> {
-        self.verify().await?;
-        self.require_privileges().await
+        self.conn.verify().await?;
+        self.conn.require_privileges().await
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
@@ -190,11 +118,11 @@ impl Transactions for MongoInbox {
     }
 
     fn longest_wait(&self) -> Duration {
-        self.0.longest_wait
+        self.conn.longest_wait
     }
 
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
-        self.finish(group, leases).await
+        self.conn.finish(group, leases).await
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = MongoTx>> {
@@ -210,12 +138,12 @@ impl Transactions for MongoInbox {
         tx: &mut MongoTx,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        let answers = tx.run(self, |mut work| Box::pin(async move { work.enqueue(messages).await }));
+        let answers = tx.run(&self.conn, |work| Box::pin(work.enqueue(messages)));
         match (answers.await, messages.first()) {
             (Err(error), Some((first, _))) => {
                 let deliveries: Vec<Delivery> = messages.iter().map(|(one, _)| one.delivery()).collect();
                 let bytes = messages.iter().map(|(one, _)| one.message.payload.len()).sum();
-                Err(Box::pin(tx.blame_the_cache(error, &first.group, &deliveries, bytes)).await)
+                Err(Box::pin(tx.explain_large_batch(error, &first.group, &deliveries, bytes)).await)
             }
             (answers, _) => answers,
         }

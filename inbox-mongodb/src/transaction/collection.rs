@@ -12,7 +12,7 @@ use mongodb::{ClientSession, Collection};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::MongoTx;
+use super::MongoTx;
 use crate::error::{Meaning, code_of, convert, for_the_handler};
 
 /// A collection whose operations all run in one [`MongoTx`], so that you cannot forget the session.

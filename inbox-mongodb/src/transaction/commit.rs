@@ -9,20 +9,20 @@ use mongodb::{Client, ClientSession, Collection};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
+use super::guard::is_blocked;
+use super::{MongoTx, Usage};
+use crate::connection::Connection;
 use crate::error::{During, OUTSIDE_STABLE_API, cause_of, code_of, convert};
-use crate::guard::is_blocked;
-use crate::tx::Usage;
-use crate::{MongoInbox, MongoTx};
 
 /// An abort takes longer if an operation of the session is still running, or if there is no majority.
-const ABORT_PATIENCE: Duration = Duration::from_secs(1);
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl MongoTx {
     pub(crate) async fn commit(mut self) -> Result<()> {
         self.note_cancellation();
         self.require_intact().await?;
         if self.usage == Usage::Lent {
-            let erased = self.require(|mut work| Box::pin(async move { work.erase_traces().await }));
+            let erased = self.require(|work| Box::pin(work.erase_traces()));
             if let Err(error) = erased.await {
                 self.failure.get_or_insert(error);
             }
@@ -74,7 +74,7 @@ impl MongoTx {
         self.session.abort().await?;
         // The driver sends no abort after a cancelled first operation. After an outage, it may send it to another
         // router.
-        let is_unsure = self.witness.is_none() || is_blocked(self.session.get());
+        let is_unsure = self.traces.witness.is_none() || is_blocked(self.session.get());
         let may_be_cancelled = self.is_in_operation || (self.usage == Usage::Lent && is_unsure);
         if !may_be_cancelled && self.failure.as_ref().map(Error::kind) != Some(ErrorKind::Unavailable) {
             self.session.close();
@@ -99,7 +99,7 @@ impl MongoTx {
     /// Returns an error if the transaction has failed because of its age.
     async fn too_old(&mut self, failure: &Error) -> Option<Error> {
         let lasted = self.began.elapsed();
-        let limit = self.store.exceeded_lifetime(failure, lasted).await?;
+        let limit = self.conn.exceeded_lifetime(failure, lasted).await?;
         let message = format!(
             "the transaction was open for {:.1} seconds, and the server's transactionLifetimeLimitSeconds is {}, so \
              nothing is stored; do slow work before the transaction, or use smaller batches",
@@ -135,10 +135,10 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(session: ClientSession, store: &MongoInbox) -> Self {
+    pub(crate) fn new(session: ClientSession, conn: &Connection) -> Self {
         Self {
             driver: Some(session),
-            open_on: Some(store.0.records.clone()),
+            open_on: Some(conn.records.clone()),
         }
     }
 
@@ -151,7 +151,7 @@ impl Session {
 
     pub(crate) async fn abort(&mut self) -> Result<()> {
         let session = self.get();
-        if timeout(ABORT_PATIENCE, session.abort_transaction()).await.is_ok() {
+        if timeout(ABORT_TIMEOUT, session.abort_transaction()).await.is_ok() {
             return Ok(());
         }
         match kill(&session.client(), session.id()).await {
@@ -180,7 +180,7 @@ impl Drop for Session {
                 let _ = records.find_one(doc! { "_id": 0 }).session(&mut session).await;
                 let _ = session.abort_transaction().await;
             };
-            let _ = timeout(ABORT_PATIENCE, abort).await;
+            let _ = timeout(ABORT_TIMEOUT, abort).await;
             if let Err(error) = kill(&session.client(), session.id()).await {
                 tracing::debug!(error = %error.kind, "the server aborts the transaction when its lifetime ends");
             }

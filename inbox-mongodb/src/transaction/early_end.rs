@@ -1,44 +1,45 @@
 //! Notices that a handler has committed or aborted the session's transaction.
 
 use inbox_core::{EarlyEnd, Error, ErrorKind, Key, Result};
-use mongodb::Collection;
-use mongodb::bson::Document;
+use mongodb::bson::{Document, doc};
+use mongodb::error::ErrorKind as Cause;
 use mongodb::options::ReadConcern;
+use mongodb::{ClientSession, Collection};
 
-use crate::MongoTx;
+use super::{MongoTx, Usage};
 use crate::error::During;
-use crate::record::{self, Stamp, StoredRecord};
-use crate::session::is_in_transaction;
-use crate::tx::Usage;
+use crate::schema::record::{self, Stamp, StoredRecord};
 
 const ACTION: &str = "check that the handler has not ended the transaction";
 
 /// The first record that a transaction has written. While that is open, only it can see its stamp there.
 pub(crate) struct Witness {
-    pub(crate) records: Collection<Document>,
-    pub(crate) key: Key,
+    records: Collection<Document>,
+    /// Finds the record if it has the stamp.
+    filter: Document,
 }
 
 impl Witness {
-    fn filter(&self, stamp: Stamp) -> Document {
-        let mut filter = record::one(&self.key);
+    pub(super) fn new(records: &Collection<Document>, key: &Key, stamp: Stamp) -> Self {
+        let records = records.clone();
+        let mut filter = record::one(key);
         filter.insert("by", stamp.0);
-        filter
+        Self { records, filter }
     }
 
-    async fn is_committed(&self, stamp: Stamp, concern: ReadConcern) -> Result<bool> {
-        let find = self.records.find_one(self.filter(stamp));
+    async fn is_committed(&self, concern: ReadConcern) -> Result<bool> {
+        let find = self.records.find_one(self.filter.clone());
         let found = find.projection(StoredRecord::fields()).read_concern(concern).await;
         Ok(found.during(ACTION)?.is_some())
     }
 
     /// Returns what is stored of a transaction that has ended, if that is certain.
-    async fn remains(&self, stamp: Stamp) -> Result<Option<EarlyEnd>> {
+    async fn remains(&self) -> Result<Option<EarlyEnd>> {
         // "Partly", because nobody knows what has become of the handler's later writes.
-        if !self.is_committed(stamp, ReadConcern::local()).await? {
+        if !self.is_committed(ReadConcern::local()).await? {
             return Ok(Some(EarlyEnd::PartlyRolledBack));
         }
-        let is_durable = self.is_committed(stamp, ReadConcern::majority()).await?;
+        let is_durable = self.is_committed(ReadConcern::majority()).await?;
         Ok(is_durable.then_some(EarlyEnd::PartlyCommitted))
     }
 }
@@ -56,10 +57,10 @@ impl MongoTx {
             return Ok(());
         }
         let error = has_ended().with_possible_effects();
-        let Some(witness) = &self.witness else {
+        let Some(witness) = &self.traces.witness else {
             return Err(error);
         };
-        Err(match witness.remains(self.stamp).await {
+        Err(match witness.remains().await {
             Ok(Some(end)) => error.with_early_end(end),
             Ok(None) => error,
             Err(unanswered) => error.with_source(unanswered),
@@ -69,10 +70,12 @@ impl MongoTx {
     /// Returns `false` if the handler has begun another transaction. If that cannot be seen, the transaction has
     /// failed.
     async fn is_the_same(&mut self) -> bool {
-        let Some(witness) = &self.witness else { return true };
-        let inside = witness.records.find_one(witness.filter(self.stamp));
+        let Some(witness) = &self.traces.witness else {
+            return true;
+        };
+        let inside = witness.records.find_one(witness.filter.clone());
         let inside = inside.projection(StoredRecord::fields()).session(self.session.get());
-        let outside = witness.is_committed(self.stamp, ReadConcern::local());
+        let outside = witness.is_committed(ReadConcern::local());
         let (inside, is_committed) = futures_util::future::join(inside.into_future(), outside).await;
         match (inside.during("continue the transaction"), is_committed) {
             (Ok(None), _) | (_, Ok(true)) => false,
@@ -83,4 +86,14 @@ impl MongoTx {
             }
         }
     }
+}
+
+/// Returns whether the session has a running transaction. If so, nothing is sent.
+///
+/// The driver has no method for this. But in a transaction, every driver must refuse a command with a read concern.
+pub(crate) async fn is_in_transaction(session: &mut ClientSession) -> bool {
+    let admin = session.client().database("admin");
+    let ping = admin.run_command(doc! { "ping": 1, "readConcern": {} });
+    let answer = ping.session(session).await;
+    answer.is_err_and(|error| matches!(*error.kind, Cause::InvalidArgument { .. }))
 }

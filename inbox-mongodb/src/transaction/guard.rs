@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{ConsumerGroup, Error, ErrorKind};
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Result};
 use mongodb::bson::{self, Timestamp, doc};
 use mongodb::error::ErrorKind as Cause;
 use mongodb::{ClientSession, ClusterTime};
@@ -13,40 +13,50 @@ use serde::Deserialize;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use crate::MongoInbox;
-use crate::end::kill;
-use crate::error::{NO_SUCH_TRANSACTION, code_of};
-use crate::server::Topology;
+use super::commit::kill;
+use crate::connection::Connection;
+use crate::error::{NO_SUCH_TRANSACTION, code_of, is_from_the_driver};
+use crate::schema::Topology;
 
 /// The server refuses an abort that is the first command of a transaction, and the next may meet a former primary.
-const ABORTS: u32 = 3;
+const ABORT_TRIES: u32 = 3;
 
 /// [Blocks](block) the session when it is dropped, unless the enqueue has finished or the server has confirmed an abort.
 pub(crate) struct CommitGuard<'g> {
     pub(crate) session: &'g mut ClientSession,
-    store: &'g MongoInbox,
+    conn: &'g Connection,
     group: &'g ConsumerGroup,
     is_armed: bool,
 }
 
 impl<'g> CommitGuard<'g> {
-    pub(crate) const fn new(store: &'g MongoInbox, session: &'g mut ClientSession, group: &'g ConsumerGroup) -> Self {
+    pub(crate) const fn new(conn: &'g Connection, session: &'g mut ClientSession, group: &'g ConsumerGroup) -> Self {
         Self {
             session,
-            store,
+            conn,
             group,
             is_armed: true,
         }
     }
 
-    pub(crate) fn disarm(mut self) {
-        self.is_armed = false;
+    /// Returns the result of the guarded call, and lets the transaction commit unless that may be half done.
+    pub(crate) async fn end<T>(mut self, result: Result<T>) -> Result<T> {
+        match result {
+            // The server aborts a transaction at a conflict, but knows nothing of a command that has not reached it.
+            Err(error) if is_from_the_driver(&error) && error.kind() != ErrorKind::Conflict => {
+                Err(Box::pin(self.abort(error)).await)
+            }
+            result => {
+                self.is_armed = false;
+                result
+            }
+        }
     }
 
     /// Aborts the transaction after an error of the driver, and returns the error for the caller.
-    pub(crate) async fn abort(mut self, error: Error) -> Error {
+    async fn abort(mut self, error: Error) -> Error {
         if self.abort_on_server().await {
-            self.disarm();
+            self.is_armed = false;
             let message = format!("{error}; the transaction is aborted, so run it again");
             return Error::new(error.kind(), message).with_source(error);
         }
@@ -63,7 +73,7 @@ impl<'g> CommitGuard<'g> {
     async fn abort_on_server(&mut self) -> bool {
         let client = self.session.client();
         let admin = client.database("admin");
-        for _ in 0..ABORTS {
+        for _ in 0..ABORT_TRIES {
             // A failover cannot undo an abort, so it needs no majority.
             let abort = admin.run_command(doc! { "abortTransaction": 1, "writeConcern": { "w": 1 } });
             let Err(error) = abort.session(&mut *self.session).await else {
@@ -71,7 +81,7 @@ impl<'g> CommitGuard<'g> {
             };
             if code_of(&error) == Some(NO_SUCH_TRANSACTION) {
                 // After an error, the driver may choose another router, which does not know the transaction.
-                let topology = self.store.hello().await.and_then(|hello| hello.topology());
+                let topology = self.conn.hello().await.and_then(|hello| hello.topology());
                 return matches!(topology, Ok(Topology::ReplicaSet)) || kill(&client, self.session.id()).await.is_ok();
             }
             if matches!(*error.kind, Cause::ServerSelection { .. }) {
@@ -87,7 +97,7 @@ impl Drop for CommitGuard<'_> {
         if !self.is_armed {
             return;
         }
-        block(self.session, self.store.0.longest_wait);
+        block(self.session, self.conn.longest_wait);
         // The driver confirms a commit by itself if no operation of the transaction has ended.
         tracing::warn!(
             group = %self.group,
@@ -112,14 +122,15 @@ fn unreadable_time() -> Option<ClusterTime> {
 ///
 /// A drop cannot wait for an abort, so a commit could overtake that. But each command carries the session's cluster time,
 /// which is all of a session that changes without an await. The driver never passes it on to the client.
-fn block(session: &mut ClientSession, patience: Duration) {
+fn block(session: &mut ClientSession, longest_wait: Duration) {
     if let Some(time) = unreadable_time() {
         session.advance_cluster_time(&time);
     }
-    let (client, id) = (session.client(), session.id().clone());
+    let client = session.client();
+    let id = session.id().clone();
     if let Ok(runtime) = Handle::try_current() {
         // The server refuses the driver's abort too. A late kill could hit the next user of the session's id.
-        runtime.spawn(async move { timeout(patience, kill(&client, &id)).await });
+        runtime.spawn(async move { timeout(longest_wait, kill(&client, &id)).await });
     }
 }
 

@@ -8,51 +8,44 @@ use mongodb::bson::{DateTime, doc};
 use mongodb::error::ErrorKind as Cause;
 use tokio::time::timeout;
 
-use crate::MongoInbox;
+use crate::connection::{Connection, PRIMARY};
 use crate::error::Meaning;
-use crate::setup::primary;
-use crate::time::age;
+use crate::schema::time::age;
 
 /// The default of the server's `transactionLifetimeLimitSeconds`, and its minimum.
-const DEFAULT: Duration = Duration::from_secs(60);
-const SHORTEST: Duration = Duration::from_secs(1);
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
+const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A rollback has five seconds in all.
-const PATIENCE: Duration = Duration::from_secs(3);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl MongoInbox {
+impl Connection {
     /// Returns the server's limit if a transaction that has failed after the time `lasted` has exceeded it.
     ///
     /// The error alone does not tell, because the server gives the same answer after a failover.
     pub(crate) async fn exceeded_lifetime(&self, failure: &Error, lasted: Duration) -> Option<Duration> {
-        if failure.kind() != ErrorKind::Unavailable || lasted < SHORTEST {
+        if failure.kind() != ErrorKind::Unavailable || lasted < MIN_LIFETIME {
             return None;
         }
-        let mut limit = self.0.transaction_lifetime;
+        let mut limit = self.transaction_lifetime;
         // After other errors, there may be no server to ask.
         let is_aborted = |cause: &Cause| Meaning::of(&cause.clone().into()) == Meaning::Aborted;
         if limit.is_none() && failure.downcast_ref().is_some_and(is_aborted) {
-            limit = timeout(PATIENCE, Box::pin(self.ask_for_lifetime()))
-                .await
-                .ok()
-                .flatten();
+            let ask = timeout(LOOKUP_TIMEOUT, Box::pin(self.ask_for_lifetime()));
+            limit = ask.await.unwrap_or_default();
         }
-        Some(limit.unwrap_or(DEFAULT)).filter(|limit| lasted >= *limit)
+        Some(limit.unwrap_or(DEFAULT_LIFETIME)).filter(|limit| lasted >= *limit)
     }
 
     /// Few users may read the setting. But in a replica set, each may see when its own transactions expire.
     async fn ask_for_lifetime(&self) -> Option<Duration> {
-        let client = self.database().client();
+        let client = self.database.client();
         let mut session = client.start_session().await.ok()?;
-        let start = session.start_transaction().with_options(self.0.transaction.clone());
+        let start = session.start_transaction().with_options(self.transaction_options());
         start.await.ok()?;
         // Dropping the session aborts the transaction.
-        self.0
-            .pending
-            .find_one(doc! { "_id": 0 })
-            .session(&mut session)
-            .await
-            .ok()?;
+        let first = self.pending.find_one(doc! { "_id": 0 });
+        first.session(&mut session).await.ok()?;
         let pipeline = [
             doc! { "$currentOp": { "idleSessions": true } },
             doc! { "$match": { "lsid.id": session.id().get("id"), "transaction.expiryTime": { "$exists": true } } },
@@ -62,7 +55,7 @@ impl MongoInbox {
             } },
         ];
         let admin = client.database("admin");
-        let mut found = admin.aggregate(pipeline).selection_criteria(primary()).await.ok()?;
+        let mut found = admin.aggregate(pipeline).selection_criteria(PRIMARY).await.ok()?;
         let times = found.try_next().await.ok()??;
         let time = |name| -> Option<DateTime> { times.get_datetime(name).ok().copied() };
         // The setting is in whole seconds, but the server reads its clock twice.

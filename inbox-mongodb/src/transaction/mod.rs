@@ -1,5 +1,15 @@
 //! [`MongoTx`].
 
+mod begin;
+mod collection;
+mod commit;
+mod early_end;
+mod guard;
+mod lifetime;
+mod pauses;
+mod traces;
+mod work;
+
 use std::fmt;
 use std::marker::PhantomData;
 use std::time::{Duration, Instant};
@@ -8,37 +18,36 @@ use inbox_core::{Error, ErrorKind, Result};
 use mongodb::ClientSession;
 use mongodb::options::TransactionOptions;
 
-use crate::early_end::{Witness, has_ended};
-use crate::end::Session;
+pub use self::collection::TxCollection;
+use self::commit::Session;
+use self::early_end::{has_ended, is_in_transaction};
+pub(crate) use self::guard::CommitGuard;
+use self::guard::is_blocked;
+pub(crate) use self::pauses::Pauses;
+use self::traces::Traces;
+use self::work::Operation;
+pub(crate) use self::work::Work;
+use crate::connection::Connection;
 use crate::error::{During, for_the_handler, is_from_the_driver};
-use crate::guard::is_blocked;
-use crate::pauses::Pauses;
-use crate::record::Stamp;
-use crate::session::is_in_transaction;
-use crate::traces::Traces;
-use crate::work::{Operation, Owner, Work};
-use crate::{MongoInbox, TxCollection};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(2);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
-/// An open transaction of a [`MongoInbox`]. Dropping it rolls it back in the background.
+/// An open transaction of a [`MongoInbox`](crate::MongoInbox). Dropping it rolls it back in the background.
 ///
 /// By default, the server aborts a transaction after 60 seconds. It also does so after any failed write, so return such
 /// an error from your handler.
 pub struct MongoTx {
-    pub(crate) store: MongoInbox,
+    pub(crate) conn: Connection,
     pub(crate) session: Session,
     options: TransactionOptions,
-    pub(crate) began: Instant,
-    pub(crate) usage: Usage,
-    pub(crate) stamp: Stamp,
-    pub(crate) witness: Option<Witness>,
+    began: Instant,
+    usage: Usage,
     traces: Traces,
     /// The first error after which the transaction must not be committed.
     pub(crate) failure: Option<Error>,
     /// Stays set if the future of an operation is dropped.
-    pub(crate) is_in_operation: bool,
+    is_in_operation: bool,
 }
 
 /// How far a transaction has been used.
@@ -54,7 +63,7 @@ pub(crate) enum Usage {
 impl MongoTx {
     /// Returns a collection of the store's database. All its operations run in this transaction.
     pub fn collection<T: Send + Sync>(&mut self, name: &str) -> TxCollection<'_, T> {
-        let collection = self.store.database().collection(name);
+        let collection = self.conn.database.collection(name);
         self.with(&collection)
     }
 
@@ -78,23 +87,21 @@ impl MongoTx {
     ///
     /// If you drop the future, the transaction can only be rolled back.
     pub async fn session(&mut self) -> mongodb::error::Result<&mut ClientSession> {
-        let written = self.require(|mut work| Box::pin(async move { work.write_traces().await }));
+        let written = self.require(|work| Box::pin(work.write_traces()));
         written.await.map_err(|error| for_the_handler(&error))?;
         self.usage = Usage::Lent;
         Ok(self.session.get())
     }
 
     /// Sends nothing: the first operation begins the transaction on the server.
-    pub(crate) async fn begin(store: &MongoInbox, options: TransactionOptions) -> Result<Self> {
-        let session = store.database().client().start_session().await;
+    pub(crate) async fn begin(conn: &Connection, options: TransactionOptions) -> Result<Self> {
+        let session = conn.database.client().start_session().await;
         let mut tx = Self {
-            store: store.clone(),
-            session: Session::new(session.during("begin a transaction")?, store),
+            conn: conn.clone(),
+            session: Session::new(session.during("begin a transaction")?, conn),
             options,
             began: Instant::now(),
             usage: Usage::Unused,
-            stamp: Stamp::random(),
-            witness: None,
             traces: Traces::default(),
             failure: None,
             is_in_operation: false,
@@ -113,7 +120,8 @@ impl MongoTx {
     pub(crate) async fn enter(&mut self) -> Result<()> {
         self.note_cancellation();
         if self.usage == Usage::Unused {
-            (self.usage, self.began) = (Usage::Used, Instant::now());
+            self.usage = Usage::Used;
+            self.began = Instant::now();
         }
         if self.usage == Usage::Lent && !is_in_transaction(self.session.get()).await {
             return Err(has_ended());
@@ -140,57 +148,52 @@ impl MongoTx {
     ///
     /// The server never lets a transaction wait for another one, but aborts it. So the first operation waits by
     /// beginning again.
-    pub(crate) async fn run<'a, T>(&mut self, store: &MongoInbox, operation: impl Operation<'a, T>) -> Result<T> {
+    pub(crate) async fn run<'a, T>(&mut self, conn: &Connection, operation: impl Operation<'a, T>) -> Result<T> {
         let is_first = self.usage == Usage::Unused;
-        let (end, mut pauses) = (
-            Instant::now() + store.0.longest_wait,
-            Pauses::between(FIRST_PAUSE, LONGEST_PAUSE),
-        );
+        let end = Instant::now() + conn.longest_wait;
+        let mut pauses = Pauses::between(FIRST_PAUSE, LONGEST_PAUSE);
         loop {
-            let conflict = match self.run_once(store, &operation).await {
+            let conflict = match self.run_once(conn, &operation).await {
                 Err(error) if is_first && error.kind() == ErrorKind::Conflict => error,
                 result => return result,
             };
             if Instant::now() >= end {
-                return Err(self.failure.insert(busy(store.0.longest_wait, conflict)).clone());
+                return Err(self.failure.insert(busy(conn.longest_wait, conflict)).clone());
             }
             self.session.abort().await?;
             pauses.next().await;
             self.start().await?;
-            (self.usage, self.witness, self.failure) = (Usage::Unused, None, None);
+            self.usage = Usage::Unused;
+            self.failure = None;
             self.traces = Traces::default();
         }
     }
 
-    pub(crate) async fn run_once<'a, T>(&mut self, store: &MongoInbox, operation: &impl Operation<'a, T>) -> Result<T> {
-        let result = operation(self.work(store).await?).await;
+    pub(crate) async fn run_once<'a, T>(&mut self, conn: &Connection, operation: &impl Operation<'a, T>) -> Result<T> {
+        let result = operation(&mut self.work(conn).await?).await;
         self.leave(result.as_ref().err().filter(|error| is_from_the_driver(error)).cloned());
         result
     }
 
     /// Runs an operation without which the transaction must not be committed.
     pub(crate) async fn require<'a>(&mut self, operation: impl Operation<'a, ()>) -> Result<()> {
-        let store = self.store.clone();
-        let result = operation(self.work(&store).await?).await;
+        let conn = self.conn.clone();
+        let result = operation(&mut self.work(&conn).await?).await;
         self.leave(result.clone().err());
         result
     }
 
     /// Begins an operation of the store. [`leave`](Self::leave) or [`end`](Self::end) must follow.
-    pub(crate) async fn work<'t, 'a: 't>(&'t mut self, store: &'t MongoInbox) -> Result<Work<'t, 'a>> {
+    pub(crate) async fn work<'t, 'a: 't>(&'t mut self, conn: &'t Connection) -> Result<Work<'t, 'a>> {
         self.note_cancellation();
         if let Some(failure) = self.failure.clone() {
             return Err(self.explain(failure).await);
         }
         self.enter().await?;
         Ok(Work {
-            store,
+            conn,
             session: self.session.get(),
-            owner: Owner::Store {
-                stamp: self.stamp,
-                witness: &mut self.witness,
-                traces: &mut self.traces,
-            },
+            traces: Some(&mut self.traces),
             borrows: PhantomData,
         })
     }
@@ -207,7 +210,7 @@ fn busy(waited: Duration, conflict: Error) -> Error {
 impl fmt::Debug for MongoTx {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MongoTx")
-            .field("store", &self.store)
+            .field("store", &self.conn)
             .finish_non_exhaustive()
     }
 }

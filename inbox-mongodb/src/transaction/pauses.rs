@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::record::Stamp;
-
 /// Pauses that double.
 pub(crate) struct Pauses {
     next: Duration,
@@ -17,7 +15,7 @@ impl Pauses {
 
     /// Waits for a random part of the next pause, which separates transactions that have aborted each other.
     pub(crate) async fn next(&mut self) {
-        let random = u32::from(Stamp::random().0.to_le_bytes()[0]);
+        let random = u32::from(uuid::Uuid::new_v4().as_bytes()[0]);
         tokio::time::sleep(self.next / 2 + self.next * random / 512).await;
         self.next = self.longest.min(self.next * 2);
     }

@@ -12,17 +12,21 @@ use std::mem;
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
 use mongodb::bson::{Document, doc};
 
+use super::early_end::Witness;
+use super::work::Work;
+use crate::connection::read;
 use crate::error::During;
-use crate::pending::row::{Row, Stage};
-use crate::record::{IDS_PER_COMMAND, some, some_records};
-use crate::schema::by_id;
-use crate::work::{self, Owner, Work};
+use crate::schema::BY_ID;
+use crate::schema::record::{IDS_PER_COMMAND, Stamp, some, some_records};
+use crate::schema::row::{Row, Stage};
 
 const ACTION: &str = "guard the messages against a handler's commit";
 
 /// The messages that a transaction counts as processed once it is committed.
 #[derive(Default)]
 pub(crate) struct Traces {
+    pub(crate) stamp: Stamp,
+    pub(super) witness: Option<Witness>,
     /// Their records have no mark yet.
     claimed: HashSet<Key>,
     marked: HashSet<Key>,
@@ -56,34 +60,37 @@ fn committed_early() -> String {
 }
 
 impl Work<'_, '_> {
-    /// Returns `None` in the caller's transaction, whose commit is never too early.
-    fn traces(&mut self) -> Option<&mut Traces> {
-        match &mut self.owner {
-            Owner::Store { traces, .. } => Some(traces),
-            Owner::Caller => None,
+    pub(crate) fn stamp(&self) -> Stamp {
+        self.traces.as_ref().map_or_else(Stamp::default, |traces| traces.stamp)
+    }
+
+    /// Notes that the record of a message now has this transaction's stamp.
+    pub(crate) fn has_written(&mut self, group: &ConsumerGroup, id: MessageId) {
+        if let Some(Traces { stamp, witness, .. }) = self.traces {
+            witness.get_or_insert_with(|| Witness::new(&self.conn.records, &Key::new(group.clone(), id), *stamp));
         }
     }
 
     pub(crate) fn has_claimed(&mut self, group: &ConsumerGroup, id: MessageId) {
-        if let Some(traces) = self.traces() {
+        if let Some(traces) = &mut self.traces {
             traces.claimed.insert(Key::new(group.clone(), id));
         }
     }
 
     pub(crate) fn has_settled(&mut self, group: &ConsumerGroup, id: MessageId, token: i64) {
-        if let Some(traces) = self.traces() {
+        if let Some(traces) = &mut self.traces {
             traces.settled.insert(Key::new(group.clone(), id), token);
         }
     }
 
     /// Returns whether the row of a message is only a trace, because the transaction has settled it.
-    pub(crate) fn is_trace(&mut self, key: &Key) -> bool {
-        self.traces().is_some_and(|traces| traces.dead_letters.contains(key))
+    pub(crate) fn is_trace(&self, key: &Key) -> bool {
+        matches!(&self.traces, Some(traces) if traces.dead_letters.contains(key))
     }
 
     /// Notes that messages are pending now, so that they cannot be lost. This ends the mark of whoever has left one.
     pub(crate) async fn has_parked(&mut self, group: &ConsumerGroup, mut ids: Vec<MessageId>) -> Result<()> {
-        if let Some(traces) = self.traces() {
+        if let Some(traces) = &mut self.traces {
             // Usually the transaction has just written the record, and knows that it has no mark.
             ids.retain(|id| {
                 let key = Key::new(group.clone(), *id);
@@ -98,8 +105,9 @@ impl Work<'_, '_> {
 
     /// Writes the traces that are still missing. After an error, the transaction must not be committed.
     pub(crate) async fn write_traces(&mut self) -> Result<()> {
-        let Some(traces) = self.traces() else { return Ok(()) };
-        let (claimed, settled) = (mem::take(&mut traces.claimed), mem::take(&mut traces.settled));
+        let Some(traces) = &mut self.traces else { return Ok(()) };
+        let claimed = mem::take(&mut traces.claimed);
+        let settled = mem::take(&mut traces.settled);
         traces.marked.extend(claimed.iter().cloned());
         traces.dead_letters.extend(settled.keys().cloned());
         let mark = doc! { "$set": { "unfinished": true } };
@@ -115,15 +123,16 @@ impl Work<'_, '_> {
     }
 
     pub(crate) async fn erase_traces(&mut self) -> Result<()> {
-        let traces = self.traces().map(mem::take).unwrap_or_default();
+        let Some(traces) = &mut self.traces else { return Ok(()) };
+        let dead_letters = by_group(&traces.dead_letters);
         for (group, ids) in by_group(&traces.marked) {
             self.change_records(&group, &ids, &unmark()).await?;
         }
-        for (group, ids) in by_group(&traces.dead_letters) {
+        for (group, ids) in dead_letters {
             for ids in ids.chunks(IDS_PER_COMMAND) {
                 let mut filter = some(&group, ids);
                 filter.insert("state", Stage::Dead);
-                let delete = self.store.0.pending.delete_many(filter).hint(by_id());
+                let delete = self.conn.pending.delete_many(filter).hint(BY_ID.hint());
                 let deleted = delete.session(&mut *self.session).await.during(ACTION)?;
                 // Without a witness, only this shows that a handler has aborted and begun again.
                 if deleted.deleted_count < ids.len() as u64 {
@@ -136,12 +145,12 @@ impl Work<'_, '_> {
 
     async fn change_records(&mut self, group: &ConsumerGroup, ids: &[MessageId], change: &Document) -> Result<()> {
         for ids in ids.chunks(IDS_PER_COMMAND) {
-            let update = self
-                .store
-                .0
-                .records
-                .update_many(some_records(group, ids), change.clone());
-            update.hint(by_id()).session(&mut *self.session).await.during(ACTION)?;
+            let update = self.conn.records.update_many(some_records(group, ids), change.clone());
+            update
+                .hint(BY_ID.hint())
+                .session(&mut *self.session)
+                .await
+                .during(ACTION)?;
         }
         Ok(())
     }
@@ -153,8 +162,8 @@ impl Work<'_, '_> {
         ids: &[MessageId],
         tokens: &HashMap<Key, i64>,
     ) -> Result<()> {
-        let pending = &self.store.0.pending;
-        let rows = work::read(pending, by_id(), vec![doc! { "$match": some(group, ids) }]);
+        let pending = &self.conn.pending;
+        let rows = read(pending, BY_ID, vec![doc! { "$match": some(group, ids) }]);
         let mut rows: Vec<Row> = rows.await.during(ACTION)?;
         rows.retain(|row| tokens.get(&Key::new(group.clone(), row.id())) == Some(&row.token));
         if rows.len() < ids.len() {

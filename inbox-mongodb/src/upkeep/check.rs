@@ -4,22 +4,21 @@ use inbox_core::store::internal::{Consequence, require_rolled_back, unless_provi
 use inbox_core::{Checkpoints, ConsumerGroup, Health, Result};
 use mongodb::bson::{Bson, Document, doc};
 
-use crate::MongoInbox;
-use crate::privileges::Privileges;
-use crate::schema::Part;
-use crate::server::{Topology, require_majority};
+use crate::connection::{Privileges, require_majority};
+use crate::schema::{Part, Topology};
+use crate::store::MongoInbox;
 
 impl MongoInbox {
     pub(crate) async fn health(&self) -> Result<Health> {
         let mut health = Health::new();
-        let topology = match self.hello().await?.topology() {
+        let topology = match self.conn.hello().await?.topology() {
             Ok(topology) => topology,
             Err(standalone) => {
                 Consequence::NoClaims.unless(Err(standalone), &mut health)?;
                 return Ok(health);
             }
         };
-        let privileges = self.privileges().await?;
+        let privileges = self.conn.privileges().await?;
         for part in Part::REQUIRED {
             Consequence::NoClaims.unless(self.check_part(part, topology, &privileges).await, &mut health)?;
         }
@@ -36,13 +35,13 @@ impl MongoInbox {
     }
 
     async fn check_part(&self, part: Part, topology: Topology, privileges: &Privileges) -> Result<()> {
-        privileges.require(&part.of(self).namespace())?;
-        self.indexes(part).await?.require_suitable(topology)
+        privileges.require(&self.conn.collection(part).namespace())?;
+        self.conn.indexes(part).await?.require_suitable(topology)
     }
 
     /// Finds what indexes do not show, such as a validator or a capped collection.
     async fn try_collections(&self) -> Result<()> {
-        let mut tx = self.begin_own().await?;
+        let mut tx = self.conn.begin_own().await?;
         let written = write_test_message(self, &mut tx).await;
         let rolled_back = tx.roll_back().await;
         let record = written?;

@@ -1,4 +1,8 @@
-//! Finds and counts records.
+//! Sets up and checks the whole store, and finds, counts and deletes records.
+
+mod check;
+mod purge;
+mod setup;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,16 +14,15 @@ use inbox_core::{
 use mongodb::bson::{DateTime, Document, doc};
 use serde::Deserialize;
 
-use crate::MongoInbox;
-use crate::error::{During, code_of, convert};
-use crate::schema::{Part, by_age, by_position};
-use crate::time::age;
-use crate::work;
+use crate::connection::read;
+use crate::error::{During, TIME_LIMIT_EXPIRED, code_of, convert};
+use crate::schema::time::age;
+use crate::schema::{BY_AGE, BY_POSITION, Part};
+use crate::store::MongoInbox;
 
 const COUNT: &str = "count the records";
 /// The server reads this many entries of an index in less than a second.
 const COUNTED_BY_MINUTE: u32 = 200_000;
-const TIME_LIMIT_EXPIRED: i32 = 50;
 
 #[derive(Deserialize)]
 struct Minute {
@@ -47,7 +50,7 @@ impl Upkeep for MongoInbox {
     }
 
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
-        Ok(self.indexes(Part::Pending).await?.version())
+        Ok(self.conn.indexes(Part::Pending).await?.version())
     }
 
     async fn check(&self) -> Result<Health> {
@@ -55,16 +58,15 @@ impl Upkeep for MongoInbox {
     }
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {
-        self.require_setup().await?;
-        let records = self.durable_records(key.group(), &[key.id()]).await?;
+        self.conn.require_setup().await?;
+        let records = self.conn.durable_records(key.group(), &[key.id()]).await?;
         Ok(records
             .first()
             .map(|record| Record::new(key.clone(), record.processed())))
     }
 
     async fn forget(&self, key: &Key) -> Result<bool> {
-        self.transact(|mut work| Box::pin(async move { work.forget(key).await }))
-            .await
+        self.conn.transact(|work| Box::pin(work.forget(key))).await
     }
 
     async fn purge(&self, purge: &Purge) -> Result<Purged> {
@@ -76,23 +78,34 @@ impl Upkeep for MongoInbox {
     }
 
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
-        self.require_setup().await?;
-        let oldest = self.oldest_without_message(group).await?;
+        self.conn.require_setup().await?;
+        let oldest = self.conn.oldest_without_message(group).await?;
         let newest = self.time_of(End::Newest, group).await?;
-        let now = self.now().await?;
+        let now = self.conn.now().await?;
         let [oldest, newest] = [oldest, newest].map(|time| age(time.unwrap_or(now), now));
         Ok(RecordAges::new(oldest, newest))
     }
 
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
-        let mut groups = self.all_groups().await?;
+        self.conn.require_setup().await?;
+        let mut groups = BTreeSet::new();
+        for (collection, index) in [(&self.conn.records, BY_AGE), (&self.conn.pending, BY_POSITION)] {
+            // Like `distinct`, which the Stable API lacks, this reads one entry of the index for each group.
+            let pipeline = vec![
+                doc! { "$sort": { "_id.group": 1 } },
+                doc! { "$group": { "_id": "$_id.group" } },
+            ];
+            let found: Vec<Document> = read(collection, index, pipeline).await.during("list the groups")?;
+            let names = found.iter().filter_map(|group| group.get_str("_id").ok());
+            groups.extend(names.filter_map(|name| ConsumerGroup::new(name).ok()));
+        }
         groups.retain(|group| !group.is_internal());
         Ok(groups.into_iter().collect())
     }
 
     async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
-        self.require_setup().await?;
-        let now = self.now().await?;
+        self.conn.require_setup().await?;
+        let now = self.conn.now().await?;
         let minutes = doc! { "$divide": [{ "$subtract": [now, "$at"] }, 60_000] };
         let pipeline = vec![
             doc! { "$match": { "_id.group": group.as_str(), "at": { "$gte": DateTime::MIN } } },
@@ -104,7 +117,7 @@ impl Upkeep for MongoInbox {
                 "oldest": { "$min": "$at" },
             } },
         ];
-        let minutes: Vec<Minute> = work::read(&self.0.records, by_age(), pipeline).await.during(COUNT)?;
+        let minutes: Vec<Minute> = read(&self.conn.records, BY_AGE, pipeline).await.during(COUNT)?;
         let mut counts = RecordCounts::default();
         for minute in &minutes {
             counts.total += minute.records;
@@ -128,24 +141,6 @@ impl Upkeep for MongoInbox {
 }
 
 impl MongoInbox {
-    pub(crate) async fn all_groups(&self) -> Result<BTreeSet<ConsumerGroup>> {
-        self.require_setup().await?;
-        let mut groups = BTreeSet::new();
-        for (collection, index) in [(&self.0.records, by_age()), (&self.0.pending, by_position())] {
-            // Like `distinct`, which the Stable API lacks, this reads one entry of the index for each group.
-            let pipeline = vec![
-                doc! { "$sort": { "_id.group": 1 } },
-                doc! { "$group": { "_id": "$_id.group" } },
-            ];
-            let found: Vec<Document> = work::read(collection, index, pipeline)
-                .await
-                .during("list the groups")?;
-            let names = found.iter().filter_map(|group| group.get_str("_id").ok());
-            groups.extend(names.filter_map(|name| ConsumerGroup::new(name).ok()));
-        }
-        Ok(groups)
-    }
-
     async fn time_of(&self, end: End, group: &ConsumerGroup) -> Result<Option<DateTime>> {
         let pipeline = vec![
             doc! { "$match": { "_id.group": group.as_str(), "at": { "$gte": DateTime::MIN } } },
@@ -153,14 +148,14 @@ impl MongoInbox {
             doc! { "$limit": 1 },
             doc! { "$project": { "_id": 0, "at": 1 } },
         ];
-        let found: Vec<Time> = work::read(&self.0.records, by_age(), pipeline).await.during(COUNT)?;
+        let found: Vec<Time> = read(&self.conn.records, BY_AGE, pipeline).await.during(COUNT)?;
         Ok(found.first().map(|record| record.at))
     }
 
     /// Returns `None` if there are too many records.
     async fn count_quickly(&self, group: &ConsumerGroup) -> Result<Option<u64>> {
-        let count = self.0.records.count_documents(doc! { "_id.group": group.as_str() });
-        match count.hint(by_age()).max_time(Duration::from_secs(1)).await {
+        let count = self.conn.records.count_documents(doc! { "_id.group": group.as_str() });
+        match count.hint(BY_AGE.hint()).max_time(Duration::from_secs(1)).await {
             Ok(count) => Ok(Some(count)),
             Err(error) if code_of(&error) == Some(TIME_LIMIT_EXPIRED) => Ok(None),
             Err(error) => Err(convert(COUNT, &error)),

@@ -2,18 +2,17 @@
 
 use futures_util::future::try_join;
 use inbox_core::{ConsumerGroup, Result};
-use mongodb::bson::{Bson, DateTime, doc};
+use mongodb::bson::{DateTime, doc};
 use serde::Deserialize;
 
 use super::Search;
 use super::plan::Name;
-use crate::MongoInbox;
+use crate::connection::{Connection, read};
 use crate::error::During;
 use crate::pending::READ;
-use crate::pending::row::Stage;
-use crate::record::Id;
-use crate::schema::by_time;
-use crate::work;
+use crate::schema::BY_TIME;
+use crate::schema::record::Id;
+use crate::schema::row::Stage;
 
 #[derive(Deserialize)]
 pub(super) struct Candidate {
@@ -43,7 +42,7 @@ struct Earliest {
 }
 
 /// Returns the server's time if a message is due, after one look at an index.
-pub(super) async fn now_if_due(store: &MongoInbox, group: &ConsumerGroup) -> Result<Option<DateTime>> {
+pub(super) async fn now_if_due(conn: &Connection, group: &ConsumerGroup) -> Result<Option<DateTime>> {
     let stages = Stage::any_of(&[Stage::Waiting, Stage::Running]);
     let pipeline = vec![
         doc! { "$match": { "_id.group": group.as_str(), "state": stages } },
@@ -51,19 +50,14 @@ pub(super) async fn now_if_due(store: &MongoInbox, group: &ConsumerGroup) -> Res
         doc! { "$limit": 1 },
         doc! { "$project": { "_id": 0, "available_at": 1, "now": "$$NOW" } },
     ];
-    let earliest: Vec<Earliest> = work::read(&store.0.pending, by_time(), pipeline).await.during(READ)?;
+    let earliest: Vec<Earliest> = read(&conn.pending, BY_TIME, pipeline).await.during(READ)?;
     let due = earliest.first().filter(|first| first.available_at <= first.now);
     Ok(due.map(|first| first.now))
 }
 
 impl Candidates {
-    pub(super) async fn find(
-        store: &MongoInbox,
-        group: &ConsumerGroup,
-        search: &Search,
-        now: DateTime,
-    ) -> Result<Self> {
-        let due = |stage| due(store, group, search, stage, now);
+    pub(super) async fn find(conn: &Connection, group: &ConsumerGroup, search: &Search, now: DateTime) -> Result<Self> {
+        let due = |stage| due(conn, group, search, stage, now);
         let (mut all, waiting) = try_join(due(Stage::Running), due(Stage::Waiting)).await?;
         let fill_the_window = all.len().max(waiting.len()) >= search.window as usize;
         all.extend(waiting);
@@ -80,7 +74,7 @@ impl Candidates {
 }
 
 async fn due(
-    store: &MongoInbox,
+    conn: &Connection,
     group: &ConsumerGroup,
     search: &Search,
     stage: Stage,
@@ -91,13 +85,8 @@ async fn due(
     }
     let mut filter = doc! { "_id.group": group.as_str(), "state": stage, "available_at": { "$lte": now } };
     if !search.passed.is_empty() {
-        let (mut queues, mut ids) = (Vec::<Bson>::new(), Vec::<Bson>::new());
-        for name in &search.passed {
-            match name {
-                Name::Queue(queue) => queues.push(queue.into()),
-                Name::Alone(id) => ids.push(Id(*id).into()),
-            }
-        }
+        let queues: Vec<&str> = search.passed.iter().filter_map(Name::queue).collect();
+        let ids: Vec<Id> = search.passed.iter().filter_map(Name::alone).map(Id).collect();
         filter.extend(doc! { "queue": { "$nin": queues }, "_id.id": { "$nin": ids } });
     }
     let pipeline = vec![
@@ -106,5 +95,5 @@ async fn due(
         doc! { "$limit": search.window },
         doc! { "$project": { "_id": 0, "id": "$_id.id", "queue": 1 } },
     ];
-    work::read(&store.0.pending, by_time(), pipeline).await.during(READ)
+    read(&conn.pending, BY_TIME, pipeline).await.during(READ)
 }

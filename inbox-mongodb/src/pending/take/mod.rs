@@ -21,10 +21,10 @@ use mongodb::bson::DateTime;
 use self::candidates::Candidates;
 use self::plan::{Name, Plan};
 use self::turn::Turn;
-use crate::MongoInbox;
+use crate::connection::Connection;
 
 /// The most messages in one take, and the most candidates that one round marks.
-const MOST: u32 = 1_000;
+const MAX_MESSAGES: u32 = 1_000;
 /// Most takes find some candidates that they cannot lease.
 const SPARE_CANDIDATES: u32 = 16;
 /// After this many rounds, a take is content with the queues that it has found.
@@ -32,7 +32,7 @@ const ROUNDS_FOR_MORE_QUEUES: u32 = 4;
 /// After this many conflicts, a take leaves expired leases alone, because a slow transaction may have a whole batch of
 /// them.
 const CONFLICTS_FOR_EXPIRED: u32 = 4;
-const MOST_CONFLICTS: u32 = 32;
+const MAX_CONFLICTS: u32 = 32;
 /// The budget is this part of the store's `longest_wait`. Writing what was read in that time takes a few times as long.
 const BUDGETS_PER_WAIT: u32 = 5;
 
@@ -55,7 +55,7 @@ struct Search {
 
 impl Search {
     fn new(mut take: Take, budget: Duration) -> Self {
-        take.limit = take.limit.min(MOST);
+        take.limit = take.limit.min(MAX_MESSAGES);
         Self {
             take,
             window: take.limit + SPARE_CANDIDATES,
@@ -93,7 +93,9 @@ impl Search {
         if self.is_narrow || self.passed.is_empty() {
             return false;
         }
-        (self.is_narrow, self.take.limit, self.passed) = (true, 1, HashSet::new());
+        self.is_narrow = true;
+        self.take.limit = 1;
+        self.passed = HashSet::new();
         true
     }
 
@@ -101,36 +103,36 @@ impl Search {
     fn widen(&mut self, unchanged: u32, took: Duration) {
         self.rounds += 1;
         if took < self.budget {
-            self.step = MOST.min(self.window * 4);
+            self.step = MAX_MESSAGES.min(self.window * 4);
         }
         self.window = unchanged + self.step;
     }
 }
 
-pub(super) async fn take(store: &MongoInbox, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-    store.require_setup().await?;
+pub(crate) async fn take(conn: &Connection, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    conn.require_setup().await?;
     if take.limit == 0 {
         return Ok(Vec::new());
     }
-    let Some(turn) = Box::pin(Turn::wait(store, group)).await? else {
+    let Some(turn) = Box::pin(Turn::wait(conn, group)).await? else {
         return Ok(Vec::new());
     };
-    let search = Search::new(take, store.0.longest_wait / BUDGETS_PER_WAIT);
-    let rounds = Box::pin(rounds(store, group, search, turn.began));
+    let search = Search::new(take, conn.longest_wait / BUDGETS_PER_WAIT);
+    let rounds = Box::pin(rounds(conn, group, search, turn.began));
     Box::pin(turn.run(rounds)).await
 }
 
 async fn rounds(
-    store: &MongoInbox,
+    conn: &Connection,
     group: &ConsumerGroup,
     mut search: Search,
     now: DateTime,
 ) -> Result<Vec<PendingMessage>> {
-    while search.conflicts < MOST_CONFLICTS {
+    while search.conflicts < MAX_CONFLICTS {
         let began = Instant::now();
-        let candidates = Candidates::find(store, group, &search, now).await?;
+        let candidates = Candidates::find(conn, group, &search, now).await?;
         let mut plan = Plan::default();
-        match round(store, group, &search, &candidates, &mut plan).await {
+        match round(conn, group, &search, &candidates, &mut plan).await {
             Ok(taken) if !taken.is_empty() => return Ok(taken),
             Ok(_) if plan.leaves_more => search.widen(candidates.len().saturating_sub(plan.marked()), began.elapsed()),
             Ok(_) if search.narrow() => {}
@@ -148,15 +150,15 @@ async fn rounds(
 
 /// Leaves its decisions in `plan`, even if it fails.
 async fn round(
-    store: &MongoInbox,
+    conn: &Connection,
     group: &ConsumerGroup,
     search: &Search,
     candidates: &Candidates,
     plan: &mut Plan,
 ) -> Result<Vec<PendingMessage>> {
-    let mut tx = store.begin_own().await?;
+    let mut tx = conn.begin_own().await?;
     let taken = async {
-        let mut work = tx.work(store).await?;
+        let mut work = tx.work(conn).await?;
         *plan = Plan::make(&mut work, group, search, candidates).await?;
         write::write(&mut work, group, plan, search.take.lease).await
     };

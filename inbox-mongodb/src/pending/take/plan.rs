@@ -7,8 +7,8 @@ use mongodb::bson::DateTime;
 
 use super::Search;
 use super::candidates::Candidates;
-use crate::pending::row::{Brief, Stage};
-use crate::work::Work;
+use crate::schema::row::{Brief, Stage};
+use crate::transaction::Work;
 
 /// How many queues a round reads before it asks whether they are enough. Each further read has as many as all before it.
 const FIRST_QUEUES: u32 = 32;
@@ -25,7 +25,14 @@ impl Name {
         row.queue.clone().map_or(Self::Alone(row.id()), Self::Queue)
     }
 
-    fn queue(&self) -> Option<&str> {
+    pub(super) const fn alone(&self) -> Option<MessageId> {
+        match self {
+            Self::Alone(id) => Some(*id),
+            Self::Queue(_) => None,
+        }
+    }
+
+    pub(super) fn queue(&self) -> Option<&str> {
         match self {
             Self::Queue(queue) => Some(queue),
             Self::Alone(_) => None,
@@ -99,12 +106,10 @@ impl Plan {
         search: &Search,
         candidates: &Candidates,
     ) -> Result<Self> {
-        let Fronts {
-            mut queues,
-            depth,
-            are_enough,
-        } = read(work, group, search, candidates).await?;
-        let (take, now) = (search.take, candidates.now);
+        let fronts = read_fronts(work, group, search, candidates).await?;
+        let mut queues = fronts.queues;
+        let take = search.take;
+        let now = candidates.now;
         let is_isolated = |row: &Brief| take.isolates_interrupted && row.state == Stage::Running;
         let mut free: Vec<&mut Queue> = queues
             .iter_mut()
@@ -113,7 +118,7 @@ impl Plan {
         let wanted = take.limit as usize;
         // The messages of one busy key can fill the window, and must not hold the other keys up.
         let looks_further =
-            candidates.fill_the_window && free.len() < wanted && !are_enough && search.wants_more_queues();
+            candidates.fill_the_window && free.len() < wanted && !fronts.are_enough && search.wants_more_queues();
 
         if let Some(interrupted) = free.iter_mut().find(|queue| is_isolated(&queue.rows[0])) {
             interrupted.leases = 1;
@@ -127,7 +132,7 @@ impl Plan {
                 queue.leases = usize::from(room.admits(&queue.rows[0]));
             }
             for queue in &mut free {
-                let followers = queue.rows.iter().take(depth as usize).skip(1);
+                let followers = queue.rows.iter().take(fronts.depth as usize).skip(1);
                 queue.leases += followers
                     .take_while(|row| row.is_due(now) && !is_isolated(row) && room.admits(row))
                     .count();
@@ -168,7 +173,8 @@ impl Room {
     fn admits(&mut self, row: &Brief) -> bool {
         let fits = self.messages > 0 && self.bytes > 0;
         if fits {
-            (self.messages, self.bytes) = (self.messages - 1, self.bytes.saturating_sub(row.bytes));
+            self.messages -= 1;
+            self.bytes = self.bytes.saturating_sub(row.bytes);
         }
         fits
     }
@@ -184,7 +190,7 @@ struct Fronts {
 }
 
 /// Reads the queues of the candidates, until they are enough.
-async fn read(
+async fn read_fronts(
     work: &mut Work<'_, '_>,
     group: &ConsumerGroup,
     search: &Search,
@@ -206,43 +212,34 @@ async fn read(
         FIRST_QUEUES as usize
     };
     let mut done = 0;
-    while done < queues.len() {
+    let mut are_enough = false;
+    while done < queues.len() && !are_enough {
         let end = queues.len().min(first.max(2 * done));
         read_lines(work, group, &mut queues[done..end], depth + 1).await?;
         done = end;
-        if are_enough(&queues[..done], depth, search, now) {
-            queues.truncate(done);
-            return Ok(Fronts {
-                queues,
-                depth,
-                are_enough: true,
-            });
-        }
+        are_enough = suffice(&queues[..done], depth, search, now);
     }
+    queues.truncate(done);
     // A busy queue is worth marking only if its followers may hide other queues.
-    busy.retain(|queue| candidates.fill_the_window && queue.candidates.len() > 1);
+    busy.retain(|queue| !are_enough && candidates.fill_the_window && queue.candidates.len() > 1);
     read_lines(work, group, &mut busy, 1).await?;
     queues.extend(busy);
     Ok(Fronts {
         queues,
         depth,
-        are_enough: false,
+        are_enough,
     })
 }
 
 /// A queue costs the server as much as several messages. So a take is content with some that fill it, or with any if it is late.
-fn are_enough(queues: &[Queue], depth: u32, search: &Search, now: DateTime) -> bool {
+fn suffice(queues: &[Queue], depth: u32, search: &Search, now: DateTime) -> bool {
     let free: Vec<&Queue> = queues.iter().filter(|queue| queue.can_be_taken(search, now)).collect();
     if search.is_late() {
         return !free.is_empty();
     }
     let due = |queue: &&Queue| {
-        queue
-            .rows
-            .iter()
-            .take(depth as usize)
-            .take_while(|row| row.is_due(now))
-            .count()
+        let front = queue.rows.iter().take(depth as usize);
+        front.take_while(|row| row.is_due(now)).count()
     };
     let messages: usize = free.iter().map(due).sum();
     free.len() >= FIRST_QUEUES as usize && messages >= search.take.limit as usize
@@ -275,13 +272,8 @@ async fn read_running(work: &mut Work<'_, '_>, candidates: &Candidates) -> Resul
 
 /// Adds the first `depth` messages of each line.
 async fn read_lines(work: &mut Work<'_, '_>, group: &ConsumerGroup, queues: &mut [Queue], depth: u32) -> Result<()> {
-    let (mut keyed, mut alone) = (Vec::new(), Vec::new());
-    for queue in &*queues {
-        match &queue.name {
-            Name::Queue(queue) => keyed.push(queue.as_str()),
-            Name::Alone(id) => alone.push(*id),
-        }
-    }
+    let keyed: Vec<&str> = queues.iter().filter_map(|queue| queue.name.queue()).collect();
+    let alone: Vec<MessageId> = queues.iter().filter_map(|queue| queue.name.alone()).collect();
     let fronts = work.fronts(&keyed, depth, &Stage::IN_LINE).await?;
     let fronts = fronts.into_iter().map(|front| (Name::Queue(front.queue), front.rows));
     let mut alone = work.rows(group, &alone).await?;

@@ -18,21 +18,21 @@ use mongodb::options::{ReadConcern, WriteConcern};
 use tokio::time::sleep;
 
 use super::candidates::now_if_due;
+use crate::connection::Connection;
 use crate::error::During;
-use crate::pauses::Pauses;
-use crate::time::later;
-use crate::{MongoInbox, MongoTx};
+use crate::schema::time::later;
+use crate::transaction::{MongoTx, Pauses};
 
 const SLOT_MILLIS: i64 = 2_000;
 const SLOT: Duration = Duration::from_millis(SLOT_MILLIS.unsigned_abs());
 /// Longer than the turn of a crashed process lasts.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LONGEST_WAIT: Duration = Duration::from_secs(5);
 /// About the time of a small take.
 const FIRST_PAUSE: Duration = Duration::from_millis(40);
 /// While the turn is rarely free, more takes get no more messages, and their tries only cost the server time.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// On a slow server, a pause also lasts this many times as long as the try. That leaves the server to the take whose turn it is.
-const REST: u32 = 2;
+const PAUSE_PER_TRY: u32 = 2;
 
 pub(super) struct Turn<'g> {
     group: &'g ConsumerGroup,
@@ -51,16 +51,18 @@ const fn slot_of(time: DateTime) -> i64 {
 
 impl<'g> Turn<'g> {
     /// Returns `None` if no message is due, or if other takes have been faster all the time.
-    pub(super) async fn wait(store: &MongoInbox, group: &'g ConsumerGroup) -> Result<Option<Self>> {
-        let (end, mut pauses) = (Instant::now() + PATIENCE, Pauses::between(FIRST_PAUSE, LONGEST_PAUSE));
-        let mut options = store.0.transaction.clone();
-        (options.read_concern, options.write_concern) = (Some(ReadConcern::local()), Some(WriteConcern::nodes(1)));
-        while let Some(began) = now_if_due(store, group).await? {
+    pub(super) async fn wait(conn: &Connection, group: &'g ConsumerGroup) -> Result<Option<Self>> {
+        let end = Instant::now() + LONGEST_WAIT;
+        let mut pauses = Pauses::between(FIRST_PAUSE, LONGEST_PAUSE);
+        let mut options = conn.transaction_options();
+        options.read_concern = Some(ReadConcern::local());
+        options.write_concern = Some(WriteConcern::nodes(1));
+        while let Some(began) = now_if_due(conn, group).await? {
             let read_at = Instant::now();
             let mut turn = Self {
                 group,
                 read_at,
-                tx: MongoTx::begin(store, options.clone()).await?,
+                tx: MongoTx::begin(conn, options.clone()).await?,
                 began,
                 next_slot: slot_of(began),
             };
@@ -75,7 +77,7 @@ impl<'g> Turn<'g> {
             if left.is_zero() {
                 break;
             }
-            let rest = left.min(read_at.elapsed() * REST);
+            let rest = left.min(read_at.elapsed() * PAUSE_PER_TRY);
             join(pauses.next(), sleep(rest)).await;
         }
         Ok(None)
@@ -107,9 +109,10 @@ impl<'g> Turn<'g> {
         }
         self.next_slot = slots.end;
         let lock = |slot| doc! { "_id": { "turn": self.group.as_str(), "slot": slot } };
-        let (locks, store) = (slots.map(lock), self.tx.store.clone());
-        let work = self.tx.work(&store).await?;
-        let inserted = store.0.pending.insert_many(locks).session(work.session).await;
+        let locks = slots.map(lock);
+        let conn = self.tx.conn.clone();
+        let work = self.tx.work(&conn).await?;
+        let inserted = conn.pending.insert_many(locks).session(work.session).await;
         let inserted = inserted.during("take pending messages").map(drop);
         self.tx.leave(inserted.clone().err());
         inserted

@@ -10,11 +10,11 @@ use super::plan::{Name, Plan, Queue};
 use crate::error::{DUPLICATE_KEY, During, Meaning};
 use crate::pending::lease::revocation;
 use crate::pending::queue::as_first;
-use crate::pending::row::{Brief, Row, Stage};
-use crate::record::some;
-use crate::schema::by_id;
-use crate::time::from_now;
-use crate::work::Work;
+use crate::schema::BY_ID;
+use crate::schema::record::some;
+use crate::schema::row::{Brief, Row, Stage};
+use crate::schema::time::from_now;
+use crate::transaction::Work;
 
 const ACTION: &str = "take pending messages";
 
@@ -26,14 +26,13 @@ pub(super) async fn write(
     lease: Duration,
 ) -> Result<Vec<PendingMessage>> {
     let marks = marks(work, group, plan).await?;
-    let (updates, pending) = (updates(group, plan, marks, lease), &work.store.0.pending);
+    let updates = updates(group, plan, marks, lease);
+    let pending = &work.conn.pending;
     if updates.is_empty() {
         return Ok(Vec::new());
     }
-    let update = work
-        .store
-        .database()
-        .run_command(doc! { "update": pending.name(), "updates": updates });
+    let update = doc! { "update": pending.name(), "updates": updates };
+    let update = work.conn.database.run_command(update);
     require_written(&update.session(&mut *work.session).await.during(ACTION)?)?;
 
     let leased: Vec<&Brief> = plan.queues.iter().flat_map(Queue::leased).collect();
@@ -41,7 +40,7 @@ pub(super) async fn write(
         return Ok(Vec::new());
     }
     let ids: Vec<MessageId> = leased.iter().map(|row| row.id()).collect();
-    let rows = work.read(pending, by_id(), vec![doc! { "$match": some(group, &ids) }]);
+    let rows = work.read(pending, BY_ID, vec![doc! { "$match": some(group, &ids) }]);
     let rows: Vec<Row> = rows.await.during(ACTION)?;
     let mut rows: HashMap<MessageId, Row> = rows.into_iter().map(|row| (row.id(), row)).collect();
     let taken = leased.into_iter().filter_map(|before| {
@@ -53,13 +52,11 @@ pub(super) async fn write(
 }
 
 fn updates(group: &ConsumerGroup, plan: &Plan, marks: Vec<MessageId>, lease: Duration) -> Vec<Document> {
-    let (mut revoked, mut followers, mut heads, mut next) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    for queue in &plan.queues {
-        revoked.extend(queue.revoked().map(Brief::id));
-        heads.extend(queue.leased().first().map(Brief::id));
-        followers.extend(queue.leased().iter().skip(1).map(Brief::id));
-        next.extend(queue.next().map(Brief::id));
-    }
+    let queues = || plan.queues.iter();
+    let revoked = Brief::ids(queues().flat_map(Queue::revoked));
+    let heads = Brief::ids(queues().filter_map(|queue| queue.leased().first()));
+    let followers = Brief::ids(queues().flat_map(|queue| queue.leased().iter().skip(1)));
+    let next = Brief::ids(queues().filter_map(Queue::next));
     // Two takes with different snapshots can choose different messages of one queue. The unique index of `holds` lets
     // only one of them commit. It also needs the old holder to go first.
     let changes = [
@@ -70,8 +67,10 @@ fn updates(group: &ConsumerGroup, plan: &Plan, marks: Vec<MessageId>, lease: Dur
         (marks, doc! { "state": Stage::Behind }),
     ];
     let changes = changes.into_iter().filter(|(ids, _)| !ids.is_empty());
-    let changes = changes.map(|(ids, fields)| statement(some(group, &ids), fields));
-    changes.collect()
+    let statement = |(ids, fields): (Vec<MessageId>, Document)| {
+        doc! { "q": some(group, &ids), "u": [{ "$set": fields }], "multi": true, "hint": "_id_" }
+    };
+    changes.map(statement).collect()
 }
 
 fn leasing(lease: Duration, holds: &str) -> Document {
@@ -97,10 +96,6 @@ async fn marks(work: &mut Work<'_, '_>, group: &ConsumerGroup, plan: &Plan) -> R
     let follows = |row: &Brief| next.get(&Name::of(row)).is_some_and(|next| next.place() < row.place());
     let marks = rows.iter().filter(|row| row.state == Stage::Waiting && follows(row));
     Ok(marks.map(Brief::id).collect())
-}
-
-fn statement(filter: Document, fields: Document) -> Document {
-    doc! { "q": filter, "u": [{ "$set": fields }], "multi": true, "hint": "_id_" }
 }
 
 /// The driver does not look for failed statements in the answer to a raw command.

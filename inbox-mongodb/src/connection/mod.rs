@@ -1,0 +1,99 @@
+//! [`Connection`]: the store's collections, and how it reads and writes them.
+
+mod indexes;
+mod privileges;
+mod server;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::TryStreamExt;
+use mongodb::action::Aggregate;
+use mongodb::bson::Document;
+use mongodb::options::{CollectionOptions, ReadConcern, ReadPreference, SelectionCriteria, WriteConcern};
+use mongodb::{Collection, Database};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+
+pub(crate) use self::indexes::unsuitable;
+pub(crate) use self::privileges::Privileges;
+pub(crate) use self::server::require_majority;
+use crate::schema::{DEFAULT_COLLECTION, Index, Part};
+
+pub(crate) const PRIMARY: SelectionCriteria = SelectionCriteria::ReadPreference(ReadPreference::Primary);
+
+/// So that a cursor needs no second round trip. The server still limits the bytes of an answer.
+const WHOLE_RESULT: u32 = 1_000_000;
+
+/// The store's access to its database. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Connection {
+    pub(crate) database: Database,
+    pub(crate) records: Collection<Document>,
+    pub(crate) pending: Collection<Document>,
+    pub(crate) checkpoints: Collection<Document>,
+    pub(crate) longest_wait: Duration,
+    pub(crate) transaction_lifetime: Option<Duration>,
+    /// When the collections were last found suitable.
+    verified_at: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Connection {
+    pub(crate) fn new(database: Database, name: &str, longest_wait: Duration, lifetime: Option<Duration>) -> Self {
+        let mut majority = WriteConcern::majority();
+        majority.w_timeout = Some(longest_wait);
+        // Inside a transaction, its options replace these.
+        let options = CollectionOptions::builder()
+            .selection_criteria(PRIMARY)
+            .read_concern(ReadConcern::majority())
+            .write_concern(majority)
+            .build();
+        let open = |name: &str| database.collection_with_options(name, options.clone());
+        let prefix = if name == DEFAULT_COLLECTION { "inbox" } else { name };
+        Self {
+            records: open(name),
+            pending: open(&format!("{prefix}_pending")),
+            checkpoints: open(&format!("{prefix}_checkpoints")),
+            longest_wait,
+            transaction_lifetime: lifetime,
+            verified_at: Arc::default(),
+            database,
+        }
+    }
+
+    pub(crate) const fn collection(&self, part: Part) -> &Collection<Document> {
+        match part {
+            Part::Records => &self.records,
+            Part::Pending => &self.pending,
+            Part::Checkpoints => &self.checkpoints,
+        }
+    }
+}
+
+/// The public types show this. It omits the client, whose options can contain secrets.
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MongoInbox")
+            .field("database", &self.database.name())
+            .field("collection", &self.records.name())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Prepares a pipeline. It always names its index, because the server would keep a plan that it has chosen while the
+/// collection was empty.
+pub(crate) fn aggregate(collection: &Collection<Document>, index: Index, pipeline: Vec<Document>) -> Aggregate<'_> {
+    let aggregate = collection.aggregate(pipeline);
+    aggregate.hint(index.hint()).batch_size(WHOLE_RESULT)
+}
+
+/// Runs a pipeline outside a transaction. Sees only what a majority has.
+pub(crate) async fn read<T: DeserializeOwned + Send + Sync + Unpin>(
+    collection: &Collection<Document>,
+    index: Index,
+    pipeline: Vec<Document>,
+) -> mongodb::error::Result<Vec<T>> {
+    let cursor = aggregate(collection, index, pipeline).with_type::<T>().await?;
+    cursor.try_collect().await
+}

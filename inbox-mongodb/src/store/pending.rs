@@ -1,0 +1,165 @@
+//! Implements [`Pending`].
+
+use std::slice;
+use std::time::{Duration, SystemTime};
+
+use inbox_core::store::Due;
+use inbox_core::store::internal::{lease_of, only, with_single_forms};
+use inbox_core::{
+    Acquired, ConsumerGroup, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
+    Result, Revision, ScanPage, Scanned, Take,
+};
+
+use super::MongoInbox;
+use crate::error::During;
+use crate::pending::lease::Ending;
+use crate::pending::{READ, take};
+use crate::schema::record;
+use crate::schema::row::Row;
+use crate::schema::time::to_micros;
+use crate::transaction::MongoTx;
+
+with_single_forms!(
+    MongoTx,
+    impl Pending for MongoInbox {
+        async fn park_batch(&self, tx: &mut MongoTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+            tx.run(&self.conn, |work| Box::pin(work.park(messages)))
+                .await
+        }
+
+        async fn blocked_keys(&self, tx: &mut MongoTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+            tx.run(&self.conn, |work| {
+                Box::pin(work.blocked_keys(group, keys))
+            })
+            .await
+        }
+
+        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+            take::take(&self.conn, group, take).await
+        }
+
+        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+            self.conn.lease(key, lease).await
+        }
+
+        async fn settle_batch(
+            &self,
+            tx: &mut MongoTx,
+            group: &ConsumerGroup,
+            leases: &[Lease],
+        ) -> Result<Vec<Option<PendingState>>> {
+            tx.run(&self.conn, |work| {
+                Box::pin(work.settle(group, leases))
+            })
+            .await
+        }
+
+        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+            if let Some(renewed) = self.conn.try_renew(group, leases, duration).await? {
+                return Ok(renewed);
+            }
+            let mut renewed = Vec::with_capacity(leases.len());
+            for lease in leases {
+                // Only a valid lease is written. So after a conflict, an open transaction has settled its message.
+                let answer = self.conn.try_renew(group, slice::from_ref(lease), duration).await?;
+                renewed.push(answer.is_none_or(|valid| valid == [true]));
+            }
+            Ok(renewed)
+        }
+
+        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+            let ending = retry_after.map_or(Ending::Dead { error }, |delay| Ending::Failed { error, delay });
+            self.end_lease(key, token, ending).await
+        }
+
+        async fn bring_forward(
+            &self,
+            group: &ConsumerGroup,
+            reason: &str,
+            from: SystemTime,
+            limit: u32,
+        ) -> Result<Vec<SystemTime>> {
+            self.conn.make_due(group, reason, from, limit).await
+        }
+
+        async fn replace(
+            &self,
+            tx: &mut MongoTx,
+            key: &Key,
+            new: Option<(&PendingMessage, Due)>,
+        ) -> Result<Option<PendingMessage>> {
+            tx.run(&self.conn, |work| Box::pin(work.replace(key, new)))
+                .await
+        }
+
+        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+            self.end_lease(key, token, Ending::Blocking { error }).await
+        }
+
+        async fn change_batch(
+            &self,
+            group: &ConsumerGroup,
+            change: PendingChange,
+            messages: &[Revision],
+        ) -> Result<Vec<bool>> {
+            self.conn.transact(|work| Box::pin(work.change(group, change, messages)))
+                .await
+        }
+
+        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+            self.conn.transact(|work| Box::pin(work.repair(repaired)))
+                .await
+        }
+
+        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+            self.conn.require_setup().await?;
+            let rows = self.conn.pending.clone_with_type::<Row>();
+            let row = rows.find_one(record::one(key)).await.during(READ)?;
+            row.map(|row| row.into_message(key.group())).transpose()
+        }
+
+        async fn list_pending(
+            &self,
+            group: &ConsumerGroup,
+            state: Option<PendingState>,
+            after: Option<&PendingMessage>,
+            limit: u32,
+        ) -> Result<Vec<PendingMessage>> {
+            let after = after.map(|last| (to_micros(last.created_at), last.message.id));
+            let page = self.conn.scan(group, ScanPage::new(state, None, limit), after).await?;
+            Ok(page.into_iter().map(|scanned| scanned.pending).collect())
+        }
+
+        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+            let after = page.after.map(|last| (last.position, last.pending.message.id));
+            self.conn.scan(group, page, after).await
+        }
+
+        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+            self.conn.count_by_state(group).await
+        }
+
+        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+            self.conn.longest_queues(group, ordering_key, limit).await
+        }
+    }
+);
+
+impl MongoInbox {
+    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    async fn give_back(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        let ending = Ending::GivenBack { reason, delay };
+        self.conn.end_leases(group, leases, ending).await
+    }
+
+    async fn end_lease(&self, key: &Key, token: i64, ending: Ending<'_>) -> Result<bool> {
+        let leases = [lease_of(key, token)];
+        only(self.conn.end_leases(key.group(), &leases, ending).await?)
+    }
+}

@@ -1,0 +1,66 @@
+//! Begins the store's transactions, and joins those of callers.
+
+use std::marker::PhantomData;
+
+use inbox_core::{Error, ErrorKind, Result};
+use mongodb::ClientSession;
+use mongodb::options::{ReadConcern, TransactionOptions};
+
+use super::MongoTx;
+use super::early_end::is_in_transaction;
+use super::guard::{is_blocked, session_is_blocked};
+use super::work::{Operation, Work};
+use crate::connection::{Connection, PRIMARY, require_majority};
+
+impl Connection {
+    pub(crate) fn transaction_options(&self) -> TransactionOptions {
+        TransactionOptions::builder()
+            .selection_criteria(PRIMARY)
+            .read_concern(ReadConcern::local())
+            .write_concern(self.records.write_concern().cloned())
+            .build()
+    }
+
+    /// Begins a transaction without a handler. It reads the latest data of each shard when it first gets there.
+    pub(crate) async fn begin_own(&self) -> Result<MongoTx> {
+        self.require_setup().await?;
+        MongoTx::begin(self, self.transaction_options()).await
+    }
+
+    /// Runs an operation in a transaction of its own, and waits for others that are in its way.
+    pub(crate) async fn transact<'a, T: Send>(&self, operation: impl Operation<'a, T>) -> Result<T> {
+        let mut tx = self.begin_own().await?;
+        let result = tx.run(self, operation).await;
+        tx.end(result).await
+    }
+
+    /// Like [`transact`](Self::transact), but returns `None` instead of waiting.
+    pub(crate) async fn try_transact<'a, T: Send>(&self, operation: impl Operation<'a, T>) -> Result<Option<T>> {
+        let mut tx = self.begin_own().await?;
+        let result = tx.run_once(self, &operation).await;
+        match tx.end(result).await {
+            Err(error) if error.kind() == ErrorKind::Conflict => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Begins an operation in the caller's transaction.
+    pub(crate) async fn work_in<'t>(&'t self, session: &'t mut ClientSession) -> Result<Work<'t, 't>> {
+        require_majority(session.client().write_concern())?;
+        if is_blocked(session) {
+            return Err(session_is_blocked());
+        }
+        if !is_in_transaction(session).await {
+            let message = "the session has no running transaction, so the message would be recorded without its \
+                           effects; call `start_transaction` first";
+            return Err(Error::new(ErrorKind::TransactionEnded, message));
+        }
+        self.require_setup().await?;
+        Ok(Work {
+            conn: self,
+            session,
+            traces: None,
+            borrows: PhantomData,
+        })
+    }
+}
