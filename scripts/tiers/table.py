@@ -14,6 +14,8 @@ KAFKA = "kafka librdkafka openssl postgresql"
 STORES = "postgresql mariadb redis"
 SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
 
+STORE_SOURCES = "inbox-postgres/src inbox-mysql/src inbox-sqlite/src inbox-redis/src inbox-mongodb/src"
+
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
 SLOW_CONSUMERS = "^chaos::each_message|^failing_messages_do_not|^rate_limits::three_|^schedules::(deployment|policy)_"
 SLOW_SYSTEMS = "^(on_each_broker|jetstream|leases|orders_api|shards|status)::"
@@ -211,7 +213,8 @@ PARTS: dict[str, list[Row]] = {
         Command(QUICK, "cargo fmt --check --manifest-path tests/fuzz/Cargo.toml", load=COMPUTES),
         Command(QUICK, "rustfmt --check --edition 2024 tests/tls/applications/*.rs", load=COMPUTES),
         Command(QUICK, "python3 scripts/tiers/complete.py"),
-        Command(QUICK, "scripts/import-cycles inbox-consumer/src"),
+        Command(QUICK, "scripts/import-cycles inbox-consumer/src inbox-conformance/src"),
+        Command(QUICK, f"scripts/import-cycles --top-level {STORE_SOURCES}"),
         Command(EARLY, "scripts/lint-scripts", needs="pip"),
         Command(EARLY, "scripts/check-release commits version packaging dependencies"),
     ],
