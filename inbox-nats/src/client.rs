@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_nats::Client;
 use async_nats::connection::State;
-use async_nats::jetstream::{self, Context};
+use async_nats::jetstream::{self, Context, ErrorCode};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
@@ -19,7 +19,7 @@ pub(crate) const SECOND_LOOK: Duration = Duration::from_secs(1);
 /// The connection that a client has when a request begins.
 pub(crate) struct Connection<'a> {
     client: &'a Client,
-    number: u64,
+    pub(crate) number: u64,
 }
 
 impl<'a> Connection<'a> {
@@ -33,7 +33,7 @@ impl<'a> Connection<'a> {
     }
 }
 
-/// Replaces a connection on which JetStream's API does not answer.
+/// Replaces a connection on which JetStream's API does not answer, or whose server is [cut off](is_cut_off).
 ///
 /// By default, async-nats notices a silent connection only after minutes. And if the server has refused or removed the
 /// client's subscription for replies, the client subscribes again only on a new connection.
@@ -47,10 +47,10 @@ impl Reconnector {
     const INTERVAL: Duration = Duration::from_secs(10);
 
     /// A request that was lost with an earlier connection says nothing about the present one.
-    pub(crate) async fn after_silence(&self, silent: Connection<'_>) {
-        if silent.is_open() && self.take_turn() {
+    pub(crate) async fn replace(&self, failed: Connection<'_>) {
+        if failed.is_open() && self.take_turn() {
             tracing::info!("JetStream does not answer; connecting again");
-            let _ = timeout(API_TIMEOUT, silent.client.force_reconnect()).await;
+            let _ = timeout(API_TIMEOUT, failed.client.force_reconnect()).await;
         }
     }
 
@@ -62,6 +62,11 @@ impl Reconnector {
         }
         is_due
     }
+}
+
+/// Returns whether a server says that it has no contact with the majority of its cluster. Another server may have.
+pub(crate) fn is_cut_off(answer: &jetstream::Error) -> bool {
+    answer.error_code() == ErrorCode::CLUSTER_NOT_AVAILABLE
 }
 
 /// Returns a context for the domain that a confirmation names, unless it is that of the client's server.

@@ -57,6 +57,7 @@
 
 mod broker;
 mod client;
+mod confirmed;
 mod deliveries;
 mod deprecated;
 mod duplicate;
@@ -68,6 +69,7 @@ mod pull;
 mod receipt;
 mod replies;
 mod settings;
+mod stream_end;
 mod streams;
 
 /// The NATS client.

@@ -19,9 +19,10 @@ use futures_util::future::join_all;
 use inbox_consumer::Publisher;
 use inbox_core::{Error, ErrorKind, Message, Result};
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK};
+use crate::client::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK, is_cut_off};
+use crate::confirmed::Confirmed;
 use crate::duplicate::{self, SUBJECT_HEADER};
 use crate::streams::Streams;
 
@@ -52,7 +53,7 @@ const REJECTIONS: [ErrorCode; 10] = [
 /// the other side of a leaf node.
 ///
 /// **By default, a full stream drops its oldest messages and confirms new ones.** The publisher logs a warning for each
-/// such setting.
+/// such setting. It logs an error if a stream's sequence goes back, as after a power cut without `sync_interval: always`.
 ///
 /// Ids must be unique in the whole stream, because it drops a message that has the id of a recent one. To recognize its
 /// own copies, the publisher repeats the subject in the header `Inbox-Subject`.
@@ -72,6 +73,7 @@ struct Memory {
     /// Those that have confirmed a message.
     streams: Streams,
     confirmations: AtomicU64,
+    confirmed: Confirmed,
     reconnector: Reconnector,
 }
 
@@ -106,6 +108,7 @@ impl JetStreamPublisher {
                     .into(),
             )));
         }
+        let sent_at = Instant::now();
         let sent = self
             .context
             .publish_with_headers(message.subject.clone(), headers, message.payload.clone().into());
@@ -118,6 +121,8 @@ impl JetStreamPublisher {
             Box::pin(duplicate::check(&self.context, message, &ack))
                 .await
                 .map_err(Failure::Other)?;
+        } else {
+            self.memory().confirmed.note(ack, sent_at);
         }
         Ok(())
     }
@@ -153,17 +158,20 @@ impl JetStreamPublisher {
         let client = self.context.client();
         let (before, connection) = (confirmations(), Connection::of(&client));
         let found = timeout(API_TIMEOUT, self.context.stream_by_subject(subject)).await;
-        let is_silent = |error: &GetStreamByNameError| {
+        let needs_another = |error: &GetStreamByNameError| {
             let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-            causes.any(|cause| cause.downcast_ref().map(RequestError::kind) == Some(RequestErrorKind::TimedOut))
+            causes.any(|cause| {
+                cause.downcast_ref().map(RequestError::kind) == Some(RequestErrorKind::TimedOut)
+                    || cause.downcast_ref().is_some_and(is_cut_off)
+            })
         };
         match found {
             Ok(Ok(_name)) => false,
-            Ok(Err(error)) if !is_silent(&error) => error.kind() == GetStreamByNameErrorKind::NotFound,
+            Ok(Err(error)) if !needs_another(&error) => error.kind() == GetStreamByNameErrorKind::NotFound,
             // The connection works, and a new one would lose the confirmations that other subjects wait for.
             _ if confirmations() != before => false,
             Ok(Err(_)) | Err(_) => {
-                self.memory().reconnector.after_silence(connection).await;
+                self.memory().reconnector.replace(connection).await;
                 false
             }
         }

@@ -15,12 +15,13 @@ use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK};
+use crate::client::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK, is_cut_off};
 use crate::deliveries::Deliveries;
 use crate::message::convert;
 use crate::receipt::{REPLY, Receipt};
 use crate::replies::Replies;
 use crate::settings;
+use crate::stream_end::EndCheck;
 use crate::streams::Streams;
 
 /// How long a request waits for a message. It is short, because at `max_ack_pending` the server keeps a request open
@@ -37,8 +38,11 @@ pub(crate) struct Puller {
     pub(crate) received: Arc<Received>,
     /// Known from the first message on.
     client: OnceLock<Arc<Client>>,
+    /// Stands in until then.
+    client_of_context: OnceLock<Client>,
     reconnector: Reconnector,
     streams: Streams,
+    end_check: EndCheck,
     /// The warnings about the consumer's settings that were logged.
     warnings: Mutex<HashSet<&'static str>>,
     /// Kept only after a request that the server has ended, so that no message can arrive unnoticed.
@@ -123,8 +127,10 @@ impl Puller {
             ids: IdSource::header("Nats-Msg-Id"),
             received: Arc::default(),
             client: OnceLock::new(),
+            client_of_context: OnceLock::new(),
             reconnector: Reconnector::default(),
             streams: Streams::default(),
+            end_check: EndCheck::default(),
             warnings: Mutex::default(),
             replies: Mutex::new(None),
             limits,
@@ -199,7 +205,7 @@ impl Puller {
                 .await;
         }
         if matches!(end, End::Complete) || !messages.is_empty() {
-            *self.worked_at.lock() = Some(Instant::now());
+            self.note_success();
         }
         if let Some(last) = messages.last() {
             *self.last_delivery.lock() = Some(last.receipt.delivery);
@@ -231,7 +237,23 @@ impl Puller {
                  `max_reconnects` unlimited",
             ),
         };
+        self.end_check.note_failure();
         if messages.is_empty() { Err(error) } else { Ok(messages) }
+    }
+
+    fn note_success(&self) {
+        *self.worked_at.lock() = Some(Instant::now());
+        if let Some((context, connection)) = self.received.context.get().zip(self.connection()) {
+            self.end_check.note_success(connection.number, context, &self.consumer);
+        }
+    }
+
+    fn connection(&self) -> Option<Connection<'_>> {
+        if let Some(client) = self.client.get() {
+            return Some(Connection::of(client));
+        }
+        let context = self.received.context.get()?;
+        Some(Connection::of(self.client_of_context.get_or_init(|| context.client())))
     }
 
     async fn request(&self, limits: Limits, messages: &mut Vec<Fetched<Receipt>>) -> End {
@@ -339,12 +361,20 @@ impl Puller {
     }
 
     async fn ask(&self) -> Result<Info> {
-        let connection = self.client.get().map(|client| Connection::of(client));
+        let connection = self.connection();
         let error = match timeout(API_TIMEOUT, self.consumer.get_info()).await {
             Ok(Ok(info)) => return Ok(info),
             Ok(Err(error)) => error,
             Err(_elapsed) => ConsumerInfoErrorKind::TimedOut.into(),
         };
+        self.end_check.note_failure();
+        let needs_another = match error.kind() {
+            ConsumerInfoErrorKind::JetStream(answer) => is_cut_off(&answer),
+            kind => kind == ConsumerInfoErrorKind::TimedOut,
+        };
+        if let Some(connection) = connection.filter(|_| needs_another) {
+            self.reconnector.replace(connection).await;
+        }
         let Info { stream_name, name, .. } = self.consumer.cached_info();
         let (kind, text) = match error.kind() {
             ConsumerInfoErrorKind::NotFound | ConsumerInfoErrorKind::StreamNotFound => (
@@ -352,9 +382,6 @@ impl Puller {
                 format!("the consumer {name} of stream {stream_name} was deleted; create it again"),
             ),
             ConsumerInfoErrorKind::TimedOut => {
-                if let Some(connection) = connection {
-                    self.reconnector.after_silence(connection).await;
-                }
                 let text = format!(
                     "the NATS server does not answer; if it is running, check that this user may publish to \
                      $JS.API.CONSUMER.INFO.{stream_name}.{name} and subscribe to _INBOX.>"

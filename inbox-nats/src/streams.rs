@@ -95,7 +95,7 @@ impl Streams {
     }
 }
 
-async fn describe(context: &Context, name: &str) -> Option<Value> {
+pub(crate) async fn describe(context: &Context, name: &str) -> Option<Value> {
     let (subject, request) = (format!("STREAM.INFO.{name}"), json!({}));
     let info: Value = timeout(API_TIMEOUT, context.request(subject, &request))
         .await

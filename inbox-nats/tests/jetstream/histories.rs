@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
@@ -26,14 +25,14 @@ use crate::log::one;
 use crate::{LOG_LEVELS, Server, Store, WAIT, assert_orders, inbox, write};
 
 /// A consumer that runs in the background.
-struct Process {
+pub(crate) struct Process {
     counts: LiveCounts,
     stop: oneshot::Sender<()>,
     run: JoinHandle<Result<ConsumerCounts>>,
 }
 
 impl Process {
-    fn start(consumer: Consumer<JetStream, Store>) -> Self {
+    pub(crate) fn start(consumer: Consumer<JetStream, Store>) -> Self {
         Self::pausing(consumer, || async {})
     }
 
@@ -65,25 +64,25 @@ impl Process {
     }
 
     /// Waits until all messages are acknowledged, and the checkpoint accounts for them.
-    async fn until_caught_up(&self, server: &Server, inbox: &Inbox<Store>) {
+    pub(crate) async fn until_caught_up(&self, server: &Server, inbox: &Inbox<Store>) {
         Server::drained(server.context.clone()).await;
         let last = durable(&server.context).await.cached_info().delivered.stream_sequence;
         let has_all = |one: &Checkpoint| one.next == last + 1 && one.unsurveyed.is_none();
         self.until_checkpoint(inbox, has_all).await;
     }
 
-    async fn stop(self) -> ConsumerCounts {
+    pub(crate) async fn stop(self) -> ConsumerCounts {
         drop(self.stop);
         self.run.await.unwrap().unwrap()
     }
 }
 
 impl Server {
-    async fn process(&self, inbox: &Inbox<Store>) -> Consumer<JetStream, Store> {
+    pub(crate) async fn process(&self, inbox: &Inbox<Store>) -> Consumer<JetStream, Store> {
         Consumer::new(self.broker().await, inbox.clone()).batch(50)
     }
 
-    async fn catch_up(&self, inbox: &Inbox<Store>) -> ConsumerCounts {
+    pub(crate) async fn catch_up(&self, inbox: &Inbox<Store>) -> ConsumerCounts {
         let process = Process::start(self.process(inbox).await);
         process.until_caught_up(self, inbox).await;
         process.stop().await
@@ -108,12 +107,12 @@ impl Server {
         Consumer::new(broker, inbox.clone())
     }
 
-    fn volume(&self) -> PathBuf {
+    pub(crate) fn volume(&self) -> PathBuf {
         self.nats.folder().join("store")
     }
 
     /// Crashes the server, and starts it again after `change` has had its volume.
-    async fn restart(&mut self, change: impl FnOnce(&Path)) {
+    pub(crate) async fn restart(&mut self, change: impl FnOnce(&Path)) {
         self.nats.kill();
         change(&self.volume());
         self.nats.start_again();
@@ -122,7 +121,7 @@ impl Server {
 }
 
 /// Exchanges a folder with its spare, which is missing at first.
-fn swap(folder: &Path) {
+pub(crate) fn swap(folder: &Path) {
     let [spare, aside] = ["spare", "aside"].map(|extension| folder.with_extension(extension));
     for (from, to) in [(folder, &*aside), (&spare, folder), (&aside, &spare)] {
         if from.exists() {
@@ -369,19 +368,14 @@ async fn replay_processes_the_messages_at_positions_that_a_stream_has_lost_under
     let (mut server, inbox) = (Server::with_durable(json!({})).await, inbox());
     // The first restart of nats-server 2.9 changes the time of the durable's creation, which would give the loss away.
     server.restart(|_| ()).await;
-    let messages = server.volume().join("jetstream/$G/streams/ORDERS/msgs");
     let process = Process::start(server.process(&inbox).await);
     server.publish_both(0..100).await;
     process.until_caught_up(&server, &inbox).await;
-    let spare = messages.with_extension("spare");
-    // This keeps the owner, who may not be the user of the tests.
-    let copied = Command::new("cp").arg("-a").args([&messages, &spare]).status();
-    assert!(copied.unwrap().success());
+    server.sync();
     server.publish_both(100..200).await;
     process.until_caught_up(&server, &inbox).await;
 
-    server.restart(|_| swap(&messages)).await;
-    durable(&server.context).await;
+    server.cut_power().await;
     server.publish_both(200..350).await;
     WAIT.until("the last orders", || process.counts.get().processed >= 250)
         .await;

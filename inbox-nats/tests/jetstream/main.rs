@@ -10,6 +10,7 @@ mod limits;
 mod log;
 mod order;
 mod permissions;
+mod power_cuts;
 mod publisher;
 mod reconnects;
 mod settings;
