@@ -46,7 +46,7 @@ The running consumers process the messages, and count their attempts from 1 agai
 waits for the results, for at most 5 seconds.
 
 Without an ID or a state, it selects among the dead letters. Scheduled messages run early only if
-you give their IDs, or --scheduled.
+you give their IDs, --scheduled or --due-before.
 
 JSON: group, result, count, and without --no-wait: processed, running, waiting, discarded, failed,
 error
@@ -146,6 +146,10 @@ pub(crate) struct Conditions {
     #[arg(long, value_name = "TIME", value_parser = time)]
     until: Option<SystemTime>,
 
+    /// It waits or is scheduled, and is due before TIME by the store's clock
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    due_before: Option<SystemTime>,
+
     /// It was discarded in this period, such as `10m..` for the last ten minutes
     #[arg(long, value_name = "TIME..TIME", value_parser = period)]
     discarded_at: Option<Range<SystemTime>>,
@@ -163,6 +167,7 @@ impl Filter {
                 state.discarded || conditions.discarded_at.is_some(),
                 PendingState::Discarded,
             ),
+            (conditions.due_before.is_some(), PendingState::Waiting),
         ];
         let chosen = states
             .into_iter()
@@ -175,6 +180,7 @@ impl Filter {
         filter.error_group.clone_from(&conditions.error_group);
         filter.subject.clone_from(&conditions.subject);
         filter.ordering_key.clone_from(&conditions.ordering_key);
+        filter.due_before = conditions.due_before;
         filter.discarded_at.clone_from(&conditions.discarded_at);
         (filter.since, filter.until) = (conditions.since, conditions.until);
         filter
@@ -190,7 +196,7 @@ pub(crate) struct List {
 
     /// List blocked ordering keys: which message blocks each, and how many wait for it
     #[arg(long, conflicts_with_all = ["by_error", "state", "text", "error", "error_group", "subject"])]
-    #[arg(conflicts_with_all = ["since", "until", "discarded_at"])]
+    #[arg(conflicts_with_all = ["since", "until", "due_before", "discarded_at"])]
     pub(crate) blocked: bool,
 
     /// Show at most N messages (or errors) of each group

@@ -33,4 +33,12 @@ fn only_an_explicit_choice_runs_scheduled_messages_early(store: &Store) {
     assert_eq!(store.listed("--scheduled"), "b c");
     store.shell("pending retry --scheduled --all --no-wait").success();
     assert_eq!(store.listed("--scheduled"), "");
+
+    store.park("billing", vec![waiting(("d", ""))]);
+    store.shell("pending retry --due-before 0s --no-wait").success();
+    assert_eq!(store.listed("--scheduled"), "d");
+    store
+        .shell("pending retry --due-before 2200-01-01T00:00:00Z --no-wait")
+        .success();
+    assert_eq!(store.listed("--scheduled"), "");
 }

@@ -17,6 +17,7 @@ mod start;
 
 // What they have in common.
 pub(crate) mod backlog;
+pub(crate) mod candidate;
 pub(crate) mod counts;
 pub(crate) mod job;
 pub(crate) mod options;

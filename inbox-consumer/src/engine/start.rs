@@ -16,7 +16,7 @@ use crate::engine::parts::{Parts, Shard};
 use crate::engine::source::standby::{Election, Role};
 use crate::engine::source::store::keep_listening;
 use crate::engine::store::with_store_timeout;
-use crate::engine::waits::expired_leases;
+use crate::engine::waits::{clock_steps, expired_leases};
 
 /// Refuses settings that cannot work, and warns of doubtful ones. Keep the result while the consumer runs.
 pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<Option<Reading>> {
@@ -66,6 +66,7 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
     background.spawn(meter::keep_recording_shards(parts.inboxes()).boxed());
     for (position, shard) in parts.shards.iter().enumerate() {
         background.spawn_until_shutdown(expired_leases::keep_watching(Arc::clone(parts), position).boxed());
+        background.spawn_until_shutdown(clock_steps::keep_watching(Arc::clone(parts), position).boxed());
         let pinging = Arc::clone(&shard.health).keep_pinging(shard.inbox.clone());
         background.spawn_until_shutdown(shard.started().then(|()| pinging).boxed());
         // With a broker, nearly all messages come from there, so a connection for listening is not worth it.

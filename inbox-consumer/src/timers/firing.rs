@@ -48,6 +48,8 @@ impl Firing {
         let due = match request {
             Some(TimerRequest::Cancel) => return Self::delete(seen),
             Some(_) => now,
+            // After its clock has gone back, Redis dates new slots behind the earlier ones. Only their due time is right.
+            None if now + EARLIEST < seen.created_at => at.unwrap_or(now),
             None => at.unwrap_or(seen.created_at + message.delay),
         };
         if now + EARLIEST < due {

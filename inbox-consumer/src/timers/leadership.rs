@@ -6,10 +6,11 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use inbox_core::for_consumers::{self};
-use inbox_core::{Acquired, ConsumerGroup, Key, MessageId, Result};
+use inbox_core::{ConsumerGroup, Key, MessageId, Result};
 use tokio::time::{Instant, sleep};
 
 use super::slots::Slots;
+use crate::engine::candidate::Candidate;
 use crate::engine::store::{begin_own, with_store_timeout};
 
 /// If its process crashes, timers wait this long.
@@ -19,6 +20,7 @@ const RENEWAL: Duration = Duration::from_secs(2);
 pub(super) struct Leadership<'a> {
     slots: &'a Slots<'a>,
     key: Key,
+    candidate: Candidate,
     /// The fencing token, and when the lease was last renewed.
     held: Option<(i64, Instant)>,
 }
@@ -27,7 +29,12 @@ impl<'a> Leadership<'a> {
     pub(super) fn new(slots: &'a Slots<'a>) -> Result<Self> {
         let id = MessageId::from_parts(["Inbox-Timers", slots.inbox.group().as_str()])?;
         let key = Key::new(ConsumerGroup::internal(), id);
-        Ok(Self { slots, key, held: None })
+        Ok(Self {
+            slots,
+            key,
+            candidate: Candidate::new(LEASE),
+            held: None,
+        })
     }
 
     /// Returns whether this process is the leader, for most of a lease from now.
@@ -38,10 +45,7 @@ impl<'a> Leadership<'a> {
             Some((token, _)) => with_store_timeout(inbox, store.renew(&self.key, token, LEASE))
                 .await?
                 .then_some(token),
-            None => match with_store_timeout(inbox, store.acquire(&self.key, LEASE)).await? {
-                Acquired::Leased(lease) => Some(lease.token),
-                Acquired::InFlight(_) | Acquired::Duplicate(_) => None,
-            },
+            None => with_store_timeout(inbox, self.candidate.acquire(*store, &self.key, LEASE)).await?,
         };
         self.held = token.map(|token| (token, asked));
         Ok(token.is_some())

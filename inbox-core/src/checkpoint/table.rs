@@ -129,6 +129,11 @@ impl<'s> CheckpointTable<'s> {
         self.read.now
     }
 
+    /// Returns the same, unless it is simulated.
+    pub(crate) fn real_time(&self) -> Option<SystemTime> {
+        self.read.real_time()
+    }
+
     /// Returns the store's [timeline](CheckpointRows::timeline) at the read.
     pub fn timeline(&self) -> &str {
         &self.read.timeline

@@ -70,6 +70,11 @@ impl<'s> GroupState<'s> {
         }
     }
 
+    /// Returns the time by the store's clock.
+    pub async fn now(self) -> Result<SystemTime> {
+        Ok(self.read::<()>(CLOCK).await?.now())
+    }
+
     pub(super) async fn read<R>(self, prefix: &str) -> Result<Rows<R>> {
         let read = self.in_time(self.table()?.read_checkpoints(self.group, prefix)).await?;
         Ok(Rows {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use crate::checkpoint::CheckpointTable;
 use crate::group_state::CLOCK;
 use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Health, Result};
 
@@ -16,6 +17,13 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// For clocks that move in ticks.
 const SLACK: Duration = Duration::from_millis(20);
+
+/// Returns how far the store's clock was ahead in these reads, if a check calls that a fault.
+pub(super) fn faulty_lead(tables: &[CheckpointTable<'_>]) -> Option<Duration> {
+    let latest = tables.iter().filter_map(CheckpointTable::real_time).max()?;
+    let lead = latest.duration_since(SystemTime::now()).ok()?;
+    (lead > WRONG_OFFSET).then_some(lead)
+}
 
 /// Reports the shard whose clock differs most.
 pub(super) fn report_offset(readings: &[Reading<'_>], health: &mut Health) {
@@ -69,7 +77,7 @@ impl<'s> Reading<'s> {
     }
 
     fn is_real(&self) -> bool {
-        self.rows.simulated_time != Some(self.rows.now)
+        self.rows.real_time().is_some()
     }
 
     fn report_offset(&self, health: &mut Health) {

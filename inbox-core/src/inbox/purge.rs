@@ -57,7 +57,7 @@ impl<S: Upkeep> Inbox<S> {
         self.warn_of_neglect(purge.group.as_ref().unwrap_or(&self.group)).await;
         let mut removed = 0;
         loop {
-            let step = self.purge_step(&mut purge, Duration::ZERO).await?;
+            let step = self.purge_step(&mut purge, delay_of).await?;
             removed += step.removed;
             progress(Purged::new(removed, step.more));
             if !step.more {
@@ -82,8 +82,12 @@ impl<S: Upkeep> Inbox<S> {
         Ok(delay_of(&tables(&shards, &self.group).await?))
     }
 
-    /// Runs one step, which keeps records for at least `delay` longer than `purge` says, and moves its cursor.
-    pub(super) async fn purge_step(&self, purge: &mut Purge, delay: Duration) -> Result<Purged> {
+    /// Runs one step, which keeps records longer than `purge` says by the `delay` for its checkpoints, and moves its cursor.
+    pub(super) async fn purge_step(
+        &self,
+        purge: &mut Purge,
+        delay: impl FnOnce(&[CheckpointTable<'_>]) -> Duration,
+    ) -> Result<Purged> {
         let group = purge.group.as_ref().unwrap_or(&self.group);
         let mut delayed = purge.clone();
         delayed.follows_cursors = true;
@@ -93,8 +97,7 @@ impl<S: Upkeep> Inbox<S> {
             for table in &mut tables {
                 release_stalled(table, group, purge.older_than).await?;
             }
-            let delay = delay.max(delay_of(&tables));
-            delayed.older_than = purge.older_than.saturating_add(delay);
+            delayed.older_than = purge.older_than.saturating_add(delay(&tables));
         }
         let mut step = self.store.purge(&delayed).await?;
         meter::purged(group, step.removed);
@@ -126,7 +129,7 @@ async fn tables<'s>(shards: &'s Shards<'_>, group: &'s ConsumerGroup) -> Result<
     }
 }
 
-fn delay_of(tables: &[CheckpointTable<'_>]) -> Duration {
+pub(super) fn delay_of(tables: &[CheckpointTable<'_>]) -> Duration {
     let delays = tables.iter().filter_map(|table| {
         let oldest = table.awaited().filter_map(|(_, one)| one.purge_limit()).min()?;
         Some(table.age_of(oldest))

@@ -1,13 +1,17 @@
 //! Purges regularly, in the background.
 
 use std::pin::Pin;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::clock::faulty_lead;
 use super::erase::erase_upkeep;
+use super::purge::delay_of;
 use super::stride::Stride;
+use crate::checkpoint::CheckpointTable;
 use crate::store::internal::AnyUpkeep;
 use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Result, RetryPolicy, Upkeep, meter};
 
@@ -41,6 +45,8 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// While it works without pauses, steps of the [default size](Purge::step) grow to at most 16,000 records, for as long as they
     /// take less than a tenth of a second.
+    ///
+    /// If the store's clock is more than ten minutes ahead of this machine's, a purge warns, and keeps records that much longer.
     ///
     /// A store whose records expire, such as Redis, then keeps them at least as long as `purge` does.
     ///
@@ -91,6 +97,28 @@ struct Start {
     at: Instant,
     idle: Duration,
     grace: Duration,
+}
+
+/// Keeps one purge from deleting records that only look old, because the store's clock has jumped ahead.
+struct ClockGuard {
+    group: ConsumerGroup,
+    warning: Once,
+}
+
+impl ClockGuard {
+    fn lead(&self, tables: &[CheckpointTable<'_>]) -> Duration {
+        let Some(lead) = faulty_lead(tables) else {
+            return Duration::ZERO;
+        };
+        self.warning.call_once(|| {
+            tracing::warn!(
+                group = %self.group, minutes = lead.as_secs() / 60,
+                "the store's clock is ahead of this machine's, so this purge keeps records that much longer, unless they \
+                 expire; synchronize both clocks"
+            );
+        });
+        lead
+    }
 }
 
 struct Purging {
@@ -146,6 +174,10 @@ impl Purging {
         // Each lane has a cursor of its own.
         let mut lanes = vec![self.purge.clone()];
         let mut stride = Stride::of(&self.purge);
+        let clock = Arc::new(ClockGuard {
+            group: self.group().clone(),
+            warning: Once::new(),
+        });
         let began = Instant::now();
         let (mut measured, mut oldest) = (began, None);
         loop {
@@ -153,7 +185,7 @@ impl Purging {
             for lane in &mut lanes {
                 lane.step = stride.size();
             }
-            lanes = match self.advance(lanes.clone()).await {
+            lanes = match self.advance(lanes.clone(), &clock).await {
                 Err(_) if stride.has_grown() => {
                     stride.retreat();
                     continue;
@@ -184,11 +216,14 @@ impl Purging {
     }
 
     /// Runs a step in each lane, and returns the lanes that have more to do.
-    async fn advance(&self, lanes: Vec<Purge>) -> Result<Vec<Purge>> {
+    async fn advance(&self, lanes: Vec<Purge>, clock: &Arc<ClockGuard>) -> Result<Vec<Purge>> {
         let start = self.start.as_ref().filter(|start| start.at.elapsed() < start.grace);
-        let delay = start.map_or(Duration::ZERO, |start| start.idle.saturating_add(start.at.elapsed()));
+        let least = start.map_or(Duration::ZERO, |start| start.idle.saturating_add(start.at.elapsed()));
         let step = |mut lane: Purge| {
             let (inbox, interval) = (self.inbox.clone(), self.interval);
+            let clock = Arc::clone(clock);
+            let delay =
+                move |tables: &[CheckpointTable<'_>]| least.max(delay_of(tables)).saturating_add(clock.lead(tables));
             async move {
                 let purged = in_time(interval, inbox.purge_step(&mut lane, delay)).await?;
                 Ok((lane, purged))

@@ -122,6 +122,11 @@ impl CheckpointRows {
         }
     }
 
+    /// Returns the time, unless it is simulated.
+    pub(crate) fn real_time(&self) -> Option<SystemTime> {
+        (self.simulated_time != Some(self.now)).then_some(self.now)
+    }
+
     /// Returns what a read with a longer prefix would have found.
     pub(crate) fn starting_with(&self, prefix: &str) -> Self {
         let rows = self.rows.iter().filter(|(name, _)| name.starts_with(prefix));

@@ -75,7 +75,8 @@ async fn by_filter<S: Store>(session: &Session<S>, choice: &Choice, change: Pend
             change.past_tense()
         )));
     }
-    if change == PendingChange::Retry && state == PendingState::Waiting && filter.scheduled.is_none() {
+    let names_scheduled = filter.scheduled.is_some() || filter.due_before.is_some();
+    if change == PendingChange::Retry && state == PendingState::Waiting && !names_scheduled {
         mention_scheduled(session, &filter).await?;
         filter = filter.scheduled(false);
     }

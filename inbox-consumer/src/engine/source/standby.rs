@@ -6,11 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Acquired, ConsumerGroup, ErrorKind, Key, MessageId, Pending, Result, Transactions};
+use inbox_core::{ConsumerGroup, ErrorKind, Key, MessageId, Pending, Result, Transactions};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::engine::candidate::Candidate;
 use crate::engine::outage::{BrokerHealth, StoreHealth, ends_run};
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, AnyTx, begin_own, with_store_timeout};
@@ -34,6 +35,7 @@ pub(crate) struct Election {
     health: Arc<StoreHealth>,
     key: Key,
     lease: Duration,
+    candidate: Candidate,
     /// The fencing token, while this consumer is active.
     token: Option<i64>,
 }
@@ -49,6 +51,7 @@ impl Election {
             lease: ack_deadline
                 .unwrap_or(LONGEST_LEASE)
                 .clamp(SHORTEST_LEASE, LONGEST_LEASE),
+            candidate: Candidate::new(LONGEST_LEASE),
             token: None,
         })
     }
@@ -61,6 +64,7 @@ impl Election {
         stop: CancellationToken,
     ) {
         let inbox = self.inbox.clone();
+        let health = Arc::clone(&self.health);
         let Some(store) = inbox.store().pending() else { return };
         let (mut has_worked, mut outage) = (false, None);
         let mut active_since = Instant::now();
@@ -73,7 +77,7 @@ impl Election {
                 continue;
             }
             let request = Box::pin(with_store_timeout(&inbox, self.acquire_or_renew(store)));
-            let answer = self.health.watch(request, &mut outage).await;
+            let answer = health.watch(request, &mut outage).await;
             match answer {
                 Ok(token) => {
                     has_worked = true;
@@ -89,7 +93,7 @@ impl Election {
                     log_change(inbox.group(), role.send_replace(Ok(now)).unwrap_or(now), now);
                 }
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
-                Err(error) if !ends_run(&error, has_worked) => outage = Some(self.health.failed(&error)),
+                Err(error) if !ends_run(&error, has_worked) => outage = Some(health.failed(&error)),
                 Err(error) => {
                     drop(role.send_replace(Err(error)));
                     break;
@@ -105,14 +109,11 @@ impl Election {
         self.resign(store).await;
     }
 
-    async fn acquire_or_renew(&self, store: &dyn Pending<Tx = AnyTx>) -> Result<Option<i64>> {
+    async fn acquire_or_renew(&mut self, store: &dyn Pending<Tx = AnyTx>) -> Result<Option<i64>> {
         if let Some(token) = self.token {
             return Ok(store.renew(&self.key, token, self.lease).await?.then_some(token));
         }
-        Ok(match store.acquire(&self.key, self.lease).await? {
-            Acquired::Leased(lease) => Some(lease.token),
-            Acquired::InFlight(_) | Acquired::Duplicate(_) => None,
-        })
+        self.candidate.acquire(store, &self.key, self.lease).await
     }
 
     async fn resign(&mut self, store: &dyn Pending<Tx = AnyTx>) {

@@ -42,6 +42,8 @@ pub struct PendingFilter {
     pub since: Option<SystemTime>,
     /// It was created before this time.
     pub until: Option<SystemTime>,
+    /// It waits, and is due before this time, by the store's clock.
+    pub due_before: Option<SystemTime>,
     /// It was discarded in this period, by the store's clock.
     pub discarded_at: Option<Range<SystemTime>>,
     /// Its id, error or payload contains this text, in upper or lower case. No character has a special meaning.
@@ -117,6 +119,13 @@ impl PendingFilter {
         self
     }
 
+    /// Sets [`due_before`](field@Self::due_before).
+    #[must_use]
+    pub fn due_before(mut self, time: SystemTime) -> Self {
+        self.due_before = Some(time);
+        self
+    }
+
     /// Sets [`text`](field@Self::text).
     #[must_use]
     pub fn text(mut self, text: impl Into<String>) -> Self {
@@ -141,11 +150,14 @@ impl PendingFilter {
         let was_discarded = |period: &Range<SystemTime>| {
             pending.state == PendingState::Discarded && pending.available_at.is_some_and(|at| period.contains(&at))
         };
+        let is_due_before =
+            |time| pending.state == PendingState::Waiting && pending.available_at.is_some_and(|due| due < time);
         (self.states.is_empty() || self.states.contains(&pending.state))
             && self.scheduled.is_none_or(|wanted| wanted == pending.is_scheduled())
             && self.original_id.as_deref().is_none_or(has_id)
             && self.since.is_none_or(|since| pending.created_at >= since)
             && self.until.is_none_or(|until| pending.created_at < until)
+            && self.due_before.is_none_or(is_due_before)
             && self.discarded_at.as_ref().is_none_or(was_discarded)
             && self.subject.as_deref().is_none_or(has_subject)
             && self.ordering_key.as_deref().is_none_or(has_key)
