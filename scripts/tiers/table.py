@@ -18,7 +18,9 @@ STORE_SOURCES = "inbox-postgres/src inbox-mysql/src inbox-sqlite/src inbox-redis
 
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
 SLOW_CONSUMERS = "^chaos::each_message|^failing_messages_do_not|^rate_limits::three_|^schedules::(deployment|policy)_"
-SLOW_SYSTEMS = "^(on_each_broker|jetstream|leases|orders_api|shards|status)::"
+SLOW_SYSTEMS = (
+    "^(on_each_broker|jetstream|leases|orders_api|shards|status|two_primaries)::|^clocks::(?!purge_|.*_on_redis)"
+)
 SLOW_SCRIPTS = "^(doubts|model|resharding|seal|shards|survey|unversioned)::"
 SLOW_MYSQL = "^(conformance::without_binary_log|sql::silence|sql::handover|backup|privileges|queues)::"
 # Most of these start a cluster.
@@ -148,6 +150,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "nats": [
         Tests(CI, "inbox-nats", "lib"),
+        Tests(ALL, "inbox-nats", "jetstream", "_of_the_minority$", needs="nats-server"),
         Tests(CI, "inbox-nats", "jetstream", needs="nats-server"),
     ],
     "sqs": [

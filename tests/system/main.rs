@@ -13,6 +13,8 @@ mod billing;
     feature = "redis"
 ))]
 mod brokers;
+#[cfg(all(feature = "mysql", feature = "postgres", feature = "redis", target_os = "linux"))]
+mod clocks;
 mod full_disk;
 #[cfg(feature = "nats")]
 mod jetstream;
@@ -42,6 +44,8 @@ mod single_files;
 mod status;
 mod time;
 mod timers;
+#[cfg(all(feature = "nats", feature = "postgres"))]
+mod two_primaries;
 
 #[cfg(all(
     feature = "kafka",

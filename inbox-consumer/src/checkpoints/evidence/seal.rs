@@ -213,16 +213,17 @@ fn report_restore(site: &Site, newest: SystemTime) -> Result<(), Failure> {
         let text = format!(
             "the database was restored without the checkpoints of the group {group}, and has lost commits up to {newest}; \
              run `inbox checkpoints reset`, and rewind the group to the oldest message that was unprocessed at the time of \
-             the backup, to process these messages again"
+             the backup, to process these messages again. Connections to two primaries look the same; then stop one first, and \
+             rewind to before their split"
         );
         return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
     }
     site.counts.unchecked(group, 1);
     tracing::error!(
         %group, %newest,
-        "the records are older than the checkpoints, so the database was restored without its checkpoints; they begin \
-         again. Rewind the group to the oldest message that was unprocessed at the time of the backup, and the missing \
-         messages are processed"
+        "the records are older than the checkpoints, so the database was restored without its checkpoints, or \
+         connections reach two primaries; the checkpoints begin again. Leave only one primary, run `inbox checkpoints reset`, \
+         and rewind the group to the oldest message that was unprocessed at the time of the backup or the split"
     );
     Ok(())
 }

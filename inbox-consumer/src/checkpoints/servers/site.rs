@@ -108,7 +108,8 @@ impl Site {
             since = %humantime::format_rfc3339_seconds(unchecked.since), reason = unchecked.reason.text(),
             "cannot read up to {positions} acknowledged messages again; if the database was restored or has failed over, \
              their effects may be missing. The reason says what to do. A rewind also repeats the effects of messages whose records \
-             were only purged"
+             were only purged. If two primaries have taken commits, earlier effects are missing too: then run `inbox checkpoints \
+             reset`, and rewind to before their split"
         );
     }
 
@@ -126,8 +127,8 @@ impl Site {
             }
             Change::NoAnchor => tracing::warn!(
                 %group, partition,
-                "the broker has deleted the messages by which the checkpoint recognizes the log, as in a compaction; after \
-                 the last one that remains, it covers only the messages that still have a record"
+                "the broker has deleted the messages by which the checkpoint recognizes the log, as in a compaction, or \
+                 has lost them; after the last one that remains, it covers only the messages that still have a record"
             ),
             Change::OtherFilter => tracing::warn!(
                 %group, partition,
@@ -149,7 +150,7 @@ impl Site {
                 %group, partition, position,
                 "a consumer of another database has acknowledged messages of this subscription; the checkpoint leaves them \
                  out, so a replay processes them here. If this database was restored, its own lost messages may be among them; then \
-                 rewind the subscription to this position"
+                 rewind the subscription to this position. If the other is a former primary, stop it, and rewind to before the split"
             ),
         }
     }
