@@ -68,14 +68,22 @@ impl<D: Destination> Routes<D> {
         }
     }
 
+    /// Returns the subject if it has its own route. All others share their requests, however many they are.
+    fn route_of<'s>(&self, subject: &'s str) -> Option<&'s str> {
+        self.by_subject.contains_key(subject).then_some(subject)
+    }
+
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
         let deadline = Instant::now() + TIME_LIMIT;
-        let mut subjects = BTreeMap::<&str, Vec<(usize, &Message)>>::new();
+        let mut routes = BTreeMap::<Option<&str>, Vec<(usize, &Message)>>::new();
         for (position, message) in messages.iter().enumerate() {
-            subjects.entry(&message.subject).or_default().push((position, message));
+            routes
+                .entry(self.route_of(&message.subject))
+                .or_default()
+                .push((position, message));
         }
-        let calls = subjects.into_iter().map(|(subject, messages)| {
-            let destination = self.by_subject.get(subject).unwrap_or(&self.usual);
+        let calls = routes.into_iter().map(|(route, messages)| {
+            let destination = route.map_or(&self.usual, |subject| &self.by_subject[subject]);
             publish_to(destination, messages, self.tenant_header.as_deref(), deadline)
         });
         let mut results = join_all(calls.collect::<Vec<_>>()).await.concat();

@@ -74,6 +74,11 @@ impl Publisher for SqsPublisher {
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
         self.0.publish(messages).await
     }
+
+    #[doc(hidden)]
+    fn destination<'s>(&self, subject: &'s str) -> &'s str {
+        self.0.route_of(subject).unwrap_or_default()
+    }
 }
 
 impl fmt::Debug for SqsPublisher {

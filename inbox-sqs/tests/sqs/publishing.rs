@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_consumer::Publisher;
-use inbox_core::{ErrorKind, NewMessage};
+use inbox_consumer::{Outbox, Publisher};
+use inbox_core::{ErrorKind, Inbox, MemoryInbox, NewMessage, Transactions};
 use inbox_sqs::{SnsPublisher, SqsPublisher};
 use tokio::time::{Instant, sleep};
 
@@ -146,4 +146,28 @@ async fn a_failed_entry_is_sent_again_without_the_others() {
     assert_eq!(fates(&to_queue(&endpoint), &["a", "b", "c"]).await, [Published; 3]);
     let bodies: String = endpoint.state().messages.iter().map(|message| &*message.body).collect();
     assert_eq!(bodies, "cab");
+}
+
+#[tokio::test(start_paused = true)]
+async fn subjects_of_one_queue_share_their_requests() {
+    for count in [20, 200] {
+        let endpoint = Endpoint::default();
+        let inbox = Inbox::new(MemoryInbox::new(), "billing").unwrap();
+        let outbox = Outbox::new(&inbox).unwrap();
+        let mut tx = inbox.store().begin().await.unwrap();
+        for number in 0..count {
+            let event = NewMessage::new(number.to_string(), "250").unwrap();
+            outbox
+                .send(&mut tx, event.subject(format!("orders.{number}.paid")))
+                .await
+                .unwrap();
+        }
+        inbox.store().commit(tx).await.unwrap();
+        let relay = tokio::spawn(outbox.relay(to_queue(&endpoint)).run());
+        outbox.drained().await.unwrap();
+        relay.abort();
+        assert_eq!(endpoint.state().messages.len(), count);
+        let requests = endpoint.requests(SEND);
+        assert!(requests <= count / 10 + 3, "{requests} for {count}");
+    }
 }
