@@ -1,5 +1,6 @@
 //! [`RabbitMqPublisher`], the [`Publisher`] for an exchange.
 
+mod idle;
 mod line;
 mod sender;
 

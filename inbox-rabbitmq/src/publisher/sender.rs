@@ -8,9 +8,9 @@ use inbox_core::{Error, ErrorKind, Message, Result};
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::ShortString;
 use lapin::{BasicProperties, Channel, Confirmation};
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::idle::Idle;
 use crate::endpoint::{Endpoint, Link};
 use crate::error::{cannot, reply_code, short, unavailable};
 use crate::properties;
@@ -32,7 +32,7 @@ pub(super) struct Sender {
     exchange: ShortString,
     routes: Routes,
     /// Channels without unconfirmed messages. Each batch has one to itself, so it sees only its own returns and errors.
-    idle: Mutex<Vec<Channel>>,
+    idle: Idle<Channel>,
     /// One for each channel in use. They are half of the connection's limit, because dropped channels take time to close.
     permits: Semaphore,
     /// How many batches the server has answered.
@@ -99,7 +99,7 @@ impl Sender {
             link,
             exchange,
             routes,
-            idle: Mutex::default(),
+            idle: Idle::new(),
             permits: Semaphore::new(channels),
             answers: AtomicU64::new(0),
             is_abandoned: AtomicBool::new(false),
@@ -155,13 +155,13 @@ impl Sender {
             .iter()
             .any(|answer| matches!(answer, Answer::Confirmed { is_ack: false, .. }))
         {
-            self.idle.lock().push(channel);
+            self.idle.push(channel);
         }
         Ok(results(&answers, self.routes))
     }
 
     async fn channel(&self) -> Result<Channel> {
-        if let Some(channel) = self.idle.lock().pop() {
+        if let Some(channel) = self.idle.pop() {
             return Ok(channel);
         }
         let channel = self.link.channel().await?;

@@ -1,0 +1,67 @@
+//! [`Idle`]: keeps channels for their next use. A burst with many subjects opens hundreds, which should not stay.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+/// An unused channel is dropped after one to two times this.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The channels with the times of their last use, oldest first.
+#[derive(Debug)]
+pub(super) struct Idle<C>(Arc<Mutex<Vec<(C, Instant)>>>);
+
+impl<C: Send + 'static> Idle<C> {
+    pub(super) fn new() -> Self {
+        let idle = Self(Arc::default());
+        let channels = Arc::downgrade(&idle.0);
+        tokio::spawn(async move {
+            loop {
+                sleep(PATIENCE).await;
+                let Some(channels) = channels.upgrade() else { return };
+                Self(channels).drop_unused();
+            }
+        });
+        idle
+    }
+
+    pub(super) fn push(&self, channel: C) {
+        self.0.lock().push((channel, Instant::now()));
+    }
+
+    pub(super) fn pop(&self) -> Option<C> {
+        self.0.lock().pop().map(|(channel, _)| channel)
+    }
+
+    /// Keeps the newest, so that a rare message does not wait for a channel.
+    fn drop_unused(&self) {
+        let mut channels = self.0.lock();
+        let newest = channels.pop();
+        channels.retain(|(_, used)| used.elapsed() < PATIENCE);
+        channels.extend(newest);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn burst_leaves_only_the_channels_that_are_still_used() {
+        for burst in [50, 500] {
+            let idle = Idle::new();
+            (0..burst).for_each(|channel| idle.push(channel));
+            for _ in 0..10 {
+                for channel in [idle.pop(), idle.pop()] {
+                    idle.push(channel.unwrap());
+                }
+                sleep(PATIENCE / 4).await;
+            }
+            assert_eq!(idle.0.lock().len(), 2);
+            sleep(2 * PATIENCE).await;
+            assert_eq!(idle.0.lock().len(), 1);
+        }
+    }
+}
