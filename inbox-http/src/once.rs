@@ -143,7 +143,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
             // Return the response even if it could not be stored. After an error, the client would repeat the request,
             // and the handler would run again.
             match outcome {
-                Err(error) => tracing::error!(error = format!("{error:#}"), "cannot store a response"),
+                Err(error) => tracing::error!(error = error.details(), "cannot store a response"),
                 Ok(Outcome::InFlight(_)) => tracing::error!(
                     "cannot store a response, because the lease was lost; another request can run the handler again"
                 ),
@@ -163,7 +163,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let reply = match error.downcast_ref::<Undone<E>>() {
             Some(undone) if !error.is_retryable() && error.kind() != ErrorKind::TransactionEnded => {
                 if undone.cause.is_some() {
-                    tracing::error!(error = format!("{error:#}"), "a request failed");
+                    tracing::error!(error = error.details(), "a request failed");
                 }
                 undone.reply.take()
             }

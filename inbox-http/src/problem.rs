@@ -156,7 +156,7 @@ pub(crate) fn of(error: &Error) -> Response {
         );
     }
     if error.is_retryable() {
-        tracing::warn!(error = format!("{error:#}"), "a request must be repeated");
+        tracing::warn!(error = error.details(), "a request must be repeated");
         let response = problem(
             StatusCode::SERVICE_UNAVAILABLE,
             "unavailable",
@@ -165,6 +165,6 @@ pub(crate) fn of(error: &Error) -> Response {
         );
         return retry_after(response, None);
     }
-    tracing::error!(error = format!("{error:#}"), "a request failed");
+    tracing::error!(error = error.details(), "a request failed");
     internal()
 }

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
+use inbox_core::store::internal::cut_error;
 use inbox_core::{BlockedKey, MessageId, Pending, PendingChange, PendingMessage, PendingState, Record, Upkeep, input};
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -133,7 +134,7 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, m
         }
         @if !pending.error.is_empty() {
             h2 { "Last error" }
-            pre.error { (cut(&pending.error).0) }
+            pre.error { (shown_error(&pending.error)) }
         }
         @if pending.state != PendingState::Leased { (content("Payload", &message.payload, &page_of(pending, "payload"))) }
         @if let Some(original) = original { (content("Original payload", original, &page_of(pending, "original"))) }
@@ -243,4 +244,10 @@ fn content(title: &str, payload: &[u8], file: &str) -> Markup {
         }
         pre.binary[shown.format == "binary"] { (shown.text) }
     }
+}
+
+/// An error of an earlier version can be too long for a page, and its cause is at its end.
+fn shown_error(error: &str) -> String {
+    let (text, is_cut) = cut(error);
+    if is_cut { cut_error(error).into_owned() } else { text }
 }

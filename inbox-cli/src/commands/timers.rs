@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use inbox::Inbox;
 use inbox::operators::{TimerInfo, TimerRequest};
+use inbox::store::internal::cut_error;
 use serde_json::{Value, json};
 
 use super::pause::{chosen, describe};
@@ -93,7 +94,7 @@ fn show<S: Store>(session: &Session<S>, timers: &[(Inbox<S>, TimerInfo)]) -> Res
             &when(timer.next),
             &timer.subject,
             timer.schedule.as_deref().unwrap_or_default(),
-            remark.as_ref().unwrap_or(&timer.error),
+            &cut_error(remark.as_ref().unwrap_or(&timer.error)),
         ];
         rows.push(cells.map(clean).to_vec());
     }

@@ -52,7 +52,7 @@ async fn markup_is_escaped_in_every_field() {
 async fn long_ids_and_errors_are_cut() {
     let inbox = billing();
     let long = "ü".repeat(100_000);
-    park(&inbox, &dead(&inbox, &long, &format!("{long}\n{long}"))).await;
+    park(&inbox, &dead(&inbox, &long, &format!("{long}\n{long}: no amount"))).await;
     let router = inbox_ui::router(inbox);
     let body = get(&router, "/group?name=billing").await.body;
     assert!(body.len() < 20_000, "{} bytes", body.len());
@@ -66,6 +66,7 @@ async fn long_ids_and_errors_are_cut() {
         assert_eq!(answer.status, StatusCode::OK, "{page}");
         assert!(answer.body.len() < 100_000, "{page}: {} bytes", answer.body.len());
         assert!(!answer.body.contains("Nothing to discard"), "{page}");
+        assert_eq!(answer.body.contains("no amount"), page.starts_with("/message"));
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use inbox::store::internal::cut_error;
 use inbox::{PendingMessage, PendingState};
 use serde::Serialize;
 
@@ -88,6 +89,6 @@ pub(super) fn row(message: &PendingMessage) -> Vec<String> {
         .into(),
         age(message.created_at),
         next,
-        clean(message.error.lines().next().unwrap_or_default()),
+        clean(&cut_error(message.error.lines().next().unwrap_or_default())),
     ]
 }
