@@ -110,9 +110,8 @@ impl<P: Pool> CheckpointTable<'_, P> {
             Some(read) => read,
             None => self.read_unless_refused(group, prefix).await?,
         };
-        self.state
-            .could_read
-            .store(status.no_reads.is_none(), Ordering::Relaxed);
+        let can_read = status.no_reads.is_none();
+        self.state.could_read.store(can_read, Ordering::Relaxed);
         if let Some(obstacle) = status.no_reads {
             let (problem, remedy) = obstacle.problem_and_remedy(&self.db.names.checkpoints);
             return Err(Error::new(obstacle.kind(), format!("{problem}; {remedy}")));
@@ -126,19 +125,12 @@ impl<P: Pool> CheckpointTable<'_, P> {
             (Some(_), Some(_)) => &self.state.sql.update,
             (Some(_), None) => &self.state.sql.delete,
         };
-        let mut change = self
-            .db
-            .query(sql)
-            .bind(group.as_str())
-            .bind(swap.name)
-            .bind(swap.timeline);
+        let change = self.db.query(sql).bind(group.as_str());
+        let mut change = change.bind(swap.name).bind(swap.timeline);
         for text in [swap.expected, swap.new].into_iter().flatten() {
             change = change.bind(text);
         }
-        let setup = format!(
-            "{}; SET LOCAL synchronous_commit = local",
-            self.db.setups.read_committed
-        );
+        let setup = self.db.setups.read_committed.clone() + "; SET LOCAL synchronous_commit = local";
         Ok(!self.db.run_with(&setup, change).await?.is_empty())
     }
 
@@ -175,10 +167,8 @@ impl<P: Pool> CheckpointTable<'_, P> {
         }
         let sql = &self.state.sql;
         let queries = [self.db.query(&sql.state), self.by_prefix(group.as_str(), prefix)];
-        let script = self
-            .db
-            .try_script_and_hold(&self.db.setups.read_committed, &queries, End::Rollback);
-        let (rows, mut conn) = match script.await {
+        let setup = &self.db.setups.read_committed;
+        let (rows, mut conn) = match self.db.try_script_and_hold(setup, &queries, End::Rollback).await {
             Ok(Some(answer)) => answer,
             Err(error) if error.is_retryable() => return Err(error),
             // The status alone names the obstacle.

@@ -10,6 +10,10 @@ use crate::transaction::{HAS_STANDBYS, IDENTITY, identity_row};
 /// Names the conflict target, so that a violation of another unique index is an error and not a duplicate.
 const UNLESS_IT_EXISTS: &str = "ON CONFLICT (event_id, consumer_group) DO NOTHING";
 
+const ROWS_WITH_FINGERPRINTS: &str = "\
+SELECT $1, a.event_id, nullif(a.fingerprint, '00000000-0000-0000-0000-000000000000')
+                 FROM unnest($2::uuid[], $3::uuid[]) AS a (event_id, fingerprint)";
+
 columns! { record_row { ID, PROCESSED_AT, FINGERPRINT, HAS_STANDBYS, TABLE_SIZE } }
 columns! { answer_row { ANSWER, HAS_STANDBYS } }
 columns! { batch_row after identity_row { INSERTED, NEW_IDS } }
@@ -47,21 +51,8 @@ impl ClaimSql {
     pub(super) fn new(Names { table, .. }: &Names) -> Self {
         Self {
             table: table.clone(),
-            plain: Inserts::new(
-                table,
-                "consumer_group, event_id",
-                "VALUES ($1, $2)",
-                "SELECT $1, unnest($2::uuid[])",
-                "$3",
-            ),
-            with_fingerprint: Inserts::new(
-                table,
-                "consumer_group, event_id, fingerprint",
-                "VALUES ($1, $2, $3)",
-                "SELECT $1, a.event_id, nullif(a.fingerprint, '00000000-0000-0000-0000-000000000000')
-                 FROM unnest($2::uuid[], $3::uuid[]) AS a (event_id, fingerprint)",
-                "$4",
-            ),
+            plain: Inserts::new(table, "", "$1, $2", "SELECT $1, unnest($2::uuid[])", "$3"),
+            with_fingerprint: Inserts::new(table, ", fingerprint", "$1, $2, $3", ROWS_WITH_FINGERPRINTS, "$4"),
             find: find_records(table, "$2"),
             write_answer: format!(
                 "UPDATE {table} SET answer = $3 WHERE consumer_group = $1 AND event_id = $2 RETURNING {}",
@@ -90,9 +81,9 @@ impl ClaimSql {
 }
 
 impl Inserts {
-    fn new(table: &str, columns: &str, one_row: &str, many_rows: &str, known_ids: &str) -> Self {
-        let target = format!("{table} ({columns})");
-        let one = format!("INSERT INTO {target} {one_row} {UNLESS_IT_EXISTS}");
+    fn new(table: &str, further_column: &str, one_row: &str, many_rows: &str, known_ids: &str) -> Self {
+        let target = format!("{table} (consumer_group, event_id{further_column})");
+        let one = format!("INSERT INTO {target} VALUES ({one_row}) {UNLESS_IT_EXISTS}");
         Self {
             one_with_identity: format!("{one} RETURNING {IDENTITY}"),
             one,

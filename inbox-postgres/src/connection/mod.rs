@@ -2,7 +2,6 @@
 
 mod any_pool;
 mod borrowed;
-mod spare_slot;
 mod spares;
 mod table_size;
 

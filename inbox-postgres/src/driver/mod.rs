@@ -338,6 +338,8 @@ pub enum Value<'a> {
     Texts(Vec<String>),
 }
 
+const NULL: Value<'static> = Value::BigInt(None);
+
 impl Value<'_> {
     const fn is_null(&self) -> bool {
         matches!(
@@ -374,62 +376,55 @@ impl Row {
     /// Moves the value of a column out of the row.
     pub(crate) fn take<T: Column>(&mut self, column: usize) -> Result<T> {
         let value = match &mut self.0 {
-            Columns::Typed(values) => values
+            Columns::Typed(values) => values.get_mut(column).map(|value| std::mem::replace(value, NULL)),
+            Columns::Texts(texts) => texts
                 .get_mut(column)
-                .and_then(|value| T::read(std::mem::replace(value, Value::BigInt(None)))),
-            Columns::Texts(texts) => texts.get_mut(column).and_then(|text| T::parse(text.take())),
+                .and_then(|text| text.take().map_or(Some(NULL), T::PARSE)),
         };
-        value.ok_or_else(|| {
+        value.and_then(T::read).ok_or_else(|| {
             let message = "a column of the inbox's tables has the wrong type; compare them with `setup_sql`";
             Error::new(ErrorKind::Schema, message)
         })
     }
 }
 
+type Parse = fn(String) -> Option<Value<'static>>;
+
 /// A Rust type for the values of a column.
 pub(crate) trait Column: Sized {
-    fn read(value: Value<'static>) -> Option<Self>;
+    /// Converts a column of a [`TextRow`].
+    const PARSE: Parse;
 
-    /// Reads a column of a [`TextRow`].
-    fn parse(text: Option<String>) -> Option<Self>;
+    fn read(value: Value<'static>) -> Option<Self>;
 }
 
 impl<T: Column> Column for Option<T> {
+    const PARSE: Parse = T::PARSE;
+
     fn read(value: Value<'static>) -> Option<Self> {
         if value.is_null() {
             return Some(None);
         }
         T::read(value).map(Some)
     }
-
-    fn parse(text: Option<String>) -> Option<Self> {
-        if text.is_none() {
-            return Some(None);
-        }
-        T::parse(text).map(Some)
-    }
 }
 
 /// A `boolean` that was cast to `text`.
 impl Column for bool {
+    const PARSE: Parse = String::PARSE;
+
     fn read(value: Value<'static>) -> Option<Self> {
         String::read(value)?.parse().ok()
-    }
-
-    fn parse(text: Option<String>) -> Option<Self> {
-        text?.parse().ok()
     }
 }
 
 /// The bytes of any number of ids. One such value is cheaper to send and read than a row per id.
 impl Column for Vec<Uuid> {
+    const PARSE: Parse = Vec::<u8>::PARSE;
+
     fn read(value: Value<'static>) -> Option<Self> {
         let bytes = Option::<Vec<u8>>::read(value)?.unwrap_or_default();
         bytes.chunks(16).map(|id| Uuid::from_slice(id).ok()).collect()
-    }
-
-    fn parse(text: Option<String>) -> Option<Self> {
-        Self::read(Option::<Vec<u8>>::parse(text)?.into())
     }
 }
 
@@ -454,16 +449,13 @@ macro_rules! convert {
         }
 
         impl Column for $type {
+            const PARSE: Parse = |$text| $parse.map(<$type as Into<Value>>::into);
+
             fn read(value: Value<'static>) -> Option<Self> {
                 match value {
                     Value::$variant(value) => value.map(Into::into),
                     _ => None,
                 }
-            }
-
-            fn parse(text: Option<String>) -> Option<Self> {
-                let $text = text?;
-                $parse
             }
         }
     )*};

@@ -114,33 +114,19 @@ impl Session<'_> {
 
 impl Connection for Session<'_> {
     async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
-        let arguments = query.arguments.iter().map(argument);
+        let typed: Vec<_> = query.arguments.iter().map(argument).collect();
         let rows = match self.prepare(&query).await? {
-            Some(statement) => {
-                let arguments: Vec<_> = arguments.map(|(value, _)| value).collect();
-                self.client.query(&statement, &arguments).await?
-            }
-            None => {
-                self.client
-                    .query_typed(&query.sql, &arguments.collect::<Vec<_>>())
-                    .await?
-            }
+            Some(statement) => self.client.query(&statement, &untyped(&typed)).await?,
+            None => self.client.query_typed(&query.sql, &typed).await?,
         };
         Ok(rows.iter().map(read).collect::<Result<_, _>>()?)
     }
 
     async fn execute(&mut self, query: Query<'_>) -> Result<u64, BoxError> {
-        let arguments = query.arguments.iter().map(argument);
+        let typed: Vec<_> = query.arguments.iter().map(argument).collect();
         Ok(match self.prepare(&query).await? {
-            Some(statement) => {
-                let arguments: Vec<_> = arguments.map(|(value, _)| value).collect();
-                self.client.execute(&statement, &arguments).await?
-            }
-            None => {
-                self.client
-                    .execute_typed(&query.sql, &arguments.collect::<Vec<_>>())
-                    .await?
-            }
+            Some(statement) => self.client.execute(&statement, &untyped(&typed)).await?,
+            None => self.client.execute_typed(&query.sql, &typed).await?,
         })
     }
 
@@ -177,6 +163,10 @@ fn argument<'a>(value: &'a Value<'_>) -> (&'a (dyn ToSql + Sync), Type) {
         Value::Uuids(uuids) => (uuids, Type::UUID_ARRAY),
         Value::Texts(texts) => (texts, Type::TEXT_ARRAY),
     }
+}
+
+fn untyped<T: Copy>(arguments: &[(T, Type)]) -> Vec<T> {
+    arguments.iter().map(|(value, _)| *value).collect()
 }
 
 fn texts(row: &tokio_postgres::SimpleQueryRow) -> Result<TextRow, Error> {

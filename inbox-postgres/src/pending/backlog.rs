@@ -1,10 +1,8 @@
-//! What a store remembers about its table of pending messages between calls. None of it affects correctness.
+//! What a store remembers about the pending messages of a group between calls. None of it affects correctness.
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use inbox_core::{ConsumerGroup, PendingState};
-use parking_lot::Mutex;
+use inbox_core::PendingState;
 
 /// The result of a cheap look at a group.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,86 +28,6 @@ const WAKEUP_EXPIRY: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(crate) struct Backlog {
-    groups: Mutex<HashMap<ConsumerGroup, Group>>,
-}
-
-impl Backlog {
-    /// Returns the prospect of a take that begins now. A wake-up counts only for one.
-    pub(crate) fn start_take(&self, group: &ConsumerGroup) -> Prospect {
-        self.with(group, |group| {
-            let is_idle = group.busy_since.is_none() && !group.was_due;
-            let Some(woken_at) = group.woken_at.take() else {
-                return if is_idle { Prospect::Nothing } else { Prospect::Work };
-            };
-            if is_idle && !group.uses_keys && woken_at.elapsed() < WAKEUP_EXPIRY {
-                return Prospect::NewMessage;
-            }
-            group.busy_since.get_or_insert(woken_at);
-            Prospect::Work
-        })
-    }
-
-    /// Ignores a group from which this store has never taken.
-    pub(crate) fn note_wakeup(&self, group: &ConsumerGroup) {
-        if let Some(group) = self.groups.lock().get_mut(group) {
-            group.woken_at = Some(Instant::now());
-        }
-    }
-
-    /// Returns what the next take can assume, or `None` if it should begin with a glance.
-    pub(crate) fn guess(&self, group: &ConsumerGroup) -> Option<Glance> {
-        self.with(group, |group| {
-            group.busy_since.filter(|start| start.elapsed() < Sweep::PAUSE)?;
-            Some(Glance {
-                due: Some(PendingState::Waiting),
-                has_keys: group.has_keys,
-            })
-        })
-    }
-
-    pub(crate) fn note_glance(&self, group: &ConsumerGroup, glance: Glance) {
-        self.with(group, |group| {
-            group.busy_since = glance.due.map(|_| Instant::now());
-            group.has_keys = glance.has_keys;
-            group.was_due = glance.due.is_some();
-            if group.was_due || group.has_keys {
-                group.uses_keys = group.has_keys;
-            }
-        });
-    }
-
-    /// Notes whether the next take is likely to find a message.
-    pub(crate) fn set_busy(&self, group: &ConsumerGroup, is_busy: bool) {
-        self.with(group, |group| {
-            group.busy_since = is_busy.then(|| group.busy_since.unwrap_or_else(Instant::now));
-        });
-    }
-
-    /// Returns the key to start with, if it is time for a sweep.
-    pub(crate) fn start_sweep(&self, group: &ConsumerGroup) -> Option<String> {
-        self.with(group, |Group { sweep, .. }| {
-            if sweep.rests_since.is_some_and(|start| start.elapsed() < Sweep::PAUSE) {
-                return None;
-            }
-            sweep.rests_since = Some(Instant::now());
-            Some(sweep.next_key.clone())
-        })
-    }
-
-    /// A sweep that has repaired something continues with the next take.
-    pub(crate) fn end_sweep(&self, group: &ConsumerGroup, next_key: String, has_repaired: bool) {
-        let rests_since = (!has_repaired).then(Instant::now);
-        self.with(group, |group| group.sweep = Sweep { next_key, rests_since });
-    }
-
-    fn with<T>(&self, group: &ConsumerGroup, action: impl FnOnce(&mut Group) -> T) -> T {
-        let mut groups = self.groups.lock();
-        action(groups.entry(group.clone()).or_default())
-    }
-}
-
-#[derive(Default)]
-struct Group {
     /// Since when takes have done without a glance.
     busy_since: Option<Instant>,
     /// As of the last glance.
@@ -119,6 +37,64 @@ struct Group {
     uses_keys: bool,
     woken_at: Option<Instant>,
     sweep: Sweep,
+}
+
+impl Backlog {
+    /// Returns the prospect of a take that begins now. A wake-up counts only for one.
+    pub(crate) fn start_take(&mut self) -> Prospect {
+        let is_idle = self.busy_since.is_none() && !self.was_due;
+        let Some(woken_at) = self.woken_at.take() else {
+            return if is_idle { Prospect::Nothing } else { Prospect::Work };
+        };
+        if is_idle && !self.uses_keys && woken_at.elapsed() < WAKEUP_EXPIRY {
+            return Prospect::NewMessage;
+        }
+        self.busy_since.get_or_insert(woken_at);
+        Prospect::Work
+    }
+
+    pub(crate) fn note_wakeup(&mut self) {
+        self.woken_at = Some(Instant::now());
+    }
+
+    /// Returns what the next take can assume, or `None` if it should begin with a glance.
+    pub(crate) fn guess(&self) -> Option<Glance> {
+        self.busy_since.filter(|start| start.elapsed() < Sweep::PAUSE)?;
+        Some(Glance {
+            due: Some(PendingState::Waiting),
+            has_keys: self.has_keys,
+        })
+    }
+
+    pub(crate) fn note_glance(&mut self, glance: Glance) {
+        self.busy_since = glance.due.map(|_| Instant::now());
+        self.has_keys = glance.has_keys;
+        self.was_due = glance.due.is_some();
+        if self.was_due || self.has_keys {
+            self.uses_keys = self.has_keys;
+        }
+    }
+
+    /// Notes whether the next take is likely to find a message.
+    pub(crate) fn set_busy(&mut self, is_busy: bool) {
+        self.busy_since = is_busy.then(|| self.busy_since.unwrap_or_else(Instant::now));
+    }
+
+    /// Returns the key to start with, if it is time for a sweep.
+    pub(crate) fn start_sweep(&mut self) -> Option<String> {
+        let sweep = &mut self.sweep;
+        if sweep.rests_since.is_some_and(|start| start.elapsed() < Sweep::PAUSE) {
+            return None;
+        }
+        sweep.rests_since = Some(Instant::now());
+        Some(sweep.next_key.clone())
+    }
+
+    /// A sweep that has repaired something continues with the next take.
+    pub(crate) fn end_sweep(&mut self, next_key: String, has_repaired: bool) {
+        let rests_since = (!has_repaired).then(Instant::now);
+        self.sweep = Sweep { next_key, rests_since };
+    }
 }
 
 /// The position of the sweep, which visits the ordering keys of a group in a circle to repair the hints of older versions.

@@ -19,21 +19,14 @@ const FAIL: &str = "SELECT current_setting('inbox: an enqueue was cancelled, so 
 /// The server names it in its error for the next call after a cancellation.
 const CURSOR: &str = "inbox_enqueue_was_cancelled";
 
-/// How a call reaches the server.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sending {
-    /// Its first poll sends all that it writes, so a cancellation comes too late to lose anything.
-    AtOnce,
-    InSteps,
-}
-
 /// What makes the commit fail.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Cursor {
+pub(crate) enum Cursor {
     /// It is declared at the cancellation.
     OnDrop,
     /// It is declared before the call, and closed after it. That takes two round trips.
     InAdvance,
+    /// The call's first poll sends all that it writes, so a cancellation comes too late to lose anything.
     NotNeeded,
 }
 
@@ -44,12 +37,8 @@ pub(crate) struct Unfinished<'t, T: Transaction> {
 }
 
 impl<'t, T: Transaction> Unfinished<'t, T> {
-    pub(crate) async fn begin(tx: &'t mut T, sending: Sending) -> Result<Self> {
-        let cursor = match sending {
-            _ if T::QUEUES_STATEMENTS => Cursor::OnDrop,
-            Sending::AtOnce => Cursor::NotNeeded,
-            Sending::InSteps => Cursor::InAdvance,
-        };
+    pub(crate) async fn begin(tx: &'t mut T, needed: Cursor) -> Result<Self> {
+        let cursor = if T::QUEUES_STATEMENTS { Cursor::OnDrop } else { needed };
         if cursor == Cursor::InAdvance {
             run_statements(tx, &declare(CURSOR)).await?;
         }

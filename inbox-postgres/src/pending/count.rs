@@ -30,11 +30,11 @@ impl CountStart {
 
 impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn count_all(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        let surveyor = self.state.surveyors.of(group);
+        let surveyor = &self.state.groups.of(group).surveyor;
         let bounds = surveyor.bounds(self, group).await?;
         let began = Instant::now();
         let rows = if let Some(bounds) = bounds {
-            self.count_within(group, &bounds, &surveyor).await?
+            self.count_within(group, &bounds, surveyor).await?
         } else {
             let count = self.on_pending(&self.sql.messages.count, group);
             self.inspect_often(&self.db.setups.read_committed, count).await?

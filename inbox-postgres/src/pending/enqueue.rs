@@ -5,7 +5,7 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Enqueued, Error, PendingMessage, Processed, Result, duration_to_micros};
 
 use super::PendingTable;
-use super::cancellation::{Sending, Unfinished};
+use super::cancellation::{Cursor, Unfinished};
 use super::park::{Delayed, bind_all, portions};
 use super::row::{bind_message, stored_key};
 use super::sql::enqueue::Enqueues;
@@ -22,18 +22,18 @@ impl<P: Pool> PendingTable<'_, P> {
         tx: &mut T,
         messages: &[Delayed<'_>],
     ) -> Result<Vec<Result<Enqueued>>> {
-        let sending = self.sending(tx, messages).unwrap_or(Sending::InSteps);
-        let unfinished = Unfinished::begin(tx, sending).await?;
+        let cursor = self.cursor_for(tx, messages).unwrap_or(Cursor::InAdvance);
+        let unfinished = Unfinished::begin(tx, cursor).await?;
         let answers = self.enqueue_on(&mut *unfinished.tx, &mut None, messages).await;
         unfinished.finish(answers).await
     }
 
-    /// Returns `None` if the first statement of an enqueue is not known yet.
-    fn sending<T: Transaction>(&self, tx: &mut T, messages: &[Delayed<'_>]) -> Option<Sending> {
+    /// Returns `None` unless the enqueue is a single statement that is known to be prepared.
+    fn cursor_for<T: Transaction>(&self, tx: &mut T, messages: &[Delayed<'_>]) -> Option<Cursor> {
         let statements = self.known_statements().filter(|_| !T::QUEUES_STATEMENTS)?;
         let sql = statements.enqueue.fitting()?.for_count(messages.len());
         let is_at_once = portions(messages).ok()?.count() == 1 && tx.has_prepared(&self.state.size.mark(sql));
-        Some(if is_at_once { Sending::AtOnce } else { Sending::InSteps })
+        is_at_once.then_some(Cursor::NotNeeded)
     }
 
     pub(crate) async fn enqueue_on<C: Connection>(

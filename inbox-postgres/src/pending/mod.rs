@@ -6,6 +6,7 @@ mod cancellation;
 mod count;
 mod enqueue;
 mod find;
+mod groups;
 mod lease;
 mod locate;
 mod operators;
@@ -22,10 +23,9 @@ use std::sync::{Arc, OnceLock};
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Key, Lease, Result};
 
-use self::backlog::Backlog;
 pub(crate) use self::bounds::Pause;
-use self::bounds::Surveyors;
-pub(crate) use self::cancellation::{Sending, Unfinished};
+pub(crate) use self::cancellation::{Cursor, Unfinished};
+use self::groups::Groups;
 pub(crate) use self::park::MAX_PAYLOAD_BYTES;
 use self::sql::Statements;
 use self::wakeup::Wakeups;
@@ -42,8 +42,7 @@ pub(crate) struct PendingTableState {
     qualified: OnceLock<Statements>,
     /// `None` if they are turned off.
     wakeups: Option<Arc<Wakeups>>,
-    backlog: Backlog,
-    surveyors: Surveyors,
+    groups: Groups,
     size: TableSize,
 }
 
@@ -53,8 +52,7 @@ impl PendingTableState {
             sql: Statements::new(names.clone()),
             qualified: OnceLock::new(),
             wakeups: has_wakeups.then(|| Wakeups::of(spares)),
-            backlog: Backlog::default(),
-            surveyors: Surveyors::default(),
+            groups: Groups::default(),
             size: TableSize::default(),
         }
     }

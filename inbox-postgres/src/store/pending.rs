@@ -11,7 +11,7 @@ use inbox_core::{
 
 use super::PostgresInbox;
 use crate::driver::{Pool, Transaction};
-use crate::pending::{Sending, Unfinished};
+use crate::pending::{Cursor, Unfinished};
 use crate::transaction::PostgresTx;
 
 // Each method for batches runs one or two statements, however many messages there are.
@@ -168,7 +168,7 @@ impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
         key: &Key,
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
-        let unfinished = Unfinished::begin(tx, Sending::InSteps).await?;
+        let unfinished = Unfinished::begin(tx, Cursor::InAdvance).await?;
         let previous = self.messages().replace_on(&mut *unfinished.tx, key, new).await;
         unfinished.finish(previous).await
     }

@@ -61,7 +61,8 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
     }
 
     /// In a minute with more than a thousand records, an age can be off by up to a minute. Returns
-    /// [`ErrorKind::Unsupported`] if the table has no [index for purging](PostgresInbox::setup_sql).
+    /// [`ErrorKind::Unsupported`](inbox_core::ErrorKind::Unsupported) if the table has no
+    /// [index for purging](PostgresInbox::setup_sql).
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
         self.upkeep().record_ages(group).await
     }

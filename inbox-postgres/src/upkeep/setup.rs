@@ -21,7 +21,7 @@ const LONGEST_LOCK_WAIT: Duration = Duration::from_millis(1_500);
 
 /// How long a step tries to get its locks.
 const PATIENCE: Duration = Duration::from_mins(1);
-const PATIENCE_FOR_ADDITIONS: Duration = Duration::from_secs(2);
+const INDEX_PATIENCE: Duration = Duration::from_secs(2);
 
 type Progress<'a> = &'a (dyn Fn(SetupProgress) + Send + Sync);
 
@@ -42,25 +42,30 @@ impl<P: Pool> Maintenance<'_, P> {
             Some(version) if version < SchemaVersion::CURRENT => self.migrate(progress).await?,
             Some(version) => version.require_known()?,
         }
+        let sql = &self.state.setup;
         let mut tx = self.db.begin_read_committed().await?;
         try_tables(store, &mut tx).await?;
         self.messages.remember_tables(&mut tx).await?;
         let is_sequence_behind = self.is_sequence_behind(&mut tx, None).await?;
-        let has_checkpoints = !self.is_needed(&mut tx, &self.state.setup.create_checkpoints).await?;
-        let has_running_index = !self.is_needed(&mut tx, &self.state.setup.index_running).await?;
+        let has_checkpoints = !self.is_needed(&mut tx, &sql.create_checkpoints).await?;
+        let has_running_index = !self.is_needed(&mut tx, &sql.index_running).await?;
         tx.rollback().await?;
         try_rollback(store, &ConsumerGroup::internal()).await?;
         if is_sequence_behind {
-            self.complete(&self.state.positions.repair, progress).await?;
+            self.complete(&self.state.positions.repair, PATIENCE, progress).await?;
         }
-        if !has_checkpoints {
-            self.set_up_checkpoints().await?;
+        // The store works without these two.
+        if !has_checkpoints && let Err(error) = self.complete(&sql.create_checkpoints, PATIENCE, &|_| {}).await {
+            if error.is_retryable() {
+                return Err(error);
+            }
+            log_omission("create the table of checkpoints", &error);
         }
-        if !has_running_index {
-            self.index_running().await;
+        if !has_running_index && let Err(error) = self.complete(&sql.index_running, INDEX_PATIENCE, &|_| {}).await {
+            log_omission("add the index of running messages", &error);
         }
         if let Some(functions) = &self.state.functions {
-            self.complete(functions, progress).await?;
+            self.complete(functions, PATIENCE, progress).await?;
         }
         Ok(())
     }
@@ -75,43 +80,12 @@ impl<P: Pool> Maintenance<'_, P> {
     /// Runs the steps that this database needs.
     async fn migrate(&self, progress: Progress<'_>) -> Result<()> {
         for step in &self.state.setup.steps {
-            self.complete(step, progress).await?;
+            self.complete(step, PATIENCE, progress).await?;
         }
         Ok(())
     }
 
-    /// Creates the table of checkpoints if the server lets this role do so. The store works without it.
-    async fn set_up_checkpoints(&self) -> Result<()> {
-        match self.complete(&self.state.setup.create_checkpoints, &|_| {}).await {
-            Err(error) if !error.is_retryable() => {
-                let cause = std::error::Error::source(&error).map(ToString::to_string);
-                tracing::info!(
-                    cause,
-                    "cannot create the table of checkpoints; `check` says what to run"
-                );
-                Ok(())
-            }
-            completed => completed,
-        }
-    }
-
-    /// Adds the index of running messages if the server lets this role do so within a few seconds. The store works without it.
-    async fn index_running(&self) {
-        let step = &self.state.setup.index_running;
-        if let Err(error) = self.complete_within(step, PATIENCE_FOR_ADDITIONS, &|_| {}).await {
-            let cause = std::error::Error::source(&error).map(ToString::to_string);
-            tracing::info!(
-                cause,
-                "cannot add the index of running messages; `check` says what to run"
-            );
-        }
-    }
-
-    async fn complete(&self, step: &Step, progress: Progress<'_>) -> Result<()> {
-        self.complete_within(step, PATIENCE, progress).await
-    }
-
-    async fn complete_within(&self, step: &Step, patience: Duration, progress: Progress<'_>) -> Result<()> {
+    async fn complete(&self, step: &Step, patience: Duration, progress: Progress<'_>) -> Result<()> {
         let mut done = 0;
         let mut lock_wait = SHORTEST_LOCK_WAIT;
         let mut last_advance = Instant::now();
@@ -175,4 +149,9 @@ impl<P: Pool> Maintenance<'_, P> {
         tx.commit().await?;
         Ok(Advance::Finished)
     }
+}
+
+fn log_omission(addition: &str, error: &Error) {
+    let cause = std::error::Error::source(error).map(ToString::to_string);
+    tracing::info!(cause, "cannot {addition}; `check` says what to run");
 }

@@ -19,7 +19,6 @@ mod pause;
 mod survey;
 mod writers;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -75,15 +74,6 @@ impl Query<'_> {
     pub(crate) fn bind_bounds(self, bounds: Option<&Bounds>) -> Self {
         self.bind_times(bounds)
             .bind(bounds.and_then(|bounds| bounds.positions.clone()))
-    }
-}
-
-#[derive(Default)]
-pub(crate) struct Surveyors(Mutex<HashMap<ConsumerGroup, Arc<Surveyor>>>);
-
-impl Surveyors {
-    pub(crate) fn of(&self, group: &ConsumerGroup) -> Arc<Surveyor> {
-        Arc::clone(self.0.lock().entry(group.clone()).or_default())
     }
 }
 

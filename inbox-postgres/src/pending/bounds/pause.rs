@@ -7,19 +7,15 @@ const SHARE: u32 = 30;
 
 /// The time after a search in which no other begins.
 #[derive(Default, Clone, Copy)]
-pub(crate) struct Pause {
-    end: Option<Instant>,
-}
+pub(crate) struct Pause(Option<Instant>);
 
 impl Pause {
     /// Begins after a search that `took` so long, and lasts `at_least` so long.
     pub(crate) fn after(took: Duration, at_least: Duration) -> Self {
-        Self {
-            end: Some(Instant::now() + at_least.max(took * SHARE)),
-        }
+        Self(Some(Instant::now() + at_least.max(took * SHARE)))
     }
 
     pub(crate) fn is_over(self) -> bool {
-        self.end.is_none_or(|end| end <= Instant::now())
+        self.0.is_none_or(|end| end <= Instant::now())
     }
 }

@@ -74,10 +74,8 @@ impl Survey {
             return Ok(false);
         }
         let server = [table.db.query(&table.sql.bounds.server)];
-        let script = table
-            .db
-            .try_script(&table.db.setups.in_index_order, &server, End::Rollback);
-        let Some(rows) = script.await? else {
+        let setup = &table.db.setups.in_index_order;
+        let Some(rows) = table.db.try_script(setup, &server, End::Rollback).await? else {
             return Ok(false);
         };
         self.note_server(&mut one(rows)?, state)?;

@@ -1,4 +1,4 @@
-//! The takes of an idle consumer, as [scripts](crate::transaction::Database::try_script). An ordinary take follows if these cannot decide.
+//! The takes of an idle consumer, as scripts. An ordinary take follows if these cannot decide.
 
 use std::time::Instant;
 
@@ -6,7 +6,8 @@ use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Result, Take};
 
 use crate::driver::Pool;
 use crate::pending::PendingTable;
-use crate::pending::bounds::{Bounds, Surveyor};
+use crate::pending::bounds::Bounds;
+use crate::pending::groups::GroupState;
 use crate::transaction::End;
 
 /// A script commits its leases before its answer has arrived, so that must not take long. It leases nothing if more bytes are due.
@@ -21,23 +22,21 @@ impl<P: Pool> PendingTable<'_, P> {
         &self,
         group: &ConsumerGroup,
         mut take: Take,
-        surveyor: &Surveyor,
+        GroupState { backlog, surveyor }: &GroupState,
     ) -> Result<Vec<PendingMessage>> {
         if !self.db.has_scripts() || surveyor.has_bounds() {
             // The ordinary take then does without a glance.
-            self.state.backlog.set_busy(group, true);
+            backlog.lock().set_busy(true);
             return Ok(Vec::new());
         }
         take.bytes = take.bytes.min(MOST_BYTES);
         let lease = [self.without_keys_query(&self.sql.take.waiting_without_keys, group, take, None)];
         let began = Instant::now();
-        let rows = self
-            .db
-            .try_script(&self.db.setups.with_indexes, &lease, End::Commit)
-            .await?;
+        let setup = &self.db.setups.with_indexes;
+        let rows = self.db.try_script(setup, &lease, End::Commit).await?;
         surveyor.spent(began.elapsed());
         let mut round = self.read_without_keys(rows.unwrap_or_default(), group, PendingState::Waiting)?;
-        self.state.backlog.set_busy(group, round.taken.len() > 1);
+        backlog.lock().set_busy(round.taken.len() > 1);
         round.taken.sort_by_key(|(position, _)| *position);
         Ok(round.taken.into_iter().map(|(_, pending)| pending).collect())
     }

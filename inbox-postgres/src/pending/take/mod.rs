@@ -72,10 +72,11 @@ impl Round {
 
 impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        let surveyor = self.state.surveyors.of(group);
-        let prospect = self.state.backlog.start_take(group);
+        let known = self.state.groups.of(group);
+        let surveyor = &known.surveyor;
+        let prospect = known.backlog.lock().start_take();
         if prospect == Prospect::NewMessage {
-            let taken = self.take_new(group, take, &surveyor).await?;
+            let taken = self.take_new(group, take, &known).await?;
             if !taken.is_empty() {
                 return Ok(taken);
             }
@@ -157,9 +158,9 @@ impl<P: Pool> PendingTable<'_, P> {
     async fn commit_leases(&self, group: &ConsumerGroup, search: &mut Search) -> Result<Round> {
         let mut tx = self.db.begin_with(&self.db.setups.with_indexes).await?;
         self.db.remember_session(&mut tx).await?;
-        let backlog = &self.state.backlog;
+        let backlog = &self.state.groups.of(group).backlog;
         // The statement that takes any message is expensive to plan and to start, so cheaper ones come first.
-        let guess = backlog.guess(group);
+        let guess = backlog.lock().guess();
         let mut glance = match guess {
             Some(guess) => guess,
             None => self.glance(&mut tx, group, search).await?,
@@ -173,7 +174,7 @@ impl<P: Pool> PendingTable<'_, P> {
         }
         if glance.due.is_some() && round.taken.is_empty() {
             round = self.lease_due(&mut tx, group, search).await?;
-            backlog.set_busy(group, !round.taken.is_empty());
+            backlog.lock().set_busy(!round.taken.is_empty());
         }
         // With bounds, a sweep is slow, and surveys decide when it is due.
         if glance.has_keys && search.bounds.is_none() {
@@ -200,7 +201,7 @@ impl<P: Pool> PendingTable<'_, P> {
             due: optional_state(&mut row, glance_row::DUE_STATE)?,
             has_keys: row.take(glance_row::HAS_KEYS)? || bounds.is_some_and(|bounds| bounds.has_keys),
         };
-        self.state.backlog.note_glance(group, glance);
+        self.state.groups.of(group).backlog.lock().note_glance(glance);
         Ok(glance)
     }
 
@@ -302,7 +303,7 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 
     fn start_sweep<'a>(&self, group: &'a ConsumerGroup) -> Option<Query<'a>> {
-        let first_key = self.state.backlog.start_sweep(group)?;
+        let first_key = self.state.groups.of(group).backlog.lock().start_sweep()?;
         let query = self.on_pending(&self.sql.take.sweep, group);
         Some(query.bind(first_key).bind(KEYS_PER_SWEEP))
     }
@@ -311,7 +312,8 @@ impl<P: Pool> PendingTable<'_, P> {
         let mut row = one(rows)?;
         let next_key = row.take::<Option<String>>(sweep_row::NEXT_KEY)?.unwrap_or_default();
         let has_repaired = row.take::<i64>(sweep_row::CLEARED_HINTS)? > 0;
-        self.state.backlog.end_sweep(group, next_key, has_repaired);
+        let known = self.state.groups.of(group);
+        known.backlog.lock().end_sweep(next_key, has_repaired);
         Ok(has_repaired)
     }
 }

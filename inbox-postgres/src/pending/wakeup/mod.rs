@@ -55,7 +55,7 @@ impl<P: Pool> PendingTable<'_, P> {
     /// statements must be the qualified ones.
     pub(crate) fn announce(&self, identity: Option<Identity>, group: &ConsumerGroup) {
         // The consumers of this process do not wait for the notification.
-        self.state.backlog.note_wakeup(group);
+        self.state.groups.note_wakeup(group);
         if let Some((identity, wakeups)) = identity.zip(self.state.wakeups.as_ref()) {
             let topic = Topic::of(&self.sql.names, group);
             Announcer::watch(wakeups, identity.transaction, topic);
@@ -68,7 +68,7 @@ impl<P: Pool> PendingTable<'_, P> {
         };
         let topic = Topic::of(&self.statements_of_pool().await?.names, group);
         let wake = || {
-            self.state.backlog.note_wakeup(group);
+            self.state.groups.note_wakeup(group);
             wake();
         };
         wakeups.listeners.listen(&wakeups.spares, topic, &wake).await

@@ -2,8 +2,8 @@
 
 use inbox_core::{ConsumerGroup, Health, Result};
 
-use super::catalog::Catalog;
-use crate::driver::Pool;
+use super::catalog::{catalog_row, take_list};
+use crate::driver::{Pool, Row};
 use crate::schema::catalog::ROW_SECURITY_REMEDY;
 use crate::transaction::{DECLARE_GUARD, PostgresTx, replicas};
 use crate::upkeep::Maintenance;
@@ -31,16 +31,16 @@ impl<P: Pool> Maintenance<'_, P> {
     }
 
     /// Reports what no failing statement would show.
-    pub(crate) fn report_access(&self, catalog: &Catalog, health: &mut Health) {
+    pub(crate) fn report_access(&self, catalog: &mut Row, health: &mut Health) -> Result<()> {
         let names = &self.db.names;
-        for table in &catalog.with_hidden_rows {
+        for table in &take_list(catalog, catalog_row::WITH_HIDDEN_ROWS)? {
             health.fault(row_security_problem(table), ROW_SECURITY_REMEDY);
         }
-        if !catalog.may_purge {
+        if !catalog.take::<bool>(catalog_row::MAY_PURGE)? {
             let remedy = format!("grant DELETE on {}, unless another role purges", names.table);
             health.warning("this role cannot delete records: purges fail", remedy);
         }
-        for role in &catalog.unintended_writers {
+        for role in &take_list(catalog, catalog_row::UNINTENDED_WRITERS)? {
             health.warning(
                 format!("{role} can write to the inbox's tables by default, and so can add, drop or repeat messages"),
                 format!(
@@ -49,6 +49,7 @@ impl<P: Pool> Maintenance<'_, P> {
                 ),
             );
         }
+        Ok(())
     }
 
     /// This is no error, because each tenant can have a consumer of its own.

@@ -1,6 +1,6 @@
-//! [`Catalog`]: what a check reads from the server's catalogs. That is one query, because the server can be far away.
+//! What a check reads from the server's catalogs. That is one query, because the server can be far away.
 
-use inbox_core::{Error, ErrorKind, Result, SchemaVersion};
+use inbox_core::{Error, ErrorKind, Result};
 
 use super::connection_limits::LIMITS;
 use crate::connection::columns;
@@ -19,24 +19,10 @@ columns! { catalog_row {
     HAS_CONNECTION_LIMITS, HAS_STANDBYS, LACKS_STANDBYS, LACKS_RUNNING_INDEX,
 } }
 
-#[allow(clippy::struct_excessive_bools, reason = "the answers are independent")]
-pub(crate) struct Catalog {
-    pub(crate) has_current_version: bool,
-    pub(crate) unlogged: Vec<String>,
-    pub(crate) with_hidden_rows: Vec<String>,
-    pub(crate) unintended_writers: Vec<String>,
-    pub(crate) may_purge: bool,
-    pub(crate) has_connection_limits: bool,
-    pub(crate) has_standbys: bool,
-    pub(crate) lacks_standbys: bool,
-    pub(crate) lacks_running_index: bool,
-    /// Whether each of the caller's conditions is true.
-    pub(crate) conditions: Vec<bool>,
-}
-
 impl<P: Pool> Maintenance<'_, P> {
+    /// Returns a [`catalog_row`], followed by whether each of the `conditions` is true.
     /// Also works without the tables, and remembers the session.
-    pub(crate) async fn read_catalog(&self, tx: &mut PostgresTx<P>, conditions: &[&str]) -> Result<Catalog> {
+    pub(crate) async fn read_catalog(&self, tx: &mut PostgresTx<P>, conditions: &[&str]) -> Result<Row> {
         let sql = self.state;
         let mut columns = vec![
             format!("({COPY_SESSION})"),
@@ -52,26 +38,13 @@ impl<P: Pool> Maintenance<'_, P> {
             )),
             whether(&sql.setup.index_running.is_needed),
         ];
-        let of_conditions = columns.len()..columns.len() + conditions.len();
         columns.extend(conditions.iter().copied().map(whether));
         let query = self.db.query(format!("SELECT {}", columns.join(", ")));
         let mut row = tx.row(query).await?;
 
         let session = row.take(catalog_row::SESSION)?;
         self.db.setups.session.get_or_init(|| session);
-        let version: Option<i64> = row.take(catalog_row::VERSION)?;
-        Ok(Catalog {
-            has_current_version: version == Some(SchemaVersion::CURRENT.get().into()),
-            unlogged: take_list(&mut row, catalog_row::UNLOGGED)?,
-            with_hidden_rows: take_list(&mut row, catalog_row::WITH_HIDDEN_ROWS)?,
-            unintended_writers: take_list(&mut row, catalog_row::UNINTENDED_WRITERS)?,
-            may_purge: row.take(catalog_row::MAY_PURGE)?,
-            has_connection_limits: row.take(catalog_row::HAS_CONNECTION_LIMITS)?,
-            has_standbys: row.take(catalog_row::HAS_STANDBYS)?,
-            lacks_standbys: row.take(catalog_row::LACKS_STANDBYS)?,
-            lacks_running_index: row.take(catalog_row::LACKS_RUNNING_INDEX)?,
-            conditions: of_conditions.map(|column| row.take(column)).collect::<Result<_>>()?,
-        })
+        Ok(row)
     }
 }
 
@@ -84,7 +57,7 @@ fn list_of(query: &str) -> String {
     format!("to_json(ARRAY({query}))::text")
 }
 
-fn take_list(row: &mut Row, column: usize) -> Result<Vec<String>> {
+pub(super) fn take_list(row: &mut Row, column: usize) -> Result<Vec<String>> {
     let list = serde_json::from_str(&row.take::<String>(column)?);
     list.map_err(|error| Error::new(ErrorKind::Store, "the database returned an invalid list").with_source(error))
 }

@@ -6,12 +6,12 @@ mod connection_limits;
 mod language;
 
 use inbox_core::store::internal::{Consequence, answered, require_rolled_back, unless_provided, write_test_message};
-use inbox_core::{Error, ErrorKind, Health, Key, Pending, Result, Severity, Transactions};
+use inbox_core::{Error, ErrorKind, Health, Key, Pending, Result, SchemaVersion, Severity, Transactions};
 
-use self::catalog::Catalog;
+use self::catalog::{catalog_row, take_list};
 use super::Maintenance;
 use crate::connection::columns;
-use crate::driver::Pool;
+use crate::driver::{Pool, Row};
 use crate::error;
 use crate::transaction::replicas::{self, COMMITS_WAIT, SEES_POSITIONS};
 use crate::transaction::{HAS_STANDBYS, PostgresTx};
@@ -144,22 +144,22 @@ impl<P: Pool> Maintenance<'_, P> {
         tx: &mut PostgresTx<P>,
         health: &mut Health,
     ) -> Result<Option<Key>> {
-        let catalog = self.check_settings(tx, health).await?;
-        if catalog.has_connection_limits {
+        let mut catalog = self.check_settings(tx, health).await?;
+        if catalog.take(catalog_row::HAS_CONNECTION_LIMITS)? {
             self.check_connection_limits(tx, health).await?;
         }
-        for table in &catalog.unlogged {
+        for table in &take_list(&mut catalog, catalog_row::UNLOGGED)? {
             health.fault(
                 format!("the table {table} is unlogged: a crash of the server or a failover empties it"),
                 format!("run ALTER TABLE {table} SET LOGGED"),
             );
         }
-        if !catalog.has_current_version {
+        if catalog.take::<Option<i64>>(catalog_row::VERSION)? != Some(SchemaVersion::CURRENT.get().into()) {
             // This finds the reason.
             self.db.require_current_version(tx).await?;
         }
-        self.report_access(&catalog, health);
-        if catalog.lacks_standbys {
+        self.report_access(&mut catalog, health)?;
+        if catalog.take(catalog_row::LACKS_STANDBYS)? {
             health.fault(
                 "too few synchronous standbys are connected: commits wait until they are back",
                 "start the standbys in synchronous_standby_names",
@@ -168,10 +168,10 @@ impl<P: Pool> Maintenance<'_, P> {
             return Ok(None);
         }
         // First, because the trial would take a missing privilege for standbys that do not answer.
-        self.try_guards(tx, catalog.has_standbys).await?;
+        self.try_guards(tx, catalog.take(catalog_row::HAS_STANDBYS)?).await?;
         let record = write_test_message(store, tx).await?;
         self.check_positions(tx, health).await?;
-        if catalog.lacks_running_index {
+        if catalog.take(catalog_row::LACKS_RUNNING_INDEX)? {
             health.note(format!(
                 "{} lacks the index of running messages, so ordering keys slow down during a backup; call `setup` as the \
                  table's owner, or run the output of `inbox setup --print-sql`",
@@ -182,13 +182,13 @@ impl<P: Pool> Maintenance<'_, P> {
         Ok(Some(record))
     }
 
-    /// Also returns the other facts, which come with the same query.
-    async fn check_settings(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<Catalog> {
+    /// Also returns the rest of the row, which comes with the same query.
+    async fn check_settings(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<Row> {
         let rules = rules();
         let conditions = rules.each_ref().map(|rule| rule.condition.as_str());
-        let catalog = self.read_catalog(tx, &conditions).await?;
-        for (rule, applies) in rules.into_iter().zip(&catalog.conditions) {
-            match (applies, rule.severity) {
+        let mut catalog = self.read_catalog(tx, &conditions).await?;
+        for (rule, column) in rules.into_iter().zip(catalog_row::END..) {
+            match (catalog.take(column)?, rule.severity) {
                 (true, Severity::Fault) => health.fault(rule.problem, rule.remedy),
                 (true, Severity::Warning) => health.warning(rule.problem, rule.remedy),
                 (false, _) => {}
