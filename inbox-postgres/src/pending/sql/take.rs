@@ -46,6 +46,9 @@ pub(crate) struct TakeSql {
     /// Takes `WithoutKeysArguments` and the bounds for times. Leases the next waiting messages if the group has no keys, all
     /// fit, and no message is interrupted. Returns a `without_keys_row` for each.
     pub(crate) waiting_without_keys: String,
+    /// The same for a script, which the server plans each time. The search for keys would be a quarter of that work, and
+    /// only saves locks: a due message with a key stops the statement anyway.
+    pub(crate) new_without_keys: String,
     /// The same for interrupted messages.
     pub(crate) interrupted_without_keys: String,
     /// Takes `HintsArguments` and the bounds. Returns the number of new hints.
@@ -64,11 +67,15 @@ impl TakeSql {
         let lowest = |argument| Lowest::from_argument(names, argument);
         let without_keys = lowest(WithoutKeysPlaceholders::ALL.bounds);
         let interrupted = is_any_due(pending, "running", &without_keys);
+        let keys = has_keys(pending, &without_keys);
+        let unless =
+            |state, obstacles: &[&str]| take_without_keys(pending, state, &obstacles.join(", "), &without_keys);
         Self {
             glance: glance(pending, &lowest(Placeholder::GROUP.next())),
             take: take(pending, &lowest(TakePlaceholders::ALL.bounds)),
-            waiting_without_keys: take_without_keys(pending, "waiting", &interrupted, &without_keys),
-            interrupted_without_keys: take_without_keys(pending, "running", "NULL", &without_keys),
+            waiting_without_keys: unless("waiting", &[&keys, &interrupted]),
+            new_without_keys: unless("waiting", &[&interrupted]),
+            interrupted_without_keys: unless("running", &[&keys]),
             set_hints: set_hints(pending, &lowest(HintsPlaceholders::ALL.bounds)),
             give_way: give_way(pending, &running_among_all(pending)),
             give_way_within_bounds: give_way(pending, &running_by_key(names)),
@@ -218,10 +225,10 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
     )
 }
 
-/// Leases nothing unless the expression `others_come_first` is NULL.
+/// Leases nothing unless all expressions in the list `obstacles` are NULL.
 ///
 /// A row that has changed since the statement began can have got a key, so the locked rows are checked too.
-fn take_without_keys(pending: &str, state: &str, others_come_first: &str, lowest: &Lowest<'_>) -> String {
+fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &Lowest<'_>) -> String {
     let WithoutKeysPlaceholders {
         limit,
         lease_micros,
@@ -229,9 +236,8 @@ fn take_without_keys(pending: &str, state: &str, others_come_first: &str, lowest
         ..
     } = WithoutKeysPlaceholders::ALL;
     let places = format!(
-        "SELECT place FROM due WHERE CASE WHEN coalesce({}, {others_come_first}) IS NULL
-             THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= {most_bytes} FROM due) END",
-        has_keys(pending, lowest),
+        "SELECT place FROM due WHERE CASE WHEN coalesce({obstacles}) IS NULL
+             THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= {most_bytes} FROM due) END"
     );
     format!(
         "WITH due AS MATERIALIZED (

@@ -30,7 +30,7 @@ impl<P: Pool> PendingTable<'_, P> {
             return Ok(Vec::new());
         }
         take.bytes = take.bytes.min(MOST_BYTES);
-        let lease = [self.without_keys_query(&self.sql.take.waiting_without_keys, group, take, None)];
+        let lease = [self.without_keys_query(&self.sql.take.new_without_keys, group, take, None)];
         let began = Instant::now();
         let setup = &self.db.setups.with_indexes;
         let rows = self.db.try_script(setup, &lease, End::Commit).await?;
