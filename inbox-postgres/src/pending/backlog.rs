@@ -27,6 +27,7 @@ pub(crate) enum Prospect {
 const WAKEUP_EXPIRY: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Backlog {
     /// Since when takes have done without a glance.
     busy_since: Option<Instant>,
@@ -35,6 +36,8 @@ pub(crate) struct Backlog {
     was_due: bool,
     /// As of the last glance that has seen a message.
     uses_keys: bool,
+    /// As of the last take that has got a message.
+    pub(super) has_standbys: bool,
     woken_at: Option<Instant>,
     sweep: Sweep,
 }
@@ -46,7 +49,7 @@ impl Backlog {
         let Some(woken_at) = self.woken_at.take() else {
             return if is_idle { Prospect::Nothing } else { Prospect::Work };
         };
-        if is_idle && !self.uses_keys && woken_at.elapsed() < WAKEUP_EXPIRY {
+        if is_idle && !self.uses_keys && !self.has_standbys && woken_at.elapsed() < WAKEUP_EXPIRY {
             return Prospect::NewMessage;
         }
         self.busy_since.get_or_insert(woken_at);

@@ -12,6 +12,7 @@ use super::row::{attempt, text};
 use super::sql::signatures::acquired_row;
 use crate::connection::{ticks, time, values};
 use crate::driver::{Pool, Row};
+use crate::transaction::PostgresTx;
 
 impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
@@ -31,7 +32,11 @@ impl<P: Pool> PendingTable<'_, P> {
                 token: row.take(acquired_row::TOKEN)?,
                 attempt: attempt(row.take(acquired_row::ATTEMPTS)?),
             };
-            tx.commit().await?;
+            if row.take::<i64>(acquired_row::HAS_STANDBYS)? == 0 {
+                tx.commit().await?;
+            } else {
+                Box::pin(self.confirm_or_undo(tx, key.group(), &[lease])).await?;
+            }
             return Ok(Acquired::Leased(lease));
         }
         let remaining = tx.rows(self.on_message(&self.sql.messages.remaining, key)).await?;
@@ -74,6 +79,30 @@ impl<P: Pool> PendingTable<'_, P> {
         let rows = self.db.run_with(&self.db.setups.with_indexes, query).await?;
         let due = |mut row: Row| time(&mut row, 0).transpose();
         rows.into_iter().filter_map(due).collect()
+    }
+
+    /// Commits new leases on a server with synchronous standbys.
+    pub(super) async fn confirm_or_undo(
+        &self,
+        tx: PostgresTx<P>,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<()> {
+        let confirmed = tx.commit_leases().await;
+        if confirmed.is_err() {
+            self.undo_leases(group, leases).await;
+        }
+        confirmed
+    }
+
+    /// Gives back leases that the caller will not get. If they expired, each message would lose an attempt.
+    pub(super) async fn undo_leases(&self, group: &ConsumerGroup, leases: &[Lease]) {
+        let setup = format!("{}; SET LOCAL synchronous_commit = local", self.db.setups.with_indexes);
+        let release = self.on_leases(&self.sql.messages.release, group, leases);
+        let at_once = release.bind(None::<String>).bind(0);
+        if let Err(error) = self.db.run_with(&setup, at_once).await {
+            tracing::debug!(%group, %error, "cannot give back unused leases; they expire");
+        }
     }
 
     /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.

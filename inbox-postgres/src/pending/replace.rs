@@ -11,6 +11,7 @@ use super::row::{bind_message, read};
 use super::sql::signatures::replaced_row;
 use crate::connection::{one, rows, ticks};
 use crate::driver::{Connection, Pool, Query};
+use crate::transaction::Identity;
 
 /// Each further attempt follows the commit of another transaction.
 const ATTEMPTS: usize = 20;
@@ -19,6 +20,7 @@ impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn replace_on<C: Connection>(
         &self,
         conn: &mut C,
+        identity: &mut Option<Identity>,
         key: &Key,
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
@@ -26,6 +28,7 @@ impl<P: Pool> PendingTable<'_, P> {
         let table = self.with_qualified_names(conn).await?;
         for _ in 0..ATTEMPTS {
             let mut row = one(rows(conn, table.replace_query(key, new)).await?)?;
+            Identity::remember_from(identity, &mut row, replaced_row::IDENTITY)?;
             self.state.size.set(row.take(replaced_row::TABLE_SIZE)?);
             if row.take::<i64>(replaced_row::IS_DONE)? == 0 {
                 continue;

@@ -68,7 +68,8 @@ with_single_forms!(
             key: &Key,
             new: Option<(&PendingMessage, Due)>,
         ) -> Result<Option<PendingMessage>> {
-            let previous = self.messages().replace_on(tx.conn(), key, new).await;
+            let (conn, identity) = tx.parts();
+            let previous = self.messages().replace_on(conn, identity, key, new).await;
             tx.close_if_broken(previous)
         }
 
@@ -169,7 +170,7 @@ impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
         let unfinished = Unfinished::begin(tx, Cursor::InAdvance).await?;
-        let previous = self.messages().replace_on(&mut *unfinished.tx, key, new).await;
+        let previous = self.messages().replace_on(unfinished.tx, &mut None, key, new).await;
         unfinished.finish(previous).await
     }
 }

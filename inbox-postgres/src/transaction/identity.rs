@@ -27,11 +27,16 @@ impl Identity {
     /// Reads the first columns of `row` into `known`. Keeps an earlier identity, because a handler may have begun
     /// another transaction since. A transaction that has written nothing has none.
     pub(crate) fn remember(known: &mut Option<Self>, row: &mut Row) -> Result<()> {
-        if let (None, Some(transaction)) = (&known, row.take(identity_row::TRANSACTION)?) {
+        Self::remember_from(known, row, 0)
+    }
+
+    /// The same for the columns from `first` on.
+    pub(crate) fn remember_from(known: &mut Option<Self>, row: &mut Row, first: usize) -> Result<()> {
+        if let (None, Some(transaction)) = (&known, row.take(first + identity_row::TRANSACTION)?) {
             *known = Some(Self {
                 transaction,
-                process: row.take(identity_row::PROCESS)?,
-                has_standbys: row.take::<i64>(identity_row::HAS_STANDBYS)? != 0,
+                process: row.take(first + identity_row::PROCESS)?,
+                has_standbys: row.take::<i64>(first + identity_row::HAS_STANDBYS)? != 0,
             });
         }
         Ok(())

@@ -8,6 +8,7 @@ mod identity;
 mod idle_limit;
 mod inline;
 mod interrupt;
+mod leases;
 pub(crate) mod replicas;
 mod script;
 mod session;

@@ -2,7 +2,7 @@
 //!
 //! A commit can be visible on the primary before a standby has it: after a restart of the primary, or if someone
 //! cancelled its wait. In the second case, `COMMIT` even succeeds, with a warning that drivers hide. A failover would
-//! lose such a commit, so the store confirms its commits and the records of duplicates.
+//! lose such a commit, so the store confirms its commits, its leases, and the records of duplicates.
 //!
 //! A role that may read the standbys' positions compares them with the primary's, which is proof. Any other role
 //! commits an empty transaction, which waits for everything before it, unless that wait is cancelled too.
@@ -32,8 +32,17 @@ coalesce(substring(lower(current_setting('synchronous_standby_names')) \
 /// of logical replication never get it.
 const WRITE_TO_LOG: &str = "pg_logical_emit_message(true, 'inbox', '')";
 
-const NOT_CONFIRMED: &str =
+pub(super) const NOT_CONFIRMED: &str =
     "the synchronous standbys have not confirmed the latest commits; check that they are connected";
+
+/// A role that may not see the states of standbys counts all of them. Commits ask the same function. The view
+/// `pg_stat_replication` leaves out a sender without a session, such as a provider's background worker.
+const STANDBYS: &str = "SELECT count(*) FROM pg_stat_get_wal_senders() WHERE sync_state IS DISTINCT FROM 'async'";
+
+/// Returns an expression that is true if a commit would wait for a standby that is not connected.
+pub(crate) fn lacks_standbys() -> String {
+    format!("CASE WHEN {COMMITS_WAIT} THEN {REQUIRED_STANDBYS} > ({STANDBYS}) END")
+}
 
 /// Returns a block that waits until the standbys have all that is committed, or else makes the next commit wait for it.
 ///

@@ -4,6 +4,7 @@
 
 mod replicated {
     mod failover;
+    mod leases;
 }
 mod support;
 

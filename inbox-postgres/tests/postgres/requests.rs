@@ -218,6 +218,31 @@ async fn wakeup_also_finds_a_large_message_and_one_with_a_key() {
     }
 }
 
+#[tokio::test]
+async fn take_without_standbys_needs_no_confirmation() {
+    let database = Database::new(1).await;
+    let (proxy, url) = behind_a_proxy(&database);
+    let inbox = inbox_on(
+        <sqlx::PgPool as Driver>::connect(&url, &[], 1).await.unwrap(),
+        &database,
+    )
+    .await;
+    let producer = database.inbox().await;
+    let mut sent = 0;
+    eventually("a take in a backlog is a begin, a statement and a commit", async || {
+        sent += 1;
+        enqueue(&producer, numbered(sent)).await;
+        proxy.requests();
+        assert_eq!(take(&inbox).await.len(), 1);
+        let mut requests = statements(&proxy);
+        assert!(!requests.iter().any(|request| request.contains("wal_senders")));
+        // The pool sends this when a connection returns.
+        requests.retain(|request| !request.contains("ROLLBACK\0"));
+        requests.len() == 3
+    })
+    .await;
+}
+
 /// A frozen server would run such a request when nobody waits for its messages any more.
 #[tokio::test]
 async fn take_without_a_fresh_wakeup_does_not_commit_by_itself() {

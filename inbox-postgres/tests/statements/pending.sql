@@ -38,7 +38,7 @@ WITH ended AS MATERIALIZED (
          AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN $2 IS NOT NULL THEN now() END]))
              ON CONFLICT DO NOTHING RETURNING attempts, token
          )
-         SELECT attempts, token FROM taken_over UNION ALL SELECT attempts, token FROM created
+         SELECT attempts, token, octet_length(current_setting('synchronous_standby_names'))::bigint FROM (TABLE taken_over UNION ALL TABLE created) AS leased
 
 -- messages.remaining
 SELECT (extract(epoch FROM available_at - clock_timestamp()) * 1000000)::bigint
@@ -245,7 +245,7 @@ WITH previous AS MATERIALIZED (SELECT p.event_id, p.state, p.attempts, p.token, 
     published_at = excluded.published_at, subject = excluded.subject, origin = excluded.origin,
     ordering_key = excluded.ordering_key, headers = excluded.headers, payload = excluded.payload,
     created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind WHERE EXISTS (SELECT FROM previous) RETURNING 1
-                 ) SELECT previous.*, (EXISTS (SELECT FROM stored))::int::bigint, pg_relation_size(to_regclass(E'"inbox_pending"'))
+                 ) SELECT previous.*, (EXISTS (SELECT FROM stored))::int::bigint, pg_relation_size(to_regclass(E'"inbox_pending"')), txid_current_if_assigned(), pg_backend_pid()::bigint, octet_length(current_setting('synchronous_standby_names'))::bigint
                  FROM (SELECT) AS one LEFT JOIN previous ON true
 
 -- replace.delete
@@ -253,7 +253,7 @@ WITH previous AS (DELETE FROM "inbox_pending" p WHERE p.event_id = ANY (ARRAY[$2
          AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN $2 IS NOT NULL THEN now() END]) AND (p.state <> 'leased') IS TRUE RETURNING p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
     (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position) SELECT previous.*, (EXISTS (SELECT FROM previous) OR NOT EXISTS (SELECT FROM "inbox_pending" p WHERE p.event_id = ANY (ARRAY[$2]) AND (p.consumer_group = $1) IS TRUE
-         AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN $2 IS NOT NULL THEN now() END]) AND (p.state <> 'leased') IS TRUE))::int::bigint, pg_relation_size(to_regclass(E'"inbox_pending"'))
+         AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN $2 IS NOT NULL THEN now() END]) AND (p.state <> 'leased') IS TRUE))::int::bigint, pg_relation_size(to_regclass(E'"inbox_pending"')), txid_current_if_assigned(), pg_backend_pid()::bigint, octet_length(current_setting('synchronous_standby_names'))::bigint
                  FROM (SELECT) AS one LEFT JOIN previous ON true
 
 -- replace.hand_over
@@ -328,7 +328,8 @@ WITH interrupted AS MATERIALIZED (
              available_at = (SELECT clock_timestamp() + $4 * interval '1 microsecond'), is_behind = false
          WHERE p.ctid = ANY (ARRAY(SELECT place FROM chosen)) RETURNING p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
-    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position, CASE WHEN p.event_id IN (SELECT event_id FROM chosen WHERE state = 'running')
+    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position,
+             octet_length(current_setting('synchronous_standby_names'))::bigint, CASE WHEN p.event_id IN (SELECT event_id FROM chosen WHERE state = 'running')
                  THEN 'running' ELSE 'waiting' END
          ), summary AS MATERIALIZED (
              SELECT count(*) AS looked_at, count(*) FILTER (
@@ -350,7 +351,8 @@ WITH due AS MATERIALIZED (
              AND p.available_at >= coalesce((timestamptz 'epoch' + $6 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at LIMIT 1)) IS NULL
              THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due) END)) RETURNING p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
-    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
+    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position,
+             octet_length(current_setting('synchronous_standby_names'))::bigint, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
 
 -- take.new_without_keys
 WITH due AS MATERIALIZED (
@@ -359,11 +361,12 @@ WITH due AS MATERIALIZED (
              LIMIT $2 FOR UPDATE SKIP LOCKED
          ) UPDATE "inbox_pending" p SET state = 'running', attempts = p.attempts + 1, token = greatest(p.token + 1, (SELECT (date_part('epoch', clock_timestamp()) * 1000000)::bigint)),
              available_at = (SELECT clock_timestamp() + $3 * interval '1 microsecond'), is_behind = false
-         WHERE p.ctid = ANY (ARRAY(SELECT place FROM due WHERE CASE WHEN coalesce((SELECT true FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'running' AND NOT p.is_behind
+         WHERE p.ctid = ANY (ARRAY(SELECT place FROM due WHERE CASE WHEN coalesce(nullif(current_setting('synchronous_standby_names') <> '', false), (SELECT true FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'running' AND NOT p.is_behind
              AND p.available_at >= coalesce((timestamptz 'epoch' + $6 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at LIMIT 1)) IS NULL
              THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due) END)) RETURNING p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
-    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
+    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position,
+             octet_length(current_setting('synchronous_standby_names'))::bigint, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
 
 -- take.interrupted_without_keys
 WITH due AS MATERIALIZED (
@@ -375,7 +378,8 @@ WITH due AS MATERIALIZED (
          WHERE p.ctid = ANY (ARRAY(SELECT place FROM due WHERE CASE WHEN coalesce(CASE WHEN $5 IS NULL THEN (SELECT true FROM "inbox_pending" q WHERE q.consumer_group COLLATE "POSIX" = $1 AND q.ordering_key COLLATE "POSIX" >= '' AND q.state NOT IN ('dead', 'discarded', 'leased') ORDER BY q.ordering_key COLLATE "POSIX", q.position LIMIT 1) END) IS NULL
              THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due) END)) RETURNING p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
-    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
+    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position,
+             octet_length(current_setting('synchronous_standby_names'))::bigint, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
 
 -- take.set_hints
 WITH seen AS MATERIALIZED (SELECT place, ordering_key, position FROM (SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(p.payload) AS bytes,

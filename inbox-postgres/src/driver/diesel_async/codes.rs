@@ -35,6 +35,7 @@ const TEXTS: &[(&str, &str, &str)] = &[
     ("terminating connection due to idle-session", "", "57P05"),
     ("terminating connection ", "", "57P01"),
     ("the database system is ", "", "57P03"),
+    ("the synchronous standbys have not ", "", "57P03"),
     ("database is not accepting commands", "", "54000"),
     ("database \"", " is not currently accepting connections", "55000"),
     ("cannot use serializable mode in a hot standby", "", "0A000"),

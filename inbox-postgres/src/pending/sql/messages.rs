@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::bounds::all_messages;
 use super::fragments::{CLOCK, COLUMNS, STATE, clear_hints, has_id, next_token, queue, ticks, update_unlocked};
 use crate::schema::{Names, regclass};
-use crate::transaction::IDENTITY;
+use crate::transaction::{HAS_STANDBYS, IDENTITY};
 
 /// The leases with the ids `$2` and the tokens `$3`. The subqueries hide their number, so that one plan serves all
 /// calls. With the unknown limit, the planner expects a single lease, and looks it up even if the table has no
@@ -185,6 +185,6 @@ fn acquire(pending: &str, is_this: &str) -> String {
              WHERE NOT EXISTS (SELECT FROM {pending} p WHERE {is_this})
              ON CONFLICT DO NOTHING RETURNING attempts, token
          )
-         SELECT attempts, token FROM taken_over UNION ALL SELECT attempts, token FROM created"
+         SELECT attempts, token, {HAS_STANDBYS} FROM (TABLE taken_over UNION ALL TABLE created) AS leased"
     )
 }

@@ -3,9 +3,10 @@
 use super::fragments::{COLUMNS, bring_forward, by_id, has_id, moment, next_waiting};
 use super::messages::REPLACE;
 use crate::schema::{Names, regclass};
+use crate::transaction::IDENTITY;
 
 /// The first two return one row: the previous message or NULLs, its position, whether the statement has done its work (0 or
-/// 1), and the size of the table. It has not if another transaction has inserted the row meanwhile.
+/// 1), the size of the table, and the identity. It has not if another transaction has inserted the row meanwhile.
 #[derive(Debug)]
 pub(crate) struct ReplaceSql {
     /// Also takes the token, original id, subject, origin, headers, payload, time of publication, and the delay or the time.
@@ -21,7 +22,7 @@ impl ReplaceSql {
         let columns = format!("{COLUMNS}, p.headers, p.payload, p.position");
         let answer = |is_done: &str| {
             format!(
-                "SELECT previous.*, ({is_done})::int::bigint, pg_relation_size({})
+                "SELECT previous.*, ({is_done})::int::bigint, pg_relation_size({}), {IDENTITY}
                  FROM (SELECT) AS one LEFT JOIN previous ON true",
                 regclass(pending)
             )

@@ -57,7 +57,7 @@ columns! { message_row {
 } }
 
 // What follows a whole message that was leased.
-columns! { leased_row after message_row { POSITION } }
+columns! { leased_row after message_row { POSITION, HAS_STANDBYS } }
 
 // What follows those in a take without keys.
 columns! { without_keys_row after leased_row { TABLE_SIZE } }
@@ -92,9 +92,9 @@ columns! { parked_row after identity_row { IDS, TABLE_SIZE } }
 columns! { enqueued_row after identity_row { NEW, LEASED, TABLE_SIZE } }
 columns! { settled_row after identity_row { STATE } }
 columns! { settled_batch_row after identity_row { RUNNING, LEASED } }
-columns! { replaced_row after message_row { POSITION, IS_DONE, TABLE_SIZE } }
+columns! { replaced_row after message_row { POSITION, IS_DONE, TABLE_SIZE, IDENTITY } }
 columns! { scanned_row after message_row { IS_WHOLE } }
-columns! { acquired_row { ATTEMPTS, TOKEN } }
+columns! { acquired_row { ATTEMPTS, TOKEN, HAS_STANDBYS } }
 columns! { count_row { STATE, COUNT, OLDEST } }
 columns! { oldest_row { ID, CREATED_AT } }
 columns! { queue_row { FIRST, LENGTH } }

@@ -35,6 +35,7 @@ use super::messages::LEASES;
 use super::placeholder::Placeholder;
 use super::signatures::{GiveWayPlaceholders, HintsPlaceholders, TakePlaceholders, WithoutKeysPlaceholders};
 use crate::schema::{Names, regclass};
+use crate::transaction::HAS_STANDBYS;
 
 /// Each statement takes the group first. [`signatures`](super::signatures) has the other arguments, and the rows.
 #[derive(Debug)]
@@ -74,7 +75,7 @@ impl TakeSql {
             glance: glance(pending, &lowest(Placeholder::GROUP.next())),
             take: take(pending, &lowest(TakePlaceholders::ALL.bounds)),
             waiting_without_keys: unless("waiting", &[&keys, &interrupted]),
-            new_without_keys: unless("waiting", &[&interrupted]),
+            new_without_keys: unless("waiting", &[STANDBYS_EXIST, &interrupted]),
             interrupted_without_keys: unless("running", &[&keys]),
             set_hints: set_hints(pending, &lowest(HintsPlaceholders::ALL.bounds)),
             give_way: give_way(pending, &running_among_all(pending)),
@@ -83,6 +84,9 @@ impl TakeSql {
         }
     }
 }
+
+/// True or NULL. A script cannot undo its leases if the standbys do not confirm them, so it takes none then.
+const STANDBYS_EXIST: &str = "nullif(current_setting('synchronous_standby_names') <> '', false)";
 
 /// What a take needs to know of a message. `octet_length` does not load the payload.
 const FACTS: &str = "place, event_id, ordering_key, position, state, bytes";
@@ -250,7 +254,7 @@ fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &Lowes
     )
 }
 
-/// Returns a statement that leases the locked rows at `places`, and returns whole messages with their position.
+/// Returns a statement that leases the locked rows at `places`, and returns a `leased_row` for each.
 ///
 /// It reads the clock only once, because it has all locks by then.
 fn lease(pending: &str, micros: Placeholder, places: &str) -> String {
@@ -258,7 +262,8 @@ fn lease(pending: &str, micros: Placeholder, places: &str) -> String {
     format!(
         "UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {token},
              available_at = (SELECT clock_timestamp() + {micros} * interval '1 microsecond'), is_behind = false
-         WHERE p.ctid = ANY (ARRAY({places})) RETURNING {COLUMNS}, p.headers, p.payload, p.position"
+         WHERE p.ctid = ANY (ARRAY({places})) RETURNING {COLUMNS}, p.headers, p.payload, p.position,
+             {HAS_STANDBYS}"
     )
 }
 

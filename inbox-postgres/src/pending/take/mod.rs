@@ -4,7 +4,7 @@ mod idle;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Lease, PendingMessage, PendingState, Result, Take, duration_to_micros};
@@ -51,18 +51,25 @@ struct Round {
     may_have_missed: bool,
     /// The next messages of its keys must not be due before this time, in microseconds since 1970.
     front: Option<i64>,
+    /// Whether synchronous standbys have to confirm the leases.
+    has_standbys: bool,
 }
 
 impl Round {
+    fn leases(&self) -> Vec<Lease> {
+        self.taken.iter().map(|(_, pending)| pending.message.lease()).collect()
+    }
+
     /// Returns the messages that have an ordering key, with that key and their position.
     fn keyed(&self) -> impl Iterator<Item = (&str, i64, &PendingMessage)> {
         let taken = self.taken.iter();
         taken.filter_map(|(position, pending)| Some((pending.ordering_key.as_deref()?, *position, pending)))
     }
 
-    /// Adds a whole message that is followed by its position.
+    /// Adds a [`leased_row`].
     fn add(&mut self, mut row: Row, group: &ConsumerGroup, previous_state: PendingState) -> Result<()> {
         let position = row.take(leased_row::POSITION)?;
+        self.has_standbys = row.take::<i64>(leased_row::HAS_STANDBYS)? != 0;
         let mut pending = read(row, group)?;
         pending.state = previous_state;
         self.taken.push((position, pending));
@@ -106,12 +113,10 @@ impl<P: Pool> PendingTable<'_, P> {
                 surveyor.taken(bounds, round.keyed().map(|(key, position, _)| (key, position)));
             }
             let keys = self.give_way(group, &round, search.bounds.as_deref()).await;
-            let mut taken: Vec<_> = round.taken.into_iter().map(|(_, pending)| pending).collect();
             if keys.is_err() {
-                // The leases are committed. If they expired, each message would lose an attempt.
-                let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
-                let _ = Box::pin(self.give_back(group, &leases, None, Duration::ZERO)).await;
+                Box::pin(self.undo_leases(group, &round.leases())).await;
             }
+            let mut taken: Vec<_> = round.taken.into_iter().map(|(_, pending)| pending).collect();
             search.busy.extend(keys?);
             let is_busy = |key: &String| search.busy.contains(key);
             taken.retain(|pending| !pending.ordering_key.as_ref().is_some_and(is_busy));
@@ -180,7 +185,14 @@ impl<P: Pool> PendingTable<'_, P> {
         if glance.has_keys && search.bounds.is_none() {
             round.may_have_missed |= self.sweep(&mut tx, group).await?;
         }
-        tx.commit().await?;
+        if !round.taken.is_empty() {
+            backlog.lock().has_standbys = round.has_standbys;
+        }
+        if round.has_standbys {
+            Box::pin(self.confirm_or_undo(tx, group, &round.leases())).await?;
+        } else {
+            tx.commit().await?;
+        }
         round.taken.sort_by_cached_key(|(position, _)| *position);
         Ok(round)
     }

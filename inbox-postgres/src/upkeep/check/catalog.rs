@@ -6,13 +6,9 @@ use super::connection_limits::LIMITS;
 use crate::connection::columns;
 use crate::driver::{Pool, Row};
 use crate::schema::catalog::schema_version;
-use crate::transaction::replicas::{COMMITS_WAIT, REQUIRED_STANDBYS};
+use crate::transaction::replicas::lacks_standbys;
 use crate::transaction::{COPY_SESSION, HAS_STANDBYS, PostgresTx};
 use crate::upkeep::Maintenance;
-
-/// A role that may not see the states of standbys counts all of them. Commits ask the same function. The view
-/// `pg_stat_replication` leaves out a sender without a session, such as a provider's background worker.
-const STANDBYS: &str = "SELECT count(*) FROM pg_stat_get_wal_senders() WHERE sync_state IS DISTINCT FROM 'async'";
 
 columns! { catalog_row {
     SESSION, VERSION, UNLOGGED, WITH_HIDDEN_ROWS, UNINTENDED_WRITERS, MAY_PURGE,
@@ -33,9 +29,7 @@ impl<P: Pool> Maintenance<'_, P> {
             whether(&sql.access.may_purge),
             whether(&format!("EXISTS ({LIMITS})")),
             whether(&format!("{HAS_STANDBYS} > 0")),
-            whether(&format!(
-                "CASE WHEN {COMMITS_WAIT} THEN {REQUIRED_STANDBYS} > ({STANDBYS}) END"
-            )),
+            whether(&lacks_standbys()),
             whether(&sql.setup.index_running.is_needed),
         ];
         columns.extend(conditions.iter().copied().map(whether));

@@ -10,12 +10,12 @@ use sqlx::{PgPool, raw_sql};
 
 use crate::support::driver::{Driver, Sqlx, for_each_driver};
 
-const WAIT: Wait = Wait::seconds(60).every_millis(20);
+pub(super) const WAIT: Wait = Wait::seconds(60).every_millis(20);
 
 /// A role with `pg_read_all_stats`, and one without.
-const ROLES: [&str; 2] = ["observant", "plain"];
+pub(super) const ROLES: [&str; 2] = ["observant", "plain"];
 
-async fn start() -> ReplicatedPostgres {
+pub(super) async fn start() -> ReplicatedPostgres {
     let servers = ReplicatedPostgres::start();
     let pool = PgPool::connect(&servers.url()).await.unwrap();
     PostgresInbox::new(pool.clone()).setup().await.unwrap();
@@ -26,7 +26,7 @@ async fn start() -> ReplicatedPostgres {
     servers
 }
 
-async fn connect<D: Driver>(url: &str, role: &str) -> Inbox<PostgresInbox<D>> {
+pub(super) async fn connect<D: Driver>(url: &str, role: &str) -> Inbox<PostgresInbox<D>> {
     let pool = D::connect(&url.replace("postgres@", &format!("{role}@")), &[], 8).await;
     let store = PostgresInbox::builder(pool.unwrap()).prepared_statements(false);
     Inbox::new(store.build().unwrap(), "billing")
@@ -34,7 +34,7 @@ async fn connect<D: Driver>(url: &str, role: &str) -> Inbox<PostgresInbox<D>> {
         .with_retry(RetryPolicy::never())
 }
 
-fn id() -> MessageId {
+pub(super) fn id() -> MessageId {
     MessageId::new("order-17").unwrap()
 }
 
