@@ -68,6 +68,10 @@ pub trait Pool: Clone + Send + Sync + 'static {
     #[doc(hidden)]
     const RUNS_SCRIPTS: bool = false;
 
+    /// Whether only closing a connection frees the buffers of its largest request and row.
+    #[doc(hidden)]
+    const KEEPS_BUFFERS: bool = false;
+
     /// Waits for a free connection.
     fn acquire(&self) -> impl Future<Output = Result<Self::Connection, BoxError>> + Send;
 
@@ -315,6 +319,11 @@ impl<'a> Query<'a> {
         Self::new(sql, false)
     }
 
+    /// Returns about how many bytes the arguments have.
+    pub(crate) fn size(&self) -> usize {
+        self.arguments.iter().map(Value::size).sum()
+    }
+
     pub(crate) fn bind(mut self, argument: impl Into<Value<'a>>) -> Self {
         self.arguments.push(argument.into());
         self
@@ -341,6 +350,15 @@ pub enum Value<'a> {
 const NULL: Value<'static> = Value::BigInt(None);
 
 impl Value<'_> {
+    fn size(&self) -> usize {
+        match self {
+            Self::Text(Some(text)) => text.len(),
+            Self::Bytes(Some(bytes)) => bytes.len(),
+            Self::Texts(texts) => texts.iter().map(String::len).sum(),
+            _ => 0,
+        }
+    }
+
     const fn is_null(&self) -> bool {
         matches!(
             self,
@@ -371,6 +389,14 @@ impl FromIterator<Value<'static>> for Row {
 impl Row {
     pub(crate) const fn from_texts(texts: TextRow) -> Self {
         Self(Columns::Texts(texts))
+    }
+
+    /// Returns about how many bytes a row of a query has.
+    pub(crate) fn size(&self) -> usize {
+        match &self.0 {
+            Columns::Typed(values) => values.iter().map(Value::size).sum(),
+            Columns::Texts(texts) => texts.iter().flatten().map(String::len).sum(),
+        }
     }
 
     /// Moves the value of a column out of the row.

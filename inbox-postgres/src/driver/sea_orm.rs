@@ -85,8 +85,9 @@ impl Pool for DatabaseConnection {
 impl Connection for DatabaseTransaction {
     async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
         let rows = self.query_all_raw(statement(query)).await?;
-        let rows = rows.iter().filter_map(|row| row.try_as_pg_row());
-        Ok(rows.map(super::sqlx::read).collect::<Result<_, _>>()?)
+        // Each row is freed as soon as it is copied.
+        let read = |row: sea_orm::QueryResult| row.try_as_pg_row().map(super::sqlx::read);
+        Ok(rows.into_iter().filter_map(read).collect::<Result<_, _>>()?)
     }
 
     async fn execute(&mut self, query: Query<'_>) -> Result<u64, BoxError> {

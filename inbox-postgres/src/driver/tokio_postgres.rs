@@ -31,6 +31,7 @@ impl Pool for deadpool_postgres::Pool {
     type Connection = PoolClient;
 
     const RUNS_SCRIPTS: bool = true;
+    const KEEPS_BUFFERS: bool = true;
 
     async fn acquire(&self) -> Result<PoolClient, BoxError> {
         Ok(PoolClient(self.get().await?))
@@ -119,7 +120,8 @@ impl Connection for Session<'_> {
             Some(statement) => self.client.query(&statement, &untyped(&typed)).await?,
             None => self.client.query_typed(&query.sql, &typed).await?,
         };
-        Ok(rows.iter().map(read).collect::<Result<_, _>>()?)
+        // Each row is freed as soon as it is copied.
+        Ok(rows.into_iter().map(|row| read(&row)).collect::<Result<_, _>>()?)
     }
 
     async fn execute(&mut self, query: Query<'_>) -> Result<u64, BoxError> {

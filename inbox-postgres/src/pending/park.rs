@@ -78,6 +78,8 @@ pub(super) fn portions<'s, 'm>(messages: &'s [Delayed<'m>]) -> Result<impl Itera
 /// Adds the arguments of the statement `park`.
 pub(super) fn bind_all<'q>(query: Query<'q>, messages: &[Delayed<'_>]) -> Query<'q> {
     let mut columns = Columns::default();
+    let sizes = messages.iter().map(|(pending, _)| pending.message.payload.len());
+    columns.payloads.reserve_exact(sizes.sum());
     for &(pending, delay) in messages {
         columns.push(pending, delay);
     }

@@ -35,6 +35,7 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
     }
 
     async fn write_answer(&self, tx: &mut PostgresTx<P>, key: &Key, answer: &[u8]) -> Result<()> {
+        tx.note_transfer(|| answer.len());
         let written = self.parts.records.write_answer(tx.conn(), key, answer).await;
         tx.close_if_broken(written)
     }
@@ -42,6 +43,7 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         let mut tx = self.db.begin_read_committed().await?;
         let answer = self.parts.records.find_durable_answer(tx.conn(), key).await?;
+        tx.note_transfer(|| answer.as_ref().map_or(0, Vec::len));
         tx.rollback().await?;
         Ok(answer)
     }

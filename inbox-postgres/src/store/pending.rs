@@ -68,6 +68,7 @@ with_single_forms!(
             key: &Key,
             new: Option<(&PendingMessage, Due)>,
         ) -> Result<Option<PendingMessage>> {
+            tx.note_transfer(|| new.map_or(0, |(pending, _)| pending.message.size()));
             let (conn, identity) = tx.parts();
             let previous = self.messages().replace_on(conn, identity, key, new).await;
             tx.close_if_broken(previous)

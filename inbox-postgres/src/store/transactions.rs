@@ -106,6 +106,7 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         tx: &mut PostgresTx<P>,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
+        tx.note_transfer(|| messages.iter().map(|(pending, _)| pending.message.size()).sum());
         let (conn, identity) = tx.parts();
         let enqueued = self.messages().enqueue_on(conn, identity, messages).await;
         tx.close_if_broken(enqueued)

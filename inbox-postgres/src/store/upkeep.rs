@@ -67,6 +67,10 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         self.upkeep().record_ages(group).await
     }
 
+    async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
+        self.upkeep().newest_record_age(group).await
+    }
+
     async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
         self.upkeep().count_old(group, older_than).await
     }

@@ -35,6 +35,10 @@ use crate::driver::{Column, Pool, Query, Row};
 /// The server answers this even after a statement has failed.
 const NO_STATEMENT: &str = ";";
 
+/// A connection that [keeps its buffers](Pool::KEEPS_BUFFERS) is closed after a request or a row of this size. Below it,
+/// opening another one would take longer than the transfer.
+const MAX_BUFFER_BYTES: usize = 2 << 20;
+
 /// An open transaction on a connection from the store's pool. Handlers write their changes through it:
 ///
 /// ```no_run
@@ -107,8 +111,15 @@ impl<P: Pool> PostgresTx<P> {
     }
 
     pub(crate) async fn rows(&mut self, query: Query<'_>) -> Result<Vec<Row>> {
+        self.note_transfer(|| query.size());
         let rows = rows(self.conn(), query).await;
+        self.note_transfer(|| rows.iter().flatten().map(Row::size).max().unwrap_or(0));
         self.close_if_broken(rows)
+    }
+
+    /// Closes the connection after the transaction, if it would keep a large buffer in the pool.
+    pub(crate) fn note_transfer(&mut self, bytes: impl FnOnce() -> usize) {
+        self.broken |= P::KEEPS_BUFFERS && bytes() >= MAX_BUFFER_BYTES;
     }
 
     /// Runs statements without arguments, and ignores their rows.

@@ -34,7 +34,16 @@ impl<P: Pool> Maintenance<'_, P> {
     }
 
     pub(crate) async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
-        let first_minute = self.first_minute(group).await?;
+        self.ages_from(group, self.first_minute(group).await?).await
+    }
+
+    /// The search for the oldest record would pass those of the whole backlog, so it begins where there are none.
+    pub(crate) async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
+        const MINUTE_IN_YEAR_9999: i64 = 4_223_000_000;
+        Ok(self.ages_from(group, Some(MINUTE_IN_YEAR_9999)).await?.newest)
+    }
+
+    async fn ages_from(&self, group: &ConsumerGroup, first_minute: Option<i64>) -> Result<RecordAges> {
         let mut tx = self.db.begin_in_index_order().await?;
         if !self.has_purge_index(&mut tx).await? {
             tx.rollback().await?;

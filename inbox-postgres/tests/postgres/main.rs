@@ -16,6 +16,7 @@ mod drivers;
 mod enqueue;
 mod functions;
 mod gateway;
+mod growth;
 mod handlers;
 #[cfg(feature = "diesel-async")]
 mod language;

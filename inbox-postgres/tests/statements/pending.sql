@@ -269,7 +269,7 @@ SELECT CASE WHEN (SELECT true FROM "inbox_pending" p WHERE p.consumer_group COLL
 
 -- take.take
 WITH interrupted AS MATERIALIZED (
-             SELECT place, event_id, ordering_key, position, state, bytes FROM (SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(p.payload) AS bytes,
+             SELECT place, event_id, ordering_key, position, state, bytes FROM (SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0) AS bytes,
              p.available_at, CASE WHEN p.ordering_key IS NOT NULL THEN (SELECT q.state FROM "inbox_pending" q WHERE q.consumer_group COLLATE "POSIX" = $1 AND q.ordering_key COLLATE "POSIX" = p.ordering_key AND q.state NOT IN ('dead', 'discarded', 'leased') AND q.position >= coalesce(((SELECT CASE WHEN $11 IS NOT NULL THEN $11::jsonb -> concat_ws(' ', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_last_wal_replay_lsn() END,
              (SELECT oid FROM pg_database WHERE datname = current_database()),
              pg_relation_filenode(to_regclass(E'"inbox_pending"')), pg_relation_filenode(to_regclass(E'"inbox_events"'))) END) ->> p.ordering_key)::bigint,
@@ -283,7 +283,7 @@ WITH interrupted AS MATERIALIZED (
              SELECT CASE WHEN $7 = 1 AND count(*) > 0 THEN 0 ELSE $2 - count(*) END AS room FROM interrupted
          ), seen AS MATERIALIZED (
              -- The server only reads as many of these as the other queries ask for.
-             SELECT *, row_number() OVER () AS number FROM (SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(p.payload) AS bytes,
+             SELECT *, row_number() OVER () AS number FROM (SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0) AS bytes,
              p.available_at, CASE WHEN p.ordering_key IS NOT NULL THEN (SELECT q.state FROM "inbox_pending" q WHERE q.consumer_group COLLATE "POSIX" = $1 AND q.ordering_key COLLATE "POSIX" = p.ordering_key AND q.state NOT IN ('dead', 'discarded', 'leased') AND q.position >= coalesce(((SELECT CASE WHEN $11 IS NOT NULL THEN $11::jsonb -> concat_ws(' ', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_last_wal_replay_lsn() END,
              (SELECT oid FROM pg_database WHERE datname = current_database()),
              pg_relation_filenode(to_regclass(E'"inbox_pending"')), pg_relation_filenode(to_regclass(E'"inbox_events"'))) END) ->> p.ordering_key)::bigint,
@@ -301,7 +301,7 @@ WITH interrupted AS MATERIALIZED (
              SELECT follower.* FROM firsts p, LATERAL (
                  SELECT *, bool_and(is_ours) OVER (ORDER BY position ROWS UNBOUNDED PRECEDING) AS has_no_gap FROM (
                      SELECT q.ctid AS place, q.event_id, q.ordering_key, q.position, q.state,
-                         octet_length(q.payload) AS bytes, CASE WHEN q.available_at <= now() AND (q.state = 'waiting' OR $7 = 0) THEN q.ctid = (
+                         octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0) AS bytes, CASE WHEN q.available_at <= now() AND (q.state = 'waiting' OR $7 = 0) THEN q.ctid = (
              SELECT locked.ctid FROM "inbox_pending" locked WHERE locked.ctid = q.ctid FOR UPDATE SKIP LOCKED) END IS TRUE AS is_ours
                      FROM "inbox_pending" q WHERE q.consumer_group COLLATE "POSIX" = $1 AND q.ordering_key COLLATE "POSIX" = p.ordering_key AND q.state NOT IN ('dead', 'discarded', 'leased') AND q.position > p.position ORDER BY q.position LIMIT $3 - 1) AS queued
              ) AS follower
@@ -342,7 +342,7 @@ WITH interrupted AS MATERIALIZED (
 
 -- take.waiting_without_keys
 WITH due AS MATERIALIZED (
-             SELECT p.ctid AS place, p.ordering_key, octet_length(p.payload) AS bytes FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'waiting' AND NOT p.is_behind
+             SELECT p.ctid AS place, p.ordering_key, octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0) AS bytes FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'waiting' AND NOT p.is_behind
              AND p.available_at >= coalesce((timestamptz 'epoch' + $5 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at
              LIMIT $2 FOR UPDATE SKIP LOCKED
          ) UPDATE "inbox_pending" p SET state = 'running', attempts = p.attempts + 1, token = greatest(p.token + 1, (SELECT (date_part('epoch', clock_timestamp()) * 1000000)::bigint)),
@@ -356,7 +356,7 @@ WITH due AS MATERIALIZED (
 
 -- take.new_without_keys
 WITH due AS MATERIALIZED (
-             SELECT p.ctid AS place, p.ordering_key, octet_length(p.payload) AS bytes FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'waiting' AND NOT p.is_behind
+             SELECT p.ctid AS place, p.ordering_key, octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0) AS bytes FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'waiting' AND NOT p.is_behind
              AND p.available_at >= coalesce((timestamptz 'epoch' + $5 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at
              LIMIT $2 FOR UPDATE SKIP LOCKED
          ) UPDATE "inbox_pending" p SET state = 'running', attempts = p.attempts + 1, token = greatest(p.token + 1, (SELECT (date_part('epoch', clock_timestamp()) * 1000000)::bigint)),
@@ -370,7 +370,7 @@ WITH due AS MATERIALIZED (
 
 -- take.interrupted_without_keys
 WITH due AS MATERIALIZED (
-             SELECT p.ctid AS place, p.ordering_key, octet_length(p.payload) AS bytes FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'running' AND NOT p.is_behind
+             SELECT p.ctid AS place, p.ordering_key, octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0) AS bytes FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'running' AND NOT p.is_behind
              AND p.available_at >= coalesce((timestamptz 'epoch' + $6 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at
              LIMIT $2 FOR UPDATE SKIP LOCKED
          ) UPDATE "inbox_pending" p SET state = 'running', attempts = p.attempts + 1, token = greatest(p.token + 1, (SELECT (date_part('epoch', clock_timestamp()) * 1000000)::bigint)),
@@ -382,7 +382,7 @@ WITH due AS MATERIALIZED (
              octet_length(current_setting('synchronous_standby_names'))::bigint, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
 
 -- take.set_hints
-WITH seen AS MATERIALIZED (SELECT place, ordering_key, position FROM (SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(p.payload) AS bytes,
+WITH seen AS MATERIALIZED (SELECT place, ordering_key, position FROM (SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0) AS bytes,
              p.available_at, CASE WHEN p.ordering_key IS NOT NULL THEN (SELECT q.state FROM "inbox_pending" q WHERE q.consumer_group COLLATE "POSIX" = $1 AND q.ordering_key COLLATE "POSIX" = p.ordering_key AND q.state NOT IN ('dead', 'discarded', 'leased') AND q.position >= coalesce(((SELECT CASE WHEN $5 IS NOT NULL THEN $5::jsonb -> concat_ws(' ', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_last_wal_replay_lsn() END,
              (SELECT oid FROM pg_database WHERE datname = current_database()),
              pg_relation_filenode(to_regclass(E'"inbox_pending"')), pg_relation_filenode(to_regclass(E'"inbox_events"'))) END) ->> p.ordering_key)::bigint,

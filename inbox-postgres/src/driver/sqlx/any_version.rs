@@ -12,6 +12,8 @@ use super::{
 };
 use crate::driver::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, TextRow, Value};
 
+const LARGE_QUERY_BYTES: usize = 256 << 10;
+
 impl Pool for PgPool {
     type Connection = PoolConnection<Postgres>;
 
@@ -74,6 +76,8 @@ impl Pool for PgPool {
 
     async fn end(conn: &mut Self::Connection, statements: &str) -> Result<(), BoxError> {
         conn.run(&format!("{statements} AND CHAIN")).await?;
+        // Otherwise, they would keep the size of the largest statement, which can be a handler's.
+        conn.shrink_buffers();
         // sqlx still counts the transaction. The pool sends the queued ROLLBACK when it tests the returned
         // connection. Because of AND CHAIN, there is an empty transaction that this ROLLBACK can end.
         while conn.is_in_transaction() {
@@ -110,7 +114,12 @@ impl Listener for Listening {
 impl Connection for PgConnection {
     async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
         // Each row is converted while it is in the processor's cache, and the driver can use its buffer again.
-        Ok(prepare(&query).try_map(|row| read(&row)).fetch_all(self).await?)
+        let rows = prepare(&query).try_map(|row| read(&row)).fetch_all(&mut *self).await?;
+        // The store does not see the end of the application's own transactions.
+        if query.size() >= LARGE_QUERY_BYTES {
+            self.shrink_buffers();
+        }
+        Ok(rows)
     }
 
     async fn execute(&mut self, query: Query<'_>) -> Result<u64, BoxError> {

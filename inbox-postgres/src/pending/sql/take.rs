@@ -88,6 +88,10 @@ impl TakeSql {
 /// True or NULL. A script cannot undo its leases if the standbys do not confirm them, so it takes none then.
 const STANDBYS_EXIST: &str = "nullif(current_setting('synchronous_standby_names') <> '', false)";
 
+/// What counts towards the bytes of a take: the payload, and headers and errors beyond their usual size. Older versions
+/// have stored errors of any length.
+const BYTES: &str = "octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0)";
+
 /// What a take needs to know of a message. `octet_length` does not load the payload.
 const FACTS: &str = "place, event_id, ordering_key, position, state, bytes";
 
@@ -95,7 +99,7 @@ const FACTS: &str = "place, event_id, ordering_key, position, state, bytes";
 /// front of them.
 fn due(pending: &str, state: &str, limit: &str, lowest: &Lowest<'_>) -> String {
     format!(
-        "SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(p.payload) AS bytes,
+        "SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, {BYTES} AS bytes,
              p.available_at, CASE WHEN p.ordering_key IS NOT NULL THEN ({previous}) END AS state_in_front
          FROM {ready} LIMIT {limit}",
         previous = previous(pending, "q.state", &lowest.position("p.ordering_key")),
@@ -191,7 +195,7 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
              SELECT follower.* FROM firsts p, LATERAL (
                  SELECT *, bool_and(is_ours) OVER (ORDER BY position ROWS UNBOUNDED PRECEDING) AS has_no_gap FROM (
                      SELECT q.ctid AS place, q.event_id, q.ordering_key, q.position, q.state,
-                         octet_length(q.payload) AS bytes, {lock_follower} IS TRUE AS is_ours
+                         {BYTES} AS bytes, {lock_follower} IS TRUE AS is_ours
                      FROM {same_key} AND q.position > p.position ORDER BY q.position LIMIT {per_key} - 1) AS queued
              ) AS follower
              WHERE p.ordering_key IS NOT NULL AND follower.has_no_gap
@@ -245,7 +249,7 @@ fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &Lowes
     );
     format!(
         "WITH due AS MATERIALIZED (
-             SELECT p.ctid AS place, p.ordering_key, octet_length(p.payload) AS bytes FROM {ready}
+             SELECT p.ctid AS place, p.ordering_key, {BYTES} AS bytes FROM {ready}
              LIMIT {limit} FOR UPDATE SKIP LOCKED
          ) {lease}, (SELECT pg_relation_size({relation}))",
         ready = due_now(pending, state, lowest),
