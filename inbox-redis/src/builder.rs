@@ -96,7 +96,7 @@ impl Builder {
         self
     }
 
-    /// Sets how long to wait for a reply, for a new connection, or for another transaction to free its connection. The
+    /// Sets how long to wait for a reply, for a new connection, or for a connection to become free. The
     /// default is 5 seconds.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;

@@ -48,7 +48,7 @@ impl Database {
 
     /// Returns a connection for commands outside of a transaction.
     pub(crate) async fn connection(&self) -> Result<Connection> {
-        Connection::open(&self.pool, Purpose::Commands).await
+        Connection::open_in_turn(&self.pool, &self.pool.requests, Purpose::Commands).await
     }
 
     /// Runs one command outside of a transaction.

@@ -7,6 +7,8 @@ mod locator;
 mod pool;
 mod scan;
 mod servers;
+mod socket;
+mod turns;
 pub(crate) mod version;
 
 use std::sync::Arc;
@@ -18,14 +20,16 @@ use redis::cluster_routing::Slot;
 use redis::{
     Cmd, FromRedisValue, Pipeline, RedisError, RedisResult, ServerErrorKind, Value as Reply, cmd, from_redis_value,
 };
+use tokio::sync::OwnedSemaphorePermit;
 
 pub(crate) use self::credentials::Credentials;
 pub(crate) use self::database::{Database, LookUp};
 pub(crate) use self::eviction::unsafe_policy;
 pub(crate) use self::pool::Pool;
-use self::pool::Socket;
 pub(crate) use self::scan::Scan;
 pub use self::servers::Servers;
+use self::socket::Socket;
+use self::turns::Turns;
 use crate::error::{self, Refusal, server_error};
 use crate::schema::Call;
 
@@ -42,6 +46,7 @@ pub(crate) struct Connection {
     pool: Arc<Pool>,
     /// The error of the last [`send`](Self::send), if it was temporary.
     pub(crate) outage: Option<Error>,
+    turn: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,6 +69,14 @@ pub(crate) enum Purpose {
 }
 
 impl Connection {
+    pub(crate) async fn open_in_turn(pool: &Arc<Pool>, turns: &Turns, purpose: Purpose) -> Result<Self> {
+        let turn = turns.take(pool.timeout).await?;
+        let mut connection = Self::open(pool, purpose).await?;
+        connection.turn = turn;
+        Ok(connection)
+    }
+
+    /// The caller limits the number of these connections.
     pub(crate) async fn open(pool: &Arc<Pool>, purpose: Purpose) -> Result<Self> {
         let socket = pool.take().await.map_err(|error| error::of_command("connect", error))?;
         Ok(Self::new(pool, socket, State::Free, purpose))
@@ -85,6 +98,7 @@ impl Connection {
             purpose,
             pool: Arc::clone(pool),
             outage: None,
+            turn: None,
         }
     }
 

@@ -1,33 +1,49 @@
 //! [`Pool`], the idle sockets of a store.
 
-use std::future::poll_fn;
-use std::pin::{Pin, pin};
-use std::task::Poll;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use parking_lot::Mutex;
-use redis::aio::MultiplexedConnection;
-use redis::{Pipeline, RedisResult, Value as Reply};
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use redis::RedisResult;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::credentials::Credentials;
 use super::locator::Locator;
 use super::servers::Servers;
-use crate::error::{self, timed_out};
+use super::socket::Socket;
+use super::turns::Turns;
+use crate::error;
 use crate::schema::Keys;
 
 /// The pause before a new connection if the last one led to a server that is not the primary.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 
-/// The pool has no limit, so that leases can be renewed while handlers use all transactions.
+/// The time between two looks for sockets that were not used since the last one.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// This many unused sockets stay open, so that rare messages need not connect.
+const MIN_IDLE: usize = 2;
+
+/// The driver's buffers never shrink. A socket that has carried more bytes at once is closed by the next sweep.
+const LARGE_BUFFERS: usize = 256 << 10;
+
+/// One that has carried more than this is closed at once, because connecting costs little beside such a request.
+const HUGE_BUFFERS: usize = 4 << 20;
+
+/// Transactions, renewals, scans and other requests each have their own limit, so none waits for another kind.
 pub(crate) struct Pool {
     pub(crate) locator: Locator,
     pub(crate) timeout: Duration,
     /// A key of the store that never exists.
     pub(super) absent_key: String,
-    /// These watch no keys.
-    pub(super) idle: Mutex<Vec<Socket>>,
+    /// These watch no keys. The last was used most recently.
+    pub(super) idle: Arc<Mutex<Vec<Socket>>>,
+    sweeper: Mutex<Option<JoinHandle<()>>>,
+    pub(crate) requests: Turns,
+    pub(crate) renewals: Turns,
+    pub(super) scans: Turns,
     connect_after: Mutex<Instant>,
     /// The last timeline that a server has reported, and the time at which it replaced another one.
     timeline: Mutex<(String, Option<Instant>)>,
@@ -39,7 +55,11 @@ impl Pool {
             locator: Locator::new(servers, credentials, keys.slot(), timeout),
             timeout,
             absent_key: keys.absent.clone(),
-            idle: Mutex::default(),
+            idle: Arc::default(),
+            sweeper: Mutex::default(),
+            requests: Turns::new(),
+            renewals: Turns::new(),
+            scans: Turns::new(),
             connect_after: Mutex::new(Instant::now()),
             timeline: Mutex::default(),
         }
@@ -54,6 +74,7 @@ impl Pool {
     }
 
     pub(super) async fn connect(&self) -> RedisResult<Socket> {
+        self.start_sweeper();
         let after = *self.connect_after.lock();
         if after > Instant::now() {
             sleep_until(after).await;
@@ -63,6 +84,14 @@ impl Pool {
         // The box also hides its type, which on Windows exceeds the compiler's recursion limit in the callers.
         let driver = self.locator.connect().boxed().await;
         Ok(Socket::new(driver.map_err(error::of_connection)?, opened))
+    }
+
+    /// Also replaces a sweeper whose runtime has ended.
+    fn start_sweeper(&self) {
+        let mut sweeper = self.sweeper.lock();
+        if sweeper.as_ref().is_none_or(JoinHandle::is_finished) {
+            *sweeper = Some(tokio::spawn(keep_sweeping(Arc::downgrade(&self.idle))));
+        }
     }
 
     /// Stops using the existing sockets if the timeline is new. They may lead to a replaced primary, which accepts commits
@@ -78,7 +107,7 @@ impl Pool {
 
     pub(super) fn put_back(&self, socket: Socket) {
         let (_, changed) = &*self.timeline.lock();
-        if changed.is_none_or(|changed| changed <= socket.opened) {
+        if socket.most_bytes <= HUGE_BUFFERS && changed.is_none_or(|changed| changed <= socket.opened) {
             self.idle.lock().push(socket);
         }
     }
@@ -88,35 +117,17 @@ impl Pool {
     }
 }
 
-/// A connection of the driver. It does **not** reconnect by itself, because a new connection would watch no keys.
-pub(super) struct Socket {
-    driver: MultiplexedConnection,
-    /// One timer for all requests. Postponing it is nearly free, but starting a new one costs a system call.
-    timer: Pin<Box<Sleep>>,
-    /// When the search for its server began.
-    opened: Instant,
-}
-
-impl Socket {
-    pub(super) fn new(driver: MultiplexedConnection, opened: Instant) -> Self {
-        let timer = Box::pin(sleep(Duration::ZERO));
-        Self { driver, timer, opened }
-    }
-
-    /// Sends commands in one round trip, and returns all replies.
-    pub(super) async fn request(&mut self, commands: &Pipeline, timeout: Duration) -> RedisResult<Vec<Reply>> {
-        const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-        let count = commands.len() + if commands.is_transaction() { 2 } else { 0 };
-        let mut replies = pin!(self.driver.send_packed_commands(commands, 0, count));
-        self.timer.as_mut().reset(Instant::now() + timeout.min(YEAR));
-        poll_fn(|context| match replies.as_mut().poll(context) {
-            Poll::Pending => self.timer.as_mut().poll(context).map(|()| Err(timed_out())),
-            // For example, a load balancer answers in HTTP.
-            Poll::Ready(Err(error)) if error.kind() == redis::ErrorKind::Parse => {
-                Poll::Ready(Err(error::of_connection(error)))
-            }
-            ready @ Poll::Ready(_) => ready,
-        })
-        .await
+/// Closes the sockets that a burst has left behind, until the pool is dropped.
+async fn keep_sweeping(idle: Weak<Mutex<Vec<Socket>>>) {
+    loop {
+        sleep(SWEEP_INTERVAL).await;
+        let Some(idle) = idle.upgrade() else { return };
+        let mut idle = idle.lock();
+        idle.retain(|socket| socket.most_bytes <= LARGE_BUFFERS);
+        let spare = idle.iter().take(idle.len().saturating_sub(MIN_IDLE));
+        let unused = spare
+            .take_while(|socket| socket.used.elapsed() >= SWEEP_INTERVAL)
+            .count();
+        idle.drain(..unused);
     }
 }

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use inbox_core::{Key, Result};
 use redis::{Cmd, Value as Reply, cmd};
 
-use super::{Connection, Database, pipeline};
+use super::{Connection, Database, Purpose, pipeline};
 use crate::schema::record;
 
 /// The usual step, which blocks the server for about a millisecond.
@@ -28,7 +28,7 @@ impl<'a> Scan<'a> {
         let literal = start.chars().flat_map(|character| ['\\', character]);
         Ok(Self {
             db,
-            connection: db.connection().await?,
+            connection: Connection::open_in_turn(&db.pool, &db.pool.scans, Purpose::Commands).await?,
             pattern: literal.chain(['*']).collect(),
             step: STEP,
             cursor: Some(0),

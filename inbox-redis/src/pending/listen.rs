@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::try_join_all;
 use inbox_core::{ConsumerGroup, ErrorKind, Health, Result};
 use parking_lot::Mutex;
 use redis::aio::PubSubSink;
@@ -68,8 +69,8 @@ impl Subscriber {
 
     /// Calls `wake` for the messages of a channel, until the connection ends or the server refuses.
     async fn follow(&self, channel: &str, limit: Duration, wake: &(dyn Fn() + Sync)) -> RedisResult<()> {
-        let join = |channels: Arc<Channels>| channels.lock().entry(channel.into()).or_default().subscribe();
-        let mut news = self.channels.upgrade().map(join).ok_or_else(closed)?;
+        let news = self.with_channels(|channels| channels.entry(channel.into()).or_default().subscribe());
+        let mut news = news.ok_or_else(closed)?;
         self.subscribe(channel, limit).await?;
         wake();
         loop {
@@ -82,9 +83,38 @@ impl Subscriber {
         }
     }
 
-    /// Closes the connection for all listeners if the server does not answer.
+    /// Returns `None` if the reader has ended.
+    fn with_channels<T>(&self, action: impl FnOnce(&mut HashMap<String, watch::Sender<()>>) -> T) -> Option<T> {
+        self.channels.upgrade().map(|channels| action(&mut channels.lock()))
+    }
+
+    async fn leave_unused_channels(&self) -> RedisResult<()> {
+        let unused = self.with_channels(|channels| {
+            let unused = channels.extract_if(|_, listeners| listeners.is_closed());
+            unused.map(|(channel, _)| channel).collect::<Vec<_>>()
+        });
+        try_join_all(unused.iter().flatten().map(|channel| self.leave(channel))).await?;
+        Ok(())
+    }
+
+    async fn leave(&self, channel: &str) -> RedisResult<()> {
+        let mut sink = self.sink.clone();
+        // A user who may not run this command only keeps the subscription.
+        let _ = sink.unsubscribe(channel).await;
+        // A new listener may have subscribed just before.
+        if self.with_channels(|channels| channels.contains_key(channel)) == Some(true) {
+            sink.subscribe(channel).await?;
+        }
+        Ok(())
+    }
+
+    /// Closes the connection for all listeners if the server does not answer. Also ends unused subscriptions.
     async fn subscribe(&self, channel: &str, limit: Duration) -> RedisResult<()> {
-        let answer = timeout(limit, self.sink.clone().subscribe(channel)).await;
+        let subscribe = async {
+            self.sink.clone().subscribe(channel).await?;
+            self.leave_unused_channels().await
+        };
+        let answer = timeout(limit, subscribe).await;
         answer.unwrap_or_else(|_| {
             self.reader.abort();
             Err(error::timed_out())

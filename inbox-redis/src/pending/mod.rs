@@ -42,7 +42,7 @@ use redis::{FromRedisValue, cmd};
 
 use self::message::{Fields, micros};
 use crate::claim::MAX_CLAIMS;
-use crate::connection::Database;
+use crate::connection::{Connection, Database, Purpose};
 use crate::schema::record::{self, MICROSECOND};
 use crate::schema::{Call, lua};
 use crate::transaction::{Guards, RedisTx};
@@ -152,7 +152,9 @@ impl PendingStore {
     pub(crate) async fn renew(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
         let renew = self.db.script(lua!("renew"), group).arg(micros(duration));
         let renew = self.with_leases(renew, group, leases).await?;
-        self.db.call(&renew, "renew leases").await
+        let pool = &self.db.pool;
+        let mut connection = Connection::open_in_turn(pool, &pool.renewals, Purpose::Commands).await?;
+        connection.call(None, &renew, "renew leases").await
     }
 
     pub(crate) async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {

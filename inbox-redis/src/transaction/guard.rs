@@ -38,7 +38,8 @@ impl Guards {
 
     /// Runs an empty transaction, to find out whether the store [has them](Self::has_transactions).
     pub(crate) async fn try_transaction(&self) -> Result<()> {
-        let mut connection = Connection::open(&self.db.pool, Purpose::Transaction).await?;
+        let mut connection =
+            Connection::open_in_turn(&self.db.pool, &self.db.pool.requests, Purpose::Transaction).await?;
         let empty = pipeline([cmd("MULTI"), cmd("EXEC")]);
         let result: Result<()> = connection.send(&empty, "run a transaction").await;
         self.has_transactions.store(result.is_ok(), Ordering::Relaxed);

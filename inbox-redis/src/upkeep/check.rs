@@ -79,7 +79,7 @@ async fn check_commands(db: &Database, health: &mut Health) -> Result<()> {
         let words = command.split(' ').map(|word| if word == "KEY" { &key } else { word });
         commands.add_command(words.fold(Cmd::new(), |mut command, word| command.arg(word).take()));
     }
-    let mut connection = Connection::open(&db.pool, Purpose::Transaction).await?;
+    let mut connection = Connection::open_in_turn(&db.pool, &db.pool.requests, Purpose::Transaction).await?;
     let replies = connection.try_send(&commands).await;
     let replies = replies.map_err(|error| error::of_command("check the server", error))?;
     let results = COMMANDS.split(';').zip(&replies);
