@@ -9,7 +9,8 @@ local found = call('ZRANGEBYSCORE', key('waiting'), from, '+inf', 'WITHSCORES', 
 for i = 1, #found, 2 do
   local id, due = found[i], tonumber(found[i + 1])
   if due > from then from, left = due, 0 end
-  if #times < limit and get(id, 'error') == reason then
+  -- The length comes first, so that long errors are not read.
+  if #times < limit and call('HSTRLEN', hash(id), 'error') == #reason and get(id, 'error') == reason then
     move(id, 'waiting', now)
     times[#times + 1] = due
   else
