@@ -135,6 +135,11 @@ impl Transactions for RedisInbox {
         tx.rollback().await
     }
 
+    /// Also works if the server's memory is full. The records keep their times, but their retention begins now.
+    async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
+        self.pending.finish(group, leases).await
+    }
+
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         error.downcast_ref().map(error::kind_of)
     }

@@ -15,7 +15,7 @@ use crate::engine::options::{Comparison, Options, Sources};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::source::standby::{Election, Role};
 use crate::engine::source::store::keep_listening;
-use crate::engine::store::with_store_timeout;
+use crate::engine::store::{AnyInbox, is_out_of_space, with_store_timeout};
 use crate::engine::waits::{clock_steps, expired_leases};
 
 /// Refuses settings that cannot work, and warns of doubtful ones. Keep the result while the consumer runs.
@@ -86,13 +86,26 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
 /// Waits until the store of a shard answers and passes all checks, and makes it available.
 pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], position: usize) -> Result<()> {
     let shard @ Shard { inbox, health, .. } = &parts.shards[position];
-    health.wait_for(inbox).await?;
+    health.ask(|| probe_for_start(inbox)).await?;
     try_claims(shard, &parts.options).await?;
     for extension in extensions {
         extension.check_shard(parts, position).await?;
     }
     shard.set_started();
     Ok(())
+}
+
+/// Probes the store, but accepts that it is full, because working off its backlog may be what frees the space.
+async fn probe_for_start(inbox: &AnyInbox) -> Result<()> {
+    let refusal = match with_store_timeout(inbox, inbox.probe()).await {
+        Err(error) if is_out_of_space(inbox, &error) => error,
+        probed => return probed,
+    };
+    // The probe may have failed before it came to the schema version.
+    match with_store_timeout(inbox, inbox.store().ready()).await {
+        Err(error) if is_out_of_space(inbox, &error) => Ok(()),
+        ready => ready.and(Err(refusal)),
+    }
 }
 
 /// Proves that the store undoes a claim. The same claim shows whether it accepts fingerprints that nobody has asked for.

@@ -20,7 +20,7 @@ use crate::broker::ids::OrderedIds;
 use crate::engine::extension::Extension;
 use crate::engine::options::{GroupUse, Sources};
 use crate::engine::parts::{Parts, Shard};
-use crate::engine::store::{AnyInbox, with_store_timeout};
+use crate::engine::store::{AnyInbox, is_out_of_space, with_store_timeout};
 use crate::group::past::Past;
 use crate::group::retention::Retention;
 
@@ -193,7 +193,7 @@ async fn check_relay(inbox: &AnyInbox, own: IdOrder) -> Result<()> {
     );
     match note(inbox, &read, own).await {
         // It then warns at each start.
-        Err(error) if is_refusal(&error) => Ok(()),
+        Err(error) if is_refusal(&error) || is_out_of_space(inbox, &error) => Ok(()),
         noted => noted,
     }
 }

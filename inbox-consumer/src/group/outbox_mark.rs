@@ -13,7 +13,7 @@ use inbox_core::{
 use crate::engine::extension::Extension;
 use crate::engine::options::GroupUse;
 use crate::engine::parts::{Parts, Shard};
-use crate::engine::store::{AnyInbox, begin_own, with_store_timeout};
+use crate::engine::store::{AnyInbox, begin_own, is_out_of_space, with_store_timeout};
 
 /// The end of the name of an outbox's group.
 pub(crate) const SUFFIX: &str = "-outbox";
@@ -32,7 +32,7 @@ impl Extension for OutboxGuard {
     async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
         let Shard { inbox, health, .. } = &parts.shards[position];
         match parts.options.group {
-            GroupUse::Outbox(_) => health.ask(|| mark_group(inbox)).await,
+            GroupUse::Outbox(_) => health.ask(|| mark_group_unless_full(inbox)).await,
             GroupUse::Handlers => health.ask(|| refuse_group(inbox)).await,
         }
     }
@@ -49,6 +49,14 @@ pub(crate) fn add(message: &mut Message, group: &ConsumerGroup) {
 
 pub(crate) fn remove(message: &mut Message) {
     message.headers.remove(HEADER);
+}
+
+/// A relay has to start on a full store, to free its space. The headers of its backlog still keep consumers away.
+async fn mark_group_unless_full(inbox: &AnyInbox) -> Result<()> {
+    match mark_group(inbox).await {
+        Err(error) if is_out_of_space(inbox, &error) => Ok(()),
+        marked => marked,
+    }
 }
 
 /// Records that the inbox's group is that of an outbox.

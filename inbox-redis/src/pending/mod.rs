@@ -72,7 +72,7 @@ impl PendingStore {
     pub(crate) async fn take(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
         let limit = MAX_CLAIMS.min(take.limit as usize);
         let limits = (limit, take.per_key, micros(take.lease), take.bytes);
-        let call = self.db.script(lua!("take"), group);
+        let call = self.db.script(lua!("drain", "take"), group);
         let call = call.arg(limits).arg(take.isolates_interrupted);
         let call = call.arg(self.guards.wait_for.is_some());
         self.confirmations.finish_undos(&self.guards).await?;
@@ -149,8 +149,22 @@ impl PendingStore {
         Ok(states)
     }
 
+    /// Deletes messages without a transaction, which a full server would refuse, and without reading their payloads.
+    pub(crate) async fn finish(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
+        for step in leases.chunks(MAX_CLAIMS) {
+            let finish = self.db.script(lua!("finish"), group);
+            let finish = self.with_leases(finish, group, step).await?;
+            let mut connection = self.db.connection().await?;
+            let () = connection.call(None, &finish, "delete finished messages").await?;
+            if let Some(wait_for) = self.guards.wait_for {
+                wait_for.wait(&mut connection, None).await?;
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) async fn renew(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-        let renew = self.db.script(lua!("renew"), group).arg(micros(duration));
+        let renew = self.db.script(lua!("drain", "renew"), group).arg(micros(duration));
         let renew = self.with_leases(renew, group, leases).await?;
         let pool = &self.db.pool;
         let mut connection = Connection::open_in_turn(pool, &pool.renewals, Purpose::Commands).await?;
@@ -205,7 +219,7 @@ impl PendingStore {
     /// Ends a lease after a failed attempt. `next` is the delay in microseconds, or the state of a dead letter.
     async fn end_attempt(&self, key: &Key, token: i64, error: &str, next: &str) -> Result<bool> {
         self.guards.finish_undos(key.group(), &[key.id()]).await?;
-        let fail = self.db.script_for(lua!("fail"), key).arg((token, error, next));
+        let fail = self.db.script_for(lua!("drain", "fail"), key).arg((token, error, next));
         self.db.call(&fail, "store a failed attempt").await
     }
 
@@ -218,7 +232,7 @@ impl PendingStore {
         delay: Duration,
     ) -> Result<Vec<bool>> {
         let arguments = (micros(delay), reason.is_some(), reason.unwrap_or_default());
-        let release = self.db.script(lua!("release"), group).arg(arguments);
+        let release = self.db.script(lua!("drain", "release"), group).arg(arguments);
         let release = self.with_leases(release, group, leases).await?;
         self.db.call(&release, "release leases").await
     }
