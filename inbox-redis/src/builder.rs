@@ -194,6 +194,7 @@ impl Builder {
             guards,
             permits: Permits::new(self.max_transactions, self.permit_timeout),
             setup: Arc::default(),
+            passes: Arc::default(),
             last_estimates: Arc::default(),
             required_fsync: self.required_fsync,
         }

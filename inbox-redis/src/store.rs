@@ -48,6 +48,7 @@ pub struct RedisInbox {
     pub(crate) permits: Permits,
     pub(crate) pending: Arc<PendingStore>,
     pub(crate) setup: Arc<Setup>,
+    pub(crate) passes: Arc<retention::Passes>,
     pub(crate) last_estimates: Arc<Mutex<Statistics>>,
     pub(crate) required_fsync: Fsync,
 }
@@ -328,8 +329,11 @@ impl Upkeep for RedisInbox {
 
     /// Scans all keys of the database, in small steps. Never shortens the [builder's](crate::Builder::retention)
     /// retention.
+    ///
+    /// If the same call is already scanning in this store, this one returns after its first step, and leaves the rest to
+    /// the other. New records then have the retention.
     async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
-        retention::raise(&self.db, group, retention).await
+        retention::raise(&self.db, &self.passes, group, retention).await
     }
 
     async fn check(&self) -> Result<Health> {

@@ -12,9 +12,10 @@ use crate::engine::parts::Parts;
 use crate::engine::run::Engine;
 use crate::group::home::Home;
 use crate::group::id_guard::IdGuard;
+use crate::group::keep_records::KeepRecords;
 use crate::group::outbox_mark::{self, OutboxGuard};
 use crate::group::pause::FollowPauses;
-use crate::group::retention::{KeepRecords, Purges};
+use crate::group::retention::Purges;
 use crate::limits::{LimitTasks, Limits};
 use crate::timers::TimerTasks;
 use crate::timers::schedule::Schedule;
@@ -31,7 +32,7 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
     // They check each shard in this order. The retention must hold before a relay writes its mark, and the idle time from which
     // purges count must be read last.
     let extensions: Vec<Box<dyn Extension>> = vec![
-        Box::new(KeepRecords),
+        Box::new(KeepRecords::new(&parts)),
         Box::new(TimerTasks {
             home: Arc::clone(&home),
             schedules,

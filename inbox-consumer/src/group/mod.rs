@@ -2,6 +2,7 @@
 
 pub(crate) mod home;
 pub(crate) mod id_guard;
+pub(crate) mod keep_records;
 pub(crate) mod outbox_mark;
 mod past;
 pub(crate) mod pause;

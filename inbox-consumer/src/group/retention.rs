@@ -21,23 +21,6 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// The processes of a group that return from a pause begin within this time of each other.
 const START: Duration = Duration::from_secs(10 * 60);
 
-/// Stops a store whose records expire from deleting them before the retention is over.
-pub(crate) struct KeepRecords;
-
-#[async_trait]
-impl Extension for KeepRecords {
-    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
-        let shard = &parts.shards[position];
-        let Some(Retention { duration, upkeep }) = Retention::of(&parts.options, shard) else {
-            return Ok(());
-        };
-        shard
-            .health
-            .ask(|| upkeep.store().keep_records_for(upkeep.group(), duration))
-            .await
-    }
-}
-
 /// Deletes old records.
 pub(crate) struct Purges {
     /// For how long the group had not worked in each shard at the start, if the store has told that.
@@ -82,7 +65,7 @@ impl Extension for Purges {
 /// The retention of one shard.
 pub(crate) struct Retention<'s> {
     duration: Duration,
-    upkeep: &'s Inbox<AnyUpkeep>,
+    pub(super) upkeep: &'s Inbox<AnyUpkeep>,
 }
 
 impl<'s> Retention<'s> {

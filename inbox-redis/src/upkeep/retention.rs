@@ -1,11 +1,14 @@
 //! Makes the records of a group last longer than the builder's retention.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use inbox_core::{ConsumerGroup, ErrorKind, Result, to_ticks};
+use parking_lot::Mutex;
 use redis::cmd;
 
 use crate::connection::{Database, Scan};
+use crate::error;
 use crate::schema::lua;
 use crate::schema::record::MICROSECOND;
 
@@ -15,19 +18,48 @@ pub(crate) const MAX_RETENTION: Duration = Duration::from_secs(100 * 366 * 24 * 
 /// that takes longer than this, all processes skip them for a while.
 const SLOW_PASS: Duration = Duration::from_secs(1);
 
+/// Completes the message "could not ..".
+const EXTEND: &str = "extend the retention of existing records";
+
+/// A group, and its retention in milliseconds.
+type Goal = (ConsumerGroup, u64);
+
+/// The passes that are running in a store.
+#[derive(Default)]
+pub(crate) struct Passes(Mutex<HashSet<Goal>>);
+
+/// A pass counts as running until this is dropped.
+struct Pass<'p> {
+    passes: &'p Passes,
+    goal: Goal,
+}
+
+impl Passes {
+    /// Returns `None` if the same pass is already running.
+    fn begin(&self, goal: Goal) -> Option<Pass<'_>> {
+        let is_new = self.0.lock().insert(goal.clone());
+        is_new.then(|| Pass { passes: self, goal })
+    }
+}
+
+impl Drop for Pass<'_> {
+    fn drop(&mut self) {
+        self.passes.0.lock().remove(&self.goal);
+    }
+}
+
 /// Raises the retention of a group's new and existing records.
-pub(crate) async fn raise(db: &Database, group: &ConsumerGroup, retention: Duration) -> Result<()> {
+pub(crate) async fn raise(db: &Database, passes: &Passes, group: &ConsumerGroup, retention: Duration) -> Result<()> {
     let retention = retention.clamp(db.retention, MAX_RETENTION);
     db.raise_retention(group, retention);
-    match extend(db, group).await {
+    match extend(db, passes, group).await {
         // A user who may not scan can still set the same retention in the builder.
         Err(error) if error.kind() == ErrorKind::Denied && retention == db.retention => Ok(()),
         extended => extended,
     }
 }
 
-async fn extend(db: &Database, group: &ConsumerGroup) -> Result<()> {
-    const EXTEND: &str = "extend the retention of existing records";
+async fn extend(db: &Database, passes: &Passes, group: &ConsumerGroup) -> Result<()> {
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     let retention = db.retention_millis(group);
     let note = db.keys.extended(group);
@@ -37,21 +69,37 @@ async fn extend(db: &Database, group: &ConsumerGroup) -> Result<()> {
     }
     let start = Instant::now();
     let mut scan = Scan::starting_with(db, &db.keys.prefix).await?;
-    while let Some(mut keys) = scan.next().await? {
-        keys.retain(|key| db.keys.parse_record(key).is_some_and(|key| key.group() == group));
-        let records = scan.records(&keys).await?;
-        if !records.is_empty() {
-            let times = records
-                .iter()
-                .map(|(key, at)| (key.id().to_string(), to_ticks(*at, MICROSECOND)));
-            let extend = db.script(lua!("extend"), group).args(times);
-            let () = scan.connection.call(None, &extend, EXTEND).await?;
-        }
-    }
+    // Each caller takes the first step, which shows whether the user may scan.
+    extend_step(db, &mut scan, group).await?;
+    let Some(_pass) = passes.begin((group.clone(), retention)) else {
+        return Ok(());
+    };
+    while extend_step(db, &mut scan, group).await? {}
     if start.elapsed() > SLOW_PASS {
         let pause = DAY.min(db.retention / 4).as_secs().max(1);
         let write_note = cmd("SET").arg((&note, retention, "EX", pause)).take();
-        let () = scan.connection.run(&write_note, EXTEND).await?;
+        match scan.connection.run(&write_note, EXTEND).await {
+            // The note only saves work, and a failure would make the caller scan again.
+            Err(refusal) if refusal.downcast_ref().is_some_and(error::is_out_of_space) => {}
+            written => return written,
+        }
     }
     Ok(())
+}
+
+/// Extends the group's records among the next keys. Returns `false` if the scan had ended.
+async fn extend_step(db: &Database, scan: &mut Scan<'_>, group: &ConsumerGroup) -> Result<bool> {
+    let Some(mut keys) = scan.next().await? else {
+        return Ok(false);
+    };
+    keys.retain(|key| db.keys.parse_record(key).is_some_and(|key| key.group() == group));
+    let records = scan.records(&keys).await?;
+    if !records.is_empty() {
+        let times = records
+            .iter()
+            .map(|(key, at)| (key.id().to_string(), to_ticks(*at, MICROSECOND)));
+        let extend = db.script(lua!("extend"), group).args(times);
+        let () = scan.connection.call(None, &extend, EXTEND).await?;
+    }
+    Ok(true)
 }

@@ -1,0 +1,109 @@
+//! [`KeepRecords`]: stops a store whose records expire from deleting them before the retention is over.
+//!
+//! New records need the retention from the first claim, but extending the existing ones can take minutes. So the consumer
+//! asks twice at once, and starts with the first answer. A store can leave the existing records to one of the calls, as
+//! Redis does. That call continues in the background.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::{BoxFuture, select};
+use inbox_core::{Result, Transactions, Upkeep};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::engine::extension::{Background, Extension};
+use crate::engine::parts::Parts;
+use crate::group::retention::Retention;
+
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// How long a consumer that ends waits for its call, so that short jobs extend records too.
+const SHUTDOWN_WAIT: Duration = Duration::from_secs(5);
+
+/// A call of [`Upkeep::keep_records_for`].
+type Call = BoxFuture<'static, Result<()>>;
+
+pub(crate) struct KeepRecords {
+    /// For each shard, the call that the start has not waited for.
+    unfinished: Vec<Arc<Mutex<Option<Call>>>>,
+}
+
+impl KeepRecords {
+    pub(crate) fn new(parts: &Parts) -> Self {
+        Self {
+            unfinished: parts.shards.iter().map(|_| Arc::default()).collect(),
+        }
+    }
+}
+
+#[async_trait]
+impl Extension for KeepRecords {
+    fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
+        for (position, unfinished) in self.unfinished.iter().cloned().enumerate() {
+            if !expires_records(parts, position) {
+                continue;
+            }
+            let parts = Arc::clone(parts);
+            let ended = background.broker_closed.clone();
+            background.spawn_last(Box::pin(async move {
+                let shard = &parts.shards[position];
+                let started = ended.run_until_cancelled(shard.started()).await;
+                let call = started.and_then(|()| unfinished.lock().take());
+                if let Some((call, retention)) = call.zip(Retention::of(&parts.options, shard)) {
+                    finish(call, &retention, &ended).await;
+                }
+            }));
+        }
+        Ok(())
+    }
+
+    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+        let shard = &parts.shards[position];
+        let Some(retention) = Retention::of(&parts.options, shard) else {
+            return Ok(());
+        };
+        if !expires_records(parts, position) {
+            return shard.health.ask(|| keep(&retention)).await;
+        }
+        let keep_twice = || async {
+            let (first, other) = select(keep(&retention), keep(&retention)).await.into_inner();
+            first.map(|()| other)
+        };
+        let other = shard.health.ask(keep_twice).await?;
+        *self.unfinished[position].lock() = Some(other);
+        Ok(())
+    }
+}
+
+fn expires_records(parts: &Parts, position: usize) -> bool {
+    parts.shards[position].inbox.store().retention().is_some()
+}
+
+fn keep(retention: &Retention<'_>) -> Call {
+    let upkeep = retention.upkeep.clone();
+    let duration = retention.duration();
+    Box::pin(async move { upkeep.store().keep_records_for(upkeep.group(), duration).await })
+}
+
+/// Waits for a call, and repeats it after temporary errors. After others, the next purge tries again.
+async fn finish(mut call: Call, retention: &Retention<'_>, ended: &CancellationToken) {
+    let group = retention.upkeep.group();
+    let extend = async {
+        while let Err(error) = (&mut call).await {
+            tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
+            if !error.is_retryable() || ended.run_until_cancelled(sleep(RETRY_PAUSE)).await.is_none() {
+                return;
+            }
+            call = keep(retention);
+        }
+    };
+    let give_up = async {
+        ended.cancelled().await;
+        sleep(SHUTDOWN_WAIT).await;
+        tracing::warn!(%group, "cannot set the retention of all records before the end; if you have raised it, run for longer");
+    };
+    select(Box::pin(extend), Box::pin(give_up)).await;
+}
