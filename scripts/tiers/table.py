@@ -23,6 +23,8 @@ SLOW_SYSTEMS = (
 )
 SLOW_SCRIPTS = "^(doubts|model|resharding|seal|shards|survey|unversioned)::"
 SLOW_MYSQL = "^(conformance::without_binary_log|sql::silence|sql::handover|backup|privileges|queues)::"
+# These wait until idle connections and subscriptions end.
+SLOW_REDIS = "^growth::.*_close$|^listen::(subscriptions_end_|.*_unsubscribe$)"
 # Most of these start a cluster.
 SLOW_MONGODB = (
     "^(conformance::cluster|cluster|limits|majority|privileges|queues|unfinished)::"
@@ -106,7 +108,10 @@ PARTS: dict[str, list[Row]] = {
         Tests(QUICK, "inbox-postgres", "postgres", needs=POSTGRES, is_slow=True),
         Tests(QUICK, "inbox-postgres", "lib"),
     ],
-    "redis": [Tests(QUICK, "inbox-redis", "redis", needs="redis")],
+    "redis": [
+        Tests(ALL, "inbox-redis", "redis", SLOW_REDIS, needs="redis"),
+        Tests(QUICK, "inbox-redis", "redis", needs="redis"),
+    ],
     "service": [
         Tests(
             QUICK,

@@ -153,3 +153,37 @@ async fn without_channels_or_their_commands_enqueuing_works_and_check_warns() {
         assert_eq!(listener.end().await, Ok(()), "{rules}");
     }
 }
+
+#[tokio::test]
+async fn subscriptions_end_after_their_listeners() {
+    let server = Redis::start(&[]);
+    let store = Arc::new(RedisInbox::connect(server.url()).await.unwrap());
+    let channels = || server.run("PUBSUB CHANNELS").lines().count();
+    let lasting = Listener::start(store.clone(), "lasting");
+    for tenants in [5, 50] {
+        let start = |tenant| Listener::start(store.clone(), &format!("tenant-{tenant}"));
+        let listeners: Vec<Listener> = (0..tenants).map(start).collect();
+        WAIT.until("all listen", || channels() == tenants + 1).await;
+        for listener in listeners {
+            listener.task.abort();
+        }
+        WAIT.until("one subscription is left", || channels() == 1).await;
+    }
+    assert!(!lasting.task.is_finished());
+}
+
+#[tokio::test]
+async fn listeners_work_for_a_user_who_may_not_unsubscribe() {
+    let server = Redis::start(&[]);
+    server.run("ACL SETUSER default -unsubscribe");
+    let store = Arc::new(RedisInbox::connect(server.url()).await.unwrap());
+    let [lasting, ending] = ["lasting", "ending"].map(|group| Listener::start(store.clone(), group));
+    let calls = |listener: &Listener| listener.calls.load(Ordering::Relaxed);
+    WAIT.until("both listen", || calls(&lasting) + calls(&ending) == 2)
+        .await;
+    ending.task.abort();
+    WAIT.until("the server refuses", || server.run("ACL LOG").contains("unsubscribe"))
+        .await;
+    server.run("PUBLISH inbox:due:lasting now");
+    WAIT.until("the other one wakes", || calls(&lasting) == 2).await;
+}

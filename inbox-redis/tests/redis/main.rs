@@ -9,6 +9,7 @@ mod connection;
 mod consumer;
 mod enqueue;
 mod eviction;
+mod growth;
 mod listen;
 mod managed;
 mod ordered_ids;
