@@ -22,7 +22,10 @@ SLOW_SYSTEMS = (
     "^(on_each_broker|jetstream|leases|orders_api|shards|status|two_primaries)::|^clocks::(?!purge_|.*_on_redis)"
 )
 SLOW_SCRIPTS = "^(doubts|model|resharding|seal|shards|survey|unversioned)::"
-SLOW_MYSQL = "^(conformance::without_binary_log|sql::silence|sql::handover|backup|privileges|queues)::"
+SLOW_MYSQL = (
+    "^(conformance::without_binary_log|sql::silence|sql::handover|backup|privileges|queues)::"
+    "|^durability::record_of_a_duplicate_survives_"
+)
 # These wait until idle connections and subscriptions end.
 SLOW_REDIS = "^growth::.*_close$|^listen::(subscriptions_end_|.*_unsubscribe$)"
 # Most of these start a cluster.

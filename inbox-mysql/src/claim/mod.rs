@@ -16,9 +16,8 @@ pub(crate) use self::sql::Records;
 use crate::connection::script::{self, Replies, columns, parse};
 use crate::error;
 use crate::schema::fragments::{MICROSECOND, ReadLock, bind_key, keyed, query};
-use crate::schema::unused_key;
 use crate::transaction::unfinished::{self, Times};
-use crate::transaction::{Clock, MySqlTx, Primary, Replicas, Sessions};
+use crate::transaction::{MySqlTx, Primary, Replicas, Sessions};
 
 /// The number of records that one statement reads without a lock, or locks by inserting them again.
 const RECORDS_PER_STATEMENT: usize = 500;
@@ -42,14 +41,10 @@ pub(crate) struct Claims {
 
 impl Claims {
     pub(crate) fn new(sessions: &Arc<Sessions>) -> Result<Self> {
-        let sql = Records::new(&sessions.schema);
-        let key = unused_key()?;
-        let insert = sql.claim_in_script(key.group(), &[key.id().into()], Clock::Statement);
-        let delete = sql.delete(key.group(), key.id().as_uuid());
         Ok(Self {
             sessions: Arc::clone(sessions),
-            sql,
-            replicas: Replicas::new(Arc::clone(sessions), vec![insert, delete]),
+            sql: Records::new(&sessions.schema),
+            replicas: Replicas::new(Arc::clone(sessions))?,
         })
     }
 

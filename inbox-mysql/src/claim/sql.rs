@@ -10,8 +10,7 @@ use crate::schema::fragments::{
 };
 use crate::transaction::{Clock, Witnesses};
 
-/// The id of the server if it can have replicas, and otherwise NULL.
-const PRIMARY: &str = "CAST(IF(@@log_bin, @@server_id, NULL) AS SIGNED)";
+const PRIMARY: &str = "CAST(@@server_id AS SIGNED)";
 
 pub(crate) struct Records {
     pub(crate) witnesses: Witnesses,

@@ -53,7 +53,7 @@ impl Variables {
         self.get(name) == "ON"
     }
 
-    fn replication(&self) -> Replication {
+    pub(crate) fn replication(&self) -> Replication {
         if self.is_on("wsrep_on") {
             Replication::Galera
         } else if !self.is_on("log_bin") {

@@ -35,6 +35,7 @@ impl PendingMessages {
     pub(crate) async fn acquire(&self, key: &Key, duration: Duration) -> Result<Acquired> {
         let group = key.group();
         let id = key.id().as_uuid();
+        self.give_back_unconfirmed(group).await?;
         let mut tx = self.sessions.begin_own().await?;
         let rows = tx.rows(keyed(&self.sql.remaining, key)).await?;
         let remaining: Option<Option<i64>> = rows.first().map(|row| get(row, 0)).transpose()?;
@@ -57,7 +58,7 @@ impl PendingMessages {
             tx.roll_back().await?;
             return Ok(Acquired::Duplicate(*processed));
         }
-        tx.commit().await?;
+        self.confirm(tx, group, &leased).await?;
         Ok(match (leased.first(), remaining.flatten()) {
             (Some(leased), _) => Acquired::Leased(leased.message.lease()),
             (None, Some(micros @ 1..)) => {

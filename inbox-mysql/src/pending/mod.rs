@@ -16,6 +16,7 @@ mod search;
 pub(crate) mod sql;
 mod sweep;
 mod take;
+mod unconfirmed;
 
 use std::sync::{Arc, OnceLock};
 
@@ -23,6 +24,7 @@ use self::bounds::Searches;
 use self::enqueue::Qualified;
 use self::sql::Statements;
 use self::sweep::Sweeps;
+use self::unconfirmed::Unconfirmed;
 use crate::claim::Claims;
 use crate::transaction::Sessions;
 
@@ -34,6 +36,7 @@ pub(crate) struct PendingMessages {
     qualified: OnceLock<Qualified>,
     sweeps: Sweeps,
     searches: Searches,
+    unconfirmed: Unconfirmed,
 }
 
 impl PendingMessages {
@@ -45,6 +48,7 @@ impl PendingMessages {
             qualified: OnceLock::new(),
             sweeps: Sweeps::default(),
             searches: Searches::default(),
+            unconfirmed: Unconfirmed::default(),
         }
     }
 }

@@ -25,6 +25,7 @@ const FIRST_MEASURED: usize = 8;
 
 impl PendingMessages {
     pub(crate) async fn take(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.give_back_unconfirmed(group).await?;
         let mut busy = BusyKeys::new();
         loop {
             let mut taken = self.commit_leases(group, take, &mut busy).await?;
@@ -64,7 +65,7 @@ impl PendingMessages {
             let taken = lease_found(&mut queues, take, &found, busy).await?;
             let needs_sweep = due.iter().any(|entry| entry.is_behind) && self.sweeps.is_due(group, taken.is_empty());
             let has_unmarked = needs_sweep && self.sweeps.run(&mut tx, &self.sql, group).await?;
-            tx.commit().await?;
+            self.confirm(tx, group, &taken).await?;
             if !taken.is_empty() {
                 return Ok(taken);
             }

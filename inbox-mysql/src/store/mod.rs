@@ -71,7 +71,7 @@ impl InboxStore for MySqlInbox {
     type Tx = MySqlTx;
 
     /// Takes one round trip for a new message, and two for a duplicate. With semi-synchronous replication, a duplicate
-    /// also waits for a replica.
+    /// also waits for a replica, and without a binary log, for the disk.
     async fn try_claim(&self, tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
         self.claims.claim(tx, group, delivery).await
     }

@@ -6,6 +6,7 @@ use sqlx::mysql::MySqlRow;
 use super::MySqlInbox;
 use crate::claim::find_records;
 use crate::connection::script::parse;
+use crate::connection::server::Replication;
 use crate::schema::fragments::ReadLock;
 use crate::schema::{VERSION_COMMENT, unused_key};
 use crate::transaction::MySqlTx;
@@ -19,7 +20,10 @@ pub(crate) async fn try_version_and_claim(store: &MySqlInbox) -> Result<()> {
     let ids = [key.id().as_uuid()];
     let found = find_records(&mut tx.conn, &store.claims.sql, key.group(), &ids, ReadLock::None).await?;
     tx.script(needed_privileges(&tx)).await?;
-    store.claims.replicas.confirm(&mut tx.conn, found.primary).await?;
+    // Otherwise, it would write to the disk for nothing.
+    if tx.session.features.replication != Replication::None {
+        store.claims.replicas.confirm(&mut tx.conn, found.primary).await?;
+    }
     tx.roll_back().await
 }
 

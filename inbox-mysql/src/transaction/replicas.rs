@@ -3,6 +3,8 @@
 //! With semi-synchronous replication, a record can be visible although no replica has it: while its commit waits with
 //! `AFTER_COMMIT`, or after a restart of the primary. Replicas receive commits in order, so the store commits a change
 //! of its own, and the server waits for a replica as usual. Galera shows a record only after the other nodes have it.
+//!
+//! Without a binary log, a record is visible while its commit waits for the disk. The same change waits for that, too.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,30 +14,40 @@ use parking_lot::Mutex;
 use sqlx::MySqlConnection;
 
 use super::begin::Sessions;
-use crate::connection::script::parse;
-use crate::connection::server::Variables;
+use super::sql::empty_change;
+use crate::connection::script::{self, parse};
+use crate::connection::server::{Replication, Variables};
 use crate::error;
+use crate::schema::unused_key;
 
 /// How long the store relies on a setting that it has read. Administrators can change it at any time.
 const SETTING_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The `server_id` of a server that writes a binary log, and can therefore have replicas.
+/// The `server_id` of the server from which a record was read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Primary(pub(crate) i64);
+
+/// What a commit may still wait for when others can already see it.
+#[derive(Clone, Copy)]
+enum Wait {
+    Nothing,
+    Disk,
+    Replica,
+}
 
 #[derive(Clone, Copy)]
 struct Setting {
     primary: Primary,
     read_at: Instant,
-    commits_wait: bool,
+    wait: Wait,
 }
 
 pub(crate) struct Replicas {
     sessions: Arc<Sessions>,
     setting: Mutex<Option<Setting>>,
-    /// Statements that insert a record and delete it again. This leaves nothing, but reaches the binary log.
+    /// The statements of an [`empty_change`].
     ///
-    /// It is always the same record. A commit waits on the server even after its connection is closed. Later changes
+    /// It is always the same row. A commit waits on the server even after its connection is closed. Later changes
     /// then end with a lock timeout, so they do not use up the server's connections.
     change: Vec<String>,
     /// Where and when the last confirmed change began. It is locked during a change.
@@ -43,21 +55,39 @@ pub(crate) struct Replicas {
 }
 
 impl Replicas {
-    pub(crate) fn new(sessions: Arc<Sessions>, change: Vec<String>) -> Self {
-        Self {
+    pub(crate) fn new(sessions: Arc<Sessions>) -> Result<Self> {
+        Ok(Self {
+            change: empty_change(&sessions.schema, &unused_key()?),
             sessions,
             setting: Mutex::default(),
-            change,
             confirmed: tokio::sync::Mutex::default(),
-        }
+        })
     }
 
     /// Waits until what `conn` has read from `primary` is as durable as a commit.
     pub(crate) async fn confirm(&self, conn: &mut MySqlConnection, primary: Option<Primary>) -> Result<()> {
         let Some(primary) = primary else { return Ok(()) };
-        if !self.commits_wait(conn, primary).await? {
-            return Ok(());
+        match self.read_setting(conn, primary).await? {
+            Wait::Nothing => Ok(()),
+            Wait::Replica => self.wait_in_time(primary).await,
+            Wait::Disk => self.wait_for_the_disk(conn, primary).await,
         }
+    }
+
+    async fn wait_for_the_disk(&self, conn: &mut MySqlConnection, primary: Primary) -> Result<()> {
+        match self.wait_in_time(primary).await {
+            // An application that only claims may lack the table or its privileges, which `check` reports.
+            Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Schema) => {
+                self.remember(primary, Instant::now(), Wait::Nothing);
+                Ok(())
+            }
+            Err(error) => Err(error),
+            // This fails if the server has crashed since the read, and so may have lost the record.
+            Ok(()) => script::run(conn, vec!["DO 0".into()]).await.map(drop),
+        }
+    }
+
+    async fn wait_in_time(&self, primary: Primary) -> Result<()> {
         match tokio::time::timeout(self.sessions.longest_wait, Box::pin(self.wait_for_a_change(primary))).await {
             Ok(Err(error)) if error.is_retryable() => Err(unconfirmed().with_source(error)),
             Ok(committed) => committed,
@@ -65,22 +95,26 @@ impl Replicas {
         }
     }
 
-    async fn commits_wait(&self, conn: &mut MySqlConnection, primary: Primary) -> Result<bool> {
+    async fn read_setting(&self, conn: &mut MySqlConnection, primary: Primary) -> Result<Wait> {
         if let Some(known) = *self.setting.lock()
             && known.primary == primary
             && known.read_at.elapsed() < SETTING_LIFETIME
         {
-            return Ok(known.commits_wait);
+            return Ok(known.wait);
         }
         let read_at = Instant::now();
         let settings = Variables::settings(conn).await.map_err(error::of_statement)?;
-        let commits_wait = settings.semi_sync().is_some();
-        *self.setting.lock() = Some(Setting {
-            primary,
-            read_at,
-            commits_wait,
-        });
-        Ok(commits_wait)
+        let wait = match settings.replication() {
+            Replication::None if settings.number("innodb_flush_log_at_trx_commit") == 1 => Wait::Disk,
+            _ if settings.is_on("log_bin") && settings.semi_sync().is_some() => Wait::Replica,
+            _ => Wait::Nothing,
+        };
+        self.remember(primary, read_at, wait);
+        Ok(wait)
+    }
+
+    fn remember(&self, primary: Primary, read_at: Instant, wait: Wait) {
+        *self.setting.lock() = Some(Setting { primary, read_at, wait });
     }
 
     /// Waits until a change is confirmed that began after this call. Callers that wait together share one.
@@ -110,6 +144,7 @@ impl Replicas {
 fn unconfirmed() -> Error {
     Error::new(
         ErrorKind::Unavailable,
-        "no replica has confirmed the latest commits, so a failover could lose them; check the replicas, and try again",
+        "the latest commits are not confirmed, so a failover or a crash could lose them; check the replicas and the \
+         server's disk, and try again",
     )
 }

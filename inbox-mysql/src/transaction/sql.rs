@@ -1,4 +1,4 @@
-//! Statements for [witnesses](super::guard), and their format.
+//! Statements of transactions, and the format of their [witnesses](super::guard).
 //!
 //! A witness is a record in the internal group, without a fingerprint. It has the same time as the records that it
 //! lists, so a claim finds it with one look into the index `by_age`.
@@ -34,6 +34,19 @@ pub(crate) fn witness_variables(transaction: Uuid) -> String {
 /// that cheaply, and only by its binary log.
 pub(crate) const HAS_COMMITTED_NOTHING: &str =
     "SELECT 0 /*M! OR (@@log_bin AND @@sql_log_bin AND @inbox_commit <=> @@last_gtid) */";
+
+/// Inserts a row and deletes it again. This leaves nothing, but reaches the server's logs.
+///
+/// The row is no record, because the transaction that waits for this one may have locked gaps between the records.
+pub(super) fn empty_change(Schema { pending, .. }: &Schema, key: &Key) -> Vec<String> {
+    let id = literal(key.id().as_uuid());
+    let group = literal(key.group().as_str());
+    let columns = "event_id, consumer_group, state, attempts, token";
+    vec![
+        format!("INSERT INTO {pending} ({columns}) VALUES ({id}, {group}, 'dead', 0, 0)"),
+        format!("DELETE p FROM {pending} p FORCE INDEX (PRIMARY) WHERE event_id = {id} AND consumer_group = {group}"),
+    ]
+}
 
 /// Where a new record gets its time from.
 #[derive(Clone, Copy)]

@@ -10,25 +10,20 @@ use crate::database::{Database, id, ids, pool, process, proxy};
 
 #[tokio::test]
 async fn new_messages_take_one_round_trip() {
-    // With a binary log, a duplicate also reads the server's settings, once per second.
     let database = Database::without_binary_log(1).await;
     database.inbox().await;
     let (proxy, options) = proxy(&database);
     let pool = pool(options, 1).await;
     let inbox = Inbox::new(MySqlInbox::new(pool.clone()), "billing").unwrap();
     let mut tx = pool.begin().await.unwrap();
-    // The first executions also prepare the statements, and the first duplicates ask whether the server is in a cluster.
+    // The first executions also prepare the statements.
     let _ = inbox.try_claim(&mut tx, id("first")).await.unwrap();
-    for _ in 0..2 {
-        let _ = inbox.try_claim_batch(&mut tx, &ids("first", 100)).await.unwrap();
-    }
+    let _ = inbox.try_claim_batch(&mut tx, &ids("first", 100)).await.unwrap();
     proxy.round_trips();
-    for (single, batch) in [(1, 1), (2, 3)] {
-        let _ = inbox.try_claim(&mut tx, id("a")).await.unwrap();
-        assert_eq!(proxy.round_trips(), single);
-        let _ = inbox.try_claim_batch(&mut tx, &ids("b", 100)).await.unwrap();
-        assert_eq!(proxy.round_trips(), batch, "batch");
-    }
+    let _ = inbox.try_claim(&mut tx, id("a")).await.unwrap();
+    assert_eq!(proxy.round_trips(), 1);
+    let _ = inbox.try_claim_batch(&mut tx, &ids("b", 100)).await.unwrap();
+    assert_eq!(proxy.round_trips(), 1, "batch");
     tx.commit().await.unwrap();
 
     for commits in [false, true] {
@@ -43,6 +38,28 @@ async fn new_messages_take_one_round_trip() {
         ended.unwrap();
         assert_eq!(proxy.round_trips(), 1, "commits: {commits}");
     }
+}
+
+#[tokio::test]
+async fn duplicates_take_two_round_trips_and_their_batches_three() {
+    // Without a binary log, they also wait for the disk.
+    let database = Database::new(1).await;
+    database.inbox().await;
+    let (proxy, options) = proxy(&database);
+    let pool = pool(options, 1).await;
+    let inbox = Inbox::new(MySqlInbox::new(pool.clone()), "billing").unwrap();
+    let mut tx = pool.begin().await.unwrap();
+    let mut singles = Vec::new();
+    let mut batches = Vec::new();
+    for _ in 0..10 {
+        let _ = inbox.try_claim(&mut tx, id("a")).await.unwrap();
+        singles.push(proxy.round_trips());
+        let _ = inbox.try_claim_batch(&mut tx, &ids("b", 100)).await.unwrap();
+        batches.push(proxy.round_trips());
+    }
+    // The first are new. Once per second, a duplicate also reads the server's settings.
+    assert_eq!(singles[1..].iter().min(), Some(&2));
+    assert_eq!(batches[1..].iter().min(), Some(&3));
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ mod conformance;
 mod connections;
 mod consumer;
 mod database;
+mod durability;
 mod early_ends;
 mod gateway;
 mod limits;

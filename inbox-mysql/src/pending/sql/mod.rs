@@ -234,6 +234,13 @@ impl Statements {
         format!("SELECT event_id FROM {} WHERE {}", self.row, is_valid(group, lease))
     }
 
+    /// Selects the message's id if it has got another token after this lease.
+    pub(crate) fn find_later_lease(&self, group: &ConsumerGroup, Lease { id, token, .. }: &Lease) -> String {
+        let row = &self.row;
+        let is_message = is_message(group, id.as_uuid());
+        format!("SELECT event_id FROM {row} WHERE {is_message} AND token > {token}")
+    }
+
     pub(crate) fn lock_lease(&self, group: &ConsumerGroup, lease: &Lease) -> String {
         self.find_lease(group, lease) + " FOR UPDATE SKIP LOCKED"
     }

@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use inbox_core::{Checkpoints, ErrorKind, Inbox, InboxStore, Outcome, Pending, RetryPolicy, Transactions, Upkeep};
+use inbox_core::{
+    Acquired, Checkpoints, ErrorKind, Inbox, InboxStore, Outcome, Pending, RetryPolicy, Transactions, Upkeep,
+};
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{MySql, Stop};
 use inbox_test_support::eventually;
 use sqlx::MySqlPool;
 
 use super::node::{Node, column, effects, id, process, run};
-use crate::messages::HOUR;
+use crate::messages::{HOUR, park, take, waiting};
 
 /// Each server ignores the options of the other one, because they are `loose`. MariaDB has no such plugins.
 const OPTIONS: &str = "
@@ -66,6 +68,12 @@ impl Pair {
             replica,
             source,
         }
+    }
+
+    async fn kill_waiting_commit(&self) {
+        self.until_a_commit_waits().await;
+        let connection = column(&self.primary, WAITING_COMMITS).await.remove(0);
+        run(&self.primary, &format!("KILL QUERY {connection}")).await;
     }
 
     async fn until_a_commit_waits(&self) {
@@ -138,13 +146,67 @@ async fn record_that_no_replica_has_is_not_a_duplicate() {
 async fn commit_whose_wait_is_killed_is_not_acknowledged() {
     let pair = Pair::start().await;
     run(&pair.replica, "STOP REPLICA").await;
-    let kill = async {
-        pair.until_a_commit_waits().await;
-        let connection = column(&pair.primary, WAITING_COMMITS).await.remove(0);
-        run(&pair.primary, &format!("KILL QUERY {connection}")).await;
-    };
-    let (outcome, ()) = tokio::join!(process(&pair.primary, "a"), kill);
+    let (outcome, ()) = tokio::join!(process(&pair.primary, "a"), pair.kill_waiting_commit());
     assert_eq!(outcome.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+}
+
+#[tokio::test]
+async fn lease_that_no_replica_has_confirmed_costs_no_attempt() {
+    let pair = Pair::start().await;
+    let inbox = &pair.primary;
+    let take_one = || inbox.store().take(inbox.group(), 1, HOUR);
+    let attempts = async || {
+        let taken = take(inbox, 10, 1).await;
+        taken.iter().map(|message| message.attempt).collect::<Vec<_>>()
+    };
+    let resume = async || {
+        run(&pair.replica, "START REPLICA").await;
+        eventually("no commit waits", async || {
+            column(inbox, WAITING_COMMITS).await.is_empty()
+        })
+        .await;
+    };
+
+    // A consumer cancels a take that waits for too long.
+    park(inbox, &[waiting("a", "a"), waiting("b", "b")], Duration::ZERO).await;
+    run(&pair.replica, "STOP REPLICA").await;
+    tokio::select! {
+        taken = take_one() => panic!("{taken:?}"),
+        () = pair.until_a_commit_waits() => {}
+    }
+    let next = tokio::time::timeout(Duration::from_secs(30), take_one()).await;
+    assert!(next.expect("no further commit waits").unwrap_err().is_retryable());
+    resume().await;
+    assert_eq!(attempts().await, [1, 1]);
+
+    let key = inbox.key(id("leased"));
+    run(&pair.replica, "STOP REPLICA").await;
+    tokio::select! {
+        acquired = inbox.store().acquire(&key, HOUR) => panic!("{acquired:?}"),
+        () = pair.until_a_commit_waits() => {}
+    }
+    resume().await;
+    let acquired = inbox.store().acquire(&key, HOUR).await.unwrap();
+    assert!(matches!(acquired, Acquired::Leased(lease) if lease.attempt == 1));
+
+    park(inbox, &[waiting("c", "c")], Duration::ZERO).await;
+    run(&pair.replica, "STOP REPLICA").await;
+    let (taken, ()) = tokio::join!(take_one(), pair.kill_waiting_commit());
+    assert_eq!(taken.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    resume().await;
+    assert_eq!(attempts().await, [1]);
+
+    // Another process is faster, and its handler holds nothing up.
+    park(inbox, &[waiting("d", "d")], Duration::ZERO).await;
+    run(&pair.replica, "STOP REPLICA").await;
+    let expiring = inbox.store().take(inbox.group(), 1, Duration::ZERO);
+    tokio::join!(expiring, pair.kill_waiting_commit()).0.unwrap_err();
+    resume().await;
+    let other = connect(&pair.servers[0]);
+    let later = take(&other, 1, 1).await[0].token;
+    let mut tx = other.store().begin().await.unwrap();
+    other.store().settle(&mut tx, &other.key(id("d")), later).await.unwrap();
+    assert!(attempts().await.is_empty());
 }
 
 #[tokio::test]

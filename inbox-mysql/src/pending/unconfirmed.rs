@@ -1,0 +1,83 @@
+//! Gives back leases whose commit no replica has confirmed, so that they cost no attempt.
+//!
+//! The server completes such a commit when a replica returns, even if the caller has stopped waiting. Until then, it
+//! keeps the rows locked. So the group's next call gives the leases back, and takes nothing more before that succeeds.
+
+use std::collections::{HashMap, HashSet};
+
+use inbox_core::uuid::Uuid;
+use inbox_core::{ConsumerGroup, Lease, PendingMessage, PendingState, Result};
+use parking_lot::Mutex;
+
+use super::PendingMessages;
+use crate::connection::server::Replication;
+use crate::transaction::MySqlTx;
+
+/// Each has the state that its message had before.
+type Leases = Vec<(Lease, PendingState)>;
+
+#[derive(Default)]
+pub(super) struct Unconfirmed(Mutex<HashMap<ConsumerGroup, Leases>>);
+
+/// Notes its leases as unconfirmed when it is dropped.
+struct Guard<'u> {
+    all: &'u Unconfirmed,
+    group: &'u ConsumerGroup,
+    leases: Leases,
+}
+
+impl Unconfirmed {
+    const fn guard<'u>(&'u self, group: &'u ConsumerGroup, leases: Leases) -> Guard<'u> {
+        Guard {
+            all: self,
+            group,
+            leases,
+        }
+    }
+}
+
+impl Guard<'_> {
+    async fn commit(mut self, tx: MySqlTx) -> Result<()> {
+        tx.commit().await?;
+        self.leases.clear();
+        Ok(())
+    }
+}
+
+impl Drop for Guard<'_> {
+    fn drop(&mut self) {
+        if !self.leases.is_empty() {
+            let mut all = self.all.0.lock();
+            all.entry(self.group.clone()).or_default().append(&mut self.leases);
+        }
+    }
+}
+
+impl PendingMessages {
+    /// Commits a transaction that has leased these messages.
+    pub(super) async fn confirm(&self, tx: MySqlTx, group: &ConsumerGroup, leased: &[PendingMessage]) -> Result<()> {
+        if tx.session.features.replication != Replication::SemiSync {
+            return tx.commit().await;
+        }
+        let with_states = leased.iter().map(|pending| (pending.message.lease(), pending.state));
+        self.unconfirmed.guard(group, with_states.collect()).commit(tx).await
+    }
+
+    /// Takes no round trip if there are none.
+    pub(super) async fn give_back_unconfirmed(&self, group: &ConsumerGroup) -> Result<()> {
+        let Some(leases) = self.unconfirmed.0.lock().remove(group) else {
+            return Ok(());
+        };
+        let mut guard = self.unconfirmed.guard(group, leases);
+        let mut tx = self.sessions.begin_own().await?;
+
+        // A message that somebody has taken since then may be locked for as long as its handler runs.
+        let find = |(lease, _): &(Lease, PendingState)| self.sql.find_later_lease(group, lease);
+        let taken: HashSet<Uuid> = tx.script(guard.leases.iter().map(find).collect()).await?.ids()?;
+        guard.leases.retain(|(lease, _)| !taken.contains(&lease.id.as_uuid()));
+
+        let undo = |(lease, state): &(Lease, PendingState)| self.sql.undo_lease(group, lease, *state);
+        tx.script(guard.leases.iter().map(undo).collect()).await?;
+        guard.commit(tx).await
+    }
+}
