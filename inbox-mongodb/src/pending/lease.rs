@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use inbox_core::{
-    Acquired, ConsumerGroup, InFlight, Key, Lease, Message, MessageId, PendingMessage, PendingState, Result,
+    Acquired, ConsumerGroup, ErrorKind, InFlight, Key, Lease, Message, MessageId, PendingMessage, PendingState, Result,
 };
 use mongodb::bson::{Bson, Document, bson, doc};
 
@@ -15,7 +15,7 @@ use crate::schema::BY_ID;
 use crate::schema::record::{self, IDS_PER_COMMAND, some_records};
 use crate::schema::row::{Brief, Row, Stage, stored_error};
 use crate::schema::time::{age, from_now, to_micros};
-use crate::transaction::Work;
+use crate::transaction::{MongoTx, Work};
 
 /// How a lease ends without its message being processed.
 #[derive(Clone, Copy)]
@@ -109,6 +109,21 @@ impl Work<'_, '_> {
         Ok(stages.iter().map(Option::is_some).collect())
     }
 
+    async fn undo_leases(&mut self, group: &ConsumerGroup, granted: &[(Lease, PendingState)]) -> Result<()> {
+        let mut fields = Ending::GivenBack {
+            reason: None,
+            delay: Duration::ZERO,
+        }
+        .fields();
+        for stage in [Stage::Waiting, Stage::Running, Stage::Leased] {
+            let from_stage = granted.iter().filter(|(_, state)| *state == stage.state());
+            let leases: Vec<Lease> = from_stage.map(|(lease, _)| *lease).collect();
+            fields.insert("state", stage);
+            self.set_where_valid(group, &leases, &fields).await?;
+        }
+        Ok(())
+    }
+
     /// Returns `None` if the message has a record.
     async fn lease(&mut self, key: &Key, duration: Duration) -> Result<Option<Acquired>> {
         let group = key.group();
@@ -154,18 +169,40 @@ fn ids_where(leases: &[Lease], stages: &[Option<Stage>], is_meant: impl Fn(Stage
 impl Connection {
     pub(crate) async fn lease(&self, key: &Key, duration: Duration) -> Result<Acquired> {
         // The commit waits for a majority even if nothing was written, so a record is durable by then.
-        let leased = self.try_transact(|work| Box::pin(work.lease(key, duration)));
+        let mut tx = self.begin_own().await?;
+        let answer = tx.run_once(self, |work| Box::pin(work.lease(key, duration))).await;
+        let granted = match answer {
+            Ok(Some(Acquired::Leased(lease))) => vec![(lease, PendingState::Leased)],
+            _ => Vec::new(),
+        };
         let in_flight = Acquired::InFlight(InFlight::new());
-        Ok(match leased.await? {
-            Some(Some(answer)) => answer,
-            Some(None) => {
-                let records = self.durable_records(key.group(), &[key.id()]).await?;
-                records
-                    .first()
-                    .map_or(in_flight, |record| Acquired::Duplicate(record.processed()))
+        match self.end_granting(tx, answer, key.group(), &granted).await {
+            Ok(Some(answer)) => Ok(answer),
+            Ok(None) => {
+                let record = self.durable_records(key.group(), &[key.id()]).await?.pop();
+                Ok(record.map_or(in_flight, |record| Acquired::Duplicate(record.processed())))
             }
-            None => in_flight,
-        })
+            Err(error) if error.kind() == ErrorKind::Conflict => Ok(in_flight),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Ends a transaction that has `granted` leases on messages in these states.
+    ///
+    /// The primary keeps a commit that no majority confirms. Its leases are given back, so that they cost no attempt.
+    pub(super) async fn end_granting<T>(
+        &self,
+        tx: MongoTx,
+        result: Result<T>,
+        group: &ConsumerGroup,
+        granted: &[(Lease, PendingState)],
+    ) -> Result<T> {
+        let result = tx.end(result).await;
+        if !granted.is_empty() && matches!(&result, Err(error) if error.kind() == ErrorKind::OutcomeUnknown) {
+            // This commit is probably not confirmed either, but it stays as well.
+            let _ = Box::pin(self.transact(|work| Box::pin(work.undo_leases(group, granted)))).await;
+        }
+        result
     }
 
     /// Returns `None` if another transaction has written one of the messages.

@@ -37,7 +37,7 @@ impl Connection {
     /// Like [`transact`](Self::transact), but returns `None` instead of waiting.
     pub(crate) async fn try_transact<'a, T: Send>(&self, operation: impl Operation<'a, T>) -> Result<Option<T>> {
         let mut tx = self.begin_own().await?;
-        let result = tx.run_once(self, &operation).await;
+        let result = tx.run_once(self, operation).await;
         match tx.end(result).await {
             Err(error) if error.kind() == ErrorKind::Conflict => Ok(None),
             result => result.map(Some),

@@ -169,7 +169,7 @@ impl MongoTx {
         }
     }
 
-    pub(crate) async fn run_once<'a, T>(&mut self, conn: &Connection, operation: &impl Operation<'a, T>) -> Result<T> {
+    pub(crate) async fn run_once<'a, T>(&mut self, conn: &Connection, operation: impl Operation<'a, T>) -> Result<T> {
         let result = operation(&mut self.work(conn).await?).await;
         self.leave(result.as_ref().err().filter(|error| is_from_the_driver(error)).cloned());
         result

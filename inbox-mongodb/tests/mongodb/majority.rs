@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use inbox_core::{
-    Acquired, Checkpoints, Claim, ErrorKind, Inbox, InboxStore, Key, NewMessage, Outcome, Pending, RetryPolicy,
-    Transactions, Upkeep,
+    Acquired, Checkpoints, Claim, ErrorKind, Inbox, InboxStore, Key, NewMessage, Outcome, Pending, PendingState,
+    RetryPolicy, Take, Transactions, Upkeep,
 };
 use inbox_mongodb::MongoInbox;
 use inbox_test_servers::MongoDbReplicaSet;
@@ -88,4 +88,46 @@ async fn commit_that_a_failover_undoes_was_never_a_duplicate() {
         .store()
         .swap_checkpoint(patient.group(), before.swap("a", Some("1")));
     assert!(!swap.await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_that_no_majority_has_confirmed_costs_no_attempt() {
+    let servers = MongoDbReplicaSet::start();
+    let place = Place::at(servers.url("shop")).await;
+    let inbox = place.inbox().await;
+    let enqueue = async |store: &MongoInbox, name: &str| {
+        let mut tx = store.begin().await.unwrap();
+        let _ = inbox
+            .enqueue(&mut tx, NewMessage::new(name, "").unwrap())
+            .await
+            .unwrap();
+        store.commit(tx).await
+    };
+    enqueue(inbox.store(), "interrupted").await.unwrap();
+    inbox.store().take(inbox.group(), 1, Duration::ZERO).await.unwrap();
+    enqueue(inbox.store(), "waiting").await.unwrap();
+
+    let hasty = MongoInbox::builder(place.database.clone()).longest_wait(Duration::from_millis(100));
+    let hasty = hasty.build().unwrap();
+    let key = inbox.key(id("leased"));
+    let mut take = Take::new(10, HOUR);
+    take.isolates_interrupted = false;
+    servers.stop_replication();
+    enqueue(&hasty, "unconfirmed").await.unwrap_err();
+    for _ in 0..2 {
+        let taken = hasty.take_batch(inbox.group(), take).await;
+        assert_eq!(taken.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+        assert_eq!(
+            hasty.acquire(&key, HOUR).await.unwrap_err().kind(),
+            ErrorKind::OutcomeUnknown
+        );
+    }
+
+    servers.resume_replication();
+    let acquired = inbox.store().acquire(&key, HOUR).await.unwrap();
+    assert!(matches!(acquired, Acquired::Leased(lease) if lease.attempt == 1));
+    let taken = inbox.store().take_batch(inbox.group(), take).await.unwrap();
+    let taken: Vec<_> = taken.iter().map(|one| (one.state, one.message.attempt)).collect();
+    let first_attempt = (PendingState::Waiting, 1);
+    assert_eq!(taken, [(PendingState::Running, 2), first_attempt, first_attempt]);
 }

@@ -163,5 +163,7 @@ async fn round(
         write::write(&mut work, group, plan, search.take.lease).await
     };
     let taken = taken.await;
-    tx.end(taken).await
+    let with_state = |pending: &PendingMessage| (pending.message.lease(), pending.state);
+    let granted: Vec<_> = taken.iter().flatten().map(with_state).collect();
+    conn.end_granting(tx, taken, group, &granted).await
 }
