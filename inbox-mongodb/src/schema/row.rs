@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use inbox_core::store::internal::cut_error;
 use inbox_core::{
     ConsumerGroup, Error, ErrorKind, Headers, Lease, Message, MessageId, PendingMessage, PendingState, Result,
     stored_ordering_key,
@@ -103,9 +104,11 @@ pub(crate) fn queue_of(group: &ConsumerGroup, ordering_key: &str) -> String {
     format!("{group}\n{}", stored_ordering_key(ordering_key))
 }
 
-pub(crate) fn stored_error(error: &str) -> &str {
-    let end = (0..=error.len().min(MAX_ERROR_BYTES)).rfind(|end| error.is_char_boundary(*end));
-    &error[..end.unwrap_or(0)]
+pub(crate) fn stored_error(error: &str) -> String {
+    if error.len() > MAX_ERROR_BYTES {
+        return cut_error(error).into_owned();
+    }
+    error.to_owned()
 }
 
 /// A whole pending message. While it is the first of those that a take has leased from a queue, it also has the field
@@ -165,7 +168,7 @@ impl Row {
             subject: message.subject.clone(),
             origin: message.origin.clone(),
             published_at: message.published_at.map(to_micros),
-            error: stored_error(&pending.error).to_owned(),
+            error: stored_error(&pending.error),
             headers: Some(headers),
             payload: Some(binary(message.payload.as_slice())),
         })

@@ -86,6 +86,13 @@ impl Upkeep for MongoInbox {
         Ok(RecordAges::new(oldest, newest))
     }
 
+    async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
+        self.conn.require_setup().await?;
+        let newest = self.time_of(End::Newest, group).await?;
+        let now = self.conn.now().await?;
+        Ok(age(newest.unwrap_or(now), now))
+    }
+
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
         self.conn.require_setup().await?;
         let mut groups = BTreeSet::new();

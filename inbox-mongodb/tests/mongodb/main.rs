@@ -6,6 +6,7 @@ mod cluster;
 mod conformance;
 mod consumer;
 mod contention;
+mod growth;
 mod held_documents;
 mod limits;
 mod majority;

@@ -15,6 +15,9 @@ use crate::schema::fragments::{EPOCH, MySqlQuery, NOW, bind_key, literal, ticks}
 
 const ROWS_PER_INSERT: usize = 500;
 
+/// A request is copied several times on its way to the server, which may accept up to a gigabyte.
+const BYTES_PER_INSERT: usize = 4 << 20;
+
 /// More than the bytes that a row needs for its id, group, numbers and lengths.
 const ROW_OVERHEAD: usize = 512;
 
@@ -87,7 +90,7 @@ impl<'s> Inserts<'s> {
         let mut size = 0_usize;
         let fitting = rows.iter().take(ROWS_PER_INSERT).take_while(|row| {
             size = size.saturating_add(row.size_in(self.protocol));
-            size <= self.room
+            size <= self.room.min(BYTES_PER_INSERT)
         });
         &rows[..fitting.count().max(1)]
     }

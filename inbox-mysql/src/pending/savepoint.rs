@@ -23,6 +23,8 @@ pub(crate) async fn all_or_nothing<T>(
         }),
         Err(error) => Err(error),
     };
+    // Otherwise, the connection keeps the memory of large messages when it returns to the pool.
+    conn.shrink_buffers();
     let (error, is_safe) = match attempt {
         Ok(Ok(value)) => return Ok(value),
         Ok(Err(error)) => (error, conn.flush().await.err().as_ref().is_none_or(has_ended)),

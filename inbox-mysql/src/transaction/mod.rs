@@ -108,6 +108,8 @@ impl MySqlTx {
         if !self.conn.is_in_transaction() {
             self.state = State::Ended;
         }
+        // Otherwise, the idle connection keeps the memory of its largest request.
+        self.conn.shrink_buffers();
     }
 
     /// Remembers that the transaction has written these records.

@@ -15,6 +15,7 @@ use inbox_core::{
     Upkeep, async_trait, duration_to_micros, from_ticks,
 };
 use sqlx::Row;
+use sqlx::mysql::MySqlRow;
 
 use crate::claim::find_records;
 use crate::connection::script::{columns, get, parse};
@@ -106,11 +107,12 @@ impl Upkeep for MySqlInbox {
 
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
         let rows = self.sessions.read_text(sql::ages(&self.sessions.schema, group)).await?;
-        let age = |column| -> Result<Duration> {
-            let micros: Option<i64> = parse(&rows[0], column)?;
-            Ok(Duration::from_micros(micros.unwrap_or(0).max(0).unsigned_abs()))
-        };
-        Ok(RecordAges::new(age(0)?, age(1)?))
+        Ok(RecordAges::new(age(&rows[0], 0)?, age(&rows[0], 1)?))
+    }
+
+    async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
+        let newest = sql::newest_age(&self.sessions.schema, group);
+        age(&self.sessions.read_text(newest).await?[0], 0)
     }
 
     async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
@@ -149,4 +151,10 @@ impl Upkeep for MySqlInbox {
         tx.roll_back().await?;
         Ok(counts)
     }
+}
+
+/// Reads the age of a record, which is zero if there is none.
+fn age(row: &MySqlRow, column: usize) -> Result<Duration> {
+    let micros: Option<i64> = parse(row, column)?;
+    Ok(Duration::from_micros(micros.unwrap_or(0).max(0).unsigned_abs()))
 }

@@ -25,6 +25,12 @@ pub(crate) fn ages(schema: &Schema, group: &ConsumerGroup) -> String {
     format!("SELECT ({age} AND {is_free} ORDER BY processed_at LIMIT 1), ({age} ORDER BY processed_at DESC LIMIT 1)")
 }
 
+/// Selects only the second of the [`ages`], for which the server reads one entry of an index.
+pub(crate) fn newest_age(Schema { table, .. }: &Schema, group: &ConsumerGroup) -> String {
+    let is_group = is_group(group);
+    format!("SELECT TIMESTAMPDIFF(MICROSECOND, MAX(processed_at), {NOW}) FROM {table} WHERE {is_group}")
+}
+
 /// Counts the records that a purge would delete. Takes their age in microseconds, twice.
 pub(crate) fn count_old(schema: &Schema, group: &ConsumerGroup) -> MySqlQuery {
     let table = &schema.table;

@@ -13,6 +13,7 @@ mod database;
 mod durability;
 mod early_ends;
 mod gateway;
+mod growth;
 mod limits;
 mod locks;
 mod managed;
