@@ -1,12 +1,10 @@
 //! Finds out why a transaction was not committed, and waits until another one can succeed.
 
-use std::error::Error as _;
-use std::iter::successors;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_core::for_consumers::{is_early_end, meter};
-use inbox_core::{Error, ErrorKind, Result, RetryPolicy, Transactions};
+use inbox_core::{Error, ErrorKind, Result, RetryPolicy};
 use tokio::time::sleep;
 
 use super::transaction::{Abort, failed, has_temporary_cause, is_processed};
@@ -15,7 +13,7 @@ use crate::engine::job::decision::{Ending, is_involved};
 use crate::engine::job::{Job, Progress};
 use crate::engine::outage::{Cost, Evidence, Outage};
 use crate::engine::parts::Shard;
-use crate::engine::store::{AnyInbox, with_store_timeout};
+use crate::engine::store::{AnyInbox, is_out_of_space, with_store_timeout};
 
 /// The pause after a conflict. Its jitter separates the transactions.
 const CONFLICT_PAUSE: RetryPolicy =
@@ -122,8 +120,7 @@ fn lack_of_space<'a>(inbox: &AnyInbox, abort: &'a Abort) -> Option<&'a Error> {
         Abort::Application(error) | Abort::Unanswered(error) if has_temporary_cause(error) => error,
         _ => return None,
     };
-    let mut causes = successors(error.source(), |&cause| cause.source());
-    let is_full = causes.any(|cause| inbox.store().is_out_of_space(cause));
+    let is_full = is_out_of_space(inbox, error);
     (is_full && error.delay().is_none() && !error.may_have_effects()).then_some(error)
 }
 
