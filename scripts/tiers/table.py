@@ -37,7 +37,7 @@ SLOW_MONGODB = (
 SLOW_KAFKA = "^(group|guide|histories|java|logins|permissions|protocols|topics)::"
 SLOW_RABBITMQ = "^(connections|permissions|tls)::|^publishing::memory_alarm_"
 SLOW_TLS = "^(default_rustls|own_ring|two_providers|postgres|mysql|mongodb|nats|rabbitmq|kafka|sqs)"
-SLOW_FAULTS = "other_single_stores$|in_a_chain$|do_not_heal$"
+SLOW_FAULTS = "other_single_stores$|in_a_chain$|do_not_heal$|^clock_steps_"
 MYSQL_LAWS = "^conformance::(?!without_binary_log)|^locks::|^purges::|^released::|^sql::idle_limit::"
 SERVICE = ("http", "json", "nats", "postgres", "service")
 
@@ -50,8 +50,9 @@ def on_mysql(tier: Tier, pattern: str) -> Tests:
     return Tests(tier, "inbox-mysql", "mysql", pattern, version="mysql-8.0", needs="mariadb", is_extra=True)
 
 
-def faults(program: str, needs: str = "") -> Tests:
-    return Tests(ALL, "inbox-fault-test", program, needs=f"{SERVERS} {needs}", needs_everything=True, load=HEAVY)
+def faults(program: str, pattern: str = "", needs: str = "") -> Tests:
+    needs = f"{SERVERS} {needs}"
+    return Tests(ALL, "inbox-fault-test", program, pattern, needs=needs, needs_everything=True, load=HEAVY)
 
 
 def release(tier: Tier, step: str) -> Command:
@@ -204,9 +205,10 @@ PARTS: dict[str, list[Row]] = {
     ],
     "faults": [
         Tests(ALL, "inbox-fault-test", "bin", needs_everything=True),
-        Tests(ALL, "inbox-fault-test", "fault", SLOW_FAULTS, needs=SERVERS, needs_everything=True, load=HEAVY),
+        faults("fault", SLOW_FAULTS),
+        faults("fault", "^power_cuts_", needs="mongodb ext4"),
         Tests(CI, "inbox-fault-test", "fault", needs=SERVERS, needs_everything=True, load=HEAVY),
-        faults("replicated"),
+        faults("replicated", needs="nftables"),
         faults("faults_on_kafka", needs="kafka"),
         faults("faults_on_sqs", needs="sqs"),
         faults("faults_on_mongodb", needs="mongodb"),

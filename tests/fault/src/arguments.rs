@@ -11,6 +11,7 @@ use crate::workload::Group;
 /// Checks that each effect is committed once and in order while consumers, connections and servers fail.
 #[derive(Debug, Parser)]
 #[command(disable_help_subcommand = true)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent flags")]
 pub(crate) struct Arguments {
     /// The store and its topology.
     #[arg(long)]
@@ -45,6 +46,9 @@ pub(crate) struct Arguments {
     /// Turns checkpoints off. A run must then fail if it loses commits, or offsets with a retention.
     #[arg(long)]
     pub(crate) no_checkpoints: bool,
+    /// Keeps Redis from syncing its commits. With --no-checkpoints, a run must then fail if it cuts the power.
+    #[arg(long)]
+    pub(crate) no_syncs: bool,
     /// Holds a snapshot all the time, as a backup does. Only on PostgreSQL and MySQL.
     #[arg(long)]
     pub(crate) snapshot: bool,
@@ -56,6 +60,29 @@ pub(crate) struct Arguments {
 }
 
 impl Arguments {
+    /// Refuses a run that could not do what it was asked for.
+    pub(crate) fn validate(&self) -> Result<(), &'static str> {
+        let has_clock = matches!(self.store, Store::Sqlite | Store::Postgres | Store::Redis);
+        let has_disk = has_clock || matches!(self.store, Store::Mysql | Store::Mongodb);
+        let can_split = matches!(self.store, Store::PostgresStandby | Store::RedisSentinel)
+            || matches!(self.broker, Broker::JetstreamCluster);
+        if self.needs_checkpoints() && !self.broker.has_log() {
+            Err("this run needs checkpoints, and RabbitMQ and SQS have none")
+        } else if self.wants(Fault::CutPower) && !has_disk {
+            Err("a power cut needs the store sqlite, postgres, mysql, redis or mongodb")
+        } else if self.wants(Fault::Split) && !can_split {
+            Err("a split needs the store postgres-standby or redis-sentinel, or the broker jetstream-cluster")
+        } else if self.wants(Fault::StepClock) && !has_clock {
+            Err("a step of the clock needs the store sqlite, postgres or redis")
+        } else if self.wants(Fault::StepClock) && (self.wants(Fault::CutPower) || self.retention.is_some()) {
+            Err("a step of the clock goes with neither a power cut nor --retention")
+        } else if self.no_syncs && !matches!(self.store, Store::Redis) {
+            Err("--no-syncs needs the store redis")
+        } else {
+            Ok(())
+        }
+    }
+
     pub(crate) const fn groups(&self) -> [Group; 2] {
         if self.chain {
             [Group::Billing, Group::Shipping]
@@ -210,6 +237,12 @@ pub(crate) enum Fault {
     LoseConnections,
     /// Stops a process in the handler of a pending message, until the others have done its work. Not on SQLite.
     StayFrozen,
+    /// Crashes a single store, and loses what it has not synced. It needs root.
+    CutPower,
+    /// Cuts a node and a process off from the others. It needs root, and postgres-standby, redis-sentinel or jetstream-cluster.
+    Split,
+    /// Sets the clock of sqlite, postgres or redis back and then ahead by up to ten minutes, and corrects it.
+    StepClock,
 }
 
 /// Returns how a value is written on the command line.

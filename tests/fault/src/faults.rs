@@ -6,30 +6,33 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use inbox::BoxError;
-use inbox_test_servers::Proxy;
+use inbox_test_servers::{Host, Network, Proxy};
 use rustix::process::Signal;
 use tokio::runtime::Handle;
 
 use crate::arguments::{Broker, Fault, name};
-use crate::broker;
 use crate::lasting::LastingFaults;
 use crate::losses::Losses;
+use crate::machine::Machine;
+use crate::operator::Operator;
 use crate::process::Process;
+use crate::split::{Split, host_of_primary};
 use crate::topology::Topology;
 use crate::wait::{PATIENCE, happens_within, insist};
 use crate::workload::{Group, PROCESSES};
+use crate::{broker, clock};
 
 /// Consumers look for a pause this often.
 const NOTICE_OF_PAUSE: Duration = Duration::from_secs(2);
 
-/// Pauses or resumes the groups of a service, and blocks until the store has done that.
-pub(crate) type SetPaused = Box<dyn Fn(usize, bool) -> Result<(), BoxError> + Send>;
-
 /// Everything that can fail.
 pub(crate) struct System {
     pub(crate) processes: Vec<Process>,
-    /// One per service.
+    /// One per service, like the machines and the operators.
     pub(crate) stores: Vec<Topology>,
+    pub(crate) machines: Vec<Machine>,
+    pub(crate) operators: Vec<Box<dyn Operator>>,
+    pub(crate) network: Option<Network>,
     pub(crate) broker: broker::Servers,
     /// One key per shard, if the store has hash slots.
     pub(crate) slots: Vec<String>,
@@ -37,7 +40,6 @@ pub(crate) struct System {
     pub(crate) groups: [Group; 2],
     pub(crate) losses: Losses,
     pub(crate) lasting: LastingFaults,
-    pub(crate) set_paused: SetPaused,
 }
 
 impl System {
@@ -98,12 +100,12 @@ impl System {
                 victims.iter_mut().try_for_each(Process::rejoin)?;
             }
             Fault::Pause => {
-                (self.set_paused)(one / PROCESSES, true)?;
+                self.operators[one / PROCESSES].set_paused(true)?;
                 if crash {
                     victims.iter_mut().try_for_each(Process::kill_and_restart)?;
                 }
                 sleep(NOTICE_OF_PAUSE + duration / 2);
-                (self.set_paused)(one / PROCESSES, false)?;
+                self.operators[one / PROCESSES].set_paused(false)?;
             }
             Fault::CutBroker => cut(&to_broker),
             Fault::SilenceBroker => in_silence(&to_broker, || sleep(duration)),
@@ -125,8 +127,97 @@ impl System {
                 .swallow_commits(&self.processes[..PROCESSES], &self.stores[0])?,
             Fault::LoseConnections => self.lasting.lose_connections(&self.processes[..PROCESSES])?,
             Fault::StayFrozen => self.lasting.stay_frozen(&mut self.processes[..PROCESSES])?,
+            Fault::CutPower => self.cut_power(one / PROCESSES, duration, crash)?,
+            Fault::Split => self.split(one, duration, crash, rng)?,
+            Fault::StepClock => self.step_clock(one, duration, crash, rng)?,
         }
         Ok(true)
+    }
+
+    /// Otherwise, a fault could follow the last one so soon that it hits no work.
+    fn wait_for_progress(&self) -> Result<(), BoxError> {
+        let count = || (self.lasting.read_finished)().map(|finished| finished.len());
+        let before = count()?;
+        let has_grown = happens_within(PATIENCE, || count().is_ok_and(|now| now > before));
+        has_grown.then_some(()).ok_or("no effect is committed any more".into())
+    }
+
+    /// With `crash`, the processes of the service lose power too. On SQLite, they always do.
+    fn cut_power(&mut self, service: usize, delay: Duration, crash: bool) -> Result<(), BoxError> {
+        self.wait_for_progress()?;
+        sleep(delay);
+        let disk = self.machines[service]
+            .disk()
+            .ok_or("the store has no disk of its own")?;
+        let server = self.stores[service].single_server();
+        let count = if crash || server.is_none() { PROCESSES } else { 0 };
+        let victims = &mut self.processes[service * PROCESSES..][..count];
+        victims.iter_mut().try_for_each(Process::kill)?;
+        match server {
+            Some(server) => disk.cut_power_of(server),
+            None => self.operators[service].cut_power(disk)?,
+        }
+        Ok(victims.iter_mut().try_for_each(Process::start_again)?)
+    }
+
+    /// Cuts off the host of the first store's primary, or else that of a process. With `crash`, that process is replaced
+    /// in the middle.
+    fn split(&mut self, process: usize, duration: Duration, crash: bool, rng: &mut Rng) -> Result<(), BoxError> {
+        self.wait_for_progress()?;
+        let network = self.network.ok_or("the test has no network of its own")?;
+        let host = host_of_primary(&self.stores[0]).unwrap_or(Host::ALL[process % PROCESSES]);
+        if rng.u8(..4) > 0 {
+            self.activate_process_on(host)?;
+        }
+        let split = Split::begin(network, host, &mut self.stores);
+        split.last(Duration::ZERO);
+        if crash {
+            self.processes[process].kill_and_restart()?;
+        }
+        split.last(duration);
+        split.heal(&self.stores);
+        self.broker.wait_until_joined();
+        Ok(())
+    }
+
+    /// An ordered group has one active consumer. A split is worst if that one is cut off.
+    fn activate_process_on(&mut self, host: Host) -> Result<(), BoxError> {
+        let others = (0..PROCESSES).filter(|&process| Host::ALL[process] != host);
+        for other in others.clone() {
+            self.processes[other].leave()?;
+            self.processes[other].wait_until_gone()?;
+        }
+        self.wait_for_progress()?;
+        for other in others {
+            self.processes[other].start_again()?;
+        }
+        self.wait_for_progress()
+    }
+
+    /// Moves the clock of a process's store. With `crash`, the process leaves its leases behind at each wrong time.
+    fn step_clock(&mut self, process: usize, duration: Duration, crash: bool, rng: &mut Rng) -> Result<(), BoxError> {
+        let service = process / PROCESSES;
+        let clock = self.machines[service]
+            .clock()
+            .ok_or("the store has no clock of its own")?;
+        let step = clock::choose_step(rng);
+        for direction in [-1, 1] {
+            self.wait_for_progress()?;
+            let seconds = direction * i64::try_from(step.as_secs())?;
+            tracing::info!(seconds, "the clock is wrong");
+            clock.set_ahead(seconds);
+            sleep(duration);
+            if crash {
+                self.processes[process].kill_and_restart()?;
+            }
+            clock.set_ahead(0);
+        }
+        tracing::info!("the clock is right again");
+        if step > clock::SHORT_STEP {
+            sleep(clock::NOTICE_OF_STEP);
+            self.operators[service].recover_from_step()?;
+        }
+        Ok(())
     }
 
     /// Kafka only deletes a group without members, and JetStream's consumers end with their durable consumer.

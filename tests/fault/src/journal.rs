@@ -29,9 +29,14 @@ pub(crate) fn history<'a>(journal: &'a str, subject: &str) -> Vec<&'a str> {
         .lines()
         .filter(|line| {
             is_about(line)
-                || ["fault_test::faults", "fault_test::losses", "fault_test::mongodb"]
-                    .iter()
-                    .any(|module| line.contains(module))
+                || [
+                    "fault_test::faults",
+                    "fault_test::losses",
+                    "fault_test::mongodb",
+                    "fault_test::split",
+                ]
+                .iter()
+                .any(|module| line.contains(module))
         })
         .collect();
     let first = lines.iter().position(is_about).unwrap_or(0);

@@ -7,7 +7,9 @@
 mod arguments;
 mod broker;
 mod check;
+mod clock;
 mod consumer;
+mod database;
 mod early_end;
 mod faults;
 mod handler;
@@ -15,9 +17,12 @@ mod journal;
 mod lasting;
 mod ledger;
 mod losses;
+mod machine;
 mod mongodb;
+mod operator;
 mod process;
 mod run;
+mod split;
 mod timers;
 mod topology;
 mod traffic;
@@ -28,9 +33,13 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use inbox::BoxError;
+use inbox_test_servers::Unavailable;
 
 use crate::arguments::{Arguments, Store};
 use crate::ledger::Ledger;
+
+/// The exit code without the privileges for a fault, as in Automake.
+const SKIPPED: u8 = 77;
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> Result<ExitCode, BoxError> {
@@ -59,6 +68,12 @@ async fn start<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, BoxError> {
         Some(role) => Box::pin(consumer::run::<S>(arguments, role))
             .await
             .map(|()| ExitCode::SUCCESS),
-        None => Box::pin(run::run::<S>(arguments)).await,
+        None => match Box::pin(run::run::<S>(arguments)).await {
+            Err(reason) if reason.is::<Unavailable>() => {
+                println!("skipped: {reason}");
+                Ok(SKIPPED.into())
+            }
+            verdict => verdict,
+        },
     }
 }

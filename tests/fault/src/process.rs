@@ -1,13 +1,14 @@
 //! Starts, stops and kills a consumer process.
 
 use std::io::{self, Write};
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use inbox_test_servers::Proxy;
+use inbox_test_servers::{Host, Proxy};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::machine::Machine;
 use crate::topology::Topology;
 use crate::wait::{PATIENCE, happens_within};
 use crate::workload::PROCESSES;
@@ -27,9 +28,16 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn start(number: usize, store: &Topology, broker: &broker::Servers, journal: &Path) -> io::Result<Self> {
+    pub(crate) fn start(
+        number: usize,
+        store: &Topology,
+        machine: &Machine,
+        broker: &broker::Servers,
+        may_split: bool,
+        journal: &Path,
+    ) -> io::Result<Self> {
         let (to_store, store_url) = store.link(number % PROCESSES);
-        let (to_broker, broker_url) = broker.link(number);
+        let (to_broker, broker_url) = broker.link(number, may_split);
         let mut command = Command::new(std::env::current_exe()?);
         command
             .args(std::env::args_os().skip(1))
@@ -39,6 +47,13 @@ impl Process {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(journal::open(journal)?);
+        // The processes of the second service are on no host, so they reach both sides.
+        if let Some(host) = Host::ALL.get(number).filter(|_| may_split) {
+            command.gid(host.group_id());
+        }
+        if let (Topology::Sqlite(_), Some(clock)) = (store, machine.clock()) {
+            clock.preload(&mut command);
+        }
         Ok(Self {
             child: command.spawn()?,
             command,

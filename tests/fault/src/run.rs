@@ -9,14 +9,17 @@ use clap::ValueEnum;
 use fastrand::Rng;
 use futures_util::future::try_join_all;
 use inbox::{BoxError, MessageId};
+use inbox_test_servers::Network;
 use tokio::runtime::Handle;
 
 use crate::arguments::{Arguments, Fault, name};
 use crate::check::{Violation, check, check_chain};
-use crate::faults::{SetPaused, System};
+use crate::database::Database;
+use crate::faults::System;
 use crate::lasting::{FreezeRequest, LastingFaults, ReadFinished};
 use crate::ledger::{Ledger, Settings, inboxes};
 use crate::losses::Losses;
+use crate::operator::{Operator, Service};
 use crate::process::Process;
 use crate::topology::Topology;
 use crate::traffic::Traffic;
@@ -28,9 +31,8 @@ use crate::{broker, journal, timers};
 const EXPLAINED: usize = 3;
 
 pub(crate) async fn run<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, BoxError> {
-    if arguments.needs_checkpoints() && !arguments.broker.has_log() {
-        return Err("this run needs checkpoints, and RabbitMQ and SQS have none".into());
-    }
+    arguments.validate()?;
+    let network = arguments.wants(Fault::Split).then(Network::enter).transpose()?;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
     println!(
         "{}{} with {}, seed {seed}",
@@ -45,12 +47,12 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments) -> Result<ExitCode, Bo
         .unwrap_or_else(|| folder.path().join("journal"));
     std::fs::write(&journal, "")?;
     journal::attach(&journal)?;
-    let (system, traffic) = start::<S>(arguments, folder.path(), &journal).await?;
+    let (system, traffic) = start::<S>(arguments, network, folder.path(), &journal).await?;
     let may_expire = system.broker.remembers_acks() && purges_what_the_broker_has_deleted(arguments);
     let violations = tokio::select! {
         violations = test(arguments, Rng::with_seed(seed), system, &traffic, &journal) => violations,
         never = traffic.operate(may_expire) => never,
-        error = traffic.shards(arguments.groups()[0])[0].hold_snapshot(), if arguments.snapshot => Err(error),
+        error = async { traffic.shards(arguments.groups()[0]).await[0].hold_snapshot().await }, if arguments.snapshot => Err(error),
     };
     match violations {
         Ok(0) => {
@@ -74,6 +76,7 @@ fn purges_what_the_broker_has_deleted(arguments: &Arguments) -> bool {
 
 async fn start<S: Ledger>(
     arguments: &Arguments,
+    network: Option<Network>,
     folder: &Path,
     journal: &Path,
 ) -> Result<(System, Traffic<S>), BoxError> {
@@ -82,24 +85,38 @@ async fn start<S: Ledger>(
     let client = insist(async || broker::connect(arguments.broker, &broker.url()).await).await?;
     insist(async || client.set_up(&groups).await).await?;
 
-    let (mut stores, mut databases, mut processes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut machines = Vec::new();
+    let mut stores = Vec::new();
+    let mut databases = Vec::new();
+    let mut operators: Vec<Box<dyn Operator>> = Vec::new();
+    let mut processes = Vec::new();
     for service in 0..=groups[1].service() {
-        let store = Topology::start(arguments.store, &folder.join(format!("store-{service}.db")));
-        let shards = insist(async || S::open_shards(&store.url(0), None).await).await?;
-        for shard in &shards {
-            insist(async || shard.setup().await).await?;
-            shard.create_tables().await?;
+        let (store, machine) = Topology::start(arguments, network, &folder.join(format!("store-{service}")))?;
+        let database = Database::<S>::set_up(store.url(0)).await?;
+        if let Some(disk) = machine.disk().filter(|_| arguments.no_syncs) {
+            // Without its setup, the store would refuse to work, instead of losing effects.
+            disk.sync();
         }
         for _ in 0..PROCESSES {
-            processes.push(Process::start(processes.len(), &store, &broker, journal)?);
+            let process = Process::start(processes.len(), &store, &machine, &broker, network.is_some(), journal)?;
+            processes.push(process);
         }
+        let all_groups = groups.into_iter().chain([Group::Timers]);
+        operators.push(Box::new(Service {
+            groups: all_groups.filter(|group| group.service() == service).collect(),
+            database: database.clone(),
+        }));
         stores.push(store);
-        databases.push(shards);
+        machines.push(machine);
+        databases.push(database);
     }
-    let slots = databases[0].iter().filter_map(S::key_in_slot).collect();
+    let slots = databases[0].shards().await.iter().filter_map(S::key_in_slot).collect();
     let system = System {
         processes,
         stores,
+        machines,
+        operators,
+        network,
         broker,
         slots,
         broker_kind: arguments.broker,
@@ -109,39 +126,19 @@ async fn start<S: Ledger>(
             read_finished: reading(groups[0], databases[0].clone()),
             freeze: FreezeRequest::beside(journal),
         },
-        set_paused: pausing(groups, databases.clone()),
     };
     let traffic = Traffic::new(arguments, databases, client, &system.losses);
     Ok((system, traffic))
 }
 
-fn reading<S: Ledger>(group: Group, shards: Vec<S>) -> ReadFinished {
+fn reading<S: Ledger>(group: Group, database: Database<S>) -> ReadFinished {
     Box::new(move || {
-        let read = async || try_join_all(shards.iter().map(|shard| shard.effects(group))).await;
+        let read = async || {
+            let shards = database.shards().await;
+            try_join_all(shards.iter().map(|shard| shard.effects(group))).await
+        };
         let effects = Handle::current().block_on(insist(read))?;
         Ok(effects.into_iter().flatten().map(|(number, _)| number).collect())
-    })
-}
-
-fn pausing<S: Ledger>(groups: [Group; 2], databases: Vec<Vec<S>>) -> SetPaused {
-    Box::new(move |service, is_paused| {
-        for group in groups
-            .into_iter()
-            .chain([Group::Timers])
-            .filter(|group| group.service() == service)
-        {
-            for inbox in inboxes(&databases[service], group)? {
-                let set = async || {
-                    if is_paused {
-                        inbox.pause().await
-                    } else {
-                        inbox.resume().await
-                    }
-                };
-                Handle::current().block_on(insist(set))?;
-            }
-        }
-        Ok(())
     })
 }
 
@@ -192,7 +189,7 @@ async fn test<S: Ledger>(
             println!("the broker's log is {}", path.display());
         }
     }
-    let of_timers = timers::check(&traffic.shards(Group::Timers)[0], timers::period(arguments)).await?;
+    let of_timers = timers::check(&traffic.shards(Group::Timers).await[0], timers::period(arguments)).await?;
     for violation in of_timers.iter().take(EXPLAINED) {
         println!("{violation}");
         print_history(journal, violation.split(' ').next().unwrap_or_default())?;
@@ -213,7 +210,7 @@ async fn test<S: Ledger>(
             violations += 1;
         }
     }
-    if arguments.needs_checkpoints() {
+    if arguments.needs_checkpoints() || arguments.wants(Fault::CutPower) || arguments.wants(Fault::Split) {
         println!(
             "{}",
             journal::checkpoint_reports(&String::from_utf8_lossy(&std::fs::read(journal)?))
@@ -238,6 +235,9 @@ fn choose_faults<S: Ledger>(arguments: &Arguments, system: &System) -> Result<Ve
     faults.retain(|fault| system.stores[0].allows(*fault) && arguments.wants(*fault));
     if S::tolerance(Settings::default()).is_none() || !arguments.groups().into_iter().any(Group::may_end_early) {
         faults.retain(|fault| *fault != Fault::CrashInHandler);
+    }
+    if system.processes[0].to_broker.is_empty() {
+        faults.retain(|fault| !matches!(fault, Fault::CutBroker | Fault::SilenceBroker));
     }
     if faults.is_empty() {
         return Err("none of these faults can happen to this store".into());
@@ -278,7 +278,7 @@ async fn report<S: Ledger>(
             println!("  and the later message:");
             print_history(journal, &id_of(*later))?;
         }
-        for inbox in inboxes(traffic.shards(group), group)? {
+        for inbox in inboxes(&traffic.shards(group).await, group)? {
             if let Some(pending) = inbox.find_pending(MessageId::new(&id)?).await? {
                 println!("  the store still has it: {pending:?}");
             }

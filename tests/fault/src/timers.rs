@@ -95,7 +95,10 @@ async fn append<S: Ledger>(tx: &mut S::Tx, kind: &str, run: i64) -> Result<(), B
 
 /// Waits until the runs up to now have their effects or stop catching up, and returns the violations that remain.
 pub(crate) async fn check<S: Ledger>(store: &S, period: Duration) -> Result<Vec<String>, BoxError> {
-    let last = inbox::to_ticks(SystemTime::now(), period);
+    // A clock that was ahead has caused later runs. The newest lacks what its successor does.
+    let so_far = insist(async || store.effects(Group::Timers).await).await?;
+    let complete = so_far.iter().filter(|(_, kind)| *kind == 0).map(|(run, _)| run - 1);
+    let last = complete.fold(inbox::to_ticks(SystemTime::now(), period), i64::max);
     let (mut fewest, mut progress) = (usize::MAX, Instant::now());
     loop {
         let effects = insist(async || store.effects(Group::Timers).await).await?;

@@ -5,13 +5,15 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use fastrand::Rng;
+use inbox::BoxError;
 use inbox::redis::redis::{self, RedisResult};
 use inbox_test_servers::{
-    Backup, Galera, MySql, PgBouncer, Postgres, Proxy, Redis, RedisCluster, RedisSentinel, ReplicatedMariaDb,
-    ReplicatedPostgres, ReplicatedRedis, Stop,
+    Backup, FloatingPort, Galera, MySql, Network, PgBouncer, Postgres, Proxy, Redis, RedisCluster, RedisSentinel,
+    ReplicatedMariaDb, ReplicatedPostgres, ReplicatedRedis, Server, Stop, with_address,
 };
 
-use crate::arguments::{Fault, Store};
+use crate::arguments::{Arguments, Fault, Store};
+use crate::machine::Machine;
 use crate::mongodb;
 
 pub(crate) enum Topology {
@@ -20,6 +22,8 @@ pub(crate) enum Topology {
     Mysql(MySql),
     Redis(Redis),
     PostgresStandby(ReplicatedPostgres),
+    /// The same in a network that splits, where two primaries can run at once.
+    PostgresFloating(ReplicatedPostgres, FloatingPort),
     Galera(Galera),
     RedisSentinel(RedisSentinel),
     RedisCluster(RedisCluster),
@@ -31,14 +35,31 @@ pub(crate) enum Topology {
 }
 
 impl Topology {
-    /// Only SQLite uses `file`.
-    pub(crate) fn start(store: Store, file: &Path) -> Self {
-        match store {
-            Store::Sqlite => Self::Sqlite(file.into()),
+    /// Only SQLite uses `folder`.
+    pub(crate) fn start(
+        arguments: &Arguments,
+        network: Option<Network>,
+        folder: &Path,
+    ) -> Result<(Self, Machine), BoxError> {
+        let mut store = match arguments.store {
+            Store::Sqlite => {
+                std::fs::create_dir(folder)?;
+                let machine = Machine::new(arguments, None, folder)?;
+                return Ok((Self::Sqlite(machine.file(folder)), machine));
+            }
             Store::Postgres | Store::PostgresOlderSqlx | Store::SqlTable => Self::Postgres(Postgres::start()),
             Store::Mysql => Self::Mysql(MySql::start()),
+            Store::Redis if arguments.no_syncs => {
+                Self::Redis(Redis::start(&["--appendonly", "yes", "--appendfsync", "no"]))
+            }
             Store::Redis => Self::Redis(Redis::start(&Redis::DURABLE)),
-            Store::PostgresStandby => Self::PostgresStandby(ReplicatedPostgres::start()),
+            Store::PostgresStandby => {
+                let servers = ReplicatedPostgres::start();
+                match network.map(|network| network.floating_port(servers.port())) {
+                    Some(port) => Self::PostgresFloating(servers, port),
+                    None => Self::PostgresStandby(servers),
+                }
+            }
             Store::Galera => Self::Galera(Galera::start()),
             Store::RedisSentinel => Self::RedisSentinel(RedisSentinel::start()),
             Store::RedisCluster => Self::RedisCluster(RedisCluster::start()),
@@ -53,6 +74,18 @@ impl Topology {
             Store::Mongodb => Self::Mongodb(mongodb::Servers::single()),
             Store::MongodbReplicaSet => Self::Mongodb(mongodb::Servers::replica_set()),
             Store::MongodbCluster => Self::Mongodb(mongodb::Servers::cluster()),
+        };
+        let machine = Machine::new(arguments, store.single_server(), folder)?;
+        Ok((store, machine))
+    }
+
+    pub(crate) fn single_server(&mut self) -> Option<&mut dyn Server> {
+        match self {
+            Self::Postgres(server) => Some(server),
+            Self::Mysql(server) => Some(server),
+            Self::Redis(server) => Some(server),
+            Self::Mongodb(mongodb::Servers::Single(server)) => Some(server),
+            _ => None,
         }
     }
 
@@ -64,6 +97,7 @@ impl Topology {
             Self::Mysql(server) => server.url(),
             Self::Redis(server) => server.url(),
             Self::PostgresStandby(servers) | Self::PostgresAsync(servers, _) => servers.url(),
+            Self::PostgresFloating(servers, port) => with_address(&servers.url(), ([127, 0, 0, 1], port.port()).into()),
             Self::MariadbAsync(servers) => servers.url(),
             Self::RedisAsync(servers) => servers.url(),
             Self::Mongodb(servers) => servers.url(),
@@ -73,9 +107,13 @@ impl Topology {
         }
     }
 
-    /// Clients of Sentinel and Redis Cluster learn the addresses of the nodes, so they would go around a proxy.
+    /// Clients of Sentinel and Redis Cluster learn the addresses of the nodes, so they would go around a proxy. And a
+    /// proxy would lead around a split.
     const fn has_proxies(&self) -> bool {
-        !matches!(self, Self::Sqlite(_) | Self::RedisSentinel(_) | Self::RedisCluster(_))
+        !matches!(
+            self,
+            Self::Sqlite(_) | Self::PostgresFloating(..) | Self::RedisSentinel(_) | Self::RedisCluster(_)
+        )
     }
 
     /// Returns the proxies of a consumer process, if it can have any, and the URL to use.
@@ -94,6 +132,7 @@ impl Topology {
         (vec![proxy], url)
     }
 
+    /// [`Arguments::validate`] decides on power cuts, splits and steps of the clock.
     pub(crate) const fn allows(&self, fault: Fault) -> bool {
         match fault {
             Fault::Kill
@@ -104,8 +143,12 @@ impl Topology {
             | Fault::CutBroker
             | Fault::SilenceBroker
             | Fault::RestartBroker
-            | Fault::LoseOffsets => true,
-            Fault::CutStore | Fault::RestartStore | Fault::StayFrozen => !matches!(self, Self::Sqlite(_)),
+            | Fault::LoseOffsets
+            | Fault::CutPower
+            | Fault::Split
+            | Fault::StepClock => true,
+            Fault::CutStore => !matches!(self, Self::Sqlite(_) | Self::PostgresFloating(..)),
+            Fault::RestartStore | Fault::StayFrozen => !matches!(self, Self::Sqlite(_)),
             Fault::SilenceStore | Fault::DropCommitAnswer | Fault::SwallowCommit | Fault::LoseConnections => {
                 self.has_proxies()
             }
@@ -114,7 +157,10 @@ impl Topology {
                     || self.allows(Fault::StepDown)
                     || matches!(
                         self,
-                        Self::PostgresStandby(_) | Self::RedisSentinel(_) | Self::RedisCluster(_)
+                        Self::PostgresStandby(_)
+                            | Self::PostgresFloating(..)
+                            | Self::RedisSentinel(_)
+                            | Self::RedisCluster(_)
                     )
             }
             Fault::StepDown => matches!(
@@ -179,7 +225,9 @@ impl Topology {
                 server.kill();
                 server.start_again();
             }
-            Self::PostgresStandby(servers) | Self::PostgresAsync(servers, _) => servers.restart_primary(),
+            Self::PostgresStandby(servers) | Self::PostgresFloating(servers, _) | Self::PostgresAsync(servers, _) => {
+                servers.restart_primary();
+            }
             Self::MariadbAsync(servers) => servers.restart_primary(),
             Self::RedisAsync(servers) => servers.restart_primary(),
             Self::Mongodb(servers) => servers.restart(rng),
@@ -206,7 +254,7 @@ impl Topology {
     pub(crate) fn fail_over(&mut self, key: &str, crash: bool, rng: &mut Rng) {
         match self {
             // The worst case: for a while, the primary shows commits that the standby never gets.
-            Self::PostgresStandby(servers) => {
+            Self::PostgresStandby(servers) | Self::PostgresFloating(servers, _) => {
                 servers.stop_standby();
                 sleep(Duration::from_secs(1));
                 if crash {

@@ -8,11 +8,14 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use futures_util::future::try_join_all;
 use inbox::{BoxError, Inbox, Key, MessageId, PendingMessage, PendingState, Purge};
+use tokio::sync::RwLockReadGuard;
 use tokio::time::{MissedTickBehavior, sleep};
 
-use crate::arguments::Arguments;
+use crate::arguments::{Arguments, Fault};
 use crate::broker::Client;
 use crate::check::{DeadLetter, Observed, Published};
+use crate::clock::LONGEST_STEP;
+use crate::database::Database;
 use crate::ledger::{Ledger, inboxes, outboxes};
 use crate::losses::Losses;
 use crate::wait::{PATIENCE, insist};
@@ -38,8 +41,10 @@ pub(crate) struct Traffic<S> {
     /// Set if the run loses commits or offsets.
     losses: Option<Losses>,
     has_checkpoints: bool,
-    /// The shards of each service.
-    databases: Vec<Vec<S>>,
+    /// How much too old a record can look, because the clock was behind at its claim and is ahead at the purge.
+    clock_error: Duration,
+    /// One per service.
+    databases: Vec<Database<S>>,
     client: Box<dyn Client>,
     /// The events, each with a time before it was first sent.
     sent: RefCell<Vec<(Published, Instant)>>,
@@ -55,12 +60,22 @@ pub(crate) struct Traffic<S> {
 }
 
 impl<S: Ledger> Traffic<S> {
-    pub(crate) fn new(arguments: &Arguments, databases: Vec<Vec<S>>, client: Box<dyn Client>, losses: &Losses) -> Self {
+    pub(crate) fn new(
+        arguments: &Arguments,
+        databases: Vec<Database<S>>,
+        client: Box<dyn Client>,
+        losses: &Losses,
+    ) -> Self {
         Self {
             groups: arguments.groups(),
             short_retention: arguments.retention(0),
             losses: arguments.needs_checkpoints().then(|| losses.clone()),
             has_checkpoints: !arguments.no_checkpoints,
+            clock_error: if arguments.wants(Fault::StepClock) {
+                2 * LONGEST_STEP
+            } else {
+                Duration::ZERO
+            },
             databases,
             client,
             sent: RefCell::default(),
@@ -73,8 +88,8 @@ impl<S: Ledger> Traffic<S> {
         }
     }
 
-    pub(crate) fn shards(&self, group: Group) -> &[S] {
-        &self.databases[group.service()]
+    pub(crate) async fn shards(&self, group: Group) -> RwLockReadGuard<'_, Vec<S>> {
+        self.databases[group.service()].shards().await
     }
 
     pub(crate) fn published(&self) -> Vec<Published> {
@@ -92,7 +107,7 @@ impl<S: Ledger> Traffic<S> {
     pub(crate) async fn purged_too_early(&self) -> Result<u64, BoxError> {
         let mut missing = 0;
         for group in self.readers() {
-            let inboxes = inboxes(self.shards(group), group)?;
+            let inboxes = inboxes(&self.shards(group).await, group)?;
             for published in &self.published()[self.forgotten.get()..] {
                 let id = MessageId::new(id_of(published.event.number))?;
                 let records = insist(async || try_join_all(inboxes.iter().map(|inbox| inbox.find(id))).await).await?;
@@ -119,7 +134,7 @@ impl<S: Ledger> Traffic<S> {
         insist(async || self.client.clear(&readers, end).await).await?;
         self.forgotten.set(self.sent.borrow().len());
         for group in readers {
-            for shard in self.shards(group) {
+            for shard in self.shards(group).await.iter() {
                 insist(async || shard.age_records(group).await).await?;
             }
         }
@@ -214,11 +229,12 @@ impl<S: Ledger> Traffic<S> {
         if has_positions {
             self.acknowledged.borrow_mut().insert(group, acknowledged);
         }
+        let shards = self.shards(group).await;
         if let Some(losses) = self.losses.as_ref().filter(|_| group.is_ordered()) {
-            let effects = try_join_all(self.shards(group).iter().map(|shard| shard.effects(group))).await?;
+            let effects = try_join_all(shards.iter().map(|shard| shard.effects(group))).await?;
             losses.note_effects(group.service(), &effects.concat());
         }
-        for inbox in inboxes(self.shards(group), group)? {
+        for inbox in inboxes(&shards, group)? {
             let mut wanted = inbox.list_pending(PendingState::Waiting, None, 1).await?;
             wanted.retain(|pending| self.hurried.borrow_mut().insert(pending.key()));
             wanted.extend(dead_letters(&inbox).await?);
@@ -279,7 +295,7 @@ impl<S: Ledger> Traffic<S> {
         self.forgotten.set(forgotten.max(self.forgotten.get()));
         let oldest = sent.get(forgotten);
         // A process can still hold a delivery that another one has acknowledged.
-        oldest.map_or(Duration::ZERO, |(_, start)| start.elapsed()) + PATIENCE
+        oldest.map_or(Duration::ZERO, |(_, start)| start.elapsed()) + PATIENCE + self.clock_error
     }
 
     /// Waits until a group has finished everything up to the position `end`, or makes no more progress.
@@ -328,7 +344,8 @@ impl<S: Ledger> Traffic<S> {
                 .extend((0..=group.service()).flat_map(|service| losses.exposed(service)));
         }
         let (mut unfinished, numbers) = (0, self.numbers()?);
-        for inbox in inboxes(self.shards(group), group)? {
+        let shards = self.shards(group).await;
+        for inbox in inboxes(&shards, group)? {
             let counts = inbox.count_pending().await?;
             unfinished += counts.waiting + counts.running;
             for pending in dead_letters(&inbox).await? {
@@ -345,7 +362,7 @@ impl<S: Ledger> Traffic<S> {
             }
             observed.effects.extend(inbox.store().effects(group).await?);
         }
-        for outbox in outboxes(self.shards(group), group)? {
+        for outbox in outboxes(&shards, group)? {
             let counts = outbox.inbox().count_pending().await?;
             // Nobody retries its dead letters, so they show as missing shipments.
             unfinished += counts.waiting + counts.running;

@@ -110,6 +110,17 @@ impl Redis {
         self.shell.folder()
     }
 
+    /// After a power cut, the append-only file can end in zeros where a write was not synced. Redis then refuses to start,
+    /// and asks for this command.
+    pub(crate) fn repair_log(&self) {
+        const REPAIR: &str = r#"for file in appendonlydir/*.incr.aof; do
+            if [ -s "$file" ]; then echo y | "$0" --fix "$file"; fi
+        done"#;
+        let mut shell = Command::new("/bin/sh");
+        shell.current_dir(self.folder()).args(["-ec", REPAIR]);
+        crate::postgres::run(shell.arg(find("redis-check-aof", "redis-tools")));
+    }
+
     pub(crate) fn is_primary(&self) -> bool {
         self.run("ROLE").starts_with("master")
     }

@@ -30,6 +30,7 @@ impl Server for Redis {
     fn while_down(&mut self, change: &mut dyn FnMut(&Path)) {
         self.kill();
         change(self.folder());
+        self.repair_log();
         self.start_again();
     }
 }

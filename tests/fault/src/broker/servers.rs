@@ -77,9 +77,11 @@ impl Servers {
     }
 
     /// Returns proxies for a consumer process, and their URL.
-    pub(crate) fn link(&self, process: usize) -> (Vec<Proxy>, String) {
+    pub(crate) fn link(&self, process: usize, may_split: bool) -> (Vec<Proxy>, String) {
         let before = |port| vec![Proxy::before(HOST, port)];
         let proxies = match self {
+            // A proxy would lead around the split.
+            Self::Nats(nodes) if may_split && nodes.len() > 1 => return (Vec::new(), self.url()),
             Self::Nats(nodes) => before(nodes[process % nodes.len()].port()),
             Self::Kafka(nodes) | Self::KafkaCluster(nodes) => before_each(nodes),
             Self::RabbitMq(server) => before(server.port()),
@@ -95,6 +97,13 @@ impl Servers {
         });
         let url = urls.collect::<Vec<_>>().join(",");
         (proxies, url)
+    }
+
+    /// Waits until each node has found the others after a split.
+    pub(crate) fn wait_until_joined(&self) {
+        if let Self::Nats(nodes) = self {
+            nodes.iter().for_each(Nats::wait_until_ready);
+        }
     }
 
     pub(crate) fn restart(&mut self, rng: &mut Rng) {
