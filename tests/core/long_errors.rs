@@ -111,7 +111,7 @@ async fn long_stored_errors_are_read_in_smaller_pages_and_stay_whole() {
             store: inbox.store().clone(),
             hook: Pages::default(),
         });
-        let groups = counted.count_errors().await.unwrap();
+        let groups = counted.group_errors(&PendingFilter::new(), 1).await.unwrap().groups;
         assert_eq!((&*groups[0].pattern, groups[0].count), ("refused \"*\"", 160));
         assert_eq!(counted.store().hook.0.load(Ordering::Relaxed), pages);
 
