@@ -138,7 +138,11 @@ impl System {
     fn wait_for_progress(&self) -> Result<(), BoxError> {
         let count = || (self.lasting.read_finished)().map(|finished| finished.len());
         let before = count()?;
-        let has_grown = happens_within(PATIENCE, || count().is_ok_and(|now| now > before));
+        let has_grown = happens_within(PATIENCE, || {
+            // On SQLite, each look takes the write lock.
+            sleep(Duration::from_secs(1));
+            count().is_ok_and(|now| now > before)
+        });
         has_grown.then_some(()).ok_or("no effect is committed any more".into())
     }
 

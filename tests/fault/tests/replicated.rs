@@ -20,6 +20,6 @@ fn split_clusters_publish_only_what_they_commit() {
     support::assert_no_violation([
         "--rate 3 --seconds 60 --only split --chain --store postgres-standby",
         "--rate 3 --seconds 60 --only split --chain --store redis-sentinel",
-        "--rate 3 --seconds 60 --only split --chain --store sqlite --broker jetstream-cluster",
+        "--rate 3 --seconds 60 --only split --chain --store redis --broker jetstream-cluster",
     ]);
 }
