@@ -37,15 +37,15 @@ impl Checkpoints for MongoInbox {
             doc! { "$match": { "_id": { "$gte": key(group, prefix), "$lt": key(group, &end) } } },
             doc! { "$project": { "name": "$_id.name", "text": 1 } },
         ];
-        let rows = read(&self.conn.checkpoints, BY_ID, pipeline).await;
+        let rows = read(&self.0.checkpoints, BY_ID, pipeline).await;
         let rows: Vec<Row> = rows.during("read the checkpoints")?;
         let rows = rows.into_iter().map(|row| (row.name, row.text));
         Ok(CheckpointRows::new(rows, now.to_system_time(), timeline))
     }
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
-        let mut tx = self.conn.begin_own().await?;
-        let is_written = tx.run(&self.conn, |work| Box::pin(write(work, group, swap))).await?;
+        let mut tx = self.0.begin_own().await?;
+        let is_written = tx.run(&self.0, |work| Box::pin(write(work, group, swap))).await?;
         // A transaction survives no change of the timeline. So if it commits, this is the timeline of its write.
         if self.timeline().await?.0 == swap.timeline && is_written {
             return self.commit(tx).await.map(|()| true);
@@ -57,13 +57,13 @@ impl Checkpoints for MongoInbox {
         let mut filter = record::one(key);
         filter.insert("at", DateTime::from_system_time(expected));
         let change = doc! { "$set": { "at": DateTime::from_system_time(new) } };
-        let result = self.conn.records.update_one(filter, change).await;
+        let result = self.0.records.update_one(filter, change).await;
         Ok((result.during("change the time of a record")?.matched_count == 1).then_some(new))
     }
 
     async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
-        self.conn.require_setup().await?;
-        Ok(self.conn.oldest_without_message(group).await?.is_some())
+        self.0.require_setup().await?;
+        Ok(self.0.oldest_without_message(group).await?.is_some())
     }
 }
 
@@ -96,7 +96,7 @@ impl MongoInbox {
     /// No failover loses what a majority has, but a restore or a forced reconfiguration can. Each of these restarts a
     /// primary, elects one, or creates the collection of records again.
     async fn timeline(&self) -> Result<(String, DateTime)> {
-        let (hello, records) = try_join(self.conn.hello(), self.identity_of_records()).await?;
+        let (hello, records) = try_join(self.0.hello(), self.identity_of_records()).await?;
         let primaries = match hello.topology()? {
             Topology::ReplicaSet => hello.term(),
             Topology::Cluster => self.primaries_of_shards().await?,
@@ -107,7 +107,7 @@ impl MongoInbox {
     /// Returns the UUID of the collection of records. Fails if that of checkpoints is missing.
     async fn identity_of_records(&self) -> Result<String> {
         const ACTION: &str = "use listCollections, which checkpoints need";
-        let names = [self.conn.records.name(), self.conn.checkpoints.name()];
+        let names = [self.0.records.name(), self.0.checkpoints.name()];
         let list = doc! { "listCollections": 1, "filter": { "name": { "$in": names.as_slice() } } };
         let list = self.database().run_cursor_command(list).selection_criteria(PRIMARY);
         let found: Vec<Document> = list.await.during(ACTION)?.try_collect().await.during(ACTION)?;
@@ -134,13 +134,13 @@ impl MongoInbox {
             doc! { "$project": { "host": 1, "since": "$accesses.since" } },
             doc! { "$sort": { "host": 1 } },
         ];
-        let read = self.conn.records.aggregate(pipeline).read_concern(ReadConcern::local());
+        let read = self.0.records.aggregate(pipeline).read_concern(ReadConcern::local());
         let primaries: Vec<Document> = match read.await {
             Ok(cursor) => cursor.try_collect().await.during(ACTION)?,
             Err(error) if Meaning::of(&error) == Meaning::Privilege => {
                 let message = format!(
                     "the user lacks indexStats on {}, which checkpoints need in a cluster; grant it",
-                    self.conn.records.namespace()
+                    self.0.records.namespace()
                 );
                 return Err(Error::new(ErrorKind::Denied, message).with_source(cause_of(&error)));
             }

@@ -59,7 +59,7 @@ impl MongoInbox {
         let client = Client::with_options(options).during("use the options of the MongoDB URL")?;
         let database = client.default_database();
         let store = Self::new(database.ok_or_else(|| invalid_url("it names no database"))?);
-        store.conn.hello().await?.topology()?;
+        store.0.hello().await?.topology()?;
         Ok(store)
     }
 }

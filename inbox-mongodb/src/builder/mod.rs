@@ -87,6 +87,6 @@ impl Builder {
     fn into_store(self) -> MongoInbox {
         let lifetime = self.transaction_lifetime;
         let conn = Connection::new(self.database, &self.collection, self.longest_wait, lifetime);
-        MongoInbox { conn }
+        MongoInbox(conn)
     }
 }

@@ -30,20 +30,18 @@ use crate::transaction::MongoTx;
 /// write concern is weaker than `majority`. The driver hides the write concern of a transaction, so do not set a weaker
 /// one there.
 #[derive(Clone)]
-pub struct MongoInbox {
-    pub(crate) conn: Connection,
-}
+pub struct MongoInbox(pub(crate) Connection);
 
 impl MongoInbox {
     /// Returns the database. What you write through it is not a part of any transaction.
     pub fn database(&self) -> &Database {
-        &self.conn.database
+        &self.0.database
     }
 }
 
 impl fmt::Debug for MongoInbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.conn.fmt(f)
+        self.0.fmt(f)
     }
 }
 
@@ -61,7 +59,7 @@ impl InboxStore for MongoInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        let claims = tx.run(&self.conn, |work| Box::pin(work.claim(group, deliveries)));
+        let claims = tx.run(&self.0, |work| Box::pin(work.claim(group, deliveries)));
         match claims.await {
             Err(error) => Err(Box::pin(tx.explain_large_batch(error, group, deliveries, 0)).await),
             claims => claims,
@@ -69,13 +67,12 @@ impl InboxStore for MongoInbox {
     }
 
     async fn write_answer(&self, tx: &mut MongoTx, key: &Key, answer: &[u8]) -> Result<()> {
-        tx.run(&self.conn, |work| Box::pin(work.write_answer(key, answer)))
-            .await
+        tx.run(&self.0, |work| Box::pin(work.write_answer(key, answer))).await
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
-        self.conn.require_setup().await?;
-        let record = self.conn.records.find_one(record::one(key)).await;
+        self.0.require_setup().await?;
+        let record = self.0.records.find_one(record::one(key)).await;
         let record = record.during("read the answer")?;
         Ok(record.and_then(|record| record.get_binary_generic("answer").ok().cloned()))
     }
@@ -88,12 +85,12 @@ impl InboxStore for MongoInbox {
 #[async_trait]
 impl Transactions for MongoInbox {
     async fn begin(&self) -> Result<MongoTx> {
-        self.conn.require_setup().await?;
-        let mut options = self.conn.transaction_options();
+        self.0.require_setup().await?;
+        let mut options = self.0.transaction_options();
         let own = self.database().read_concern();
         let snapshot = own.filter(|concern| concern.level == ReadConcernLevel::Snapshot);
         options.read_concern = snapshot.cloned().or(options.read_concern);
-        MongoTx::begin(&self.conn, options).await
+        MongoTx::begin(&self.0, options).await
     }
 
     async fn commit(&self, tx: MongoTx) -> Result<()> {
@@ -105,8 +102,8 @@ impl Transactions for MongoInbox {
     }
 
     async fn ready(&self) -> Result<()> {
-        self.conn.verify().await?;
-        self.conn.require_privileges().await
+        self.0.verify().await?;
+        self.0.require_privileges().await
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
@@ -118,11 +115,11 @@ impl Transactions for MongoInbox {
     }
 
     fn longest_wait(&self) -> Duration {
-        self.conn.longest_wait
+        self.0.longest_wait
     }
 
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
-        self.conn.finish(group, leases).await
+        self.0.finish(group, leases).await
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = MongoTx>> {
@@ -138,7 +135,7 @@ impl Transactions for MongoInbox {
         tx: &mut MongoTx,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        let answers = tx.run(&self.conn, |work| Box::pin(work.enqueue(messages)));
+        let answers = tx.run(&self.0, |work| Box::pin(work.enqueue(messages)));
         match (answers.await, messages.first()) {
             (Err(error), Some((first, _))) => {
                 let deliveries: Vec<Delivery> = messages.iter().map(|(one, _)| one.delivery()).collect();

@@ -23,23 +23,23 @@ with_single_forms!(
     MongoTx,
     impl Pending for MongoInbox {
         async fn park_batch(&self, tx: &mut MongoTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-            tx.run(&self.conn, |work| Box::pin(work.park(messages)))
+            tx.run(&self.0, |work| Box::pin(work.park(messages)))
                 .await
         }
 
         async fn blocked_keys(&self, tx: &mut MongoTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-            tx.run(&self.conn, |work| {
+            tx.run(&self.0, |work| {
                 Box::pin(work.blocked_keys(group, keys))
             })
             .await
         }
 
         async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-            take::take(&self.conn, group, take).await
+            take::take(&self.0, group, take).await
         }
 
         async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-            self.conn.lease(key, lease).await
+            self.0.lease(key, lease).await
         }
 
         async fn settle_batch(
@@ -48,20 +48,20 @@ with_single_forms!(
             group: &ConsumerGroup,
             leases: &[Lease],
         ) -> Result<Vec<Option<PendingState>>> {
-            tx.run(&self.conn, |work| {
+            tx.run(&self.0, |work| {
                 Box::pin(work.settle(group, leases))
             })
             .await
         }
 
         async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-            if let Some(renewed) = self.conn.try_renew(group, leases, duration).await? {
+            if let Some(renewed) = self.0.try_renew(group, leases, duration).await? {
                 return Ok(renewed);
             }
             let mut renewed = Vec::with_capacity(leases.len());
             for lease in leases {
                 // Only a valid lease is written. So after a conflict, an open transaction has settled its message.
-                let answer = self.conn.try_renew(group, slice::from_ref(lease), duration).await?;
+                let answer = self.0.try_renew(group, slice::from_ref(lease), duration).await?;
                 renewed.push(answer.is_none_or(|valid| valid == [true]));
             }
             Ok(renewed)
@@ -79,7 +79,7 @@ with_single_forms!(
             from: SystemTime,
             limit: u32,
         ) -> Result<Vec<SystemTime>> {
-            self.conn.make_due(group, reason, from, limit).await
+            self.0.make_due(group, reason, from, limit).await
         }
 
         async fn replace(
@@ -88,7 +88,7 @@ with_single_forms!(
             key: &Key,
             new: Option<(&PendingMessage, Due)>,
         ) -> Result<Option<PendingMessage>> {
-            tx.run(&self.conn, |work| Box::pin(work.replace(key, new)))
+            tx.run(&self.0, |work| Box::pin(work.replace(key, new)))
                 .await
         }
 
@@ -102,18 +102,18 @@ with_single_forms!(
             change: PendingChange,
             messages: &[Revision],
         ) -> Result<Vec<bool>> {
-            self.conn.transact(|work| Box::pin(work.change(group, change, messages)))
+            self.0.transact(|work| Box::pin(work.change(group, change, messages)))
                 .await
         }
 
         async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-            self.conn.transact(|work| Box::pin(work.repair(repaired)))
+            self.0.transact(|work| Box::pin(work.repair(repaired)))
                 .await
         }
 
         async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-            self.conn.require_setup().await?;
-            let rows = self.conn.pending.clone_with_type::<Row>();
+            self.0.require_setup().await?;
+            let rows = self.0.pending.clone_with_type::<Row>();
             let row = rows.find_one(record::one(key)).await.during(READ)?;
             row.map(|row| row.into_message(key.group())).transpose()
         }
@@ -126,21 +126,21 @@ with_single_forms!(
             limit: u32,
         ) -> Result<Vec<PendingMessage>> {
             let after = after.map(|last| (to_micros(last.created_at), last.message.id));
-            let page = self.conn.scan(group, ScanPage::new(state, None, limit), after).await?;
+            let page = self.0.scan(group, ScanPage::new(state, None, limit), after).await?;
             Ok(page.into_iter().map(|scanned| scanned.pending).collect())
         }
 
         async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
             let after = page.after.map(|last| (last.position, last.pending.message.id));
-            self.conn.scan(group, page, after).await
+            self.0.scan(group, page, after).await
         }
 
         async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-            self.conn.count_by_state(group).await
+            self.0.count_by_state(group).await
         }
 
         async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-            self.conn.longest_queues(group, ordering_key, limit).await
+            self.0.longest_queues(group, ordering_key, limit).await
         }
     }
 );
@@ -155,11 +155,11 @@ impl MongoInbox {
         delay: Duration,
     ) -> Result<Vec<bool>> {
         let ending = Ending::GivenBack { reason, delay };
-        self.conn.end_leases(group, leases, ending).await
+        self.0.end_leases(group, leases, ending).await
     }
 
     async fn end_lease(&self, key: &Key, token: i64, ending: Ending<'_>) -> Result<bool> {
         let leases = [lease_of(key, token)];
-        only(self.conn.end_leases(key.group(), &leases, ending).await?)
+        only(self.0.end_leases(key.group(), &leases, ending).await?)
     }
 }

@@ -11,14 +11,14 @@ use crate::store::MongoInbox;
 impl MongoInbox {
     pub(crate) async fn health(&self) -> Result<Health> {
         let mut health = Health::new();
-        let topology = match self.conn.hello().await?.topology() {
+        let topology = match self.0.hello().await?.topology() {
             Ok(topology) => topology,
             Err(standalone) => {
                 Consequence::NoClaims.unless(Err(standalone), &mut health)?;
                 return Ok(health);
             }
         };
-        let privileges = self.conn.privileges().await?;
+        let privileges = self.0.privileges().await?;
         for part in Part::REQUIRED {
             Consequence::NoClaims.unless(self.check_part(part, topology, &privileges).await, &mut health)?;
         }
@@ -35,13 +35,13 @@ impl MongoInbox {
     }
 
     async fn check_part(&self, part: Part, topology: Topology, privileges: &Privileges) -> Result<()> {
-        privileges.require(&self.conn.collection(part).namespace())?;
-        self.conn.indexes(part).await?.require_suitable(topology)
+        privileges.require(&self.0.collection(part).namespace())?;
+        self.0.indexes(part).await?.require_suitable(topology)
     }
 
     /// Finds what indexes do not show, such as a validator or a capped collection.
     async fn try_collections(&self) -> Result<()> {
-        let mut tx = self.conn.begin_own().await?;
+        let mut tx = self.0.begin_own().await?;
         let written = write_test_message(self, &mut tx).await;
         let rolled_back = tx.roll_back().await;
         let record = written?;

@@ -50,7 +50,7 @@ impl Upkeep for MongoInbox {
     }
 
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
-        Ok(self.conn.indexes(Part::Pending).await?.version())
+        Ok(self.0.indexes(Part::Pending).await?.version())
     }
 
     async fn check(&self) -> Result<Health> {
@@ -58,15 +58,15 @@ impl Upkeep for MongoInbox {
     }
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {
-        self.conn.require_setup().await?;
-        let records = self.conn.durable_records(key.group(), &[key.id()]).await?;
+        self.0.require_setup().await?;
+        let records = self.0.durable_records(key.group(), &[key.id()]).await?;
         Ok(records
             .first()
             .map(|record| Record::new(key.clone(), record.processed())))
     }
 
     async fn forget(&self, key: &Key) -> Result<bool> {
-        self.conn.transact(|work| Box::pin(work.forget(key))).await
+        self.0.transact(|work| Box::pin(work.forget(key))).await
     }
 
     async fn purge(&self, purge: &Purge) -> Result<Purged> {
@@ -78,25 +78,25 @@ impl Upkeep for MongoInbox {
     }
 
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
-        self.conn.require_setup().await?;
-        let oldest = self.conn.oldest_without_message(group).await?;
+        self.0.require_setup().await?;
+        let oldest = self.0.oldest_without_message(group).await?;
         let newest = self.time_of(End::Newest, group).await?;
-        let now = self.conn.now().await?;
+        let now = self.0.now().await?;
         let [oldest, newest] = [oldest, newest].map(|time| age(time.unwrap_or(now), now));
         Ok(RecordAges::new(oldest, newest))
     }
 
     async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
-        self.conn.require_setup().await?;
+        self.0.require_setup().await?;
         let newest = self.time_of(End::Newest, group).await?;
-        let now = self.conn.now().await?;
+        let now = self.0.now().await?;
         Ok(age(newest.unwrap_or(now), now))
     }
 
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
-        self.conn.require_setup().await?;
+        self.0.require_setup().await?;
         let mut groups = BTreeSet::new();
-        for (collection, index) in [(&self.conn.records, BY_AGE), (&self.conn.pending, BY_POSITION)] {
+        for (collection, index) in [(&self.0.records, BY_AGE), (&self.0.pending, BY_POSITION)] {
             // Like `distinct`, which the Stable API lacks, this reads one entry of the index for each group.
             let pipeline = vec![
                 doc! { "$sort": { "_id.group": 1 } },
@@ -111,8 +111,8 @@ impl Upkeep for MongoInbox {
     }
 
     async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
-        self.conn.require_setup().await?;
-        let now = self.conn.now().await?;
+        self.0.require_setup().await?;
+        let now = self.0.now().await?;
         let minutes = doc! { "$divide": [{ "$subtract": [now, "$at"] }, 60_000] };
         let pipeline = vec![
             doc! { "$match": { "_id.group": group.as_str(), "at": { "$gte": DateTime::MIN } } },
@@ -124,7 +124,7 @@ impl Upkeep for MongoInbox {
                 "oldest": { "$min": "$at" },
             } },
         ];
-        let minutes: Vec<Minute> = read(&self.conn.records, BY_AGE, pipeline).await.during(COUNT)?;
+        let minutes: Vec<Minute> = read(&self.0.records, BY_AGE, pipeline).await.during(COUNT)?;
         let mut counts = RecordCounts::default();
         for minute in &minutes {
             counts.total += minute.records;
@@ -155,13 +155,13 @@ impl MongoInbox {
             doc! { "$limit": 1 },
             doc! { "$project": { "_id": 0, "at": 1 } },
         ];
-        let found: Vec<Time> = read(&self.conn.records, BY_AGE, pipeline).await.during(COUNT)?;
+        let found: Vec<Time> = read(&self.0.records, BY_AGE, pipeline).await.during(COUNT)?;
         Ok(found.first().map(|record| record.at))
     }
 
     /// Returns `None` if there are too many records.
     async fn count_quickly(&self, group: &ConsumerGroup) -> Result<Option<u64>> {
-        let count = self.conn.records.count_documents(doc! { "_id.group": group.as_str() });
+        let count = self.0.records.count_documents(doc! { "_id.group": group.as_str() });
         match count.hint(BY_AGE.hint()).max_time(Duration::from_secs(1)).await {
             Ok(count) => Ok(Some(count)),
             Err(error) if code_of(&error) == Some(TIME_LIMIT_EXPIRED) => Ok(None),

@@ -93,8 +93,8 @@ impl MongoInbox {
     }
 
     async fn cutoff(&self, older_than: Duration) -> Result<DateTime> {
-        self.conn.require_setup().await?;
-        let now = self.conn.now().await?;
+        self.0.require_setup().await?;
+        let now = self.0.now().await?;
         // Everything includes the current millisecond.
         Ok(if older_than.is_zero() {
             later(now, Duration::from_millis(1))
@@ -112,18 +112,18 @@ impl MongoInbox {
     ) -> Result<Purged> {
         if after.is_none() {
             let ended = doc! { "_id.group": group.as_str(), "state": Stage::Leased, "available_at": { "$lt": cutoff } };
-            let delete = self.conn.pending.delete_many(ended).hint(BY_TIME.hint());
+            let delete = self.0.pending.delete_many(ended).hint(BY_TIME.hint());
             delete.await.during("delete old leases")?;
         }
         let step = self
-            .conn
+            .0
             .transact(|work| Box::pin(work.purge_page(group, cutoff, after, limit)));
         match step.await {
             // Another purge keeps winning, or a crashed one still has its locks. As in the other stores, locked
             // records are left to their holder or to the next purge.
             Err(error) if error.kind() == ErrorKind::Busy => {
                 tracing::debug!(%group, %error, "passing over old records");
-                let old = read(&self.conn.records, BY_AGE, page(group, cutoff, after, limit));
+                let old = read(&self.0.records, BY_AGE, page(group, cutoff, after, limit));
                 Ok(step_over(&old.await.during(ACTION)?, limit, 0))
             }
             purged => purged,
@@ -134,19 +134,19 @@ impl MongoInbox {
         const ACTION: &str = "count old records";
         let cutoff = self.cutoff(older_than).await?;
         let old = doc! { "_id.group": group.as_str(), "at": { "$lt": cutoff } };
-        let old = self.conn.records.count_documents(old).hint(BY_AGE.hint()).await;
+        let old = self.0.records.count_documents(old).hint(BY_AGE.hint()).await;
         let has_ended =
             doc! { "state": { "$in": [Stage::Discarded, Stage::Leased] }, "available_at": { "$lt": cutoff } };
         let kept = vec![
             doc! { "$match": { "_id.group": group.as_str(), "$nor": [has_ended] } },
             doc! { "$project": { "_id": 1 } },
             doc! { "$lookup": {
-                "from": self.conn.records.name(), "localField": "_id", "foreignField": "_id", "as": "record",
+                "from": self.0.records.name(), "localField": "_id", "foreignField": "_id", "as": "record",
             } },
             doc! { "$match": { "record.at": { "$lt": cutoff } } },
             doc! { "$count": "records" },
         ];
-        let kept: Vec<Count> = read(&self.conn.pending, BY_TIME, kept).await.during(ACTION)?;
+        let kept: Vec<Count> = read(&self.0.pending, BY_TIME, kept).await.during(ACTION)?;
         let kept = kept.first().map_or(0, |kept| kept.records);
         Ok(old.during(ACTION)?.saturating_sub(kept))
     }

@@ -21,7 +21,7 @@ impl MongoInbox {
         let quoted = |name: &str| format!("{name:?}");
         let mut script = format!("const inbox = db.getSiblingDB({});\n", quoted(self.database().name()));
         for part in Part::ALL {
-            let name = quoted(self.conn.collection(part).name());
+            let name = quoted(self.0.collection(part).name());
             let everywhere = part.indexes(Topology::ReplicaSet);
             for mut index in part.indexes(Topology::Cluster) {
                 if !everywhere.contains(&index) {
@@ -35,7 +35,7 @@ impl MongoInbox {
     }
 
     pub(crate) async fn set_up(&self) -> Result<()> {
-        let topology = self.conn.hello().await?.topology()?;
+        let topology = self.0.hello().await?.topology()?;
         // The version comes first, so that nothing is added to the data of a newer one.
         for part in [Part::Pending, Part::Records] {
             self.create(part, topology).await?;
@@ -44,7 +44,7 @@ impl MongoInbox {
             Err(error) if error.kind() == ErrorKind::Denied => tracing::debug!(%error, "there are no checkpoints"),
             created => created?,
         }
-        self.conn.verify().await?;
+        self.0.verify().await?;
         match try_rollback(self, &ConsumerGroup::internal()).await {
             // An administrator may be allowed to create indexes, but not to write.
             Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
@@ -53,7 +53,7 @@ impl MongoInbox {
     }
 
     async fn create(&self, part: Part, topology: Topology) -> Result<()> {
-        let indexes = self.conn.indexes(part).await?;
+        let indexes = self.0.indexes(part).await?;
         indexes.require_harmless()?;
         let namespace = &indexes.namespace;
         let missing = indexes.missing(topology);
@@ -61,7 +61,7 @@ impl MongoInbox {
             return Ok(());
         }
         let create = doc! {
-            "createIndexes": self.conn.collection(part).name(),
+            "createIndexes": self.0.collection(part).name(),
             "indexes": missing,
             "commitQuorum": "majority",
             "writeConcern": { "w": "majority" },
