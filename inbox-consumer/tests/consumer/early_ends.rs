@@ -1,8 +1,11 @@
 //! Tests with handlers that end their transaction.
 
-use inbox_core::{BoxError, EarlyEnd, ErrorKind, Message, MessageId, PendingState};
+use std::time::Duration;
 
-use crate::store::{Setup, Store, Tx, handle, write};
+use inbox_core::{BoxError, EarlyEnd, ErrorKind, Inbox, Message, MessageId, Pending, PendingState};
+use inbox_test_support::Wait;
+
+use crate::store::{Commit, Setup, Store, Tx, handle, write};
 
 #[tokio::test(start_paused = true)]
 async fn early_commit_affects_only_messages_whose_effects_are_uncertain() {
@@ -124,5 +127,50 @@ async fn both_batch_engines_flag_the_same_early_ends() {
         for id in ["c", "d"] {
             assert_eq!(setup.find(id).await.unwrap().may_have_effects(), is_flagged, "{end:?}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_runs_once_if_the_commit_of_its_rescue_has_no_answer() {
+    for operator_retries in [false, true] {
+        let mut store = Store::new();
+        store.early_end = Some(EarlyEnd::Committed);
+        let other = Inbox::new(store.memory.clone(), "billing").unwrap();
+        let setup = Setup::with(store);
+        setup.publish(["commits", "next"]);
+        let run = setup.consumer().batch(2).run(async |tx: &mut Tx, message: &Message| {
+            if message.payload == b"commits" {
+                setup.store().commit_in_handler(tx).await;
+                setup.store().next_commits([Commit::Succeeds, Commit::IsUnknown]);
+                return Err("and then fails");
+            }
+            write(tx, message);
+            Ok(())
+        });
+        let retry_elsewhere = async {
+            if !operator_retries {
+                return;
+            }
+            let dead = Wait::seconds(60)
+                .every_millis(1)
+                .find(async || setup.find("next").await)
+                .await;
+            assert!(other.retry_checked(dead.message.id).await.unwrap());
+            let taken = other
+                .store()
+                .take(other.group(), 1, Duration::from_mins(1))
+                .await
+                .unwrap();
+            let leased = taken[0].delivery().with_lease(taken[0].message.token);
+            let outcome = other.process(leased, async |tx| {
+                write(tx, &dead.message);
+                Ok::<_, BoxError>(())
+            });
+            assert!(outcome.await.unwrap().may_acknowledge());
+        };
+        tokio::join!(run, retry_elsewhere).0.unwrap();
+        assert_eq!(setup.store().effects(), ["next"]);
+        let is_held_back = setup.find("next").await.is_some_and(|dead| dead.may_have_effects());
+        assert_eq!(is_held_back, operator_retries);
     }
 }

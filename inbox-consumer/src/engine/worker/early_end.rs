@@ -1,5 +1,6 @@
 //! Transactions that a handler has ended itself: finds out what is stored, and saves the messages from it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_core::for_consumers::{self, Remains};
@@ -75,6 +76,12 @@ fn not_run() -> Error {
     Error::new(ErrorKind::TransactionEnded, text)
 }
 
+fn perhaps_retried() -> Error {
+    let text = "the handler of another message has committed this one's record, and an operator may have retried it \
+                while the store did not answer";
+    Error::new(ErrorKind::OutcomeUnknown, text).with_possible_effects()
+}
+
 /// Stores a [stranded](Progress::Stranded) message: as a dead letter if it may have effects, and otherwise to run next.
 pub(super) async fn rescue(
     shard: &Shard,
@@ -87,7 +94,15 @@ pub(super) async fn rescue(
     // process a waiting message in between.
     job.pending.state = PendingState::Dead;
     job.pending.error = error.stored_text();
-    if let Err(refusal) = park(shard, store, &job.pending, job.aliases).await? {
+    let mut parked = park(shard, store, &job.pending, job.aliases).await?;
+    if let Err(doubt) = &parked
+        && doubt.kind() == ErrorKind::OutcomeUnknown
+    {
+        error = doubt.clone();
+        job.pending.error = error.stored_text();
+        parked = park(shard, store, &job.pending, job.aliases).await?;
+    }
+    if let Err(refusal) = parked {
         counts.not_stored(job, &refusal);
         let text = format!(
             "{}; the payload is not stored ({refusal}), so to process the message again, discard it, forget it and \
@@ -117,7 +132,7 @@ pub(super) async fn rescue(
 }
 
 /// Parks a message whether it has a record or not. The broker cannot help it any more, so this outlasts the shutdown.
-/// The inner error says that the store works, but refuses this message.
+/// The inner error says that the store works, but refuses this message, or is [`perhaps_retried`].
 async fn park(
     shard: &Shard,
     store: &dyn Pending<Tx = AnyTx>,
@@ -127,7 +142,15 @@ async fn park(
     let inbox = &shard.inbox;
     let mut deliveries = vec![pending.message.id.into()];
     deliveries.extend(aliases.deliveries(Delivery::new));
+    let may_be_stored = AtomicBool::new(false);
     let park = || async {
+        // Only the unchanged dead letter shows that the message has still not run.
+        if may_be_stored.load(Ordering::Relaxed) && !pending.may_have_effects() {
+            let found = with_store_timeout(inbox, store.find_pending(&pending.key())).await?;
+            if !found.is_some_and(|found| found.state == pending.state && found.error == pending.error) {
+                return Ok(Err(perhaps_retried()));
+            }
+        }
         let (mut tx, claims) = for_consumers::begin_limited(inbox, &deliveries, Duration::ZERO).await?;
         if claims.iter().any(|claim| matches!(claim, Ok(Claim::InFlight(_)))) {
             return Err(Error::new(
@@ -140,6 +163,10 @@ async fn park(
             for_consumers::commit(inbox, tx).await
         };
         match stored.await {
+            Err(error) if error.kind() == ErrorKind::OutcomeUnknown => {
+                may_be_stored.store(true, Ordering::Relaxed);
+                Err(error)
+            }
             Err(error) if error.is_retryable() || error.kind() == ErrorKind::Denied => Err(error),
             Err(refusal) => with_store_timeout(inbox, inbox.probe()).await.map(|()| Err(refusal)),
             Ok(()) => Ok(Ok(())),
