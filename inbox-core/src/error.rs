@@ -127,6 +127,7 @@ impl fmt::Display for ErrorKind {
 pub struct Error {
     kind: ErrorKind,
     early_end: Option<EarlyEnd>,
+    has_traces: bool,
     may_have_effects: bool,
     /// `None` if a handler failed, because then the source says everything.
     message: Option<Cow<'static, str>>,
@@ -139,6 +140,7 @@ impl Error {
         Self {
             kind,
             early_end: None,
+            has_traces: false,
             may_have_effects: false,
             message: Some(message.into()),
             source: None,
@@ -152,6 +154,7 @@ impl Error {
         Self {
             kind,
             early_end: None,
+            has_traces: false,
             may_have_effects: false,
             message: None,
             source: Some(Arc::from(source.into())),
@@ -212,6 +215,22 @@ impl Error {
     /// Returns what is stored of the transaction, if it did not end as a whole and the store knows that.
     pub const fn early_end(&self) -> Option<EarlyEnd> {
         self.early_end
+    }
+
+    /// Says that others can see which messages a handler's commit has interrupted. Those from a broker have an
+    /// [unfinished](crate::Processed::is_unfinished) record. Those from the store are dead letters, with the token of their
+    /// lease or the next one.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_traces(mut self) -> Self {
+        self.has_traces = true;
+        self
+    }
+
+    /// Returns whether the store has called [`with_traces`](Self::with_traces).
+    #[doc(hidden)]
+    pub const fn has_traces(&self) -> bool {
+        self.has_traces
     }
 
     /// Says that effects of the message may be stored although it failed, so that a retry could repeat them. A consumer
@@ -341,7 +360,7 @@ impl fmt::Debug for Error {
         let mut debug = f.debug_struct("Error");
         debug.field("kind", &self.kind).field("message", &self.to_string());
         if let Some(end) = &self.early_end {
-            debug.field("early_end", end);
+            debug.field("early_end", end).field("has_traces", &self.has_traces);
         }
         if self.may_have_effects {
             debug.field("may_have_effects", &true);

@@ -284,7 +284,9 @@ pub(crate) fn ended_early(end: EarlyEnd) -> Error {
              check what the handler has written"
         }
     };
-    Error::new(ErrorKind::TransactionEnded, message).with_early_end(end)
+    Error::new(ErrorKind::TransactionEnded, message)
+        .with_early_end(end)
+        .with_traces()
 }
 
 /// Returns the error text of a message from the store whose transaction a handler has committed.

@@ -61,7 +61,7 @@ impl MongoTx {
             return Err(error);
         };
         Err(match witness.remains().await {
-            Ok(Some(end)) => error.with_early_end(end),
+            Ok(Some(end)) => error.with_early_end(end).with_traces(),
             Ok(None) => error,
             Err(unanswered) => error.with_source(unanswered),
         })

@@ -1,6 +1,7 @@
 //! A handler commits the session, and then its process dies. No message may be lost or repeated.
 
 use std::future::pending;
+use std::sync::Arc;
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{
@@ -139,6 +140,39 @@ async fn crash_after_a_commit_loses_no_message_of_the_store() {
             assert_nothing_is_lost(&place, &inbox, names).await;
             assert_eq!(inbox.count_pending().await.unwrap().dead, 0);
         }
+    }
+}
+
+#[tokio::test]
+async fn message_that_an_operator_retries_before_the_handler_returns_runs_once() {
+    let place = Place::new().await;
+    let inbox = place.inbox().await;
+    let [has_committed, has_retried, may_stop] = [(); 3].map(|()| Arc::new(Notify::new()));
+    let consumer = Consumer::new(broker(&NAMES), inbox.clone()).batch(NAMES.len());
+    let stop = Arc::clone(&may_stop);
+    let slow = consumer
+        .until(async move { stop.notified().await })
+        .run(async |tx, message| {
+            write_effect(tx, &message.original_id).await?;
+            if message.original_id == "a" {
+                tx.session().await?.commit_transaction().await?;
+                has_committed.notify_one();
+                has_retried.notified().await;
+                return Err::<(), BoxError>("and then fails".into());
+            }
+            Ok(())
+        });
+    let operate = async {
+        has_committed.notified().await;
+        consume(&inbox, &["c"]).await;
+        assert_nothing_is_lost(&place, &inbox, &["c"]).await;
+        has_retried.notify_one();
+        may_stop.notify_one();
+    };
+    tokio::join!(Box::pin(slow), Box::pin(operate)).0.unwrap();
+    consume(&inbox, &[]).await;
+    for name in NAMES {
+        assert_eq!(effects(&place, name).await, 1, "{name}");
     }
 }
 

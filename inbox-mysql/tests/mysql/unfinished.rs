@@ -12,7 +12,7 @@ use inbox_core::{
 use inbox_mysql::{MySqlInbox, MySqlTx, sqlx};
 use inbox_test_support::eventually;
 use sqlx::{ConnectOptions, raw_sql};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::consumer::{broker, dead_letters, is_done};
 use crate::database::{Database, assert_nothing_to_fix, id, ids, pool, process, write_effect};
@@ -179,6 +179,42 @@ async fn messages_that_a_surviving_consumer_finishes_leave_no_trace() {
             assert_eq!(dead_letters(&inbox).await, dead, "{source:?}, {sql}");
             assert_eq!(database.counts().await, (50, 50), "{source:?}, {sql}");
         }
+    }
+}
+
+#[tokio::test]
+async fn message_that_an_operator_retries_before_the_handler_returns_runs_once() {
+    let last = (BATCH - 1).to_string();
+    for source in [Source::Broker, Source::Store] {
+        let (database, inbox) = source.prepare().await;
+        let other = Inbox::new(MySqlInbox::new(pool(database.options(), 3).await), "billing").unwrap();
+        let has_retried = Notify::new();
+        let consumer = Consumer::new(broker(source.delivered()), inbox.clone()).batch(BATCH);
+        let has_committed = Notify::new();
+        let (stop, stopped) = oneshot::channel();
+        let slow = consumer.until(stopped.map(drop)).run(async |tx, message| {
+            write_effect(tx, &message.original_id).await?;
+            if message.original_id == TENTH {
+                raw_sql("COMMIT").execute(&mut **tx).await?;
+                has_committed.notify_one();
+                has_retried.notified().await;
+                return Err::<(), BoxError>("and then fails".into());
+            }
+            Ok(())
+        });
+        let operate = async {
+            has_committed.notified().await;
+            source.consume(&other, "DO 0").await;
+            assert!(other.store().retry(&other.key(id(&last))).await.unwrap());
+            source.consume(&other, "DO 0").await;
+            assert_eq!(effects(&database, &last).await, 1);
+            has_retried.notify_one();
+            stop.send(()).unwrap();
+        };
+        tokio::join!(Box::pin(slow), Box::pin(operate)).0.unwrap();
+        source.consume(&inbox, "DO 0").await;
+        assert_eq!(effects(&database, &last).await, 1, "{source:?}");
+        assert_nothing_is_lost(&database, &inbox).await;
     }
 }
 

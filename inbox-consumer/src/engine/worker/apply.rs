@@ -9,7 +9,7 @@ use inbox_core::{Delay, Error, Lease, Result, Transactions};
 use tokio::time::Instant;
 use tracing::Span;
 
-use super::early_end;
+use super::{early_end, rescue};
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Again, Decision, Done};
@@ -367,7 +367,7 @@ impl<'p> Results<'p> {
         let Some(store) = self.shard.inbox.store().pending() else {
             return self.fail(job, &error, None).await;
         };
-        let parking = early_end::rescue(self.shard, store, &self.parts.counts, &mut job, error).await?;
+        let parking = rescue::rescue(self.shard, store, &self.parts.counts, &mut job, error).await?;
         self.done(job, Done::Parked(parking));
         Ok(())
     }

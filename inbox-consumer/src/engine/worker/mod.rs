@@ -9,6 +9,7 @@ mod ending;
 pub(crate) mod guard;
 mod idle;
 mod phases;
+mod rescue;
 mod separation;
 mod transaction;
 
