@@ -32,8 +32,17 @@ pub(crate) fn sync_log_once(connection: &Connection) -> Result<()> {
 }
 
 fn sync_log(connection: &Connection) -> Result<()> {
-    let Some(database) = connection.path().filter(|path| !path.is_empty()) else {
-        return Ok(());
+    let database = match connection.path() {
+        // It is in memory, or temporary.
+        Some("") => return Ok(()),
+        Some(database) if !has_another_journal(connection) => database,
+        _ => {
+            tracing::warn!(
+                "cannot sync this connection's write-ahead log, so a power failure can undo the effects of a message \
+                 that was acknowledged; set `PRAGMA journal_mode = wal`, and use a path that is UTF-8"
+            );
+            return Ok(());
+        }
     };
     let path = format!("{database}-wal");
     // Closing a file releases the locks of the whole process on it, but SQLite never locks the log. Windows only syncs a
@@ -48,4 +57,10 @@ fn sync_log(connection: &Connection) -> Result<()> {
             Err(Error::new(ErrorKind::Unavailable, message).with_source(error))
         }
     }
+}
+
+/// The application's authorizer may forbid pragmas, which must not fail its claims.
+fn has_another_journal(connection: &Connection) -> bool {
+    let mode = connection.query_row("PRAGMA journal_mode", [], |row| row.get::<_, String>(0));
+    mode.is_ok_and(|mode| mode != "wal")
 }

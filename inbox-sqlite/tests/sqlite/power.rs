@@ -3,10 +3,11 @@
 use std::sync::LazyLock;
 
 use inbox_core::{Cancellation, ConsumerGroup, Enqueued, Inbox, NewMessage};
-use inbox_sqlite::rusqlite::Transaction;
 use inbox_sqlite::rusqlite::config::DbConfig;
+use inbox_sqlite::rusqlite::{Connection, Transaction};
 use inbox_sqlite::{SqliteInbox, SqliteTable};
 use inbox_test_servers::{Disk, skip};
+use inbox_test_support::Logs;
 
 use crate::{Database, id, is_duplicate};
 
@@ -111,4 +112,23 @@ fn answers_of_a_table_are_durable_on_each_new_connection() {
         assert_eq!(table.cancel_timer_in(tx, &GROUP, "d").unwrap(), Cancellation::of(None));
     });
     assert_eq!([after_claim, after_enqueue, after_cancel, after_timer], [1; 4]);
+}
+
+#[test]
+fn duplicates_warn_once_if_the_connection_has_another_journal() {
+    let folder = tempfile::tempdir().unwrap();
+    for (mode, warnings) in [("wal", 0), ("delete", 1), ("truncate", 1)] {
+        let (logs, _guard) = Logs::warnings();
+        let mut connection = Connection::open(folder.path().join(mode)).unwrap();
+        connection.pragma_update(None, "journal_mode", mode).unwrap();
+        let table = SqliteTable::default();
+        table.setup(&mut connection).unwrap();
+        for delivery in 0..3 {
+            let tx = connection.transaction().unwrap();
+            let claim = table.try_claim_in(&tx, &GROUP, id("a")).unwrap();
+            assert_eq!(claim.is_new(), delivery == 0);
+            tx.commit().unwrap();
+        }
+        assert_eq!(logs.count("cannot sync this connection's"), warnings, "{mode}");
+    }
 }
