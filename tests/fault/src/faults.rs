@@ -224,10 +224,15 @@ impl System {
         Ok(())
     }
 
-    /// Kafka only deletes a group without members, and JetStream's consumers end with their durable consumer.
     fn lose_offsets(&mut self, crash: bool) -> Result<(), BoxError> {
         // On a slow machine, the consumers might otherwise never have an offset to lose.
         self.losses.wait_for_new_effect(0)?;
+        self.rewind(crash)
+    }
+
+    /// Moves all subscriptions to the start of their logs. Stops the processes for that, because Kafka only deletes a group
+    /// without members, and JetStream's consumers end with their durable consumer.
+    pub(crate) fn rewind(&mut self, crash: bool) -> Result<(), BoxError> {
         if crash {
             self.processes.iter_mut().try_for_each(Process::kill)?;
         } else {

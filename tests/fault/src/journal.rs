@@ -12,6 +12,10 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
     File::options().create(true).append(true).open(path)
 }
 
+pub(crate) fn read(path: &Path) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
+}
+
 /// Appends this process's logs, including those of the library.
 pub(crate) fn attach(path: &Path) -> io::Result<()> {
     let targets = Targets::new().with_targets(["fault_test", "inbox", "librdkafka"].map(|name| (name, Level::INFO)));
@@ -42,6 +46,12 @@ pub(crate) fn history<'a>(journal: &'a str, subject: &str) -> Vec<&'a str> {
     let first = lines.iter().position(is_about).unwrap_or(0);
     let last = lines.iter().rposition(is_about).unwrap_or(0);
     lines.into_iter().take(last + 2).skip(first.saturating_sub(1)).collect()
+}
+
+/// Returns whether an operator would find an error whose runbook begins with a rewind.
+pub(crate) fn asks_for_rewind(journal: &str) -> bool {
+    let errors = ["the durable consumer is beyond", "the stream's sequence has gone back"];
+    errors.iter().any(|error| journal.contains(error))
 }
 
 /// Shows whether a run has given the checkpoints anything to do.

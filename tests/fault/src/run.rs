@@ -1,6 +1,6 @@
 //! One run of the test, from starting the servers to the verdict.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -170,12 +170,20 @@ async fn test<S: Ledger>(
     }
 
     let start = Instant::now();
+    let mut passed_over = HashSet::new();
+    if arguments.wants(Fault::Split) && journal::asks_for_rewind(&journal::read(journal)?) {
+        passed_over = without_effect(arguments, traffic, end).await?;
+        system = tokio::task::spawn_blocking(move || system.rewind(false).map(|()| system)).await??;
+        let count = passed_over.len();
+        println!("the operator rewound the groups, as an error asked; the broker had passed over {count} messages");
+    }
     let (mut violations, mut dead_letters) = (0, 0);
     let mut billing = None;
     for group in arguments.groups() {
         let observed = traffic.drain(group, end).await?;
         let mut found = check(&traffic.published(), &observed);
-        found.retain(|_, violation| arguments.broker.keeps_order() || !matches!(violation, Violation::OvertakenBy(_)));
+        let arrived_in_order = |number: &i64| arguments.broker.keeps_order() && !passed_over.contains(number);
+        found.retain(|number, violation| arrived_in_order(number) || !matches!(violation, Violation::OvertakenBy(_)));
         dead_letters += observed.dead_letters.len();
         if let Some(billing) = &billing {
             found.extend(check_chain(billing, &observed.effects));
@@ -211,10 +219,7 @@ async fn test<S: Ledger>(
         }
     }
     if arguments.needs_checkpoints() || arguments.wants(Fault::CutPower) || arguments.wants(Fault::Split) {
-        println!(
-            "{}",
-            journal::checkpoint_reports(&String::from_utf8_lossy(&std::fs::read(journal)?))
-        );
+        println!("{}", journal::checkpoint_reports(&journal::read(journal)?));
     }
     println!(
         "{} messages and {} duplicates; the operator retried {}, purged {purged} and left {dead_letters} dead letters; \
@@ -225,6 +230,22 @@ async fn test<S: Ledger>(
         start.elapsed().as_secs(),
     );
     Ok(violations)
+}
+
+/// Returns the events that still lack an effect in some group when all work has ended.
+async fn without_effect<S: Ledger>(
+    arguments: &Arguments,
+    traffic: &Traffic<S>,
+    end: u64,
+) -> Result<HashSet<i64>, BoxError> {
+    let mut numbers = HashSet::new();
+    for group in arguments.groups() {
+        let observed = traffic.drain(group, end).await?;
+        let mut found = check(&traffic.published(), &observed);
+        found.retain(|_, violation| *violation == Violation::Missing);
+        numbers.extend(found.into_keys());
+    }
+    Ok(numbers)
 }
 
 fn choose_faults<S: Ledger>(arguments: &Arguments, system: &System) -> Result<Vec<Fault>, BoxError> {
@@ -288,7 +309,7 @@ async fn report<S: Ledger>(
 }
 
 fn print_history(journal: &Path, subject: &str) -> std::io::Result<()> {
-    for line in journal::history(&String::from_utf8_lossy(&std::fs::read(journal)?), subject) {
+    for line in journal::history(&journal::read(journal)?, subject) {
         println!("    {line}");
     }
     Ok(())
