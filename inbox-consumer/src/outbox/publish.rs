@@ -155,8 +155,8 @@ impl Sender {
         has_room
     }
 
-    /// Returns the jobs that may be published, as the broker gets them. One subject stands for all that are known to
-    /// share a destination.
+    /// Returns the jobs that may be published, as the broker gets them. Subjects that are known to share a
+    /// destination are in one entry.
     fn by_subject(&self, round: Vec<Job>, sending: &mut Sending) -> BTreeMap<String, Vec<Job>> {
         let mut subjects: BTreeMap<String, Vec<Job>> = BTreeMap::new();
         let (now, is_running) = (Instant::now(), !self.parts.shutdown.is_cancelled());

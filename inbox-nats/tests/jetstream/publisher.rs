@@ -1,7 +1,7 @@
 //! Publishing: which failures concern one message, and which are outages.
 
 use std::iter::{from_fn, repeat_n};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
 use inbox_consumer::{Broker, Outbox, Publisher};
@@ -10,7 +10,7 @@ use inbox_nats::async_nats::jetstream::consumer::pull::Config;
 use inbox_nats::async_nats::jetstream::stream;
 use inbox_nats::{JetStream, JetStreamPublisher};
 use inbox_test_servers::Nats;
-use inbox_test_support::Logs;
+use inbox_test_support::{Logs, Wait};
 use serde_json::json;
 use tokio::task::unconstrained;
 
@@ -144,15 +144,13 @@ async fn restart_of_the_server_rejects_nothing() {
     server.nats.kill();
     assert_eq!(publish(&server, &[event("1")]).await, [Some(ErrorKind::Unavailable)]);
     server.nats.start_again();
-    let restarted = Instant::now();
-    while let Some(kind) = publish(&server, &[event("1")]).await[0] {
-        assert_eq!(kind, ErrorKind::Unavailable);
-        assert!(
-            restarted.elapsed() < Duration::from_secs(120),
-            "the publisher does not recover"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let is_published = async || {
+        let failure = publish(&server, &[event("1")]).await[0];
+        assert!(matches!(failure, None | Some(ErrorKind::Unavailable)), "{failure:?}");
+        failure.is_none()
+    };
+    let wait = Wait::seconds(120).every_millis(20);
+    wait.eventually("the publisher recovers", is_published).await;
 }
 
 #[tokio::test]

@@ -47,7 +47,7 @@ async fn request_that_is_lost_with_its_connection_does_not_end_the_next_one() {
         .await;
 }
 
-/// A server of its own stands for the majority, and a proxy for the client's list of servers.
+/// A second server replaces the majority, and a proxy the client's list of servers.
 #[tokio::test]
 async fn consumer_and_publisher_leave_a_server_of_the_minority() {
     let majority = Server::with_durable(json!({})).await;

@@ -9,14 +9,13 @@ mod recipes {
     pub(crate) mod s3;
 }
 
-use std::time::{Duration, Instant};
-
 use inbox::postgres::sqlx::{Executor, PgPool, query_scalar};
 use inbox::postgres::{PostgresInbox, PostgresTx};
 use inbox::sqs::Sqs;
 use inbox::{Consumer, IdSource, Inbox, Routes};
 use inbox_test_aws as aws;
 use inbox_test_servers::{ElasticMq, Postgres, unique_name};
+use inbox_test_support::Wait;
 use serde_json::{Value, json};
 
 use self::recipes::{event_bridge, lambda, s3};
@@ -54,12 +53,10 @@ impl Database {
             Box::pin(request.send()).await.unwrap();
         }
         let broker = Sqs::new(client.clone(), &url).unwrap().ids(ids);
-        let deadline = Instant::now() + Duration::from_secs(300);
         let consumer = Consumer::new(broker, self.inbox.clone()).until(async move {
-            while !matches!(aws::undeleted(&client, &url).await, Ok(0)) {
-                assert!(Instant::now() < deadline, "the queue still has messages");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
+            let is_empty = || async { matches!(aws::undeleted(&client, &url).await, Ok(0)) };
+            let wait = Wait::seconds(300).every_millis(100);
+            wait.eventually_in_task("the queue is empty", is_empty).await;
         });
         consumer.run_parallel(routes).await.unwrap();
         self.texts("SELECT DISTINCT error FROM inbox_pending").await

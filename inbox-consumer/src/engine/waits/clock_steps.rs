@@ -78,7 +78,7 @@ struct Watch<'p> {
 
 /// The messages that wait because of a step.
 struct Wait {
-    /// It stands for all, so that they are scanned only once.
+    /// Only this one is read again, so that they are scanned only once.
     newest: PendingMessage,
     messages: u64,
     warned_at: Instant,
