@@ -15,8 +15,9 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 /// Gives the suite **a new, empty place in your database**, such as a schema, a file or a key prefix. Remove that place
 /// when the fixture is dropped.
 ///
-/// Three methods are required. Override the others if your store cannot do something that the suite tests, or if it can
-/// do more than the default methods assume. See the [crate's page](crate) for an example.
+/// Implement the three required methods, and [`advance_clock`](Self::advance_clock). Override the others if your store cannot
+/// do something that the suite tests, or if it can do more than the default methods assume.
+/// See the [crate's page](crate) for an example.
 ///
 /// If a method returns an error, the law that called it fails.
 #[async_trait]

@@ -34,11 +34,11 @@
 //!     async fn count_effects(&self, name: &str) -> Result<u64> {
 //!         Ok(self.0.state(|effects| effects.iter().filter(|effect| *effect == name).count() as u64))
 //!     }
-//! #
-//! #    async fn advance_clock(&self, store: &Self::Store, by: std::time::Duration) -> Result<()> {
-//! #        store.advance_clock(by);
-//! #        Ok(())
-//! #    }
+//!
+//!     async fn advance_clock(&self, store: &Self::Store, by: std::time::Duration) -> Result<()> {
+//!         store.advance_clock(by);
+//!         Ok(())
+//!     }
 //! }
 //!
 //! # #[tokio::main] async fn main() {
