@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::actions::Action;
+use crate::alarms;
 use crate::broker::Entry;
 use crate::setting::{Kind, RETENTION, SECOND};
 use crate::truth::{Deleter, Done, Facts, Loss, Service, Step};
@@ -365,6 +366,11 @@ pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Optio
             .rested_at
             .is_some_and(|rest| facts.published_at[entry.serial] < rest)
         || is_before_start;
+    // The backup has left it out after an error, so only a rewind can have run it. A new name can be such a rewind.
+    let was_reported = facts.alarms.iter().any(|alarm| {
+        let is_in_backup = alarm.kind == alarms::Kind::Missing && alarm.at < loss.own_backup_at;
+        is_in_backup && loss.is_repeated && alarm.names(entry.partition, entry.position)
+    });
     let may_be_purged = facts.setting.retention.is_none() || facts.published_at[entry.serial].elapsed() >= RETENTION;
     let is_unversioned = facts.setting.shards > 1 && facts.setting.shard_version.is_none();
     first([
@@ -393,7 +399,7 @@ pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Optio
             (Excuse::SubscriptionChanged, Nothing(Twin::NeverRead)),
         ),
         (
-            (was_left_out && happened(&[Replay, Move])) || (is_before_start && happened(&[Rename])),
+            (was_left_out && happened(&[Replay, Move])) || ((is_before_start || was_reported) && happened(&[Rename])),
             (Excuse::SubscriptionChanged, Nothing(Twin::LeftOut)),
         ),
         (
