@@ -158,6 +158,7 @@ async fn retry_before_the_handler_returns(name: &str) {
     let consumer = Consumer::new(broker(&NAMES), inbox.clone()).batch(NAMES.len());
     let stop = Arc::clone(&may_stop);
     let slow = consumer
+        .shutdown_timeout(HOUR)
         .until(async move { stop.notified().await })
         .run(async |tx, message| {
             write_effect(tx, &message.original_id).await?;
@@ -171,10 +172,11 @@ async fn retry_before_the_handler_returns(name: &str) {
         });
     let operate = async {
         has_committed.notified().await;
+        // Otherwise, it could take the retried message itself, and hold it behind its handler.
+        may_stop.notify_one();
         consume(&inbox, &[name]).await;
         assert_nothing_is_lost(&place, &inbox, &[name]).await;
         has_retried.notify_one();
-        may_stop.notify_one();
     };
     tokio::join!(Box::pin(slow), Box::pin(operate)).0.unwrap();
     consume(&inbox, &NAMES).await;

@@ -188,9 +188,10 @@ async fn message_that_an_operator_retries_before_the_handler_returns_runs_once()
     for source in [Source::Broker, Source::Store] {
         let (database, inbox) = source.prepare().await;
         let other = Inbox::new(MySqlInbox::new(pool(database.options(), 3).await), "billing").unwrap();
+        let has_committed = Notify::new();
         let has_retried = Notify::new();
         let consumer = Consumer::new(broker(source.delivered()), inbox.clone()).batch(BATCH);
-        let has_committed = Notify::new();
+        let consumer = consumer.shutdown_timeout(HOUR);
         let (stop, stopped) = oneshot::channel();
         let slow = consumer.until(stopped.map(drop)).run(async |tx, message| {
             write_effect(tx, &message.original_id).await?;
@@ -204,12 +205,13 @@ async fn message_that_an_operator_retries_before_the_handler_returns_runs_once()
         });
         let operate = async {
             has_committed.notified().await;
+            // Otherwise, it could take the retried message itself, and hold it behind its handler.
+            stop.send(()).unwrap();
             source.consume(&other, "DO 0").await;
             assert!(other.store().retry(&other.key(id(&last))).await.unwrap());
             source.consume(&other, "DO 0").await;
             assert_eq!(effects(&database, &last).await, 1);
             has_retried.notify_one();
-            stop.send(()).unwrap();
         };
         tokio::join!(Box::pin(slow), Box::pin(operate)).0.unwrap();
         source.consume(&inbox, "DO 0").await;
