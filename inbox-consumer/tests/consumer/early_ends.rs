@@ -132,8 +132,9 @@ async fn both_batch_engines_flag_the_same_early_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn message_runs_once_if_the_commit_of_its_rescue_has_no_answer() {
-    for operator_retries in [false, true] {
+    for (can_replace, operator_retries) in [(true, false), (true, true), (false, false), (false, true)] {
         let mut store = Store::new();
+        store.can_replace = can_replace;
         store.early_end = Some(EarlyEnd::Committed);
         let other = Inbox::new(store.memory.clone(), "billing").unwrap();
         let setup = Setup::with(store);
@@ -169,8 +170,10 @@ async fn message_runs_once_if_the_commit_of_its_rescue_has_no_answer() {
             assert!(outcome.await.unwrap().may_acknowledge());
         };
         tokio::join!(run, retry_elsewhere).0.unwrap();
-        assert_eq!(setup.store().effects(), ["next"]);
+        // Without `replace`, nothing proves that no retry is under way.
+        let runs = can_replace || operator_retries;
+        assert_eq!(setup.store().effects(), vec!["next"; usize::from(runs)]);
         let is_held_back = setup.find("next").await.is_some_and(|dead| dead.may_have_effects());
-        assert_eq!(is_held_back, operator_retries);
+        assert_eq!(is_held_back, operator_retries || !can_replace);
     }
 }

@@ -8,10 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use inbox_consumer::{BrokerEvent, Consumer, MemoryBroker};
+use inbox_core::store::Due;
 use inbox_core::{
-    Acquired, BoxError, Claim, ConsumerGroup, Delivery, EarlyEnd, Error, ErrorKind, Inbox, InboxStore, Key, Lease,
-    MemoryInbox, MemoryTx, Message, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result, Take,
-    Transactions, async_trait,
+    Acquired, BoxError, Claim, ConsumerGroup, Delivery, EarlyEnd, EnqueueIn, Error, ErrorKind, Inbox, InboxStore, Key,
+    Lease, MemoryInbox, MemoryTx, Message, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result,
+    Take, Transactions, async_trait,
 };
 use tokio::sync::{Notify, RwLock};
 
@@ -32,6 +33,7 @@ pub(crate) struct Store {
     commits: Arc<Mutex<VecDeque<Commit>>>,
     keeps_pending: bool,
     pub(crate) can_block_keys: bool,
+    pub(crate) can_replace: bool,
     /// Stands for the commits of other processes.
     pub(crate) notifications: Arc<Notify>,
     /// The number of messages in each answer to a take.
@@ -77,6 +79,7 @@ impl Store {
             commits: Arc::default(),
             keeps_pending: true,
             can_block_keys: true,
+            can_replace: false,
             notifications: Arc::default(),
             takes: Arc::default(),
             time_per_message: Arc::default(),
@@ -287,6 +290,23 @@ impl Pending for Store {
         delay: Duration,
     ) -> Result<Vec<bool>> {
         self.up()?.postpone_batch(group, leases, reason, delay).await
+    }
+
+    fn can_replace(&self) -> bool {
+        self.can_replace
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut Tx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        if !self.can_replace {
+            // This gives the error of the trait's default, which an implementation cannot call.
+            return Self::without_pending().replace_in(tx, key, new).await;
+        }
+        self.up()?.replace(tx, key, new).await
     }
 
     fn can_block_keys(&self) -> bool {

@@ -82,12 +82,6 @@ async fn try_to_park(
     needs_proof: bool,
 ) -> Result<Parked> {
     let key = job.pending.key();
-    // Before the transaction, which may take the only connection.
-    let mut previous = if needs_proof && !store.can_replace() {
-        with_store_timeout(inbox, store.find_pending(&key)).await?
-    } else {
-        None
-    };
     let mut deliveries = vec![key.id().into()];
     deliveries.extend(job.aliases.deliveries(Delivery::new));
     let (mut tx, claims) = for_consumers::begin_limited(inbox, &deliveries, Duration::ZERO).await?;
@@ -99,10 +93,12 @@ async fn try_to_park(
     }
     let is_unfinished = claims[0].as_ref().is_err_and(Error::may_have_effects);
     if needs_proof && !is_unfinished {
-        if store.can_replace() {
-            // Unlike a look, this keeps a retry away until the commit.
-            previous = with_store_timeout(inbox, store.replace(&mut tx, &key, None)).await?;
-        }
+        // Only `replace` keeps a retry away until the commit, so `find_pending` would prove nothing.
+        let previous = if store.can_replace() {
+            with_store_timeout(inbox, store.replace(&mut tx, &key, None)).await?
+        } else {
+            None
+        };
         if !previous.is_some_and(|previous| is_unchanged(&previous, &job.pending) || is_trace(&previous, job)) {
             for_consumers::roll_back(inbox, tx).await?;
             return Ok(Parked::MayHaveRun);
