@@ -251,8 +251,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// Records without a [fingerprint](inbox_core::Fingerprint) are not compared. The dead letter keeps
     /// its [`original_id`](Message::original_id) but gets a new [`id`](Message::id), so a retry applies its effect once,
-    /// beside that of the first message. The retention of a reused id counts from the first message. After it, a copy
-    /// of the second is new, unless the id is a placeholder.
+    /// beside that of the first message. To find its record after the first one is purged, each batch costs one more
+    /// transaction, which is rolled back.
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn compare_payloads(mut self) -> Self {

@@ -192,22 +192,30 @@ async fn placeholder_keeps_its_id_and_makes_a_dead_letter_of_another_payload() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn copy_with_a_placeholder_is_skipped_when_the_first_record_is_gone() {
-    let setup = Setup::new();
-    let operator = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
-    let run = async |payloads: &[&str]| {
-        publish(&setup, "null", payloads);
-        assert!(skipped(setup.consumer().batch(4)).await.is_empty());
-        setup.store().effects()
-    };
-    assert_eq!(run(&["first", "second"]).await, ["first"]);
-    assert!(operator.forget(MessageId::new("null").unwrap()).await.unwrap());
-    assert_eq!(run(&["second"]).await, ["first"]);
+async fn copy_of_a_second_message_is_skipped_when_the_first_record_is_gone() {
+    for (id, compares) in [("null", false), ("order-17", true)] {
+        let setup = Setup::new();
+        let operator = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
+        let run = async |payloads: &[&str]| {
+            publish(&setup, id, payloads);
+            let consumer = setup.consumer().batch(4);
+            let consumer = if compares {
+                consumer.compare_payloads()
+            } else {
+                consumer
+            };
+            assert!(skipped(consumer).await.is_empty());
+            setup.store().effects()
+        };
+        assert_eq!(run(&["first", "second"]).await, ["first"]);
+        assert!(operator.forget(MessageId::new(id).unwrap()).await.unwrap());
+        assert_eq!(run(&["second"]).await, ["first"]);
 
-    let dead = operator.list_pending(PendingState::Dead, None, 9).await.unwrap();
-    assert!(operator.retry_checked(dead[0].message.id).await.unwrap());
-    assert_eq!(run(&[]).await, ["first", "second"]);
-    assert_eq!(run(&["second", "third", "third"]).await, ["first", "second", "third"]);
+        let dead = operator.list_pending(PendingState::Dead, None, 9).await.unwrap();
+        assert!(operator.retry_checked(dead[0].message.id).await.unwrap());
+        assert_eq!(run(&[]).await, ["first", "second"]);
+        assert_eq!(run(&["second", "third", "third"]).await, ["first", "second", "third"]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

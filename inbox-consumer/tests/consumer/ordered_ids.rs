@@ -489,6 +489,22 @@ async fn rolling_deployments_with_redeliveries_give_each_effect_once() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn second_message_from_before_a_switch_is_skipped_when_the_first_record_is_gone() {
+    let inbox = billing();
+    run_released_version(&inbox, &[8, 9]).await;
+    assert!(inbox.forget(MessageId::new("order-8").unwrap()).await.unwrap());
+
+    let broker = MemoryBroker::new().ids(ordered().switching_at(0));
+    publish(&broker, 9);
+    let consumer = Consumer::new(broker, inbox.clone())
+        .retention(RETENTION)
+        .compare_payloads();
+    let counts = consumer.until(sleep(5 * SECOND)).run(handle).await.unwrap();
+    assert_eq!(counts.duplicates, 1);
+    assert_eq!(inbox.store().state(Clone::clone), ["8"]);
+}
+
 /// Returns the ids that receivers get if each cause has two follow-ups and a timer.
 async fn sent(inbox: &Billing, first: Option<u64>, causes: &[&str]) -> BTreeSet<MessageId> {
     let mut outbox = Outbox::new(inbox).unwrap();

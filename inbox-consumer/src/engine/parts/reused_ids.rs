@@ -57,10 +57,9 @@ impl ReusedIds {
         }
     }
 
-    /// Returns whether a delivery has a placeholder, and so may have become a dead letter under another id.
-    pub(crate) fn shares_its_id(&self, job: &Job) -> bool {
-        let message = job.message();
-        job.origin != Origin::Store && has_placeholder_id(message) && self.comparison(message) == Comparison::DeadLetter
+    /// Returns whether a delivery may have become a dead letter under another id.
+    pub(crate) fn may_be_separated(&self, job: &Job) -> bool {
+        job.origin != Origin::Store && self.comparison(job.message()) == Comparison::DeadLetter
     }
 
     /// Reports a skipped duplicate if something shows that it is no copy. Call this only after its transaction, because

@@ -22,14 +22,12 @@ pub(super) fn separate(job: &mut Job) -> Result<()> {
 ///
 /// Uses up the empty transaction `tx`, because a claim that is rolled back is the one look that every store has.
 pub(super) async fn separate_again(inbox: &AnyInbox, tx: AnyTx, jobs: Vec<&mut Job>) -> Result<()> {
-    let mut deliveries = Vec::new();
-    for job in &jobs {
-        let message = job.message();
-        let id = separate_id(message.id, Fingerprint::of(&message.payload))?;
-        deliveries.push(Delivery::new(id));
-    }
+    let deliveries = jobs
+        .iter()
+        .map(|job| separate_deliveries(job))
+        .collect::<Result<Vec<_>>>()?;
     // A second claim of an id would find this transaction's own record.
-    let mut distinct = deliveries.clone();
+    let mut distinct = deliveries.concat();
     distinct.sort_by_key(Delivery::id);
     distinct.dedup();
     let (tx, claims) = for_consumers::claim(inbox, tx, &distinct).await?;
@@ -51,10 +49,18 @@ pub(super) async fn separate_again(inbox: &AnyInbox, tx: AnyTx, jobs: Vec<&mut J
             Err(error) => return Err(error),
         }
     }
-    for (job, delivery) in jobs.into_iter().zip(deliveries) {
-        if recorded.contains(&delivery) {
+    for (job, deliveries) in jobs.into_iter().zip(deliveries) {
+        if deliveries.iter().any(|delivery| recorded.contains(delivery)) {
             separate(job)?;
         }
     }
     Ok(())
+}
+
+/// Returns the ids that [`separate`] would give. A process from before a switch to ordered ids has recorded only one of them.
+fn separate_deliveries(job: &Job) -> Result<Vec<Delivery>> {
+    let message = job.message();
+    let fingerprint = Fingerprint::of(&message.payload);
+    let ids = [message.id].into_iter().chain(job.aliases.other_form);
+    ids.map(|id| separate_id(id, fingerprint).map(Delivery::new)).collect()
 }

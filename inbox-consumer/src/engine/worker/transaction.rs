@@ -52,13 +52,13 @@ pub(super) async fn begin_and_claim(
     next: &NextTransactions,
     jobs: &mut [Job],
 ) -> Result<AnyTx, Abort> {
-    let with_placeholders: Vec<&mut Job> = jobs.iter_mut().filter(|job| reused_ids.shares_its_id(job)).collect();
-    if !with_placeholders.is_empty() {
+    let to_look_up: Vec<&mut Job> = jobs.iter_mut().filter(|job| reused_ids.may_be_separated(job)).collect();
+    if !to_look_up.is_empty() {
         let tx = match next.take().await {
             Some(tx) => tx?,
             None => begin_own(inbox).await?,
         };
-        Box::pin(separate_again(inbox, tx, with_placeholders)).await?;
+        Box::pin(separate_again(inbox, tx, to_look_up)).await?;
     }
     let deliveries = deliveries(reused_ids, jobs);
     let (tx, mut claims) = match next.take().await {
