@@ -79,6 +79,7 @@ async fn what_the_broker_has_deleted_is_reported_with_its_number_and_time() {
         [&reports[0]["position"], &reports[0]["since"]],
         ["10", "1970-01-01T00:00:08Z"]
     );
+    assert!(reports[0]["message"].contains("After a rewind, take a new backup"));
 }
 
 #[tokio::test(start_paused = true)]

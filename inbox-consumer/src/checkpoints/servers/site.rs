@@ -19,6 +19,10 @@ use crate::engine::outage::StoreHealth;
 use crate::engine::parts::reused_ids::ReusedIds;
 use crate::engine::parts::{Parts, Pause};
 
+/// A checkpoint has already passed the messages that it left out, so its backup shows no gap if they are lost later.
+const AFTER_A_REWIND: &str = "After a rewind, take a new backup: if you restore an earlier one, you must rewind again, and \
+                              may get no further report";
+
 pub(crate) struct Site {
     pub(crate) store: Records,
     /// Its position among the consumer's shards.
@@ -109,7 +113,7 @@ impl Site {
             "cannot read up to {positions} acknowledged messages again; if the database was restored or has failed over, \
              their effects may be missing. The reason says what to do. A rewind also repeats the effects of messages whose records \
              were only purged. If two primaries have taken commits, earlier effects are missing too: then run `inbox checkpoints \
-             reset`, and rewind to before their split"
+             reset`, and rewind to before their split. {AFTER_A_REWIND}"
         );
     }
 
@@ -133,24 +137,25 @@ impl Site {
             Change::OtherFilter => tracing::warn!(
                 %group, partition,
                 "the subscription's filter has changed; messages that the earlier filter has left out are processed only \
-                 after a rewind"
+                 after a rewind. {AFTER_A_REWIND}"
             ),
             Change::OtherShards => tracing::warn!(
                 %group, partition, shard = self.shard, position = checkpoint.next,
                 "messages may have moved before all shards had caught up; if one was restored, its lost messages are \
-                 processed only after a rewind to this position"
+                 processed only after a rewind to this position. {AFTER_A_REWIND}"
             ),
             Change::MovedForward { position, positions } => tracing::warn!(
                 %group, partition, position, positions,
                 "an operator, another program or the broker's retention has moved the subscription forward; its checkpoint \
                  leaves out those of these positions that have no record. If the database was restored, their effects may be \
-                 missing; then rewind the subscription to this position"
+                 missing; then rewind the subscription to this position. {AFTER_A_REWIND}"
             ),
             Change::OtherDatabase { position } => tracing::warn!(
                 %group, partition, position,
                 "a consumer of another database has acknowledged messages of this subscription; the checkpoint leaves them \
                  out, so a replay processes them here. If this database was restored, its own lost messages may be among them; then \
-                 rewind the subscription to this position. If the other is a former primary, stop it, and rewind to before the split"
+                 rewind the subscription to this position. If the other is a former primary, stop it, and rewind to before the \
+                 split. {AFTER_A_REWIND}"
             ),
         }
     }
