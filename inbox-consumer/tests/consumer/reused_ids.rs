@@ -112,7 +112,9 @@ async fn delivery_with_another_payload_becomes_one_dead_letter_that_can_be_retri
 
         let dead = setup.inbox.list_pending(PendingState::Dead, None, 10).await.unwrap();
         assert_eq!(dead[0].message.original_id, "order-17");
-        assert!(dead[0].error.contains("different payload"), "{}", dead[0].error);
+        for words in ["different payload", "neither remove `compare_payloads`"] {
+            assert!(dead[0].error.contains(words), "{}", dead[0].error);
+        }
         assert!(setup.inbox.retry_checked(dead[0].message.id).await.unwrap());
         setup.broker.publish("orders", "order-17", "second");
         assert_eq!(run().await.unwrap().dead, 0);

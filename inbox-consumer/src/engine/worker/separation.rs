@@ -17,6 +17,15 @@ pub(super) fn separate(job: &mut Job) -> Result<()> {
     Ok(())
 }
 
+/// Returns the error of a separated message's dead letter. Only a consumer that compares payloads calls [`separate_again`].
+pub(super) fn dead_letter_error(mismatch: &Error) -> Error {
+    let text = format!(
+        "{mismatch}. While a copy of this message can still arrive, neither remove `compare_payloads` nor add \
+         `ignore_payloads`: the copy would count as new once the first message's record is purged"
+    );
+    Error::new(mismatch.kind(), text)
+}
+
 /// Separates the messages that an earlier delivery has separated. Their plain id no longer shows that once its record,
 /// which is older than theirs, is purged.
 ///

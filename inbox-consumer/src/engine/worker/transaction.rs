@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_core::for_consumers::{self, is_early_end};
 use inbox_core::{Claim, Delivery, Error, ErrorKind, PendingMessage, PendingState, Result, Transactions};
 
-use super::separation::{separate, separate_again};
+use super::separation::{dead_letter_error, separate, separate_again};
 use crate::broker::aliases;
 use crate::engine::job::conflicts::is_caused_by_a_rival;
 use crate::engine::job::decision::Ending;
@@ -91,7 +91,7 @@ pub(super) async fn begin_and_claim(
             }
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => {
                 separate(job)?;
-                Progress::Mismatch(error)
+                Progress::Mismatch(dead_letter_error(&error))
             }
             Err(error) => Progress::Failed(error),
         };
