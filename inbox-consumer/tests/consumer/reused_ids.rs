@@ -123,6 +123,20 @@ async fn delivery_with_another_payload_becomes_one_dead_letter_that_can_be_retri
 }
 
 #[tokio::test(start_paused = true)]
+async fn comparing_payloads_counts_one_claim_per_delivery() {
+    for batch in [1, 4] {
+        let setup = Setup::new();
+        for id in ["order-17", "null", "order-17"] {
+            setup.broker.publish("orders", id, id);
+        }
+        let consumer = setup.consumer().batch(batch).concurrency(1).compare_payloads();
+        consumer.run(handle).await.unwrap();
+        let counts = setup.inbox.counts();
+        assert_eq!((counts.claimed, counts.duplicate), (2, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn claim_that_is_undone_makes_no_dead_letter_of_another_payload() {
     let mut store = Store::new();
     store.latency = Some(Duration::from_millis(5));

@@ -39,7 +39,9 @@ pub(super) async fn separate_again(inbox: &AnyInbox, tx: AnyTx, jobs: Vec<&mut J
     let mut distinct = deliveries.concat();
     distinct.sort_by_key(Delivery::id);
     distinct.dedup();
-    let (tx, claims) = for_consumers::claim(inbox, tx, &distinct).await?;
+    // This one has its own counts, so the application does not see these claims as messages.
+    let uncounted = inbox.for_group(inbox.group().clone())?;
+    let (tx, claims) = for_consumers::claim(&uncounted, tx, &distinct).await?;
     for_consumers::roll_back(inbox, tx).await?;
 
     let mut recorded = Vec::new();
