@@ -18,6 +18,8 @@ const WAIT: Wait = Wait::seconds(120).every_millis(50);
 const TICK: u64 = 500;
 const SLOW: u64 = 3_600_000;
 const FAST: u64 = 100;
+/// On a busy machine, a consumer is slower than `FAST`, so that limit leaves no backlog. With `SLOW`, it would outlast the test.
+const MODERATE: u64 = 1000;
 
 const MESSAGES: usize = 40;
 
@@ -49,9 +51,9 @@ async fn upgrade_and_roll_back<S: Transactions + Pending + Upkeep + Clone>(inbox
                 .unwrap(),
         )
     };
-    let with_today = async |tick: u64, test: std::pin::Pin<&mut dyn Future<Output = ()>>| {
+    let with_today = async |intervals: [u64; 2], test: std::pin::Pin<&mut dyn Future<Output = ()>>| {
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-        let today = shop::run(inbox.store().clone(), [tick, FAST], async { drop(stopped.await) });
+        let today = shop::run(inbox.store().clone(), intervals, async { drop(stopped.await) });
         let test = async {
             test.await;
             drop(stop);
@@ -75,7 +77,7 @@ async fn upgrade_and_roll_back<S: Transactions + Pending + Upkeep + Clone>(inbox
     };
     WAIT.eventually("the start", has_begun).await;
     let first = next_time().await.unwrap();
-    with_today(TICK, std::pin::pin!(finish(&inbox, "old"))).await;
+    with_today([TICK, FAST], std::pin::pin!(finish(&inbox, "old"))).await;
     drop(slow);
 
     // Both versions share one limit.
@@ -83,7 +85,7 @@ async fn upgrade_and_roll_back<S: Transactions + Pending + Upkeep + Clone>(inbox
     let began = Instant::now();
     add_work(&inbox, "both").await;
     runs.extend(request_runs(&inbox, "both").await);
-    with_today(TICK, std::pin::pin!(finish(&inbox, "both"))).await;
+    with_today([TICK, FAST], std::pin::pin!(finish(&inbox, "both"))).await;
     assert!(began.elapsed() >= Duration::from_millis(FAST * (MESSAGES as u64 - 4)));
     drop(fast);
 
@@ -91,10 +93,10 @@ async fn upgrade_and_roll_back<S: Transactions + Pending + Upkeep + Clone>(inbox
     let leave_work = async {
         add_work(&inbox, "new").await;
         runs.extend(request_runs(&inbox, "new").await);
-        WAIT.eventually("the schedule", async || waiting(&inbox).await > 0)
+        WAIT.eventually("the new backlog", async || waiting(&inbox).await > 0)
             .await;
     };
-    with_today(TICK / 2, std::pin::pin!(leave_work)).await;
+    with_today([TICK / 2, MODERATE], std::pin::pin!(leave_work)).await;
     let _rolled_back = released(FAST);
     finish(&inbox, "new").await;
     for run in runs {

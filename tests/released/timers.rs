@@ -1,13 +1,14 @@
-//! A released process in the group neither fires nor disturbs timers, and processes their messages.
+//! A released process in the group neither loses timers nor fires them early, and processes their messages.
 
 use std::process::Stdio;
 use std::time::Duration;
 
 use inbox::{Inbox, MessageId, Pending, Timer, Transactions, Upkeep};
 use inbox_system_tests::program::Store;
+use inbox_test_support::Wait;
 
 use crate::deployment::Version::{self, Released, Today};
-use crate::deployment::{Deployment, Process, released_has_checkpoints, succeed};
+use crate::deployment::{Deployment, Process, released_has_checkpoints, released_has_timers, succeed};
 
 #[tokio::test]
 async fn timer_fires_once_and_not_early_beside_a_released_process() {
@@ -67,10 +68,21 @@ async fn fire(store: impl Transactions + Pending + Upkeep, deployment: &Deployme
     for command in ["stats", "check", "pending retry --waiting --all --no-wait"] {
         succeed(deployment.inbox(Released, command));
     }
-    assert_eq!(inbox.timers(9, 9).await.unwrap().len(), 2);
+    let [now, later] = ["now", "later"].map(|name| MessageId::new(name).unwrap());
+    // A release that knows timers fires the due one itself, within seconds.
+    let expected = if released_has_timers() {
+        let has_fired = async || inbox.find(now).await.unwrap().is_some();
+        Wait::seconds(120)
+            .every_millis(50)
+            .eventually("the due timer", has_fired)
+            .await;
+        1
+    } else {
+        2
+    };
+    assert_eq!(inbox.timers(9, 9).await.unwrap().len(), expected);
 
     processes.push(start(Today));
-    let [now, later] = ["now", "later"].map(|name| MessageId::new(name).unwrap());
     while inbox.find(now).await.unwrap().is_none() || inbox.find_pending(now).await.unwrap().is_some() {
         deployment.wait_for(&mut processes, 0).await;
         assert_eq!(inbox.count_pending().await.unwrap().dead, 0);
