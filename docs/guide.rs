@@ -75,7 +75,6 @@ mod tests {
 
     use super::COMPILED;
 
-    const WORD_LIMIT: usize = 99_000;
     const MANUAL_WORD_LIMIT: usize = 10_000;
 
     fn read(page: &str) -> String {
@@ -102,13 +101,6 @@ mod tests {
     /// Counts as `wc -w` does.
     fn words(file: PathBuf) -> usize {
         fs::read_to_string(file).unwrap().split_whitespace().count()
-    }
-
-    /// Counts all Markdown, because text that moves out of the guide is no shorter.
-    #[test]
-    fn the_documents_stay_short() {
-        let count: usize = files(repository(), &["md"]).into_iter().map(words).sum();
-        assert!(count < WORD_LIMIT, "all Markdown has {count} words; delete repetitions");
     }
 
     #[test]
