@@ -9,18 +9,29 @@ use inbox::postgres::PostgresInbox;
 use inbox::{BoxError, Consumer, Inbox, MemoryBroker, Message, Pending, PendingState, Status, Transactions, Upkeep};
 use inbox_core::store::internal::idle_limit;
 use inbox_test_servers::{MySql, Postgres};
+use inbox_test_support::Logs;
 use sqlx::{MySqlPool, raw_sql};
 use tokio::time::{sleep, timeout};
 
 const BAD_MESSAGES: u64 = 12;
 const PATIENCE: Duration = Duration::from_secs(150);
 
-/// Runs messages with steps, for which `fail` fails, and good ones behind them. Returns the error of a dead letter.
+/// What becomes of the messages that fail.
+#[derive(Clone, Copy)]
+enum Fate {
+    DeadLetter,
+    WaitForSpace,
+}
+
+/// Runs messages with steps, for which `fail` fails, and good ones behind them. Returns the error of a dead letter, or the
+/// warnings if the messages wait.
 async fn check_neighbours<S: Transactions + Pending + Upkeep>(
     store: S,
     group: &str,
+    fate: Fate,
     fail: impl AsyncFn(&mut S::Tx) -> sqlx::Result<()>,
 ) -> String {
+    let (logs, _collecting) = Logs::warnings();
     let inbox = Inbox::new(store, group).unwrap();
     inbox.setup().await.unwrap();
     let broker = MemoryBroker::new();
@@ -30,9 +41,14 @@ async fn check_neighbours<S: Transactions + Pending + Upkeep>(
     let consumer = Consumer::new(broker.clone(), inbox.clone()).concurrency(4).attempts(1);
     let status = consumer.status();
     let counts = consumer.counts();
+    let warnings = logs.clone();
     let traffic = async move {
+        let reported = || match fate {
+            Fate::DeadLetter => counts.get().dead,
+            Fate::WaitForSpace => warnings.count("out of space for this message") as u64,
+        };
         let mut sent = 0;
-        while counts.get().dead < BAD_MESSAGES || counts.get().processed < sent {
+        while reported() < BAD_MESSAGES || counts.get().processed < sent {
             if counts.get().processed == sent {
                 sent += 1;
                 broker.publish("good", &sent.to_string(), "");
@@ -45,8 +61,16 @@ async fn check_neighbours<S: Transactions + Pending + Upkeep>(
     let handler = async |tx: &mut S::Tx, _: &Message, is_bad: &bool| if *is_bad { fail(tx).await } else { Ok(()) };
     let run = consumer.until(traffic).prepare(step).run(handler);
     let counts = timeout(PATIENCE, run).await.unwrap().unwrap();
-    assert_eq!(counts.failed, BAD_MESSAGES);
-    first_error(&inbox).await
+    match fate {
+        Fate::DeadLetter => {
+            assert_eq!(counts.failed, BAD_MESSAGES);
+            first_error(&inbox).await
+        }
+        Fate::WaitForSpace => {
+            assert_eq!(counts.failed, 0);
+            logs.take_text().replace(&format!("group={group}"), "")
+        }
+    }
 }
 
 /// Runs a handler that writes, and then blocks its thread until the server has ended the transaction.
@@ -87,17 +111,30 @@ async fn first_error<S: Transactions + Pending>(inbox: &Inbox<S>) -> String {
 async fn bad_statements_stop_no_neighbour_on_postgresql() {
     let server = Postgres::start();
     let cases = [
-        ("space", "COPY (SELECT repeat('x', 99999)) TO '/dev/full'"),
+        (
+            "device",
+            Fate::WaitForSpace,
+            "COPY (SELECT repeat('x', 99999)) TO '/dev/full'",
+        ),
         (
             "temp_file_limit",
+            Fate::DeadLetter,
             "SET LOCAL temp_file_limit = 0; SET LOCAL work_mem = 64; SELECT count(*) FROM generate_series(1, 99999)",
         ),
-        ("read-only", "SET TRANSACTION READ ONLY; CREATE TABLE effects ()"),
-        ("terminating", "SELECT pg_terminate_backend(pg_backend_pid())"),
+        (
+            "read-only",
+            Fate::DeadLetter,
+            "SET TRANSACTION READ ONLY; CREATE TABLE effects ()",
+        ),
+        (
+            "terminating",
+            Fate::DeadLetter,
+            "SELECT pg_terminate_backend(pg_backend_pid())",
+        ),
     ];
-    for (word, statement) in cases {
+    for (word, fate, statement) in cases {
         let store = PostgresInbox::connect(&server.url()).await.unwrap();
-        let error = check_neighbours(store, word, async |tx| {
+        let error = check_neighbours(store, word, fate, async |tx| {
             raw_sql(statement).execute(&mut **tx).await.map(drop)
         })
         .await;
@@ -111,16 +148,21 @@ async fn bad_statements_stop_no_neighbour_on_mysql() {
     let cases = [
         (
             "1114",
+            Fate::WaitForSpace,
             "SET max_heap_table_size = 16384;
              CREATE TEMPORARY TABLE report ENGINE = MEMORY
              WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 900)
              SELECT REPEAT('x', 250) AS line FROM numbers",
         ),
-        ("1041", "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1041"),
+        (
+            "1041",
+            Fate::DeadLetter,
+            "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1041",
+        ),
     ];
-    for (code, statement) in cases {
+    for (code, fate, statement) in cases {
         let store = MySqlInbox::new(MySqlPool::connect(&server.url()).await.unwrap());
-        let error = check_neighbours(store, code, async |tx| {
+        let error = check_neighbours(store, code, fate, async |tx| {
             raw_sql(statement).execute(&mut **tx).await.map(drop)
         })
         .await;

@@ -113,8 +113,8 @@ groups:
           runbook: runbooks/store-unavailable.md
           summary: "{{ $labels.messaging_consumer_group_name }}: the store is unavailable"
           description: >-
-            Consumers wait and lose nothing, but process nothing either. First, run "inbox check", and read the
-            consumer's warning "the store is unavailable".
+            Some or all messages wait, and none is lost. First, run "inbox check", and read the consumer's
+            warnings, such as "the store is unavailable" or "the store is out of space".
 
       - alert: InboxBrokerUnavailable
         # A server that answers only for a moment must not start the five minutes again.

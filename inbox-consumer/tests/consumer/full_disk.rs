@@ -97,7 +97,6 @@ async fn message_that_fills_the_disk_by_itself_stops_no_other() {
             sleep(MINUTE).await;
             assert!(inbox.discard(MessageId::new("huge").unwrap()).await.unwrap());
         };
-        // Five of its failures that follow another effect use one attempt.
-        assert_eq!(tokio::join!(run, watch).0.unwrap().failed, 1);
+        assert_eq!(tokio::join!(run, watch).0.unwrap().failed, 0);
     }
 }

@@ -1,15 +1,16 @@
 //! The metrics, as the Prometheus exporter prints them.
 
+use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use inbox_consumer::{ConsumerCounts, MemoryBroker, Outbox};
-use inbox_core::{BoxError, Message, NewMessage, Transactions};
+use inbox_consumer::{Consumer, ConsumerCounts, MemoryBroker, Outbox};
+use inbox_core::{BoxError, Error, Message, MessageId, NewMessage, Transactions};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::outbox::{event, outbox_with};
 use crate::store::{Setup, Tx, handle};
-use crate::timers::{MINUTE, billing};
+use crate::timers::{MINUTE, SECOND, billing};
 use crate::waits;
 
 /// Runs `test` with a paused clock and its own recorder, and returns its result and the metrics.
@@ -57,6 +58,33 @@ fn locked_row_shows_in_the_gauge_of_outages_until_it_is_free() {
         tokio::time::sleep(4 * MINUTE).await;
         assert_eq!(outages(), 1);
         drop(tx);
+        tokio::time::sleep(2 * MINUTE).await;
+        assert_eq!(outages(), 0);
+    });
+}
+
+#[test]
+fn message_without_space_shows_in_the_gauge_of_outages_until_it_is_discarded() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let outages = || sum(&recorder.handle().render(), "inbox_outages", "store");
+    record(async {
+        let _recorder = metrics::set_default_local_recorder(&recorder);
+        let setup = Setup::new();
+        setup.publish(["large"]);
+        let consumer = Consumer::new(setup.broker.clone(), setup.inbox.clone());
+        tokio::spawn(
+            consumer.run(async |_: &mut Tx, message: &Message| match &*message.original_id {
+                "large" => Err(Error::transient(io::Error::from(io::ErrorKind::StorageFull))),
+                _ => Ok(()),
+            }),
+        );
+        tokio::time::sleep(SECOND / 2).await;
+        for second in 0..200 {
+            setup.publish([second.to_string()]);
+            tokio::time::sleep(SECOND).await;
+            assert!(second < 10 || outages() > 0, "{second}");
+        }
+        assert!(setup.inbox.discard(MessageId::new("large").unwrap()).await.unwrap());
         tokio::time::sleep(2 * MINUTE).await;
         assert_eq!(outages(), 0);
     });

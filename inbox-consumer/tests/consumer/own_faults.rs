@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use inbox_consumer::{Consumer, ConsumerCounts, MemoryBroker, Routes, Status};
 use inbox_core::{BoxError, Error, ErrorKind, Message};
-use inbox_test_support::warnings;
+use inbox_test_support::{Logs, warnings};
 use parking_lot::Mutex;
 use tokio::time::{advance, sleep};
 
@@ -102,15 +102,39 @@ async fn handle(tx: &mut Tx, text: String, application: &Arc<Application>, messa
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_that_are_too_large_become_dead_letters_while_others_pass() {
+async fn messages_that_are_too_large_are_named_and_wait_while_others_pass() {
     for (steps, batch) in [(Steps::None, 1), (Steps::Plain, 4), (Steps::Leased, 1)] {
+        let (logs, _collecting) = Logs::warnings();
         let application = Application::new(NO_SPACE, 12);
         let consumer = application.consumer().concurrency(4).batch(batch).attempts(2);
         let counts = application.run_with_traffic(consumer, steps, 4).await;
-        assert_eq!((counts.failed, counts.dead), (24, 12), "{steps:?}");
-        let expected_steps = if steps == Steps::None { 0 } else { 100 + 24 };
+        assert_eq!((counts.failed, counts.dead), (0, 0), "{steps:?}");
+        let expected_steps = if steps == Steps::None { 0 } else { 100 + 12 };
         assert_eq!(application.steps.lock().len(), expected_steps);
+        for number in 0..12 {
+            let id = format!("id=\"bad {number}\"");
+            let named = logs.count_lines(&["out of space for this message", "group=billing", &id]);
+            assert_eq!(named, 1, "{id}, {steps:?}");
+        }
     }
+}
+
+/// To the consumer, the good messages look like those whose handler writes nothing.
+#[tokio::test(start_paused = true)]
+async fn handlers_that_succeed_on_a_full_disk_cost_others_no_attempt_and_no_step() {
+    let application = Application::new(NO_SPACE, 20);
+    let consumer = application.setup.consumer().attempts(2);
+    let disk = async {
+        for number in 0..600 {
+            application.setup.publish([format!("good {number}")]);
+            sleep(SECOND).await;
+        }
+        *application.fault.lock() = None;
+    };
+    let (counts, ()) = tokio::join!(consumer.run_parallel(application.routes(Steps::Leased)), disk);
+    let counts = counts.unwrap();
+    assert_eq!((counts.processed, counts.failed), (620, 0));
+    assert_eq!(application.steps.lock().len(), 620);
 }
 
 /// Together, they need more time than there is between their runs.
@@ -119,7 +143,7 @@ async fn slow_messages_that_are_too_large_share_a_single_worker() {
     let application = Application::new(Fault::NoSpaceAfter(SECOND), 14);
     let consumer = application.consumer().attempts(1);
     let counts = application.run_with_traffic(consumer, Steps::Leased, 100).await;
-    assert_eq!(counts.dead, 14);
+    assert_eq!((counts.processed, counts.failed), (100, 0));
 }
 
 #[tokio::test(start_paused = true)]

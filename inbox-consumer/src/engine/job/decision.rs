@@ -41,7 +41,7 @@ pub(crate) enum Ending {
     Outage(Error),
     /// The store refused one of the inbox's own requests, for example for lack of a privilege.
     Refused(Error),
-    /// The store has no space for what the transaction writes, and that is not known to be the fault of a message.
+    /// The store has no space for what the transaction writes.
     Full(Error),
 }
 

@@ -19,7 +19,6 @@ use tokio::time::Instant;
 
 pub(crate) use self::broker::BrokerHealth;
 pub(crate) use self::effects::Evidence;
-pub(crate) use self::space::Cost;
 pub(crate) use self::store::StoreHealth;
 
 /// A request is overdue after this time. It goes on until its own time limit, which can be much longer.

@@ -1,9 +1,13 @@
-//! [`Space`]: tells a store that has no space for any effect from a message that needs too much.
+//! [`Space`]: guesses whether the store has no space for any effect, or a message needs too much.
+//!
+//! A handler that succeeds may have written nothing. So the guess only decides about warnings, readiness and how many
+//! messages begin. A lack of space never uses an attempt.
 
 use std::time::Duration;
 
 use foldhash::HashMap;
 use inbox_core::for_consumers::meter;
+use inbox_core::store::internal::cut_text;
 use inbox_core::{Error, MessageId, PendingMessage};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -16,8 +20,9 @@ const WARNINGS: Duration = Duration::from_secs(30);
 /// Messages try again sooner. So after this time without a failure, others have processed or discarded them.
 const MEMORY: Duration = Duration::from_secs(90);
 
-/// So many of a message's own failures use an attempt. A disk that is filling up still has room for some effects.
-const OWN_FAILURES_PER_ATTEMPT: u32 = 5;
+/// Each message that seems too large gets a warning of its own this often, but two such warnings are some time apart.
+const WARNINGS_OF_A_MESSAGE: Duration = Duration::from_secs(5 * 60);
+const BETWEEN_MESSAGES: Duration = Duration::from_secs(1);
 
 /// Beyond this many messages, those are forgotten that have not failed for a long time.
 const MOST_MESSAGES: usize = 10_000;
@@ -33,21 +38,23 @@ pub(crate) struct Space {
     shortage: Mutex<Option<Shortage>>,
     /// They outlast the jobs, because most messages wait in the store.
     failures: Mutex<HashMap<MessageId, Failures>>,
+    alert: Mutex<Option<Alert>>,
     warnings: LogInterval,
-}
-
-/// What a lack of space costs a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cost {
-    Wait,
-    Attempt,
+    warnings_of_messages: LogInterval,
 }
 
 /// The failures of one message.
 struct Failures {
     last: Instant,
-    /// A failure is the message's own if another effect has committed since its previous one.
-    own: u32,
+    /// Whether another effect has committed between two of them.
+    seems_too_large: bool,
+    warned_at: Option<Instant>,
+}
+
+/// Shows that messages which seem too large still wait. Unlike a [`Shortage`], it outlasts the effects of others.
+struct Alert {
+    last_failure: Instant,
+    _gauge: meter::Outage,
 }
 
 /// The failures since the last effect that was stored.
@@ -59,7 +66,7 @@ struct Shortage {
     _gauge: meter::Outage,
 }
 
-/// The messages of a shortage that have no failure of their own. A single one may still be too large.
+/// The messages of a shortage that do not seem too large. A single one may still be so.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Affected {
     None,
@@ -69,10 +76,16 @@ enum Affected {
 
 impl Space {
     /// Notes that a transaction with only this message has found no space.
-    pub(crate) fn was_lacking(&self, pending: &PendingMessage, evidence: Evidence) -> Cost {
+    pub(crate) fn was_lacking(&self, pending: &PendingMessage, evidence: Evidence) {
         let id = pending.message.id;
-        let cost = self.count_failure(id, evidence);
-        let is_too_large = self.is_too_large(id);
+        self.note_failure(id, evidence);
+        let seems_too_large = self.seems_too_large(id);
+        if seems_too_large {
+            *self.alert.lock() = Some(Alert {
+                last_failure: Instant::now(),
+                _gauge: meter::store_outage(&pending.group),
+            });
+        }
 
         let mut shortage = self.shortage.lock();
         let shortage = shortage.get_or_insert_with(|| Shortage {
@@ -84,18 +97,20 @@ impl Space {
         });
         shortage.last_failure = Instant::now();
         shortage.affected = match shortage.affected {
-            known if is_too_large || known == Affected::One(id) => known,
+            known if seems_too_large || known == Affected::One(id) => known,
             Affected::None => Affected::One(id),
             _ => Affected::Several,
         };
-        cost
     }
 
-    fn is_too_large(&self, id: MessageId) -> bool {
-        self.failures.lock().get(&id).is_some_and(|failures| failures.own > 0)
+    fn seems_too_large(&self, id: MessageId) -> bool {
+        self.failures
+            .lock()
+            .get(&id)
+            .is_some_and(|failures| failures.seems_too_large)
     }
 
-    fn count_failure(&self, id: MessageId, evidence: Evidence) -> Cost {
+    fn note_failure(&self, id: MessageId, evidence: Evidence) {
         let now = Instant::now();
         let mut all = self.failures.lock();
         let Some(failures) = all.get_mut(&id) else {
@@ -103,33 +118,57 @@ impl Space {
                 all.retain(|_, failures| now < failures.last + MEMORY_OF_A_MESSAGE);
             }
             if all.len() < MOST_MESSAGES {
-                all.insert(id, Failures { last: now, own: 0 });
+                let first = Failures {
+                    last: now,
+                    seems_too_large: false,
+                    warned_at: None,
+                };
+                all.insert(id, first);
             }
-            return Cost::Wait;
+            return;
         };
         let is_own = evidence.has_effect_after(failures.last);
         failures.last = now;
-        failures.own += u32::from(is_own);
-        if is_own && failures.own % OWN_FAILURES_PER_ATTEMPT == 0 {
-            Cost::Attempt
-        } else {
-            Cost::Wait
-        }
+        failures.seems_too_large |= is_own;
     }
 
-    pub(crate) fn warn(&self, span: &Span, error: &Error) {
-        if self.warnings.allows(WARNINGS) {
+    pub(crate) fn warn(&self, pending: &PendingMessage, span: &Span, error: &Error) {
+        let PendingMessage { group, message, .. } = pending;
+        let id = &*cut_text(&message.original_id);
+        let subject = &*cut_text(&message.subject);
+        if self.allows_own_warning(message.id) {
             tracing::warn!(
-                parent: span,
-                error = error.details(),
-                "the store is out of space; messages wait until you free some, and use attempts only while others commit"
+                parent: span, %group, id, subject, error = error.details(),
+                "the store is out of space for this message, although others commit; it holds up its ordering key, and \
+                 uses no attempt. Free some space, or discard the message if it needs too much"
+            );
+        } else if self.warnings.allows(WARNINGS) {
+            tracing::warn!(
+                parent: span, %group, id, subject, error = error.details(),
+                "the store is out of space; messages such as this one wait until you free some, and use no attempts"
             );
         }
     }
 
+    /// Returns whether a message is due for the warning that it seems too large, and counts that warning.
+    fn allows_own_warning(&self, id: MessageId) -> bool {
+        let mut all = self.failures.lock();
+        let Some(failures) = all.get_mut(&id).filter(|failures| failures.seems_too_large) else {
+            return false;
+        };
+        let is_due = failures
+            .warned_at
+            .is_none_or(|time| time.elapsed() >= WARNINGS_OF_A_MESSAGE);
+        let is_allowed = is_due && self.warnings_of_messages.allows(BETWEEN_MESSAGES);
+        if is_allowed {
+            failures.warned_at = Some(Instant::now());
+        }
+        is_allowed
+    }
+
     /// Returns whether another message may begin in the place of one that waits in the process, and counts it.
     pub(crate) fn admit_another(&self, waiting: MessageId) -> bool {
-        if self.is_too_large(waiting) {
+        if self.seems_too_large(waiting) {
             return true;
         }
         let mut shortage = self.shortage.lock();
@@ -144,7 +183,11 @@ impl Space {
         *self.shortage.lock() = None;
     }
 
+    /// Returns whether the store seems to be full. Also ends the shortage and the alert if no message fails any more.
     pub(super) fn is_exhausted(&self) -> bool {
+        self.alert
+            .lock()
+            .take_if(|alert| alert.last_failure.elapsed() >= MEMORY);
         let mut shortage = self.shortage.lock();
         shortage.take_if(|shortage| shortage.last_failure.elapsed() >= MEMORY);
         shortage

@@ -291,7 +291,7 @@ impl<'p> Results<'p> {
 
     /// Prefers the store, where operators can discard a message that fills the disk by itself. But no step runs again.
     async fn await_space(&mut self, mut job: Job, error: &Error, delay: Duration, took: Duration) -> Result<()> {
-        self.shard.health.space.warn(&job.span, error);
+        self.shard.health.space.warn(&job.pending, &job.span, error);
         let can_be_stored = self.parts.keeps_pending() && !matches!(job.progress, Progress::Parked(_));
         if can_be_stored && !job.has_step_result() {
             return self.defer(job, error.stored_text(), delay).await;

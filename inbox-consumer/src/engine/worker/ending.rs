@@ -11,7 +11,7 @@ use super::transaction::{Abort, failed, has_temporary_cause, is_processed};
 use super::{blocking, early_end};
 use crate::engine::job::decision::{Ending, is_involved};
 use crate::engine::job::{Job, Progress};
-use crate::engine::outage::{Cost, Evidence, Outage};
+use crate::engine::outage::{Evidence, Outage};
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, is_out_of_space, with_store_timeout};
 
@@ -97,15 +97,13 @@ async fn blame_blocking(inbox: &AnyInbox, jobs: &mut [Job], ending: Ending) -> E
     }
 }
 
-/// Finds out whether the disk is full, or a message needs too much of it. A batch has to be split first.
+/// Notes which message has found no space. A batch has to be split first.
 fn without_space(shard: &Shard, jobs: &mut [Job], error: Error, evidence: Evidence) -> Ending {
     let [job] = jobs else { return Ending::Full(error) };
     // Whether this is an outage depends on the other messages.
     job.outage = None;
-    match shard.health.space.was_lacking(&job.pending, evidence) {
-        Cost::Wait => Ending::Full(error),
-        Cost::Attempt => Ending::Failed(error),
-    }
+    shard.health.space.was_lacking(&job.pending, evidence);
+    Ending::Full(error)
 }
 
 /// A step runs outside the transaction, so its errors are those of another service.

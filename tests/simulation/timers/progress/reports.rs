@@ -8,8 +8,12 @@ use super::{Hazard, World};
 use crate::SECOND;
 use crate::database::{millis, pick};
 
+/// Meanwhile, each huge report fails many times as often as it has attempts.
+const PASSES_WITHOUT_SPACE: usize = 25;
+
 impl World {
-    /// Brings more reports than a process has workers. They become dead letters, while their neighbours pass.
+    /// Brings more reports than a process has workers. Their neighbours pass. Huge ones wait until there is space,
+    /// and the others become dead letters.
     pub(super) async fn check_reports(&mut self) {
         let first = self.ids.len();
         let kind = pick(&[
@@ -25,36 +29,60 @@ impl World {
         // Until another effect commits, they look like a full disk, on which steps begin slowly.
         self.enqueue("fast", 1).await;
         self.wait(40 * SECOND).await;
-        if kind.contains("huge") {
-            let are_alive = self.dead_among(&reports).await == 0;
-            self.verdict
-                .demand("no attempt without evidence", are_alive, || kind.into());
-            if fastrand::u8(..4) == 0 {
-                self.strike(Hazard::Deployment).await;
-                self.enqueue("fast", 1).await;
-                self.wait(40 * SECOND).await;
-            }
-        }
-
-        let deadline = Instant::now() + super::TIME_TO_END;
-        while self.dead_among(&reports).await < reports.len() && self.verdict.violations.is_empty() {
-            self.check_pass().await;
-            let is_ready = self.processes.iter().any(|process| process.status.get().is_ready());
-            self.verdict
-                .demand("readiness beside reports", is_ready, || kind.into());
-            self.verdict
-                .demand("an end of reports", Instant::now() < deadline, || kind.into());
-            // Otherwise, the same process could get each fast message.
-            self.wait(millis(500)).await;
-        }
+        let attempts = if kind.contains("huge") {
+            self.check_wait_for_space(kind, &reports).await;
+            1
+        } else {
+            self.check_dead_letters(kind, &reports).await;
+            ATTEMPTS_OF_REPORTS
+        };
         for id in reports {
             // In a deployment, each of two processes can lose the result of a step.
             let fate = self.fate(&id);
             self.verdict
-                .demand("one step per attempt", fate.steps <= ATTEMPTS_OF_REPORTS + 2, || {
+                .demand("one step per attempt", fate.steps <= attempts + 2, || {
                     format!("{id} has {fate:?}")
                 });
         }
+    }
+
+    async fn check_wait_for_space(&mut self, kind: &str, reports: &[String]) {
+        if fastrand::u8(..4) == 0 {
+            self.strike(Hazard::Deployment).await;
+            self.enqueue("fast", 1).await;
+            self.wait(40 * SECOND).await;
+        }
+        for _ in 0..PASSES_WITHOUT_SPACE {
+            self.check_neighbour(kind).await;
+        }
+        let are_alive = self.dead_among(reports).await == 0;
+        self.verdict
+            .demand("no attempt for a lack of space", are_alive, || kind.into());
+
+        self.service.truth.lock().is_disk_enlarged = true;
+        self.wait(60 * SECOND).await;
+        for id in reports {
+            let has_run_once = self.effects_of(id) == 1;
+            self.verdict.demand("an end of reports", has_run_once, || id.clone());
+        }
+    }
+
+    async fn check_dead_letters(&mut self, kind: &str, reports: &[String]) {
+        let deadline = Instant::now() + super::TIME_TO_END;
+        while self.dead_among(reports).await < reports.len() && self.verdict.violations.is_empty() {
+            self.check_neighbour(kind).await;
+            self.verdict
+                .demand("an end of reports", Instant::now() < deadline, || kind.into());
+        }
+    }
+
+    async fn check_neighbour(&mut self, kind: &str) {
+        self.check_pass().await;
+        let is_ready = self.processes.iter().any(|process| process.status.get().is_ready());
+        self.verdict
+            .demand("readiness beside reports", is_ready, || kind.into());
+        // Otherwise, the same process could get each fast message.
+        self.wait(millis(500)).await;
     }
 
     async fn dead_among(&self, ids: &[String]) -> usize {

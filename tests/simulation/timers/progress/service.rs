@@ -83,6 +83,8 @@ pub(super) struct Truth {
     pub(super) fates: BTreeMap<String, Fate>,
     pub(super) crashes: Vec<Instant>,
     pub(super) is_disk_full: bool,
+    /// Whether an operator has made room for the huge reports.
+    pub(super) is_disk_enlarged: bool,
 }
 
 /// What all processes share.
@@ -212,7 +214,7 @@ async fn write(tx: &mut Tx, (): (), application: &Application, message: &Message
     if truth.is_disk_full {
         truth.fates.entry(id.clone()).or_default().has_met_a_full_disk = true;
     }
-    if id.contains("huge") || truth.is_disk_full {
+    if (id.contains("huge") && !truth.is_disk_enlarged) || truth.is_disk_full {
         return Err(Error::transient(io::Error::from(io::ErrorKind::StorageFull)).into());
     }
     let effect = Effect::Call(id.clone());
