@@ -116,9 +116,12 @@ impl Destinations {
             .clamp(SHORTEST_PATIENCE, LONGEST_PATIENCE);
     }
 
-    /// Notes that all messages of a call have failed.
-    pub(super) fn failed(&mut self, subject: &str, reason: Arc<str>, now: Instant) {
-        self.families.failed(subject, &reason, now);
+    /// Notes that all messages of a call have failed, after it `took` this long.
+    pub(super) fn failed(&mut self, subject: &str, reason: Arc<str>, took: Duration, now: Instant) {
+        // No worker waits for a probe, so only its end shows that it was slow.
+        if took >= self.patience {
+            self.families.failed(subject, &reason, now);
+        }
         let failing = self.entry(subject, now);
         let pause = ((now - failing.since) / 2).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
         (failing.next_probe, failing.probes, failing.reason) = (Some(now + pause), failing.probes + 1, reason);

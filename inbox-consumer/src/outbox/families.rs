@@ -3,6 +3,8 @@
 //!
 //! Subjects such as `orders.17.paid` can be as many as messages, and only the broker knows which share a stream. So a family
 //! is a guess: each of its subjects keeps a chance of a probe, and a single answer ends its failure.
+//!
+//! Only slow calls count as failures here. A quick refusal says nothing of other subjects, and keeps no worker waiting.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -234,9 +234,10 @@ impl Sender {
                 .map(|result| result.as_ref().err().filter(|error| !is_rejection(error)));
             match failures.collect::<Option<Vec<_>>>().as_deref() {
                 Some([first, ..]) => {
+                    let reason = first.stored_text().into();
                     this.destinations
                         .lock()
-                        .failed(&subject, first.stored_text().into(), Instant::now());
+                        .failed(&subject, reason, started.elapsed(), Instant::now());
                 }
                 _ => this.destinations.lock().worked(&subject),
             }

@@ -71,6 +71,33 @@ async fn many_subjects_of_a_silent_stream_cost_little_more_than_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dissimilar_subject_passes_ten_thousand_of_a_silent_stream() {
+    let (wait, sent) = pass(events(10_000, paid), "invoices").await;
+    assert!(wait < 2 * SECOND && sent < 200, "{wait:?}, {sent}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_stream_of_one_shop_delays_no_event_of_another() {
+    let outbox = outbox_with(events(500, |number| format!("orders.1.{number}"))).await;
+    let broker = Scripted::new(|message, _| {
+        if message.subject.starts_with("orders.1.") {
+            Answer::IsDown
+        } else {
+            Answer::Confirms
+        }
+    });
+    let relay = tokio::spawn(outbox.relay(broker.clone()).run());
+    sleep(SECOND).await;
+    for number in 1..=40 {
+        let healthy = event(format!("healthy {number}")).subject(format!("orders.2.{number}"));
+        send(&outbox, healthy).await;
+        sleep(SECOND / 10).await;
+        assert_eq!(broker.ids().len(), number);
+    }
+    relay.abort();
+}
+
+#[tokio::test(start_paused = true)]
 async fn ids_can_have_any_form_and_position() {
     let uuid = |number: usize| format!("orders-{}", MessageId::new(number.to_string()).unwrap());
     for (silent, healthy) in [
@@ -98,7 +125,7 @@ async fn healthy_subject_is_found_among_failing_ones_that_look_alike() {
                 send(&outbox, event(format!("healthy {round}")).subject("orders.999")).await;
                 WAIT.until("the healthy event", || broker.ids().len() == round).await;
                 println!("{count}: {:?}", began.elapsed());
-                let needs_a_probe = count == 200 && round == 1;
+                let needs_a_probe = matches!(answer, Answer::Hangs) && count == 200 && round == 1;
                 assert!(needs_a_probe || began.elapsed() < SECOND / 10);
             }
             relay.abort();
@@ -107,10 +134,11 @@ async fn healthy_subject_is_found_among_failing_ones_that_look_alike() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_subjects_get_few_probes_and_recover_together() {
-    for count in [100, 1_000] {
+async fn many_slow_subjects_get_few_probes_and_recover_together() {
+    // The first outage lasts longer than the relay remembers a family without slow calls.
+    for (count, seconds, most_failures) in [(100, 45, 600), (1_000, 6, 250)] {
         let outbox = outbox_with(events(count, paid)).await;
-        let end = Instant::now() + 6 * SECOND;
+        let end = Instant::now() + seconds * SECOND;
         let broker = Scripted::new(move |_, _| {
             if Instant::now() < end {
                 Answer::IsDown
@@ -118,13 +146,15 @@ async fn many_subjects_get_few_probes_and_recover_together() {
                 Answer::Confirms
             }
         });
-        let relay = tokio::spawn(outbox.relay(broker.clone()).batch(50).run());
+        let slow = broker.clone().answering_after(SECOND * 6 / 10);
+        let relay = tokio::spawn(outbox.relay(slow).batch(50).run());
         outbox.drained().await.unwrap();
         relay.abort();
         assert_eq!(broker.ids().len(), count);
         let failed = broker.answers.load(Relaxed) - count;
         println!("{count}: {failed} failed, and drained after {:?}", end.elapsed());
-        assert!(failed < 250 && end.elapsed() < 6 * SECOND);
+        // Two workers need six seconds to publish twenty batches at this speed.
+        assert!(failed < most_failures && end.elapsed() < (6 + 6) * SECOND);
     }
 }
 
