@@ -52,9 +52,11 @@ const MISSING_PRIVILEGE: &[u16] = &[1044, 1142, 1143, 1227];
 /// The disk or the table is full.
 const OUT_OF_SPACE: &[u16] = &[1021, 1114];
 
-/// Too many connections (of all users, of this user, per hour), threads, transactions or prepared statements (closing
-/// the connection deletes its own); no memory.
-const OVERLOADED: &[u16] = &[1040, 1203, 1226, 1135, 1637, 1461, 1037, 1041];
+/// Too many connections of all users, of this user, or per hour. An account's other limits also have the last number.
+const CONNECTION_LIMIT: &[u16] = &[1040, 1203, 1226];
+
+/// Too many threads, transactions or prepared statements (closing the connection deletes its own); no memory.
+const OVERLOADED: &[u16] = &[1135, 1637, 1461, 1037, 1041];
 
 /// The server is stopping, starting or in `offline_mode`; it is not part of its Galera cluster or replication group; it
 /// has ended the connection; its network has failed.
@@ -79,6 +81,14 @@ pub(crate) fn number(error: &sqlx::Error) -> u16 {
 /// Returns whether a unique key rejected a row.
 pub(crate) fn is_duplicate(error: &sqlx::Error) -> bool {
     number(error) == DUPLICATE_KEY
+}
+
+pub(crate) fn is_connection_limit(error: &sqlx::Error) -> bool {
+    CONNECTION_LIMIT.contains(&number(error))
+}
+
+pub(crate) fn is_read_only(error: &sqlx::Error) -> bool {
+    READ_ONLY.contains(&number(error))
 }
 
 /// Returns whether a transaction could not begin because the server no longer suits XA.
@@ -135,7 +145,9 @@ fn kind_of_number(number: u16) -> ErrorKind {
         _ if is(CONFLICT) => ErrorKind::Conflict,
         _ if is(BUSY) => ErrorKind::Busy,
         _ if is(MISSING_PRIVILEGE) || is(REFUSED_LOGIN) => ErrorKind::Denied,
-        _ if is(OVERLOADED) || is(OUT_OF_SPACE) || is(OFFLINE) || is(READ_ONLY) => ErrorKind::Unavailable,
+        _ if is(CONNECTION_LIMIT) || is(OVERLOADED) || is(OUT_OF_SPACE) || is(OFFLINE) || is(READ_ONLY) => {
+            ErrorKind::Unavailable
+        }
         _ => ErrorKind::Store,
     }
 }

@@ -4,12 +4,16 @@ mod idle;
 pub(crate) mod script;
 pub(crate) mod server;
 
+use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sqlx::pool::PoolConnection;
 use sqlx::{MySql, MySqlPool};
+use tokio::time::{sleep, timeout};
+
+use crate::error::is_connection_limit;
 
 /// One each for renewing leases, stopping a statement, and waiting for replicas.
 const SPARES: u32 = 3;
@@ -19,8 +23,19 @@ const SPARE_IDLE_TIME: Duration = Duration::from_mins(1);
 /// How long urgent work waits for a pool that seems to have room.
 const HEAD_START: Duration = Duration::from_millis(100);
 
+/// How often urgent work looks whether a spare connection is back. A pool of sqlx cannot wait without opening another.
+const RETURN_POLL: Duration = Duration::from_millis(2);
+
 /// The pools that stores use.
 static IN_USE: Mutex<Vec<Weak<Connections>>> = Mutex::new(Vec::new());
+
+/// What urgent work does if there is no spare connection, and the server's limit allows none.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AtLimit {
+    WaitForPool,
+    /// For callers that may hold all connections of the pool themselves.
+    Fail,
+}
 
 pub(crate) struct Connections {
     pub(crate) pool: MySqlPool,
@@ -46,19 +61,49 @@ impl Connections {
     }
 
     /// Returns a connection, even if handlers occupy the whole pool.
-    pub(crate) async fn acquire_urgently(&self) -> sqlx::Result<PoolConnection<MySql>> {
+    pub(crate) async fn acquire_urgently(&self, at_limit: AtLimit) -> sqlx::Result<PoolConnection<MySql>> {
+        let mut pooled = pin!(acquire_to_the_end(&self.pool));
         let spare = async {
             if self.pool.num_idle() > 0 || self.pool.size() < self.pool.options().get_max_connections() {
-                tokio::time::sleep(HEAD_START).await;
+                sleep(HEAD_START).await;
             }
-            acquire_to_the_end(self.spares()).await
+            self.acquire_spare().await
         };
         tokio::select! {
             biased;
-            pooled = acquire_to_the_end(&self.pool) => pooled,
-            // If the server refuses another connection, the pool may still get one back.
-            Ok(spare) = spare => Ok(spare),
+            answer = &mut pooled => match answer {
+                Err(error) if is_connection_limit(&error) && self.has_spare() => self.acquire_spare().await,
+                answer => answer,
+            },
+            answer = spare => match answer {
+                Ok(spare) => Ok(spare),
+                Err(error) if is_connection_limit(&error) && at_limit == AtLimit::Fail => Err(error),
+                // The pool may still get a connection back.
+                Err(_) => pooled.await,
+            },
         }
+    }
+
+    /// Waits for a spare connection that exists, if the server allows no further one.
+    async fn acquire_spare(&self) -> sqlx::Result<PoolConnection<MySql>> {
+        let spares = self.spares();
+        let acquire = async {
+            loop {
+                match acquire_to_the_end(spares).await {
+                    Err(error) if is_connection_limit(&error) && self.has_spare() => {}
+                    answer => return answer,
+                }
+                while self.has_spare() && spares.num_idle() == 0 {
+                    sleep(RETURN_POLL).await;
+                }
+            }
+        };
+        let answer = timeout(spares.options().get_acquire_timeout(), Box::pin(acquire)).await;
+        answer.unwrap_or(Err(sqlx::Error::PoolTimedOut))
+    }
+
+    fn has_spare(&self) -> bool {
+        self.spares.get().is_some_and(|spares| spares.size() > 0)
     }
 
     fn spares(&self) -> &MySqlPool {

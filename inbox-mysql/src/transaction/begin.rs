@@ -17,9 +17,9 @@ use super::session::Session;
 use super::sql::Witnesses;
 use super::unfinished::Times;
 use super::{MySqlTx, State};
-use crate::connection::Connections;
 use crate::connection::script::{self, Sending};
 use crate::connection::server::{Features, Replication};
+use crate::connection::{AtLimit, Connections};
 use crate::error;
 use crate::schema::Schema;
 use crate::schema::fragments::MySqlQuery;
@@ -77,7 +77,15 @@ impl Sessions {
 
     /// Like [`begin_own`](Self::begin_own), even if handlers occupy the whole pool.
     pub(crate) async fn begin_urgently(self: &Arc<Self>) -> Result<MySqlTx> {
-        let conn = self.connections.acquire_urgently().await.map_err(error::of_begin)?;
+        self.begin_urgently_or(AtLimit::WaitForPool).await
+    }
+
+    pub(super) async fn begin_urgently_or(self: &Arc<Self>, at_limit: AtLimit) -> Result<MySqlTx> {
+        let conn = self
+            .connections
+            .acquire_urgently(at_limit)
+            .await
+            .map_err(error::of_begin)?;
         let mut tx = MySqlTx::prepare(self, conn, Some(self.longest_wait + IDLE_MARGIN)).await?;
         tx.start(None).await?;
         Ok(tx)

@@ -4,9 +4,10 @@
 //! `AFTER_COMMIT`, or after a restart of the primary. Replicas receive commits in order, so the store commits a change
 //! of its own, and the server waits for a replica as usual. Galera shows a record only after the other nodes have it.
 //!
-//! Without a binary log, a record is visible while its commit waits for the disk. The same change waits for that, too.
+//! Without a binary log, a record is visible while its commit waits for the disk. The same change waits for that, too,
+//! unless the server refuses it because of a limit of connections, or because it is read-only.
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use inbox_core::{Error, ErrorKind, Result};
@@ -15,6 +16,7 @@ use sqlx::MySqlConnection;
 
 use super::begin::Sessions;
 use super::sql::empty_change;
+use crate::connection::AtLimit;
 use crate::connection::script::{self, parse};
 use crate::connection::server::{Replication, Variables};
 use crate::error;
@@ -32,6 +34,8 @@ pub(crate) struct Primary(pub(crate) i64);
 enum Wait {
     Nothing,
     Disk,
+    /// The disk, but the server refuses the change that would wait for it.
+    DiskWithoutChange,
     Replica,
 }
 
@@ -52,6 +56,7 @@ pub(crate) struct Replicas {
     change: Vec<String>,
     /// Where and when the last confirmed change began. It is locked during a change.
     confirmed: tokio::sync::Mutex<Option<(Primary, Instant)>>,
+    warning: Once,
 }
 
 impl Replicas {
@@ -61,6 +66,7 @@ impl Replicas {
             sessions,
             setting: Mutex::default(),
             confirmed: tokio::sync::Mutex::default(),
+            warning: Once::new(),
         })
     }
 
@@ -69,26 +75,34 @@ impl Replicas {
         let Some(primary) = primary else { return Ok(()) };
         match self.read_setting(conn, primary).await? {
             Wait::Nothing => Ok(()),
-            Wait::Replica => self.wait_in_time(primary).await,
+            Wait::Replica => self.wait_in_time(primary, AtLimit::WaitForPool).await,
             Wait::Disk => self.wait_for_the_disk(conn, primary).await,
+            Wait::DiskWithoutChange => check_for_a_crash(conn).await,
         }
     }
 
     async fn wait_for_the_disk(&self, conn: &mut MySqlConnection, primary: Primary) -> Result<()> {
-        match self.wait_in_time(primary).await {
+        match self.wait_in_time(primary, AtLimit::Fail).await {
             // An application that only claims may lack the table or its privileges, which `check` reports.
             Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Schema) => {
                 self.remember(primary, Instant::now(), Wait::Nothing);
                 Ok(())
             }
-            Err(error) => Err(error),
-            // This fails if the server has crashed since the read, and so may have lost the record.
-            Ok(()) => script::run(conn, vec!["DO 0".into()]).await.map(drop),
+            Err(error) => {
+                let Some(refusal) = refusal_in(&error) else {
+                    return Err(error);
+                };
+                self.warning.call_once(|| warn_of(refusal));
+                self.remember(primary, Instant::now(), Wait::DiskWithoutChange);
+                check_for_a_crash(conn).await
+            }
+            Ok(()) => check_for_a_crash(conn).await,
         }
     }
 
-    async fn wait_in_time(&self, primary: Primary) -> Result<()> {
-        match tokio::time::timeout(self.sessions.longest_wait, Box::pin(self.wait_for_a_change(primary))).await {
+    async fn wait_in_time(&self, primary: Primary, at_limit: AtLimit) -> Result<()> {
+        let change = Box::pin(self.wait_for_a_change(primary, at_limit));
+        match tokio::time::timeout(self.sessions.longest_wait, change).await {
             Ok(Err(error)) if error.is_retryable() => Err(unconfirmed().with_source(error)),
             Ok(committed) => committed,
             Err(_) => Err(unconfirmed()),
@@ -118,19 +132,19 @@ impl Replicas {
     }
 
     /// Waits until a change is confirmed that began after this call. Callers that wait together share one.
-    async fn wait_for_a_change(&self, primary: Primary) -> Result<()> {
+    async fn wait_for_a_change(&self, primary: Primary, at_limit: AtLimit) -> Result<()> {
         let called_at = Instant::now();
         let mut confirmed = self.confirmed.lock().await;
         if confirmed.is_none_or(|(server, began_at)| server != primary || began_at <= called_at) {
             let began_at = Instant::now();
-            self.commit_a_change(primary).await?;
+            self.commit_a_change(primary, at_limit).await?;
             *confirmed = Some((primary, began_at));
         }
         Ok(())
     }
 
-    async fn commit_a_change(&self, primary: Primary) -> Result<()> {
-        let mut tx = self.sessions.begin_urgently().await?;
+    async fn commit_a_change(&self, primary: Primary, at_limit: AtLimit) -> Result<()> {
+        let mut tx = self.sessions.begin_urgently_or(at_limit).await?;
         let mut change = self.change.clone();
         change.push("SELECT @@server_id".to_owned());
         // After a failover, this connection may lead to a server that never got the record.
@@ -141,10 +155,29 @@ impl Replicas {
     }
 }
 
+/// Fails if the server has crashed since `conn` has read the record, and so may have lost it.
+async fn check_for_a_crash(conn: &mut MySqlConnection) -> Result<()> {
+    script::run(conn, vec!["DO 0".into()]).await.map(drop)
+}
+
+/// Returns the server's answer that it allows no change. A timeout is none, because the disk may be its cause.
+fn refusal_in(error: &Error) -> Option<&sqlx::Error> {
+    let cause = error.downcast_ref::<sqlx::Error>();
+    cause.filter(|cause| error::is_connection_limit(cause) || error::is_read_only(cause))
+}
+
+fn warn_of(refusal: &sqlx::Error) {
+    tracing::warn!(
+        error = %refusal,
+        "cannot wait until the record of a duplicate is on the disk, so a power failure can undo the effects of a \
+         message that was acknowledged; allow three connections beside the pool, on a server that is not read-only"
+    );
+}
+
 fn unconfirmed() -> Error {
     Error::new(
         ErrorKind::Unavailable,
-        "the latest commits are not confirmed, so a failover or a crash could lose them; check the replicas and the \
-         server's disk, and try again",
+        "the latest commits are not confirmed, so a failover or a crash could lose them; check the replicas, the \
+         server's disk and its limits of connections, and try again",
     )
 }

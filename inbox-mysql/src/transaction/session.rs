@@ -8,6 +8,7 @@ use sqlx::{AssertSqlSafe, Row, raw_sql};
 
 use super::begin::Sessions;
 use super::sql::witness_variables;
+use crate::connection::AtLimit;
 use crate::connection::server::{Features, Replication};
 use crate::schema::quoted;
 
@@ -128,7 +129,7 @@ impl Session {
     /// Stops what the server is doing for this session, through another connection. Users may kill their own
     /// connections without a privilege.
     pub(crate) async fn kill(&self, what: Kill) -> sqlx::Result<()> {
-        let mut conn = self.shared.connections.acquire_urgently().await?;
+        let mut conn = self.shared.connections.acquire_urgently(AtLimit::WaitForPool).await?;
         let find = format!("SELECT IS_USED_LOCK('{}')", self.lock);
         let holder = raw_sql(AssertSqlSafe(find)).fetch_one(&mut *conn).await?;
         let kill = match (holder.try_get_unchecked::<Option<u64>, _>(0)?, what) {
