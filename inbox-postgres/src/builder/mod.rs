@@ -37,9 +37,10 @@ impl<P: Pool> PostgresInbox<P> {
         Builder {
             spares: Spares::of(&pool),
             #[cfg(feature = "sqlx")]
-            chains_transactions: connect::has_opened(&pool),
+            is_pool_of_connect: connect::has_opened(&pool),
             #[cfg(not(feature = "sqlx"))]
-            chains_transactions: false,
+            is_pool_of_connect: false,
+            chains_transactions: None,
             pool,
             schema: None,
             table: "inbox_events".into(),
@@ -67,7 +68,9 @@ pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sql
     wait: WaitPolicy,
     longest_wait: Duration,
     prepared: bool,
-    chains_transactions: bool,
+    is_pool_of_connect: bool,
+    /// `None` unless the application has chosen.
+    chains_transactions: Option<bool>,
     strictness: Strictness,
     partitions: u16,
     has_wakeups: bool,
@@ -122,6 +125,7 @@ impl<P> Builder<P> {
     ///
     /// Set this to `false` if you use a pooler in transaction mode that does not support prepared statements, such as
     /// PgBouncer with `max_prepared_statements = 0`. With sqlx, each statement then takes an additional round trip.
+    /// It also turns off the default of [`chained_transactions`](Self::chained_transactions).
     ///
     /// SeaORM and diesel-async always prepare statements.
     pub const fn prepared_statements(mut self, prepared: bool) -> Self {
@@ -151,15 +155,16 @@ impl<P> Builder<P> {
     }
 
     /// Sets whether a busy consumer keeps a connection, and begins its next transaction in the request of the commit.
-    /// The default is `true` for the pool of `PostgresInbox::connect`, and `false` for any other.
+    /// The default is `true` for the pool of `PostgresInbox::connect` with
+    /// [prepared statements](Self::prepared_statements), and otherwise `false`.
     ///
-    /// **The pool's hooks do not run between these transactions.** Leave this off if a hook resets what a handler has
-    /// set for the session, such as a tenant's role.
+    /// **Neither the pool's hooks nor PgBouncer's `server_reset_query_always` act between these transactions.** Turn this
+    /// off if they reset what a handler has set for the session, such as a tenant's role or `search_path`.
     ///
     /// A commit returns the connection after 16 transactions or 100 ms, if the pool has no free one, and if no message
     /// is ready. The option acts only with sqlx, and not with strict transactions, synchronous standbys, shards or steps.
     pub const fn chained_transactions(mut self, are_chained: bool) -> Self {
-        self.chains_transactions = are_chained;
+        self.chains_transactions = Some(are_chained);
         self
     }
 
@@ -231,6 +236,8 @@ impl<P> Builder<P> {
             WaitPolicy::AtMost(longest) => Some(longest),
         };
         let longest_call = self.longest_wait.max(in_flight_after.unwrap_or_default());
+        // Without prepared statements, there is probably a pooler, which may reset the session after each transaction.
+        let chains_by_default = self.is_pool_of_connect && self.prepared;
         let db = Database {
             pool: self.pool,
             spares: self.spares,
@@ -239,7 +246,7 @@ impl<P> Builder<P> {
             guard,
             own_idle_limit: longest_call.saturating_add(IDLE_MARGIN),
             prepared: self.prepared,
-            chains_transactions: self.chains_transactions,
+            chains_transactions: self.chains_transactions.unwrap_or(chains_by_default),
         };
         Ok(PostgresInbox {
             parts: Arc::new(Parts {

@@ -114,6 +114,8 @@ async fn is_on_by_default_only_for_the_pool_of_connect() {
     let builder = Store::builder(pool.clone());
     chained(&inbox(builder.clone())).await;
     assert_never_chains(&inbox(builder.clone().chained_transactions(false))).await;
+    let unprepared = builder.clone().chained_transactions(true).prepared_statements(false);
+    chained(&inbox(unprepared)).await;
     assert_never_chains(&inbox(builder.strict_transactions(true))).await;
     let with_same_options = pool.options().clone().connect(&url).await.unwrap();
     assert_never_chains(&inbox(Store::builder(with_same_options))).await;
@@ -286,4 +288,25 @@ async fn pgbouncer_may_have_fewer_connections_than_workers() {
         has_seen_chain(&proxy)
     })
     .await;
+}
+
+#[tokio::test]
+async fn pgbouncer_resets_each_session_without_prepared_statements() {
+    let database = Database::new(1).await;
+    database.application().await;
+    let server = database.options();
+    let pooler = PgBouncer::as_role(&database.schema, server.get_host(), server.get_port(), 4, None);
+    pooler.command("SET server_reset_query_always = 1");
+    let pool = Store::connect(&pooler.url()).await.unwrap().pool().clone();
+    let inbox = inbox(Store::builder(pool).schema(&database.schema).prepared_statements(false));
+    let broker = broker(MESSAGES.try_into().unwrap());
+    let write = format!(
+        "INSERT INTO {}.effects VALUES (current_setting('search_path')); SET search_path = tenant",
+        database.schema
+    );
+    let consumer = Consumer::new(broker.clone(), inbox)
+        .run(async |tx, _| raw_sql(sqlx::AssertSqlSafe(&*write)).execute(&mut **tx).await.map(drop));
+    run_during(consumer, finished(&broker, &database)).await;
+    let after_a_reset = "SELECT count(*) FROM effects WHERE id <> 'tenant'";
+    assert_eq!(database.number(after_a_reset).await, MESSAGES);
 }
