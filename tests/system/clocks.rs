@@ -11,7 +11,7 @@ use inbox::sqlite::SqliteInbox;
 use inbox::{Consumer, MemoryBroker, Outbox};
 use inbox_core::{
     Acquired, ConsumerGroup, Error, Inbox, Key, Message, MessageId, NewMessage, Pending, PendingChange, PendingFilter,
-    Purge, Timer, Transactions, Upkeep, input,
+    PendingState, Purge, Timer, Transactions, Upkeep, input,
 };
 use inbox_test_servers::{Clock, MySql, Postgres, Redis};
 use inbox_test_support::{Logs, Wait};
@@ -23,6 +23,8 @@ const GONE_BACK: &str = "the store's clock has gone back";
 const AHEAD: &str = "the store's clock is ahead";
 const JOBS: usize = 50;
 const EVENTS: usize = 260;
+/// So many events stay with a crashed process until the clock reaches the end of their leases.
+const LEASED: usize = 3;
 
 struct Service<S> {
     inbox: Inbox<S>,
@@ -67,8 +69,12 @@ impl<S: Transactions + Pending + Upkeep> Service<S> {
     /// Leaves the leases of a killed process, which was publishing and firing the timers.
     async fn crash(&self) {
         let store = self.inbox.store();
-        let taken = store.take(self.outbox.inbox().group(), 3, 5 * SECOND).await.unwrap();
-        assert_eq!(taken.len(), 3);
+        let limit = LEASED.try_into().unwrap();
+        let taken = store
+            .take(self.outbox.inbox().group(), limit, 5 * SECOND)
+            .await
+            .unwrap();
+        assert_eq!(taken.len(), LEASED);
         let leader = MessageId::from_parts(["Inbox-Timers", "billing"]).unwrap();
         let acquired = store
             .acquire(&Key::new(ConsumerGroup::internal(), leader), 6 * SECOND)
@@ -110,19 +116,15 @@ impl<S: Transactions + Pending + Upkeep> Service<S> {
         }
     }
 
-    async fn check_totals(&self, timers: usize) {
+    async fn check_totals(&self, timers: usize, leased: usize) {
         WAIT.until("the jobs", || self.handled.borrow().len() >= JOBS + timers)
             .await;
         let is_published = async || {
-            self.outbox
-                .inbox()
-                .list_pending(None, None, 1)
-                .await
-                .unwrap()
-                .is_empty()
+            let left = self.outbox.inbox().list_pending(None, None, 10).await.unwrap();
+            left.len() == leased && left.iter().all(|event| event.state == PendingState::Running)
         };
         WAIT.eventually("the events", is_published).await;
-        assert!(self.broker.unacknowledged() >= EVENTS);
+        assert!(self.broker.unacknowledged() >= EVENTS - leased);
         let has_only_reminder = async || self.inbox.list_pending(None, None, 2).await.unwrap().len() == 1;
         WAIT.eventually("the commits", has_only_reminder).await;
         assert_eq!(
@@ -144,7 +146,7 @@ async fn check_correction(store: impl Transactions + Pending + Upkeep, correct: 
         WAIT.until("the new timer", || *service.handled.borrow() == ["soon"])
             .await;
         service.follow_runbook(&logs).await;
-        service.check_totals(1).await;
+        service.check_totals(1, LEASED).await;
     };
     service.run_during(test).await;
 }
@@ -158,13 +160,13 @@ async fn postgres_ahead(seconds: i64) -> (Postgres, Clock, PostgresInbox) {
 }
 
 #[tokio::test]
-async fn runbook_frees_all_after_a_correction_on_postgres() {
+async fn runbook_frees_waiting_messages_after_a_correction_on_postgres() {
     let (_server, clock, store) = postgres_ahead(3_600).await;
     check_correction(store, async || clock.set_ahead(0)).await;
 }
 
 #[tokio::test]
-async fn runbook_frees_all_after_a_correction_on_redis() {
+async fn runbook_frees_waiting_messages_after_a_correction_on_redis() {
     let mut server = Redis::start(&[]);
     let clock = Clock::of(&mut server).unwrap();
     clock.set_ahead(3_600);
@@ -174,7 +176,7 @@ async fn runbook_frees_all_after_a_correction_on_redis() {
 
 /// SQLite has the clock of this process, so the stored times move instead.
 #[tokio::test]
-async fn runbook_frees_all_after_a_correction_on_sqlite() {
+async fn runbook_frees_waiting_messages_after_a_correction_on_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("shop.db");
     let shift = "UPDATE inbox_pending SET created_at = created_at + 3600000, available_at = available_at + 3600000";
@@ -184,7 +186,7 @@ async fn runbook_frees_all_after_a_correction_on_sqlite() {
 
 /// The same, because this server's own waits need the machine's clock.
 #[tokio::test]
-async fn runbook_frees_all_after_a_correction_on_mysql() {
+async fn runbook_frees_waiting_messages_after_a_correction_on_mysql() {
     let server = MySql::start();
     let pool = sqlx::MySqlPool::connect(&server.url()).await.unwrap();
     let shift = "UPDATE inbox_pending SET created_at = created_at + INTERVAL 1 HOUR, \
@@ -214,7 +216,7 @@ async fn correction_by_a_minute_raises_no_alarm() {
     let service = Service::on(store).await;
     service.store_work().await;
     clock.set_ahead(0);
-    service.run_during(service.check_totals(0)).await;
+    service.run_during(service.check_totals(0, 0)).await;
     assert_eq!(logs.count("clock"), 0, "{}", logs.take_text());
 }
 

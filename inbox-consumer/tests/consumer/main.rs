@@ -6,6 +6,7 @@ mod advice;
 mod batches;
 mod brokers;
 mod chaos;
+mod clock_steps;
 #[cfg(feature = "json")]
 mod closures;
 mod cloud_events;

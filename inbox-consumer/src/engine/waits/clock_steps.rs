@@ -1,7 +1,7 @@
 //! Warns when the store's clock has gone back, because all that was stored before then waits that much longer.
 //!
-//! Leases have a known length, so they are shortened. But stores keep only when a waiting message is due, and not its delay. So it
-//! is for an operator to decide which of these run now.
+//! It changes nothing, because a date in the future may be a single wrong row, and other processes may have longer leases.
+//! Stores also keep only when a message is due, and not its delay. So it is for an operator to decide which run now.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -32,6 +32,9 @@ const REPETITION: Duration = Duration::from_secs(60);
 
 const PAGE: u32 = 200;
 
+/// Only messages in these states can be late.
+const ACTIVE: [PendingState; 2] = [PendingState::Waiting, PendingState::Running];
+
 /// Watches the clock of a shard, in an endless loop.
 pub(crate) async fn keep_watching(parts: Arc<Parts>, shard: usize) {
     let shard = &parts.shards[shard];
@@ -41,7 +44,6 @@ pub(crate) async fn keep_watching(parts: Arc<Parts>, shard: usize) {
     let mut watch = Watch {
         inbox: &shard.inbox,
         store,
-        lease: parts.options.lease,
         last_reading: None,
         reported_until: SystemTime::UNIX_EPOCH,
         wait: None,
@@ -68,7 +70,6 @@ pub(crate) async fn keep_watching(parts: Arc<Parts>, shard: usize) {
 struct Watch<'p> {
     inbox: &'p AnyInbox,
     store: &'p dyn Pending<Tx = AnyTx>,
-    lease: Duration,
     /// What the store's clock has shown, and when.
     last_reading: Option<(SystemTime, Instant)>,
     /// The last warning has covered the messages that are due before this time.
@@ -78,11 +79,19 @@ struct Watch<'p> {
 
 /// The messages that wait because of a step.
 struct Wait {
-    /// Only this one is read again, so that they are scanned only once.
+    /// Only this one is read again, and the others only after it has changed.
     newest: PendingMessage,
-    messages: u64,
+    counts: Counts,
     warned_at: Instant,
     _gauge: meter::Outage,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Counts {
+    /// The messages that [wait because of the step](is_late).
+    late: u64,
+    /// The further messages that the advised command would run before they are due.
+    others: u64,
 }
 
 impl Watch<'_> {
@@ -90,8 +99,10 @@ impl Watch<'_> {
         let now = GroupState::of(self.inbox).now().await?;
         let read_at = Instant::now();
         if let Some(former_time) = self.time_before_step(now).await? {
-            self.shorten_leases(now).await?;
-            self.report(now, former_time + SOON).await?;
+            let until = former_time + SOON;
+            let counts = self.find_wait(now, until).await?;
+            self.reported_until = until;
+            warn(self.inbox, counts, until);
         }
         self.last_reading = Some((now, read_at));
         self.follow_wait(now).await
@@ -104,64 +115,60 @@ impl Watch<'_> {
             return Ok(Some(time + read_at.elapsed()));
         }
         // Only messages show a step from before this process began.
-        if !self.has_message_from(future.max(self.reported_until)).await? {
+        if !self.has_active_message_from(future.max(self.reported_until)).await? {
             return Ok(None);
         }
         let mut newest = now;
-        self.visit(None, |pending| newest = newest.max(pending.created_at))
+        self.visit_active(|pending| newest = newest.max(pending.created_at))
             .await?;
         // The clock may also have jumped forward since it was read.
         let now = GroupState::of(self.inbox).now().await?;
         Ok((now + NOTABLE_STEP < newest).then_some(newest))
     }
 
-    async fn has_message_from(&self, time: SystemTime) -> Result<bool> {
+    async fn has_active_message_from(&self, time: SystemTime) -> Result<bool> {
+        // While all dates are right, this is the only request.
+        if !self.has_message_from(time, None).await? {
+            return Ok(false);
+        }
+        for state in ACTIVE {
+            if self.has_message_from(time, Some(state)).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn has_message_from(&self, time: SystemTime, state: Option<PendingState>) -> Result<bool> {
         let group = self.inbox.group();
         let message = Message::new(MessageId::from_uuid(Uuid::from_u128(1))?, "");
         let mut start = PendingMessage::new(group.clone(), message, PendingState::Waiting);
         start.created_at = time;
-        let later = with_store_timeout(self.inbox, self.store.list_pending(group, None, Some(&start), 1)).await?;
+        let later = with_store_timeout(self.inbox, self.store.list_pending(group, state, Some(&start), 1)).await?;
         Ok(later.iter().any(|pending| time <= pending.created_at))
     }
 
-    /// Renews the leases that end too late, as their holders do unless they have crashed.
-    async fn shorten_leases(&self, now: SystemTime) -> Result<()> {
-        let mut leases = Vec::new();
-        let collect = |pending: &PendingMessage| {
-            if pending.available_at > Some(now + self.lease + SOON) {
-                leases.push(pending.message.lease());
-            }
-        };
-        self.visit(Some(PendingState::Running), collect).await?;
-        // Stores lock the messages in this order.
-        leases.sort_unstable_by_key(|lease| lease.id);
-        for page in leases.chunks(PAGE as usize) {
-            let renewal = self.store.renew_batch(self.inbox.group(), page, self.lease);
-            with_store_timeout(self.inbox, renewal).await?;
-        }
-        Ok(())
-    }
-
-    async fn report(&mut self, now: SystemTime, until: SystemTime) -> Result<()> {
-        let mut messages = 0;
+    /// Counts the messages, and begins or ends the [`Wait`].
+    async fn find_wait(&mut self, now: SystemTime, until: SystemTime) -> Result<Counts> {
+        let mut counts = Counts::default();
         let mut newest: Option<PendingMessage> = None;
         let count = |pending: &PendingMessage| {
-            if pending.available_at.is_some_and(|due| now + SOON < due && due < until) {
-                messages += 1;
+            if is_late(pending, now, until) {
+                counts.late += 1;
                 newest.take_if(|newest| newest.created_at < pending.created_at);
                 newest.get_or_insert_with(|| pending.clone());
+            } else if is_due_between(pending, now, until) {
+                counts.others += 1;
             }
         };
-        self.visit(Some(PendingState::Waiting), count).await?;
-        self.reported_until = until;
+        self.visit_active(count).await?;
         self.wait = newest.map(|newest| Wait {
             newest,
-            messages,
+            counts,
             warned_at: Instant::now(),
             _gauge: meter::store_outage(self.inbox.group()),
         });
-        warn(self.inbox, messages, until);
-        Ok(())
+        Ok(counts)
     }
 
     /// Repeats the warning until the messages are due.
@@ -170,18 +177,26 @@ impl Watch<'_> {
         let found = with_store_timeout(self.inbox, self.store.find_pending(&wait.newest.key())).await?;
         let due = found.and_then(|pending| pending.available_at);
         if due != wait.newest.available_at || due <= Some(now) {
-            self.wait = None;
+            // The command frees no message of a crashed process.
+            self.find_wait(now, self.reported_until).await?;
         } else if wait.warned_at.elapsed() >= REPETITION {
             wait.warned_at = Instant::now();
-            warn(self.inbox, wait.messages, self.reported_until);
+            warn(self.inbox, wait.counts, self.reported_until);
         }
         Ok(())
     }
 
-    async fn visit(&self, state: Option<PendingState>, mut visit: impl FnMut(&PendingMessage)) -> Result<()> {
+    async fn visit_active(&self, mut visit: impl FnMut(&PendingMessage)) -> Result<()> {
+        for state in ACTIVE {
+            self.visit(state, &mut visit).await?;
+        }
+        Ok(())
+    }
+
+    async fn visit(&self, state: PendingState, visit: &mut impl FnMut(&PendingMessage)) -> Result<()> {
         let mut last = None;
         loop {
-            let request = ScanPage::new(state, last.as_ref(), PAGE);
+            let request = ScanPage::new(Some(state), last.as_ref(), PAGE);
             let mut page = with_store_timeout(self.inbox, self.store.scan_pending(self.inbox.group(), request)).await?;
             for scanned in &page {
                 visit(&scanned.pending);
@@ -194,11 +209,27 @@ impl Watch<'_> {
     }
 }
 
-fn warn(inbox: &AnyInbox, messages: u64, until: SystemTime) {
+/// Returns whether a message was created in the store's future, and still waits for a time of that clock.
+fn is_late(pending: &PendingMessage, now: SystemTime, until: SystemTime) -> bool {
+    let is_held_up = match pending.state {
+        // A process that lives renews its lease by today's clock.
+        PendingState::Running => pending.available_at > Some(pending.created_at),
+        _ => is_due_between(pending, now + SOON, until),
+    };
+    now + SOON < pending.created_at && is_held_up
+}
+
+fn is_due_between(pending: &PendingMessage, from: SystemTime, until: SystemTime) -> bool {
+    pending.state == PendingState::Waiting && pending.available_at.is_some_and(|due| from < due && due < until)
+}
+
+fn warn(inbox: &AnyInbox, Counts { late, others }: Counts, until: SystemTime) {
     let due_before = format_rfc3339_seconds(until);
     tracing::warn!(
-        group = %inbox.group(), messages, %due_before,
-        "the store's clock has gone back, so earlier messages and timers wait that much longer; to free the messages, run \
-         `inbox pending retry --due-before {due_before}` with this `--group`"
+        group = %inbox.group(), messages = late, others, %due_before,
+        "the store's clock has gone back, or messages have a wrong date. Earlier messages and timers wait that much \
+         longer, and so do a crashed process's messages and their ordering keys. To free the waiting messages, run \
+         `inbox pending retry --due-before {due_before}` with this `--group`. That also runs {others} other messages \
+         now, which may be delayed on purpose, so try `--dry-run` first"
     );
 }
