@@ -252,7 +252,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Records without a [fingerprint](inbox_core::Fingerprint) are not compared. The dead letter keeps
     /// its [`original_id`](Message::original_id) but gets a new [`id`](Message::id), so a retry applies its effect once,
     /// beside that of the first message. To find its record after the first one is purged, each batch costs one more
-    /// transaction, which is rolled back. A consumer without this option does not find it, so keep the option while a copy of
+    /// look at the records. A consumer without this option does not find it, so keep the option while a copy of
     /// such a message can still arrive.
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).

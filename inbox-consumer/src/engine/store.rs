@@ -6,13 +6,32 @@ use std::iter::successors;
 pub(crate) use inbox_core::for_consumers::answer as with_store_timeout;
 pub(crate) use inbox_core::store::internal::AnyTx;
 use inbox_core::store::internal::{self, AnyStore};
-use inbox_core::{Error, Inbox, Result, Transactions};
+use inbox_core::{ConsumerGroup, Error, Inbox, InboxStore, MessageId, Result, Transactions};
+
+/// The most ids that `Checkpoints::may_have_records` takes.
+const IDS_PER_LOOK: usize = 500;
 
 pub(crate) type AnyInbox = Inbox<AnyStore>;
 
 /// Begins a transaction in which no handler runs, so that the server can end it soon if this process falls silent.
 pub(crate) async fn begin_own(inbox: &AnyInbox) -> Result<AnyTx> {
     with_store_timeout(inbox, internal::begin_own(inbox.store())).await
+}
+
+/// Returns those of any number of ids that may have a record. A store that cannot tell returns all.
+pub(crate) async fn may_have_records(
+    inbox: &AnyInbox,
+    group: &ConsumerGroup,
+    ids: &[MessageId],
+) -> Result<Vec<MessageId>> {
+    let Some(store) = inbox.store().checkpoints() else {
+        return Ok(ids.to_vec());
+    };
+    let mut found = Vec::new();
+    for chunk in ids.chunks(IDS_PER_LOOK) {
+        found.extend(with_store_timeout(inbox, store.may_have_records(group, chunk)).await?);
+    }
+    Ok(found)
 }
 
 pub(crate) fn is_out_of_space(inbox: &AnyInbox, error: &Error) -> bool {

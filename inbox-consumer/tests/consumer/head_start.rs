@@ -119,3 +119,23 @@ async fn nothing_is_chained_for_a_lone_message_or_with_a_step() {
     assert_eq!(setup.store().effects().len(), 5);
     assert_eq!(chained.load(Ordering::Relaxed), 0);
 }
+
+/// On a small pool, the look for a separate id would wait until that transaction has expired.
+#[tokio::test(start_paused = true)]
+async fn no_transaction_begins_early_if_payloads_are_compared() {
+    let setup = remote();
+    setup.publish(["a", "b", "c"]);
+    setup.store().next_commits([Commit::Hangs]);
+    let has_run = Notify::new();
+    let run = setup.consumer().compare_payloads().run(async |tx, message| {
+        has_run.notify_one();
+        handle(tx, message).await
+    });
+    let during_the_commit = async {
+        has_run.notified().await;
+        sleep(3 * LATENCY).await;
+        setup.store().open.load(Ordering::Relaxed)
+    };
+    let (counts, open) = tokio::join!(run, during_the_commit);
+    assert_eq!((counts.unwrap().processed, open), (3, 0));
+}

@@ -166,6 +166,11 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Returns whether each batch from the broker first asks for records outside its transaction.
+    pub(crate) fn looks_before_claims(&self) -> bool {
+        self.comparison == Comparison::DeadLetter && self.sources != Sources::Store
+    }
+
     pub(crate) fn policy_of(&self, message: &Message) -> Option<Arc<Policy>> {
         self.policies.of_message.as_ref()?.0(message)
     }

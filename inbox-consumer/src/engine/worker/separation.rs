@@ -1,9 +1,11 @@
 //! The id of a message whose producer has given its id to another message too.
 
-use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, Result, for_consumers};
+use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, MessageId, Result, for_consumers};
 
 use crate::engine::job::{Job, separate_id};
-use crate::engine::store::{AnyInbox, AnyTx};
+use crate::engine::options::Options;
+use crate::engine::parts::commits::NextTransactions;
+use crate::engine::store::{AnyInbox, AnyTx, begin_own, may_have_records};
 
 /// Gives a message whose id is taken an id of its own, which is the same for all its deliveries. This is part of the stored
 /// format.
@@ -28,24 +30,46 @@ pub(super) fn dead_letter_error(mismatch: &Error) -> Error {
 
 /// Separates the messages that an earlier delivery has separated. Their plain id no longer shows that once its record,
 /// which is older than theirs, is purged.
-///
-/// Uses up the empty transaction `tx`, because a claim that is rolled back is the one look that every store has.
-pub(super) async fn separate_again(inbox: &AnyInbox, tx: AnyTx, jobs: Vec<&mut Job>) -> Result<()> {
-    let deliveries = jobs
-        .iter()
-        .map(|job| separate_deliveries(job))
-        .collect::<Result<Vec<_>>>()?;
+pub(super) async fn separate_again(
+    inbox: &AnyInbox,
+    options: &Options,
+    next: &NextTransactions,
+    jobs: Vec<&mut Job>,
+) -> Result<()> {
+    let ids_of_jobs = jobs.iter().map(|job| separate_ids(job)).collect::<Result<Vec<_>>>()?;
+    let mut candidates = ids_of_jobs.concat();
+    if options.looks_before_claims() {
+        candidates = may_have_records(inbox, inbox.group(), &candidates).await?;
+    }
+    if candidates.is_empty() {
+        return Ok(());
+    }
+    let tx = match next.take().await {
+        Some(tx) => tx?,
+        None => begin_own(inbox).await?,
+    };
+    let recorded = find_recorded(inbox, tx, candidates).await?;
+    for (job, ids) in jobs.into_iter().zip(ids_of_jobs) {
+        if ids.iter().any(|id| recorded.contains(id)) {
+            separate(job)?;
+        }
+    }
+    Ok(())
+}
+
+/// Uses up the empty transaction `tx`, because a claim that is rolled back is the one exact look that every store has.
+async fn find_recorded(inbox: &AnyInbox, tx: AnyTx, mut ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
     // A second claim of an id would find this transaction's own record.
-    let mut distinct = deliveries.concat();
-    distinct.sort_by_key(Delivery::id);
-    distinct.dedup();
+    ids.sort_unstable();
+    ids.dedup();
+    let deliveries: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
     // This one has its own counts, so the application does not see these claims as messages.
     let uncounted = inbox.for_group(inbox.group().clone())?;
-    let (tx, claims) = for_consumers::claim(&uncounted, tx, &distinct).await?;
+    let (tx, claims) = for_consumers::claim(&uncounted, tx, &deliveries).await?;
     for_consumers::roll_back(inbox, tx).await?;
 
     let mut recorded = Vec::new();
-    for (delivery, claim) in distinct.into_iter().zip(claims) {
+    for (id, claim) in ids.into_iter().zip(claims) {
         match claim {
             Ok(Claim::New) => {}
             Ok(Claim::InFlight(_)) => {
@@ -54,24 +78,19 @@ pub(super) async fn separate_again(inbox: &AnyInbox, tx: AnyTx, jobs: Vec<&mut J
                     "another transaction has a copy of this message",
                 ));
             }
-            Ok(Claim::Duplicate(_)) => recorded.push(delivery),
+            Ok(Claim::Duplicate(_)) => recorded.push(id),
             // Its record is unfinished.
-            Err(error) if error.may_have_effects() => recorded.push(delivery),
+            Err(error) if error.may_have_effects() => recorded.push(id),
             Err(error) => return Err(error),
         }
     }
-    for (job, deliveries) in jobs.into_iter().zip(deliveries) {
-        if deliveries.iter().any(|delivery| recorded.contains(delivery)) {
-            separate(job)?;
-        }
-    }
-    Ok(())
+    Ok(recorded)
 }
 
 /// Returns the ids that [`separate`] would give. A process from before a switch to ordered ids has recorded only one of them.
-fn separate_deliveries(job: &Job) -> Result<Vec<Delivery>> {
+fn separate_ids(job: &Job) -> Result<Vec<MessageId>> {
     let message = job.message();
     let fingerprint = Fingerprint::of(&message.payload);
     let ids = [message.id].into_iter().chain(job.aliases.other_form);
-    ids.map(|id| separate_id(id, fingerprint).map(Delivery::new)).collect()
+    ids.map(|id| separate_id(id, fingerprint)).collect()
 }

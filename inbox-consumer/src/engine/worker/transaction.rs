@@ -15,7 +15,7 @@ use crate::engine::options::Options;
 use crate::engine::parts::Shard;
 use crate::engine::parts::commits::NextTransactions;
 use crate::engine::parts::reused_ids::ReusedIds;
-use crate::engine::store::{AnyInbox, AnyTx, begin_own, with_store_timeout};
+use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// Why a transaction was not committed.
 pub(super) enum Abort {
@@ -54,11 +54,7 @@ pub(super) async fn begin_and_claim(
 ) -> Result<AnyTx, Abort> {
     let to_look_up: Vec<&mut Job> = jobs.iter_mut().filter(|job| reused_ids.may_be_separated(job)).collect();
     if !to_look_up.is_empty() {
-        let tx = match next.take().await {
-            Some(tx) => tx?,
-            None => begin_own(inbox).await?,
-        };
-        Box::pin(separate_again(inbox, tx, to_look_up)).await?;
+        Box::pin(separate_again(inbox, options, next, to_look_up)).await?;
     }
     let deliveries = deliveries(reused_ids, jobs);
     let (tx, mut claims) = match next.take().await {

@@ -20,6 +20,8 @@ use crate::engine::store::{AnyInbox, AnyTx};
 pub(crate) struct NextTransactions {
     /// It has room for any route. It is `None` if each worker must begin its own transaction.
     idle_limit: Option<Duration>,
+    /// An early transaction could take the last connection from a worker that needs one for a look first.
+    may_begin_early: bool,
     is_wanted: AtomicBool,
     /// Whether the store has ever chained a transaction.
     store_chains: AtomicBool,
@@ -38,6 +40,7 @@ impl NextTransactions {
         };
         Self {
             idle_limit,
+            may_begin_early: !options.looks_before_claims(),
             is_wanted: AtomicBool::new(false),
             store_chains: AtomicBool::new(false),
             chained: Chained::default(),
@@ -60,7 +63,7 @@ impl NextTransactions {
         let Some(idle_limit) = self.wanted() else {
             return for_consumers::commit(inbox, tx).await;
         };
-        if !self.store_chains.load(Ordering::Relaxed) {
+        if self.may_begin_early && !self.store_chains.load(Ordering::Relaxed) {
             self.early_begin.start();
         }
         if let Some(next) = for_consumers::commit_and_chain(inbox, tx, idle_limit).await? {
@@ -72,7 +75,7 @@ impl NextTransactions {
 
     /// Rolls back a transaction that has found only duplicates, and prepares the next one if one is wanted.
     pub(crate) async fn roll_back(&self, inbox: &AnyInbox, tx: AnyTx) -> Result<()> {
-        if self.wanted().is_some() {
+        if self.may_begin_early && self.wanted().is_some() {
             self.early_begin.start();
         }
         for_consumers::roll_back(inbox, tx).await
