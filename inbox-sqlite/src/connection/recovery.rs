@@ -7,8 +7,10 @@
 //! So one sync per connection is enough, after its first read. A checkpoint would not do, because other connections can
 //! prevent it.
 
+use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::ErrorKind::{InvalidInput, NotFound, ReadOnlyFilesystem, Unsupported};
+use std::sync::{Mutex, PoisonError};
 
 use inbox_core::{Error, ErrorKind, Result};
 use rusqlite::{Connection, StatementStatus};
@@ -20,6 +22,10 @@ const WHAT: &str = "sync the write-ahead log";
 /// Runs after each sync. An application's connection has no other place for our state than its cache of statements. If
 /// the cache drops this one, the log is merely synced again.
 const MARKER: &str = "SELECT 'the inbox has synced the log'";
+
+/// The files that a warning has named. An application may open a connection for each request.
+static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+const MOST_WARNINGS: usize = 100;
 
 /// Makes all commits durable that the connection can see. It must have read from its database.
 pub(crate) fn sync_log_once(connection: &Connection) -> Result<()> {
@@ -36,11 +42,8 @@ fn sync_log(connection: &Connection) -> Result<()> {
         // It is in memory, or temporary.
         Some("") => return Ok(()),
         Some(database) if !has_another_journal(connection) => database,
-        _ => {
-            tracing::warn!(
-                "cannot sync this connection's write-ahead log, so a power failure can undo the effects of a message \
-                 that was acknowledged; set `PRAGMA journal_mode = wal`, and use a path that is UTF-8"
-            );
+        path => {
+            warn_once(path.unwrap_or_default());
             return Ok(());
         }
     };
@@ -56,6 +59,20 @@ fn sync_log(connection: &Connection) -> Result<()> {
             let message = format!("could not {WHAT} {path}: {error}; check the disk, and the permissions of the file");
             Err(Error::new(ErrorKind::Unavailable, message).with_source(error))
         }
+    }
+}
+
+fn warn_once(path: &str) {
+    let is_first = {
+        let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
+        warned.len() < MOST_WARNINGS && warned.insert(path.to_owned())
+    };
+    if is_first {
+        tracing::warn!(
+            path,
+            "cannot sync this connection's write-ahead log, so a power failure can undo the effects of a message that \
+             was acknowledged; set `PRAGMA journal_mode = wal`, and use a path that is UTF-8"
+        );
     }
 }
 

@@ -115,15 +115,15 @@ fn answers_of_a_table_are_durable_on_each_new_connection() {
 }
 
 #[test]
-fn duplicates_warn_once_if_the_connection_has_another_journal() {
+fn duplicates_warn_once_per_file_with_another_journal() {
     let folder = tempfile::tempdir().unwrap();
     for (mode, warnings) in [("wal", 0), ("delete", 1), ("truncate", 1)] {
         let (logs, _guard) = Logs::warnings();
-        let mut connection = Connection::open(folder.path().join(mode)).unwrap();
-        connection.pragma_update(None, "journal_mode", mode).unwrap();
-        let table = SqliteTable::default();
-        table.setup(&mut connection).unwrap();
-        for delivery in 0..3 {
+        for delivery in 0..4 {
+            let mut connection = Connection::open(folder.path().join(mode)).unwrap();
+            connection.pragma_update(None, "journal_mode", mode).unwrap();
+            let table = SqliteTable::default();
+            table.setup(&mut connection).unwrap();
             let tx = connection.transaction().unwrap();
             let claim = table.try_claim_in(&tx, &GROUP, id("a")).unwrap();
             assert_eq!(claim.is_new(), delivery == 0);
