@@ -50,6 +50,23 @@ impl Records {
         Ok(records)
     }
 
+    /// Returns the ids that have a record. It notes the table's size even if none has, because the plan for an empty
+    /// table would otherwise stay.
+    pub(crate) async fn find_ids<C: Connection>(
+        &self,
+        conn: &mut C,
+        group: &ConsumerGroup,
+        ids: Vec<Uuid>,
+    ) -> Result<Vec<Uuid>> {
+        let find = self.on_records(&self.sql.find_ids, group).bind(ids);
+        let mut found = Vec::new();
+        for mut row in rows(conn, find).await? {
+            self.size.set(row.take(0)?);
+            found.extend(row.take::<Option<Uuid>>(1)?);
+        }
+        Ok(found)
+    }
+
     /// Returns records that are as durable as a commit, so that their messages can be acknowledged.
     pub(crate) async fn find_durable<C: Connection>(&self, conn: &mut C, find: Query<'_>) -> Result<Vec<Found>> {
         let records = self.find(conn, find).await?;

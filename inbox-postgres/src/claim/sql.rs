@@ -28,6 +28,8 @@ pub(crate) struct ClaimSql {
     pub(crate) with_fingerprint: Inserts,
     /// Returns a [`record_row`] for each id that has a record.
     pub(crate) find: String,
+    /// Returns at least one row: the size of the table, and an id that has a record or NULL.
+    pub(crate) find_ids: String,
     /// Returns the size of the table.
     pub(crate) write_answer: String,
     pub(crate) find_answer: String,
@@ -54,6 +56,11 @@ impl ClaimSql {
             plain: Inserts::new(table, "", "$1, $2", "SELECT $1, unnest($2::uuid[])", "$3"),
             with_fingerprint: Inserts::new(table, ", fingerprint", "$1, $2, $3", ROWS_WITH_FINGERPRINTS, "$4"),
             find: find_records(table, "$2"),
+            find_ids: format!(
+                "SELECT {size}, found.event_id FROM (SELECT) AS once LEFT JOIN ({find}) AS found ON true",
+                size = size(table),
+                find = find_records(table, "$2"),
+            ),
             write_answer: format!(
                 "UPDATE {table} SET answer = $3 WHERE consumer_group = $1 AND event_id = $2 RETURNING {}",
                 size(table)

@@ -24,8 +24,7 @@ impl<P: Pool> Checkpoints for PostgresInbox<P> {
     }
 
     async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
-        let found = self.upkeep().find_records(group, ids).await?;
-        found.into_iter().map(|found| MessageId::from_uuid(found.id)).collect()
+        self.upkeep().recorded_ids(group, ids).await
     }
 
     /// Without the [index for purging](PostgresInbox::setup_sql), it reads at most 500,000 records, and never returns `false`.

@@ -24,6 +24,14 @@ impl<P: Pool> Maintenance<'_, P> {
         Ok(found)
     }
 
+    pub(crate) async fn recorded_ids(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
+        let ids = ids.iter().map(MessageId::as_uuid).collect();
+        let mut tx = self.db.begin_read_committed().await?;
+        let found = self.records.find_ids(tx.conn(), group, ids).await?;
+        tx.rollback().await?;
+        found.into_iter().map(MessageId::from_uuid).collect()
+    }
+
     pub(crate) async fn forget(&self, key: &Key) -> Result<bool> {
         let query = |sql| self.records.keyed(sql, key);
         let mut tx = self.db.begin_read_committed().await?;

@@ -1,6 +1,6 @@
 //! A message is found by its primary key, although the server's statistics are those of an empty table.
 
-use inbox_core::{Inbox, InboxStore, NewMessage, Outcome, Pending, Transactions};
+use inbox_core::{Checkpoints, Inbox, InboxStore, NewMessage, Outcome, Pending, Transactions};
 
 use crate::database::{Database, Store, id, process};
 use crate::without_keys::{HOUR, leases, park};
@@ -154,4 +154,28 @@ async fn plans_for_an_empty_table_of_records_end_when_it_grows() {
             assert_eq!(look_up(10).await, after_first, "the {growth} growth of {tables:?}");
         }
     }
+}
+
+#[tokio::test]
+async fn look_that_finds_no_record_notices_that_the_table_has_grown() {
+    const ROWS_READ: &str = "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relid = 'inbox_events'::regclass";
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await;
+    assert!(process(&inbox, "first").await.unwrap().may_acknowledge());
+    database
+        .run("ALTER TABLE inbox_events SET (autovacuum_enabled = off); ANALYZE inbox_events")
+        .await;
+    let look_often = async || {
+        for _ in 0..10 {
+            let found = inbox.store().may_have_records(inbox.group(), &[id("new")]).await;
+            assert!(found.unwrap().is_empty());
+        }
+    };
+    look_often().await;
+    let grow = "INSERT INTO inbox_events (consumer_group, event_id) \
+                SELECT 'billing', md5(n::text)::uuid FROM generate_series(1, 10000) AS n";
+    database.run(grow).await;
+    look_often().await;
+    let read = database.statistic(ROWS_READ).await;
+    assert!(read < 20_000, "{read}");
 }

@@ -13,7 +13,7 @@ use inbox_core::{
 use parking_lot::Mutex;
 
 use crate::engine::job::separate_id;
-use crate::engine::store::{AnyInbox, AnyTx, begin_own, with_store_timeout};
+use crate::engine::store::{AnyInbox, AnyTx, begin_own, may_have_records, with_store_timeout};
 
 /// How many records are looked up at a time.
 const CHUNK: usize = 500;
@@ -129,12 +129,7 @@ impl Checkpoints for Records {
 
     /// Takes any number of ids.
     async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
-        let Ok(rows) = self.rows() else { return Ok(ids.to_vec()) };
-        let mut found = Vec::new();
-        for chunk in ids.chunks(CHUNK) {
-            found.extend(with_store_timeout(&self.inbox, rows.may_have_records(group, chunk)).await?);
-        }
-        Ok(found)
+        may_have_records(&self.inbox, group, ids).await
     }
 }
 
