@@ -65,7 +65,7 @@ async fn warning_counts_reminders_apart_and_lasts_while_a_crashed_process_has_a_
     sleep(MINUTE).await;
     assert_eq!(logs.count_lines(&[GONE_BACK, "messages=2 ", "also runs 50 other"]), 1);
 
-    assert!(inbox.retry(id).await.unwrap());
+    assert!(inbox.store().retry(&inbox.key(id)).await.unwrap());
     sleep(3 * MINUTE).await;
     assert_eq!(effects(&inbox), ["waiting"]);
     assert!(logs.count_lines(&[GONE_BACK, "messages=1 "]) >= 2);

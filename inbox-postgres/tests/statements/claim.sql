@@ -59,6 +59,14 @@ SELECT a.event_id, record.*, octet_length(current_setting('synchronous_standby_n
              SELECT (extract(epoch FROM t.processed_at) * 1000000)::bigint, fingerprint FROM "inbox_events" t
              WHERE t.event_id = a.event_id AND t.consumer_group = (SELECT $1) LIMIT 1) AS record
 
+-- claim.find_ids
+SELECT (SELECT coalesce(nullif(pg_relation_size(to_regclass(E'"inbox_events"')), 0),
+             (SELECT pg_relation_size(relid) FROM pg_partition_tree(to_regclass(E'"inbox_events"')) WHERE isleaf LIMIT 1), 0)), found.event_id FROM (SELECT) AS once LEFT JOIN (SELECT a.event_id, record.*, octet_length(current_setting('synchronous_standby_names'))::bigint, (SELECT coalesce(nullif(pg_relation_size(to_regclass(E'"inbox_events"')), 0),
+             (SELECT pg_relation_size(relid) FROM pg_partition_tree(to_regclass(E'"inbox_events"')) WHERE isleaf LIMIT 1), 0))
+         FROM unnest((SELECT $2::uuid[])) AS a (event_id), (SELECT NULL::uuid AS fingerprint) AS missing, LATERAL (
+             SELECT (extract(epoch FROM t.processed_at) * 1000000)::bigint, fingerprint FROM "inbox_events" t
+             WHERE t.event_id = a.event_id AND t.consumer_group = (SELECT $1) LIMIT 1) AS record) AS found ON true
+
 -- claim.write_answer
 UPDATE "inbox_events" SET answer = $3 WHERE consumer_group = $1 AND event_id = $2 RETURNING (SELECT coalesce(nullif(pg_relation_size(to_regclass(E'"inbox_events"')), 0),
              (SELECT pg_relation_size(relid) FROM pg_partition_tree(to_regclass(E'"inbox_events"')) WHERE isleaf LIMIT 1), 0))
