@@ -14,6 +14,8 @@ use sqlx::{MySqlPool, raw_sql};
 use tokio::time::{sleep, timeout};
 
 const BAD_MESSAGES: u64 = 12;
+/// Of messages that fail together, a warning names only one in each round of five seconds.
+const NAMED_MESSAGES: usize = 4;
 const PATIENCE: Duration = Duration::from_secs(150);
 
 /// What becomes of the messages that fail.
@@ -23,8 +25,8 @@ enum Fate {
     WaitForSpace,
 }
 
-/// Runs messages with steps, for which `fail` fails, and good ones behind them. Returns the error of a dead letter, or the
-/// warnings if the messages wait.
+/// Runs messages with steps, for which `fail` fails, and good ones behind them. Returns the error of a dead letter, or
+/// the warnings if the messages wait.
 async fn check_neighbours<S: Transactions + Pending + Upkeep>(
     store: S,
     group: &str,
@@ -43,12 +45,12 @@ async fn check_neighbours<S: Transactions + Pending + Upkeep>(
     let counts = consumer.counts();
     let warnings = logs.clone();
     let traffic = async move {
-        let reported = || match fate {
-            Fate::DeadLetter => counts.get().dead,
-            Fate::WaitForSpace => warnings.count("out of space for this message") as u64,
+        let are_reported = || match fate {
+            Fate::DeadLetter => counts.get().dead == BAD_MESSAGES,
+            Fate::WaitForSpace => warnings.count("out of space for this message") >= NAMED_MESSAGES,
         };
         let mut sent = 0;
-        while reported() < BAD_MESSAGES || counts.get().processed < sent {
+        while !are_reported() || counts.get().processed < sent {
             if counts.get().processed == sent {
                 sent += 1;
                 broker.publish("good", &sent.to_string(), "");
