@@ -120,8 +120,8 @@ impl Builder {
     /// the credentials of the [URL](Servers). The user of a server without ACLs is `default`.
     ///
     /// The store calls `provide` for each new connection, so cache a token while it is valid. If the call fails or outlasts the
-    /// [timeout](Self::timeout), the error is [`ErrorKind::Unavailable`], and consumers try again. Idle connections close within
-    /// ten seconds, except for two. So the store needs a valid password at any time, and not only at its start.
+    /// [timeout](Self::timeout), the error is [`ErrorKind::Unavailable`], and consumers try again. All but two idle
+    /// connections close within ten seconds, so the store needs a valid password at any time.
     ///
     /// ```
     /// # async fn current_token() -> std::io::Result<String> { Ok(String::new()) }

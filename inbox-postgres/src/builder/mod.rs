@@ -158,8 +158,8 @@ impl<P> Builder<P> {
     /// The default is `true` for the pool of `PostgresInbox::connect` with
     /// [prepared statements](Self::prepared_statements), and otherwise `false`.
     ///
-    /// **Neither the pool's hooks nor PgBouncer's `server_reset_query_always` act between these transactions.** Turn this
-    /// off if they reset what a handler has set for the session, such as a tenant's role or `search_path`.
+    /// **Neither the pool's hooks nor PgBouncer's `server_reset_query_always` act between these transactions.** Turn
+    /// this off if they reset what a handler has set for the session, such as a tenant's role or `search_path`.
     ///
     /// A commit returns the connection after 16 transactions or 100 ms, if the pool has no free one, and if no message
     /// is ready. The option acts only with sqlx, and not with strict transactions, synchronous standbys, shards or steps.

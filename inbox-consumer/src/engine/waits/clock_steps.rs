@@ -1,7 +1,7 @@
 //! Warns when the store's clock has gone back, because all that was stored before then waits that much longer.
 //!
-//! It changes nothing, because a date in the future may be a single wrong row, and other processes may have longer leases.
-//! Stores also keep only when a message is due, and not its delay. So it is for an operator to decide which run now.
+//! It changes nothing, because a date in the future may be a single wrong row, and other processes may have longer
+//! leases. Stores also keep only when a message is due, and not its delay. So an operator decides which run now.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
