@@ -7,10 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 from statistics import median
+from typing import Generic, TypeVar
 
 BATCH = int(os.environ.get("BATCH", 500))
 
 Measure = Callable[[], list[float]]
+Figure = TypeVar("Figure")
 
 
 def is_wanted(title: str) -> bool:
@@ -18,11 +20,11 @@ def is_wanted(title: str) -> bool:
 
 
 @dataclass
-class Contender:
+class Contender(Generic[Figure]):
     name: str
-    measure: Measure
+    measure: Callable[[], list[Figure]]
     peak_mebibytes: Callable[[], float] | None = None
-    figures: list[float] = field(default_factory=list)
+    figures: list[Figure] = field(default_factory=list)
 
 
 @dataclass

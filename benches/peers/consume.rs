@@ -1,13 +1,14 @@
-//! The commands that run a consumer.
+//! The commands that run a consumer or a relay.
 
 use std::time::Duration;
 
 use inbox::postgres::PostgresInbox;
-use inbox::{Broker, Consumer, Message};
+use inbox::{Broker, Consumer, Message, Outbox, Transactions};
+use inbox_benches::producer::Confirming;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::driver::Driver;
+use crate::driver::{Driver, event};
 use crate::measure::{EFFECTS, commits, now, report};
 use crate::{Billing, Order, Result};
 
@@ -49,6 +50,21 @@ pub(crate) async fn in_batches<P: Driver>(inbox: Billing<P>, total: u32, size: u
     let run = consumer.run_batches(async |tx, batch| P::many(tx, batch.iter().map(|m| from_json(m)).collect()).await);
     run.await?;
     report(EFFECTS, total, rate.await?).await
+}
+
+pub(crate) async fn in_relay<P: Driver>(inbox: Billing<P>, total: u32) -> Result {
+    let outbox = Outbox::new(&inbox)?;
+    for first in (0..total).step_by(1_000) {
+        let events: Vec<_> = (first..total.min(first + 1_000)).map(event).collect();
+        let mut tx = inbox.store().begin().await?;
+        outbox.send_batch(&mut tx, events).await?;
+        inbox.store().commit(tx).await?;
+    }
+    let relay = outbox.relay(Confirming);
+    let counts = relay.counts();
+    let relay = relay.until(async move { println!("rate {}", commits(counts, total).await) });
+    assert_eq!(relay.run().await?.processed, u64::from(total));
+    Ok(())
 }
 
 /// Stops the consumer after `total` commits, and sends their rate.

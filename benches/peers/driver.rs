@@ -24,13 +24,20 @@ pub(crate) trait Driver: driver::Pool + Clone {
     async fn many(tx: &mut PostgresTx<Self>, numbers: Vec<i64>) -> Result;
 }
 
+/// Does without `NewMessage::json`, because the peers store no header either.
+pub(crate) fn order(n: u32) -> NewMessage {
+    NewMessage::new(format!("order-{n}"), serde_json::to_vec(&Order { n }).unwrap()).unwrap()
+}
+
+pub(crate) fn event(n: u32) -> NewMessage {
+    order(n).subject("orders")
+}
+
 /// Returns the time at its end.
 async fn enqueue_in<P: Driver, T: Send>(inbox: &Billing<P>, tx: &mut T, numbers: Range<u32>) -> Result<u128>
 where
     PostgresInbox<P>: EnqueueIn<T>,
 {
-    // Without `NewMessage::json`, because the peers store no header either.
-    let order = |n| NewMessage::new(format!("order-{n}"), serde_json::to_vec(&Order { n }).unwrap()).unwrap();
     if numbers.len() == 1 {
         assert_eq!(inbox.enqueue(tx, order(numbers.start)).await?, Enqueued::New);
     } else {

@@ -39,10 +39,14 @@ pub(crate) async fn with_writers<P: Driver>(pool: &P, inbox: &Billing<P>, total:
     report(ENQUEUED, total, rate(total - total / 10, start)).await
 }
 
-/// Enqueues at uneven intervals, so that a poll is not always early or late.
+/// The pauses are uneven, so that a poll is not always early or late.
+pub(crate) fn pause_before(n: u32) -> Duration {
+    Duration::from_millis(120 + u64::from(n) * 37 % 100)
+}
+
 pub(crate) async fn slowly<P: Driver>(pool: &P, inbox: &Billing<P>, total: u32) -> Result {
     for n in 0..total {
-        sleep(Duration::from_millis((120 + n * 37 % 100).into())).await;
+        sleep(pause_before(n)).await;
         println!("sent {n} {}", pool.enqueue(inbox, n..n + 1).await?);
     }
     // The wake-up follows the commit, and a service would still be running.

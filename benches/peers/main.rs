@@ -4,13 +4,14 @@
 //! `sqlx-unchained` without chained transactions, `sqlx-default` with sqlx's default pool, or `tokio-postgres`.
 //! The database is in `DATABASE_URL`.
 //!
-//! With `proxy PORT`, it is the proxy for all contenders.
+//! With `proxy PORT`, it is the proxy for all contenders. With `fleet VARIANT`, it is a process of a fleet.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
 mod consume;
 mod driver;
 mod enqueue;
+mod fleet;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod lasting;
@@ -47,6 +48,7 @@ async fn main() -> Result {
         ["sqlx-default", command @ ..] if !is_cargo => run(async |url| Ok(PgPool::connect(url).await?), command).await,
         ["sqlx-unchained", command @ ..] if !is_cargo => run(own_pool, command).await,
         ["tokio-postgres", command @ ..] if !is_cargo => run(deadpool_postgres::Pool::open, command).await,
+        ["fleet", variant, command @ ..] if !is_cargo => fleet::run(variant, command).await,
         ["proxy", port] if !is_cargo => {
             println!("port {}", latency::before(port.parse()?));
             std::future::pending().await
@@ -85,6 +87,7 @@ async fn run<P: Driver>(open: impl AsyncFn(&str) -> Result<P>, command: &[&str])
             lasting::consume(inbox, Duration::from_secs(seconds.parse()?), keys.parse()?).await
         }
         ["relay", seconds, keys] => lasting::relay(inbox, Duration::from_secs(seconds.parse()?), keys.parse()?).await,
+        ["publish", total] => consume::in_relay(inbox, total.parse()?).await,
         ["batch", total, size] => consume::in_batches(inbox, total.parse()?, size.parse()?).await,
         #[cfg(feature = "kafka")]
         ["kafka-batch", address, topic, total, size] => {

@@ -75,13 +75,15 @@ class Postgres:
 
     def processor_seconds(self) -> float:
         """Returns the time of all processes of the server, including those that have ended."""
-        main, ticks = (self.data / "postmaster.pid").read_text().split()[0], 0
-        for stat in Path("/proc").glob("[0-9]*/stat"):
+        main, seconds = (self.data / "postmaster.pid").read_text().split()[0], 0.0
+        for process in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
-                fields = stat.read_text().rpartition(")")[2].split()
-                if main in (stat.parent.name, fields[1]):
-                    ticks += sum(map(int, fields[11:15]))
-        return ticks / os.sysconf("SC_CLK_TCK")
+                fields = (process / "stat").read_text().rpartition(")")[2].split()
+                if main in (process.name, fields[1]):
+                    # The ticks of `stat` are too coarse for an idle process, but only they count ended children.
+                    seconds += int((process / "schedstat").read_text().split()[0]) / 1e9
+                    seconds += sum(map(int, fields[13:15])) / os.sysconf("SC_CLK_TCK")
+        return seconds
 
     def env(self, database: str) -> dict[str, str]:
         address = f"127.0.0.1:{self.port}/{database}"
