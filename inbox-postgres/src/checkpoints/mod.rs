@@ -2,31 +2,27 @@
 
 mod sql;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::store::internal::Consequence;
 use inbox_core::{CheckpointRows, CheckpointSwap, ConsumerGroup, Error, ErrorKind, Health, Key, Result};
 
 use self::sql::{CheckpointsSql, checkpoint_row, status_row};
-use crate::connection::{first_and_rest, ticks, time};
+use crate::connection::{ticks, time};
 use crate::driver::{Pool, Query, Row};
 use crate::schema::Names;
 use crate::schema::catalog::ROW_SECURITY_REMEDY;
-use crate::transaction::{Database, End, PostgresTx};
+use crate::transaction::{Database, PostgresTx};
 
 /// What the clones of a store share about checkpoints.
 pub(crate) struct CheckpointsState {
     pub(crate) sql: CheckpointsSql,
-    /// Whether the last look at the table has found no obstacle.
-    could_read: AtomicBool,
 }
 
 impl CheckpointsState {
     pub(crate) fn new(names: &Names) -> Self {
         Self {
             sql: CheckpointsSql::new(names),
-            could_read: AtomicBool::new(false),
         }
     }
 }
@@ -106,12 +102,7 @@ impl Obstacle {
 
 impl<P: Pool> CheckpointTable<'_, P> {
     pub(crate) async fn read(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
-        let (status, rows) = match self.read_in_script(group, prefix).await? {
-            Some(read) => read,
-            None => self.read_unless_refused(group, prefix).await?,
-        };
-        let can_read = status.no_reads.is_none();
-        self.state.could_read.store(can_read, Ordering::Relaxed);
+        let (status, rows) = self.read_unless_refused(group, prefix).await?;
         if let Some(obstacle) = status.no_reads {
             let (problem, remedy) = obstacle.problem_and_remedy(&self.db.names.checkpoints);
             return Err(Error::new(obstacle.kind(), format!("{problem}; {remedy}")));
@@ -158,28 +149,6 @@ impl<P: Pool> CheckpointTable<'_, P> {
             tx.rollback().await?;
         }
         Ok((status, rows))
-    }
-
-    /// The same in one request, if that is unlikely to fail. The rows only count if the status has no obstacle.
-    async fn read_in_script(&self, group: &ConsumerGroup, prefix: &str) -> Result<Option<(Status, NamesAndValues)>> {
-        if !self.state.could_read.load(Ordering::Relaxed) {
-            return Ok(None);
-        }
-        let sql = &self.state.sql;
-        let queries = [self.db.query(&sql.state), self.by_prefix(group.as_str(), prefix)];
-        let setup = &self.db.setups.read_committed;
-        let (rows, mut conn) = match self.db.try_script_and_hold(setup, &queries, End::Rollback).await {
-            Ok(Some(answer)) => answer,
-            Err(error) if error.is_retryable() => return Err(error),
-            // The status alone names the obstacle.
-            Ok(None) | Err(_) => return Ok(None),
-        };
-        let (status, rows) = first_and_rest(rows)?;
-        let status = Status::read(status)?;
-        if status.no_reads != Some(Obstacle::Standby) {
-            conn.give_back();
-        }
-        Ok(Some((status, names_and_values(rows)?)))
     }
 
     /// Warns if consumers would work without checkpoints. After that, `tx` can only be rolled back.

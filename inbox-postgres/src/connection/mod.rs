@@ -49,12 +49,6 @@ pub(crate) fn one(rows: Vec<Row>) -> Result<Row> {
     row.ok_or_else(|| Error::new(ErrorKind::Store, "the database returned no row"))
 }
 
-/// Separates the row of such a query from those of the next one.
-pub(crate) fn first_and_rest(mut rows: Vec<Row>) -> Result<(Row, Vec<Row>)> {
-    let rest = rows.split_off(rows.len().min(1));
-    Ok((one(rows)?, rest))
-}
-
 /// Collects the rows of a query with a single column.
 pub(crate) fn values<T: Column, C: FromIterator<T>>(rows: Vec<Row>) -> Result<C> {
     rows.into_iter().map(|mut row| row.take(0)).collect()

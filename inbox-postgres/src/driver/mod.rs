@@ -66,6 +66,7 @@ pub trait Pool: Clone + Send + Sync + 'static {
 
     /// Whether the driver implements `run_script`.
     #[doc(hidden)]
+    #[deprecated(note = "the store no longer reads it")]
     const RUNS_SCRIPTS: bool = false;
 
     /// Whether only closing a connection frees the buffers of its largest request and row.
@@ -144,6 +145,7 @@ pub trait Pool: Clone + Send + Sync + 'static {
 
     /// Sends the statements of a whole transaction as one simple query. Returns the rows of each, if all have succeeded.
     #[doc(hidden)]
+    #[deprecated(note = "the store no longer calls it")]
     fn run_script(
         _conn: &mut Self::Connection,
         _script: &str,
@@ -369,44 +371,26 @@ impl Value<'_> {
 
 /// A row of a result. To create it, collect the values of its columns.
 #[derive(Debug, Clone)]
-pub struct Row(Columns);
+pub struct Row(Vec<Value<'static>>);
 
-#[derive(Debug, Clone)]
-enum Columns {
-    Typed(Vec<Value<'static>>),
-    Texts(TextRow),
-}
-
-/// The columns of a row in PostgreSQL's text format. Not every driver tells their types.
-pub(crate) type TextRow = Vec<Option<String>>;
+/// The columns of a row in PostgreSQL's text format.
+type TextRow = Vec<Option<String>>;
 
 impl FromIterator<Value<'static>> for Row {
     fn from_iter<I: IntoIterator<Item = Value<'static>>>(columns: I) -> Self {
-        Self(Columns::Typed(columns.into_iter().collect()))
+        Self(columns.into_iter().collect())
     }
 }
 
 impl Row {
-    pub(crate) const fn from_texts(texts: TextRow) -> Self {
-        Self(Columns::Texts(texts))
-    }
-
     /// Returns about how many bytes a row of a query has.
     pub(crate) fn size(&self) -> usize {
-        match &self.0 {
-            Columns::Typed(values) => values.iter().map(Value::size).sum(),
-            Columns::Texts(texts) => texts.iter().flatten().map(String::len).sum(),
-        }
+        self.0.iter().map(Value::size).sum()
     }
 
     /// Moves the value of a column out of the row.
     pub(crate) fn take<T: Column>(&mut self, column: usize) -> Result<T> {
-        let value = match &mut self.0 {
-            Columns::Typed(values) => values.get_mut(column).map(|value| std::mem::replace(value, NULL)),
-            Columns::Texts(texts) => texts
-                .get_mut(column)
-                .and_then(|text| text.take().map_or(Some(NULL), T::PARSE)),
-        };
+        let value = self.0.get_mut(column).map(|value| std::mem::replace(value, NULL));
         value.and_then(T::read).ok_or_else(|| {
             let message = "a column of the inbox's tables has the wrong type; compare them with `setup_sql`";
             Error::new(ErrorKind::Schema, message)
@@ -414,19 +398,12 @@ impl Row {
     }
 }
 
-type Parse = fn(String) -> Option<Value<'static>>;
-
 /// A Rust type for the values of a column.
 pub(crate) trait Column: Sized {
-    /// Converts a column of a [`TextRow`].
-    const PARSE: Parse;
-
     fn read(value: Value<'static>) -> Option<Self>;
 }
 
 impl<T: Column> Column for Option<T> {
-    const PARSE: Parse = T::PARSE;
-
     fn read(value: Value<'static>) -> Option<Self> {
         if value.is_null() {
             return Some(None);
@@ -437,8 +414,6 @@ impl<T: Column> Column for Option<T> {
 
 /// A `boolean` that was cast to `text`.
 impl Column for bool {
-    const PARSE: Parse = String::PARSE;
-
     fn read(value: Value<'static>) -> Option<Self> {
         String::read(value)?.parse().ok()
     }
@@ -446,22 +421,14 @@ impl Column for bool {
 
 /// The bytes of any number of ids. One such value is cheaper to send and read than a row per id.
 impl Column for Vec<Uuid> {
-    const PARSE: Parse = Vec::<u8>::PARSE;
-
     fn read(value: Value<'static>) -> Option<Self> {
         let bytes = Option::<Vec<u8>>::read(value)?.unwrap_or_default();
         bytes.chunks(16).map(|id| Uuid::from_slice(id).ok()).collect()
     }
 }
 
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits = text.strip_prefix(r"\x")?;
-    let byte = |start: usize| u8::from_str_radix(digits.get(start..start + 2)?, 16).ok();
-    (0..digits.len()).step_by(2).map(byte).collect()
-}
-
 macro_rules! convert {
-    ($($variant:ident: $type:ty = |$text:ident| $parse:expr,)*) => {$(
+    ($($variant:ident: $type:ty,)*) => {$(
         impl From<$type> for Value<'_> {
             fn from(value: $type) -> Self {
                 Some(value).into()
@@ -475,8 +442,6 @@ macro_rules! convert {
         }
 
         impl Column for $type {
-            const PARSE: Parse = |$text| $parse.map(<$type as Into<Value>>::into);
-
             fn read(value: Value<'static>) -> Option<Self> {
                 match value {
                     Value::$variant(value) => value.map(Into::into),
@@ -488,10 +453,10 @@ macro_rules! convert {
 }
 
 convert! {
-    Uuid: Uuid = |text| text.parse().ok(),
-    BigInt: i64 = |text| text.parse().ok(),
-    Text: String = |text| Some(text),
-    Bytes: Vec<u8> = |text| from_hex(&text),
+    Uuid: Uuid,
+    BigInt: i64,
+    Text: String,
+    Bytes: Vec<u8>,
 }
 
 impl<'a> From<&'a str> for Value<'a> {

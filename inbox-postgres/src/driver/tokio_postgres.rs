@@ -10,7 +10,7 @@ use deadpool_postgres::tokio_postgres::{self, Client, Error, SimpleQueryMessage,
 use deadpool_postgres::{ClientWrapper, Object, PoolError, StatementCache};
 use inbox_core::{BoxError, ErrorKind};
 
-use super::{Cause, Connection, Pool, Query, Row, SpareConnection, TextRow, Transaction, Value};
+use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value};
 
 /// A client with an open transaction.
 ///
@@ -30,7 +30,6 @@ impl Deref for PoolClient {
 impl Pool for deadpool_postgres::Pool {
     type Connection = PoolClient;
 
-    const RUNS_SCRIPTS: bool = true;
     const KEEPS_BUFFERS: bool = true;
 
     async fn acquire(&self) -> Result<PoolClient, BoxError> {
@@ -72,19 +71,6 @@ impl Pool for deadpool_postgres::Pool {
         };
         let number = |column| row.get(column).map(str::parse).transpose().map(Value::BigInt);
         Ok(Some((0..row.len()).map(number).collect::<Result<_, _>>()?))
-    }
-
-    async fn run_script(conn: &mut PoolClient, script: &str) -> Result<Vec<Vec<TextRow>>, BoxError> {
-        let mut results = Vec::new();
-        let mut rows = Vec::new();
-        for message in conn.simple_query(script).await? {
-            match message {
-                SimpleQueryMessage::Row(row) => rows.push(texts(&row)?),
-                SimpleQueryMessage::CommandComplete(_) => results.push(std::mem::take(&mut rows)),
-                _ => {}
-            }
-        }
-        Ok(results)
     }
 
     fn close(conn: PoolClient) {
@@ -169,12 +155,6 @@ fn argument<'a>(value: &'a Value<'_>) -> (&'a (dyn ToSql + Sync), Type) {
 
 fn untyped<T: Copy>(arguments: &[(T, Type)]) -> Vec<T> {
     arguments.iter().map(|(value, _)| *value).collect()
-}
-
-fn texts(row: &tokio_postgres::SimpleQueryRow) -> Result<TextRow, Error> {
-    (0..row.len())
-        .map(|column| Ok(row.try_get(column)?.map(str::to_owned)))
-        .collect()
 }
 
 fn read(row: &tokio_postgres::Row) -> Result<Row, Error> {

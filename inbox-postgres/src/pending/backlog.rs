@@ -1,8 +1,9 @@
 //! What a store remembers about the pending messages of a group between calls. None of it affects correctness.
 
+use std::mem;
 use std::time::{Duration, Instant};
 
-use inbox_core::PendingState;
+use inbox_core::{PendingMessage, PendingState};
 
 /// The result of a cheap look at a group.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -13,51 +14,51 @@ pub(crate) struct Glance {
     pub(crate) has_keys: bool,
 }
 
-/// What a take will probably find.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Prospect {
-    Nothing,
-    /// The group was idle, and the server has just told of a new message. The last ones had no ordering key.
-    NewMessage,
-    /// Any messages.
-    Work,
+/// What has come before a take.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Occasion {
+    #[default]
+    Poll,
+    Wakeup,
 }
 
-/// An older wake-up does not show that the server still answers.
-const WAKEUP_EXPIRY: Duration = Duration::from_millis(100);
-
 #[derive(Default)]
-#[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Backlog {
     /// Since when takes have done without a glance.
     busy_since: Option<Instant>,
     /// As of the last glance.
     has_keys: bool,
-    was_due: bool,
-    /// As of the last glance that has seen a message.
-    uses_keys: bool,
-    /// As of the last take that has got a message.
-    pub(super) has_standbys: bool,
-    woken_at: Option<Instant>,
+    /// Whether takes have only got single messages without keys after wake-ups, since one has found nothing.
+    pub(super) is_idle: bool,
+    /// Whether the last take after a wake-up has got a message without a key. In a fleet, most get nothing.
+    trusts_wakeups: bool,
+    next_occasion: Occasion,
     sweep: Sweep,
 }
 
 impl Backlog {
-    /// Returns the prospect of a take that begins now. A wake-up counts only for one.
-    pub(crate) fn start_take(&mut self) -> Prospect {
-        let is_idle = self.busy_since.is_none() && !self.was_due;
-        let Some(woken_at) = self.woken_at.take() else {
-            return if is_idle { Prospect::Nothing } else { Prospect::Work };
-        };
-        if is_idle && !self.uses_keys && !self.has_standbys && woken_at.elapsed() < WAKEUP_EXPIRY {
-            return Prospect::NewMessage;
-        }
-        self.busy_since.get_or_insert(woken_at);
-        Prospect::Work
+    pub(crate) const fn note_wakeup(&mut self) {
+        self.next_occasion = Occasion::Wakeup;
     }
 
-    pub(crate) fn note_wakeup(&mut self) {
-        self.woken_at = Some(Instant::now());
+    /// A wake-up counts only for one take.
+    pub(crate) fn start_take(&mut self) -> Occasion {
+        let occasion = mem::take(&mut self.next_occasion);
+        if occasion == Occasion::Wakeup && self.trusts_wakeups {
+            self.set_busy(true);
+        }
+        occasion
+    }
+
+    pub(crate) fn end_take(&mut self, occasion: Occasion, taken: &[PendingMessage]) {
+        if occasion == Occasion::Wakeup {
+            self.trusts_wakeups = taken.first().is_some_and(|first| first.ordering_key.is_none());
+        }
+        let is_lone_message = self.is_idle && taken.len() == 1;
+        if taken.is_empty() || is_lone_message {
+            self.set_busy(false);
+        }
+        self.is_idle = taken.is_empty() || (is_lone_message && occasion == Occasion::Wakeup && self.trusts_wakeups);
     }
 
     /// Returns what the next take can assume, or `None` if it should begin with a glance.
@@ -72,10 +73,6 @@ impl Backlog {
     pub(crate) fn note_glance(&mut self, glance: Glance) {
         self.busy_since = glance.due.map(|_| Instant::now());
         self.has_keys = glance.has_keys;
-        self.was_due = glance.due.is_some();
-        if self.was_due || self.has_keys {
-            self.uses_keys = self.has_keys;
-        }
     }
 
     /// Notes whether the next take is likely to find a message.

@@ -37,7 +37,7 @@ impl<P: Pool> PendingTable<'_, P> {
             self.count_within(group, &bounds, surveyor).await?
         } else {
             let count = self.on_pending(&self.sql.messages.count, group);
-            self.inspect_often(&self.db.setups.read_committed, count).await?
+            self.inspect(&self.db.setups.read_committed, count).await?
         };
         surveyor.spent(began.elapsed());
         let mut counts = PendingCounts::default();

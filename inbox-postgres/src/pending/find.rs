@@ -7,10 +7,9 @@ use inbox_core::{ConsumerGroup, Key, PendingMessage, PendingState, Result, Schem
 
 use super::PendingTable;
 use super::row::{read, stored_key};
-use crate::connection::{first_and_rest, ticks, values};
+use crate::connection::{ticks, values};
 use crate::driver::{Pool, Query, Row};
-use crate::schema::catalog::schema_version;
-use crate::transaction::{End, PostgresTx};
+use crate::transaction::PostgresTx;
 
 impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn blocked_keys(
@@ -43,7 +42,7 @@ impl<P: Pool> PendingTable<'_, P> {
         let states: Vec<String> = states.iter().map(|state| state.as_str().to_owned()).collect();
         let list = self.on_pending(&self.sql.messages.list, group).bind(states);
         let list = bind_page(list, after, limit);
-        let rows = self.inspect_often(&self.db.setups.in_index_order, list).await?;
+        let rows = self.inspect(&self.db.setups.in_index_order, list).await?;
         rows.into_iter().map(|row| read(row, group)).collect()
     }
 
@@ -57,18 +56,6 @@ impl<P: Pool> PendingTable<'_, P> {
         let rows = tx.rows(query).await?;
         tx.rollback().await?;
         Ok(rows)
-    }
-
-    /// Like [`inspect`](Self::inspect), for a query without payloads that idle consumers repeat.
-    pub(super) async fn inspect_often(&self, setup: &str, query: Query<'_>) -> Result<Vec<Row>> {
-        let queries = [self.db.query(schema_version(&self.db.names)), query.clone()];
-        if let Some(rows) = self.db.try_script(setup, &queries, End::Rollback).await? {
-            let (mut version, rows) = first_and_rest(rows)?;
-            if version.take::<Option<i64>>(0)? == Some(SchemaVersion::CURRENT.get().into()) {
-                return Ok(rows);
-            }
-        }
-        self.inspect(setup, query).await
     }
 }
 

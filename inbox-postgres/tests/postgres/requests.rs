@@ -1,4 +1,4 @@
-//! Counts the requests of idle consumers, and tests the transactions that they send in one request.
+//! Counts the requests of idle consumers.
 
 use std::time::{Duration, Instant};
 
@@ -20,8 +20,11 @@ use crate::without_keys::HOUR;
 /// With this message, sqlx's pool tests a connection. It has no statement.
 const PING: &[u8] = b"S\0\0\0\x04";
 
-/// Like `for_each_driver`, for those that send a whole transaction in one request.
-macro_rules! for_drivers_with_scripts {
+/// It sends this when a connection returns.
+const RELEASE: &[u8] = b"Q\0\0\0\x0dROLLBACK\0";
+
+/// Like `for_each_driver`, for those that can do without prepared statements.
+macro_rules! for_plain_drivers {
     ($($test:ident),*) => {$(
         mod $test {
             #[tokio::test]
@@ -44,10 +47,10 @@ macro_rules! for_drivers_with_scripts {
     )*};
 }
 
-for_drivers_with_scripts!(
-    handler_starts_three_requests_after_a_wakeup,
-    each_look_of_an_idle_consumer_is_one_request,
-    one_request_takes_the_whole_message_and_commits_its_attempt,
+for_plain_drivers!(
+    handler_starts_five_requests_after_a_wakeup,
+    looks_of_an_idle_consumer_are_prepared,
+    take_returns_the_whole_message_and_commits_its_attempt,
     clients_of_pgbouncer_get_their_own_answers
 );
 for_each_driver!(consumers_with_pools_of_one_share_the_work_at_repeatable_read);
@@ -65,20 +68,15 @@ async fn inbox_on<P: Pool>(pool: P, database: &Database) -> Inbox<PostgresInbox<
     inbox
 }
 
-/// Returns the requests with statements since the last call.
+/// Returns the requests with statements since the last call, without those of the pool.
 fn statements(proxy: &Proxy) -> Vec<String> {
-    let requests = proxy.requests().into_iter().filter(|request| request != PING);
+    let requests = proxy
+        .requests()
+        .into_iter()
+        .filter(|request| request != PING && !request.starts_with(RELEASE));
     requests
         .map(|request| String::from_utf8_lossy(&request).into_owned())
         .collect()
-}
-
-fn is_whole(request: &str, end: &str) -> bool {
-    request.contains("BEGIN;") && request.ends_with(&format!("; {end}\0"))
-}
-
-fn is_whole_take(request: &str) -> bool {
-    is_whole(request, "COMMIT") && request.contains("attempts + 1")
 }
 
 fn numbered(number: u32) -> NewMessage {
@@ -100,7 +98,7 @@ async fn take<P: Pool>(inbox: &Inbox<PostgresInbox<P>>) -> Vec<PendingMessage> {
 }
 
 /// The first messages also prepare statements, and others meet a poll. So this waits for some that do neither.
-async fn handler_starts_three_requests_after_a_wakeup<D: Driver>() {
+async fn handler_starts_five_requests_after_a_wakeup<D: Driver>() {
     let database = Database::new(2).await;
     let producer = database.inbox().await;
     let (proxy, url) = behind_a_proxy(&database);
@@ -108,37 +106,36 @@ async fn handler_starts_three_requests_after_a_wakeup<D: Driver>() {
     let store = D::listening(PostgresInbox::builder(pool), &url).schema(&database.schema);
     let inbox = Inbox::new(store.build().unwrap(), "billing").unwrap();
     let (started, mut starts) = mpsc::unbounded_channel();
-    let consumer = Consumer::from_store(inbox).run(async |_, _| started.send(statements(&proxy)));
+    let consumer = Consumer::from_store(inbox).concurrency(2);
+    let consumer = consumer.run(async |_, _| started.send(statements(&proxy)));
     let (mut sent, mut quick) = (0, 0);
-    let three_are_quick = eventually("a take, a begin and a settle are enough", async || {
+    let three_are_quick = eventually("three for the take, a begin and a settle are enough", async || {
         sleep(Duration::from_millis(100)).await;
         sent += 1;
         proxy.requests();
         enqueue(&producer, numbered(sent)).await;
-        let mut requests = starts.recv().await.unwrap();
-        let begins_with_the_take = requests.first().is_some_and(|first| is_whole_take(first));
-        // The next poll runs beside the handler's transaction.
-        requests.retain(|request| !is_whole(request, "ROLLBACK"));
-        quick += u32::from(begins_with_the_take && requests.len() == 3);
+        let requests = starts.recv().await.unwrap();
+        quick += u32::from(requests.len() == 5 && requests[2].contains("; COMMIT"));
         quick == 3
     });
     run_during(consumer, three_are_quick).await;
 }
 
 /// A survey or a sweep can add one.
-async fn each_look_of_an_idle_consumer_is_one_request<D: Driver>() {
+async fn looks_of_an_idle_consumer_are_prepared<D: Driver>() {
     let database = Database::new(1).await;
     let (proxy, url) = behind_a_proxy(&database);
     let inbox = inbox_on(D::connect(&url, &[], 1).await.unwrap(), &database).await;
     enqueue(&inbox, numbered(0).ordering_key("customer").delay(HOUR)).await;
-    eventually("four looks are four requests", async || {
+    eventually("the take has three requests, and each other look four", async || {
         proxy.requests();
         assert!(take(&inbox).await.is_empty());
         assert_eq!(inbox.paused_since().await.unwrap(), None);
         assert_eq!(inbox.count_pending().await.unwrap().waiting, 1);
         let listed = inbox.store().list_pending(inbox.group(), None, None, 1).await;
         assert_eq!(listed.unwrap().len(), 1);
-        statements(&proxy).len() == 4
+        let requests = statements(&proxy);
+        requests.len() == 15 && !requests.iter().any(|request| request.contains("SELECT"))
     })
     .await;
 }
@@ -160,47 +157,38 @@ async fn idle_consumer_and_relay_are_quiet() {
             statuses.iter().all(|status| status.get().is_ready())
         })
         .await;
-        eventually("they send at most 600 requests a minute", async || {
+        eventually("they send at most 1,500 requests a minute", async || {
             proxy.requests();
             let began = Instant::now();
             sleep(Duration::from_secs(4)).await;
             let requests = u32::try_from(statements(&proxy).len()).unwrap();
             let per_minute = f64::from(requests) * 60.0 / began.elapsed().as_secs_f64();
             println!("{per_minute:.0} requests a minute");
-            (240.0..=600.0).contains(&per_minute)
+            (720.0..=1_500.0).contains(&per_minute)
         })
         .await;
     };
     run_during(service, watch).await;
 }
 
-async fn one_request_takes_the_whole_message_and_commits_its_attempt<D: Driver>() {
+async fn take_returns_the_whole_message_and_commits_its_attempt<D: Driver>() {
     const ODD: &str = "$1 '\"\\' -- ü";
     let database = Database::new(1).await;
-    let (proxy, url) = behind_a_proxy(&database);
     let settings = ["bytea_output=escape", "standard_conforming_strings=off"].map(String::from);
-    let pool = D::connect(&url, &settings, 1).await.unwrap();
+    let pool = D::connect(&postgres_url(), &settings, 1).await.unwrap();
     let store = PostgresInbox::builder(pool).schema(&database.schema).table(ODD);
     let inbox = Inbox::new(store.build().unwrap(), ODD).unwrap();
     inbox.setup().await.unwrap();
     let payload: Vec<u8> = (0..=255).collect();
-    let mut sent = 0;
-    eventually("a take is one request", async || {
-        assert!(take(&inbox).await.is_empty());
-        sent += 1;
-        let message = NewMessage::new(format!("{ODD} {sent}"), payload.clone()).unwrap();
-        enqueue(&inbox, message.subject(ODD).header("name", ODD)).await;
-        proxy.requests();
-        let taken = take(&inbox).await.remove(0);
-        let stored = inbox.find_pending(taken.message.id).await.unwrap().unwrap();
-        assert_eq!((stored.message.attempt, &stored.message.payload), (1, &payload));
-        assert_eq!(
-            (&taken.message, taken.available_at),
-            (&stored.message, stored.available_at)
-        );
-        statements(&proxy).iter().any(|request| is_whole_take(request))
-    })
-    .await;
+    let message = NewMessage::new(ODD, payload.clone()).unwrap();
+    enqueue(&inbox, message.subject(ODD).header("name", ODD)).await;
+    let taken = take(&inbox).await.remove(0);
+    let stored = inbox.find_pending(taken.message.id).await.unwrap().unwrap();
+    assert_eq!((stored.message.attempt, &stored.message.payload), (1, &payload));
+    assert_eq!(
+        (&taken.message, taken.available_at),
+        (&stored.message, stored.available_at)
+    );
 }
 
 #[tokio::test]
@@ -234,27 +222,35 @@ async fn take_without_standbys_needs_no_confirmation() {
         enqueue(&producer, numbered(sent)).await;
         proxy.requests();
         assert_eq!(take(&inbox).await.len(), 1);
-        let mut requests = statements(&proxy);
+        let requests = statements(&proxy);
         assert!(!requests.iter().any(|request| request.contains("wal_senders")));
-        // The pool sends this when a connection returns.
-        requests.retain(|request| !request.contains("ROLLBACK\0"));
         requests.len() == 3
     })
     .await;
 }
 
-/// A frozen server would run such a request when nobody waits for its messages any more.
 #[tokio::test]
-async fn take_without_a_fresh_wakeup_does_not_commit_by_itself() {
+async fn lost_race_does_without_the_statement_for_keys() {
     let database = Database::new(1).await;
     let (proxy, url) = behind_a_proxy(&database);
     let inbox = inbox_on(sqlx::PgPool::connect(&url).await.unwrap(), &database).await;
-    assert!(take(&inbox).await.is_empty());
     enqueue(&inbox, numbered(0)).await;
-    sleep(Duration::from_millis(100)).await;
-    proxy.requests();
+    let mut winner = database.pool.begin().await.unwrap();
+    let lock = sqlx::query("SELECT FROM inbox_pending FOR UPDATE");
+    lock.execute(&mut *winner).await.unwrap();
+    let has_prepared_it = || {
+        statements(&proxy)
+            .iter()
+            .any(|request| request.contains("followers AS"))
+    };
+    assert!(take(&inbox).await.is_empty());
+    assert!(!has_prepared_it());
+
+    enqueue(&inbox, numbered(1).ordering_key("customer")).await;
     assert_eq!(take(&inbox).await.len(), 1);
-    assert!(!statements(&proxy).iter().any(|request| is_whole_take(request)));
+    assert!(has_prepared_it());
+    winner.rollback().await.unwrap();
+    assert_eq!(take(&inbox).await.len(), 1);
 }
 
 #[tokio::test]

@@ -267,6 +267,10 @@ SELECT CASE WHEN (SELECT true FROM "inbox_pending" p WHERE p.consumer_group COLL
              AND p.available_at >= coalesce((timestamptz 'epoch' + $3 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at LIMIT 1) THEN 'running' WHEN (SELECT true FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'waiting' AND NOT p.is_behind
              AND p.available_at >= coalesce((timestamptz 'epoch' + $2 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at LIMIT 1) THEN 'waiting' END, coalesce(CASE WHEN $2 IS NULL THEN (SELECT true FROM "inbox_pending" q WHERE q.consumer_group COLLATE "POSIX" = $1 AND q.ordering_key COLLATE "POSIX" >= '' AND q.state NOT IN ('dead', 'discarded', 'leased') ORDER BY q.ordering_key COLLATE "POSIX", q.position LIMIT 1) END, false)::text
 
+-- take.any_unlocked
+SELECT p.event_id FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'waiting' AND NOT p.is_behind
+             AND p.available_at >= coalesce((timestamptz 'epoch' + $2 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at LIMIT 1 FOR UPDATE SKIP LOCKED
+
 -- take.take
 WITH interrupted AS MATERIALIZED (
              SELECT place, event_id, ordering_key, position, state, bytes FROM (SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0) AS bytes,
@@ -348,20 +352,6 @@ WITH due AS MATERIALIZED (
          ) UPDATE "inbox_pending" p SET state = 'running', attempts = p.attempts + 1, token = greatest(p.token + 1, (SELECT (date_part('epoch', clock_timestamp()) * 1000000)::bigint)),
              available_at = (SELECT clock_timestamp() + $3 * interval '1 microsecond'), is_behind = false
          WHERE p.ctid = ANY (ARRAY(SELECT place FROM due WHERE CASE WHEN coalesce(CASE WHEN $5 IS NULL THEN (SELECT true FROM "inbox_pending" q WHERE q.consumer_group COLLATE "POSIX" = $1 AND q.ordering_key COLLATE "POSIX" >= '' AND q.state NOT IN ('dead', 'discarded', 'leased') ORDER BY q.ordering_key COLLATE "POSIX", q.position LIMIT 1) END, (SELECT true FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'running' AND NOT p.is_behind
-             AND p.available_at >= coalesce((timestamptz 'epoch' + $6 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at LIMIT 1)) IS NULL
-             THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due) END)) RETURNING p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
-    (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
-    (date_part('epoch', p.available_at) * 1000000)::bigint, p.headers, p.payload, p.position,
-             octet_length(current_setting('synchronous_standby_names'))::bigint, (SELECT pg_relation_size(to_regclass(E'"inbox_pending"')))
-
--- take.new_without_keys
-WITH due AS MATERIALIZED (
-             SELECT p.ctid AS place, p.ordering_key, octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0) AS bytes FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'waiting' AND NOT p.is_behind
-             AND p.available_at >= coalesce((timestamptz 'epoch' + $5 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at
-             LIMIT $2 FOR UPDATE SKIP LOCKED
-         ) UPDATE "inbox_pending" p SET state = 'running', attempts = p.attempts + 1, token = greatest(p.token + 1, (SELECT (date_part('epoch', clock_timestamp()) * 1000000)::bigint)),
-             available_at = (SELECT clock_timestamp() + $3 * interval '1 microsecond'), is_behind = false
-         WHERE p.ctid = ANY (ARRAY(SELECT place FROM due WHERE CASE WHEN coalesce(nullif(current_setting('synchronous_standby_names') <> '', false), (SELECT true FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'running' AND NOT p.is_behind
              AND p.available_at >= coalesce((timestamptz 'epoch' + $6 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at LIMIT 1)) IS NULL
              THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= $4 FROM due) END)) RETURNING p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,

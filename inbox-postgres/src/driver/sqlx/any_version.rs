@@ -2,7 +2,6 @@
 
 use std::error::Error as StdError;
 
-use futures_util::TryStreamExt;
 use inbox_core::{BoxError, ErrorKind, async_trait};
 
 use super::{
@@ -10,14 +9,12 @@ use super::{
     PoolConnection, Postgres, SqlxConnection as _, SqlxQuery, SqlxRow as _, SqlxTransaction, TypeInfo as _,
     queue_rollback, raw_sql, trusted,
 };
-use crate::driver::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, TextRow, Value};
+use crate::driver::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Value};
 
 const LARGE_QUERY_BYTES: usize = 256 << 10;
 
 impl Pool for PgPool {
     type Connection = PoolConnection<Postgres>;
-
-    const RUNS_SCRIPTS: bool = true;
 
     async fn acquire(&self) -> Result<Self::Connection, BoxError> {
         Ok(Self::acquire(self).await?)
@@ -59,19 +56,6 @@ impl Pool for PgPool {
         // would return the connection to the pool in any state, so the store takes over from it.
         std::mem::forget(guard);
         Ok(())
-    }
-
-    async fn run_script(conn: &mut Self::Connection, script: &str) -> Result<Vec<Vec<TextRow>>, BoxError> {
-        let mut answers = super::Executor::fetch_many(&mut **conn, raw_sql(trusted(script)));
-        let mut results = Vec::new();
-        let mut rows = Vec::new();
-        while let Some(end_or_row) = answers.try_next().await? {
-            match end_or_row.right() {
-                Some(row) => rows.push(texts(&row)?),
-                None => results.push(std::mem::take(&mut rows)),
-            }
-        }
-        Ok(results)
     }
 
     async fn end(conn: &mut Self::Connection, statements: &str) -> Result<(), BoxError> {
@@ -154,10 +138,6 @@ fn prepare<'q>(query: &'q Query<'_>) -> SqlxQuery<'q, Postgres, PgArguments> {
         };
     }
     statement
-}
-
-fn texts(row: &PgRow) -> Result<TextRow, Error> {
-    (0..row.len()).map(|column| row.try_get_unchecked(column)).collect()
 }
 
 pub(in crate::driver) fn read(row: &PgRow) -> Result<Row, Error> {

@@ -35,7 +35,7 @@ use crate::driver::{Pool, Query};
 /// Without bounds, a survey is due once searches have taken this long.
 const WORTH_A_SURVEY: Duration = Duration::from_millis(20);
 
-/// Idle polls may take this many times as long. Most of their time is the way to the server, and no message waits for them.
+/// The takes of an idle consumer may last this many times as long. Most of their time is the way to the server, or a commit.
 const IDLE_DISCOUNT: u32 = 10;
 
 /// With bounds, a survey is due once they have taken this many times as long as the last survey, or else after [`SURVEY_INTERVAL`].
@@ -177,7 +177,7 @@ impl Surveyor {
         Ok(self.state.lock().bounds.clone())
     }
 
-    pub(crate) fn has_bounds(&self) -> bool {
+    fn has_bounds(&self) -> bool {
         self.state.lock().bounds.is_some()
     }
 
@@ -195,7 +195,7 @@ impl Surveyor {
         state.searched += time;
     }
 
-    /// The same for the poll of an idle consumer.
+    /// The same for a take of an idle consumer.
     pub(crate) fn spent_idly(&self, time: Duration) {
         self.spent(if self.has_bounds() { time } else { time / IDLE_DISCOUNT });
     }

@@ -10,11 +10,10 @@ use super::need::Need;
 use super::pause::Pause;
 use super::writers::{Searches, Writers};
 use super::{Bounds, State};
-use crate::connection::one;
 use crate::driver::{Pool, Row};
 use crate::pending::PendingTable;
 use crate::pending::sql::bounds::{server_row, times_row};
-use crate::transaction::{End, PostgresTx};
+use crate::transaction::PostgresTx;
 
 /// The shortest time between two searches from the start.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(2);
@@ -40,9 +39,6 @@ impl Survey {
         group: &ConsumerGroup,
         state: &Mutex<State>,
     ) -> Result<Option<(Bounds, Duration)>> {
-        if self.still_has_no_need(table, state).await? {
-            return Ok(None);
-        }
         let mut tx = table.db.begin_in_index_order().await?;
         let began = Instant::now();
         let found = self.move_on(table, &mut tx, group, state).await?;
@@ -66,20 +62,6 @@ impl Survey {
             self.pause = Pause::after(began.elapsed(), SHORTEST_PAUSE);
         }
         Ok(Some((bounds, took)))
-    }
-
-    /// Most surveys end here, after one request.
-    async fn still_has_no_need<P: Pool>(&mut self, table: &PendingTable<'_, P>, state: &Mutex<State>) -> Result<bool> {
-        if self.need.exists() {
-            return Ok(false);
-        }
-        let server = [table.db.query(&table.sql.bounds.server)];
-        let setup = &table.db.setups.in_index_order;
-        let Some(rows) = table.db.try_script(setup, &server, End::Rollback).await? else {
-            return Ok(false);
-        };
-        self.note_server(&mut one(rows)?, state)?;
-        Ok(!self.need.exists())
     }
 
     /// Notes a [`server_row`], and forgets the bounds if they no longer hold or are no longer needed.

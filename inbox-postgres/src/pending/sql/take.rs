@@ -42,14 +42,13 @@ use crate::transaction::HAS_STANDBYS;
 pub(crate) struct TakeSql {
     /// Takes the bounds for times. Returns a `glance_row`.
     pub(crate) glance: String,
+    /// Takes the bounds for times. Returns a row if a waiting message is due that nobody else has locked.
+    pub(crate) any_unlocked: String,
     /// Takes `TakeArguments` and the bounds. Returns a `take_row` for each leased message.
     pub(crate) take: String,
     /// Takes `WithoutKeysArguments` and the bounds for times. Leases the next waiting messages if the group has no keys, all
     /// fit, and no message is interrupted. Returns a `without_keys_row` for each.
     pub(crate) waiting_without_keys: String,
-    /// The same for a script, which the server plans each time. The search for keys would be a quarter of that work, and
-    /// only saves locks: a due message with a key stops the statement anyway.
-    pub(crate) new_without_keys: String,
     /// The same for interrupted messages.
     pub(crate) interrupted_without_keys: String,
     /// Takes `HintsArguments` and the bounds. Returns the number of new hints.
@@ -73,9 +72,9 @@ impl TakeSql {
             |state, obstacles: &[&str]| take_without_keys(pending, state, &obstacles.join(", "), &without_keys);
         Self {
             glance: glance(pending, &lowest(Placeholder::GROUP.next())),
+            any_unlocked: any_unlocked(pending, &lowest(Placeholder::GROUP.next())),
             take: take(pending, &lowest(TakePlaceholders::ALL.bounds)),
             waiting_without_keys: unless("waiting", &[&keys, &interrupted]),
-            new_without_keys: unless("waiting", &[STANDBYS_EXIST, &interrupted]),
             interrupted_without_keys: unless("running", &[&keys]),
             set_hints: set_hints(pending, &lowest(HintsPlaceholders::ALL.bounds)),
             give_way: give_way(pending, &running_among_all(pending)),
@@ -84,9 +83,6 @@ impl TakeSql {
         }
     }
 }
-
-/// True or NULL. A script cannot undo its leases if the standbys do not confirm them, so it takes none then.
-const STANDBYS_EXIST: &str = "nullif(current_setting('synchronous_standby_names') <> '', false)";
 
 /// What counts towards the bytes of a take: the payload, and headers and errors beyond their usual size. Older versions
 /// have stored errors of any length.
@@ -151,6 +147,11 @@ fn glance(pending: &str, lowest: &Lowest<'_>) -> String {
         "SELECT CASE WHEN {running} THEN 'running' WHEN {waiting} THEN 'waiting' END, coalesce({}, false)::text",
         has_keys(pending, lowest)
     )
+}
+
+fn any_unlocked(pending: &str, lowest: &Lowest<'_>) -> String {
+    let due = due_now(pending, "waiting", lowest);
+    format!("SELECT p.event_id FROM {due} LIMIT 1 FOR UPDATE SKIP LOCKED")
 }
 
 fn take(pending: &str, lowest: &Lowest<'_>) -> String {

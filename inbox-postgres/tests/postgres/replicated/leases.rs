@@ -56,7 +56,7 @@ async fn missing_standby_stops_each_kind_of_take_and_costs_no_attempt() {
     for role in ROLES {
         let inbox = connect::<Sqlx>(&servers.url(), role).await;
         servers.stop_standby();
-        // After this, the next message wakes an idle consumer, which tries to take it in one request.
+        // After this, the next message wakes an idle consumer.
         assert!(take(&inbox).await.unwrap().is_empty());
         enqueue_locally(&inbox, &pool, NewMessage::new("plain", "").unwrap()).await;
         assert_nothing_is_leased(&inbox).await;

@@ -1,7 +1,5 @@
 //! Leases due messages. The module `sql::take` explains how they are found.
 
-mod idle;
-
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,15 +8,16 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Lease, PendingMessage, PendingState, Result, Take, duration_to_micros};
 
 use super::PendingTable;
-use super::backlog::{Glance, Prospect};
+use super::backlog::Glance;
 use super::bounds::Bounds;
+use super::groups::GroupState;
 use super::row::read;
 use super::sql::signatures::{
     GiveWayArguments, HintsArguments, TakeArguments, WithoutKeysArguments, glance_row, leased_row, sweep_row, take_row,
     without_keys_row,
 };
-use crate::connection::{one, values};
-use crate::driver::{Pool, Query, Row};
+use crate::connection::values;
+use crate::driver::{Pool, Row};
 use crate::transaction::PostgresTx;
 
 /// How many waiting messages a statement looks at besides those that it takes.
@@ -80,32 +79,32 @@ impl Round {
 impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
         let known = self.state.groups.of(group);
-        let surveyor = &known.surveyor;
-        let prospect = known.backlog.lock().start_take();
-        if prospect == Prospect::NewMessage {
-            let taken = self.take_new(group, take, &known).await?;
-            if !taken.is_empty() {
-                return Ok(taken);
-            }
-        }
+        let occasion = known.backlog.lock().start_take();
+        let taken = self.take_in_rounds(group, take, &known).await?;
+        known.backlog.lock().end_take(occasion, &taken);
+        Ok(taken)
+    }
+
+    async fn take_in_rounds(
+        &self,
+        group: &ConsumerGroup,
+        take: Take,
+        GroupState { backlog, surveyor }: &GroupState,
+    ) -> Result<Vec<PendingMessage>> {
         let mut search = Search {
             bounds: surveyor.bounds(self, group).await?,
             take,
             busy: Vec::new(),
             reach: i64::from(take.limit) + LOOKAHEAD,
         };
-        if prospect != Prospect::Work {
-            let began = Instant::now();
-            let is_idle = self.is_still_idle(group, search.bounds.as_deref()).await?;
-            surveyor.spent_idly(began.elapsed());
-            if is_idle {
-                return Ok(Vec::new());
-            }
-        }
         loop {
             let began = Instant::now();
             let round = self.commit_leases(group, &mut search).await?;
-            surveyor.spent(began.elapsed());
+            if round.taken.len() <= 1 && backlog.lock().is_idle {
+                surveyor.spent_idly(began.elapsed());
+            } else {
+                surveyor.spent(began.elapsed());
+            }
             if round.taken.is_empty() && !round.may_have_missed {
                 return Ok(Vec::new());
             }
@@ -177,16 +176,13 @@ impl<P: Pool> PendingTable<'_, P> {
                 round = self.lease_without_keys(&mut tx, group, glance, search).await?;
             }
         }
-        if glance.due.is_some() && round.taken.is_empty() {
+        if round.taken.is_empty() && self.may_lease_due(&mut tx, group, glance, search).await? {
             round = self.lease_due(&mut tx, group, search).await?;
             backlog.lock().set_busy(!round.taken.is_empty());
         }
         // With bounds, a sweep is slow, and surveys decide when it is due.
         if glance.has_keys && search.bounds.is_none() {
             round.may_have_missed |= self.sweep(&mut tx, group).await?;
-        }
-        if !round.taken.is_empty() {
-            backlog.lock().has_standbys = round.has_standbys;
         }
         if round.has_standbys {
             Box::pin(self.confirm_or_undo(tx, group, &round.leases())).await?;
@@ -199,16 +195,8 @@ impl<P: Pool> PendingTable<'_, P> {
 
     async fn glance(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, search: &Search) -> Result<Glance> {
         let bounds = search.bounds.as_deref();
-        let rows = tx.rows(self.glance_query(group, bounds)).await?;
-        self.read_glance(rows, group, bounds)
-    }
-
-    fn glance_query<'a>(&self, group: &'a ConsumerGroup, bounds: Option<&Bounds>) -> Query<'a> {
-        self.on_pending(&self.sql.take.glance, group).bind_times(bounds)
-    }
-
-    fn read_glance(&self, rows: Vec<Row>, group: &ConsumerGroup, bounds: Option<&Bounds>) -> Result<Glance> {
-        let mut row = one(rows)?;
+        let query = self.on_pending(&self.sql.take.glance, group);
+        let mut row = tx.row(query.bind_times(bounds)).await?;
         let glance = Glance {
             due: optional_state(&mut row, glance_row::DUE_STATE)?,
             has_keys: row.take(glance_row::HAS_KEYS)? || bounds.is_some_and(|bounds| bounds.has_keys),
@@ -232,26 +220,13 @@ impl<P: Pool> PendingTable<'_, P> {
             }
             _ => return Ok(Round::default()),
         };
-        let query = self.without_keys_query(sql, group, *take, bounds.as_deref());
-        self.read_without_keys(tx.rows(query).await?, group, state)
-    }
-
-    fn without_keys_query<'a>(
-        &self,
-        sql: &str,
-        group: &'a ConsumerGroup,
-        take: Take,
-        bounds: Option<&Bounds>,
-    ) -> Query<'a> {
         let arguments = WithoutKeysArguments {
             limit: i64::from(take.limit),
             lease_micros: duration_to_micros(take.lease),
             most_bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
         };
-        arguments.bind(self.on_pending(sql, group)).bind_times(bounds)
-    }
-
-    fn read_without_keys(&self, mut rows: Vec<Row>, group: &ConsumerGroup, state: PendingState) -> Result<Round> {
+        let query = arguments.bind(self.on_pending(sql, group));
+        let mut rows = tx.rows(query.bind_times(bounds.as_deref())).await?;
         let mut round = Round::default();
         if let Some(first) = rows.first_mut() {
             self.state.size.set(first.take(without_keys_row::TABLE_SIZE)?);
@@ -261,6 +236,23 @@ impl<P: Pool> PendingTable<'_, P> {
             round.add(row, group, state)?;
         }
         Ok(round)
+    }
+
+    /// Returns `false` if [`lease_due`](Self::lease_due) would find nothing. A glance also sees the messages that another
+    /// consumer is just taking.
+    async fn may_lease_due(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        glance: Glance,
+        search: &Search,
+    ) -> Result<bool> {
+        if glance.has_keys || glance.due != Some(PendingState::Waiting) {
+            return Ok(glance.due.is_some());
+        }
+        let query = self.on_pending(&self.sql.take.any_unlocked, group);
+        let unlocked = tx.rows(query.bind_times(search.bounds.as_deref())).await?;
+        Ok(!unlocked.is_empty())
     }
 
     async fn lease_due(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, search: &mut Search) -> Result<Round> {
@@ -308,24 +300,15 @@ impl<P: Pool> PendingTable<'_, P> {
 
     /// Continues the sweep unless it rests. Returns whether a first message had the hint.
     pub(crate) async fn sweep(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<bool> {
-        match self.start_sweep(group) {
-            Some(query) => self.end_sweep(tx.rows(query).await?, group),
-            None => Ok(false),
-        }
-    }
-
-    fn start_sweep<'a>(&self, group: &'a ConsumerGroup) -> Option<Query<'a>> {
-        let first_key = self.state.groups.of(group).backlog.lock().start_sweep()?;
+        let backlog = &self.state.groups.of(group).backlog;
+        let Some(first_key) = backlog.lock().start_sweep() else {
+            return Ok(false);
+        };
         let query = self.on_pending(&self.sql.take.sweep, group);
-        Some(query.bind(first_key).bind(KEYS_PER_SWEEP))
-    }
-
-    fn end_sweep(&self, rows: Vec<Row>, group: &ConsumerGroup) -> Result<bool> {
-        let mut row = one(rows)?;
+        let mut row = tx.row(query.bind(first_key).bind(KEYS_PER_SWEEP)).await?;
         let next_key = row.take::<Option<String>>(sweep_row::NEXT_KEY)?.unwrap_or_default();
         let has_repaired = row.take::<i64>(sweep_row::CLEARED_HINTS)? > 0;
-        let known = self.state.groups.of(group);
-        known.backlog.lock().end_sweep(next_key, has_repaired);
+        backlog.lock().end_sweep(next_key, has_repaired);
         Ok(has_repaired)
     }
 }
