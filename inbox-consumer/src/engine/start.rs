@@ -71,7 +71,7 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
         background.spawn_until_shutdown(shard.started().then(|()| pinging).boxed());
         // With a broker, nearly all messages come from there, so a connection for listening is not worth it.
         if parts.options.sources == Sources::Store {
-            let listening = keep_listening(shard.inbox.clone());
+            let listening = keep_listening(Arc::clone(parts), position);
             background.spawn(shard.started().then(|()| listening).boxed());
         }
         let renewing = Arc::clone(&shard.leases).keep_renewing(background.workers_ended.clone());

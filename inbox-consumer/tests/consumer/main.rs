@@ -20,6 +20,7 @@ mod failures;
 #[cfg(feature = "json")]
 mod field_ids;
 mod fields;
+mod fleets;
 mod floods;
 mod full_disk;
 mod growth;

@@ -12,7 +12,7 @@ use crate::store::{Setup, Store, Tx, handle};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Enqueues through an unrelated inbox, as another process does.
-async fn enqueue_elsewhere(store: &Store, id: &str) {
+pub(crate) async fn enqueue_elsewhere(store: &Store, id: &str) {
     let (inbox, mut tx) = (
         Inbox::new(store.clone(), "billing").unwrap(),
         store.begin().await.unwrap(),
@@ -157,7 +157,7 @@ async fn lone_message_starts_before_the_next_take_but_does_not_hold_it_up() {
     store.takes.lock().unwrap().clear();
 
     enqueue_elsewhere(store, "slow").await;
-    store.notifications.notify_waiters();
+    setup.inbox.wake_consumers();
     sleep(SECOND / 1_000).await;
     assert_eq!(*store.takes.lock().unwrap(), [1]);
 
@@ -165,6 +165,55 @@ async fn lone_message_starts_before_the_next_take_but_does_not_hold_it_up() {
     sleep(SECOND / 200).await;
     assert_eq!(store.effects(), ["fast"]);
     consumer.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn notification_for_one_message_costs_one_take_and_an_early_poll() {
+    let setup = Setup::new();
+    let (store, consumer) = (setup.store(), Consumer::from_store(setup.inbox.clone()));
+    tokio::spawn(consumer.concurrency(2).poll_interval(9_999 * SECOND).run(work));
+    sleep(SECOND).await;
+    store.takes.lock().unwrap().clear();
+
+    enqueue_elsewhere(store, "announced").await;
+    store.notifications.notify_waiters();
+    sleep(SECOND / 5).await;
+    assert_eq!(*store.takes.lock().unwrap(), [1]);
+
+    enqueue_elsewhere(store, "fast").await;
+    sleep(SECOND / 15).await;
+    assert_eq!(store.effects(), ["announced", "fast"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_notification_is_enough_for_messages_that_no_take_returns_together() {
+    for obstacle in ["key", "limit", "bytes", "interrupted"] {
+        let setup = Setup::new();
+        let (store, consumer) = (setup.store(), Consumer::from_store(setup.inbox.clone()));
+        let consumer = match obstacle {
+            "limit" => consumer.concurrency(1),
+            "bytes" => consumer.concurrency(2).prefetch_bytes(8),
+            _ => consumer.concurrency(2),
+        };
+        tokio::spawn(consumer.poll_interval(9_999 * SECOND).run(handle));
+        sleep(SECOND).await;
+
+        let elsewhere = Inbox::new(store.clone(), "billing").unwrap();
+        let mut tx = store.begin().await.unwrap();
+        for id in ["first", "second"] {
+            let mut message = NewMessage::new(id, id).unwrap();
+            message.ordering_key = (obstacle == "key").then(|| "customer".into());
+            elsewhere.enqueue(&mut tx, message).await.unwrap();
+        }
+        store.commit(tx).await.unwrap();
+        if obstacle == "interrupted" {
+            store.take(elsewhere.group(), 1, SECOND).await.unwrap();
+            sleep(2 * SECOND).await;
+        }
+        store.notifications.notify_waiters();
+        sleep(SECOND / 100).await;
+        assert_eq!(store.effects(), ["first", "second"], "{obstacle}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -36,6 +36,8 @@ pub(crate) struct Parts {
     /// At least one.
     pub(crate) shards: Vec<Shard>,
     pub(crate) commits: Commits,
+    /// Notified when the store of any shard tells of a committed message.
+    pub(crate) notifications: Notify,
     pub(crate) broker_health: Arc<BrokerHealth>,
     /// `None` if nothing is limited.
     pub(crate) limits: Option<Arc<dyn Limiter>>,
@@ -148,6 +150,7 @@ impl Parts {
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
             shards: stores.into_iter().map(shard).collect(),
             commits,
+            notifications: Notify::new(),
             broker_health: Arc::new(BrokerHealth::new(group)),
             options,
             broker,

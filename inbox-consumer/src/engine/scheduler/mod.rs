@@ -108,6 +108,12 @@ pub(crate) struct Reservation {
     pub(crate) permit: Option<Permit>,
 }
 
+impl Reservation {
+    pub(crate) fn has_keys(&self) -> bool {
+        !self.keys.is_empty()
+    }
+}
+
 /// The result of a batch. Jobs that are in neither list have left the consumer.
 pub(crate) struct Finished {
     pub(crate) reservation: Reservation,

@@ -4,6 +4,7 @@ mod crashes;
 mod intake;
 mod pages;
 mod polling;
+mod races;
 mod refill;
 mod requests;
 mod take_size;
@@ -24,7 +25,8 @@ use tokio::time::Instant;
 
 use self::intake::{Arrival, Intake};
 use self::pages::Pages;
-use self::polling::{Cause, Polling};
+use self::polling::{Cause, Found, Polling};
+use self::races::Workers;
 use self::refill::Refill;
 use self::requests::Taken;
 pub(crate) use self::requests::{keep_listening, release};
@@ -41,6 +43,9 @@ const TAKES_PER_BYTE_LIMIT: usize = 4;
 
 /// The last page of a flood can have more slow messages than there are workers. They go back after this time.
 const TIME_FOR_A_PAGE: Duration = Duration::from_millis(500);
+
+/// A store may end a take early after a larger payload.
+const SMALL_PAYLOAD: usize = 64 << 10;
 
 pub(crate) struct StoreSource<'p> {
     parts: &'p Parts,
@@ -79,7 +84,10 @@ pub(crate) enum Event<'p> {
         shard: usize,
         messages: usize,
     },
+    /// By this process.
     Woken(Wakeup),
+    /// By the store.
+    Notified,
     /// With how many fewer messages it has found than it wanted.
     Refilled(Refill<'p>, usize),
 }
@@ -125,7 +133,11 @@ impl<'p> StoreSource<'p> {
             self.return_rest_of_page(scheduler);
         }
         let draining = scheduler.draining();
-        let next = (!self.has_suspect(now)).then(|| self.polling.next_take(now));
+        let workers = match scheduler.idle_workers() {
+            0 => Workers::AllBusy,
+            _ => Workers::SomeIdle,
+        };
+        let next = (!self.has_suspect(now)).then(|| self.polling.next_take(workers, now));
         match self.limit(scheduler).filter(|_| is_active).zip(next) {
             Some((take, (time, cause))) if time <= now => {
                 self.polling.taking(now);
@@ -161,6 +173,7 @@ impl<'p> StoreSource<'p> {
             biased;
             Some(event) = self.requests.next() => Some(event),
             Some(wakeup) = self.wakeups.next(), if is_running => Some(Ok(Event::Woken(wakeup))),
+            () = self.parts.notifications.notified(), if is_running => Some(Ok(Event::Notified)),
             else => None,
         }
     }
@@ -175,7 +188,7 @@ impl<'p> StoreSource<'p> {
                     let request = requests::take_after_outage(parts, shard, take);
                     self.requests.push(Box::pin(request.map_ok(Event::Recovered)));
                 }
-                self.polling.answered(cause, taken.messages.len(), now);
+                self.polling.answered(cause, self.found(take, &taken), now);
                 self.next_shard = taken.shard + 1;
                 if taken.messages.is_empty() {
                     self.pages.end_flood();
@@ -200,6 +213,7 @@ impl<'p> StoreSource<'p> {
                 self.polling.learn(DueTimes::now(), now);
             }
             Event::Woken(wakeup) => self.polling.wake(wakeup, now),
+            Event::Notified => self.polling.notify(now),
             Event::Refilled(refill, missing) => {
                 scheduler.caps.refilled(refill.cap, missing);
                 self.refills.push(refill);
@@ -216,8 +230,10 @@ impl<'p> StoreSource<'p> {
             rest,
         } = worked;
         if finished.reservation.source == Source::Store {
-            // The next messages of its keys are due now.
-            due_times.due.push(Duration::ZERO);
+            // The next messages of its keys are due now, and others may have come without a wake-up.
+            if finished.reservation.has_keys() || !postponed.is_empty() || !self.polling.has_won_race() {
+                due_times.due.push(Duration::ZERO);
+            }
             // The rest after a conflict would shrink the takes, and so add requests while the store is contended.
             if postponed.is_empty() && !finished.again.iter().any(|job| job.conflicts.exist()) {
                 self.take_size.learn(finished.took);
@@ -310,6 +326,23 @@ impl<'p> StoreSource<'p> {
         self.requests.push(Box::pin(
             request.map_ok(move |taken| Event::Taken(take, cause, taken, draining)),
         ));
+    }
+
+    fn found(&self, take: Take, taken: &Taken) -> Found {
+        let pending = match &taken.messages[..] {
+            [] => return Found::Nothing,
+            [pending] => pending,
+            _ => return Found::SeveralMessages,
+        };
+        let has_room = self.parts.shards[taken.shard].take_limit.limit(take.limit) > 1;
+        let is_small = pending.message.payload.len() < take.bytes.min(SMALL_PAYLOAD);
+        // An interrupted message comes alone, and a take ends at the first shard that has messages.
+        let has_seen_all = pending.state == PendingState::Waiting && self.parts.shards.len() == 1;
+        if has_room && is_small && has_seen_all {
+            Found::TheOnlyMessage
+        } else {
+            Found::OneMessage
+        }
     }
 
     /// `is_full` says whether the take has got all that it has asked for.

@@ -7,6 +7,7 @@ use inbox_core::RetryPolicy;
 use inbox_core::for_consumers::Wakeup;
 use tokio::time::Instant;
 
+use super::races::{LONGEST_PAUSE, Races, Workers};
 use crate::engine::options::YEAR;
 use crate::engine::worker::DueTimes;
 
@@ -25,11 +26,24 @@ pub(crate) enum Cause {
     Hint,
 }
 
+/// What a take has returned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Found {
+    Nothing,
+    /// One message, and the store would have returned any other that was due.
+    TheOnlyMessage,
+    OneMessage,
+    SeveralMessages,
+}
+
 /// What follows from the last take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
     /// It was empty. The next is at this time, or earlier after a hint.
     Poll(Instant),
+    /// It has answered a notification, and got the only message. The store will tell of the next one too, so this is
+    /// the time of a poll. It is an early one, for a message that the handler enqueues without a wake-up.
+    AfterWonRace(Instant),
     /// It had one message, after an empty take. Most likely there is no other, and a take beside it would delay its
     /// handler. So the next is at this time, or earlier after a hint.
     AfterLoneMessage(Instant),
@@ -44,15 +58,16 @@ pub(super) struct Polling {
     quiet_until: Option<Instant>,
     /// A random time for the next poll.
     shifted: Option<Instant>,
-    /// The take that the last wake-up has asked for.
+    /// The take that the last wake-up from this process has asked for.
     woken_for: Option<Instant>,
     last_wakeup: Option<Instant>,
     /// When a poll has last found messages, and how long after the find before it.
     last_find: Option<(Instant, Duration)>,
+    races: Races,
 }
 
 impl Polling {
-    pub(super) const fn new(interval: Duration) -> Self {
+    pub(super) fn new(interval: Duration) -> Self {
         Self {
             interval,
             next: Next::Now,
@@ -62,21 +77,27 @@ impl Polling {
             woken_for: None,
             last_wakeup: None,
             last_find: None,
+            races: Races::default(),
         }
     }
 
     /// Returns whether nothing says that a message is due.
     pub(super) fn only_polls(&self, now: Instant) -> bool {
-        matches!(self.next, Next::Poll(_)) && self.woken_for.is_none() && self.due.first().is_none_or(|due| now < *due)
+        // During its pause, a loser expects another replica to have the message.
+        let is_notified = self.races.next_take(Workers::SomeIdle).is_some_and(|time| time <= now);
+        let is_woken = self.woken_for.is_some() || is_notified;
+        let is_due = self.due.first().is_some_and(|due| *due <= now);
+        matches!(self.next, Next::Poll(_) | Next::AfterWonRace(_)) && !is_woken && !is_due
     }
 
     /// Returns the time of the next take.
-    pub(super) fn next_take(&self, now: Instant) -> (Instant, Cause) {
+    pub(super) fn next_take(&self, workers: Workers, now: Instant) -> (Instant, Cause) {
         let after_quiet = |time: Instant| self.quiet_until.map_or(time, |end| end.max(time));
         let (latest, cause) = match self.next {
             Next::Now => return (now, Cause::Hint),
             Next::AfterLoneMessage(time) => (time, Cause::Hint),
-            Next::Poll(poll) => (after_quiet(poll), Cause::Poll),
+            Next::Poll(poll) | Next::AfterWonRace(poll) if self.races.is_notified() => (after_quiet(poll), Cause::Hint),
+            Next::Poll(poll) | Next::AfterWonRace(poll) => (after_quiet(poll), Cause::Poll),
         };
         let hint = self
             .due
@@ -85,6 +106,7 @@ impl Polling {
             .map(after_quiet)
             .into_iter()
             .chain(self.woken_for)
+            .chain(self.races.next_take(workers))
             .min();
         match hint {
             Some(hint) if hint <= latest.max(now) => (hint, Cause::Hint),
@@ -96,19 +118,31 @@ impl Polling {
     pub(super) fn taking(&mut self, now: Instant) {
         self.due.retain(|time| now < *time);
         self.woken_for.take_if(|time| *time <= now);
+        self.races.taking(now);
     }
 
-    /// Notes the number of messages in an answer.
-    pub(super) fn answered(&mut self, cause: Cause, messages: usize, now: Instant) {
-        if cause == Cause::Poll && messages > 0 {
+    /// Notes the answer to a take.
+    pub(super) fn answered(&mut self, cause: Cause, found: Found, now: Instant) {
+        if cause == Cause::Poll && found != Found::Nothing {
             self.last_find = Some((now, self.last_find.map_or(YEAR, |(last, _)| now - last)));
         }
         self.shifted.take_if(|time| *time <= now);
-        self.next = match (messages, self.next) {
-            (0, _) => Next::Poll(self.shifted.unwrap_or(now + self.pause(now))),
-            (1, Next::Poll(_)) => Next::AfterLoneMessage(now + SHORTEST_PAUSE),
+        self.next = match (found, self.next) {
+            (Found::Nothing, _) => Next::Poll(self.shifted.unwrap_or(now + self.pause(now))),
+            (Found::TheOnlyMessage, _) if self.races.is_racing() => {
+                Next::AfterWonRace(now + self.pause(now).min(LONGEST_PAUSE))
+            }
+            (Found::TheOnlyMessage | Found::OneMessage, Next::Poll(_) | Next::AfterWonRace(_)) => {
+                Next::AfterLoneMessage(now + SHORTEST_PAUSE)
+            }
             _ => Next::Now,
         };
+        self.races.answered(found != Found::Nothing);
+    }
+
+    /// Returns whether the last take has shown that the store tells of new messages, and that no other was due.
+    pub(super) const fn has_won_race(&self) -> bool {
+        matches!(self.next, Next::AfterWonRace(_))
     }
 
     /// Notes that a message was for another consumer, whose polls may always come just after those of this one.
@@ -130,6 +164,8 @@ impl Polling {
         }
     }
 
+    /// Notes a wake-up from this process. Further takes follow either kind, because a `Committed` can have replaced an
+    /// `Enqueued` of another transaction.
     pub(super) fn wake(&mut self, wakeup: Wakeup, now: Instant) {
         let time = match wakeup {
             Wakeup::Enqueued => now + SHORTEST_PAUSE,
@@ -138,10 +174,17 @@ impl Polling {
         self.woken_for = Some(self.woken_for.map_or(time, |earlier| earlier.min(time)));
         self.last_wakeup = Some(now);
         self.shifted = None;
+        // If the application commits with its driver, only a notification tells of that.
+        self.races.forget_losses();
     }
 
-    /// Returns the pause after the store had nothing. It is short after a wake-up, because the commit may still follow, and
-    /// while messages keep arriving without one.
+    /// Notes a wake-up from the store. It follows a commit, so one take is enough.
+    pub(super) fn notify(&mut self, now: Instant) {
+        self.races.notify(now);
+    }
+
+    /// Returns the pause after the store had nothing. It is short after a wake-up from this process, because the commit
+    /// may still follow, and while messages keep arriving without any wake-up.
     fn pause(&self, now: Instant) -> Duration {
         let after_wakeup = self.last_wakeup.map(|wakeup| 3 * (now - wakeup));
         let after_find = self.last_find.map(|(last, gap)| gap.max(now - last) / POLLS_PER_FIND);

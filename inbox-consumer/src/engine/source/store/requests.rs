@@ -1,5 +1,6 @@
 //! The requests of a [`StoreSource`](super::StoreSource).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{Lease, PendingMessage, PendingState, Result, Take, Transactions, for_consumers};
@@ -7,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::pages::Page;
 use crate::engine::parts::{Parts, Shard};
-use crate::engine::store::{AnyInbox, with_store_timeout};
+use crate::engine::store::with_store_timeout;
 use crate::engine::worker::{DueTimes, Taker};
 
 /// The pause before listening again grows between these limits.
@@ -124,13 +125,14 @@ pub(super) async fn postpone(shard: &Shard, reason: String, page: Page) -> Resul
     Ok(due_times)
 }
 
-/// Turns the store's hints of other processes' messages into wake-ups, for as long as it can listen.
-pub(crate) async fn keep_listening(inbox: AnyInbox) {
+/// Passes on the notifications of a shard, for as long as its store can listen.
+pub(crate) async fn keep_listening(parts: Arc<Parts>, shard: usize) {
+    let inbox = &parts.shards[shard].inbox;
     let Some(store) = inbox.store().pending() else { return };
     let mut pause = SHORTEST_PAUSE;
     loop {
         let began = Instant::now();
-        let Err(error) = store.listen(inbox.group(), &|| inbox.wake_consumers()).await else {
+        let Err(error) = store.listen(inbox.group(), &|| parts.notifications.notify_one()).await else {
             return;
         };
         tracing::debug!(%error, "cannot listen for new messages; polling meanwhile");

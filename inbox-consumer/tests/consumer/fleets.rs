@@ -1,0 +1,206 @@
+//! Replicas that all get the wake-ups of one store. The clock is simulated.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_consumer::Consumer;
+use inbox_core::{BoxError, Inbox, NewMessage, Transactions};
+use parking_lot::Mutex;
+use tokio::task::AbortHandle;
+use tokio::time::sleep;
+
+use crate::store::Store;
+use crate::takes::enqueue_elsewhere;
+
+const MILLISECOND: Duration = Duration::from_millis(1);
+const BOUND: Duration = Duration::from_millis(251);
+const HOUR: Duration = Duration::from_secs(3_600);
+
+struct Fleet {
+    store: Store,
+    replicas: Vec<Replica>,
+    /// For each run of a handler, the position of its replica.
+    starts: Arc<Mutex<Vec<usize>>>,
+}
+
+struct Replica {
+    inbox: Inbox<Store>,
+    task: AbortHandle,
+}
+
+impl Fleet {
+    async fn start(size: usize, poll_interval: Duration) -> Self {
+        let store = Store::new();
+        let starts = Arc::<Mutex<Vec<usize>>>::default();
+        let replica = |position| {
+            let mut store = store.clone();
+            store.time_per_message = Arc::default();
+            let inbox = Inbox::new(store, "billing").unwrap();
+            let starts = Arc::clone(&starts);
+            let consumer = Consumer::from_store(inbox.clone()).poll_interval(poll_interval);
+            let run = consumer.run(async move |_, message| {
+                starts.lock().push(position);
+                if message.payload.starts_with(b"slow") {
+                    sleep(10 * BOUND).await;
+                }
+                Ok::<_, BoxError>(())
+            });
+            let task = tokio::spawn(run).abort_handle();
+            Replica { inbox, task }
+        };
+        let replicas = (0..size).map(replica).collect();
+        sleep(BOUND).await;
+        Self {
+            store,
+            replicas,
+            starts,
+        }
+    }
+
+    /// Returns ten replicas that never poll, and the position of the one that has been winning.
+    async fn with_winner() -> (Self, usize) {
+        let fleet = Self::start(10, HOUR).await;
+        fleet.send_steadily("first").await;
+        let winner = fleet.starts().pop().unwrap();
+        (fleet, winner)
+    }
+
+    /// Returns one replica that has just begun its longest pause.
+    async fn with_loser(poll_interval: Duration) -> Self {
+        let fleet = Self::start(1, poll_interval).await;
+        for _ in 0..10 {
+            sleep(BOUND).await;
+            fleet.notify().await;
+        }
+        fleet
+    }
+
+    async fn notify(&self) {
+        self.store.notifications.notify_waiters();
+        sleep(MILLISECOND).await;
+    }
+
+    async fn send(&self, id: &str) {
+        enqueue_elsewhere(&self.store, id).await;
+        self.notify().await;
+    }
+
+    /// Sends 100 messages in two seconds, each of which must start at once.
+    async fn send_steadily(&self, prefix: &str) {
+        self.starts();
+        for number in 1..=100 {
+            self.send(&format!("{prefix} {number}")).await;
+            assert_eq!(self.starts.lock().len(), number);
+            sleep(19 * MILLISECOND).await;
+        }
+    }
+
+    /// Returns those since the last call.
+    fn starts(&self) -> Vec<usize> {
+        self.starts.lock().drain(..).collect()
+    }
+
+    /// Counts those since the last call.
+    fn takes(&self) -> usize {
+        self.store.takes.lock().unwrap().drain(..).count()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ten_replicas_need_few_takes_per_message() {
+    let (fleet, _) = Fleet::with_winner().await;
+    fleet.takes();
+    fleet.send_steadily("second").await;
+    let takes = fleet.takes();
+    assert!(takes <= 300, "{takes} takes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn wakeup_from_the_store_is_worth_one_take() {
+    let fleet = Fleet::start(1, HOUR).await;
+    fleet.takes();
+    fleet.notify().await;
+    sleep(10 * BOUND).await;
+    assert_eq!(fleet.takes(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn loser_answers_within_the_bound_or_at_its_next_poll_and_then_at_once() {
+    for poll_interval in [HOUR, 40 * MILLISECOND] {
+        let fleet = Fleet::with_loser(poll_interval).await;
+        fleet.send("late").await;
+        sleep(poll_interval.min(249 * MILLISECOND)).await;
+        assert_eq!(fleet.starts(), [0]);
+        fleet.send_steadily("next").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn others_take_over_from_a_winner_that_is_busy_frozen_or_killed() {
+    for fate in ["busy", "frozen", "killed"] {
+        let (fleet, winner) = Fleet::with_winner().await;
+        let Replica { inbox, task } = &fleet.replicas[winner];
+        match fate {
+            "busy" => {
+                fleet.send("slow").await;
+                assert_eq!(fleet.starts().len(), 1);
+            }
+            "frozen" => *inbox.store().time_per_message.lock().unwrap() = HOUR,
+            _ => task.abort(),
+        }
+        sleep(5 * MILLISECOND).await;
+        fleet.send("next").await;
+        sleep(250 * MILLISECOND).await;
+        assert_eq!(fleet.starts().len(), 1, "{fate}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn burst_with_one_wakeup_spreads_over_all_replicas() {
+    let (fleet, _) = Fleet::with_winner().await;
+    for number in 0..1_000 {
+        enqueue_elsewhere(&fleet.store, &format!("slow {number}")).await;
+    }
+    fleet.notify().await;
+    sleep(250 * MILLISECOND).await;
+    let working: HashSet<usize> = fleet.starts().into_iter().collect();
+    assert_eq!(working.len(), 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn loser_keeps_looking_for_its_own_message_whatever_wakeup_comes_next() {
+    for next in ["none", "from the store", "from the process"] {
+        let fleet = Fleet::with_loser(HOUR).await;
+        let inbox = &fleet.replicas[0].inbox;
+        let mut tx = fleet.store.begin().await.unwrap();
+        inbox
+            .enqueue(&mut tx, NewMessage::new("own", "").unwrap())
+            .await
+            .unwrap();
+        match next {
+            "from the store" => fleet.notify().await,
+            "from the process" => inbox.wake_consumers(),
+            _ => {}
+        }
+        sleep(20 * MILLISECOND).await;
+        fleet.store.commit(tx).await.unwrap();
+        sleep(30 * MILLISECOND).await;
+        assert_eq!(fleet.starts(), [0], "{next}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn loser_answers_the_wakeup_for_its_own_commit_at_once() {
+    let fleet = Fleet::with_loser(HOUR).await;
+    let inbox = &fleet.replicas[0].inbox;
+    let mut tx = fleet.store.begin().await.unwrap();
+    inbox
+        .enqueue(&mut tx, NewMessage::new("own", "").unwrap())
+        .await
+        .unwrap();
+    sleep(60 * MILLISECOND).await;
+    fleet.store.commit(tx).await.unwrap();
+    fleet.notify().await;
+    assert_eq!(fleet.starts(), [0]);
+}
