@@ -238,8 +238,8 @@ impl<P: Pool> PendingTable<'_, P> {
         Ok(round)
     }
 
-    /// Returns `false` if [`lease_due`](Self::lease_due) would find nothing. A glance also sees the messages that another
-    /// consumer is just taking.
+    /// Returns `false` if [`lease_due`](Self::lease_due) would find nothing. A glance also sees the messages that
+    /// another consumer is just taking.
     async fn may_lease_due(
         &self,
         tx: &mut PostgresTx<P>,

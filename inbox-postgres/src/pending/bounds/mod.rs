@@ -35,7 +35,7 @@ use crate::driver::{Pool, Query};
 /// Without bounds, a survey is due once searches have taken this long.
 const WORTH_A_SURVEY: Duration = Duration::from_millis(20);
 
-/// The takes of an idle consumer may last this many times as long. Most of their time is the way to the server, or a commit.
+/// The takes of an idle consumer may last this many times as long. They mostly wait for the network or the disk.
 const IDLE_DISCOUNT: u32 = 10;
 
 /// With bounds, a survey is due once they have taken this many times as long as the last survey, or else after [`SURVEY_INTERVAL`].
