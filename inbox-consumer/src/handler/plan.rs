@@ -18,6 +18,7 @@ pub struct Plan {
     pub(crate) has_keys: bool,
     /// Describes a message if it matches no route.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
+    pub(crate) ignores_unknown: bool,
     pub(crate) has_handler: Option<Selector<bool>>,
     pub(crate) schedules: Vec<Schedule>,
     pub(crate) policies: Policies,
@@ -34,6 +35,7 @@ pub(crate) enum Order {
 impl Plan {
     pub(crate) fn apply_to(self, options: &mut Options, schedules: &mut Vec<Schedule>) {
         options.unknown_type = self.unknown_type;
+        options.ignores_unknown = self.ignores_unknown;
         options.has_handler = self.has_handler;
         options.policies = self.policies;
         schedules.extend(self.schedules);

@@ -1,12 +1,12 @@
-//! A rolling deployment that adds a type of message.
+//! A rolling deployment that adds or removes a type of message.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{Consumer, Routes, Schedule, TestKit};
 use inbox_core::store::internal::Hooked;
-use inbox_core::{BoxError, Inbox, MemoryInbox, MessageId, NewMessage, Transactions};
-use inbox_test_support::warnings;
+use inbox_core::{BoxError, Error, Inbox, MemoryInbox, MessageId, NewMessage, Transactions};
+use inbox_test_support::{Logs, warnings};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -156,4 +156,57 @@ async fn message_that_nobody_knows_is_named_while_it_waits() {
         .run_parallel(old_routes(false));
     let warnings = warnings("knows its type", async { assert_eq!(run.await.unwrap().dead, 0) }).await;
     assert!((2..=3).contains(&warnings.len()), "{warnings:?}");
+}
+
+const IGNORING: &str = "ignoring a stored message";
+
+#[tokio::test(start_paused = true)]
+async fn retry_and_dead_letter_of_a_removed_route_are_named_when_they_are_ignored() {
+    async fn fail(_: &mut Tx, text: String) -> Result<(), BoxError> {
+        if text == "dead" {
+            return Err(Error::poison("no amount").into());
+        }
+        Err("no answer".into())
+    }
+    let setup = Setup::new();
+    for (subject, id) in [
+        ("removed", "retry"),
+        ("removed", "dead"),
+        ("ignored", "a"),
+        ("old", "b"),
+    ] {
+        setup.broker.publish(subject, id, id);
+    }
+    let before = Consumer::new(setup.broker.clone(), setup.inbox.clone()).until(sleep(SECOND));
+    let routes = Routes::new(()).on("removed", fail).on("ignored", fail).on("old", fail);
+    before.run_parallel(routes).await.unwrap();
+    assert!(
+        setup
+            .inbox
+            .retry_checked(MessageId::new("dead").unwrap())
+            .await
+            .unwrap()
+    );
+
+    let (logs, _collecting) = Logs::warnings();
+    let counts = setup.consumer().run_parallel(old_routes(true)).await.unwrap();
+    assert_eq!(counts.processed, 4);
+    assert_eq!(setup.store().effects(), ["b"]);
+    assert_eq!(logs.count(IGNORING), 2);
+    for (id, error) in [("retry", "no answer"), ("dead", "no amount")] {
+        let id = format!("message_id={id:?}");
+        assert_eq!(logs.count_lines(&[IGNORING, &id, error, "billing", "removed"]), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ignored_message_that_has_only_waited_in_the_store_gets_no_warning() {
+    let setup = Setup::new();
+    setup.publish(["a", "b", "c", "d"]);
+    let (logs, _collecting) = Logs::warnings();
+    // In their last attempt under a lease, messages wait for the limit in the store.
+    let consumer = Consumer::new(setup.broker, billing()).until(sleep(2 * MINUTE));
+    let consumer = consumer.attempts(1).rate_limit(1, 10 * SECOND);
+    let counts = consumer.run_parallel(old_routes(true).leased(MINUTE)).await.unwrap();
+    assert_eq!((counts.processed, logs.count(IGNORING)), (4, 0));
 }

@@ -63,6 +63,8 @@ pub(crate) struct Options {
     pub(crate) ordering_key: Option<Selector<Option<String>>>,
     /// If the handler consists of routes, this describes a message that matches none.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
+    /// Whether such a message counts as processed, if it is from the broker.
+    pub(crate) ignores_unknown: bool,
     /// Set if routes ignore some messages, or have only a step for them.
     pub(crate) has_handler: Option<Selector<bool>>,
     pub(crate) shard: Option<Selector<usize>>,
@@ -155,6 +157,7 @@ impl Default for Options {
             retention: None,
             ordering_key: None,
             unknown_type: None,
+            ignores_unknown: false,
             has_handler: None,
             shard: None,
             shard_version: None,

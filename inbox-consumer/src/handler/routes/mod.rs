@@ -245,6 +245,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     }
 
     /// [Ignores](Self::ignore) all messages that match no route. A route that you add later does not get them again.
+    /// That includes the stored retries of a route that you have removed. A warning names each of those.
     ///
     /// If a route is for [CloudEvents](Route::cloud_event), an event whose type cannot be read still becomes a dead letter. So does
     /// a malformed JSON object, if a route is for a [field](Route::json_field). If routes look for a header, a field or a
@@ -360,6 +361,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
             has_keys: keys.has_keys(),
             order: keys.into_selector(),
             unknown_type: Some(self.unknown_type()),
+            ignores_unknown: self.ignores_unknown,
             schedules: self.schedules.clone(),
             policies: policies.map_err(|mistake| Error::new(ErrorKind::InvalidInput, mistake))?,
         })

@@ -1,7 +1,9 @@
-//! Enqueued messages that match no route.
+//! Stored messages that match no route.
 //!
 //! In a rolling deployment, a new replica enqueues a new type while old ones still take messages. So such a message goes back
 //! to the store without using an attempt, and becomes a dead letter only if no replica has known it for an hour.
+//!
+//! A broker's message does not wait. If it is ignored although it has failed before, its route was probably removed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,7 +16,9 @@ use crate::broker::publisher::looks_enqueued;
 use crate::engine::job::{Job, Task};
 use crate::engine::options::{Options, Sources};
 use crate::engine::outage::LogInterval;
-use crate::stored_texts::WAITS_FOR_ITS_TYPE;
+use crate::stored_texts::{
+    CONSUMER_SCOPE, IS_SUSPECT, WAITS_FOR_ITS_TURN, WAITS_FOR_ITS_TYPE, WAS_INTERRUPTED, limit_reason,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60 * 60);
 
@@ -48,6 +52,9 @@ impl UnknownTypes {
     pub(super) fn task(&mut self, options: &Options, job: &Job) -> Option<Task> {
         let (describe, message) = (options.unknown_type.as_ref()?, job.message());
         if !is_enqueued(options, message) {
+            if options.ignores_unknown && has_earlier_error(job) && describe.0(message).is_some() {
+                warn_of_ignoring(job);
+            }
             return None;
         }
         let problem = format!("{NO_ROUTE} with {}", cut_text(&describe.0(message)?));
@@ -93,11 +100,30 @@ impl UnknownTypes {
     }
 }
 
+/// The reasons for which a message without a route can also be in the store do not count.
+fn has_earlier_error(job: &Job) -> bool {
+    let error = job.pending.error.trim_start_matches(WAS_INTERRUPTED);
+    !matches!(error, "" | IS_SUSPECT | WAITS_FOR_ITS_TURN) && error != limit_reason(CONSUMER_SCOPE)
+}
+
+fn warn_of_ignoring(job: &Job) {
+    let message = job.message();
+    tracing::warn!(
+        group = %job.pending.group,
+        message_id = &*cut_text(&message.original_id),
+        subject = &*cut_text(&message.subject),
+        origin = message.origin,
+        error = &*cut_text(&job.pending.error),
+        "ignoring a stored message with an earlier error, because no route matches it; `ignore_unknown` lets it count \
+         as processed. If you need its effect, deploy its route, run `inbox forget` for it, and publish it again"
+    );
+}
+
 fn waited(error: &str) -> Option<Duration> {
     let (_, seconds) = error.rsplit_once(WAITS_FOR_ITS_TYPE)?;
     seconds.parse().ok().map(Duration::from_secs)
 }
 
-fn is_enqueued(options: &Options, message: &Message) -> bool {
+pub(super) fn is_enqueued(options: &Options, message: &Message) -> bool {
     options.sources == Sources::Store || looks_enqueued(message)
 }
