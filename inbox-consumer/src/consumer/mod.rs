@@ -224,6 +224,9 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// the order also survives crashes and lost deliveries, and several processes can share the subscription. Otherwise,
     /// the consumer [reports](ConsumerCounts::out_of_order) messages that may have been overtaken.
     ///
+    /// A message keeps its key while it waits in the store. Before it runs from there, `key` is called again, and the
+    /// consumer warns if the result differs.
+    ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn in_order_of(mut self, key: impl Fn(&Message) -> String + Send + Sync + 'static) -> Self {
         self.options.ordering_key = Some(Selector(Arc::new(move |message| Some(key(message)))));

@@ -5,6 +5,7 @@ mod acks;
 mod advice;
 mod batches;
 mod brokers;
+mod changed_keys;
 mod chaos;
 mod clock_steps;
 #[cfg(feature = "json")]

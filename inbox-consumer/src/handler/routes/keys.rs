@@ -49,6 +49,10 @@ impl Keys {
         if let Some(key) = own.or_else(|| self.shared_key(&candidate)) {
             return Order::Key(key);
         }
+        // Only a message from the store has a token, and it has had its warning when it was delivered.
+        if message.token != 0 {
+            return Order::OfTheConsumer;
+        }
         let message_id = &*cut_text(&message.original_id);
         let subject = &*cut_text(&message.subject);
         if route.is_some() || self.shared.is_some() {

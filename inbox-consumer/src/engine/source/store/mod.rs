@@ -1,5 +1,6 @@
 //! [`StoreSource`]: takes due messages from the store, and turns them into jobs.
 
+mod changed_key;
 mod crashes;
 mod intake;
 mod pages;
@@ -366,6 +367,7 @@ impl<'p> StoreSource<'p> {
             if job.batch_limit == BatchLimit::Alone {
                 self.suspect = Some((shard, job.message().lease()));
             }
+            changed_key::warn_if_changed(&self.parts.options, &job);
             scheduler.add(job);
         }
         self.postpone_a_page(shard);

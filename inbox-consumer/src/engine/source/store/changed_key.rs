@@ -1,0 +1,42 @@
+//! Warns of a stored message whose ordering key a deployment has changed. Later messages do not wait for it.
+
+use inbox_core::store::internal::cut_text;
+use inbox_core::stored_ordering_key;
+
+use super::unknown_type::is_enqueued;
+use crate::engine::job::{BatchLimit, Job, Task};
+use crate::engine::options::Options;
+use crate::panics::without_panic;
+
+pub(super) fn warn_if_changed(options: &Options, job: &Job) {
+    let Some(ordering_key) = new_key(options, job) else {
+        return;
+    };
+    tracing::warn!(
+        group = %job.pending.group,
+        message_id = &*cut_text(&job.message().original_id),
+        stored_key = job.key().map(cut_text).as_deref(),
+        ordering_key = &*cut_text(&ordering_key),
+        "the message may be processed out of order, because it was stored with another ordering key than this \
+         consumer gives it; check the data of that key"
+    );
+}
+
+/// Returns the key that the message would get if the broker delivered it now, unless it has that key.
+fn new_key(options: &Options, job: &Job) -> Option<String> {
+    let select = options.ordering_key.as_ref()?;
+    let will_run = matches!(job.task, Task::Handle);
+    // If panics abort the process, the key function may be what this message has crashed in.
+    let is_suspect = job.batch_limit == BatchLimit::Alone;
+    if !will_run || is_suspect || is_enqueued(options, job.message()) {
+        return None;
+    }
+    let derive = || without_panic(|| select.0(job.message())).ok().flatten();
+    // Each store has its own replacement for NUL.
+    let key = derive().filter(|key| !key.contains('\0'))?;
+    if job.key().map(stored_ordering_key) == Some(stored_ordering_key(&key)) {
+        return None;
+    }
+    // An application can give random keys to the messages that need no order.
+    derive().filter(|again| *again == key)
+}
