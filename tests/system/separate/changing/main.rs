@@ -1,0 +1,131 @@
+//! Runs the scripts of the guide's page *Changing a running service*, between two versions of a service on JetStream.
+
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+mod contents;
+mod databases;
+mod service;
+
+use std::time::Duration;
+
+use inbox::operators::TimerRequest;
+use inbox::{Inbox, PendingState};
+
+use crate::contents::Contents;
+use crate::databases::{Database, Postgres, Sqlite, Store};
+use crate::service::{Service, YEAR, id, set_timer};
+
+const TABLE: &str = "inbox_events";
+
+/// Leaves work in `old`, and expects all of it in the inbox that `change` returns.
+async fn survives<S: Store>(old: &Inbox<impl Store>, change: impl AsyncFnOnce() -> Inbox<S>) {
+    let service = Service::leave_work(old).await;
+    let before = Contents::of(old).await;
+    let new = change().await;
+    assert_eq!(Contents::of(&new).await, before);
+
+    let (logs, _collecting) = inbox_test_support::Logs::warnings();
+    service.finish_work(&new).await;
+    service.replay(&new).await;
+    let text = logs.take_text();
+    for words in [
+        "ERROR",
+        "lost commits",
+        "records are gone",
+        "out of order",
+        "another payload",
+    ] {
+        assert!(!text.contains(words), "{text}");
+    }
+}
+
+async fn rename_group(database: impl Database) {
+    let old = database.open(TABLE, "billing").await;
+    let change = async || {
+        database.run("Rename a group.").await.unwrap();
+        database.open(TABLE, "invoicing").await
+    };
+    Box::pin(survives(&old, change)).await;
+}
+
+async fn rename_tables(database: impl Database, script: &str) {
+    let old = database.open(TABLE, "billing").await;
+    let change = async || {
+        let objects = database.count_objects().await;
+        database.run(script).await.unwrap();
+        let new = database.open("billing_events", "billing").await;
+        assert_eq!(database.count_objects().await, objects);
+        new
+    };
+    Box::pin(survives(&old, change)).await;
+}
+
+async fn merge_groups(database: impl Database) {
+    let old = database.open(TABLE, "billing").await;
+    let service = Service::leave_work(&old).await;
+    set_timer(&old, "cancelled since", Duration::ZERO).await;
+    set_timer(&old, "moved since", Duration::ZERO).await;
+    let new = database.open(TABLE, "invoicing").await;
+    service.deliver(&new, &["e fails"]).await;
+    set_timer(&new, "moved since", YEAR).await;
+
+    let before = Contents::of(&old).await;
+    database.run("Rename a group.").await.unwrap_err();
+    assert_eq!(Contents::of(&old).await, before, "a script that fails changes nothing");
+
+    old.request_timer("cancelled since", TimerRequest::Cancel)
+        .await
+        .unwrap()
+        .unwrap();
+    database.run("Merge a group into another.").await.unwrap();
+    let left = old.list_pending(PendingState::Waiting, None, 10).await.unwrap();
+    assert_eq!(
+        left.iter().map(|left| left.message.id).collect::<Vec<_>>(),
+        [id("e fails")]
+    );
+    assert_eq!(old.timers(10, 10).await.unwrap(), []);
+    service.finish_work(&database.open(TABLE, "invoicing").await).await;
+}
+
+#[tokio::test]
+async fn group_is_renamed_on_sqlite() {
+    rename_group(Sqlite::new()).await;
+}
+
+#[tokio::test]
+async fn group_is_renamed_on_postgres() {
+    rename_group(Postgres::new()).await;
+}
+
+#[tokio::test]
+async fn group_whose_new_name_has_run_is_merged_on_sqlite() {
+    Box::pin(merge_groups(Sqlite::new())).await;
+}
+
+#[tokio::test]
+async fn group_whose_new_name_has_run_is_merged_on_postgres() {
+    Box::pin(merge_groups(Postgres::new())).await;
+}
+
+#[tokio::test]
+async fn tables_are_renamed_on_sqlite() {
+    rename_tables(Sqlite::new(), "Rename the tables of SQLite.").await;
+}
+
+#[tokio::test]
+async fn tables_are_renamed_on_postgres() {
+    rename_tables(Postgres::new(), "Rename the tables of PostgreSQL.").await;
+}
+
+#[tokio::test]
+async fn service_moves_from_sqlite_to_postgres() {
+    let sqlite = Sqlite::new();
+    let postgres = Postgres::beside(&sqlite);
+    let change = async || {
+        postgres.open(TABLE, "billing").await;
+        sqlite.run("Export from SQLite.").await.unwrap();
+        postgres.run("Import into PostgreSQL.").await.unwrap();
+        postgres.open(TABLE, "billing").await
+    };
+    Box::pin(survives(&sqlite.open(TABLE, "billing").await, change)).await;
+}
