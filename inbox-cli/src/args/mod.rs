@@ -210,9 +210,8 @@ pub(crate) enum Command {
     Resume,
 
     /// Check that messages can be processed, and that the database's settings are safe
-    #[command(
-        after_help = "Changes nothing. Exit codes: 0 if there are no faults (warnings are possible), 4 if there are."
-    )]
+    #[command(after_help = "Also warns of work that has been due for an hour.\n\n\
+                      Changes nothing. Exit codes: 0 if there are no faults (warnings are possible), 4 if there are.")]
     Check,
 
     /// Show how far each group has got in the broker's log, or reset that

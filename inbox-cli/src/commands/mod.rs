@@ -5,6 +5,7 @@ pub(crate) mod checkpoints;
 pub(crate) mod exec;
 pub(crate) mod forget;
 pub(crate) mod holds;
+mod overdue;
 pub(crate) mod pause;
 pub(crate) mod pending;
 pub(crate) mod setup;

@@ -8,6 +8,7 @@ use inbox::{ErrorKind, Health, Severity};
 use serde_json::json;
 
 use crate::args::Purge;
+use crate::commands::overdue;
 use crate::confirm::{ask, can_ask};
 use crate::failure::{Failure, Result, code};
 use crate::progress::Progress;
@@ -75,24 +76,26 @@ pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
     }
 }
 
-/// Checks the store, and what the consumers of the chosen group, or of all groups, have noted in it.
+/// Checks the store, and what the consumers of the chosen group, or of all groups, have noted or left undone in it.
 async fn health<S: Store>(session: &Session<S>) -> inbox::Result<Health> {
     let group = session.group.as_ref().unwrap_or(session.inbox.group());
     let inbox = session.inbox.for_group(group.clone())?;
     // The session limits each call of the store.
     let mut health = inbox.check_without_limit().await?;
-    if session.group.is_none() {
-        let groups = match inbox.groups().await {
+    let groups = match &session.group {
+        Some(chosen) => vec![chosen.clone()],
+        None => match inbox.groups().await {
             // Consumers do not need this privilege, so the store is healthy without it.
             Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
             // The fault says more than the error that it causes.
             Err(_) if !health.is_healthy() => Vec::new(),
             groups => groups?,
-        };
-        for other in groups.into_iter().filter(|other| other != group) {
-            inbox.for_group(other)?.check_consumers(&mut health).await?;
-        }
+        },
+    };
+    for other in groups.iter().filter(|other| *other != group) {
+        inbox.for_group(other.clone())?.check_consumers(&mut health).await?;
     }
+    overdue::report(session, &groups, &mut health).await;
     Ok(health)
 }
 

@@ -11,6 +11,7 @@ mod frozen;
 mod input;
 mod options;
 mod ordered_ids;
+mod overdue;
 mod page;
 mod pause;
 mod repair;

@@ -1,0 +1,139 @@
+//! The part of `inbox check` that finds work which nobody does, as after the renaming of a group.
+
+use std::collections::HashSet;
+use std::time::{Duration, SystemTime};
+
+use inbox::for_consumers::state::{GroupState, LimitRow, is_refusal};
+use inbox::for_consumers::timers::Slot;
+use inbox::{ConsumerGroup, Health, Inbox, PendingFilter, PendingMessage, PendingState, Result, to_ticks};
+
+use crate::session::{Session, Store};
+use crate::text::{echo, time};
+
+const PATIENCE: Duration = Duration::from_hours(1);
+
+/// The check reads at most this many of a group's oldest messages, and as many of its timers.
+const MOST_READ: usize = 100_000;
+
+// These texts are part of the stored format.
+/// How the reason of a message begins that waits for a cap or a rate limit.
+const WAITS: &str = "it waits ";
+/// The scope of the rate limit for all messages of a group.
+const CONSUMER_SCOPE: &str = "the consumer";
+/// The origin of a timer that has fired, and only points to its message.
+const FIRED: &str = "fired";
+
+#[derive(Clone, Copy)]
+enum Work {
+    Messages,
+    Timers,
+}
+
+impl Work {
+    /// Returns `None` if the row waits for something else than a consumer.
+    fn due_time(self, row: &PendingMessage) -> Option<SystemTime> {
+        match self {
+            Self::Messages if row.error.starts_with(WAITS) => None,
+            Self::Messages => row.available_at,
+            Self::Timers if row.message.origin == FIRED => None,
+            // A timer with a fixed time has that as its time of publication.
+            Self::Timers => row.available_at.into_iter().chain(row.message.published_at).min(),
+        }
+    }
+}
+
+/// A message or a timer that has been due for too long.
+struct Overdue {
+    work: Work,
+    name: String,
+    since: SystemTime,
+}
+
+/// Adds only warnings, also if the store fails, because scripts depend on the exit code.
+pub(super) async fn report<S: Store>(session: &Session<S>, groups: &[ConsumerGroup], health: &mut Health) {
+    for group in groups {
+        let found = match find(&session.inbox, group).await {
+            Ok(found) => found,
+            // The store's own check has said why.
+            Err(error) if is_refusal(&error) || !health.is_healthy() => return,
+            Err(error) => {
+                health.warning(format!("cannot look for overdue work: {error}"), "check again");
+                return;
+            }
+        };
+        for Overdue { work, name, since } in found {
+            let (noun, list) = match work {
+                Work::Messages => ("message", "pending list"),
+                Work::Timers => ("timer or schedule", "timers"),
+            };
+            let problem = format!(
+                "the group {group} has overdue work: the {noun} {} has been due since {}",
+                echo(&name),
+                time(since)
+            );
+            let remedy = format!(
+                "see `{}`, and check that a consumer or relay of this group runs and keeps up; if the group was \
+                 renamed, follow \"Changing a running service\" in the guide",
+                session.suggest.in_group(group, list)
+            );
+            health.warning(problem, remedy);
+        }
+    }
+}
+
+/// Returns at most one message and one timer.
+async fn find<S: Store>(any_inbox: &Inbox<S>, group: &ConsumerGroup) -> Result<Vec<Overdue>> {
+    let inbox = any_inbox.for_group(group.clone())?;
+    let cutoff = SystemTime::now() - PATIENCE;
+    let mut found = Vec::new();
+    if let Some(message) = first_due_before(&inbox, Work::Messages, cutoff).await?
+        && !is_limited_since(&inbox, cutoff).await?
+    {
+        found.push(message);
+    }
+    if let Ok(slots) = Slot::group(group)
+        && let Some(timer) = first_due_before(&inbox.for_group(slots)?, Work::Timers, cutoff).await?
+        && inbox.timers_paused_since().await?.is_none()
+    {
+        found.push(timer);
+    }
+    if !found.is_empty() && inbox.paused_since().await?.is_some() {
+        found.clear();
+    }
+    Ok(found)
+}
+
+async fn first_due_before<S: Store>(inbox: &Inbox<S>, work: Work, cutoff: SystemTime) -> Result<Option<Overdue>> {
+    // Even for an empty group, a scan can pass over the whole table.
+    let counts = inbox.count_pending().await?;
+    if counts.waiting + counts.running == 0 {
+        return Ok(None);
+    }
+    let mut scan = inbox.scan(&PendingFilter::new());
+    let mut held_keys = HashSet::new();
+    for _ in 0..MOST_READ {
+        let Some(row) = scan.next().await? else { break };
+        let is_queued = matches!(row.state, PendingState::Waiting | PendingState::Running) || row.blocks_key;
+        if !is_queued {
+            continue;
+        }
+        let due = work.due_time(&row);
+        let is_first = row.ordering_key.is_none_or(|key| held_keys.insert(key));
+        if let Some(since) = due.filter(|due| is_first && *due <= cutoff) {
+            let name = row.message.original_id;
+            return Ok(Some(Overdue { work, name, since }));
+        }
+    }
+    Ok(None)
+}
+
+/// Under its own rate limit, a consumer takes fewer messages. So those that wait for it have no reason that says so.
+async fn is_limited_since<S: Store>(inbox: &Inbox<S>, cutoff: SystemTime) -> Result<bool> {
+    let id = LimitRow::id(CONSUMER_SCOPE)?;
+    let limit = match GroupState::of(inbox).limit(&id).await {
+        Err(error) if is_refusal(&error) => return Ok(false),
+        rows => rows?.get(&id),
+    };
+    let last_use = limit.declared_at.max(limit.drawn_at).max(limit.held_until);
+    Ok(last_use > to_ticks(cutoff, Duration::from_micros(1)))
+}
