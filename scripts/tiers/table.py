@@ -196,6 +196,7 @@ PARTS: dict[str, list[Row]] = {
         system(ALL, "system", SLOW_SYSTEMS, needs=SERVERS, is_slow=True),
         system(CI, "system", needs=f"{SERVERS} mongodb promtool", is_slow=True),
         system(CI, "producers", needs=f"{KAFKA} nats-server rabbitmq", threads=8, load=HEAVY),
+        Tests(CI, "inbox-system-tests", "changing", needs="postgresql nats-server sqlite3", features=SERVICE),
         system(ALL, "on_kafka", needs=f"{SERVERS} kafka", threads=5, load=HEAVY),
         system(ALL, "on_sqs", needs="postgresql sqs", threads=8, load=HEAVY),
         system(ALL, "aws_recipes", needs="postgresql sqs"),
