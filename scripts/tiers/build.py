@@ -87,7 +87,7 @@ def read_build(arguments: list[str], result: Build) -> None:
                 result.has_warnings = True
             elif event["reason"] == "compiler-artifact":
                 result.crates.add(event["package_id"])
-                if event["profile"]["test"]:
+                if event["profile"]["test"] and event["executable"]:
                     program = Program(Path(event["executable"]), Path(event["manifest_path"]).parent)
                     same = result.programs.setdefault((names[event["package_id"]], program_name(event["target"])), [])
                     if program not in same:

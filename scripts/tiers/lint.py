@@ -1,9 +1,8 @@
 """Lints the code that `scripts/test ci` does not build. That takes a fraction of the time of a build."""
 
-import subprocess
 import sys
 
-from build import packages
+from build import Build, packages, read_build
 from rows import Tests, Tier
 from table import PARTS
 
@@ -13,8 +12,10 @@ built = {row.program for row in rows if row.tier is Tier.CI}
 programs = {target["name"] for package in packages() for target in package["targets"] if target["kind"] == ["test"]}
 tests = [f"--test={name}" for name in sorted(programs - built)]
 
+# With the options of scripts/cargo, the step `api` of the release check reuses the checked libraries.
+checked = Build()
+read_build(["check", "--quiet", "--keep-going", "--bench=*", "--bins", *tests], checked)
 # The profile `test` makes cargo check the unit tests of the commands.
-for targets in (["--bench=*", "--bins", *tests], ["--bins", "--profile=test"]):
-    clippy = ["cargo", "clippy", "--quiet", "--locked", "--workspace", "--all-features", "--keep-going"]
-    if subprocess.run([*clippy, *targets, "--", "-D", "warnings"], check=False).returncode != 0:
-        sys.exit("clippy has failed")
+read_build(["check", "--quiet", "--keep-going", "--bins", "--profile=test"], checked)
+if checked.has_warnings:
+    sys.exit("the compiler or clippy has warned")
