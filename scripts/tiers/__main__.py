@@ -19,8 +19,8 @@ SLOW_CRATES = re.compile(r"#(aws-|diesel|lapin|mongodb|rdkafka|sea-orm|sqlx-\w+@
 
 def choose(names: list[str]) -> list[Row]:
     if "all" in names:
-        # An extra row of the first tier is a shorter form of another row.
-        return [row for row in ROWS if not (isinstance(row, Tests) and row.is_extra and row.tier is Tier.QUICK)]
+        # Unless it has another version of a server, an extra row is a shorter form of another row.
+        return [row for row in ROWS if not (isinstance(row, Tests) and row.is_extra and not row.version)]
     chosen = [row for name in names for row in PARTS.get(name, [])]
     if "ci" in names:
         chosen += [row for row in ROWS if row.tier is Tier.CI]

@@ -18,6 +18,14 @@ STORE_SOURCES = "inbox-postgres/src inbox-mysql/src inbox-sqlite/src inbox-redis
 
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
 SLOW_CONSUMERS = "^chaos::each_message|^failing_messages_do_not|^rate_limits::three_|^schedules::(deployment|policy)_"
+# Each of these computes for about five seconds or more, mostly to simulate a long time.
+COSTLY_CONSUMERS = (
+    "^(chaos|schedules)::|^contention::held_row_|^full_disk::ten_minutes_|^kills::only_attempt_"
+    "|^leases::other_consumers_|^metrics::(lateness|skipped_runs)_|^order::(order_is_kept|dead_letter_does_not)_"
+    "|^ordered_ids::rolling_|^outbox::(outage_longer|first_copies)_|^own_faults::.*(full_disk|too_large)"
+    "|^requests::request_for_a_later_|^route_policies::(cap_keeps|full_route)_|^status::each_role_"
+    "|^timers::cancel_removes_"
+)
 SLOW_SYSTEMS = (
     "^(on_each_broker|jetstream|leases|orders_api|shards|status|two_primaries)::|^clocks::(?!purge_|.*_on_redis)"
 )
@@ -36,7 +44,6 @@ SLOW_MONGODB = (
 )
 SLOW_KAFKA = "^(group|guide|histories|java|logins|permissions|protocols|topics)::"
 SLOW_RABBITMQ = "^(connections|permissions|tls)::|^publishing::memory_alarm_"
-SLOW_TLS = "^(default_rustls|own_ring|two_providers|postgres|mysql|mongodb|nats|rabbitmq|kafka|sqs)"
 SLOW_FAULTS = "other_single_stores$|in_a_chain$|do_not_heal$|^clock_steps_"
 MYSQL_LAWS = "^conformance::(?!without_binary_log)|^locks::|^purges::|^released::|^sql::idle_limit::"
 SERVICE = ("http", "json", "nats", "postgres", "service")
@@ -73,6 +80,7 @@ PARTS: dict[str, list[Row]] = {
     "consumer": [
         Tests(QUICK, "inbox-consumer", "lib"),
         Tests(ALL, "inbox-consumer", "consumer", SLOW_CONSUMERS, is_slow=True),
+        Tests(CI, "inbox-consumer", "consumer", COSTLY_CONSUMERS, threads=1, is_slow=True),
         Tests(QUICK, "inbox-consumer", "consumer", is_slow=True),
     ],
     "suite": [
@@ -127,7 +135,7 @@ PARTS: dict[str, list[Row]] = {
         ),
     ],
     "simulation": [
-        Tests(QUICK, "inbox-simulation", "simulation", settings=("INBOX_TEST_SEEDS=3",), is_extra=True, load=COMPUTES),
+        Tests(CI, "inbox-simulation", "simulation", settings=("INBOX_TEST_SEEDS=3",), is_extra=True, load=COMPUTES),
         Tests(ALL, "inbox-simulation", "simulation", load=COMPUTES),
         Tests(ALL, "inbox-simulation", "checkpoints", SLOW_SCRIPTS, load=COMPUTES),
         Tests(CI, "inbox-simulation", "checkpoints", load=COMPUTES),
@@ -181,8 +189,7 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "inbox-cli", "cli", needs=STORES, needs_everything=True),
     ],
     "tls": [
-        Tests(ALL, "inbox-tls-tests", "tls", SLOW_TLS, needs=f"{SERVERS} {KAFKA} mongodb", threads=1, load=HEAVY),
-        Tests(CI, "inbox-tls-tests", "tls", needs="redis openssl", threads=1, load=COMPUTES),
+        Tests(ALL, "inbox-tls-tests", "tls", needs=f"{SERVERS} {KAFKA} mongodb", threads=1, load=HEAVY),
     ],
     "replicated": [
         Tests(ALL, "inbox-postgres", "replicated", needs=POSTGRES, needs_everything=True, load=HEAVY),
@@ -195,7 +202,7 @@ PARTS: dict[str, list[Row]] = {
     "system": [
         system(ALL, "system", SLOW_SYSTEMS, needs=SERVERS, is_slow=True),
         system(CI, "system", needs=f"{SERVERS} mongodb promtool", is_slow=True),
-        system(CI, "producers", needs=f"{KAFKA} nats-server rabbitmq", threads=8, load=HEAVY),
+        system(ALL, "producers", needs=f"{KAFKA} nats-server rabbitmq", threads=8, load=HEAVY),
         Tests(CI, "inbox-system-tests", "changing", needs="postgresql nats-server sqlite3", features=SERVICE),
         system(ALL, "on_kafka", needs=f"{SERVERS} kafka", threads=5, load=HEAVY),
         system(ALL, "on_sqs", needs="postgresql sqs", threads=8, load=HEAVY),
@@ -241,12 +248,13 @@ PARTS: dict[str, list[Row]] = {
         Tests(ALL, "api", "bin"),
         # In its own folder, because it would replace the examples that other rows run.
         Command(ALL, "cargo test --locked --target-dir target/plain", load=HEAVY),
-        release(CI, "api old-examples bson-3"),
+        release(CI, "api"),
+        release(ALL, "old-examples bson-3"),
         release(ALL, "docs oldest-rust oldest-examples oldest-api packages install weight"),
         release(ALL, "other-systems"),
         Command(ALL, "scripts/check-release diesel", needs=POSTGRES, load=HEAVY),
         Command(ALL, "scripts/check-release resolution recipes", needs=STORES, needs_everything=True, load=HEAVY),
-        Command(CI, "scripts/check-release old-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
+        Command(ALL, "scripts/check-release old-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
         Command(ALL, "scripts/check-release oldest-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
     ],
 }
