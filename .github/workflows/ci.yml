@@ -1,0 +1,47 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 3 * * 1"
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-latest
+    container:
+      # The scripts take their servers from Debian. A newer clippy would bring new warnings.
+      image: rust:1.95-bookworm
+      # Tests mount disks to cut their power, and split networks.
+      options: --init --privileged
+    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The release check reads the released commits.
+          fetch-depth: 0
+      - uses: mamba-org/setup-micromamba@v2
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup component add clippy rustfmt
+      - if: github.event_name != 'schedule'
+        run: .ci/run
+      - if: github.event_name == 'schedule'
+        uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache: false
+      - if: github.event_name == 'schedule'
+        run: scripts/test all
+
+  advisories:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
+      - run: scripts/program cargo-deny >>"$GITHUB_PATH"
+      - run: cargo deny --locked check advisories
