@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use inbox_consumer::Checkpointing;
 use inbox_core::{Checkpoint, Inbox};
+use inbox_simulation::alarms;
 use inbox_simulation::database::GROUP;
 use inbox_simulation::network::FAST;
 use inbox_simulation::setting::{Handlers, Kind, RETENTION, Random, SECOND, Setting};
@@ -12,7 +13,9 @@ use inbox_simulation::world::World;
 use tokio::time::Instant;
 
 use crate::{number, simulate};
-use inbox_simulation::actions::Action::{Crash, FailOver, Publish, Replay, Rest, Start, StartGreen, Stop, SwapVolume};
+use inbox_simulation::actions::Action::{
+    ChangeIds, Crash, FailOver, Publish, Replay, Rest, RollBackIds, RollOutIds, Start, StartGreen, Stop, SwapVolume,
+};
 
 const PLAIN: Setting = Setting {
     kind: Kind::Owned,
@@ -93,6 +96,53 @@ fn shard_does_not_correct_a_checkpoint_of_another_log() {
         world.act(Crash).await;
         world.act(SwapVolume).await;
     });
+}
+
+#[test]
+fn restore_after_a_change_of_ids_is_repaired() {
+    for kind in [Kind::Owned, Kind::Shared] {
+        for change in [ChangeIds, RollOutIds, RollBackIds] {
+            let setting = Setting {
+                kind,
+                retention: None,
+                ..PLAIN
+            };
+            let tally = check(setting, 4, async |world| {
+                for action in [Publish, Start, Start, Rest, change, Rest] {
+                    world.act(action).await;
+                }
+                let backup = world.blue[0].backup();
+                world.act(Publish).await;
+                world.act(Rest).await;
+                world.restore_to(&backup).await;
+            });
+            assert!(
+                tally.repaired > 0 && tally.excused_losses() == 0,
+                "{kind:?}, {change:?}: {tally:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn clean_change_of_ids_raises_no_alarm_and_its_rollback_brings_the_coverage_back() {
+    for kind in [Kind::Owned, Kind::Shared] {
+        let tally = check(Setting { kind, ..PLAIN }, 2, async |world| {
+            world.act(Publish).await;
+            for _ in 0..2 {
+                world.act(Rest).await;
+                world.pass(2 * RETENTION).await;
+                world.stop_all().await;
+                world.act(ChangeIds).await;
+            }
+            world.act(Rest).await;
+            let mut alarms = world.truth.lock().alarms.clone();
+            // By the machine's clock, each simulated message is old.
+            alarms.retain(|alarm| alarm.kind != alarms::Kind::OldMessage);
+            assert!(alarms.is_empty(), "{kind:?}: {alarms:?}");
+        });
+        assert!(tally.skipped > 0 && tally.excused_repeats == 0, "{kind:?}: {tally:?}");
+    }
 }
 
 async fn checkpoints(world: &World) -> Vec<Checkpoint> {

@@ -60,6 +60,12 @@ pub enum Action {
     Reset,
     Release,
     MoveShards,
+    /// All processes end, and the next ones have another source of ids.
+    ChangeIds,
+    /// The same replica by replica, while messages arrive.
+    RollOutIds,
+    /// Such a deployment is taken back, after some or all of the replicas.
+    RollBackIds,
 }
 
 impl Action {
@@ -69,6 +75,12 @@ impl Action {
         let mut menu = vec![
             Publish, Publish, Publish, Publish, Start, Start, Stop, Crash, Rest, Purge,
         ];
+        // Another source of ids excuses each replay of earlier messages, so it would hide what most hazards test.
+        if random.one_in(8) || std::env::var_os("INBOX_TEST_OTHER_IDS").is_some() {
+            menu.push(random.pick(&[ChangeIds, RollOutIds, RollBackIds]));
+            menu.extend(random.pick::<&[Self]>(&[&[], &[Rebalance], &[BackUp, Restore], &[BackUp, FailOver]]));
+            return menu;
+        }
         let mut hazards: Vec<&[Self]> = vec![
             &[PublishAgain, PublishLate],
             &[StartWithoutCheckpoints],
@@ -164,6 +176,7 @@ impl World {
             Begin => self.begin_anywhere(),
             Publish | PublishAgain | PublishLate => self.publish(action),
             RestoreAtZero => Box::pin(self.restore_at_zero()).await,
+            ChangeIds | RollOutIds | RollBackIds => Box::pin(self.deploy_other_ids(action)).await,
             Rewind => unreachable!("only the operator rewinds"),
             Start | StartWithoutCheckpoints | StartGreen | Stop | Crash | Rest => self.act_on_processes(action).await,
             Storm => {
@@ -230,7 +243,7 @@ impl World {
         self.make_all_readable();
     }
 
-    fn note(&self, action: Action, details: impl std::fmt::Debug) {
+    pub(crate) fn note(&self, action: Action, details: impl std::fmt::Debug) {
         self.truth.lock().acted(action, Vec::new(), &format!("{details:?}"));
     }
 

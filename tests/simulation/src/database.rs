@@ -13,6 +13,7 @@ use inbox_core::{
 };
 use parking_lot::Mutex;
 
+use crate::broker::Ids;
 use crate::network::{Network, unavailable};
 use crate::truth::{Contents, Deleter, Effect, Place, Truth};
 
@@ -177,8 +178,10 @@ impl Database {
 
     async fn find_deleted(&self, deleter: Deleter) {
         let (memory, recorded) = (self.memory(), self.truth.lock().contents(self.place).recorded());
+        let is_gone = async |id| memory.find(&Key::new(group(), id)).await.unwrap().is_none();
         for id in recorded {
-            if memory.find(&Key::new(group(), id)).await.unwrap().is_none() {
+            let entry = self.truth.lock().ids[&id];
+            if is_gone(id).await && is_gone(entry.id_with(Ids::Second)).await {
                 self.truth.lock().deleted(self.place, id, deleter);
             }
         }

@@ -27,6 +27,7 @@ pub enum Excuse {
     NoCheckpoint,
     OtherDatabase,
     ShardsChanged,
+    OtherIds,
 }
 
 /// What the consumer must at least have said of a loss that it has not repaired.
@@ -52,7 +53,7 @@ pub enum Twin {
 }
 
 impl Excuse {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Operator,
         Self::SecondCopy,
         Self::RecordsDeleted,
@@ -62,6 +63,7 @@ impl Excuse {
         Self::NoCheckpoint,
         Self::OtherDatabase,
         Self::ShardsChanged,
+        Self::OtherIds,
     ];
 
     pub const fn in_the_guide(self) -> &'static str {
@@ -75,6 +77,7 @@ impl Excuse {
             Self::NoCheckpoint => "There was no checkpoint",
             Self::OtherDatabase => "Another database shares the subscription",
             Self::ShardsChanged => "The shards have not caught up",
+            Self::OtherIds => "The source of ids has changed",
         }
     }
 }
@@ -219,6 +222,9 @@ fn first<const N: usize, T>(excuses: [(bool, T); N]) -> Option<T> {
 pub fn for_repeat(facts: &Facts, service: Service, entry: Entry, done: &Done, has_checkpoints: bool) -> Option<Excuse> {
     use Action::*;
     let case = Case { facts, entry };
+    if facts.id_change.ends_after(facts.published_at[entry.serial]) {
+        return Some(Excuse::OtherIds);
+    }
     let has_moved = case.happened(&[MoveShards]);
     let (deleted_at, deleter) = done.deleted.or(has_moved.then_some((done.at, Deleter::Library)))?;
     let (since, is_settled) = (done.rested_at.unwrap_or(case.start()), done.settled_at.is_some());
@@ -435,6 +441,7 @@ pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Optio
             (Excuse::ShardsChanged, Error),
         ),
         (happened(&[Release, DropPartition]), (Excuse::Operator, Error)),
+        (facts.id_change.ends_after(since), (Excuse::OtherIds, Error)),
         (has_purged(case, loss, is_unknown), (Excuse::RecordsDeleted, Error)),
     ])
 }

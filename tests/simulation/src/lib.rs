@@ -10,6 +10,7 @@ pub mod alarms;
 pub mod broker;
 pub mod by_hand;
 pub mod database;
+mod deployments;
 pub mod excuses;
 mod logs;
 pub mod network;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::actions::Action;
 use crate::alarms::{Alarm, Kind};
-use crate::broker::Entry;
+use crate::broker::{Entry, Ids};
 use crate::excuses::{self, Demand, Excuse, Twin};
 use crate::process::is_poison;
 use crate::setting::Setting;
@@ -86,6 +86,24 @@ pub struct Loss {
     pub is_repeated: bool,
     pub rested_at: Option<Instant>,
     pub known_partitions: usize,
+}
+
+/// The last deployment that has changed the source of ids.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum IdChange {
+    None,
+    UnderWay,
+    EndedAt(Instant),
+}
+
+impl IdChange {
+    pub fn ends_after(self, time: Instant) -> bool {
+        match self {
+            Self::None => false,
+            Self::UnderWay => true,
+            Self::EndedAt(end) => time <= end,
+        }
+    }
 }
 
 /// An action of the simulator, and the messages that it has taken from the log or has concerned.
@@ -180,7 +198,9 @@ pub struct Facts {
     /// By their serials.
     pub entries: Vec<Entry>,
     pub published_at: Vec<Instant>,
-    ids: BTreeSet<MessageId>,
+    /// The entry for each id that any source gives.
+    pub ids: BTreeMap<MessageId, Entry>,
+    pub id_change: IdChange,
     databases: BTreeMap<Place, Contents>,
     /// When a service has first and last acknowledged an entry.
     pub acks: BTreeMap<(Service, usize), (Instant, Instant)>,
@@ -210,7 +230,8 @@ impl Truth {
             steps: Vec::new(),
             entries: Vec::new(),
             published_at: Vec::new(),
-            ids: BTreeSet::new(),
+            ids: BTreeMap::new(),
+            id_change: IdChange::None,
             databases: BTreeMap::new(),
             acks: BTreeMap::new(),
             losses: BTreeMap::new(),
@@ -272,7 +293,8 @@ impl Facts {
     pub fn published(&mut self, entry: Entry) {
         self.entries.push(entry);
         self.published_at.push(Instant::now());
-        self.ids.insert(entry.id());
+        self.ids
+            .extend([Ids::First, Ids::Second].map(|ids| (entry.id_with(ids), entry)));
     }
 
     /// An operator has given a shard the record of a message that moves there.
@@ -456,8 +478,9 @@ impl Facts {
         }
         let rested_at = self.contents(place).rested_at;
         // Canaries and the seal are no messages.
-        for id in claimed.iter().filter(|id| self.ids.contains(id)).collect::<Vec<_>>() {
-            let done = self.contents(place).done.entry(*id).or_insert(Done {
+        let messages = claimed.iter().filter_map(|id| self.ids.get(id));
+        for id in messages.map(Entry::id).collect::<Vec<_>>() {
+            let done = self.contents(place).done.entry(id).or_insert(Done {
                 at: now,
                 rested_at,
                 has_checkpoints,

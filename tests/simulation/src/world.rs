@@ -9,7 +9,7 @@ use inbox_core::{Checkpoints, Inbox, MemoryInbox, Result};
 use tokio::time::{Instant, sleep};
 
 use crate::actions::Action;
-use crate::broker::{Cluster, Entry};
+use crate::broker::{Cluster, Entry, Ids};
 use crate::database::{Backup, Database, GROUP, group};
 use crate::excuses::NOTICE;
 use crate::logs::Logs;
@@ -32,6 +32,8 @@ pub struct World {
     pub subscription: String,
     /// New processes read the partitions below this one.
     pub partitions: usize,
+    /// Where new processes read the ids.
+    pub ids: Ids,
     pub blue: Vec<Database>,
     pub green: Vec<Database>,
     /// For each blue shard, oldest first.
@@ -69,6 +71,7 @@ impl World {
             cluster,
             subscription: "billing".into(),
             partitions: usize::MAX,
+            ids: Ids::First,
             backups: blue.iter().map(|database| vec![database.backup()]).collect(),
             blue,
             green,
@@ -282,7 +285,10 @@ impl World {
                 self.green.clone()
             },
             shard_shift: self.shard_shift,
-            broker: self.cluster.connect(&self.subscription, self.partitions, by),
+            broker: self
+                .cluster
+                .connect(&self.subscription, self.partitions, by)
+                .ids(self.ids),
             network: self.network.clone(),
             random: self.random.clone(),
             truth: self.truth.clone(),

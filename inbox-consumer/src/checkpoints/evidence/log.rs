@@ -13,8 +13,45 @@ use crate::checkpoints::servers::{Failure, Reader};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Found {
     Same,
+    /// This message, which has the anchor's time. So it is probably the same one, read with another source of ids.
+    OtherId(Anchor),
     Another,
     Nothing,
+}
+
+impl Found {
+    async fn at(log: &Reader, partition: &str, anchor: Anchor) -> Result<Self, Failure> {
+        let Some(mut message) = log.message_at(partition, anchor.position).await? else {
+            return Ok(Self::Nothing);
+        };
+        let found = Anchor::new(anchor.position, &message);
+        if found == anchor {
+            return Ok(Self::Same);
+        }
+        message.id = anchor.id();
+        let has_same_time = message.published_at.is_some() && Anchor::new(anchor.position, &message) == anchor;
+        Ok(if has_same_time {
+            Self::OtherId(found)
+        } else {
+            Self::Another
+        })
+    }
+
+    const fn contradicts(self) -> bool {
+        matches!(self, Self::OtherId(_) | Self::Another)
+    }
+
+    const fn with_other_id(self) -> Option<Anchor> {
+        match self {
+            Self::OtherId(anchor) => Some(anchor),
+            Self::Same | Self::Another | Self::Nothing => None,
+        }
+    }
+}
+
+/// Returns whether the log shows that this process gives the message of an anchor another id. Cancel safe.
+pub(crate) async fn has_other_id(log: &Reader, partition: &str, anchor: Anchor) -> bool {
+    matches!(Found::at(log, partition, anchor).await, Ok(Found::OtherId(_)))
 }
 
 /// Finds out how much of the log is the one that a checkpoint speaks of, and in which this process has `seen` further messages.
@@ -38,7 +75,7 @@ pub(crate) async fn recognize(
     }
     // A log can be replaced without a sign, and the newest anchor would follow.
     for anchor in checkpoint.checked_anchor.iter().chain(covered) {
-        faults.extend((probes.find(*anchor).await? == Found::Another).then_some(anchor.position));
+        faults.extend(probes.find(*anchor).await?.contradicts().then_some(anchor.position));
     }
     let (Some(&first_fault), Some(&last_fault)) = (faults.iter().min(), faults.iter().max()) else {
         return Ok(Recognition::Same);
@@ -49,16 +86,21 @@ pub(crate) async fn recognize(
     for anchor in anchors_of(checkpoint).filter(|anchor| anchor.position < first_fault) {
         match probes.find(anchor).await? {
             Found::Same => confirmed = Some(anchor),
-            Found::Another => break,
+            Found::OtherId(_) | Found::Another => break,
             Found::Nothing => {}
         }
     }
-    let is_contradicted = probes.found.values().any(|(_, found)| *found == Found::Another);
+    let is_contradicted = probes.found.values().any(|(_, found)| found.contradicts());
     // Where the subscription has passed a position, the broker may have deleted its message, and the end says nothing.
     if is_contradicted || unacked.end <= last_fault {
         let log_end = log.end(&checkpoint.partition).await?;
         if is_contradicted || (log_end <= last_fault && !has_passed(log, checkpoint, last_fault).await?) {
-            return Ok(Recognition::Other { confirmed, log_end });
+            let with_other_id = probes.found.values().rev().find_map(|(_, found)| found.with_other_id());
+            return Ok(Recognition::Other {
+                confirmed,
+                log_end,
+                with_other_id,
+            });
         }
     }
     let first = checkpoint.finished.iter().next().map_or(u64::MAX, |first| first.start);
@@ -95,11 +137,7 @@ impl Probes<'_> {
         if let Some((_, found)) = self.found.get(&anchor.position).filter(|(asked, _)| *asked == anchor) {
             return Ok(*found);
         }
-        let found = match self.log.anchor_at(self.partition, anchor.position).await? {
-            Some(found) if found == anchor => Found::Same,
-            Some(_) => Found::Another,
-            None => Found::Nothing,
-        };
+        let found = Found::at(self.log, self.partition, anchor).await?;
         self.found.entry(anchor.position).or_insert((anchor, found));
         Ok(found)
     }

@@ -6,7 +6,9 @@ use inbox_core::operators::{Anchor, Sharding};
 
 use super::crew::Crew;
 use crate::checkpoints::evidence::recognize;
-use crate::checkpoints::ledger::{Absence, Kind, Ledger, Look, Recognition, end_of, is_former_of};
+use crate::checkpoints::ledger::{
+    Absence, Former, IdChange, Kind, Ledger, Look, OtherIds, Recognition, end_of, is_former_of,
+};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader, Site};
 
@@ -105,16 +107,37 @@ impl<'f> FormerLogs<'f> {
         }
         let is_needed = is_needed_later(log, look, ledger.row(), own).await?;
         let is_replaced = is_needed || (best.is_some() && own != Recognition::Same);
-        if is_replaced && !self.shelve(round, ledger, best.map(|(former, _)| former)).await? {
+        let former = best.map(|(former, _)| former);
+        let recognition = best.map_or(own, |(_, its)| its);
+        let other_ids = match own {
+            Recognition::Other {
+                with_other_id: Some(anchor),
+                log_end,
+                ..
+            } => Some(OtherIds {
+                anchor,
+                former,
+                confirmed: recognition.confirmed(former.unwrap_or(ledger.row())),
+                log_end,
+            }),
+            _ => None,
+        };
+        let why = other_ids.map_or(Former::Log, |_| Former::Ids);
+        if is_replaced && !self.shelve(round, look, ledger, why, former).await? {
             return Ok(false);
         }
-        let mut recognition = own;
-        if let Some((former, its)) = best {
-            ledger.returned(former);
-            self.returned = (!matches!(its, Recognition::Other { .. })).then_some(former);
-            recognition = its;
+        self.returned = former.filter(|_| !matches!(recognition, Recognition::Other { .. }));
+        if let Some(other_ids) = other_ids {
+            ledger.ids_changed(look, other_ids);
+            return Ok(true);
+        }
+        if let Some(former) = former {
+            ledger.returned(look, former);
         }
         ledger.recognized(look, recognition);
+        if let Some(change) = IdChange::last(round.stored(&look.progress.partition)) {
+            ledger.ids_confirmed(look, change);
+        }
         Ok(true)
     }
 
@@ -122,10 +145,12 @@ impl<'f> FormerLogs<'f> {
     pub(super) async fn shelve(
         &self,
         round: &Round<'_>,
+        look: &Look<'_>,
         ledger: &Ledger,
+        why: Former,
         in_use: Option<&Checkpoint>,
     ) -> Result<bool, Failure> {
-        Ok(ledger.row().anchor.is_none() || round.write(&ledger.shelved(&self.all, in_use, round.now)).await?)
+        Ok(ledger.row().anchor.is_none() || round.write(&ledger.shelved(look, why, &self.all, in_use)).await?)
     }
 
     /// Call this after the ledger is written.

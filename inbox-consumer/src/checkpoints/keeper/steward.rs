@@ -15,7 +15,7 @@ use super::rounds::{After, Care};
 use super::start::FormerLogs;
 use super::turns::Reading;
 use crate::checkpoints::gate::{Answers, News, Question, Replay, Waiting, anchors_ahead};
-use crate::checkpoints::ledger::{Ledger, Past, is_spared};
+use crate::checkpoints::ledger::{Kind, Ledger, Past, is_spared};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader};
 
@@ -233,9 +233,11 @@ impl<'s> Steward<'_, 's> {
 
     fn open_lane(&mut self, round: &Round<'s>, checkpoint: Checkpoint) {
         self.has_former_logs = !FormerLogs::of(&self.log.subscription, round.stored(&self.name)).is_empty();
+        let is_owned = round.progress.get(&self.name).map(Kind::of) == Some(Kind::Owned);
         let mut lanes = self.crew.post.lanes.lock();
-        // The first delivery after an empty log may be from one that has returned.
-        if checkpoint.anchor.is_none() && self.has_former_logs {
+        // The first delivery after an empty log may be from one that has returned. And it has to become an anchor,
+        // which shows the next owner the ids of this one.
+        if checkpoint.anchor.is_none() && (self.has_former_logs || is_owned) {
             lanes.guard(&self.name);
         } else {
             let except = anchors_ahead(round.stored(&self.name), &checkpoint);

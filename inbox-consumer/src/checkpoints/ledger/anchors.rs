@@ -31,16 +31,26 @@ pub(crate) enum Recognition {
     /// It is empty, although the subscription has passed the anchors. That may also be a server without its files.
     Empty,
     /// It has other messages there, or ends before them.
-    Other { confirmed: Option<Anchor>, log_end: u64 },
+    Other {
+        confirmed: Option<Anchor>,
+        log_end: u64,
+        /// The newest message that differs from its anchor only in its id. See [`other_ids`](super::other_ids).
+        with_other_id: Option<Anchor>,
+    },
 }
 
 impl Recognition {
     /// Returns the position from which the log may differ from that of the checkpoint.
     pub(crate) fn until(self, checkpoint: &Checkpoint) -> u64 {
+        after(self.confirmed(checkpoint))
+    }
+
+    /// Returns the newest anchor of the checkpoint that the log still has.
+    pub(crate) const fn confirmed(self, checkpoint: &Checkpoint) -> Option<Anchor> {
         match self {
-            Self::Same => checkpoint.recognized_until(),
-            Self::Empty => 0,
-            Self::Deleted { confirmed, .. } | Self::Other { confirmed, .. } => after(confirmed),
+            Self::Same => checkpoint.anchor,
+            Self::Empty => None,
+            Self::Deleted { confirmed, .. } | Self::Other { confirmed, .. } => confirmed,
         }
     }
 }
@@ -70,7 +80,10 @@ impl Ledger {
             Recognition::Same => this.row.checked_anchor = this.row.anchor,
             Recognition::Deleted { confirmed, has_older } => this.lose_anchors(look, confirmed, has_older),
             Recognition::Empty => this.lose_anchors(look, None, false),
-            Recognition::Other { confirmed, log_end } => this.replace_log(look, confirmed, log_end),
+            Recognition::Other { confirmed, log_end, .. } => {
+                this.replace_log(look, confirmed, log_end);
+                this.reports.push(Report::Change(Change::OtherLog));
+            }
         });
     }
 
@@ -124,7 +137,7 @@ impl Ledger {
     }
 
     /// Begins again where the subscription is. Nothing is known of its acks in this log.
-    fn replace_log(&mut self, look: &Look<'_>, confirmed: Option<Anchor>, log_end: u64) {
+    pub(super) fn replace_log(&mut self, look: &Look<'_>, confirmed: Option<Anchor>, log_end: u64) {
         let (cut, frontier) = (after(confirmed), look.frontier());
         let unsurveyed = self.row.unsurveyed.take();
         self.forget_after(confirmed);
@@ -152,7 +165,6 @@ impl Ledger {
         row.renew_generation();
         self.leave_unexplained(unexplained..frontier, false);
         self.doubt_only_below(log_end.max(look.asked_until));
-        self.reports.push(Report::Change(Change::OtherLog));
     }
 
     /// Returns the positions that were finished. They stay in doubt, because the log may still have their messages.

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`origin`] | a first checkpoint; a former log returns |
 //! | [`anchors`] | the log is recognized, in whole or in part, or is another one |
+//! | [`other_ids`] | the source of ids has changed |
 //! | [`subscription`] | a [`Track`] begins; the floor moves on |
 //! | [`scans`] | a gap or older positions were compared with the records |
 //! | [`sharding`] | other shards agree, or have left messages out |
@@ -19,6 +20,7 @@ mod anchors;
 mod hidden_gap;
 mod look;
 mod origin;
+mod other_ids;
 mod past;
 mod report;
 mod row;
@@ -32,7 +34,8 @@ mod track;
 pub(super) use self::anchors::{Recognition, thin};
 pub(super) use self::hidden_gap::{is_spared, needs_log_end, records_needed_since};
 pub(super) use self::look::{Kind, Look};
-pub(super) use self::origin::{Absence, is_former_of};
+pub(super) use self::origin::{Absence, Former, is_former_of};
+pub(super) use self::other_ids::{IdChange, OtherIds};
 pub(super) use self::past::{Past, anchors_of, doubtful_until, end_of, has_finished_anchor, is_finished};
 pub(super) use self::report::{Change, Reason, Report, Unchecked};
 pub(super) use self::row::Ledger;

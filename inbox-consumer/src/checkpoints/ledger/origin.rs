@@ -7,12 +7,33 @@ use inbox_core::operators::Sharding;
 
 use super::look::Look;
 use super::report::{Change, Report};
-use super::row::Ledger;
+use super::row::{Ledger, rule_out_reruns};
 
 /// A subscription keeps the checkpoints of so many former logs of a partition.
 const FORMER_LOGS: usize = 3;
 
 const FORMER_LOG: &str = " (former log ";
+
+/// Why a copy of a checkpoint is kept. The end of its name says that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Former {
+    Log,
+    Ids,
+}
+
+impl Former {
+    const fn ending(self) -> &'static str {
+        match self {
+            Self::Log => ")",
+            Self::Ids => ", other ids)",
+        }
+    }
+}
+
+/// Returns whether a checkpoint was shelved by a process with another source of ids.
+pub(super) fn has_former_ids(row: &Checkpoint) -> bool {
+    row.subscription.ends_with(Former::Ids.ending())
+}
 
 /// Why a partition may have no checkpoint, although the broker has acks in it.
 #[derive(Debug, Clone, Copy)]
@@ -29,8 +50,8 @@ pub(crate) enum Absence {
 
 /// Returns the name under which a subscription keeps the checkpoint of a former log. It is also such a name for the consumers
 /// of 0.1.3, and for resets.
-fn former_name(subscription: &str, number: usize) -> String {
-    format!("{subscription}{FORMER_LOG}{number})")
+fn former_name(subscription: &str, number: usize, why: Former) -> String {
+    format!("{subscription}{FORMER_LOG}{number}{}", why.ending())
 }
 
 pub(crate) fn is_former_of(subscription: &str, row: &Checkpoint) -> bool {
@@ -38,7 +59,7 @@ pub(crate) fn is_former_of(subscription: &str, row: &Checkpoint) -> bool {
 }
 
 /// Returns the position below which a checkpoint has lost nothing that was not repaired or reported.
-fn explained_until(row: &Checkpoint) -> u64 {
+pub(super) fn explained_until(row: &Checkpoint) -> u64 {
     let unexplained = row.evidence.unexplained.as_ref();
     unexplained.map_or(row.next, |left| row.next.min(left.positions.start))
 }
@@ -136,8 +157,14 @@ impl Ledger {
 
     /// Returns the copy that waits for the return of this checkpoint's log. It replaces the oldest of the `former` ones if
     /// necessary, but not the one that is `in_use`.
-    pub(crate) fn shelved(&self, former: &[&Checkpoint], in_use: Option<&Checkpoint>, now: SystemTime) -> Checkpoint {
-        let names = (1..=FORMER_LOGS).map(|number| former_name(&self.row.subscription, number));
+    pub(crate) fn shelved(
+        &self,
+        look: &Look<'_>,
+        why: Former,
+        former: &[&Checkpoint],
+        in_use: Option<&Checkpoint>,
+    ) -> Checkpoint {
+        let names = (1..=FORMER_LOGS).map(|number| former_name(&self.row.subscription, number, why));
         let free = names.filter(|name| in_use.is_none_or(|one| one.subscription != *name));
         let best = free.min_by_key(|name| {
             let occupant = former.iter().find(|one| one.subscription == *name);
@@ -148,18 +175,29 @@ impl Ledger {
         let mut copy = self.row.clone();
         copy.subscription = best.unwrap_or_default();
         copy.is_released = true;
-        copy.written_at = now;
+        copy.written_at = look.now;
+        if why == Former::Ids {
+            rule_out_reruns(&mut copy, look);
+        }
         copy
     }
 
     /// The log of a [shelved](Self::shelved) checkpoint has returned.
-    pub(crate) fn returned(&mut self, former: &Checkpoint) {
+    pub(crate) fn returned(&mut self, look: &Look<'_>, former: &Checkpoint) {
         self.event("returned", |this| {
-            let subscription = std::mem::take(&mut this.row.subscription);
-            this.row.clone_from(former);
-            this.row.subscription = subscription;
-            this.row.renew_generation();
+            this.continue_with(former);
+            if has_former_ids(former) {
+                rule_out_reruns(&mut this.row, look);
+            }
             this.reports.push(Report::Change(Change::FormerLog));
         });
+    }
+
+    /// Returns the checkpoint that `former` replaces.
+    pub(super) fn continue_with(&mut self, former: &Checkpoint) -> Checkpoint {
+        let replaced = std::mem::replace(&mut self.row, former.clone());
+        self.row.subscription.clone_from(&replaced.subscription);
+        self.row.renew_generation();
+        replaced
     }
 }

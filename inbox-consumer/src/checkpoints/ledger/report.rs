@@ -22,6 +22,7 @@ impl Report {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
     OtherLog,
+    OtherIds,
     FormerLog,
     NoAnchor,
     OtherFilter,
@@ -57,6 +58,7 @@ pub(crate) enum Reason {
     Unversioned,
     UnknownLog,
     OtherDatabase,
+    OtherIds,
     NoCheckpoint,
     Released,
 }
@@ -84,6 +86,10 @@ impl Reason {
             Self::OtherDatabase => {
                 "consumers of another database have shared the subscription, and may have processed them; to process them \
                  here, rewind it to this position"
+            }
+            Self::OtherIds => {
+                "the source of ids has probably changed, so they may have records under other ids. Then nothing is missing, \
+                 and a rewind would repeat the effects of all messages that were processed under those"
             }
             Self::NoCheckpoint => {
                 "they have no record, and were acknowledged before this database had a checkpoint for their subscription; \

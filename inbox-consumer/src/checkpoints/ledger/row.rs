@@ -8,6 +8,7 @@ use inbox_core::Checkpoint;
 use inbox_core::for_consumers::{Numbers, Unexplained};
 use inbox_core::operators::Ranges;
 
+use super::look::Look;
 use super::report::{Reason, Report, Unchecked};
 
 #[derive(Debug, Clone)]
@@ -134,4 +135,10 @@ impl Ledger {
             reason,
         }));
     }
+}
+
+/// No message that another process may have had so far is processed again.
+pub(super) fn rule_out_reruns(row: &mut Checkpoint, look: &Look<'_>) {
+    row.reread_from = row.reread_from.max(look.frontier());
+    row.reached = row.reached.max(look.frontier());
 }

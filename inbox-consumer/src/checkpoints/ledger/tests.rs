@@ -101,7 +101,14 @@ fn another_log_keeps_the_coverage_up_to_the_anchor_that_it_confirms() {
     let (mut ledger, mut track) = begin(0);
     ack(&mut ledger, &mut track, 100, 0..100);
     let (confirmed, log_end) = (Some(anchor(96)), 98);
-    ledger.recognized(&look(&shared(100)), Recognition::Other { confirmed, log_end });
+    ledger.recognized(
+        &look(&shared(100)),
+        Recognition::Other {
+            confirmed,
+            log_end,
+            with_other_id: None,
+        },
+    );
     assert_eq!((finished(&ledger), ledger.row().anchor), (vec![(0, 97)], confirmed));
     assert_eq!(ledger.take_reports(), [Report::Change(Change::OtherLog)]);
 }
@@ -170,6 +177,7 @@ fn truncation_keeps_earlier_positions_under_suspicion() {
     let cut = Recognition::Other {
         confirmed: Some(anchor(27)),
         log_end: 50,
+        with_other_id: None,
     };
     ledger.recognized(&look(&shared(36)), cut);
     assert_eq!(ledger.into_row().evidence.unexplained.unwrap().positions, 0..36);

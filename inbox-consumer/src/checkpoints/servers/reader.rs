@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_core::operators::Anchor;
-use inbox_core::{Error, ErrorKind, Result};
+use inbox_core::{Error, ErrorKind, Message, Result};
 use tokio::time::timeout;
 
 use super::failure::Failure;
@@ -59,9 +59,14 @@ impl Reader {
         true
     }
 
+    /// Returns the message at a position, whatever the filter.
+    pub(crate) async fn message_at(&self, partition: &str, position: u64) -> Result<Option<Message>, Failure> {
+        self.ask_of_messages(self.log.message_at(partition, position)).await
+    }
+
     /// Describes the message at a position, whatever the filter.
     pub(crate) async fn anchor_at(&self, partition: &str, position: u64) -> Result<Option<Anchor>, Failure> {
-        let message = self.ask_of_messages(self.log.message_at(partition, position)).await?;
+        let message = self.message_at(partition, position).await?;
         Ok(message.map(|message| Anchor::new(position, &message)))
     }
 

@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use super::reader::Reader;
 use super::store::Records;
 use crate::broker::Log;
-use crate::checkpoints::ledger::{Change, Report, Unchecked};
+use crate::checkpoints::ledger::{Change, Reason, Report, Unchecked};
 use crate::engine::counts::LiveCounts;
 use crate::engine::options::{Checkpointing, Comparison};
 use crate::engine::outage::StoreHealth;
@@ -39,6 +39,8 @@ pub(crate) struct Site {
     pub(crate) counts: LiveCounts,
     reused_ids: Arc<ReusedIds>,
     has_keeper: AtomicBool,
+    /// While both versions run, each finds the other one's ids in every round.
+    has_warned_of_ids: AtomicBool,
     /// Scans take turns, because a look-up is a claim, and claims of the same messages conflict.
     turn: Mutex<()>,
 }
@@ -51,6 +53,7 @@ impl Site {
         Self {
             has_keeper: AtomicBool::new(is_on && (log.is_some() || source.is_some())),
             store: Records::new(own.inbox.clone(), own.upkeep.clone()),
+            has_warned_of_ids: AtomicBool::new(false),
             shard,
             log: log.map(Reader::new),
             source,
@@ -107,9 +110,19 @@ impl Site {
     fn report_unchecked(&self, partition: &str, unchecked: Unchecked) {
         let (group, positions) = (self.store.group(), unchecked.positions);
         self.counts.unchecked(group, positions);
+        let since = humantime::format_rfc3339_seconds(unchecked.since);
+        if unchecked.reason == Reason::OtherIds {
+            tracing::error!(
+                %group, partition, position = unchecked.position, messages = positions,
+                %since, reason = unchecked.reason.text(),
+                "cannot read up to {positions} acknowledged messages again; do not rewind, unless the database was also \
+                 restored or has failed over, and your tables lack their effects"
+            );
+            return;
+        }
         tracing::error!(
             %group, partition, position = unchecked.position, messages = positions,
-            since = %humantime::format_rfc3339_seconds(unchecked.since), reason = unchecked.reason.text(),
+            %since, reason = unchecked.reason.text(),
             "cannot read up to {positions} acknowledged messages again; if the database was restored or has failed over, \
              their effects may be missing. The reason says what to do. A rewind also repeats the effects of messages whose records \
              were only purged. If two primaries have taken commits, earlier effects are missing too: then run `inbox checkpoints \
@@ -125,6 +138,14 @@ impl Site {
                 "the log was created again or truncated, or the ids are read differently; its checkpoint begins again \
                  after the last message that it recognizes, and the former one stays in case its log returns. If later \
                  messages are delivered again after a purge of their records, their effects can be repeated"
+            ),
+            Change::OtherIds if self.has_warned_of_ids.swap(true, Ordering::Relaxed) => {}
+            Change::OtherIds => tracing::warn!(
+                %group, partition,
+                "the source of ids has probably changed, because a message has the position and the time that the \
+                 checkpoint knows, but another id; or else the log was replaced. Earlier messages are not read again, and \
+                 a rewind would repeat the effects of those that were processed under other ids. Take a new backup when \
+                 all consumers have the same source"
             ),
             Change::FormerLog => {
                 tracing::warn!(%group, partition, "a former log has returned; continuing its checkpoint");

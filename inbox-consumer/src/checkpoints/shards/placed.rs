@@ -15,6 +15,13 @@ impl Placed {
     pub(crate) const fn position(&self) -> u64 {
         self.fetched.receipt
     }
+
+    /// Returns the deliveries whose record makes it a duplicate. It can be a dead letter from before its source had a fallback.
+    pub(super) fn deliveries(&self) -> impl Iterator<Item = Delivery> {
+        [self.delivery]
+            .into_iter()
+            .chain(self.fetched.aliases.position.map(Delivery::new))
+    }
 }
 
 /// The messages of an excerpt, in their order.

@@ -58,13 +58,14 @@ impl Several {
     pub(super) async fn sort_by_records(&self, messages: Vec<Placed>) -> Result<Sorted> {
         let mut by_shard: BTreeMap<usize, Vec<Delivery>> = BTreeMap::new();
         for one in &messages {
-            by_shard.entry(one.shard).or_default().push(one.delivery);
+            by_shard.entry(one.shard).or_default().extend(one.deliveries());
         }
         let mut found = BTreeMap::new();
         for (shard, deliveries) in by_shard {
             found.insert(shard, self.all[shard].recorded(deliveries).await?);
         }
-        let (recorded, missing) = (messages.into_iter()).partition(|one| found[&one.shard].contains(&one.delivery));
+        let is_recorded = |one: &Placed| one.deliveries().any(|delivery| found[&one.shard].contains(&delivery));
+        let (recorded, missing) = messages.into_iter().partition(is_recorded);
         Ok(Sorted { recorded, missing })
     }
 

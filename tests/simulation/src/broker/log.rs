@@ -5,6 +5,22 @@ use std::time::SystemTime;
 
 use inbox_core::{Message, MessageId};
 
+/// Where a program reads the ids. The truth knows each message by its first id, so that the other one cannot hide a repetition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ids {
+    First,
+    Second,
+}
+
+impl Ids {
+    pub const fn other(self) -> Self {
+        match self {
+            Self::First => Self::Second,
+            Self::Second => Self::First,
+        }
+    }
+}
+
 /// One publication of a message. A second copy has the same `order`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
@@ -27,16 +43,30 @@ impl fmt::Debug for Entry {
 
 impl Entry {
     pub fn id(&self) -> MessageId {
-        MessageId::new(format!("m{}", self.order)).unwrap()
+        self.id_with(Ids::First)
+    }
+
+    pub fn id_with(&self, ids: Ids) -> MessageId {
+        MessageId::new(self.original_id(ids)).unwrap()
+    }
+
+    fn original_id(&self, ids: Ids) -> String {
+        match ids {
+            Ids::First => format!("m{}", self.order),
+            Ids::Second => format!("event-{}", self.order),
+        }
     }
 
     pub fn is_selected_by(&self, filter: &str) -> bool {
         filter.is_empty() || filter == self.subject
     }
 
-    pub fn message(&self) -> Message {
-        let mut message = Message::new(self.id(), format!("{} {} {}", self.serial, self.order, self.partition));
-        (message.original_id, message.subject) = (format!("m{}", self.order), self.subject.into());
+    pub fn message(&self, ids: Ids) -> Message {
+        let mut message = Message::new(
+            self.id_with(ids),
+            format!("{} {} {}", self.serial, self.order, self.partition),
+        );
+        (message.original_id, message.subject) = (self.original_id(ids), self.subject.into());
         message.published_at = self.shows_time.then_some(self.published_at);
         message
     }

@@ -16,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::log::{Entry, PartitionLog};
+pub use self::log::{Entry, Ids, PartitionLog};
 pub use self::server::Server;
 use self::shared::ACK_DEADLINE;
 use crate::network::{Network, unavailable};
@@ -62,6 +62,7 @@ impl Cluster {
             kind,
             number,
             subscription: subscription.into(),
+            ids: Ids::First,
             filter: Arc::default(),
             service,
             network,
@@ -76,6 +77,7 @@ pub struct Client {
     kind: Kind,
     number: usize,
     subscription: String,
+    ids: Ids,
     /// As it was last reported.
     filter: Arc<Mutex<String>>,
     service: Service,
@@ -91,6 +93,10 @@ pub struct Receipt {
 }
 
 impl Client {
+    pub fn ids(self, ids: Ids) -> Self {
+        Self { ids, ..self }
+    }
+
     pub fn crash(&self) {
         self.cluster.lock().crash(self.number);
     }
@@ -131,7 +137,7 @@ impl Client {
         let fetched = deliveries.into_iter().map(|delivery| {
             let (entry, tenure, delivered_at) = (delivery.entry, delivery.tenure, Instant::now());
             let mut fetched = Fetched::new(
-                entry.message(),
+                entry.message(self.ids),
                 Receipt {
                     entry,
                     tenure,
@@ -268,7 +274,9 @@ impl Log for Client {
             }
             let selected = entries.iter().flatten().filter(|entry| entry.is_selected_by(filter));
             let mut excerpt = Excerpt::new(
-                selected.map(|one| Fetched::new(one.message(), one.position)).collect(),
+                selected
+                    .map(|one| Fetched::new(one.message(self.ids), one.position))
+                    .collect(),
                 end,
             );
             // Kafka cannot tell a compacted message from the marker of a transaction.
@@ -296,7 +304,10 @@ impl Log for Client {
 
     async fn message_at(&self, partition: &str, position: u64) -> Result<Option<Message>> {
         let read = |server: &mut Server, partition: usize, _: &str| server.logs()[partition].at(position);
-        Ok(self.ask_of_log(partition, read).await?.map(|entry| entry.message()))
+        Ok(self
+            .ask_of_log(partition, read)
+            .await?
+            .map(|entry| entry.message(self.ids)))
     }
 
     fn selects(&self, filter: &str, subject: &str) -> Option<bool> {

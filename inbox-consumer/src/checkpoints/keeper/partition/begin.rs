@@ -1,19 +1,23 @@
 //! Begins a track: after a start, a rebalance, or any other break.
 
 use std::mem;
+use std::time::Duration;
 
 use inbox_core::Checkpoint;
 use inbox_core::operators::Sharding;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::watch::Watch;
 use super::{LogTurn, Outcome, Partition, Rest, Visit};
-use crate::checkpoints::evidence::recognize;
+use crate::checkpoints::evidence::{has_other_id, recognize};
 use crate::checkpoints::keeper::start::{FormerLogs, first_anchor, first_checkpoint};
 use crate::checkpoints::keeper::turns::Reading;
 use crate::checkpoints::ledger::{Kind, Ledger, Recognition, Start, Track, needs_log_end};
 use crate::checkpoints::scan::GapMemory;
 use crate::checkpoints::servers::Failure;
+
+/// The first deliveries of a process wait at most this long for the comparison of its ids with an anchor.
+const TIME_FOR_IDS: Duration = Duration::from_secs(2);
 
 impl<'s> Partition<'_, 's> {
     /// Begins a track, and opens the checkpoint, so that purges spare its gap.
@@ -30,13 +34,10 @@ impl<'s> Partition<'_, 's> {
             None => first_checkpoint(log, self.crew, round, look, sharding, self.has_had_checkpoint).await?,
         };
         // New deliveries need not wait for the log, which takes long with hundreds of partitions.
-        let is_urgent = !visit.questions().is_empty() && look.kind == Kind::Owned;
-        if is_urgent && FormerLogs::of(&log.subscription, round.stored(&self.name)).is_empty() {
+        if visit.is_asked_as_plain_owner(log) && !self.has_other_ids(ledger.row()).await {
             let start = self.start(visit, ledger.row()).await?;
             let mut quick = ledger.clone();
-            if quick.row().anchor.is_none() && look.progress.floor <= quick.row().next {
-                quick.anchored(&[visit.questions()[0].anchor]);
-            }
+            visit.anchor_first_delivery(&mut quick);
             let track = quick.began(look, start);
             if quick.is_plain(look) && !track.was_released() && !visit.has_replays(log, quick.row()) {
                 return self.open(visit, quick, track, None).await;
@@ -46,7 +47,15 @@ impl<'s> Partition<'_, 's> {
         self.begin_in_log(visit, ledger, recognition).await
     }
 
-    /// The same after the log was asked for the checkpoint's anchors.
+    /// With other ids, no delivery may pass before the checkpoint shows them, or the next owner would take it for lost. One anchor
+    /// answers that for all partitions.
+    async fn has_other_ids(&self, row: &Checkpoint) -> bool {
+        let Some(anchor) = row.anchor else { return false };
+        let ask = || async { timeout(TIME_FOR_IDS, has_other_id(self.log, &self.name, anchor)).await == Ok(true) };
+        *self.crew.has_other_ids.get_or_init(ask).await
+    }
+
+    /// Begins a track after the log was asked for the checkpoint's anchors.
     pub(super) async fn begin_in_log(
         &mut self,
         visit: &Visit<'_, 's>,

@@ -21,7 +21,7 @@ use super::turns::Reading;
 use crate::broker::LogProgress;
 use crate::checkpoints::evidence::Ticket;
 use crate::checkpoints::gate::Question;
-use crate::checkpoints::ledger::{Findings, Kind, Ledger, Look, Past, Recognition, Report};
+use crate::checkpoints::ledger::{Findings, Former, IdChange, Kind, Ledger, Look, Past, Recognition, Report};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::scan::{GapCheck, Survey};
 use crate::checkpoints::servers::{Failure, Reader};
@@ -98,6 +98,7 @@ struct Visit<'v, 's> {
     look: Look<'v>,
     urgency: Urgency<'v>,
     stored: Option<&'v Checkpoint>,
+    id_change: Option<IdChange>,
 }
 
 impl Visit<'_, '_> {
@@ -105,6 +106,19 @@ impl Visit<'_, '_> {
         match self.urgency {
             Urgency::Asked(questions) => questions,
             Urgency::Until(_) => &[],
+        }
+    }
+
+    /// Returns whether deliveries wait in a partition that only this process reads, and that has had no other log.
+    fn is_asked_as_plain_owner(&self, log: &Reader) -> bool {
+        let former = FormerLogs::of(&log.subscription, self.round.stored(&self.look.progress.partition));
+        !self.questions().is_empty() && self.look.kind == Kind::Owned && former.is_empty()
+    }
+
+    /// Makes the first waiting delivery the anchor of a checkpoint that has none, and no gap.
+    fn anchor_first_delivery(&self, ledger: &mut Ledger) {
+        if ledger.row().anchor.is_none() && self.look.progress.floor <= ledger.row().next {
+            ledger.anchored(self.questions().first().map(|first| first.anchor).as_slice());
         }
     }
 
@@ -193,6 +207,7 @@ impl<'c, 's> Partition<'c, 's> {
             },
             urgency,
             stored,
+            id_change: IdChange::last(all),
         };
         visit.look.asked_until = visit
             .questions()
@@ -234,8 +249,10 @@ impl<'c, 's> Partition<'c, 's> {
         let is_unprotected = self.has_failed_over && stored.is_none_or(|row| !row.is_open && row.next < progress.floor);
         // A short run must also close what a crash has left open, unless the next owner has written it.
         let is_orphaned = stored.is_some_and(|row| self.found_open == Some(row.written_at));
+        // The others rule reruns out for as long as they do not know the ids of this process.
+        let is_awaited = (visit.id_change.zip(stored)).is_some_and(|(change, row)| change.awaits(row, crew.process));
         match sharding {
-            Some(sharding) if is_unprotected || is_orphaned => self.begin(&visit, sharding).await,
+            Some(sharding) if is_unprotected || is_orphaned || is_awaited => self.begin(&visit, sharding).await,
             _ if progress.is_over || self.displaced.is_some() => Ok(Outcome::Over),
             Some(sharding) => self.begin(&visit, sharding).await,
             None => {
@@ -283,24 +300,34 @@ impl<'c, 's> Partition<'c, 's> {
             }
             if is_needed_later(self.log, look, ledger.row(), found.recognition).await? {
                 let former = FormerLogs::of(&self.log.subscription, round.stored(&self.name));
-                let is_shelved = former.shelve(round, &ledger, None).await?;
+                let is_shelved = former.shelve(round, look, &ledger, Former::Log, None).await?;
                 if !is_shelved {
                     return Ok(Outcome::Contended(None));
                 }
             }
             watch.note(&found, look, &mut ledger);
         }
+        let mut watched_from = watch.track.watched_from();
+        if let Some(change) = visit.id_change {
+            ledger.ids_confirmed(look, change);
+            // An earlier message without a record is no sign of another database.
+            watched_from = watched_from.max(ledger.row().reread_from);
+        }
         let recognized = ledger.row().clone();
 
         let nothing = Findings::default();
         let findings = watch.survey.as_mut().map_or(&nothing, Survey::findings);
-        ledger.surveyed(findings, watch.track.watched_from(), look.now);
+        ledger.surveyed(findings, watched_from, look.now);
         let mut commits = if findings.finished.is_empty() {
             round.commits
         } else {
             self.crew.seal.ticket()
         };
         ledger.acked(look, &mut watch.track, round.noted_kept_since());
+
+        if visit.is_asked_as_plain_owner(self.log) && ledger.row().finished.is_empty() {
+            visit.anchor_first_delivery(&mut ledger);
+        }
 
         let mut rest = Some(Rest::AtOnce);
         if let Some(gap) = ledger.gap(look, &watch.track) {
@@ -347,7 +374,10 @@ impl<'c, 's> Partition<'c, 's> {
         let site = self.crew.site;
         let (losses, changes): (Vec<_>, Vec<_>) =
             ledger.take_reports().into_iter().partition(|one| one.may_be_a_loss());
-        for loss in losses {
+        for mut loss in losses {
+            if let Some(change) = visit.id_change {
+                change.explain(&mut loss);
+            }
             if !self.reported.contains(&loss) {
                 self.reported.push(loss);
                 site.report(loss, ledger.row());

@@ -1,0 +1,99 @@
+//! The events of a change of the source of ids.
+//!
+//! A process cannot find the records of one with other ids, so that one's messages look lost. An anchor that differs only in its id
+//! shows the change. That rules reruns out. It justifies no skip, because another log can have the same times.
+
+use std::time::{Duration, SystemTime};
+
+use inbox_core::Checkpoint;
+use inbox_core::operators::Anchor;
+
+use super::look::Look;
+use super::origin::{explained_until, has_former_ids};
+use super::report::{Change, Reason, Report};
+use super::row::{Ledger, rule_out_reruns};
+
+/// For this long after a change, reports name it as the likely cause of missing records.
+const LIKELY_FOR: Duration = Duration::from_secs(60);
+
+/// The last time that a process has found other ids in a partition's checkpoint. The copy that it has shelved shows that.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IdChange {
+    noticed_at: SystemTime,
+    delivered_until: u64,
+}
+
+impl IdChange {
+    pub(crate) fn last(stored: &[Checkpoint]) -> Option<Self> {
+        let shelved = stored.iter().filter(|row| has_former_ids(row));
+        shelved.max_by_key(|row| row.written_at).map(|row| Self {
+            noticed_at: row.written_at,
+            delivered_until: row.reached,
+        })
+    }
+
+    /// Returns whether a process shares the partition, and has not written the checkpoint since. It may have the other ids.
+    pub(crate) fn awaits(self, row: &Checkpoint, process: u64) -> bool {
+        (row.evidence.sharers.get(&process)).is_some_and(|time| *time < self.noticed_at)
+    }
+
+    /// Makes this change the reason of a report, if it is the likely one.
+    pub(crate) fn explain(self, report: &mut Report) {
+        let Report::Unchecked(unchecked) = report else { return };
+        let is_of_that_time =
+            unchecked.position < self.delivered_until || unchecked.since < self.noticed_at + LIKELY_FOR;
+        if is_of_that_time && matches!(unchecked.reason, Reason::Moved | Reason::NoCheckpoint) {
+            unchecked.reason = Reason::OtherIds;
+        }
+    }
+}
+
+/// What a process with other ids than a checkpoint's finds in the log.
+#[derive(Clone, Copy)]
+pub(crate) struct OtherIds<'c> {
+    /// The message of one of the checkpoint's anchors, with this process's id.
+    pub(crate) anchor: Anchor,
+    /// A shelved checkpoint of which the log confirms more, as after a rollback.
+    pub(crate) former: Option<&'c Checkpoint>,
+    /// The newest anchor that the log confirms, of that checkpoint if there is one.
+    pub(crate) confirmed: Option<Anchor>,
+    pub(crate) log_end: u64,
+}
+
+impl Ledger {
+    /// The checkpoint is from a process with other ids. It begins again where the subscription is, so that no gap remains.
+    pub(crate) fn ids_changed(&mut self, look: &Look<'_>, found: OtherIds<'_>) {
+        self.event("ids changed", |this| {
+            let explained_until = explained_until(&this.row).min(found.anchor.position + 1);
+            if let Some(former) = found.former {
+                let replaced = this.continue_with(former);
+                this.row.passed.end = this.row.passed.end.max(replaced.passed.end);
+                this.row.evidence.sharers = replaced.evidence.sharers;
+            }
+            this.replace_log(look, found.confirmed, found.log_end);
+            this.leave_unexplained(explained_until..look.frontier(), false);
+            // By this anchor, the processes with the other ids notice the change too.
+            this.add_anchors(&[found.anchor]);
+            this.join_sharers_again(look);
+            this.reports.push(Report::Change(Change::OtherIds));
+        });
+    }
+
+    /// This process has the checkpoint's ids. One with other ids goes on acknowledging until its next round, or its crash.
+    pub(crate) fn ids_confirmed(&mut self, look: &Look<'_>, change: IdChange) {
+        self.event("ids confirmed", |this| {
+            if change.awaits(&this.row, look.process) {
+                this.join_sharers_again(look);
+            }
+            let mut sharers = this.row.evidence.sharers.keys();
+            if sharers.any(|process| change.awaits(&this.row, *process)) {
+                rule_out_reruns(&mut this.row, look);
+            }
+        });
+    }
+
+    /// The event `acked` then adds this process with the current time.
+    fn join_sharers_again(&mut self, look: &Look<'_>) {
+        self.row.evidence.sharers.remove(&look.process);
+    }
+}
