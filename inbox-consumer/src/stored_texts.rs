@@ -25,6 +25,9 @@ pub(crate) const WAS_INTERRUPTED: &str = "an attempt was interrupted, perhaps by
 /// The error of a message that the store has taken over because of its many deliveries.
 pub(crate) const IS_SUSPECT: &str = "the broker has delivered it several times, so it may crash its process";
 
+/// The error of a message without an id has this text once a retry has found a record of its late id. Later retries run it.
+pub(crate) const MAY_BE_A_COPY: &str = "it may be a copy of a message that has a record. ";
+
 /// How the origin of a named follow-up begins.
 pub(crate) const FOLLOW_UP_ORIGIN: &str = "follow-up of ";
 
@@ -93,6 +96,7 @@ mod tests {
                 IS_SUSPECT,
                 "the broker has delivered it several times, so it may crash its process",
             ),
+            (MAY_BE_A_COPY, "it may be a copy of a message that has a record. "),
             (FOLLOW_UP_ORIGIN, "follow-up of "),
             (&mails.scope(), r#"the route "mails.*""#),
             (

@@ -21,7 +21,8 @@ impl NoId {
     pub(super) fn into_warning(self, headers: &Headers) -> Error {
         let error = match self {
             Self::Absent(error) => invalid(format!(
-                "{error:#}; if the id is elsewhere, say where with `.ids(..)`, as \"Producers\" in the guide shows; {}",
+                "{error:#}; if the id is elsewhere, add that place to `.ids(..)` as a fallback with `IdSource::or`, \
+                 and see \"Producers\" in the guide; {}",
                 outline_of_headers(headers)
             )),
             Self::Malformed(error) => error,

@@ -4,6 +4,7 @@ mod cloud_events;
 mod field;
 mod header;
 mod ordered;
+mod stored;
 
 use std::fmt;
 use std::sync::{Arc, LazyLock, Once};
@@ -161,7 +162,8 @@ impl IdSource {
     /// because it may work for the next delivery, which would then get another id. Put a function last.
     ///
     /// Before you added the fallback, its messages became dead letters with an id from their position. So the consumer also
-    /// records that id, and skips a redelivery of such a dead letter.
+    /// records that id, and skips a redelivery of such a dead letter. A retry of the dead letter also records the id from the
+    /// fallback. If that has a record already, the message may be a copy, and runs only after a further retry.
     ///
     /// ```
     /// use inbox_consumer::IdSource;

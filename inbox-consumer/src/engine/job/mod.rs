@@ -2,6 +2,7 @@
 
 pub(crate) mod conflicts;
 pub(crate) mod decision;
+pub(crate) mod late_id;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use tracing::Span;
 
 use crate::broker::aliases::Aliases;
 use crate::engine::job::conflicts::Conflicts;
+use crate::engine::job::late_id::LateId;
 use crate::engine::options::Comparison;
 use crate::engine::options::policy::Policy;
 use crate::engine::outage::Outage;
@@ -31,6 +33,7 @@ pub(crate) struct JobState {
     pub(crate) bytes: usize,
     pub(crate) origin: Origin,
     pub(crate) aliases: Aliases,
+    pub(crate) late_id: Option<Box<LateId>>,
     /// The position of the message's inbox among those of the consumer.
     pub(crate) shard: usize,
     /// The position in the order of arrival. The scheduler sets it.
@@ -94,7 +97,7 @@ pub(crate) enum Prefetch {
 pub(crate) enum Place {
     /// In the process for a short time, and otherwise in the store.
     Any,
-    /// The store would forget the result of its step, or that it was interrupted.
+    /// The store would forget the result of its step, that it was interrupted, or that an operator has accepted it as a copy.
     Process,
     /// It has its last attempt under a lease, which a crash would use up.
     Store,
@@ -175,7 +178,7 @@ pub(crate) enum Progress {
     AlreadySettled,
     /// A transaction has ended early, so that a redelivery would lose the message or repeat its effects.
     Stranded(Error),
-    /// The id belongs to a message with another payload.
+    /// The id belongs to a message with another payload, or the [`LateId`] to a likely copy.
     Mismatch(Error),
     /// The broker has taken the delivery back.
     Revoked,
@@ -224,6 +227,7 @@ impl JobState {
             pending,
             origin,
             aliases: Aliases::NONE,
+            late_id: None,
             shard: 0,
             arrival: 0,
             task: Task::Handle,

@@ -13,6 +13,7 @@ use super::{early_end, rescue};
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Again, Decision, Done};
+use crate::engine::job::late_id::next_error;
 use crate::engine::job::{Awaited, BatchLimit, DeliveryNumber, Job, Origin, Parking, Prefetch, Progress, Task};
 use crate::engine::options::{TimeSource, YEAR};
 use crate::engine::parts::{Parts, Shard};
@@ -225,7 +226,7 @@ impl<'p> Results<'p> {
     async fn fail(&mut self, mut job: Job, error: &Error, retry_after: Option<Duration>) -> Result<()> {
         let inbox = &self.shard.inbox;
         self.parts.counts.failed(&job, error);
-        job.pending.error = error.stored_text();
+        job.pending.error = next_error(&job.pending, error);
         match (inbox.store().pending(), job.origin) {
             (None, _) => {
                 let pause = || job.retry(self.parts.options.retry).pause_after(job.message().attempt);
@@ -256,7 +257,7 @@ impl<'p> Results<'p> {
 
     /// Ends a run that does not count as an attempt.
     async fn postpone(&mut self, mut job: Job, reason: &Error, delay: Duration) -> Result<()> {
-        job.pending.error = reason.stored_text();
+        job.pending.error = next_error(&job.pending, reason);
         self.parts.counts.postponed(&job, delay);
         if matches!(job.task, Task::PassOn(_)) {
             self.pass_over(&job, reason.stored_text(), delay, Taker::Another);
@@ -275,7 +276,8 @@ impl<'p> Results<'p> {
                 tracing::warn!(parent: &job.span, "only this message is held back; give its route a `rate_limit` to stop the others");
             }
         }
-        self.defer(job, reason.stored_text(), delay).await
+        let reason = job.pending.error.clone();
+        self.defer(job, reason, delay).await
     }
 
     /// Leaves it to the consumer's loop to postpone a message from the store.

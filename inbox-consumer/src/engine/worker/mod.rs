@@ -4,6 +4,7 @@ mod admission;
 mod apply;
 mod blocking;
 pub(crate) mod calls;
+pub(crate) mod copies;
 mod early_end;
 mod ending;
 pub(crate) mod guard;

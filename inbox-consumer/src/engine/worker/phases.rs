@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::apply::{Results, Worked};
 use super::calls::StepCall;
 use super::transaction::{self, Abort};
-use super::{admission, ending};
+use super::{admission, copies, ending};
 use crate::engine::job::decision::{Context, Decision, Ending, Suspicion, decide};
 use crate::engine::job::{Awaited, Job, Origin, Progress, Stepped, Task};
 use crate::engine::options::StepMode;
@@ -39,6 +39,9 @@ impl<'p> Worker<'p> {
         Box::pin(async move {
             let started = Instant::now();
             let shard = &parts.shards[reservation.shard];
+            if parts.options.step != StepMode::None && jobs.iter().any(|job| job.late_id.is_some()) {
+                Box::pin(copies::fail_before_steps(shard, &mut jobs)).await;
+            }
             let waiting = if parts.limits.is_some() || !parts.options.policies.caps.is_empty() {
                 Box::pin(admission::admit(parts.limits.as_deref(), shard, &mut jobs)).await
             } else {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use inbox_core::for_consumers::{self, is_early_end};
 use inbox_core::{Claim, Delivery, Error, ErrorKind, PendingMessage, PendingState, Result, Transactions};
 
+use super::copies;
 use super::separation::{dead_letter_error, separate, separate_again};
 use crate::broker::aliases;
 use crate::engine::job::conflicts::is_caused_by_a_rival;
@@ -92,6 +93,7 @@ pub(super) async fn begin_and_claim(
             Err(error) => Progress::Failed(error),
         };
     }
+    copies::note_claims(jobs, claims_of_aliases);
     let lets_others_run = |job: &Job| match job.progress {
         Progress::Claimed | Progress::Duplicate(_) => true,
         // The commit would store the claims of its other ids.
@@ -105,7 +107,7 @@ pub(super) async fn begin_and_claim(
     }
 }
 
-/// Returns what to claim for each job, followed by the aliases of all jobs.
+/// Returns what to claim for each job, followed by the aliases of all jobs, and then by their late ids.
 fn deliveries(reused_ids: &ReusedIds, jobs: &[Job]) -> Vec<Delivery> {
     let mut deliveries = Vec::with_capacity(jobs.len());
     let mut aliases = Vec::new();
@@ -116,6 +118,7 @@ fn deliveries(reused_ids: &ReusedIds, jobs: &[Job]) -> Vec<Delivery> {
         aliases.extend(job.aliases.deliveries(|id| comparison.delivery(id, &message.payload)));
     }
     deliveries.extend(aliases);
+    deliveries.extend(copies::deliveries(jobs));
     deliveries
 }
 

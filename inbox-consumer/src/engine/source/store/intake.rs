@@ -12,7 +12,7 @@ use crate::engine::job::{Job, JobState, Origin, Place, Task};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::source::sharding::shard_of;
-use crate::engine::worker::{Postponed, Taker};
+use crate::engine::worker::{Postponed, Taker, copies};
 use crate::stored_texts::WAS_INTERRUPTED;
 
 pub(super) struct Intake<'p> {
@@ -39,6 +39,7 @@ impl<'p> Intake<'p> {
         pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_run(&pending);
         let mut job = JobState::new(pending, Origin::Store, options.store_batch());
         job.shard = shard;
+        copies::find_late_id(self.parts, &mut job);
         job.policy = options.policy_of(job.message());
         if let Err(error) = self.check_shard(&job) {
             job.task = Task::Fail(error);

@@ -1,0 +1,34 @@
+//! Reads the id of a message that the store has kept.
+
+use std::time::Duration;
+
+use inbox_core::Message;
+
+use super::IdSource;
+use crate::broker::Fetched;
+
+/// Stores may round the time of a message down by this much.
+const ROUNDING: Duration = Duration::from_nanos(999_999);
+
+impl IdSource {
+    /// Returns the delivery that a stored message would be today, if that has a usable id, and another one than it had.
+    pub(crate) fn identify_again(&self, stored: &Message) -> Option<Fetched<()>> {
+        let today = self.identify(as_delivered(stored), ());
+        if today.invalid.is_some() || today.message.id == stored.id {
+            return None;
+        }
+        let mut unrounded = as_delivered(stored);
+        unrounded.published_at = stored.published_at.and_then(|time| time.checked_add(ROUNDING));
+        let needs_exact_time = self.identify(unrounded, ()).message.id != today.message.id;
+        (!needs_exact_time).then_some(today)
+    }
+}
+
+fn as_delivered(stored: &Message) -> Message {
+    let mut message = IdSource::unidentified(stored.payload.clone());
+    message.subject.clone_from(&stored.subject);
+    message.headers.clone_from(&stored.headers);
+    message.origin.clone_from(&stored.origin);
+    message.published_at = stored.published_at;
+    message
+}

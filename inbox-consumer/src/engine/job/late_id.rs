@@ -1,0 +1,59 @@
+//! [`LateId`]: the id that today's source finds for a message which was stored without one.
+//!
+//! A retry claims it too, so that only one of several copies runs. But its record does not prove an effect: a batch also commits
+//! the claims of a redelivery that it skips. So a likely copy stays a dead letter, and an operator's further retry runs it.
+
+use inbox_core::store::internal::{cut_error, cut_text};
+use inbox_core::{Delivery, Error, Message, PendingMessage};
+
+use crate::broker::Fetched;
+use crate::broker::publisher::looks_enqueued;
+use crate::engine::options::Comparison;
+use crate::stored_texts::MAY_BE_A_COPY;
+
+pub(crate) struct LateId {
+    /// During a switch to ordered ids, it has two forms.
+    pub(crate) deliveries: Vec<Delivery>,
+    /// As the producer wrote it.
+    text: String,
+}
+
+impl LateId {
+    /// The record gets the usual fingerprint, by which later messages notice a reused id.
+    pub(crate) fn of(Fetched { message, aliases, .. }: Fetched<()>, comparison: Comparison) -> Self {
+        let ids = [message.id].into_iter().chain(aliases.other_form);
+        Self {
+            deliveries: ids.map(|id| comparison.delivery(id, &message.payload)).collect(),
+            text: message.original_id,
+        }
+    }
+
+    /// Returns the error of the dead letter if this id has a record.
+    pub(crate) fn likely_copy(&self) -> Error {
+        Error::poison(format!(
+            "{MAY_BE_A_COPY}Today's source gives both the id {:?}; discard this one if the effect of that event exists, \
+             and otherwise retry it again, which runs it",
+            cut_text(&self.text)
+        ))
+    }
+}
+
+/// Returns whether a broker's message is stored under a hash, without a text from its producer. Its error would show a missing id
+/// only until its next failure or wait.
+pub(crate) fn lacks_id(stored: &Message) -> bool {
+    !looks_enqueued(stored) && stored.id.as_uuid().get_version_num() == 5 && stored.original_id == stored.id.to_string()
+}
+
+/// Returns whether an operator has retried a message although its dead letter has called it a likely copy.
+pub(crate) fn is_accepted_copy(taken: &PendingMessage) -> bool {
+    taken.error.contains(MAY_BE_A_COPY)
+}
+
+/// Returns the next error to store for a message, which must not undo that decision.
+pub(crate) fn next_error(taken: &PendingMessage, error: &Error) -> String {
+    let text = error.stored_text();
+    if is_accepted_copy(taken) {
+        return cut_error(&format!("{MAY_BE_A_COPY}{text}")).into_owned();
+    }
+    text
+}

@@ -1,0 +1,71 @@
+//! Finds the likely copies among stored messages, by their [`LateId`].
+
+use inbox_core::{Claim, Delivery, Result, for_consumers};
+
+use crate::broker::aliases::combine;
+use crate::engine::job::late_id::{LateId, is_accepted_copy, lacks_id};
+use crate::engine::job::{BatchLimit, Job, Place, Progress, Task};
+use crate::engine::parts::{Parts, Shard};
+
+/// Gives a message that was just taken its late id, if it has to claim one.
+pub(crate) fn find_late_id(parts: &Parts, job: &mut Job) {
+    if !lacks_id(job.message()) {
+        return;
+    }
+    if is_accepted_copy(&job.pending) {
+        job.place = Place::Process;
+        return;
+    }
+    let source = parts.broker.id_source();
+    if let Some(today) = source.and_then(|source| source.identify_again(job.message())) {
+        let comparison = parts.shards[job.shard].reused_ids.comparison(&today.message);
+        job.late_id = Some(Box::new(LateId::of(today, comparison)));
+    }
+}
+
+/// Keeps the copies of processed messages from their steps, which come before the claims.
+pub(super) async fn fail_before_steps(shard: &Shard, jobs: &mut [Job]) {
+    for job in jobs {
+        let needs_step = matches!(job.task, Task::Handle) && job.prepared.is_none();
+        let Some(late_id) = job.late_id.as_ref().filter(|_| needs_step) else {
+            continue;
+        };
+        // After an error, the claim decides.
+        let record = for_consumers::find_processed(&shard.inbox, late_id.deliveries[0].id().into()).await;
+        if let Ok(Some(_)) = record {
+            job.task = Task::Fail(late_id.likely_copy());
+        }
+    }
+}
+
+/// Returns what a batch claims for its late ids.
+pub(super) fn deliveries(jobs: &[Job]) -> Vec<Delivery> {
+    let late_ids = jobs.iter().filter_map(|job| job.late_id.as_ref());
+    late_ids.flat_map(|late_id| &late_id.deliveries).copied().collect()
+}
+
+/// Stops the claimed messages whose late id is not new. The `claims` are those of [`deliveries`].
+pub(super) fn note_claims(jobs: &mut [Job], mut claims: impl Iterator<Item = Result<Claim>>) {
+    let is_alone = jobs.len() == 1;
+    for job in jobs {
+        let Some(late_id) = &job.late_id else { continue };
+        let claim = claims
+            .by_ref()
+            .take(late_id.deliveries.len())
+            .fold(Ok(Claim::New), combine);
+        if !matches!(job.progress, Progress::Claimed) {
+            continue;
+        }
+        job.progress = match claim {
+            Ok(Claim::New) => Progress::Claimed,
+            Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
+            // The error of a single claim means a record that has another payload, or is unfinished.
+            Ok(Claim::Duplicate(_)) | Err(_) if is_alone => Progress::Mismatch(late_id.likely_copy()),
+            // The record may be one of this transaction, which is about to be undone.
+            Ok(Claim::Duplicate(_)) | Err(_) => {
+                job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
+                Progress::Untouched
+            }
+        };
+    }
+}

@@ -1,0 +1,161 @@
+//! Retries of dead letters without an id, after a deployment that finds their ids.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use inbox_consumer::{Broker, IdSource};
+use inbox_core::{
+    BoxError, Headers, Inbox, InboxStore, Message, MessageId, Pending, PendingMessage, PendingState, Transactions,
+};
+
+use crate::store::{Setup, Tx, handle};
+
+fn fallback() -> IdSource {
+    IdSource::header("Message-Id").or(IdSource::header("Event-Id"))
+}
+
+fn publish(setup: &Setup, id: &str, payload: &str) {
+    setup
+        .broker
+        .publish_with_headers("orders", Headers::from_iter([("Event-Id", id)]), payload);
+}
+
+fn deploy(setup: &mut Setup, source: IdSource) {
+    setup.broker = setup.broker.clone().ids(source);
+}
+
+/// Makes a dead letter of each id and payload, and then deploys the source.
+async fn dead_letters_before(source: IdSource, messages: &[(&str, &str)]) -> Setup {
+    let mut setup = Setup::new();
+    deploy(&mut setup, IdSource::header("Message-Id"));
+    for (id, payload) in messages {
+        publish(&setup, id, payload);
+    }
+    setup.consumer().run(handle).await.unwrap();
+    deploy(&mut setup, source);
+    setup
+}
+
+async fn dead_letters(setup: &Setup) -> Vec<PendingMessage> {
+    setup.inbox.list_pending(PendingState::Dead, None, 99).await.unwrap()
+}
+
+async fn retry_all(setup: &Setup) {
+    let operator = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
+    for dead in dead_letters(setup).await {
+        assert!(operator.retry_checked(dead.message.id).await.unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_of_a_missing_id_advises_a_fallback() {
+    let setup = dead_letters_before(fallback(), &[("order-17", "17")]).await;
+    assert!(dead_letters(&setup).await[0].error.contains("as a fallback"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_stays_a_dead_letter_until_a_further_retry() {
+    let fails_once = async |tx: &mut Tx, message: &Message| {
+        if message.attempt == 1 {
+            return Err(BoxError::from("test failure"));
+        }
+        handle(tx, message).await
+    };
+    for (source, batch) in [(fallback(), 1), (fallback(), 10), (IdSource::header("Event-Id"), 10)] {
+        let setup = dead_letters_before(source, &[("order-17", "17"); 2]).await;
+        retry_all(&setup).await;
+        setup.consumer().batch(batch).run(fails_once).await.unwrap();
+        publish(&setup, "order-17", "17");
+        setup.consumer().batch(batch).run(fails_once).await.unwrap();
+        assert_eq!(setup.store().effects(), ["17"]);
+        let error = dead_letters(&setup).await.remove(0).error;
+        assert!(error.contains("may be a copy") && error.contains("order-17"), "{error}");
+
+        retry_all(&setup).await;
+        setup.consumer().batch(batch).run(fails_once).await.unwrap();
+        assert_eq!(setup.store().effects(), ["17", "17"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_may_have_another_payload() {
+    let setup = dead_letters_before(fallback(), &[("order-17", "sent on Monday")]).await;
+    publish(&setup, "order-17", "sent on Tuesday");
+    for effects in [1, 1, 2] {
+        setup.consumer().compare_payloads().run(handle).await.unwrap();
+        assert_eq!(setup.store().effects().len(), effects);
+        retry_all(&setup).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn placeholder_of_a_retry_does_not_swallow_later_messages() {
+    let setup = dead_letters_before(fallback(), &[("null", "17")]).await;
+    retry_all(&setup).await;
+    setup.consumer().run(handle).await.unwrap();
+    publish(&setup, "null", "18");
+    setup.consumer().run(handle).await.unwrap();
+    assert_eq!(dead_letters(&setup).await[0].message.payload, b"18");
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_of_a_processed_message_does_not_run_its_step() {
+    let setup = dead_letters_before(fallback(), &[("order-17", "17")]).await;
+    publish(&setup, "order-17", "17");
+    let steps = AtomicUsize::new(0);
+    let step = async |_: &Message| Ok::<_, BoxError>(steps.fetch_add(1, Ordering::Relaxed));
+    let finish = async |tx: &mut Tx, message: &Message, _: &usize| handle(tx, message).await;
+    for expected in [1, 1, 2] {
+        setup.consumer().prepare(step).run(finish).await.unwrap();
+        assert_eq!(steps.load(Ordering::Relaxed), expected);
+        retry_all(&setup).await;
+    }
+}
+
+/// The batch commits the record of the redelivery's new id, although that message has not run.
+#[tokio::test(start_paused = true)]
+async fn dead_letter_whose_redelivery_was_batched_with_a_new_message_is_not_lost() {
+    let mut setup = Setup::new();
+    deploy(&mut setup, IdSource::header("Message-Id"));
+    publish(&setup, "order-17", "17");
+    // A process has stored the dead letter, and has crashed before its ack.
+    let delivery = setup.broker.fetch(1).await.unwrap().remove(0);
+    let (store, group) = (&setup.store().memory, setup.inbox.group());
+    let mut tx = store.begin().await.unwrap();
+    assert!(
+        store
+            .try_claim(&mut tx, group, delivery.message.id.into())
+            .await
+            .unwrap()
+            .is_new()
+    );
+    let dead = PendingMessage::new(group.clone(), delivery.message, PendingState::Dead);
+    assert!(store.park(&mut tx, &dead, Duration::ZERO).await.unwrap());
+    store.commit(tx).await.unwrap();
+    setup.broker.nack(&delivery.receipt, Duration::ZERO).await.unwrap();
+
+    deploy(&mut setup, fallback());
+    publish(&setup, "order-18", "18");
+    for (effects, dead) in [(1, 1), (1, 1), (2, 0)] {
+        setup.consumer().batch(10).run(handle).await.unwrap();
+        assert_eq!(
+            (setup.store().effects().len(), setup.pending().await.dead),
+            (effects, dead)
+        );
+        retry_all(&setup).await;
+    }
+    assert!(setup.store().effects().contains(&"17".into()));
+}
+
+/// Stores round the time, so such an id could be that of another message.
+#[tokio::test(start_paused = true)]
+async fn retry_claims_no_id_that_needs_the_exact_time() {
+    let id_of = |message: &Message| MessageId::new(format!("{:?}", message.published_at));
+    let setup = dead_letters_before(IdSource::from_fn(id_of), &[("order-17", "17")]).await;
+    let id = id_of(&dead_letters(&setup).await[0].message).unwrap();
+    retry_all(&setup).await;
+    setup.consumer().run(handle).await.unwrap();
+    assert_eq!(setup.store().effects(), ["17"]);
+    let operator = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
+    assert!(operator.find(id).await.unwrap().is_none());
+}
