@@ -4,12 +4,15 @@
 
 mod checkpoints;
 mod conformance;
+#[path = "../../../tests/log-brokers/first_day.rs"]
+mod first_day;
 mod group;
 mod guide;
 mod histories;
 mod java;
 mod logins;
 mod monitoring;
+mod other_ids;
 mod permissions;
 mod protocols;
 mod server;

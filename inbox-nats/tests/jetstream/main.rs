@@ -4,11 +4,14 @@
 
 mod checkpoints;
 mod conformance;
+#[path = "../../../tests/log-brokers/first_day.rs"]
+mod first_day;
 mod histories;
 mod leaf_nodes;
 mod limits;
 mod log;
 mod order;
+mod other_ids;
 mod permissions;
 mod power_cuts;
 mod publisher;
