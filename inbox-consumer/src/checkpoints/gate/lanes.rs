@@ -57,7 +57,7 @@ pub(crate) struct Lanes {
 #[derive(Default)]
 struct Lane {
     state: State,
-    /// No delivery at or above this position has passed.
+    /// No delivery at or above this position has passed, or was skipped.
     passed_until: u64,
 }
 

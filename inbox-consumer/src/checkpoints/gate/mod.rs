@@ -138,10 +138,11 @@ impl ReplayGate {
         };
         self.held -= deliveries.iter().map(|(_, job)| Load::of(job)).sum();
         for (place, (position, job)) in deliveries.drain(..asked).enumerate() {
+            // A skip counts too. After a failover, its ack must not cover the message in a database that has lost it.
+            shard.lanes.lock().note_passed(&partition, position.position);
             if answers.skipped.get(skipped.len()) == Some(&place) {
                 skipped.push(job);
             } else {
-                shard.lanes.lock().note_passed(&partition, position.position);
                 passed.push(job);
             }
         }

@@ -45,7 +45,7 @@ pub(crate) struct Look<'l> {
     /// Tells this process from the others.
     pub(crate) process: u64,
     pub(crate) timeline: &'l str,
-    /// This process has never passed a delivery at or above this position to its workers.
+    /// This process has never skipped a delivery at or above this position, or passed one to its workers.
     pub(crate) passed_until: u64,
     /// No delivery at or above this position waits at the gate.
     pub(crate) asked_until: u64,
