@@ -25,7 +25,8 @@ pub(crate) const WAS_INTERRUPTED: &str = "an attempt was interrupted, perhaps by
 /// The error of a message that the store has taken over because of its many deliveries.
 pub(crate) const IS_SUSPECT: &str = "the broker has delivered it several times, so it may crash its process";
 
-/// The error of a message without an id has this text once a retry has found a record of its late id. Later retries run it.
+/// The error of a message without an id has this text once a retry has found a record of its late id. Later retries run
+/// it.
 pub(crate) const MAY_BE_A_COPY: &str = "it may be a copy of a message that has a record. ";
 
 /// How the origin of a named follow-up begins.

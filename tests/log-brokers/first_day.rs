@@ -1,5 +1,5 @@
-//! A user's first day, which the tests of JetStream and Kafka both include. The producer has its ids in the header `Event-Id`, and
-//! the service first looks for them elsewhere.
+//! A user's first day, which the tests of JetStream and Kafka both include. The producer has its ids in the header
+//! `Event-Id`, and the service first looks for them elsewhere.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -131,7 +131,8 @@ impl<F: Fixture> Service<F> {
         }
     }
 
-    /// Publishes new events, and copies of some earlier ones. The pauses spread them over the replicas and their rounds.
+    /// Publishes new events, and copies of some earlier ones. The pauses spread them over the replicas and their
+    /// rounds.
     async fn publish_and_wait(&mut self) {
         for event in self.events..self.events + EVENTS_PER_STEP {
             let copy = (event % 4 == 0).then_some(event / 2);

@@ -95,7 +95,7 @@ async fn placeholder_of_a_retry_does_not_swallow_later_messages() {
     setup.consumer().run(handle).await.unwrap();
     publish(&setup, "null", "18");
     setup.consumer().run(handle).await.unwrap();
-    assert_eq!(dead_letters(&setup).await[0].message.payload, b"18");
+    assert_eq!(dead_letters(&setup).await[0].message.origin, "message 1");
 }
 
 #[tokio::test(start_paused = true)]

@@ -47,11 +47,14 @@ async fn only_the_restored_shard_processes_messages_again() {
 async fn failover_is_noticed_although_nothing_fails_and_the_checkpoint_is_the_same() {
     for (kind, consumers) in [(Kind::Owned, 1), (Kind::Shared, 2)] {
         let mut world = World::new(kind);
+        // An owner writes its first message into the checkpoint at once.
+        let early = usize::from(kind == Kind::Owned);
+        world.publish(early);
         let processes: Vec<_> = (0..consumers).map(|_| world.start()).collect();
         sleep(2 * SECOND + SECOND / 2).await;
         let replica = world.database().backup();
         let rows = world.database().rows();
-        world.publish(20);
+        world.publish(20 - early);
         world.drained().await;
         assert_eq!(world.database().rows(), rows);
         world.database().fail_over(&replica);

@@ -162,8 +162,8 @@ impl IdSource {
     /// because it may work for the next delivery, which would then get another id. Put a function last.
     ///
     /// Before you added the fallback, its messages became dead letters with an id from their position. So the consumer also
-    /// records that id, and skips a redelivery of such a dead letter. A retry of the dead letter also records the id from the
-    /// fallback. If that has a record already, the message may be a copy, and runs only after a further retry.
+    /// records that id, and skips a redelivery of such a dead letter. A retry of the dead letter also records the id
+    /// from the fallback. If that has a record already, the message may be a copy, and runs only after a further retry.
     ///
     /// ```
     /// use inbox_consumer::IdSource;

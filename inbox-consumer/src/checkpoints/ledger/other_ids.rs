@@ -1,7 +1,8 @@
 //! The events of a change of the source of ids.
 //!
-//! A process cannot find the records of one with other ids, so that one's messages look lost. An anchor that differs only in its id
-//! shows the change. That rules reruns out. It justifies no skip, because another log can have the same times.
+//! A process cannot find the records of one with other ids, so that one's messages look lost. An anchor that differs
+//! only in its id shows the change. That rules reruns out. It justifies no skip, because another log can have the same
+//! times.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,7 +17,8 @@ use super::row::{Ledger, rule_out_reruns};
 /// For this long after a change, reports name it as the likely cause of missing records.
 const LIKELY_FOR: Duration = Duration::from_secs(60);
 
-/// The last time that a process has found other ids in a partition's checkpoint. The copy that it has shelved shows that.
+/// The last time that a process has found other ids in a partition's checkpoint. The copy that it has shelved shows
+/// that.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IdChange {
     noticed_at: SystemTime,
@@ -32,7 +34,8 @@ impl IdChange {
         })
     }
 
-    /// Returns whether a process shares the partition, and has not written the checkpoint since. It may have the other ids.
+    /// Returns whether a process shares the partition, and has not written the checkpoint since. It may have the other
+    /// ids.
     pub(crate) fn awaits(self, row: &Checkpoint, process: u64) -> bool {
         (row.evidence.sharers.get(&process)).is_some_and(|time| *time < self.noticed_at)
     }
@@ -61,7 +64,8 @@ pub(crate) struct OtherIds<'c> {
 }
 
 impl Ledger {
-    /// The checkpoint is from a process with other ids. It begins again where the subscription is, so that no gap remains.
+    /// The checkpoint is from a process with other ids. It begins again where the subscription is, so that no gap
+    /// remains.
     pub(crate) fn ids_changed(&mut self, look: &Look<'_>, found: OtherIds<'_>) {
         self.event("ids changed", |this| {
             let explained_until = explained_until(&this.row).min(found.anchor.position + 1);
@@ -79,7 +83,8 @@ impl Ledger {
         });
     }
 
-    /// This process has the checkpoint's ids. One with other ids goes on acknowledging until its next round, or its crash.
+    /// This process has the checkpoint's ids. One with other ids goes on acknowledging until its next round, or its
+    /// crash.
     pub(crate) fn ids_confirmed(&mut self, look: &Look<'_>, change: IdChange) {
         self.event("ids confirmed", |this| {
             if change.awaits(&this.row, look.process) {

@@ -16,7 +16,8 @@ impl Placed {
         self.fetched.receipt
     }
 
-    /// Returns the deliveries whose record makes it a duplicate. It can be a dead letter from before its source had a fallback.
+    /// Returns the deliveries whose record makes it a duplicate. It can be a dead letter from before its source had a
+    /// fallback.
     pub(super) fn deliveries(&self) -> impl Iterator<Item = Delivery> {
         [self.delivery]
             .into_iter()

@@ -1,7 +1,8 @@
 //! [`LateId`]: the id that today's source finds for a message which was stored without one.
 //!
-//! A retry claims it too, so that only one of several copies runs. But its record does not prove an effect: a batch also commits
-//! the claims of a redelivery that it skips. So a likely copy stays a dead letter, and an operator's further retry runs it.
+//! A retry claims it too, so that only one of several copies runs. But its record does not prove an effect: a batch
+//! also commits the claims of a redelivery that it skips. So a likely copy stays a dead letter, and an operator's
+//! further retry runs it.
 
 use inbox_core::store::internal::{cut_error, cut_text};
 use inbox_core::{Delivery, Error, Message, PendingMessage};
@@ -38,8 +39,8 @@ impl LateId {
     }
 }
 
-/// Returns whether a broker's message is stored under a hash, without a text from its producer. Its error would show a missing id
-/// only until its next failure or wait.
+/// Returns whether a broker's message is stored under a hash, without a text from its producer. Its error would show a
+/// missing id only until its next failure or wait.
 pub(crate) fn lacks_id(stored: &Message) -> bool {
     !looks_enqueued(stored) && stored.id.as_uuid().get_version_num() == 5 && stored.original_id == stored.id.to_string()
 }

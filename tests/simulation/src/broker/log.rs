@@ -5,7 +5,8 @@ use std::time::SystemTime;
 
 use inbox_core::{Message, MessageId};
 
-/// Where a program reads the ids. The truth knows each message by its first id, so that the other one cannot hide a repetition.
+/// Where a program reads the ids. The truth knows each message by its first id, so that the other one cannot hide a
+/// repetition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ids {
     First,

@@ -47,8 +47,8 @@ impl<'s> Partition<'_, 's> {
         self.begin_in_log(visit, ledger, recognition).await
     }
 
-    /// With other ids, no delivery may pass before the checkpoint shows them, or the next owner would take it for lost. One anchor
-    /// answers that for all partitions.
+    /// With other ids, no delivery may pass before the checkpoint shows them, or the next owner would take it for lost.
+    /// One anchor answers that for all partitions.
     async fn has_other_ids(&self, row: &Checkpoint) -> bool {
         let Some(anchor) = row.anchor else { return false };
         let ask = || async { timeout(TIME_FOR_IDS, has_other_id(self.log, &self.name, anchor)).await == Ok(true) };
