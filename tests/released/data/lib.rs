@@ -4,9 +4,11 @@
 
 mod check;
 mod check_checkpoints;
+mod check_fingerprints;
 mod check_notes;
 mod check_states;
 mod check_timers;
+mod fingerprints;
 mod groups;
 mod log;
 mod messages;
@@ -31,6 +33,7 @@ macro_rules! tests {
         $crate::tests!($loader, of_84f0403, "84f0403": data, checkpoints, timers);
         $crate::tests!($loader, of_83baed9, "83baed9": data, checkpoints, timers, states);
         $crate::tests!($loader, of_45e2041, "45e2041": data, checkpoints, timers, states, notes);
+        $crate::tests!($loader, of_6deadf7, "6deadf7": data, checkpoints, timers, states, notes, fingerprints);
     };
     ($loader:ident, $module:ident, $commit:literal: $($test:ident),+) => {
         mod $module {$(
@@ -99,4 +102,10 @@ pub async fn states<L: Loader>(commit: &str) {
 pub async fn notes<L: Loader>(commit: &str) {
     let mut loader = L::default();
     check_notes::open_whole_and_continue(open(&mut loader, commit).await).await;
+}
+
+/// Tests that a consumer's fingerprints still tell copies from other messages with the same id.
+pub async fn fingerprints<L: Loader>(commit: &str) {
+    let mut loader = L::default();
+    check_fingerprints::open_whole_and_identify_copies(open(&mut loader, commit).await).await;
 }
