@@ -31,11 +31,11 @@ const BEGIN: &str = "BEGIN; SET LOCAL synchronous_commit = off";
 /// How long the task waits for one transaction, and so how long this can hold up the others.
 const WAIT: Duration = Duration::from_millis(20);
 
-/// The pause after a round grows with its transactions, because messages wait for it, but rounds slow down a busy
-/// producer. After a failure, it doubles instead.
-const PAUSE_PER_TRANSACTION: Duration = Duration::from_millis(2);
-const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_millis(40);
+/// The pause after a round. It doubles with each failure.
+const PAUSE: Duration = Duration::from_millis(40);
+
+/// The pause after a round that follows two pauses' time without any. So rounds remain a [`PAUSE`] apart on average.
+const FIRST_PAUSE: Duration = Duration::from_millis(10);
 
 /// The longest time between two looks at an open transaction, or at whether the task is still needed.
 const TICK: Duration = Duration::from_secs(1);
@@ -93,7 +93,7 @@ struct Task {
 impl Task {
     /// Holds on to `wakeups`, so that stores that live for one request share the task and its connection.
     async fn run(mut self, wakeups: Arc<Wakeups>) {
-        let mut pause = LONGEST_PAUSE;
+        let mut pause = PAUSE;
         let mut last_round = Instant::now();
         loop {
             let newest = self.open.values().max();
@@ -102,11 +102,13 @@ impl Task {
             self.open.retain(|_, since| since.elapsed() < LIFETIME);
             let new = self.receive(first);
             if !self.open.is_empty() {
+                let ends_idle_time = !new.is_empty() && last_round.elapsed() >= 2 * PAUSE;
                 pause = match self.round(&new).await {
-                    Ok(()) => pause_after(new.len()),
+                    Ok(()) if ends_idle_time => FIRST_PAUSE,
+                    Ok(()) => PAUSE,
                     Err(error) => {
                         log(&error);
-                        (2 * pause.max(LONGEST_PAUSE)).min(LIFETIME / 4)
+                        (2 * pause.max(PAUSE)).min(LIFETIME / 4)
                     }
                 };
                 last_round = Instant::now();
@@ -195,11 +197,6 @@ impl Task {
         self.open.retain(|open, _| is_open(open));
         Ok(())
     }
-}
-
-fn pause_after(transactions: usize) -> Duration {
-    let transactions = u32::try_from(transactions).unwrap_or(u32::MAX);
-    (PAUSE_PER_TRANSACTION * transactions).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
 }
 
 /// Returns a statement with a semicolon for each distinct topic.
