@@ -279,7 +279,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// Messages that this process enqueues wake the consumer. Without a broker, so do those of other processes, if the store
     /// can [listen](inbox_core::Pending::listen). While only its polls find messages, it polls more often.
-    /// While other replicas are quicker, or all its workers are busy, it answers the store up to 250 ms later.
+    /// While other replicas are quicker, or it has no room for a message, it answers the store up to 250 ms later.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.options.poll_interval = interval.clamp(Duration::from_millis(1), YEAR);
         self

@@ -4,13 +4,14 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_consumer::Consumer;
+use inbox_consumer::{Consumer, Route, Routes};
 use inbox_core::{BoxError, Inbox, NewMessage, Transactions};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
-use crate::store::Store;
+use crate::outbox::{Answer, Scripted, outbox_with};
+use crate::store::{Store, Tx};
 use crate::takes::enqueue_elsewhere;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -77,8 +78,7 @@ impl Fleet {
     }
 
     async fn notify(&self) {
-        self.store.notifications.notify_waiters();
-        sleep(MILLISECOND).await;
+        notify(&self.store).await;
     }
 
     async fn send(&self, id: &str) {
@@ -199,8 +199,90 @@ async fn loser_answers_the_wakeup_for_its_own_commit_at_once() {
         .enqueue(&mut tx, NewMessage::new("own", "").unwrap())
         .await
         .unwrap();
-    sleep(60 * MILLISECOND).await;
+    for _ in 0..15 {
+        fleet.notify().await;
+        sleep(19 * MILLISECOND).await;
+    }
     fleet.store.commit(tx).await.unwrap();
     fleet.notify().await;
     assert_eq!(fleet.starts(), [0]);
+}
+
+async fn notify(store: &Store) {
+    store.notifications.notify_waiters();
+    sleep(MILLISECOND).await;
+}
+
+/// Enqueues as another process does. Returns whether the consumer takes a message at once.
+async fn is_taken_at_once(inbox: &Inbox<Store>, message: NewMessage) -> bool {
+    let store = inbox.store();
+    let elsewhere = Inbox::new(store.clone(), inbox.group().as_str()).unwrap();
+    let mut tx = store.begin().await.unwrap();
+    elsewhere.enqueue(&mut tx, message).await.unwrap();
+    store.commit(tx).await.unwrap();
+    store.takes.lock().unwrap().clear();
+    notify(store).await;
+    let is_taken = store.takes.lock().unwrap().iter().any(|messages| *messages > 0);
+    sleep(9 * MILLISECOND).await;
+    is_taken
+}
+
+fn message(subject: &str, number: u32) -> NewMessage {
+    NewMessage::new(number.to_string(), "").unwrap().subject(subject)
+}
+
+async fn start_with_routes() -> Inbox<Store> {
+    async fn slow(_: &mut Tx, _: String) -> Result<(), BoxError> {
+        sleep(10 * BOUND).await;
+        Ok(())
+    }
+    let inbox = Inbox::new(Store::new(), "billing").unwrap();
+    let routes = Routes::new(())
+        .on(Route::subject("capped").concurrency(1), slow)
+        .on("free", slow);
+    let consumer = Consumer::from_store(inbox.clone()).poll_interval(HOUR);
+    tokio::spawn(consumer.concurrency(4).run_parallel(routes));
+    sleep(BOUND).await;
+    inbox
+}
+
+/// After lost races and a message with this subject, the consumer must leave the next message to others.
+async fn assert_gives_way_only_to_rivals(inbox: &Inbox<Store>, subject: &str, lost_races: u32) {
+    for _ in 0..lost_races {
+        notify(inbox.store()).await;
+        sleep(BOUND).await;
+    }
+    assert!(is_taken_at_once(inbox, message(subject, 1)).await, "{subject}");
+    let is_taken = is_taken_at_once(inbox, message("free", 2)).await;
+    assert_eq!(is_taken, lost_races == 0, "{subject}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn winner_that_cannot_run_messages_gives_way_unless_it_is_alone() {
+    for subject in ["capped", "unknown"] {
+        for lost_races in [0, 2] {
+            let inbox = start_with_routes().await;
+            assert_gives_way_only_to_rivals(&inbox, subject, lost_races).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn relay_without_its_broker_gives_way_unless_it_is_alone() {
+    for lost_races in [0, 2] {
+        let outbox = outbox_with(std::iter::empty()).await;
+        tokio::spawn(outbox.relay(Scripted::new(|_, _| Answer::IsDown)).run());
+        sleep(BOUND).await;
+        assert_gives_way_only_to_rivals(outbox.inbox(), "orders", lost_races).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_behind_a_running_key_do_not_delay_other_keys() {
+    let inbox = start_with_routes().await;
+    for number in 0..20 {
+        let is_taken = is_taken_at_once(&inbox, message("free", number).ordering_key("busy")).await;
+        assert_eq!(is_taken, number == 0);
+    }
+    assert!(is_taken_at_once(&inbox, message("free", 20).ordering_key("other")).await);
 }

@@ -89,6 +89,10 @@ impl Caps {
         cap.is_some_and(|cap| self.routes[cap].running() >= self.routes[cap].most)
     }
 
+    pub(crate) fn is_any_full(&self) -> bool {
+        self.routes.iter().any(|route| route.running() >= route.most)
+    }
+
     /// Decides for a job whose route is full. Returns the end of its wait, or else gives it the task to join the backlog.
     pub(super) fn make_wait(&mut self, job: &mut Job, now: Instant) -> Option<Instant> {
         let cap = job.cap()?;

@@ -237,6 +237,11 @@ impl Scheduler {
         !self.ready[source].is_empty()
     }
 
+    /// Returns whether a job with an ordering key waits or runs.
+    pub(crate) fn has_keys(&self) -> bool {
+        !self.keys.is_empty()
+    }
+
     /// Returns the number of workers without a batch.
     pub(crate) fn idle_workers(&self) -> usize {
         self.workers

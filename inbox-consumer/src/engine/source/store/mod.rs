@@ -136,6 +136,7 @@ impl<'p> StoreSource<'p> {
         let draining = scheduler.draining();
         let workers = match scheduler.idle_workers() {
             0 => Workers::AllBusy,
+            _ if scheduler.caps.is_any_full() => Workers::Capped,
             _ => Workers::SomeIdle,
         };
         let next = (!self.has_suspect(now)).then(|| self.polling.next_take(workers, now));
@@ -189,7 +190,7 @@ impl<'p> StoreSource<'p> {
                     let request = requests::take_after_outage(parts, shard, take);
                     self.requests.push(Box::pin(request.map_ok(Event::Recovered)));
                 }
-                self.polling.answered(cause, self.found(take, &taken), now);
+                self.polling.answered(cause, self.found(take, &taken, scheduler), now);
                 self.next_shard = taken.shard + 1;
                 if taken.messages.is_empty() {
                     self.pages.end_flood();
@@ -329,8 +330,9 @@ impl<'p> StoreSource<'p> {
         ));
     }
 
-    fn found(&self, take: Take, taken: &Taken) -> Found {
+    fn found(&self, take: Take, taken: &Taken, scheduler: &Scheduler) -> Found {
         let pending = match &taken.messages[..] {
+            [] if scheduler.has_keys() => return Found::NothingForOtherKeys,
             [] => return Found::Nothing,
             [pending] => pending,
             _ => return Found::SeveralMessages,

@@ -30,6 +30,8 @@ pub(crate) enum Cause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Found {
     Nothing,
+    /// Nothing, but a message may wait behind a key that this consumer holds. So that is no lost race.
+    NothingForOtherKeys,
     /// One message, and the store would have returned any other that was due.
     TheOnlyMessage,
     OneMessage,
@@ -123,12 +125,14 @@ impl Polling {
 
     /// Notes the answer to a take.
     pub(super) fn answered(&mut self, cause: Cause, found: Found, now: Instant) {
-        if cause == Cause::Poll && found != Found::Nothing {
+        if cause == Cause::Poll && !matches!(found, Found::Nothing | Found::NothingForOtherKeys) {
             self.last_find = Some((now, self.last_find.map_or(YEAR, |(last, _)| now - last)));
         }
         self.shifted.take_if(|time| *time <= now);
         self.next = match (found, self.next) {
-            (Found::Nothing, _) => Next::Poll(self.shifted.unwrap_or(now + self.pause(now))),
+            (Found::Nothing | Found::NothingForOtherKeys, _) => {
+                Next::Poll(self.shifted.unwrap_or(now + self.pause(now)))
+            }
             (Found::TheOnlyMessage, _) if self.races.is_racing() => {
                 Next::AfterWonRace(now + self.pause(now).min(LONGEST_PAUSE))
             }
@@ -137,7 +141,11 @@ impl Polling {
             }
             _ => Next::Now,
         };
-        self.races.answered(found != Found::Nothing);
+        match found {
+            Found::Nothing => self.races.found_nothing(),
+            Found::NothingForOtherKeys => {}
+            Found::TheOnlyMessage | Found::OneMessage | Found::SeveralMessages => self.races.found_messages(),
+        }
     }
 
     /// Returns whether the last take has shown that the store tells of new messages, and that no other was due.
@@ -150,6 +158,7 @@ impl Polling {
         let half = self.interval / 2;
         self.shifted = Some(now + RetryPolicy::never().with_pauses(half, half).pause_after(1));
         self.last_find = None;
+        self.races.give_way(now);
     }
 
     pub(super) fn learn(&mut self, due_times: DueTimes, now: Instant) {
@@ -161,6 +170,9 @@ impl Polling {
         }
         if let Some(quiet) = due_times.quiet {
             self.quiet_until = Some(now + quiet);
+            if !quiet.is_zero() {
+                self.races.give_way(now);
+            }
         }
     }
 
@@ -175,7 +187,7 @@ impl Polling {
         self.last_wakeup = Some(now);
         self.shifted = None;
         // If the application commits with its driver, only a notification tells of that.
-        self.races.forget_losses();
+        self.races.expect_own_commit(now + self.interval);
     }
 
     /// Notes a wake-up from the store. It follows a commit, so one take is enough.

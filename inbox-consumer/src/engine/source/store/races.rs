@@ -15,9 +15,14 @@ pub(super) const LONGEST_PAUSE: Duration = Duration::from_millis(250);
 /// A find only divides the next pause by this. Otherwise, each find by chance would cost a series of lost races.
 const DIVISOR_PER_FIND: u32 = 4;
 
+/// For this long after a lost race, a consumer assumes that it has *rivals*: other replicas that take messages.
+const MEMORY_OF_RIVALS: Duration = Duration::from_secs(60);
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Workers {
     SomeIdle,
+    /// Some are idle, but the cap of a route is full.
+    Capped,
     AllBusy,
 }
 
@@ -25,11 +30,17 @@ pub(super) enum Workers {
 pub(super) struct Races {
     /// The first notification since the last take began.
     notified_at: Option<Instant>,
-    /// When the open take began, if it answers a notification.
+    /// When the last take began, if it answers a notification.
     racing_since: Option<Instant>,
     /// Each lost race doubles it.
     pause: Duration,
     paused_until: Option<Instant>,
+    /// Until this time, a notification may tell of a commit of this process.
+    own_commit_until: Option<Instant>,
+    rivals_until: Option<Instant>,
+    /// Whether there was a race, and no find since. Otherwise, this consumer may itself have taken a message before its
+    /// notification came.
+    loss_shows_rival: bool,
 }
 
 impl Races {
@@ -41,7 +52,7 @@ impl Races {
         self.notified_at.is_some()
     }
 
-    /// Returns whether the open take answers a notification.
+    /// Returns whether the last take answers a notification.
     pub(super) const fn is_racing(&self) -> bool {
         self.racing_since.is_some()
     }
@@ -49,10 +60,18 @@ impl Races {
     /// Returns when to answer the notifications, if there are any.
     pub(super) fn next_take(&self, workers: Workers) -> Option<Instant> {
         let notified_at = self.notified_at?;
-        Some(match workers {
-            Workers::SomeIdle => self.paused_until.unwrap_or(notified_at),
-            // The last winner would otherwise prefetch each message that an idle replica could start.
-            Workers::AllBusy => notified_at + LONGEST_PAUSE,
+        // The last winner would otherwise lease each message that an idle replica could start.
+        let gives_way = match workers {
+            _ if self.expects_own_commit(notified_at) => false,
+            Workers::SomeIdle => false,
+            Workers::Capped => self.has_rivals(notified_at),
+            // A winner may never have lost. If it is alone, the wait costs it only the prefetch.
+            Workers::AllBusy => true,
+        };
+        Some(if gives_way {
+            notified_at + LONGEST_PAUSE
+        } else {
+            self.paused_until.unwrap_or(notified_at)
         })
     }
 
@@ -61,21 +80,45 @@ impl Races {
         self.racing_since = self.notified_at.take().map(|_| now);
     }
 
-    pub(super) fn answered(&mut self, has_messages: bool) {
-        let racing_since = self.racing_since.take();
-        if has_messages {
-            self.pause /= DIVISOR_PER_FIND;
-            self.paused_until = None;
-        } else if let Some(began) = racing_since {
-            self.pause = (2 * self.pause).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
-            self.paused_until = Some(began + self.pause);
+    pub(super) fn found_messages(&mut self) {
+        self.loss_shows_rival = self.is_racing();
+        self.pause /= DIVISOR_PER_FIND;
+        self.paused_until = None;
+    }
+
+    pub(super) fn found_nothing(&mut self) {
+        let Some(began) = self.racing_since.filter(|began| !self.expects_own_commit(*began)) else {
+            return;
+        };
+        self.pause = (2 * self.pause).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+        self.paused_until = Some(began + self.pause);
+        if self.loss_shows_rival {
+            self.rivals_until = Some(began + MEMORY_OF_RIVALS);
+        }
+        self.loss_shows_rival = true;
+    }
+
+    /// Lets a rival become the winner, because this consumer could not process what it has taken.
+    pub(super) fn give_way(&mut self, now: Instant) {
+        if self.has_rivals(now) && !self.expects_own_commit(now) {
+            self.pause = LONGEST_PAUSE;
+            self.paused_until = Some(now + LONGEST_PAUSE);
         }
     }
 
-    pub(super) fn forget_losses(&mut self) {
-        *self = Self {
-            notified_at: self.notified_at,
-            ..Self::default()
-        };
+    /// Answers each notification at once until this time.
+    pub(super) const fn expect_own_commit(&mut self, until: Instant) {
+        self.own_commit_until = Some(until);
+        self.racing_since = None;
+        self.pause = Duration::ZERO;
+        self.paused_until = None;
+    }
+
+    fn expects_own_commit(&self, time: Instant) -> bool {
+        self.own_commit_until.is_some_and(|end| time < end)
+    }
+
+    fn has_rivals(&self, time: Instant) -> bool {
+        self.rivals_until.is_some_and(|end| time < end)
     }
 }
