@@ -49,9 +49,13 @@ impl Found {
     }
 }
 
-/// Returns whether the log shows that this process gives the message of an anchor another id. Cancel safe.
-pub(crate) async fn has_other_id(log: &Reader, partition: &str, anchor: Anchor) -> bool {
-    matches!(Found::at(log, partition, anchor).await, Ok(Found::OtherId(_)))
+/// Returns whether this process gives the message of an anchor another id, if the log shows that message. Cancel safe.
+pub(crate) async fn has_other_id(log: &Reader, partition: &str, anchor: Anchor) -> Option<bool> {
+    match Found::at(log, partition, anchor).await.ok()? {
+        Found::Same => Some(false),
+        Found::OtherId(_) => Some(true),
+        Found::Another | Found::Nothing => None,
+    }
 }
 
 /// Finds out how much of the log is the one that a checkpoint speaks of, and in which this process has `seen` further messages.

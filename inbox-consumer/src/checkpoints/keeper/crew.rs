@@ -35,7 +35,7 @@ pub(super) struct Crew<'s> {
     pub(super) rounds: Rounds<'s>,
     pub(super) turns: Turns,
     pub(super) has_warned_of_skips: AtomicBool,
-    /// Whether the first anchor that was looked up for this purpose had another id.
+    /// Whether the first anchor whose message was found for this purpose had another id.
     pub(super) has_other_ids: OnceCell<bool>,
     is_ready: AtomicBool,
     warning: WhileHeld<()>,

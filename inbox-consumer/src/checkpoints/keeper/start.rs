@@ -135,7 +135,7 @@ impl<'f> FormerLogs<'f> {
             ledger.returned(look, former);
         }
         ledger.recognized(look, recognition);
-        if let Some(change) = IdChange::last(round.stored(&look.progress.partition)) {
+        if let Some(change) = IdChange::last(&log.subscription, round.stored(&look.progress.partition)) {
             ledger.ids_confirmed(look, change);
         }
         Ok(true)

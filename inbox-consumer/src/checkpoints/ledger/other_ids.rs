@@ -10,7 +10,7 @@ use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
 
 use super::look::Look;
-use super::origin::{explained_until, has_former_ids};
+use super::origin::{explained_until, has_former_ids, is_former_of};
 use super::report::{Change, Reason, Report};
 use super::row::{Ledger, rule_out_reruns};
 
@@ -23,14 +23,19 @@ const LIKELY_FOR: Duration = Duration::from_secs(60);
 pub(crate) struct IdChange {
     noticed_at: SystemTime,
     delivered_until: u64,
+    /// The log was replaced later, so today's positions are those of other messages.
+    is_of_former_log: bool,
 }
 
 impl IdChange {
-    pub(crate) fn last(stored: &[Checkpoint]) -> Option<Self> {
-        let shelved = stored.iter().filter(|row| has_former_ids(row));
-        shelved.max_by_key(|row| row.written_at).map(|row| Self {
+    pub(crate) fn last(subscription: &str, stored: &[Checkpoint]) -> Option<Self> {
+        let shelved = stored.iter().filter(|row| is_former_of(subscription, row));
+        let changes = shelved.clone().filter(|row| has_former_ids(row));
+        let last_shelved_at = shelved.map(|row| row.written_at).max()?;
+        changes.max_by_key(|row| row.written_at).map(|row| Self {
             noticed_at: row.written_at,
             delivered_until: row.reached,
+            is_of_former_log: row.written_at < last_shelved_at,
         })
     }
 
@@ -45,7 +50,8 @@ impl IdChange {
         let Report::Unchecked(unchecked) = report else { return };
         let is_of_that_time =
             unchecked.position < self.delivered_until || unchecked.since < self.noticed_at + LIKELY_FOR;
-        if is_of_that_time && matches!(unchecked.reason, Reason::Moved | Reason::NoCheckpoint) {
+        if is_of_that_time && !self.is_of_former_log && matches!(unchecked.reason, Reason::Moved | Reason::NoCheckpoint)
+        {
             unchecked.reason = Reason::OtherIds;
         }
     }

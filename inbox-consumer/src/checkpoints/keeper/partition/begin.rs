@@ -16,7 +16,7 @@ use crate::checkpoints::ledger::{Kind, Ledger, Recognition, Start, Track, needs_
 use crate::checkpoints::scan::GapMemory;
 use crate::checkpoints::servers::Failure;
 
-/// The first deliveries of a process wait at most this long for the comparison of its ids with an anchor.
+/// The first deliveries of a partition wait at most this long for the comparison of the ids with an anchor.
 const TIME_FOR_IDS: Duration = Duration::from_secs(2);
 
 impl<'s> Partition<'_, 's> {
@@ -48,11 +48,13 @@ impl<'s> Partition<'_, 's> {
     }
 
     /// With other ids, no delivery may pass before the checkpoint shows them, or the next owner would take it for lost.
-    /// One anchor answers that for all partitions.
+    /// The first anchor whose message is found answers that for all partitions.
     async fn has_other_ids(&self, row: &Checkpoint) -> bool {
         let Some(anchor) = row.anchor else { return false };
-        let ask = || async { timeout(TIME_FOR_IDS, has_other_id(self.log, &self.name, anchor)).await == Ok(true) };
-        *self.crew.has_other_ids.get_or_init(ask).await
+        let ask = || async { has_other_id(self.log, &self.name, anchor).await.ok_or(()) };
+        // The time includes the wait for other partitions, which ask one after another.
+        let answer = timeout(TIME_FOR_IDS, self.crew.has_other_ids.get_or_try_init(ask)).await;
+        matches!(answer, Ok(Ok(true)))
     }
 
     /// Begins a track after the log was asked for the checkpoint's anchors.

@@ -207,7 +207,7 @@ impl<'c, 's> Partition<'c, 's> {
             },
             urgency,
             stored,
-            id_change: IdChange::last(all),
+            id_change: IdChange::last(&self.log.subscription, all),
         };
         visit.look.asked_until = visit
             .questions()
