@@ -380,6 +380,7 @@ impl World {
         let mut tx = at_once(database.begin()).unwrap();
         let _ = at_once(database.try_claim(&mut tx, &group(), id(number).into())).unwrap();
         tx.effects.push(Effect {
+            id: id(number),
             serial,
             run: self.truth.lock().next_run(),
             is_reread: false,

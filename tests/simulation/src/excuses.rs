@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use inbox_core::MessageId;
 use tokio::time::Instant;
 
 use crate::actions::Action;
@@ -218,11 +219,19 @@ fn first<const N: usize, T>(excuses: [(bool, T); N]) -> Option<T> {
     excuses.into_iter().find_map(|(holds, excuse)| holds.then_some(excuse))
 }
 
-/// The broker has delivered a message that was done, and it has run again.
-pub fn for_repeat(facts: &Facts, service: Service, entry: Entry, done: &Done, has_checkpoints: bool) -> Option<Excuse> {
+/// The broker has delivered a message that was done, and it has run again under this `id`.
+pub fn for_repeat(
+    facts: &Facts,
+    service: Service,
+    entry: Entry,
+    id: MessageId,
+    done: &Done,
+    has_checkpoints: bool,
+) -> Option<Excuse> {
     use Action::*;
     let case = Case { facts, entry };
-    if facts.id_change.ends_after(facts.published_at[entry.serial]) {
+    let may_lack_record = done.deleted.is_some() || done.ids.iter().any(|earlier| *earlier != id);
+    if may_lack_record && facts.id_change.ends_after(facts.published_at[entry.serial]) {
         return Some(Excuse::OtherIds);
     }
     let has_moved = case.happened(&[MoveShards]);

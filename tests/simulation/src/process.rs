@@ -145,6 +145,7 @@ impl Program {
         let [serial, order, _] = Entry::numbers_of(message);
         let run = self.truth.lock().next_run();
         tx.effects.push(Effect {
+            id: message.id,
             serial,
             run,
             is_reread: message.is_reread(),

@@ -28,6 +28,8 @@ pub type Place = (Service, usize);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Effect {
+    /// The id under which it has run.
+    pub id: MessageId,
     pub serial: usize,
     /// Which run of a handler has written it.
     pub run: usize,
@@ -59,6 +61,8 @@ pub struct Done {
     pub rested_at: Option<Instant>,
     pub has_checkpoints: bool,
     pub effects: Vec<Effect>,
+    /// The ids under which it was claimed.
+    pub ids: BTreeSet<MessageId>,
     /// Since when consumers with checkpoints have had time to cover it by its record.
     pub settled_at: Option<Instant>,
     pub deleted: Option<(Instant, Deleter)>,
@@ -478,19 +482,21 @@ impl Facts {
         }
         let rested_at = self.contents(place).rested_at;
         // Canaries and the seal are no messages.
-        let messages = claimed.iter().filter_map(|id| self.ids.get(id));
-        for id in messages.map(Entry::id).collect::<Vec<_>>() {
+        let messages = claimed.iter().filter_map(|id| Some((self.ids.get(id)?.id(), *id)));
+        for (id, claimed_id) in messages.collect::<Vec<_>>() {
             let done = self.contents(place).done.entry(id).or_insert(Done {
                 at: now,
                 rested_at,
                 has_checkpoints,
                 effects: Vec::new(),
+                ids: BTreeSet::new(),
                 settled_at: None,
                 deleted: None,
                 before: None,
             });
             done.renew(now, has_checkpoints);
             done.rested_at = rested_at;
+            done.ids.insert(claimed_id);
         }
         for effect in effects {
             let id = self.entries[effect.serial].id();
@@ -521,7 +527,7 @@ impl Facts {
         let (excuse, law) = match &earlier {
             Some(earlier) if effect.is_reread => (excuses::for_rerun(self, service, entry, earlier), "a false rerun"),
             Some(earlier) => (
-                excuses::for_repeat(self, service, entry, earlier, has_checkpoints),
+                excuses::for_repeat(self, service, entry, effect.id, earlier, has_checkpoints),
                 "a replay was not skipped",
             ),
             None if effect.is_reread && !was_lost => (
