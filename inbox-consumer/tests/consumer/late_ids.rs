@@ -3,9 +3,10 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_consumer::{Broker, IdSource};
+use inbox_consumer::{Broker, Consumer, IdSource};
 use inbox_core::{
-    BoxError, Headers, Inbox, InboxStore, Message, MessageId, Pending, PendingMessage, PendingState, Transactions,
+    BoxError, Error, Headers, Inbox, InboxStore, Message, MessageId, Pending, PendingMessage, PendingState,
+    Transactions,
 };
 
 use crate::store::{Setup, Tx, handle};
@@ -45,6 +46,23 @@ async fn retry_all(setup: &Setup) {
     for dead in dead_letters(setup).await {
         assert!(operator.retry_checked(dead.message.id).await.unwrap());
     }
+}
+
+async fn reject(tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
+    handle(tx, message).await?;
+    Err(Error::poison("test failure").into())
+}
+
+/// Runs a consumer whose steps overlap.
+async fn count_steps(setup: &Setup) -> usize {
+    let steps = AtomicUsize::new(0);
+    let step = async |_: &Message| {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        Ok::<_, BoxError>(steps.fetch_add(1, Ordering::Relaxed))
+    };
+    let finish = async |tx: &mut Tx, message: &Message, _: &usize| handle(tx, message).await;
+    setup.consumer().concurrency(2).prepare(step).run(finish).await.unwrap();
+    steps.load(Ordering::Relaxed)
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,6 +128,62 @@ async fn copy_of_a_processed_message_does_not_run_its_step() {
         assert_eq!(steps.load(Ordering::Relaxed), expected);
         retry_all(&setup).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_of_a_pending_message_does_not_run_its_step() {
+    let setup = dead_letters_before(fallback(), &[("order-17", "old")]).await;
+    publish(&setup, "order-17", "new");
+    setup.consumer().run(reject).await.unwrap();
+    let dead = dead_letters(&setup).await;
+    let old = dead.iter().find(|one| one.message.origin == "message 0").unwrap();
+    let operator = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
+    assert!(operator.retry_checked(old.message.id).await.unwrap());
+    assert_eq!(count_steps(&setup).await, 0);
+    let error = operator.find_pending(old.message.id).await.unwrap().unwrap().error;
+    assert!(error.contains("may be a copy") && !error.contains("step"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_of_a_copy_says_that_its_step_has_run() {
+    let setup = dead_letters_before(fallback(), &[("order-17", "17"); 2]).await;
+    retry_all(&setup).await;
+    assert_eq!(count_steps(&setup).await, 2);
+    let error = dead_letters(&setup).await.remove(0).error;
+    assert!(error.contains("step has already run"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn accepted_copy_records_its_late_id() {
+    let setup = dead_letters_before(fallback(), &[("order-17", "17"); 2]).await;
+    retry_all(&setup).await;
+    setup.consumer().run(handle).await.unwrap();
+    let operator = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
+    assert!(operator.forget(MessageId::new("order-17").unwrap()).await.unwrap());
+    retry_all(&setup).await;
+    setup.consumer().run(handle).await.unwrap();
+    publish(&setup, "order-17", "17");
+    setup.consumer().run(handle).await.unwrap();
+    assert_eq!(setup.store().effects(), ["17", "17"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_is_no_copy_of_itself_after_a_switch_to_ordered_ids() {
+    let mut setup = Setup::new();
+    deploy(&mut setup, IdSource::from_fn(|_: &Message| MessageId::new("17")));
+    publish(&setup, "17", "17");
+    setup.consumer().run(reject).await.unwrap();
+    assert_eq!(setup.pending().await.dead, 1);
+    deploy(
+        &mut setup,
+        IdSource::header("Event-Id").ordered().switching_at(10).into(),
+    );
+    retry_all(&setup).await;
+    // Ordered ids need a store with checkpoints.
+    let inbox = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
+    let consumer = Consumer::new(setup.broker.clone(), inbox).until(tokio::time::sleep(Duration::from_secs(5)));
+    consumer.run(handle).await.unwrap();
+    assert_eq!(setup.store().effects(), ["17"]);
 }
 
 /// The batch commits the record of the redelivery's new id, although that message has not run.

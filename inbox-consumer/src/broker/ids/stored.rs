@@ -14,7 +14,8 @@ impl IdSource {
     /// Returns the delivery that a stored message would be today, if that has a usable id, and another one than it had.
     pub(crate) fn identify_again(&self, stored: &Message) -> Option<Fetched<()>> {
         let today = self.identify(as_delivered(stored), ());
-        if today.invalid.is_some() || today.message.id == stored.id {
+        let has_same_id = today.message.id == stored.id || today.aliases.other_form == Some(stored.id);
+        if today.invalid.is_some() || has_same_id {
             return None;
         }
         let mut unrounded = as_delivered(stored);

@@ -30,17 +30,22 @@ impl LateId {
     }
 
     /// Returns the error of the dead letter if this id has a record.
-    pub(crate) fn likely_copy(&self) -> Error {
+    pub(crate) fn likely_copy(&self, has_run_step: bool) -> Error {
+        let step = if has_run_step {
+            ". Its step has already run, and would run again"
+        } else {
+            ""
+        };
         Error::poison(format!(
             "{MAY_BE_A_COPY}Today's source gives both the id {:?}; discard this one if the effect of that event exists, \
-             and otherwise retry it again, which runs it",
+             and otherwise retry it again, which runs it{step}",
             cut_text(&self.text)
         ))
     }
 }
 
 /// Returns whether a broker's message is stored under a hash, without a text from its producer. Its error would show a
-/// missing id only until its next failure or wait.
+/// missing id only until its next failure or wait. Ids from a function can look the same.
 pub(crate) fn lacks_id(stored: &Message) -> bool {
     !looks_enqueued(stored) && stored.id.as_uuid().get_version_num() == 5 && stored.original_id == stored.id.to_string()
 }

@@ -13,7 +13,7 @@ use super::{early_end, rescue};
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Again, Decision, Done};
-use crate::engine::job::late_id::next_error;
+use crate::engine::job::late_id::{is_accepted_copy, next_error};
 use crate::engine::job::{Awaited, BatchLimit, DeliveryNumber, Job, Origin, Parking, Prefetch, Progress, Task};
 use crate::engine::options::{TimeSource, YEAR};
 use crate::engine::parts::{Parts, Shard};
@@ -260,7 +260,7 @@ impl<'p> Results<'p> {
         job.pending.error = next_error(&job.pending, reason);
         self.parts.counts.postponed(&job, delay);
         if matches!(job.task, Task::PassOn(_)) {
-            self.pass_over(&job, reason.stored_text(), delay, Taker::Another);
+            self.pass_over(&job, job.pending.error.clone(), delay, Taker::Another);
             return Ok(());
         }
         if let Some(Delay::HoldBack(_)) = reason.delay() {
@@ -269,7 +269,13 @@ impl<'p> Results<'p> {
                 if let Some((reason, fallback_delay)) =
                     limits.hold(job.policy.as_deref(), delay, &job.pending.error).await
                 {
-                    return self.defer(job, reason, fallback_delay).await;
+                    // The limit's reason would undo an operator's decision to run a copy.
+                    let (reason, delay) = if is_accepted_copy(&job.pending) {
+                        (job.pending.error.clone(), delay)
+                    } else {
+                        (reason, fallback_delay)
+                    };
+                    return self.defer(job, reason, delay).await;
                 }
             }
             if self.parts.options.time == TimeSource::Store {
@@ -296,7 +302,8 @@ impl<'p> Results<'p> {
         self.shard.health.space.warn(&job.pending, &job.span, error);
         let can_be_stored = self.parts.keeps_pending() && !matches!(job.progress, Progress::Parked(_));
         if can_be_stored && !job.has_step_result() {
-            return self.defer(job, error.stored_text(), delay).await;
+            let reason = next_error(&job.pending, error);
+            return self.defer(job, reason, delay).await;
         }
         if job.prefetch == Prefetch::Counted && self.shard.health.space.admit_another(job.message().id) {
             job.prefetch = Prefetch::Exempt;

@@ -1,5 +1,7 @@
 //! Finds the likely copies among stored messages, by their [`LateId`].
 
+use std::time::Duration;
+
 use inbox_core::{Claim, Delivery, Result, for_consumers};
 
 use crate::broker::aliases::combine;
@@ -14,7 +16,6 @@ pub(crate) fn find_late_id(parts: &Parts, job: &mut Job) {
     }
     if is_accepted_copy(&job.pending) {
         job.place = Place::Process;
-        return;
     }
     let source = parts.broker.id_source();
     if let Some(today) = source.and_then(|source| source.identify_again(job.message())) {
@@ -23,19 +24,28 @@ pub(crate) fn find_late_id(parts: &Parts, job: &mut Job) {
     }
 }
 
-/// Keeps the copies of processed messages from their steps, which come before the claims.
+/// Keeps likely copies from their steps, which come before the claims.
 pub(super) async fn fail_before_steps(shard: &Shard, jobs: &mut [Job]) {
     for job in jobs {
         let needs_step = matches!(job.task, Task::Handle) && job.prepared.is_none();
-        let Some(late_id) = job.late_id.as_ref().filter(|_| needs_step) else {
+        let needs_check = needs_step && !is_accepted_copy(&job.pending);
+        let Some(late_id) = job.late_id.as_ref().filter(|_| needs_check) else {
             continue;
         };
         // After an error, the claim decides.
-        let record = for_consumers::find_processed(&shard.inbox, late_id.deliveries[0].id().into()).await;
-        if let Ok(Some(_)) = record {
-            job.task = Task::Fail(late_id.likely_copy());
+        if has_record(shard, late_id).await.unwrap_or(false) {
+            job.task = Task::Fail(late_id.likely_copy(false));
         }
     }
+}
+
+/// Tries the claims that follow the step, so that the record of a pending message counts too.
+async fn has_record(shard: &Shard, late_id: &LateId) -> Result<bool> {
+    let (tx, claims) = for_consumers::begin_limited(&shard.inbox, &late_id.deliveries, Duration::ZERO).await?;
+    for_consumers::roll_back(&shard.inbox, tx).await?;
+    Ok(claims
+        .iter()
+        .any(|claim| matches!(claim, Ok(Claim::Duplicate(_)) | Err(_))))
 }
 
 /// Returns what a batch claims for its late ids.
@@ -60,7 +70,10 @@ pub(super) fn note_claims(jobs: &mut [Job], mut claims: impl Iterator<Item = Res
             Ok(Claim::New) => Progress::Claimed,
             Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
             // The error of a single claim means a record that has another payload, or is unfinished.
-            Ok(Claim::Duplicate(_)) | Err(_) if is_alone => Progress::Mismatch(late_id.likely_copy()),
+            Ok(Claim::Duplicate(_)) | Err(_) if is_accepted_copy(&job.pending) => Progress::Claimed,
+            Ok(Claim::Duplicate(_)) | Err(_) if is_alone => {
+                Progress::Mismatch(late_id.likely_copy(job.has_step_result()))
+            }
             // The record may be one of this transaction, which is about to be undone.
             Ok(Claim::Duplicate(_)) | Err(_) => {
                 job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
