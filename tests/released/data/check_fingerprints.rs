@@ -26,7 +26,8 @@ pub(crate) async fn open_whole_and_identify_copies<S: Transactions + Pending + U
 
 async fn dead_payloads<S: Pending>(inbox: &Inbox<S>) -> Vec<String> {
     let mut payloads = Vec::new();
-    for pending in inbox.list_pending(None, None, 10).await.unwrap() {
+    for listed in inbox.list_pending(None, None, 10).await.unwrap() {
+        let pending = inbox.find_pending(listed.message.id).await.unwrap().unwrap();
         assert_eq!(pending.state, PendingState::Dead);
         payloads.push(String::from_utf8_lossy(&pending.message.payload).into_owned());
     }
