@@ -1,7 +1,7 @@
 //! A user's first day, which the tests of JetStream and Kafka both include. The producer has its ids in the header
 //! `Event-Id`, and the service first looks for them elsewhere.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Consumer, ConsumerCounts, IdSource};
@@ -73,6 +73,7 @@ async fn run(fixture: impl Fixture, right_source: IdSource) {
     );
     service.publish_and_wait().await;
     service.stop_all().await;
+    service.outlast_stopped_replicas(right_source.clone()).await;
 
     let text = logs.take_text();
     assert!(text.contains("the source of ids has probably changed"), "{text}");
@@ -94,6 +95,7 @@ async fn run(fixture: impl Fixture, right_source: IdSource) {
     service.start(right_source).await;
     service.wait_for_checkpoints().await;
     service.stop_all().await;
+    println!("the log of the restore: {}", logs.take_text());
     service.assert_one_effect_each();
 }
 
@@ -129,6 +131,27 @@ impl<F: Fixture> Service<F> {
         while !self.replicas.is_empty() {
             self.stop_oldest().await;
         }
+    }
+
+    /// A replica whose last write has failed stays in the checkpoint for some seconds, as after a crash. It might still
+    /// run with the former ids, so a backup of that time is not yet one from after the change.
+    async fn outlast_stopped_replicas(&mut self, ids: IdSource) {
+        let stopped = self.sharers().await;
+        if stopped.is_empty() {
+            return;
+        }
+        self.start(ids).await;
+        WAIT.eventually("checkpoints without stopped replicas", async || {
+            self.sharers().await.is_disjoint(&stopped)
+        })
+        .await;
+        self.stop_all().await;
+    }
+
+    async fn sharers(&self) -> BTreeSet<u64> {
+        let all = self.inbox.checkpoints().await.unwrap();
+        let current = all.iter().filter(|one| !one.is_released);
+        current.flat_map(|one| one.evidence.sharers.keys()).copied().collect()
     }
 
     /// Publishes new events, and copies of some earlier ones. The pauses spread them over the replicas and their
