@@ -29,7 +29,6 @@ COSTLY_CONSUMERS = (
 SLOW_SYSTEMS = (
     "^(on_each_broker|jetstream|leases|orders_api|shards|status|two_primaries)::|^clocks::(?!purge_|.*_on_redis)"
 )
-SLOW_SCRIPTS = "^(doubts|model|resharding|seal|shards|survey|unversioned)::"
 SLOW_MYSQL = (
     "^(conformance::without_binary_log|sql::silence|sql::handover|backup|privileges|queues)::"
     "|^durability::record_of_a_duplicate_survives_"
@@ -45,16 +44,11 @@ SLOW_MONGODB = (
 SLOW_KAFKA = "^(group|guide|histories|java|logins|permissions|protocols|topics)::"
 SLOW_RABBITMQ = "^(connections|permissions|tls)::|^publishing::memory_alarm_"
 SLOW_FAULTS = "other_single_stores$|in_a_chain$|do_not_heal$|^clock_steps_"
-MYSQL_LAWS = "^conformance::(?!without_binary_log)|^locks::|^purges::|^released::|^sql::idle_limit::"
 SERVICE = ("http", "json", "nats", "postgres", "service")
 
 
 def system(tier: Tier, program: str, pattern: str = "", **options: object) -> Tests:
     return Tests(tier, "inbox-system-tests", program, pattern, needs_everything=True, **options)
-
-
-def on_mysql(tier: Tier, pattern: str) -> Tests:
-    return Tests(tier, "inbox-mysql", "mysql", pattern, version="mysql-8.0", needs="mariadb", is_extra=True)
 
 
 def faults(program: str, pattern: str = "", needs: str = "") -> Tests:
@@ -80,7 +74,7 @@ PARTS: dict[str, list[Row]] = {
     "consumer": [
         Tests(QUICK, "inbox-consumer", "lib"),
         Tests(ALL, "inbox-consumer", "consumer", SLOW_CONSUMERS, is_slow=True),
-        Tests(CI, "inbox-consumer", "consumer", COSTLY_CONSUMERS, threads=1, is_slow=True),
+        Tests(ALL, "inbox-consumer", "consumer", COSTLY_CONSUMERS, is_slow=True),
         Tests(QUICK, "inbox-consumer", "consumer", is_slow=True),
     ],
     "suite": [
@@ -137,9 +131,8 @@ PARTS: dict[str, list[Row]] = {
     "simulation": [
         Tests(CI, "inbox-simulation", "simulation", settings=("INBOX_TEST_SEEDS=3",), is_extra=True, load=COMPUTES),
         Tests(ALL, "inbox-simulation", "simulation", load=COMPUTES),
-        Tests(ALL, "inbox-simulation", "checkpoints", SLOW_SCRIPTS, load=COMPUTES),
-        Tests(CI, "inbox-simulation", "checkpoints", load=COMPUTES),
-        Tests(CI, "inbox-simulation", "timers", load=COMPUTES),
+        Tests(ALL, "inbox-simulation", "checkpoints", load=COMPUTES),
+        Tests(ALL, "inbox-simulation", "timers", load=COMPUTES),
     ],
     "mysql": [
         Tests(CI, "inbox-mysql", "lib"),
@@ -147,8 +140,7 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "inbox-mysql", "mysql", needs="mariadb", is_slow=True),
     ],
     "mysql-8.0": [
-        on_mysql(CI, MYSQL_LAWS),
-        on_mysql(ALL, f"^(?!{MYSQL_LAWS})"),
+        Tests(ALL, "inbox-mysql", "mysql", version="mysql-8.0", needs="mariadb", is_extra=True),
     ],
     "mongodb": [
         Tests(ALL, "inbox-mongodb", "mongodb", SLOW_MONGODB, needs="mongodb", threads=4, load=HEAVY),
