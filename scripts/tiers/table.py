@@ -17,14 +17,13 @@ SERVERS = f"{STORES} pgbouncer nats-server rabbitmq"
 STORE_SOURCES = "inbox-postgres/src inbox-mysql/src inbox-sqlite/src inbox-redis/src inbox-mongodb/src"
 
 OTHER_DRIVERS = "sqlx_0_8|tokio_postgres|sea_orm|diesel|^cancel::|_drivers|strict::driver"
-SLOW_CONSUMERS = "^chaos::each_message|^failing_messages_do_not|^rate_limits::three_|^schedules::(deployment|policy)_"
-# Each of these computes for about five seconds or more, mostly to simulate a long time.
-COSTLY_CONSUMERS = (
+# Most of these compute for several seconds, because they simulate a long time.
+SLOW_CONSUMERS = (
     "^(chaos|schedules)::|^contention::held_row_|^full_disk::ten_minutes_|^kills::only_attempt_"
     "|^leases::other_consumers_|^metrics::(lateness|skipped_runs)_|^order::(order_is_kept|dead_letter_does_not)_"
     "|^ordered_ids::rolling_|^outbox::(outage_longer|first_copies)_|^own_faults::.*(full_disk|too_large)"
     "|^requests::request_for_a_later_|^route_policies::(cap_keeps|full_route)_|^status::each_role_"
-    "|^timers::cancel_removes_"
+    "|^timers::cancel_removes_|^failing_messages_do_not|^rate_limits::three_"
 )
 SLOW_SYSTEMS = (
     "^(on_each_broker|jetstream|leases|orders_api|shards|status|two_primaries)::|^clocks::(?!purge_|.*_on_redis)"
@@ -74,7 +73,6 @@ PARTS: dict[str, list[Row]] = {
     "consumer": [
         Tests(QUICK, "inbox-consumer", "lib"),
         Tests(ALL, "inbox-consumer", "consumer", SLOW_CONSUMERS, is_slow=True),
-        Tests(ALL, "inbox-consumer", "consumer", COSTLY_CONSUMERS, is_slow=True),
         Tests(QUICK, "inbox-consumer", "consumer", is_slow=True),
     ],
     "suite": [
