@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 
@@ -154,6 +155,26 @@ def distant_cases(stack: ExitStack, ours: str) -> list[Comparison]:
         work_singly(queue, ours, TOTAL // 10),
         work_serially(queue, ours, TOTAL // 100),
         idle(ours, "the effect's commit", queue.until_commit),
+    ]
+    return [comparison for comparison in comparisons if is_wanted(comparison.title)]
+
+
+def drain_cases(stack: ExitStack, ours: str) -> list[Comparison]:
+    queue = Queue(stack, Postgres(stack))
+    earlier = os.environ.get("EARLIER") or sys.exit("set EARLIER to a release build of another commit's `peers`")
+
+    def against_earlier(title: str, measure: Callable[[Command], Measure]) -> Comparison:
+        this = Contender("this commit", measure([ours, "sqlx"]))
+        other = Contender("the earlier one", measure([earlier, "sqlx"]))
+        return Comparison(title, [this], [other])
+
+    def work(command: str, count: int, *more: int) -> Callable[[Command], Measure]:
+        return lambda program: queue.work(program, [earlier, "sqlx"], command, count, *more)
+
+    comparisons = [
+        against_earlier("work, 1 per transaction, 16 at once", work("single", TOTAL * 3 // 20)),
+        against_earlier(f"work, {BATCH} per transaction, 3 at once", work("batch", TOTAL, BATCH)),
+        against_earlier("a relay", lambda program: queue.rate([*program, "publish", TOTAL])),
     ]
     return [comparison for comparison in comparisons if is_wanted(comparison.title)]
 
