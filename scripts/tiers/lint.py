@@ -1,6 +1,8 @@
 """Lints the code that `scripts/test ci` does not build. That takes a fraction of the time of a build."""
 
+import os
 import sys
+from pathlib import Path
 
 from build import Build, packages, read_build
 from rows import Tests, Tier
@@ -12,10 +14,10 @@ built = {row.program for row in rows if row.tier is Tier.CI}
 programs = {target["name"] for package in packages() for target in package["targets"] if target["kind"] == ["test"]}
 tests = [f"--test={name}" for name in sorted(programs - built)]
 
-# With the options of scripts/cargo, the step `api` of the release check reuses the checked libraries.
+os.environ["RUSTC_WRAPPER"] = str(Path(__file__).with_name("rustc-without-code").resolve())
 checked = Build()
-read_build(["check", "--quiet", "--keep-going", "--bench=*", "--bins", *tests], checked)
-# The profile `test` makes cargo check the unit tests of the commands.
-read_build(["check", "--quiet", "--keep-going", "--bins", "--profile=test"], checked)
+read_build(["build", "--quiet", "--keep-going", "--bench=*", "--bins", *tests], checked)
+# These are the unit tests of the commands.
+read_build(["test", "--quiet", "--no-run", "--bins"], checked)
 if checked.has_warnings:
     sys.exit("the compiler or clippy has warned")
