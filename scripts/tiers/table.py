@@ -25,6 +25,11 @@ SLOW_CONSUMERS = (
     "|^requests::request_for_a_later_|^route_policies::(cap_keeps|full_route)_|^status::each_role_"
     "|^timers::cancel_removes_|^failing_messages_do_not|^rate_limits::three_"
 )
+# These start servers of their own, fill large tables, or wait for time limits.
+LONGER_POSTGRES = (
+    "^(backup|checkpoints|managed|plans|pooler|privileges|purge|released|roles|silence|upkeep)::"
+    "|^sql::(cancel|crashes_|dropped_|handover|idle_limit)|^sql::enqueue::.*_too_large_|^claims::store_uses_"
+)
 SLOW_SYSTEMS = (
     "^(on_each_broker|jetstream|leases|orders_api|shards|status|two_primaries)::|^clocks::(?!purge_|.*_on_redis)"
 )
@@ -80,12 +85,12 @@ PARTS: dict[str, list[Row]] = {
         Tests(QUICK, "inbox-conformance", "brokers"),
     ],
     "key-value": [
-        Tests(QUICK, "inbox-key-value", "lib"),
+        Tests(CI, "inbox-key-value", "lib"),
         Tests(CI, "custom-store", "store", "^command::", needs_everything=True),
-        Tests(QUICK, "custom-store", "store"),
-        Tests(QUICK, "inbox-key-value", "stored_data"),
+        Tests(CI, "custom-store", "store"),
+        Tests(CI, "inbox-key-value", "stored_data"),
         Tests(ALL, "inbox-key-value", "bounded", "^calls::statistics"),
-        Tests(QUICK, "inbox-key-value", "bounded"),
+        Tests(CI, "inbox-key-value", "bounded"),
         Tests(CI, "custom-store", "sql_table", needs="postgresql"),
     ],
     "etcd": [
@@ -95,7 +100,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "sqlite": [
         Tests(QUICK, "inbox-sqlite", "lib"),
-        Tests(CI, "inbox-sqlite", "sqlite", "^power::", needs="ext4"),
+        Tests(CI, "inbox-sqlite", "sqlite", "^(power|released)::", needs="ext4"),
         Tests(QUICK, "inbox-sqlite", "sqlite"),
         Tests(CI, "inbox-system-tests", "sqlite_sqlx", features=("sqlite-sqlx",)),
     ],
@@ -109,11 +114,13 @@ PARTS: dict[str, list[Row]] = {
     "postgres": [
         Tests(CI, "inbox-postgres", "postgres", "^functions::python_", needs="postgresql psycopg2"),
         Tests(ALL, "inbox-postgres", "postgres", "^sql::silence::", needs="postgresql", threads=8, is_slow=True),
+        Tests(CI, "inbox-postgres", "postgres", LONGER_POSTGRES, needs=POSTGRES, is_slow=True),
         Tests(QUICK, "inbox-postgres", "postgres", needs=POSTGRES, is_slow=True),
         Tests(QUICK, "inbox-postgres", "lib"),
     ],
     "redis": [
         Tests(ALL, "inbox-redis", "redis", SLOW_REDIS, needs="redis"),
+        Tests(CI, "inbox-redis", "redis", "^released::", needs="redis", threads=5),
         Tests(QUICK, "inbox-redis", "redis", needs="redis"),
     ],
     "service": [
