@@ -4,6 +4,7 @@ pub(crate) mod commits;
 mod leases;
 pub(crate) mod limiter;
 pub(crate) mod reused_ids;
+mod shared_looks;
 mod take_limit;
 pub(crate) mod throttle;
 
@@ -16,6 +17,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::reused_ids::ReusedIds;
+use self::shared_looks::SharedLooks;
 use self::take_limit::TakeLimit;
 use self::throttle::Throttle;
 use crate::broker::erased::AnyBroker;
@@ -60,6 +62,7 @@ pub(crate) struct Shard {
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) reused_ids: Arc<ReusedIds>,
+    pub(crate) shared_looks: SharedLooks,
     pub(crate) throttle: Throttle,
     start: Latch,
 }
@@ -139,6 +142,7 @@ impl Parts {
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
             reused_ids: Arc::new(ReusedIds::new(options.comparison, inbox.store().pending().is_some())),
+            shared_looks: SharedLooks::default(),
             throttle: Throttle::new(&options),
             start: Latch::default(),
             inbox,

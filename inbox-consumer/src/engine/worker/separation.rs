@@ -4,6 +4,7 @@ use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, MessageId, Resu
 
 use crate::engine::job::{Job, separate_id};
 use crate::engine::options::Options;
+use crate::engine::parts::Shard;
 use crate::engine::parts::commits::NextTransactions;
 use crate::engine::store::{AnyInbox, AnyTx, begin_own, may_have_records};
 
@@ -31,15 +32,17 @@ pub(super) fn dead_letter_error(mismatch: &Error) -> Error {
 /// Separates the messages that an earlier delivery has separated. Their plain id no longer shows that once its record,
 /// which is older than theirs, is purged.
 pub(super) async fn separate_again(
-    inbox: &AnyInbox,
+    shard: &Shard,
     options: &Options,
     next: &NextTransactions,
     jobs: Vec<&mut Job>,
 ) -> Result<()> {
+    let inbox = &shard.inbox;
     let ids_of_jobs = jobs.iter().map(|job| separate_ids(job)).collect::<Result<Vec<_>>>()?;
     let mut candidates = ids_of_jobs.concat();
     if options.looks_before_claims() {
-        candidates = may_have_records(inbox, inbox.group(), &candidates).await?;
+        let query = |ids: Vec<MessageId>| async move { may_have_records(inbox, inbox.group(), &ids).await };
+        candidates = shard.shared_looks.find(candidates, query).await?;
     }
     if candidates.is_empty() {
         return Ok(());

@@ -48,14 +48,15 @@ impl From<Error> for Abort {
 
 /// Claims messages from the broker, and settles messages from the store. From then on, the transaction guards them.
 pub(super) async fn begin_and_claim(
-    Shard { inbox, reused_ids, .. }: &Shard,
+    shard: &Shard,
     options: &Options,
     next: &NextTransactions,
     jobs: &mut [Job],
 ) -> Result<AnyTx, Abort> {
+    let Shard { inbox, reused_ids, .. } = shard;
     let to_look_up: Vec<&mut Job> = jobs.iter_mut().filter(|job| reused_ids.may_be_separated(job)).collect();
     if !to_look_up.is_empty() {
-        Box::pin(separate_again(inbox, options, next, to_look_up)).await?;
+        Box::pin(separate_again(shard, options, next, to_look_up)).await?;
     }
     let deliveries = deliveries(reused_ids, jobs);
     let (tx, mut claims) = match next.take().await {
