@@ -1,16 +1,21 @@
 //! [`SharedLooks`]: lets several workers ask for records with one query.
 //!
-//! On a server, a look costs nearly as much as a message's own transaction, however few ids it has. So one look runs at a
+//! On PostgreSQL, a look costs nearly as much as a message's own transaction, however few ids it has. So one look runs at a
 //! time, and the next has the ids of all workers that have come meanwhile.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use inbox_core::{MessageId, Result};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
+use tokio::time::timeout;
 
 /// A worker with more ids would lose more by waiting than it saves.
 const MOST_SHARED_IDS: usize = 16;
+
+/// A look waits this long for the previous one, whose connection may be silent.
+const PATIENCE: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 pub(crate) struct SharedLooks {
@@ -40,7 +45,7 @@ impl SharedLooks {
         }
         let look = self.join(&ids);
         let run = || async {
-            let _turn = self.turn.lock().await;
+            let _turn = timeout(PATIENCE, self.turn.lock()).await;
             query(self.close(&look)).await
         };
         let found = look.found.get_or_init(run).await.clone()?;
@@ -66,11 +71,11 @@ impl SharedLooks {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::future::pending;
 
     use inbox_core::{Error, ErrorKind};
     use tokio::join;
-    use tokio::time::{sleep, timeout};
+    use tokio::time::sleep;
 
     use super::*;
 
@@ -124,6 +129,14 @@ mod tests {
         let (first, second, third) = join!(store.has_record("a"), store.has_record("b"), store.has_record("fails"));
         assert_eq!([first.is_ok(), second.is_ok(), third.is_ok()], [true, false, false]);
         assert!(!store.has_record("b").await.unwrap());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_look_does_not_hold_up_the_next() {
+        let store = Store::default();
+        let silent = timeout(10 * PATIENCE, store.looks.find(vec![id("a")], |_| pending()));
+        let (silent, next) = join!(silent, timeout(2 * PATIENCE, store.has_record("b")));
+        assert!(silent.is_err() && next.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

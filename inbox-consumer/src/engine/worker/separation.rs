@@ -1,6 +1,6 @@
 //! The id of a message whose producer has given its id to another message too.
 
-use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, MessageId, Result, for_consumers};
+use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, MessageId, Result, Transactions, for_consumers};
 
 use crate::engine::job::{Job, separate_id};
 use crate::engine::options::Options;
@@ -41,8 +41,7 @@ pub(super) async fn separate_again(
     let ids_of_jobs = jobs.iter().map(|job| separate_ids(job)).collect::<Result<Vec<_>>>()?;
     let mut candidates = ids_of_jobs.concat();
     if options.looks_before_claims() {
-        let query = |ids: Vec<MessageId>| async move { may_have_records(inbox, inbox.group(), &ids).await };
-        candidates = shard.shared_looks.find(candidates, query).await?;
+        candidates = look(shard, candidates).await?;
     }
     if candidates.is_empty() {
         return Ok(());
@@ -58,6 +57,18 @@ pub(super) async fn separate_again(
         }
     }
     Ok(())
+}
+
+/// Returns the ids that may have a record.
+async fn look(shard: &Shard, ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
+    let inbox = &shard.inbox;
+    let query = |ids: Vec<MessageId>| async move { may_have_records(inbox, inbox.group(), &ids).await };
+    // Such a store pays round trips for each transaction. Others can need one for each id, and would lose by sharing.
+    if inbox.store().can_begin_early() {
+        shard.shared_looks.find(ids, query).await
+    } else {
+        query(ids).await
+    }
 }
 
 /// Uses up the empty transaction `tx`, because a claim that is rolled back is the one exact look that every store has.
