@@ -42,7 +42,8 @@ mod outbox;
 mod panics;
 #[cfg(feature = "service")]
 mod service;
-mod stored_texts;
+#[doc(hidden)]
+pub mod stored_texts;
 mod test_kit;
 mod timers;
 

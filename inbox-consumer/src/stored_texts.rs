@@ -2,9 +2,11 @@
 //!
 //! A limit's row is named by a hash of its scope, and waiting messages are found by their reason. With other words, each version
 //! in a deployment would have a limit of its own, and would not find the other's messages.
+//!
+//! The public ones are only for the crates of this project.
 
 /// The scope of the consumer's own rate limit.
-pub(crate) const CONSUMER_SCOPE: &str = "the consumer";
+pub const CONSUMER_SCOPE: &str = "the consumer";
 
 /// Version 0.1.4 gives this reason for all routes. A consumer that takes such a message finds out its route.
 pub(crate) const FORMER_REASON: &str = "it waits for the rate limit of its route";
@@ -14,7 +16,7 @@ pub(crate) const FORMER_REASON: &str = "it waits for the rate limit of its route
 pub(crate) const WAITS_FOR_ITS_TYPE: &str = "; it waits for a consumer that knows its type. Seconds so far: ";
 
 /// How the reasons of all messages begin that wait for a cap or a limit.
-pub(crate) const WAITS: &str = "it waits ";
+pub const WAITS: &str = "it waits ";
 
 /// The reason of a message that waits in the store for the run that a rate limit has planned for it.
 pub(crate) const WAITS_FOR_ITS_TURN: &str = "it waits for its turn under a rate limit";

@@ -4,7 +4,8 @@ use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
 use inbox::for_consumers::state::{GroupState, LimitRow, is_refusal};
-use inbox::for_consumers::timers::Slot;
+use inbox::for_consumers::timers::{FIRED, Slot};
+use inbox::stored_texts::{CONSUMER_SCOPE, WAITS};
 use inbox::{ConsumerGroup, Health, Inbox, PendingFilter, PendingMessage, PendingState, Result, to_ticks};
 
 use crate::session::{Session, Store};
@@ -14,14 +15,6 @@ const PATIENCE: Duration = Duration::from_hours(1);
 
 /// The check reads at most this many of a group's oldest messages, and as many of its timers.
 const MOST_READ: usize = 100_000;
-
-// These texts are part of the stored format.
-/// How the reason of a message begins that waits for a cap or a rate limit.
-const WAITS: &str = "it waits ";
-/// The scope of the rate limit for all messages of a group.
-const CONSUMER_SCOPE: &str = "the consumer";
-/// The origin of a timer that has fired, and only points to its message.
-const FIRED: &str = "fired";
 
 #[derive(Clone, Copy)]
 enum Work {

@@ -29,7 +29,7 @@ use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transac
 pub mod timers {
     pub use crate::timer::change::{Rest, TimerChange};
     pub use crate::timer::check_timer_name;
-    pub use crate::timer::slot::{Content, Recurrence, Slot, TICK, Version, whole};
+    pub use crate::timer::slot::{Content, FIRED, Recurrence, Slot, TICK, Version, whole};
 }
 
 /// How ordered ids are derived and noted. Only for the crates of this project.

@@ -25,7 +25,8 @@ const SUFFIX: &str = "/inbox-timers";
 const HEADER: &str = "Inbox-Timer";
 
 pub(crate) const SCHEDULE: &str = "schedule";
-pub(crate) const FIRED: &str = "fired";
+/// The origin of a timer that has fired, and only points to its message.
+pub const FIRED: &str = "fired";
 
 /// Every store keeps times at least this exactly.
 pub const TICK: Duration = Duration::from_millis(1);
