@@ -47,14 +47,13 @@ async fn only_the_restored_shard_processes_messages_again() {
 async fn failover_is_noticed_although_nothing_fails_and_the_checkpoint_is_the_same() {
     for (kind, consumers) in [(Kind::Owned, 1), (Kind::Shared, 2)] {
         let mut world = World::new(kind);
-        // An owner writes its first message into the checkpoint at once.
-        let early = usize::from(kind == Kind::Owned);
-        world.publish(early);
+        // The first message is written into the checkpoint at once.
+        world.publish(1);
         let processes: Vec<_> = (0..consumers).map(|_| world.start()).collect();
         sleep(2 * SECOND + SECOND / 2).await;
         let replica = world.database().backup();
         let rows = world.database().rows();
-        world.publish(20 - early);
+        world.publish(19);
         world.drained().await;
         assert_eq!(world.database().rows(), rows);
         world.database().fail_over(&replica);
@@ -65,6 +64,26 @@ async fn failover_is_noticed_although_nothing_fails_and_the_checkpoint_is_the_sa
             assert_eq!(process.stop().await.unchecked, 0);
         }
     }
+}
+
+/// The offset passes the skipped messages only when the consumer already watches the new primary.
+#[tokio::test(start_paused = true)]
+async fn failover_during_a_replay_loses_nothing_that_was_skipped_before_it() {
+    let mut world = World::new(Kind::Owned);
+    world.bill(10).await;
+    let replica = world.database().backup();
+    world.bill(20).await;
+    world.move_to(0);
+    world.broker.lock().quirks.delays_commits = true;
+    let process = world.start();
+    sleep(2 * SECOND).await;
+    world.database().fail_over(&replica);
+    sleep(3 * SECOND).await;
+    world.broker.lock().quirks.delays_commits = false;
+    world.publish(5);
+    world.settled().await;
+    let counts = process.stop().await;
+    assert_eq!((counts.skipped, counts.reread, world.tally()), (30, 20, [0, 35, 0]));
 }
 
 #[tokio::test(start_paused = true)]

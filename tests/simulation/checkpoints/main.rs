@@ -6,6 +6,7 @@ mod script;
 mod doubts;
 mod losses;
 mod model;
+mod other_ids;
 mod replays;
 mod resharding;
 mod seal;

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use inbox_consumer::{Checkpointing, ConsumerCounts};
 use inbox_core::{Checkpoint, Checkpoints, Inbox, InboxStore, MemoryInbox, Message, Result, Transactions};
-use inbox_simulation::broker::{Client, Cluster, Entry, PartitionLog};
+use inbox_simulation::broker::{Client, Cluster, Entry, Ids, PartitionLog};
 use inbox_simulation::by_hand::{at_once, id};
 use inbox_simulation::database::{Backup, Database, GROUP, group};
 use inbox_simulation::network::Network;
@@ -29,6 +29,8 @@ const SUBJECTS: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
 pub(crate) struct World {
     pub(crate) broker: Cluster,
     pub(crate) subscription: &'static str,
+    /// Where new processes read the ids.
+    pub(crate) ids: Ids,
     /// One per shard. Their requests take time.
     pub(crate) inboxes: Vec<Inbox<Database>>,
     /// Each message belongs this many shards further than at first.
@@ -96,6 +98,7 @@ impl World {
         let mut world = Self {
             broker,
             subscription: "billing",
+            ids: Ids::First,
             inboxes: Vec::new(),
             shard_shift: 0,
             shard_version: Some(0),
@@ -254,7 +257,7 @@ impl World {
 
     pub(crate) fn consume(&self, stop: &CancellationToken) -> BoxFuture<'static, Result<ConsumerCounts>> {
         let by = (Service::Blue, self.network.clone(), self.truth.clone());
-        let connection = Connection(self.broker.connect(self.subscription, 1, by));
+        let connection = Connection(self.broker.connect(self.subscription, 1, by).ids(self.ids));
         let mut setting = self.truth.lock().setting;
         setting.shard_version = self.shard_version;
         setting.retention = self.retention;

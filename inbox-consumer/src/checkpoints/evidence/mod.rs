@@ -2,6 +2,7 @@
 
 mod log;
 pub(super) mod notes;
+pub(super) mod samples;
 mod seal;
 
 pub(super) use self::log::{has_other_id, recognize};

@@ -1,6 +1,7 @@
 //! What the gate and the keeper of a shard tell each other.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use foldhash::HashMap;
 use inbox_core::operators::Anchor;
@@ -14,6 +15,7 @@ use crate::checkpoints::ledger::{Past, is_spared};
 pub(crate) struct Question {
     pub(crate) anchor: Anchor,
     pub(crate) subject: String,
+    pub(crate) published_at: Option<SystemTime>,
 }
 
 impl Question {

@@ -182,6 +182,12 @@ pub(super) async fn is_needed_later(
     }
 }
 
+/// Returns whether no delivery may pass before the checkpoint has an anchor, which shows other processes the ids of
+/// this one. A shared subscription needs that only once, because a work queue deletes each anchor's message at its ack.
+pub(super) fn needs_first_anchor(kind: Kind, row: &Checkpoint) -> bool {
+    row.anchor.is_none() && (kind == Kind::Owned || row.evidence.unrecognized_until == 0)
+}
+
 /// Returns the next message as the anchor of a checkpoint that has none. Otherwise, a backup from before the first ack could
 /// not show which log has the backlog.
 pub(super) async fn first_anchor(log: &Reader, checkpoint: &Checkpoint) -> Result<Option<Anchor>, Failure> {

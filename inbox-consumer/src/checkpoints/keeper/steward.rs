@@ -12,8 +12,9 @@ use tokio_util::sync::CancellationToken;
 use super::crew::{Crew, Trouble};
 use super::partition::{Outcome, Partition, Urgency};
 use super::rounds::{After, Care};
-use super::start::FormerLogs;
+use super::start::{FormerLogs, needs_first_anchor};
 use super::turns::Reading;
+use crate::checkpoints::evidence::samples;
 use crate::checkpoints::gate::{Answers, News, Question, Replay, Waiting, anchors_ahead};
 use crate::checkpoints::ledger::{Kind, Ledger, Past, is_spared};
 use crate::checkpoints::round::Round;
@@ -233,11 +234,11 @@ impl<'s> Steward<'_, 's> {
 
     fn open_lane(&mut self, round: &Round<'s>, checkpoint: Checkpoint) {
         self.has_former_logs = !FormerLogs::of(&self.log.subscription, round.stored(&self.name)).is_empty();
-        let is_owned = round.progress.get(&self.name).map(Kind::of) == Some(Kind::Owned);
+        let kind = round.progress.get(&self.name).map(Kind::of);
+        let needs_anchor = kind.is_some_and(|kind| needs_first_anchor(kind, &checkpoint));
         let mut lanes = self.crew.post.lanes.lock();
-        // The first delivery after an empty log may be from one that has returned. And it has to become an anchor,
-        // which shows the next owner the ids of this one.
-        if checkpoint.anchor.is_none() && (self.has_former_logs || is_owned) {
+        // The first delivery after an empty log may be from one that has returned.
+        if needs_anchor || (checkpoint.anchor.is_none() && self.has_former_logs) {
             lanes.guard(&self.name);
         } else {
             let except = anchors_ahead(round.stored(&self.name), &checkpoint);
@@ -280,6 +281,9 @@ impl<'s> Steward<'_, 's> {
                     .all(|one| one.past(checkpoint, &*self.log.log) == Past::New)
         };
         if !self.partition.has_heard_other_shards(&stored) || !stored.iter().all(is_new) {
+            return Ok(false);
+        }
+        if !self.partition.has_shown_ids() && !samples::leave(self.crew.site, &self.name, questions).await? {
             return Ok(false);
         }
         let Some(own) = stored.into_iter().find(|one| one.subscription == self.log.subscription) else {

@@ -10,7 +10,7 @@ use inbox_core::operators::Anchor;
 use tokio::time::Instant;
 
 use crate::broker::Fetched;
-use crate::checkpoints::evidence::notes;
+use crate::checkpoints::evidence::{notes, samples};
 use crate::checkpoints::ledger::{LIVE, Ledger, Look, Reason, Track, is_finished, is_former_of, records_needed_since};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader, Site, anchors};
@@ -102,7 +102,7 @@ impl Gap<'_, '_> {
         let (lost, foreign) = self.without_record(excerpt.messages).await?;
         let verdict = match lost.first() {
             first if was_moved => first.map(|first| (first.receipt, Reason::Moved)),
-            Some(first) => self.excuse(first).await?.map(|reason| (first.receipt, reason)),
+            Some(first) => self.excuse(first, &lost).await?.map(|reason| (first.receipt, reason)),
             None => None,
         };
         if let Some((first, reason)) = verdict {
@@ -151,8 +151,11 @@ impl Gap<'_, '_> {
         Ok((missing.into_iter().map(|one| one.fetched).collect(), foreign))
     }
 
-    /// Returns what other than a loss may explain that a message has no record.
-    async fn excuse(&mut self, first: &Fetched<u64>) -> Result<Option<Reason>, Failure> {
+    /// Returns what other than a loss may explain that the messages from the `first` on have no record.
+    async fn excuse(&mut self, first: &Fetched<u64>, all: &[Fetched<u64>]) -> Result<Option<Reason>, Failure> {
+        if samples::show_other_ids(self.site, &self.ledger.row().partition, all).await? {
+            return Ok(Some(Reason::OtherIds));
+        }
         let (notes, since) = (self.round.notes.clone(), records_needed_since(self.ledger.row()));
         Ok(
             if !notes::records_are_whole(self.site, notes, self.look.now, since).await?
@@ -188,7 +191,9 @@ impl Gap<'_, '_> {
         let former = stored.iter().filter(|other| is_former_of(&row.subscription, other));
         let changed_at = former.map(|former| former.written_at).max();
         // A log that is older than its checkpoint has returned, whether or not the checkpoint from that time is still there.
-        let has_returned = (first.message.published_at.zip(changed_at)).is_some_and(|(time, changed)| time < changed);
+        // Without times, a rollback of the source of ids looks the same, so the time of the gap counts instead.
+        let time = first.message.published_at.unwrap_or(row.complete_at);
+        let has_returned = changed_at.is_some_and(|changed| time < changed);
         Ok(match first.message.published_at {
             _ if row.anchor.is_some() && !is_older && !has_returned => false,
             Some(time) => self.round.kept_since().await?.is_none_or(|kept| time < kept),

@@ -51,6 +51,8 @@ pub struct Quirks {
     pub delivers_nothing: bool,
     /// Acks seem to work, but do not count.
     pub drops_acks: bool,
+    /// An owner's acks count, but its offset stays, as between two commits of a client.
+    pub delays_commits: bool,
     /// The error with which each request to read a log again fails at once.
     pub read_refusal: Option<ErrorKind>,
     /// It reports the number of deliveries, as a JetStream does whose subscriptions can be reset without a record.
@@ -368,6 +370,9 @@ impl Server {
     }
 
     pub(super) fn commit(&mut self, client: usize) {
+        if self.quirks.delays_commits {
+            return;
+        }
         let own = &mut self.clients[client];
         for (partition, ownership) in &mut own.ownerships {
             let key = (own.subscription.clone(), *partition);

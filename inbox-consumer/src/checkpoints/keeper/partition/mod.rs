@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use self::watch::Watch;
 use super::crew::Crew;
-use super::start::{FormerLogs, is_needed_later};
+use super::start::{FormerLogs, is_needed_later, needs_first_anchor};
 use super::turns::Reading;
 use crate::broker::LogProgress;
 use crate::checkpoints::evidence::Ticket;
@@ -115,11 +115,21 @@ impl Visit<'_, '_> {
         !self.questions().is_empty() && self.look.kind == Kind::Owned && former.is_empty()
     }
 
-    /// Makes the first waiting delivery the anchor of a checkpoint that has none, and no gap.
-    fn anchor_first_delivery(&self, ledger: &mut Ledger) {
-        if ledger.row().anchor.is_none() && self.look.progress.floor <= ledger.row().next {
-            ledger.anchored(self.questions().first().map(|first| first.anchor).as_slice());
-        }
+    /// Gives a checkpoint its [first anchor](needs_first_anchor) if deliveries wait, and it has no gap.
+    async fn anchor_first_delivery(&self, log: &Reader, ledger: &mut Ledger) -> Result<(), Failure> {
+        let row = ledger.row();
+        let is_needed = needs_first_anchor(self.look.kind, row) && self.look.progress.floor <= row.next;
+        let Some(first) = self.questions().first().filter(|_| is_needed) else {
+            return Ok(());
+        };
+        // Otherwise, the delivery may be from a former log.
+        let anchor = if FormerLogs::of(&log.subscription, self.round.stored(&row.partition)).is_empty() {
+            Some(first.anchor)
+        } else {
+            log.anchor_at(&row.partition, first.position()).await?
+        };
+        ledger.anchored(anchor.as_slice());
+        Ok(())
     }
 
     fn has_replays(&self, log: &Reader, row: &Checkpoint) -> bool {
@@ -180,6 +190,11 @@ impl<'c, 's> Partition<'c, 's> {
         let Crew { site, shards, .. } = self.crew;
         shards.ready(site, stored, &self.name, self.sharding).is_some()
             && (self.watch.is_some() || !shards.must_be_heard())
+    }
+
+    /// Returns whether the checkpoint's anchors are known to have the ids of this process.
+    pub(super) fn has_shown_ids(&self) -> bool {
+        (self.watch.as_ref()).is_some_and(|watch| watch.recognized_at.is_some() && watch.has_had_anchor)
     }
 
     /// Moves the checkpoint on. Call this as soon as the round has returned.
@@ -325,8 +340,8 @@ impl<'c, 's> Partition<'c, 's> {
         };
         ledger.acked(look, &mut watch.track, round.noted_kept_since());
 
-        if visit.is_asked_as_plain_owner(self.log) && ledger.row().finished.is_empty() {
-            visit.anchor_first_delivery(&mut ledger);
+        if ledger.row().finished.is_empty() {
+            visit.anchor_first_delivery(self.log, &mut ledger).await?;
         }
 
         let mut rest = Some(Rest::AtOnce);
@@ -354,7 +369,8 @@ impl<'c, 's> Partition<'c, 's> {
         if !is_written {
             // On a slow database, most writes lose against those of other processes. The next one that wins must have findings.
             self.plan_survey(look, &recognized);
-            return Ok(Outcome::Contended((!has_gap).then(|| Box::new(recognized))));
+            let may_pass = !has_gap && !needs_first_anchor(look.kind, &recognized);
+            return Ok(Outcome::Contended(may_pass.then(|| Box::new(recognized))));
         }
         if let Some(watch) = self.watch.as_mut().filter(|_| asks_log) {
             watch.recognized_at = Some(Instant::now());
@@ -422,9 +438,10 @@ impl<'c, 's> Partition<'c, 's> {
     /// Says what follows from a checkpoint that is written.
     fn conclude(&mut self, Visit { look, .. }: &Visit<'_, 's>, ledger: Ledger, rest: Rest) -> Outcome {
         self.plan_survey(look, ledger.row());
-        let Some(watch) = &self.watch else {
+        let Some(watch) = &mut self.watch else {
             return Outcome::Behind;
         };
+        watch.has_had_anchor = ledger.row().anchor.is_some();
         if rest == Rest::AtOnce && ledger.gap(look, &watch.track).is_some() {
             return Outcome::Behind;
         }

@@ -53,7 +53,7 @@ impl<'s> Partition<'_, 's> {
             let text = format!(
                 "the database has lost commits of the group {group}: up to {} messages of {partition} from position {next}, \
                  delivered after {since}; run with `Checkpointing::On` to process them again, or reset the checkpoints to \
-                 leave them out",
+                 leave them out. Without a restore or a failover, they may have records under another source of ids",
                 end - next
             );
             return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
@@ -72,7 +72,8 @@ impl<'s> Partition<'_, 's> {
         crew.site.counts.reread(group, lost.messages.len() as u64);
         tracing::warn!(
             %group, %partition, position = next, messages = lost.messages.len(), since,
-            "the database has lost commits, as in a restore or a failover; processing these messages again"
+            "the database has lost commits, as in a restore or a failover; processing these messages again. If there \
+             was neither, they may have records under another source of ids, and this repeats their effects"
         );
         for fetched in &mut lost.messages {
             fetched.message.headers.push(Message::REREAD_HEADER, "true");

@@ -21,6 +21,8 @@ pub(super) struct Watch {
     pub(super) track: Track,
     /// `None` if deliveries have passed before the log was asked. The checkpoint then stays as it is.
     pub(super) recognized_at: Option<Instant>,
+    /// Whether the checkpoint had an anchor after the last update. Otherwise, a new one may show other ids.
+    pub(super) has_had_anchor: bool,
     pub(super) gap: GapMemory,
     pub(super) survey: Option<Survey>,
 }
@@ -56,7 +58,8 @@ impl Watch {
     pub(super) fn needs_anchors(&self, look: &Look<'_>, row: &Checkpoint) -> bool {
         let has_news = !self.track.anchors_to_check().is_empty() || row.next < look.progress.floor;
         let has_surveyed = self.survey.as_ref().is_some_and(Survey::has_covered);
-        self.recognized_at.is_none() || (self.track.is_shared(look) && has_news) || has_surveyed
+        let has_first_anchor = row.anchor.is_some() && !self.has_had_anchor;
+        self.recognized_at.is_none() || (self.track.is_shared(look) && has_news) || has_surveyed || has_first_anchor
     }
 
     pub(super) async fn ask_for_anchors(
