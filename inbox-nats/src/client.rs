@@ -28,7 +28,7 @@ impl<'a> Connection<'a> {
         Self { client, number }
     }
 
-    fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.client.connection_state() == State::Connected && Self::of(self.client).number == self.number
     }
 }

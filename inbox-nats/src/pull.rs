@@ -189,7 +189,17 @@ impl Puller {
         };
         limits.bytes = limits.bytes.min(limit.bytes);
         let mut messages = Vec::with_capacity(limits.messages.min(1_000));
+        let connection = self.connection();
         let mut end = self.request(limits, &mut messages).await;
+        if messages.is_empty() && matches!(end, End::Silent) && Box::pin(self.may_have_expired(connection)).await {
+            // A request that does not wait cannot expire, so only its silence shows an outage.
+            let at_once = Limits {
+                messages: 1,
+                bytes: 0,
+                wait: Duration::ZERO,
+            };
+            end = Box::pin(self.request(at_once, &mut messages)).await;
+        }
         if messages.is_empty() && matches!(end, End::Refused(_)) {
             // The next message is too large for the request, or the consumer's limits have changed.
             let wait = Limits::of(&self.info().await?.config).wait;
@@ -313,11 +323,20 @@ impl Puller {
             .is_ok_and(|info| info.num_waiting == 0 && info.delivered.consumer_sequence == seen)
     }
 
-    async fn explain_silence(&self) -> Error {
-        let info = match self.info().await {
-            Ok(info) => info,
-            Err(error) => return error,
-        };
+    /// Returns whether a silent request on this connection may only have expired. [`has_expired`](Self::has_expired) cannot
+    /// prove that if other processes share the consumer, because their requests and deliveries count too.
+    async fn may_have_expired(&self, connection: Option<Connection<'_>>) -> bool {
+        if let Some(connection) = connection {
+            return connection.is_open();
+        }
+        // Without the client, only the consumer's state shows a message that closes the connection.
+        let Ok(info) = self.info().await else { return false };
+        self.note_silence(&info);
+        !self.is_one_by_one()
+    }
+
+    /// Looks for signs of an [unreadable](Unreadable) message.
+    fn note_silence(&self, info: &Info) {
         let (floor, made) = (info.ack_floor.stream_sequence, info.delivered.consumer_sequence);
         let mut unreadable = self.unreadable.lock();
         let is_repeated = match *unreadable {
@@ -335,6 +354,13 @@ impl Puller {
                 until: Instant::now() + 2 * *self.ack_waits().start() + REPLY,
             },
         };
+    }
+
+    async fn explain_silence(&self) -> Error {
+        match self.info().await {
+            Ok(info) => self.note_silence(&info),
+            Err(error) => return error,
+        }
         let text = format!(
             "the NATS server did not deliver messages; if this repeats, check that this user may publish to \
              $JS.API.CONSUMER.MSG.NEXT.{} and subscribe to _INBOX.>, and delete messages whose headers are not UTF-8",

@@ -1,5 +1,6 @@
 //! Tests of the limits of requests.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Consumer, FetchLimit};
@@ -100,6 +101,33 @@ async fn batches_continue_after_a_full_window_and_a_restart() {
     config.max_ack_pending = 1_000;
     stream.create_consumer(config).await.unwrap();
     assert!(next(&broker, limit).await + next(&broker, limit).await > 2);
+}
+
+/// nats-server 2.9 does not answer a request that expires just when it has a message for it. A short wait makes that likely.
+#[tokio::test]
+async fn replicas_that_share_a_consumer_see_no_outage() {
+    let server = Server::start().await;
+    let config = Config {
+        max_expires: Duration::from_millis(1),
+        ..Config::default()
+    };
+    let received = Cell::new(0);
+    let replica = async || {
+        let broker = JetStream::new(server.consumer(config.clone()).await).unwrap();
+        while received.get() < 300 {
+            let fetched = broker.fetch(10).await.unwrap();
+            received.set(received.get() + fetched.len());
+        }
+    };
+    let producer = async {
+        let mut pace = tokio::time::interval(Duration::from_millis(3));
+        for order in 0..300 {
+            pace.tick().await;
+            server.publish_orders(order..order + 1).await;
+        }
+    };
+    tokio::join!(Box::pin(replica()), Box::pin(replica()), Box::pin(producer));
+    assert_eq!(received.get(), 300);
 }
 
 /// Returns the number of messages in the next fetch that has any.

@@ -230,6 +230,22 @@ async fn consumer_and_relay_wait_for_a_missing_permission() {
 }
 
 #[tokio::test]
+async fn first_fetch_reports_that_its_request_is_forbidden() {
+    let permissions = json!({"publish": {"deny": ["$JS.API.CONSUMER.MSG.NEXT.>"]}});
+    let user = json!({"user": "billing", "password": "secret", "permissions": permissions});
+    let nats = Nats::start_with(&format!("authorization {{ users: [{user}] }}"));
+    let stream = connect(&nats, "billing").await.create_stream("ORDERS").await.unwrap();
+    let config = Config {
+        durable_name: Some("billing".into()),
+        ..Config::default()
+    };
+    let broker = JetStream::new(stream.create_consumer(config).await.unwrap()).unwrap();
+    let error = broker.fetch(1).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    assert!(error.to_string().contains("MSG.NEXT.ORDERS.billing"), "{error}");
+}
+
+#[tokio::test]
 async fn closed_client_ends_the_consumer() {
     let server = Server::start().await;
     let client = async_nats::connect(server.nats.url()).await.unwrap();
