@@ -142,6 +142,10 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         self.0.store().is_out_of_space(cause)
     }
 
+    fn close_if_stale(&self, tx: &mut Self::Tx, cause: &(dyn StdError + 'static)) -> bool {
+        tx.as_mut().is_some_and(|tx| self.0.store().close_if_stale(tx, cause))
+    }
+
     fn longest_wait(&self) -> Duration {
         self.0.store().longest_wait()
     }

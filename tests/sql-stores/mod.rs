@@ -298,12 +298,22 @@ pub(crate) async fn assert_claims_are_rejected(obstacle: &str, expected: &str) {
     database.run(obstacle).await;
     let mut errors = vec![process(&inbox, "a").await.unwrap_err()];
     for batch in [false, true] {
-        let mut tx = database.pool.begin().await.unwrap();
-        errors.push(if batch {
-            inbox.try_claim_batch(&mut tx, &ids("b", 2)).await.unwrap_err()
-        } else {
-            inbox.try_claim(&mut tx, id("a")).await.unwrap_err()
-        });
+        let claim = async || {
+            let mut tx = database.pool.begin().await.unwrap();
+            if batch {
+                inbox.try_claim_batch(&mut tx, &ids("b", 2)).await.unwrap_err()
+            } else {
+                inbox.try_claim(&mut tx, id("a")).await.unwrap_err()
+            }
+        };
+        // PostgreSQL takes the first two unique violations of an id for conflicts.
+        let mut error = claim().await;
+        for _ in 0..2 {
+            if error.kind() == ErrorKind::Conflict {
+                error = claim().await;
+            }
+        }
+        errors.push(error);
     }
     for error in errors {
         assert_eq!(error.kind(), ErrorKind::Schema, "{error}");

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Status};
-use inbox_core::{MemoryInbox, MessageId, Pending, PendingMessage, Take, Transactions, WaitPolicy};
+use inbox_core::{ErrorKind, MemoryInbox, MessageId, Pending, PendingMessage, Take, Transactions, WaitPolicy};
 use inbox_test_support::Logs;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::route_policies::{enqueue, message};
-use crate::store::{Effects, Setup, Store, Tx, handle};
+use crate::store::{DriverError, Effects, Setup, Store, Tx, handle};
 use crate::timers::{Billing, MINUTE, SECOND, billing, effects, process};
 
 type Process = Consumer<MemoryBroker, MemoryInbox<Effects>>;
@@ -123,6 +123,42 @@ async fn own_wait_for_a_lock_is_named_while_it_lasts() {
         running.await.unwrap().unwrap();
         assert_eq!(setup.store().effects(), ["free", "locked"]);
     }
+}
+
+/// Starts a consumer whose every tenth message needs a table that is locked while `is_locked` says so.
+fn start_beside_a_lock(workers: usize, batch: usize, is_locked: fn(Duration) -> bool) {
+    let (setup, began) = (Setup::new(), Instant::now());
+    setup.publish((0..700).map(|number| number.to_string()));
+    let consumer = setup.consumer().concurrency(workers).batch(batch);
+    tokio::spawn(consumer.run(async move |_, message| {
+        sleep(SECOND / 5).await;
+        if message.original_id.ends_with('0') && is_locked(began.elapsed()) {
+            sleep(5 * SECOND).await;
+            return Err(DriverError(ErrorKind::Busy));
+        }
+        Ok(())
+    }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_that_many_messages_need_is_named_within_30_seconds() {
+    start_beside_a_lock(1, 1, |_| true);
+    assert_eq!(warnings_within(30 * SECOND).await.count("lock timeout"), 1);
+    assert!((1..=3).contains(&warnings_within(5 * MINUTE).await.count("lock timeout")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_that_splits_batches_is_named_within_30_seconds() {
+    start_beside_a_lock(1, 100, |_| true);
+    assert_eq!(warnings_within(30 * SECOND).await.count("lock timeout"), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_locks_raise_no_alarm() {
+    for workers in [1, 8] {
+        start_beside_a_lock(workers, 1, |time| time.as_secs() % 40 < 4);
+    }
+    assert_no_warning_within(5 * MINUTE).await;
 }
 
 /// As on a SQL server, the lease is not renewed while the row is locked.

@@ -369,6 +369,16 @@ pub trait Transactions: InboxStore {
         kind == Some(std::io::ErrorKind::StorageFull)
     }
 
+    /// Returns whether one cause of a handler's error says that the connection of `tx` is *stale*: a migration has outdated
+    /// a statement that it has prepared. If so, the store must not use that connection again.
+    ///
+    /// The inbox calls this before it rolls back. It then runs the transaction again without using an attempt, as often as the
+    /// [pool has connections](Self::pool_size), or once if that is unknown. The default implementation returns `false`.
+    fn close_if_stale(&self, tx: &mut Self::Tx, cause: &(dyn StdError + 'static)) -> bool {
+        let _ = (tx, cause);
+        false
+    }
+
     /// Returns how long [`begin`](Self::begin) and claims can wait, for example for a lock. The default is 5 seconds.
     ///
     /// If a call takes ten seconds longer, [`Inbox`](crate::Inbox) assumes that the connection is lost, and runs the

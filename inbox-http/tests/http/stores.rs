@@ -9,7 +9,7 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::post;
 use inbox_core::{Inbox, MemoryInbox, Transactions, Upkeep};
-use inbox_http::{IdempotencyLayer, Tx};
+use inbox_http::{Failure, IdempotencyLayer, Tx};
 use inbox_mysql::MySqlInbox;
 use inbox_postgres::PostgresInbox;
 use inbox_redis::RedisInbox;
@@ -183,4 +183,39 @@ async fn one_run_is_committed_on_redis() {
         .await
         .unwrap();
     assert!((10..=20).contains(&send_at_once(store).await));
+}
+
+#[tokio::test]
+async fn request_survives_a_migration_on_postgres() {
+    let schema = unique_name();
+    let options = PgConnectOptions::from_str(&postgres_url()).unwrap();
+    let pool = PgPoolOptions::new().max_connections(1);
+    let pool = pool
+        .connect_with(options.options([("search_path", &schema)]))
+        .await
+        .unwrap();
+    let inbox = Inbox::new(
+        PostgresInbox::builder(pool.clone()).schema(schema).build().unwrap(),
+        "api",
+    )
+    .unwrap();
+    inbox.setup().await.unwrap();
+    let handler = async |mut tx: Tx<PostgresInbox>| {
+        sqlx::query("INSERT INTO orders DEFAULT VALUES RETURNING *")
+            .execute(&mut **tx)
+            .await?;
+        let orders = sqlx::query("SELECT * FROM orders").fetch_all(&mut **tx).await?;
+        Ok::<_, Failure>(orders.len().to_string())
+    };
+    let app = Router::new()
+        .route("/orders", post(handler))
+        .layer(IdempotencyLayer::new(inbox));
+    for (migration, orders) in [
+        ("CREATE TABLE orders (a int)", "1"),
+        ("ALTER TABLE orders ADD b int", "2"),
+    ] {
+        sqlx::raw_sql(migration).execute(&pool).await.unwrap();
+        let reply = send(&app, request(orders, "")).await;
+        assert_eq!((reply.status, reply.body.as_str()), (200, orders));
+    }
 }

@@ -7,7 +7,7 @@ use inbox_core::{Claim, ConsumerGroup, Delivery, InFlight, Result};
 
 use super::Records;
 use super::sql::{batch_row, fingerprint};
-use crate::connection::{one, rows, run_statements};
+use crate::connection::{one, run_statements};
 use crate::driver::{Connection, Query};
 use crate::error::{self, code};
 use crate::transaction::Identity;
@@ -75,12 +75,15 @@ impl<'a, C: Connection> Claimer<'a, C> {
         match &mut self.owner {
             Owner::Application => {
                 let inserted = self.conn.execute(query(&inserts.one)).await;
-                Ok(inserted.map_err(error::of_statement::<C>)? == 1)
+                Ok(inserted.map_err(error::of_claim::<C>)? == 1)
             }
-            Owner::Store(identity) => match rows(self.conn, query(&inserts.one_with_identity)).await?.pop() {
-                Some(mut row) => Identity::remember(identity, &mut row).map(|()| true),
-                None => Ok(false),
-            },
+            Owner::Store(identity) => {
+                let inserted = self.conn.query(query(&inserts.one_with_identity)).await;
+                match inserted.map_err(error::of_claim::<C>)?.pop() {
+                    Some(mut row) => Identity::remember(identity, &mut row).map(|()| true),
+                    None => Ok(false),
+                }
+            }
         }
     }
 
@@ -119,7 +122,7 @@ impl<'a, C: Connection> Claimer<'a, C> {
     /// Inserts the records that do not exist yet.
     async fn insert_batch(&mut self, deliveries: &[Delivery]) -> Result<Inserted> {
         let insert = self.records.insert_query(self.group, deliveries, |sql| &sql.batch);
-        let mut row = one(rows(self.conn, insert).await?)?;
+        let mut row = one(self.conn.query(insert).await.map_err(error::of_claim::<C>)?)?;
         if let Owner::Store(identity) = &mut self.owner {
             Identity::remember(identity, &mut row)?;
         }
@@ -162,10 +165,16 @@ impl<'a, C: Connection> Claimer<'a, C> {
 
     /// Like [`claim`](Self::claim), but follows the store's wait policy.
     pub(crate) async fn claim_by_policy(&mut self, delivery: Delivery) -> Result<Claim> {
-        match self.records.in_flight_after {
+        let claim = match self.records.in_flight_after {
             None => self.claim(delivery).await,
             Some(timeout) => self.claim_within(delivery, timeout).await,
-        }
+        };
+        self.judge(&[delivery], claim)
+    }
+
+    fn judge<T>(&self, deliveries: &[Delivery], claimed: Result<T>) -> Result<T> {
+        let ids = deliveries.iter().map(Delivery::id);
+        self.records.violations.judge::<C, T>(self.group, ids, claimed)
     }
 
     async fn claim_within(&mut self, delivery: Delivery, timeout: Duration) -> Result<Claim> {
@@ -177,9 +186,14 @@ impl<'a, C: Connection> Claimer<'a, C> {
 
     /// Like [`claim_batch`](Self::claim_batch), but follows the store's wait policy.
     pub(crate) async fn claim_batch_by_policy(&mut self, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
-        let Some(timeout) = self.records.in_flight_after else {
-            return self.claim_batch(deliveries).await;
+        let claims = match self.records.in_flight_after {
+            None => self.claim_batch(deliveries).await,
+            Some(timeout) => self.claim_batch_within(deliveries, timeout).await,
         };
+        self.judge(deliveries, claims)
+    }
+
+    async fn claim_batch_within(&mut self, deliveries: &[Delivery], timeout: Duration) -> Result<Vec<Claim>> {
         self.enter_savepoint(timeout).await?;
         let claims = self.claim_batch(deliveries).await;
         if let Some(claims) = self.leave_savepoint(claims).await? {

@@ -5,6 +5,7 @@ mod find;
 mod forecast;
 mod optimistic;
 mod sql;
+mod violations;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use self::forecast::Forecast;
 use self::optimistic::Guess;
 use self::sql::{ClaimSql, Inserts};
 pub(crate) use self::sql::{find_records, fingerprint};
+use self::violations::{Violations, may_be_a_race};
 use crate::connection::{Spares, TableSize};
 use crate::driver::{Connection, Pool, Query};
 use crate::error;
@@ -30,6 +32,7 @@ pub(crate) struct Records {
     pub(crate) in_flight_after: Option<Duration>,
     /// `None` without optimistic batches.
     forecast: Option<Mutex<Forecast>>,
+    violations: Violations,
     size: TableSize,
     spares: Arc<Spares>,
     prepared: bool,
@@ -41,6 +44,7 @@ impl Records {
             sql: ClaimSql::new(&db.names),
             in_flight_after,
             forecast: (is_optimistic && in_flight_after.is_none()).then(Mutex::default),
+            violations: Violations::default(),
             size: TableSize::default(),
             spares: Arc::clone(&db.spares),
             prepared: db.prepared,
@@ -48,13 +52,32 @@ impl Records {
     }
 
     /// Returns a claimer for a transaction of the store.
-    pub(crate) fn claimer<'a, P: Pool>(
+    fn claimer<'a, P: Pool>(
         &'a self,
         tx: &'a mut PostgresTx<P>,
         group: &'a ConsumerGroup,
     ) -> Claimer<'a, P::Connection> {
         let (conn, identity) = tx.parts();
         Claimer::new(self, conn, Owner::Store(identity), group)
+    }
+
+    /// Claims a message in a transaction of the store.
+    pub(crate) async fn claim<P: Pool>(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        delivery: Delivery,
+    ) -> Result<Claim> {
+        let can_start_over = !tx.is_used();
+        loop {
+            match self.claimer(tx, group).claim_by_policy(delivery).await {
+                // A probe has a new id each time, so it would never learn of an index that rejects all records.
+                Err(error) if can_start_over && may_be_a_race::<P::Connection>(&error) => {
+                    Box::pin(tx.start_over()).await?;
+                }
+                claim => return claim,
+            }
+        }
     }
 
     /// Claims a batch in a transaction of the store, [optimistically](optimistic) if that is worth a try.

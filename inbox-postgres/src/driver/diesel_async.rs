@@ -103,6 +103,10 @@ impl Connection for AsyncPgConnection {
     fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
         cause(error)
     }
+
+    fn is_stale(error: &(dyn StdError + 'static)) -> bool {
+        is_stale(error)
+    }
 }
 
 forward!(Object<AsyncPgConnection>: |conn| &mut **conn);
@@ -133,6 +137,10 @@ impl Connection for Unpooled {
 
     fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
         cause(error)
+    }
+
+    fn is_stale(error: &(dyn StdError + 'static)) -> bool {
+        is_stale(error)
     }
 }
 
@@ -172,6 +180,14 @@ fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
         DieselError::BrokenTransactionManager => Cause::Driver(ErrorKind::Unavailable),
         _ => Cause::Driver(ErrorKind::Store),
     })
+}
+
+/// No version of Diesel reports the routine, so only the English text tells.
+fn is_stale(error: &(dyn StdError + 'static)) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(DieselError::DatabaseError(_, error)) if error.message() == "cached plan must not change result type"
+    )
 }
 
 /// A query for Diesel. Unlike `diesel::sql_query`, it can stay prepared.

@@ -5,7 +5,8 @@
 //! [`PostgresInbox::new`](crate::PostgresInbox::new). To claim messages in transactions that your application begins,
 //! implement [`Connection`] and [`Transaction`] for the driver's transaction type.
 
-/// Implements [`Connection`] for types that contain or borrow another connection. Errors go to the function `cause`.
+/// Implements [`Connection`] for types that contain or borrow another connection. Errors go to the functions `cause`
+/// and `is_stale`.
 #[allow(unused_macros, reason = "an application may bring its own driver")]
 macro_rules! forward {
     ($($type:ty: |$outer:ident| $inner:expr),* $(,)?) => {$(
@@ -27,6 +28,10 @@ macro_rules! forward {
 
             fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
                 cause(error)
+            }
+
+            fn is_stale(error: &(dyn StdError + 'static)) -> bool {
+                is_stale(error)
             }
         }
     )*};
@@ -199,6 +204,16 @@ pub trait Connection: Send {
     /// Also recognize the [source](StdError::source) of the driver's error type. It is all that the store sees if a
     /// handler wraps the error transparently.
     fn cause(error: &(dyn StdError + 'static)) -> Option<Cause>;
+
+    /// Returns whether an error from this driver says that a migration has changed the columns of a prepared statement's result.
+    /// Such an error has the SQLSTATE `0A000` and the routine `RevalidateCachedQuery`. The store then closes the connection, and
+    /// the transaction runs again without using an attempt.
+    ///
+    /// Recognize the same types as in [`cause`](Self::cause). The default implementation returns `false`.
+    fn is_stale(error: &(dyn StdError + 'static)) -> bool {
+        let _ = error;
+        false
+    }
 }
 
 /// A transaction that the application began through its driver. The inbox can claim messages in it.

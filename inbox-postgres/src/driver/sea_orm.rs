@@ -102,6 +102,10 @@ impl Connection for DatabaseTransaction {
     fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
         cause(error)
     }
+
+    fn is_stale(error: &(dyn StdError + 'static)) -> bool {
+        is_stale(error)
+    }
 }
 
 forward!(PoolTransaction: |conn| &mut conn.0);
@@ -129,20 +133,36 @@ fn argument(value: Value<'_>) -> sea_orm::Value {
     }
 }
 
+/// Returns the error of sqlx that an error of SeaORM contains.
+fn sqlx_error<'e>(error: &'e (dyn StdError + 'static)) -> Option<&'e sqlx::Error> {
+    let at_runtime = match error.downcast_ref() {
+        Some(DbErr::Conn(error) | DbErr::Exec(error) | DbErr::Query(error)) => error,
+        _ => error.downcast_ref::<RuntimeErr>()?,
+    };
+    let RuntimeErr::SqlxError(error) = at_runtime else {
+        return None;
+    };
+    Some(error)
+}
+
 fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
-    if let Some(RuntimeErr::SqlxError(error)) = error.downcast_ref() {
-        return super::sqlx::cause(&**error);
+    if let Some(error) = sqlx_error(error) {
+        return super::sqlx::cause(error);
     }
     let Some(error) = error.downcast_ref() else {
         // Spare connections are those of sqlx.
         return super::sqlx::cause(error);
     };
     Some(Cause::Driver(match error {
-        DbErr::Conn(RuntimeErr::SqlxError(error))
-        | DbErr::Exec(RuntimeErr::SqlxError(error))
-        | DbErr::Query(RuntimeErr::SqlxError(error)) => return super::sqlx::cause(&**error),
         DbErr::ConnectionAcquire(ConnAcquireErr::Timeout) => ErrorKind::Busy,
         DbErr::ConnectionAcquire(_) | DbErr::Conn(_) => ErrorKind::Unavailable,
         _ => ErrorKind::Store,
     }))
+}
+
+fn is_stale(error: &(dyn StdError + 'static)) -> bool {
+    match sqlx_error(error) {
+        Some(error) => super::sqlx::is_stale(error),
+        None => super::sqlx::is_stale(error),
+    }
 }

@@ -11,4 +11,4 @@ mod v0_8;
 mod v0_9;
 
 #[cfg(feature = "sea-orm")]
-pub(super) use v0_9::any_version::{cause, read};
+pub(super) use v0_9::any_version::{cause, is_stale, read};

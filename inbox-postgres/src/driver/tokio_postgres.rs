@@ -11,6 +11,7 @@ use deadpool_postgres::{ClientWrapper, Object, PoolError, StatementCache};
 use inbox_core::{BoxError, ErrorKind};
 
 use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value};
+use crate::error::code::means_stale_statement;
 
 /// A client with an open transaction.
 ///
@@ -125,6 +126,10 @@ impl Connection for Session<'_> {
     fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
         cause(error)
     }
+
+    fn is_stale(error: &(dyn StdError + 'static)) -> bool {
+        is_stale(error)
+    }
 }
 
 forward! {
@@ -185,4 +190,12 @@ fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
         None if is_connecting || error.is_closed() || is_io() => Cause::Driver(ErrorKind::Unavailable),
         None => Cause::Driver(ErrorKind::Store),
     })
+}
+
+fn is_stale(error: &(dyn StdError + 'static)) -> bool {
+    let of_server = match error.downcast_ref::<Error>() {
+        Some(error) => error.as_db_error(),
+        None => error.downcast_ref::<DbError>(),
+    };
+    of_server.is_some_and(|error| means_stale_statement(error.code().code(), error.routine()))
 }

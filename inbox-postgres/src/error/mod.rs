@@ -53,22 +53,21 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
     };
     let (kind, code, text) = parts::<C>(&error);
     let (kind, message) = match (kind, code.as_str()) {
-                (_, code::UNDEFINED_TABLE | code::UNDEFINED_SCHEMA) => (
+        // After an error of this kind, the store closes the connection.
+        _ if C::is_stale(&*error) => (
+            ErrorKind::Unavailable,
+            format!("a table of the inbox was altered after a statement was prepared: {text}; use another connection"),
+        ),
+        (_, code::UNDEFINED_TABLE | code::UNDEFINED_SCHEMA) => (
             ErrorKind::Schema,
             format!("a table of the inbox does not exist: {text}; call `setup`, or grant USAGE on the schema"),
         ),
-                (_, code) if code::means_unsuitable_table(code) => (
+        (_, code) if code::means_unsuitable_table(code) => (
             ErrorKind::Schema,
             format!("a table is not suitable for an inbox: {text}; call `setup`, or compare it with `setup_sql`"),
         ),
-        // No claim violates a constraint of the table that `setup` creates.
-        (_, code) if code.starts_with(code::CONSTRAINT_CLASS) => (
-            ErrorKind::Schema,
-            format!(
-                "a constraint rejected a record of the inbox: {text}; drop this constraint, because an inbox needs only \
-                 the primary key"
-            ),
-        ),
+        // No statement violates a constraint of the table that `setup` creates, except as `of_claim` says.
+        (_, code) if code.starts_with(code::CONSTRAINT_CLASS) => (ErrorKind::Schema, rejected_by_constraint(&text)),
         (_, code::UNDEFINED_STATEMENT | code::DUPLICATE_STATEMENT) => (
             ErrorKind::Unavailable,
             format!(
@@ -107,6 +106,31 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
         (kind, _) => (kind, format!("a statement on the inbox's tables failed: {text}")),
     };
     Error::new(kind, message).with_source(error)
+}
+
+/// Converts the error of a claim's insert. During a `REINDEX`, the primary key can reject the loser of a race.
+pub(crate) fn of_claim<C: Connection>(error: BoxError) -> Error {
+    let (_, code, text) = parts::<C>(&error);
+    if code != code::UNIQUE_VIOLATION {
+        return of_statement::<C>(error);
+    }
+    let message = format!(
+        "another transaction may have claimed the same message: {text}; run the transaction again; if this repeats, look for \
+         unique indexes that were added to the inbox's tables"
+    );
+    Error::new(ErrorKind::Conflict, message).with_source(error)
+}
+
+/// Converts the unique violation of a claim that has had several in a row.
+pub(crate) fn of_repeated_violation(error: Error) -> Error {
+    let text = message_of(error.source().unwrap_or(&error));
+    Error::new(ErrorKind::Schema, rejected_by_constraint(&text)).with_source(error)
+}
+
+fn rejected_by_constraint(text: &str) -> String {
+    format!(
+        "a constraint rejected a record of the inbox: {text}; drop this constraint, because an inbox needs only the primary key"
+    )
 }
 
 /// Converts the error of a statement that creates the inbox's tables.

@@ -13,7 +13,7 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
 
     /// Takes one round trip for a new message, and two for a duplicate.
     async fn try_claim(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let claim = self.parts.records.claimer(tx, group).claim_by_policy(delivery).await;
+        let claim = self.parts.records.claim(tx, group, delivery).await;
         let claim = tx.close_if_broken(claim)?;
         tx.add_messages(claim.is_new().into()).await?;
         Ok(claim)

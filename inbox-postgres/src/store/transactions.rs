@@ -65,6 +65,10 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         error::code_of::<P::Connection>(cause).is_some_and(|code| code == code::DISK_FULL)
     }
 
+    fn close_if_stale(&self, tx: &mut PostgresTx<P>, cause: &(dyn StdError + 'static)) -> bool {
+        tx.close_if_stale(cause)
+    }
+
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         self.messages().delete_finished(group, leases).await
     }

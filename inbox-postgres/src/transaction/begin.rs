@@ -140,6 +140,7 @@ impl<P: Pool> Database<P> {
             chain: Chain::new(),
             spares: Arc::clone(&self.spares),
             broken: false,
+            is_stale: false,
             is_used: AtomicBool::new(false),
             enqueues: UnfinishedEnqueues::default(),
         };

@@ -9,6 +9,10 @@ use super::{Identity, PostgresTx, replicas};
 use crate::driver::{Connection, Pool, Query};
 use crate::error;
 
+/// Rolls back, but leaves a transaction open. A pooler then also closes its own connection, whose server process has the stale
+/// statement.
+const ROLLBACK_BEFORE_CLOSING: &str = "ROLLBACK TO SAVEPOINT inbox; ROLLBACK AND CHAIN";
+
 impl<P: Pool> PostgresTx<P> {
     pub(crate) async fn commit(mut self) -> Result<()> {
         if let Err(refusal) = self.enqueues.check() {
@@ -29,8 +33,11 @@ impl<P: Pool> PostgresTx<P> {
 
     pub(crate) async fn rollback(mut self) -> Result<()> {
         let conn = self.conn.get_mut();
-        let statements = self.guard.rollback();
+        let (statements, is_stale) = (self.guard.rollback(), self.is_stale);
         let roll_back = async {
+            if is_stale {
+                return Box::pin(conn.run(ROLLBACK_BEFORE_CLOSING)).await;
+            }
             match P::end(conn, statements).await {
                 Err(error) if error::is_left_over::<P::Connection>(&*error) => P::end(conn, statements).await,
                 ended => ended,

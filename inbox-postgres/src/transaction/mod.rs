@@ -11,6 +11,7 @@ mod leases;
 pub(crate) mod replicas;
 mod session;
 
+use std::error::Error as StdError;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub(crate) use self::guard::{DECLARE_GUARD, Guard};
 pub(crate) use self::identity::{HAS_STANDBYS, IDENTITY, Identity, identity_row};
 pub(crate) use self::session::COPY_SESSION;
 use crate::connection::{Borrowed, Spares, one, rows, run_statements};
-use crate::driver::{Column, Pool, Query, Row};
+use crate::driver::{Column, Connection, Pool, Query, Row};
 
 /// The server answers this even after a statement has failed.
 const NO_STATEMENT: &str = ";";
@@ -66,6 +67,8 @@ pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(featu
     spares: Arc<Spares>,
     /// Whether to close the connection after the transaction.
     broken: bool,
+    /// Whether a migration has outdated a statement that the server process has prepared.
+    is_stale: bool,
     /// Whether anybody has had the connection since the beginning. Some drivers write through a shared reference.
     is_used: AtomicBool,
     pub(crate) enqueues: UnfinishedEnqueues,
@@ -148,6 +151,14 @@ impl<P: Pool> PostgresTx<P> {
         self.broken |=
             matches!(&result, Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Denied));
         result
+    }
+
+    /// Closes the connection after the transaction if it is stale, according to this cause of a handler's error.
+    pub(crate) fn close_if_stale(&mut self, cause: &(dyn StdError + 'static)) -> bool {
+        let is_stale = P::Connection::is_stale(cause);
+        self.is_stale |= is_stale;
+        self.broken |= is_stale;
+        is_stale
     }
 }
 

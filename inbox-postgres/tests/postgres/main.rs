@@ -18,6 +18,7 @@ mod functions;
 mod gateway;
 mod growth;
 mod handlers;
+mod indexes;
 #[cfg(feature = "diesel-async")]
 mod language;
 mod managed;
@@ -39,6 +40,7 @@ mod settle;
 mod silence;
 #[path = "../../../tests/sql-stores/mod.rs"]
 mod sql;
+mod stale;
 mod strict;
 mod support;
 mod transactions;

@@ -252,6 +252,10 @@ impl Transactions for Shards {
         self.stores()[0].is_out_of_space(cause)
     }
 
+    fn close_if_stale(&self, tx: &mut RedisTx, cause: &(dyn StdError + 'static)) -> bool {
+        self.stores()[0].close_if_stale(tx, cause)
+    }
+
     fn longest_wait(&self) -> Duration {
         self.stores()[0].longest_wait()
     }

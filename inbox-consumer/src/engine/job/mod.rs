@@ -62,6 +62,8 @@ pub(crate) struct JobState {
     /// Whether a worker has had the job. A shutdown finishes such jobs, and returns the others.
     pub(crate) is_begun: bool,
     pub(crate) conflicts: Conflicts,
+    /// How often its transaction has run again because the connection was stale.
+    pub(crate) stale_reruns: usize,
     /// How long it has waited at least, because another transaction had claimed it.
     pub(crate) in_flight_for: Duration,
     /// How often the store failed in this attempt while it worked on the message.
@@ -245,6 +247,7 @@ impl JobState {
             blocked_beyond: None,
             is_begun: false,
             conflicts: Conflicts::default(),
+            stale_reruns: 0,
             in_flight_for: Duration::ZERO,
             interruptions: 0,
             outage: None,

@@ -30,6 +30,7 @@ use crate::engine::parts::leases::Leases;
 use crate::engine::parts::limiter::Limiter;
 use crate::engine::status::LiveStatus;
 use crate::engine::store::AnyInbox;
+use crate::engine::waits::own_transactions::LockTimeouts;
 
 pub(crate) struct Parts {
     pub(crate) options: Options,
@@ -64,6 +65,7 @@ pub(crate) struct Shard {
     pub(crate) reused_ids: Arc<ReusedIds>,
     pub(crate) shared_looks: SharedLooks,
     pub(crate) throttle: Throttle,
+    pub(crate) lock_timeouts: LockTimeouts,
     start: Latch,
 }
 
@@ -144,6 +146,7 @@ impl Parts {
             reused_ids: Arc::new(ReusedIds::new(options.comparison, inbox.store().pending().is_some())),
             shared_looks: SharedLooks::default(),
             throttle: Throttle::new(&options),
+            lock_timeouts: LockTimeouts::default(),
             start: Latch::default(),
             inbox,
             upkeep,

@@ -12,6 +12,7 @@ mod idle;
 mod phases;
 mod rescue;
 mod separation;
+mod stale;
 mod transaction;
 
 use inbox_core::Result;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::apply::{Results, Worked};
 use super::calls::StepCall;
 use super::transaction::{self, Abort};
-use super::{admission, copies, ending};
+use super::{admission, copies, ending, stale};
 use crate::engine::job::decision::{Context, Decision, Ending, Suspicion, decide};
 use crate::engine::job::{Awaited, Job, Origin, Progress, Stepped, Task};
 use crate::engine::options::StepMode;
@@ -107,11 +107,11 @@ impl<'p> Worker<'p> {
     }
 
     /// Commits if the handlers have succeeded, and otherwise rolls back.
-    pub(super) fn end(&self, tx: AnyTx, handled: Result<(), Abort>) -> BoxFuture<'_, Result<(), Abort>> {
+    pub(super) fn end(&mut self, tx: AnyTx, handled: Result<(), Abort>) -> BoxFuture<'_, Result<(), Abort>> {
         Box::pin(async move {
             let inbox = &self.shard.inbox;
             if let Err(abort) = handled {
-                return Err(transaction::roll_back(inbox, tx, abort).await);
+                return Err(Box::pin(stale::roll_back(inbox, tx, &mut self.jobs, abort)).await);
             }
             let fetched = if self.reservation.source == Source::Broker {
                 self.jobs.len()
@@ -135,7 +135,10 @@ impl<'p> Worker<'p> {
                 }
                 Err(abort) => {
                     self.reservation.permit = None;
-                    Box::pin(ending::diagnose(self.shard, &mut self.jobs, abort, self.evidence)).await?
+                    let ending = Box::pin(ending::diagnose(self.shard, &mut self.jobs, abort, self.evidence)).await?;
+                    let took = self.evidence.taken_at.elapsed();
+                    self.shard.lock_timeouts.note(&ending, &self.jobs, took);
+                    ending
                 }
             };
             if matches!(ending, Ending::Committed) && self.jobs.iter().any(|job| self.has_effect(job)) {

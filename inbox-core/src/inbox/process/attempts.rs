@@ -71,6 +71,8 @@ pub(crate) struct Attempts<'g> {
     group: &'g ConsumerGroup,
     pauses: ExponentialBackoff,
     made: u32,
+    /// The transactions that have met a stale connection. They are no attempts.
+    stale: usize,
     pub(crate) deadline: Deadline,
     /// The error of the previous attempt.
     last: Option<Error>,
@@ -90,6 +92,7 @@ impl<'g> Attempts<'g> {
             group,
             pauses: retry.all_pauses(),
             made: 1,
+            stale: 0,
             deadline: Deadline::after(time_limit, longest_wait),
             last: None,
             unknown: None,
@@ -109,6 +112,11 @@ impl<'g> Attempts<'g> {
         }
         if error.kind() == ErrorKind::OutcomeUnknown {
             self.unknown = Some(error.clone());
+        }
+        if self.stale < failure.most_stale {
+            self.stale += 1;
+            meter::retry(self.group, ErrorKind::Conflict);
+            return Ok(());
         }
         let time_left = self.deadline.time_left();
         let pause = if error.is_retryable() { self.pauses.next() } else { None };

@@ -1,7 +1,7 @@
 //! [`Failure`]: what is known about a failed attempt.
 
 use crate::early_end::{HandlerProgress, Remains, is_early_end};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, RetryPolicy};
 
 /// A failed attempt to process one or more messages.
 pub(crate) struct Failure {
@@ -21,6 +21,8 @@ pub(crate) struct Failure {
     /// Filled if the handler of a batch ended the transaction itself: the positions of the messages whose records may
     /// be committed. A later claim of such a message is a duplicate, although the message was not processed.
     pub(super) recorded: Vec<usize>,
+    /// If a stale connection was the cause, how many of those a call can meet. Otherwise 0.
+    pub(super) most_stale: usize,
 }
 
 impl Failure {
@@ -34,6 +36,7 @@ impl Failure {
             remains: Remains::Undone,
             failed: Vec::new(),
             recorded: Vec::new(),
+            most_stale: 0,
         }
     }
 
@@ -70,6 +73,24 @@ impl Failure {
         }
         if self.remains != Remains::Undone {
             self.error = self.error.with_possible_effects();
+        }
+        self
+    }
+
+    /// Notes that the handler has failed on a stale connection, unless the rollback or the handler says more.
+    pub(super) fn on_stale_connection(mut self, retry: RetryPolicy, pool_size: Option<usize>) -> Self {
+        if self.ended_early
+            || self.of_the_store
+            || self.error.may_have_effects()
+            || self.error.kind() == ErrorKind::Poison
+        {
+            return self;
+        }
+        if retry.attempts() == 1 {
+            // The handler may be unable to run twice, so the caller has to repeat the call.
+            self.error = Error::of_handler(ErrorKind::Conflict, self.error);
+        } else {
+            self.most_stale = pool_size.unwrap_or(1);
         }
         self
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::attempts::Deadline;
 use super::failure::Failure;
 use crate::early_end::HandlerProgress;
+use crate::error::chain;
 use crate::store::internal::idle_limit;
 use crate::{
     Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Lease, Outcome, PendingState, Result, Transactions, meter,
@@ -93,14 +94,18 @@ impl<S: Transactions> Inbox<S> {
     }
 
     /// Commits if the handler succeeded, and otherwise rolls back.
-    pub(super) async fn end<T>(&self, tx: S::Tx, result: Result<T>, deadline: Deadline) -> Result<T, Failure> {
+    pub(super) async fn end<T>(&self, mut tx: S::Tx, result: Result<T>, deadline: Deadline) -> Result<T, Failure> {
         match result {
             Ok(value) => match self.commit(tx, deadline).await {
                 Ok(()) => Ok(value),
                 Err(failure) => Err(failure.after(HandlerProgress::Succeeded)),
             },
             Err(error) => {
-                let failure = self.abort(tx, Failure::of_the_message(error), deadline).await;
+                let is_stale = chain(&error).any(|cause| self.store.close_if_stale(&mut tx, cause));
+                let mut failure = self.abort(tx, Failure::of_the_message(error), deadline).await;
+                if is_stale {
+                    failure = failure.on_stale_connection(self.retry, self.store.pool_size());
+                }
                 Err(failure.after(HandlerProgress::Started))
             }
         }

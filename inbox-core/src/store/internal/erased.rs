@@ -136,6 +136,10 @@ forward! {
             self.0.is_out_of_space(cause)
         }
 
+        fn close_if_stale(&self, tx: &mut AnyTx, cause: &(dyn StdError + 'static)) -> bool {
+            self.0.close_if_stale(Self::inner_tx(tx), cause)
+        }
+
         fn longest_wait(&self) -> Duration {
             self.0.longest_wait()
         }

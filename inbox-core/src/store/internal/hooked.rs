@@ -202,6 +202,10 @@ forward! {
         self.store.is_out_of_space(cause)
     }
 
+    fn close_if_stale(&self, tx: &mut S::Tx, cause: &(dyn StdError + 'static)) -> bool {
+        self.store.close_if_stale(tx, cause)
+    }
+
     fn longest_wait(&self) -> Duration {
         self.store.longest_wait()
     }

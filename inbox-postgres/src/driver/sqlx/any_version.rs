@@ -5,11 +5,12 @@ use std::error::Error as StdError;
 use inbox_core::{BoxError, ErrorKind, async_trait};
 
 use super::{
-    Acquire, Column as _, DatabaseError, Error, PgArguments, PgColumn, PgConnection, PgListener, PgPool, PgRow,
-    PoolConnection, Postgres, SqlxConnection as _, SqlxQuery, SqlxRow as _, SqlxTransaction, TypeInfo as _,
-    queue_rollback, raw_sql, trusted,
+    Acquire, Column as _, DatabaseError, Error, PgArguments, PgColumn, PgConnection, PgDatabaseError, PgListener,
+    PgPool, PgRow, PoolConnection, Postgres, SqlxConnection as _, SqlxQuery, SqlxRow as _, SqlxTransaction,
+    TypeInfo as _, queue_rollback, raw_sql, trusted,
 };
 use crate::driver::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Value};
+use crate::error::code::means_stale_statement;
 
 const LARGE_QUERY_BYTES: usize = 256 << 10;
 
@@ -118,6 +119,10 @@ impl Connection for PgConnection {
     fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
         cause(error)
     }
+
+    fn is_stale(error: &(dyn StdError + 'static)) -> bool {
+        is_stale(error)
+    }
 }
 
 forward! {
@@ -175,4 +180,13 @@ pub(in crate::driver) fn cause(error: &(dyn StdError + 'static)) -> Option<Cause
         Error::Configuration(_) => ErrorKind::InvalidInput,
         _ => ErrorKind::Store,
     }))
+}
+
+pub(in crate::driver) fn is_stale(error: &(dyn StdError + 'static)) -> bool {
+    let of_server = match error.downcast_ref() {
+        Some(Error::Database(error)) => Some(error),
+        _ => error.downcast_ref::<Box<dyn DatabaseError>>(),
+    };
+    let of_server = of_server.and_then(|error| error.try_downcast_ref::<PgDatabaseError>());
+    of_server.is_some_and(|error| means_stale_statement(error.code(), error.routine()))
 }

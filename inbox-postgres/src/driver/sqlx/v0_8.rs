@@ -15,7 +15,7 @@ use sqlx_core_0_8::row::Row as SqlxRow;
 use sqlx_core_0_8::transaction::{Transaction as SqlxTransaction, TransactionManager};
 use sqlx_core_0_8::type_info::TypeInfo;
 use sqlx_postgres_0_8::{
-    PgArguments, PgColumn, PgConnection, PgListener, PgPool, PgRow, PgTransactionManager, Postgres,
+    PgArguments, PgColumn, PgConnection, PgDatabaseError, PgListener, PgPool, PgRow, PgTransactionManager, Postgres,
 };
 
 use crate::driver::Transaction;

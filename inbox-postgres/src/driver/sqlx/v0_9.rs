@@ -5,7 +5,7 @@ use std::task::{Context, Poll, Waker};
 
 use sqlx::error::DatabaseError;
 use sqlx::pool::PoolConnection;
-use sqlx::postgres::{PgArguments, PgColumn, PgListener, PgRow, PgTypeInfo};
+use sqlx::postgres::{PgArguments, PgColumn, PgDatabaseError, PgListener, PgRow, PgTypeInfo};
 use sqlx::query::Query as SqlxQuery;
 use sqlx::{
     Acquire, AssertSqlSafe as trusted, Column, Connection as SqlxConnection, Error, Executor, PgConnection, PgPool,

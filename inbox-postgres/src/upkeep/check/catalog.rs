@@ -9,10 +9,11 @@ use crate::schema::catalog::schema_version;
 use crate::transaction::replicas::lacks_standbys;
 use crate::transaction::{COPY_SESSION, HAS_STANDBYS, PostgresTx};
 use crate::upkeep::Maintenance;
+use crate::upkeep::sql::indexes::unusable_indexes;
 
 columns! { catalog_row {
     SESSION, VERSION, UNLOGGED, WITH_HIDDEN_ROWS, UNINTENDED_WRITERS, MAY_PURGE,
-    HAS_CONNECTION_LIMITS, HAS_STANDBYS, LACKS_STANDBYS, LACKS_RUNNING_INDEX,
+    HAS_CONNECTION_LIMITS, HAS_STANDBYS, LACKS_STANDBYS, LACKS_RUNNING_INDEX, UNUSABLE_INDEXES,
 } }
 
 impl<P: Pool> Maintenance<'_, P> {
@@ -31,6 +32,7 @@ impl<P: Pool> Maintenance<'_, P> {
             whether(&format!("{HAS_STANDBYS} > 0")),
             whether(&lacks_standbys()),
             whether(&sql.setup.index_running.is_needed),
+            list_of(&unusable_indexes(&self.db.names)),
         ];
         columns.extend(conditions.iter().copied().map(whether));
         let query = self.db.query(format!("SELECT {}", columns.join(", ")));

@@ -3,12 +3,14 @@
 mod access;
 mod catalog;
 mod connection_limits;
+mod indexes;
 mod language;
 
 use inbox_core::store::internal::{Consequence, answered, require_rolled_back, unless_provided, write_test_message};
 use inbox_core::{Error, ErrorKind, Health, Key, Pending, Result, SchemaVersion, Severity, Transactions};
 
 use self::catalog::{catalog_row, take_list};
+use self::indexes::report_indexes;
 use super::Maintenance;
 use crate::connection::columns;
 use crate::driver::{Pool, Row};
@@ -171,13 +173,7 @@ impl<P: Pool> Maintenance<'_, P> {
         self.try_guards(tx, catalog.take(catalog_row::HAS_STANDBYS)?).await?;
         let record = write_test_message(store, tx).await?;
         self.check_positions(tx, health).await?;
-        if catalog.take(catalog_row::LACKS_RUNNING_INDEX)? {
-            health.note(format!(
-                "{} lacks the index of running messages, so ordering keys slow down during a backup; call `setup` as the \
-                 table's owner, or run the output of `inbox setup --print-sql`",
-                self.db.names.pending
-            ));
-        }
+        report_indexes(&self.db.names, &mut catalog, health)?;
         self.checkpoints.check(tx, health).await?;
         Ok(Some(record))
     }

@@ -2,6 +2,7 @@
 
 pub(super) mod access;
 pub(super) mod functions;
+pub(super) mod indexes;
 pub(super) mod look_ups;
 pub(super) mod positions;
 pub(super) mod purge;

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use inbox_core::SchemaVersion;
 
-use crate::pending::sql::fragments::{IS_QUEUED, IS_RUNNING, POSIX};
+use super::indexes::Index;
 use crate::schema::catalog::{
     VERSION_COMMENT, has_checkpoints, has_hint, has_old_records, has_running_index, saved_version, schema_of,
 };
@@ -152,7 +152,7 @@ CREATE INDEX IF NOT EXISTS {purge_index} ON {table}
 /// key. That only costs time.
 fn create_pending(names: &Names) -> Step {
     let pending = &names.pending;
-    let [due_index, list_index, order_index] = ["due", "list", "order"].map(|suffix| names.index(suffix));
+    let order_index = names.index("order");
     Step {
         name: "creating the table of pending messages",
         is_needed: format!("{} IS NULL", regclass(pending)),
@@ -179,14 +179,15 @@ CREATE TABLE IF NOT EXISTS {pending} (
     is_behind      boolean NOT NULL DEFAULT false,
     PRIMARY KEY (event_id, consumer_group)
 );
-CREATE INDEX IF NOT EXISTS {due_index} ON {pending} (consumer_group, state, available_at)
-    WHERE state IN ('dead', 'discarded', 'leased');
-CREATE INDEX IF NOT EXISTS {list_index} ON {pending} (consumer_group, created_at, event_id) WITH (fillfactor = 45);
+{due_index}
+{list_index}
 CREATE INDEX IF NOT EXISTS {order_index} ON {pending} (consumer_group, ordering_key, position)
     WHERE ordering_key IS NOT NULL AND state IN ('waiting', 'running');
 {indexes_for_take}
 {index_running}
 {save_version}",
+            due_index = Index::Due.create(names),
+            list_index = Index::List.create(names),
             indexes_for_take = indexes_for_take(names),
             // Later, it would find the rows that `setup` has tried, and leave the statistics of a table that stays empty.
             index_running = index_running(names).statements,
@@ -220,31 +221,15 @@ fn create_checkpoints(names: &Names) -> Step {
 }
 
 fn indexes_for_take(names: &Names) -> String {
-    let pending = &names.pending;
-    let [ready, queued] = ["ready", "queued"].map(|suffix| names.index(suffix));
-    format!(
-        "\
-CREATE INDEX IF NOT EXISTS {ready} ON {pending}
-    (consumer_group {POSIX}, state {POSIX}, available_at) WHERE NOT is_behind;
-CREATE INDEX IF NOT EXISTS {queued} ON {pending}
-    (consumer_group {POSIX}, ordering_key {POSIX}, position)
-    WHERE ordering_key IS NOT NULL AND {IS_QUEUED};"
-    )
+    format!("{}\n{}", Index::Ready.create(names), Index::Queued.create(names))
 }
 
 fn index_running(names: &Names) -> Step {
-    let pending = &names.pending;
-    let running = names.index("running");
     Step {
         name: "indexing running messages",
         is_needed: format!("NOT {}", has_running_index(names)),
         portion: None,
-        statements: format!(
-            "\
-CREATE INDEX IF NOT EXISTS {running} ON {pending}
-    (consumer_group {POSIX}, ordering_key {POSIX}, position)
-    WHERE ordering_key IS NOT NULL AND {IS_RUNNING};"
-        ),
+        statements: Index::Running.create(names),
     }
 }
 

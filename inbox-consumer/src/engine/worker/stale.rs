@@ -1,0 +1,51 @@
+//! Runs a transaction again if its handler has failed on a stale connection, which is not the fault of a message.
+//!
+//! The store closes each such connection, so a message meets at most as many as the pool has. If it meets more, closing them does
+//! not help, and the attempt fails.
+
+use std::error::Error as _;
+use std::iter::successors;
+
+use inbox_core::for_consumers::meter;
+use inbox_core::{Error, ErrorKind, Transactions};
+
+use super::transaction::{self, Abort};
+use crate::engine::job::{Job, Progress};
+use crate::engine::store::{AnyInbox, AnyTx};
+
+/// Rolls back after the handlers have stopped. Returns `abort`, unless there is a deeper cause.
+pub(super) async fn roll_back(inbox: &AnyInbox, mut tx: AnyTx, jobs: &mut [Job], abort: Abort) -> Abort {
+    let is_stale = match &abort {
+        Abort::Application(error) => close_if_stale(inbox, &mut tx, error),
+        _ => false,
+    };
+    match transaction::roll_back(inbox, tx, abort).await {
+        Abort::Application(error) if is_stale => excuse(inbox, jobs, error),
+        abort => abort,
+    }
+}
+
+fn close_if_stale(inbox: &AnyInbox, tx: &mut AnyTx, error: &Error) -> bool {
+    successors(error.source(), |&cause| cause.source()).any(|cause| inbox.store().close_if_stale(tx, cause))
+}
+
+/// Takes back the failure of the handler's messages, if they may run again.
+fn excuse(inbox: &AnyInbox, jobs: &mut [Job], error: Error) -> Abort {
+    let most_reruns = inbox.store().pool_size().unwrap_or(1);
+    let has_failed = |job: &&mut Job| matches!(job.progress, Progress::Started | Progress::Failed(_));
+    let failed: Vec<&mut Job> = jobs.iter_mut().filter(has_failed).collect();
+    let is_final = error.kind() == ErrorKind::Poison || error.may_have_effects();
+    if is_final || failed.iter().any(|job| job.stale_reruns >= most_reruns) {
+        return Abort::Application(error);
+    }
+    for job in failed {
+        job.stale_reruns += 1;
+        job.progress = Progress::Started;
+    }
+    meter::retry(inbox.group(), ErrorKind::Conflict);
+    tracing::debug!(
+        error = error.details(),
+        "running the transaction again on another connection"
+    );
+    Abort::Messages
+}

@@ -1,0 +1,37 @@
+//! Reports indexes that are gone or changed, as after a tool for schemas has compared the tables with its own model.
+
+use inbox_core::{Health, Result};
+
+use super::catalog::{catalog_row, take_list};
+use crate::driver::Row;
+use crate::schema::Names;
+use crate::upkeep::sql::indexes::Index;
+
+pub(super) fn report_indexes(names: &Names, catalog: &mut Row, health: &mut Health) -> Result<()> {
+    let suffixes = take_list(catalog, catalog_row::UNUSABLE_INDEXES)?;
+    let mut unusable = Index::ALL.to_vec();
+    unusable.retain(|index| suffixes.iter().any(|suffix| suffix == index.suffix()));
+    // The tables of older releases lack this one, and work well without it.
+    if unusable == [Index::Running] && catalog.take(catalog_row::LACKS_RUNNING_INDEX)? {
+        health.note(format!(
+            "{} lacks the index of running messages, so ordering keys slow down during a backup; call `setup` as the \
+             table's owner, or run the output of `inbox setup --print-sql`",
+            names.pending
+        ));
+    } else if !unusable.is_empty() {
+        let listed: Vec<String> = unusable.iter().map(|index| names.index(index.suffix())).collect();
+        let repairs: Vec<String> = unusable.iter().map(|index| index.repair(names)).collect();
+        health.warning(
+            format!(
+                "indexes of {} are missing or changed, so consumers slow down as it grows: {}",
+                names.pending,
+                listed.join(", ")
+            ),
+            format!(
+                "keep your tools for schemas away from the inbox's tables, and run this as their owner: {}",
+                repairs.join(" ")
+            ),
+        );
+    }
+    Ok(())
+}
