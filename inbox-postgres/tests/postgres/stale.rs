@@ -10,7 +10,7 @@ use inbox_test_servers::PgBouncer;
 use sqlx::{Acquire, raw_sql};
 
 use crate::consumer::{broker, finished, run_during};
-use crate::database::{Database, id, pool};
+use crate::database::{Database, id};
 use crate::support::driver::{Driver, Sqlx, for_each_driver};
 
 const TABLES: &str =
@@ -275,19 +275,18 @@ async fn stale_statement_is_found_in_a_savepoint_and_behind_an_error_of_the_inbo
 }
 
 /// The statement stays with the server process, so PgBouncer has to close its own connection too.
-#[tokio::test]
-async fn pooler_replaces_its_stale_connection() {
+async fn pooler_replaces_its_stale_connection<D: Prepares>() {
     let database = Database::new(1).await;
     database.inbox().await;
     database.run(TABLES).await;
     let (options, search) = (database.options(), format!("SET {}", database.search_path()));
     let bouncer = PgBouncer::before(options.get_host(), options.get_port(), 1, Some(&search));
-    let store = PostgresInbox::builder(pool(bouncer.url().parse().unwrap(), 1).await);
+    let store = PostgresInbox::builder(D::connect(&bouncer.url(), &[], 1).await.unwrap());
     let inbox = Inbox::new(store.prepared_statements(false).build().unwrap(), "billing").unwrap();
     for round in 0..2 {
         let outcome = inbox.process(id(round.to_string()), async |tx| {
             read(tx).await?;
-            Sqlx::run(tx, "INSERT INTO effects VALUES (pg_backend_pid())").await
+            D::run(tx, "INSERT INTO effects VALUES (pg_backend_pid())").await
         });
         assert_eq!(outcome.await.unwrap(), Outcome::Processed(()));
         database.run(&migration(round)).await;
@@ -295,6 +294,8 @@ async fn pooler_replaces_its_stale_connection() {
     assert_eq!(database.counts().await, (2, 2));
     assert_eq!(database.number("SELECT count(DISTINCT id) FROM effects").await, 2);
 }
+
+for_each_driver!(pooler_replaces_its_stale_connection);
 
 #[tokio::test]
 async fn stale_statement_of_the_store_is_no_fault_of_the_schema() {
