@@ -10,6 +10,7 @@ use crate::{Capability, Law, Support, Timing};
 /// The outcomes of all laws, the store's capabilities, and its time per message. Prints one line for each, followed by
 /// the details of each failure.
 #[derive(Debug, Clone)]
+#[must_use = "a broken law does not panic; assert `is_conforming`, and print the report"]
 pub struct Report {
     pub(crate) laws: Vec<LawReport>,
     pub(crate) largest_batch: Option<NonZeroUsize>,
@@ -130,6 +131,11 @@ impl fmt::Display for Report {
             }
         }
         write!(f, "{} of {} laws failed", self.failures().count(), self.laws.len())?;
+        let is_skipped = |law: &&LawReport| matches!(law.outcome, Outcome::DoesNotApply(_));
+        let skipped = self.laws.iter().filter(is_skipped).count();
+        if skipped > 0 {
+            write!(f, ", and {skipped} did not apply")?;
+        }
         if let Some(largest) = self.largest_batch {
             write!(f, "\n{}", scaled_to(largest))?;
         }

@@ -90,6 +90,7 @@ impl<S: Transactions, P> RetryIf<'_, S, P> {
     }
 
     /// Calls [`Inbox::process_batch`].
+    #[must_use = "messages can fail; acknowledge each only if its outcome allows it"]
     pub async fn process_batch<M, D, E, F>(
         &self,
         messages: &[M],

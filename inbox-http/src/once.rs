@@ -142,9 +142,11 @@ impl<S: Transactions> IdempotencyLayer<S> {
         if let Some(response) = response {
             // Return the response even if it could not be stored. After an error, the client would repeat the request,
             // and the handler would run again.
+            let (group, message_id) = (self.inbox.group(), identity.id());
             match outcome {
-                Err(error) => tracing::error!(error = error.details(), "cannot store a response"),
+                Err(error) => tracing::error!(%group, %message_id, error = error.details(), "cannot store a response"),
                 Ok(Outcome::InFlight(_)) => tracing::error!(
+                    %group, %message_id,
                     "cannot store a response, because the lease was lost; another request can run the handler again"
                 ),
                 Ok(Outcome::Processed(()) | Outcome::Duplicate(_)) => {}
@@ -163,7 +165,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let reply = match error.downcast_ref::<Undone<E>>() {
             Some(undone) if !error.is_retryable() && error.kind() != ErrorKind::TransactionEnded => {
                 if undone.cause.is_some() {
-                    tracing::error!(error = error.details(), "a request failed");
+                    let (group, message_id) = (self.inbox.group(), identity.id());
+                    tracing::error!(%group, %message_id, error = error.details(), "a request failed");
                 }
                 undone.reply.take()
             }

@@ -73,6 +73,13 @@ async fn store_with_only_the_required_methods_conforms_and_lacks_every_capabilit
 }
 
 #[tokio::test]
+async fn summary_counts_the_laws_that_do_not_apply() {
+    let options = Options::new().only([Law::Batches, Law::Answers, Law::Checkpoints]);
+    let report = report_of(Mistake::HasNothingOptional, options).await;
+    assert_prints(&report, "\n0 of 3 laws failed, and 2 did not apply\n");
+}
+
+#[tokio::test]
 async fn broken_law_fails_its_capability_and_no_other() {
     let options = Options::new().only([Law::Answers, Law::Park, Law::Take, Law::Checkpoints]);
     let report = report_of(Mistake::TakeDoesNotLease, options).await;

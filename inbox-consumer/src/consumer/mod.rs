@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use inbox_core::store::internal::AnyUpkeep;
 use inbox_core::{BoxError, Inbox, Message, Result, Transactions, Upkeep, for_consumers};
+use parking_lot::Mutex;
 
 pub use self::prepared::{Prepared, Routed};
 use crate::broker::Broker;
@@ -83,7 +84,8 @@ type EraseUpkeep<S> = fn(&Inbox<S>) -> Inbox<AnyUpkeep>;
 /// # Logs
 ///
 /// The consumer logs with [`tracing`]. Events about a message are in its [span](Message::span), which contains the id
-/// as the producer wrote it. Failed attempts are warnings, and dead letters are errors.
+/// as the producer wrote it. Failed attempts are warnings, and dead letters are errors. These also have the id and the
+/// group as fields of their own, because the span has the level `info`.
 ///
 /// With the feature `metrics`, it also reports metrics. The page *Monitoring* of the guide explains them.
 #[must_use = "a consumer does nothing until it runs"]
@@ -93,7 +95,8 @@ pub struct Consumer<B, S> {
     pub(crate) inboxes: Vec<Inbox<S>>,
     pub(crate) options: Options,
     pub(crate) schedules: Vec<Schedule>,
-    pub(crate) shutdown: BoxFuture<'static, ()>,
+    /// Never locked. The mutex makes the consumer `Sync`, although the future need not be.
+    pub(crate) shutdown: Mutex<BoxFuture<'static, ()>>,
     /// Set with the retention, because only that requires [`Upkeep`] of the store.
     erase_upkeep: Option<EraseUpkeep<S>>,
     counts: LiveCounts,
@@ -123,7 +126,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
             inboxes: vec![inbox],
             options: Options::default(),
             schedules: Vec::new(),
-            shutdown: Box::pin(std::future::pending()),
+            shutdown: Mutex::new(Box::pin(std::future::pending())),
             erase_upkeep: None,
             counts: LiveCounts::default(),
             status: LiveStatus::default(),
@@ -132,7 +135,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Stops the consumer when `shutdown` completes, for example after a signal. By default, the consumer never stops.
     pub fn until(mut self, shutdown: impl Future<Output = ()> + Send + 'static) -> Self {
-        self.shutdown = Box::pin(shutdown);
+        *self.shutdown.get_mut() = Box::pin(shutdown);
         self
     }
 
@@ -488,7 +491,11 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     }
 
     pub(crate) fn start_for(mut self, handler: &impl Handler<S::Tx>) -> Result<Engine> {
-        handler.route_plan()?.apply_to(&mut self.options, &mut self.schedules);
+        let plan = handler.route_plan()?;
+        if let Some(inbox) = self.inboxes.first() {
+            plan.group.set(inbox.group());
+        }
+        plan.apply_to(&mut self.options, &mut self.schedules);
         self.start()
     }
 
@@ -501,7 +508,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
             });
         }
         let parts = Parts::new(erase(self.broker), stores, self.options, self.counts, self.status)?;
-        assembly::engine(parts, self.schedules, self.shutdown)
+        assembly::engine(parts, self.schedules, self.shutdown.into_inner())
     }
 }
 

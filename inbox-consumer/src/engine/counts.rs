@@ -4,10 +4,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
+use inbox_core::store::internal::cut_text;
 use inbox_core::{ConsumerGroup, Error, InFlight, Outcome, Processed};
-use tracing::Span;
 
 use crate::engine::job::Job;
+use crate::engine::job::log::{self, Label};
 
 /// The messages that a [`Consumer`](crate::Consumer) has handled so far, by result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -91,36 +92,43 @@ impl LiveCounts {
     pub(crate) fn failed(&self, job: &Job, error: &Error) {
         self.add(|counts| counts.failed += 1);
         meter::message::<()>(&job.pending.group, Err(error));
-        tracing::warn!(parent: &job.span, error = error.details(), "the message failed");
+        log::warn!(job, error = error.details(), "the message failed");
     }
 
     pub(crate) fn dead(&self, job: &Job) {
         self.add(|counts| counts.dead += 1);
         meter::dead_letter(&job.pending.group);
-        tracing::error!(parent: &job.span, error = job.pending.error, "the message became a dead letter");
+        log::error!(job, error = job.pending.error, "the message became a dead letter");
     }
 
     pub(crate) fn lost_lease(&self, job: &Job) {
         self.add(|counts| counts.lost_leases += 1);
         meter::lost_leases(&job.pending.group, 1);
-        tracing::warn!(parent: &job.span, "the lease is lost; cancelling the work");
+        log::warn!(job, "the lease is lost; cancelling the work");
     }
 
     pub(crate) fn out_of_order(&self, job: &Job, reason: &str) {
         self.add(|counts| counts.out_of_order += 1);
         meter::out_of_order(&job.pending.group);
-        tracing::warn!(parent: &job.span, reason, "the message may be processed out of order");
+        log::warn!(job, reason, "the message may be processed out of order");
     }
 
     pub(crate) fn not_stored(&self, job: &Job, error: &Error) {
         self.add(|counts| counts.not_stored += 1);
         meter::not_stored(&job.pending.group);
-        tracing::error!(parent: &job.span, error = error.details(), "cannot store the message; the broker keeps it");
+        log::error!(
+            job,
+            error = error.details(),
+            "cannot store the message; the broker keeps it"
+        );
     }
 
-    pub(crate) fn unconfirmed(&self, span: &Span, error: &Error) {
+    pub(crate) fn unconfirmed(&self, label: &Label, error: &Error) {
         self.add(|counts| counts.unconfirmed += 1);
-        tracing::warn!(parent: span, %error, "no confirmation from the broker; it may redeliver the message");
+        tracing::warn!(
+            parent: &label.span, group = %label.group, message_id = &*cut_text(&label.message_id), %error,
+            "no confirmation from the broker; it may redeliver the message"
+        );
     }
 
     fn add(&self, add: impl FnOnce(&mut ConsumerCounts)) {

@@ -18,7 +18,8 @@ use crate::engine::job::Stepped;
 /// A handler that can run on any thread. See [`Consumer::run_parallel`](crate::Consumer::run_parallel).
 ///
 /// This is a trait because Rust cannot require that the future of an async closure is `Send`. [`Routes`](crate::Routes)
-/// implement it, and [`handler_fn`] turns an `async fn` into a handler.
+/// implement it, and [`handler_fn`] turns an `async fn` into a handler. Do not wrap routes in a handler of your own,
+/// which hides their settings from the consumer. Use [`Routes::around_with`](crate::Routes::around_with) instead.
 ///
 /// ```
 /// use inbox_consumer::{Consumer, Handler, MemoryBroker};
@@ -44,6 +45,12 @@ use crate::engine::job::Stepped;
 /// Consumer::new(broker, inbox).concurrency(8).until(shutdown).run_parallel(Billing).await?;
 /// # Ok(()) }
 /// ```
+#[diagnostic::on_unimplemented(
+    message = "this is not a `Handler` for the transactions of this store",
+    label = "expected `Routes`, `handler_fn(function)`, or a type that implements `Handler<{Tx}>`",
+    note = "wrap an `async fn(&mut Tx, &Message)` in `handler_fn`, or pass a closure to `Consumer::run`",
+    note = "routes must take the transaction of the consumer's store, which is `{Tx}`"
+)]
 pub trait Handler<Tx>: Send + Sync + 'static {
     /// The error of a failed attempt.
     type Error: Into<BoxError> + 'static;
@@ -81,6 +88,10 @@ pub trait Handler<Tx>: Send + Sync + 'static {
 }
 
 /// Like [`Handler`], for whole batches. See [`Consumer::run_batches_parallel`](crate::Consumer::run_batches_parallel).
+#[diagnostic::on_unimplemented(
+    message = "this is not a `BatchHandler` for the transactions of this store",
+    note = "implement `BatchHandler<{Tx}>` for a type of your own, or pass a function to `Consumer::run_batches`"
+)]
 pub trait BatchHandler<Tx>: Send + Sync + 'static {
     /// The error of a failed batch.
     type Error: Into<BoxError> + 'static;

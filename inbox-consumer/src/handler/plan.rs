@@ -1,9 +1,9 @@
 //! What a [`Handler`](super::Handler) that consists of routes tells its consumer.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use inbox_core::Message;
+use inbox_core::{ConsumerGroup, Message};
 
 use crate::engine::options::{Options, Policies, Selector, StepMode};
 use crate::timers::schedule::Schedule;
@@ -22,6 +22,21 @@ pub struct Plan {
     pub(crate) has_handler: Option<Selector<bool>>,
     pub(crate) schedules: Vec<Schedule>,
     pub(crate) policies: Policies,
+    pub(crate) group: GroupName,
+}
+
+/// The group that routes name in their warnings. They learn it from their consumer. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct GroupName(Arc<OnceLock<ConsumerGroup>>);
+
+impl GroupName {
+    pub(crate) fn set(&self, group: &ConsumerGroup) {
+        self.0.get_or_init(|| group.clone());
+    }
+
+    pub(crate) fn get(&self) -> Option<&str> {
+        self.0.get().map(ConsumerGroup::as_str)
+    }
 }
 
 /// The ordering key of a message, as its route sees it.

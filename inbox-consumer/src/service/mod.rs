@@ -290,8 +290,9 @@ impl Service {
         consumer: &mut Consumer<B, S>,
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> String {
-        let own = mem::replace(&mut consumer.shutdown, async {}.boxed());
-        consumer.shutdown = select(own, stop.boxed()).map(drop).boxed();
+        let shutdown = consumer.shutdown.get_mut();
+        let own = mem::replace(shutdown, async {}.boxed());
+        *shutdown = select(own, stop.boxed()).map(drop).boxed();
         let group = consumer.inboxes.first().map(|inbox| inbox.group().as_str());
         let name = format!("{kind} {}", group.unwrap_or_default());
         // In case the shutdown begins before the consumer runs.

@@ -69,6 +69,7 @@ pub struct TestKit<S, H> {
 /// The result of [`TestKit::deliver`].
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
+#[must_use = "the kit returns `Ok` even if messages fail; check `failed` or `dead_letters`"]
 pub struct Delivered {
     /// How many messages were processed, including those that handlers have enqueued.
     pub processed: u64,
@@ -158,7 +159,8 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     /// const DAY: Duration = Duration::from_secs(24 * 3600);
     /// let inbox = Inbox::new(MemoryInbox::with_state(0), "billing")?;
     /// let kit = TestKit::new(&inbox, Routes::new(()).schedule(Schedule::every("renew", DAY)?, renew));
-    /// kit.starting_at(SystemTime::UNIX_EPOCH + 20_000 * DAY).advance(7 * DAY).await?;
+    /// let delivered = kit.starting_at(SystemTime::UNIX_EPOCH + 20_000 * DAY).advance(7 * DAY).await?;
+    /// assert_eq!(delivered.failed, 0);
     /// assert_eq!(inbox.store().state(|renewals| *renewals), 7);
     /// # Ok(()) }
     /// ```

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use inbox_consumer::{Consumer, MemoryBroker};
-use inbox_core::{Headers, Inbox, MemoryInbox, Message};
-use inbox_test_support::all_events;
-use tracing::Level;
+use inbox_consumer::{Consumer, MemoryBroker, Route, Routes};
+use inbox_core::{BoxError, Headers, Inbox, MemoryInbox, Message};
+use inbox_test_support::{Logs, all_events};
+use tokio::time::sleep;
+use tracing::{Level, Span};
 
 use crate::store::{Setup, Tx, handle};
 
@@ -86,4 +87,72 @@ async fn messages_that_are_older_than_the_retention_cause_one_warning() {
             .filter(|(_, fields)| fields["message"].contains("older than the retention"));
         assert_eq!(warnings.count(), expected);
     }
+}
+
+/// Asserts that there is such a line, and that each names the message and its group.
+fn assert_names(logs: &Logs, text: &str, id: &str) {
+    let named = logs.count_lines(&[text, &format!("message_id={id:?}"), "group=", "billing"]);
+    assert!(
+        named > 0 && named == logs.count_lines(&[text]),
+        "{text}: {}",
+        logs.take_text()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn level_warn_names_the_message_and_its_group() {
+    let (logs, _collecting) = Logs::warnings();
+    let setup = Setup::new();
+    setup.publish(["bad order"]);
+    setup.consumer().attempts(2).run(handle).await.unwrap();
+    assert_names(&logs, "the message failed", "bad order");
+    assert_names(&logs, "became a dead letter", "bad order");
+    assert_eq!(
+        logs.count_lines(&["a dead letter", "subject=\"orders\"", "attempt=2"]),
+        1
+    );
+
+    crate::troubles::cause_each_once().await;
+    assert_names(&logs, "out of order", "a 0");
+    assert_names(&logs, "the lease is lost", "slow");
+    assert_names(&logs, "cannot store the message", "bad huge");
+
+    let setup = Setup::new();
+    setup.publish(["unconfirmed"]);
+    let consumer = setup.consumer().until(sleep(Duration::from_secs(1)));
+    let cut_off = async |_: &mut Tx, _: &Message| {
+        setup.broker.set_available(false);
+        Ok::<_, BoxError>(())
+    };
+    consumer.run(cut_off).await.unwrap();
+    assert_names(&logs, "no confirmation from the broker", "unconfirmed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn level_warn_names_the_group_in_warnings_of_routes() {
+    let (logs, _collecting) = Logs::warnings();
+    let setup = Setup::new();
+    setup.broker.publish("orders", "no text", [0xff]);
+    setup.broker.publish("other", "no type", "");
+    let nothing = async |_: &mut Tx, (): ()| Ok::<_, BoxError>(());
+    let routes = Routes::new(())
+        .on(Route::subject("orders").in_order_of(|key: String| key), nothing)
+        .on(Route::header("Type", "Paid"), nothing)
+        .ignore_unknown();
+    setup.consumer().run_parallel(routes).await.unwrap();
+    assert_names(&logs, "cannot decode the payload for its ordering key", "no text");
+    assert_names(&logs, "no route can read a type", "no type");
+}
+
+#[tokio::test(start_paused = true)]
+async fn level_warn_creates_no_span_for_a_message_that_succeeds() {
+    let (logs, _collecting) = Logs::warnings();
+    let setup = Setup::new();
+    setup.publish(["good"]);
+    let handler = async |tx: &mut Tx, message: &Message| {
+        assert!(Span::current().is_none());
+        handle(tx, message).await
+    };
+    assert_eq!(setup.consumer().run(handler).await.unwrap().processed, 1);
+    assert_eq!(logs.take_text(), "");
 }

@@ -70,3 +70,4 @@ mod unknown_types;
 mod waits;
 mod workers;
 mod wrapped_errors;
+mod wrappers;

@@ -154,10 +154,14 @@ async fn kit_gathers_requests_until_their_delay_has_passed() {
     );
     let mut runs = Vec::new();
     for change in 0..4 {
-        kit.deliver_now([message("changed", &change.to_string())])
-            .await
-            .unwrap();
-        kit.advance(Duration::from_secs(35)).await.unwrap();
+        assert_eq!(
+            kit.deliver_now([message("changed", &change.to_string())])
+                .await
+                .unwrap()
+                .failed,
+            0
+        );
+        assert_eq!(kit.advance(Duration::from_secs(35)).await.unwrap().failed, 0);
         runs.push(effects(&inbox).len());
     }
     assert_eq!(runs, [0, 1, 1, 2]);

@@ -460,7 +460,7 @@ mod cron {
         let (inbox, schedule) = (billing(), Schedule::cron("job", expression, "Europe/Berlin").unwrap());
         let kit = TestKit::new(&inbox, Routes::new(()).schedule(schedule, note));
         let kit = kit.starting_at(humantime::parse_rfc3339(&format!("{start}:00Z")).unwrap());
-        kit.advance(hours * HOUR).await.unwrap();
+        assert_eq!(kit.advance(hours * HOUR).await.unwrap().failed, 0);
         effects(&inbox).iter().map(|time| time[5..16].to_owned()).collect()
     }
 
@@ -589,12 +589,16 @@ mod cron {
         let inbox = billing();
         let kit = TestKit::new(&inbox, Routes::new(Inbox::clone(&inbox)).on("renew", renew));
         let kit = kit.starting_at(SystemTime::UNIX_EPOCH);
-        kit.deliver_now([NewMessage::new("1", "").unwrap().subject("renew")])
-            .await
-            .unwrap();
-        kit.advance(29 * 24 * HOUR).await.unwrap();
+        assert_eq!(
+            kit.deliver_now([NewMessage::new("1", "").unwrap().subject("renew")])
+                .await
+                .unwrap()
+                .failed,
+            0
+        );
+        assert_eq!(kit.advance(29 * 24 * HOUR).await.unwrap().failed, 0);
         assert_eq!(effects(&inbox).len(), 1);
-        kit.advance(336 * 24 * HOUR).await.unwrap();
+        assert_eq!(kit.advance(336 * 24 * HOUR).await.unwrap().failed, 0);
         let expected = (0..=12).map(|month| month * 30 * 24 * 60).collect::<Vec<_>>();
         assert_eq!(minutes(&inbox, SystemTime::UNIX_EPOCH), expected);
     }

@@ -61,12 +61,12 @@ async fn write_outside_the_transaction_happens_twice_unless_the_kit_is_friendly(
     assert_eq!((delivered.processed, delivered.failed), (1, 0));
 
     let (friendly, _, outside) = kit(Store::without_pending());
-    friendly
+    let delivered = friendly
         .friendly()
         .deliver([message("outside"), message("flaky")])
         .await
         .unwrap();
-    assert_eq!(outside.load(Ordering::Relaxed), 1);
+    assert_eq!((delivered.processed, outside.load(Ordering::Relaxed)), (2, 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

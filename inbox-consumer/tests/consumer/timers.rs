@@ -216,7 +216,7 @@ async fn kit_and_consumers_agree_on_the_order() {
         }
     }
     let kit = TestKit::new(&tested, Routes::new(()).on("note", note));
-    kit.advance(10 * MINUTE).await.unwrap();
+    assert_eq!(kit.advance(10 * MINUTE).await.unwrap().failed, 0);
     sleep(10 * MINUTE).await;
     let _running = [start(&real), start(&real), start(&real)];
     sleep(MINUTE).await;

@@ -19,6 +19,11 @@ pub fn handling<F: Future>(
     HANDLED.scope((group.clone(), ids), handler)
 }
 
+/// Returns the group whose consumer has called the running code.
+pub fn handled_group() -> Option<ConsumerGroup> {
+    HANDLED.try_with(|(group, _)| group.clone()).ok()
+}
+
 /// Returns the message whose handler is running, unless that has a whole batch.
 pub(crate) fn handled_message() -> Option<(ConsumerGroup, MessageId)> {
     let only = |(group, ids): &(ConsumerGroup, Vec<MessageId>)| match ids[..] {

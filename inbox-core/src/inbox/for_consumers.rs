@@ -10,6 +10,8 @@ use tokio::sync::watch;
 
 #[doc(hidden)]
 pub use super::cancels::Cancels;
+#[doc(hidden)]
+pub use super::conflicts::handled_group;
 pub use super::conflicts::{Enqueuing, OnConflict, handling};
 #[doc(hidden)]
 pub use super::erase::{erase, erase_upkeep};

@@ -158,7 +158,9 @@ impl<S: Transactions> Inbox<S> {
             }
             _ = lost => {
                 meter::lost_leases(self.group(), leases.len());
-                tracing::warn!(group = %self.group(), "the lease is lost; cancelling the work");
+                let only = leases.first().filter(|_| leases.len() == 1);
+                let message_id = only.map(|lease| tracing::field::display(lease.id));
+                tracing::warn!(group = %self.group(), message_id, "the lease is lost; cancelling the work");
                 None
             }
         }

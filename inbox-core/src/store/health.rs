@@ -7,6 +7,7 @@ use crate::{ConsumerGroup, Error, ErrorKind, Key, Message, MessageId, Pending, P
 
 /// The result of [`Upkeep::check`](crate::Upkeep::check). Prints `healthy`, or one line per problem.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[must_use = "a check that finds a fault still returns `Ok`; call `is_healthy`, and print the result"]
 pub struct Health {
     findings: Vec<Finding>,
     notes: Vec<String>,

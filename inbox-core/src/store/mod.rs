@@ -81,6 +81,22 @@ use crate::{Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lea
 /// 9. **Real time.** The store's clock shows UTC, within ten minutes of the consumers' clocks, and runs at their speed. A store
 ///    with any optional capability keeps its times in milliseconds or finer.
 ///
+/// # Wrapping another store
+///
+/// **Forward every method of every trait, also those with a default.** A wrapper with only the required methods compiles
+/// and passes the laws, but gets the defaults in place of the inner store's methods. For example:
+///
+/// | without | the result is |
+/// | --- | --- |
+/// | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) | Redis ignores the consumer's retention, so records can expire early, and effects repeat |
+/// | [`check`](Upkeep::check), [`ready`](Transactions::ready) | unsafe settings of the server count as healthy |
+/// | [`classify`](Transactions::classify) | a handler's deadlock counts as its failure, and is not retried as a conflict |
+/// | [`pending`](Transactions::pending) | there are no dead letters, leases, ordering keys or outbox |
+/// | [`checkpoints`](Self::checkpoints) | lost commits go unnoticed |
+///
+/// Put `#[deny(clippy::missing_trait_methods)]` on each implementation. Clippy then names the missing methods, also those
+/// that a later version adds. In the report of `inbox-conformance`, the same laws must apply as for the inner store.
+///
 /// # Skeleton
 ///
 /// These methods are required. The crate `inbox-key-value` implements them for you, from five operations of a

@@ -36,6 +36,27 @@ async fn write_conflict_runs_the_handler_again_even_if_it_hides_the_error() {
     assert_eq!(account.get_i32("balance"), Ok(6));
 }
 
+/// The guide names this exception. Only the text of the hidden error tells it from other failed writes.
+#[tokio::test]
+async fn write_conflict_in_the_session_is_found_only_among_the_causes_of_the_error() {
+    let place = Place::new().await;
+    let (inbox, accounts) = (place.inbox().await, place.collection("accounts"));
+    let inbox = inbox.with_retry(RetryPolicy::never());
+    accounts.insert_one(doc! { "_id": 1, "balance": 0 }).await.unwrap();
+    let add = || accounts.update_one(doc! {}, doc! { "$inc": { "balance": 1 } });
+    for (is_hidden, kind) in [(false, ErrorKind::Conflict), (true, ErrorKind::Handler)] {
+        let outcome = inbox.process(id("a"), async |tx| {
+            add().await.unwrap();
+            let error = add().session(tx.session().await.unwrap()).await.unwrap_err();
+            // This is all that `#[error(transparent)]` leaves of it.
+            assert!(std::error::Error::source(&error).is_none());
+            let text = error.to_string();
+            Err::<(), inbox_core::BoxError>(if is_hidden { text.into() } else { error.into() })
+        });
+        assert_eq!(outcome.await.unwrap_err().kind(), kind);
+    }
+}
+
 #[tokio::test]
 async fn ignored_failure_of_a_write_stores_nothing_and_is_not_retried() {
     let place = Place::new().await;

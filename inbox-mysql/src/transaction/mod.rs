@@ -191,6 +191,13 @@ impl Deref for MySqlTx {
     }
 }
 
+/// As with a transaction of sqlx, `tx.as_mut()` is the same as `&mut **tx`.
+impl AsMut<MySqlConnection> for MySqlTx {
+    fn as_mut(&mut self) -> &mut MySqlConnection {
+        self
+    }
+}
+
 impl DerefMut for MySqlTx {
     fn deref_mut(&mut self) -> &mut MySqlConnection {
         self.state = State::Lent;

@@ -42,7 +42,7 @@ async fn deadlocks_and_lost_connections_are_recognised() {
         let outcome = inbox.process(id("a"), async |tx| {
             // MySQL answers this statement before it closes the connection.
             let _ = raw_sql("KILL CONNECTION_ID()").execute(&mut **tx).await;
-            raw_sql("DO 0").execute(&mut **tx).await.map_err(Transparent)
+            raw_sql("DO 0").execute(tx.as_mut()).await.map_err(Transparent)
         });
         assert_eq!(outcome.await.unwrap_err().kind(), ErrorKind::Unavailable);
         for (sql, kind) in [

@@ -110,9 +110,10 @@ async fn store_uses_a_small_fixed_set_of_statements() {
         let name = format!("{}", number / 2);
         let _ = process(&inbox, &name).await.unwrap();
         let handler = async |_tx: &mut _, _new: &[&_]| Ok::<_, sqlx::Error>(());
-        inbox
+        let outcomes = inbox
             .process_batch(&ids(&name, 1 + number % 7), |delivery| *delivery, handler)
             .await;
+        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     }
     let statements = database.number("SELECT count(*) FROM pg_stat_statements").await;
     assert!(statements <= 20, "{statements}");

@@ -12,7 +12,6 @@ use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tracing::Span;
 
 use crate::broker::Committed;
 use crate::broker::erased::{AnyBroker, AnyReceipt};
@@ -20,6 +19,7 @@ use crate::engine::acks::receipts::Receipts;
 use crate::engine::acks::sightings::{Sighting, Sightings};
 use crate::engine::counts::LiveCounts;
 use crate::engine::job::DeliveryNumber;
+use crate::engine::job::log::Label;
 
 /// How long acks wait for more acks, if other messages are being processed.
 const LINGER: Duration = Duration::from_millis(2);
@@ -60,8 +60,8 @@ pub(crate) struct Acknowledger {
 
 struct State {
     open: Receipts<Open>,
-    acks: Vec<(Committed<AnyReceipt>, Span)>,
-    nacks: Vec<(AnyReceipt, Duration, Span)>,
+    acks: Vec<(Committed<AnyReceipt>, Label)>,
+    nacks: Vec<(AnyReceipt, Duration, Label)>,
     observers: Vec<Weak<Sightings>>,
 }
 
@@ -154,18 +154,18 @@ impl Acknowledger {
     }
 
     /// Queues replies, and returns at once.
-    pub(crate) fn reply(&self, replies: Vec<(DeliveryNumber, Reply, Span)>) {
+    pub(crate) fn reply(&self, replies: Vec<(DeliveryNumber, Reply, Label)>) {
         let mut state = self.state.lock();
         state.acks.reserve(replies.len());
         let mut sightings = Vec::new();
-        for (number, reply, span) in replies {
+        for (number, reply, label) in replies {
             let is_acked = matches!(reply, Reply::Ack);
             match state.open.remove(number) {
                 Some(Open::Broker(receipt, sighting)) => {
                     sightings.extend(sighting.map(|sighting| Sighting { is_acked, ..sighting }));
                     match reply {
-                        Reply::Ack => state.acks.push((Committed::new(receipt), span)),
-                        Reply::Nack(delay) => state.nacks.push((receipt, delay, span)),
+                        Reply::Ack => state.acks.push((Committed::new(receipt), label)),
+                        Reply::Nack(delay) => state.nacks.push((receipt, delay, label)),
                         Reply::None => {}
                     }
                 }
@@ -208,10 +208,10 @@ impl Acknowledger {
     /// Sends the queued replies, and waits until the broker has confirmed them and all earlier ones.
     pub(crate) async fn flush(&self) {
         let _sending = self.sending.lock().await;
-        let (acks, mut spans): (Vec<_>, Vec<_>) = mem::take(&mut self.state.lock().acks).into_iter().unzip();
+        let (acks, mut labels): (Vec<_>, Vec<_>) = mem::take(&mut self.state.lock().acks).into_iter().unzip();
         let nacks = mem::take(&mut self.state.lock().nacks);
-        spans.extend(nacks.iter().map(|(.., span)| span.clone()));
-        if spans.len() >= MAX_BACKLOG {
+        labels.extend(nacks.iter().map(|(.., label)| label.clone()));
+        if labels.len() >= MAX_BACKLOG {
             self.backlog_drained.notify_one();
         }
 
@@ -229,11 +229,11 @@ impl Acknowledger {
         );
         let results: Vec<Result<()>> = match timeout(CONFIRMATION_TIMEOUT, join(acked, nacked)).await {
             Ok((acked, nacked)) => acked.into_iter().chain(nacked).collect(),
-            Err(_elapsed) => vec![Err(Error::new(ErrorKind::Unavailable, "the broker did not answer")); spans.len()],
+            Err(_elapsed) => vec![Err(Error::new(ErrorKind::Unavailable, "the broker did not answer")); labels.len()],
         };
-        for (result, span) in results.iter().zip(&spans) {
+        for (result, label) in results.iter().zip(&labels) {
             if let Err(error) = result {
-                self.counts.unconfirmed(span, error);
+                self.counts.unconfirmed(label, error);
             }
         }
     }

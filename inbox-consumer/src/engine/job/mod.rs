@@ -3,6 +3,7 @@
 pub(crate) mod conflicts;
 pub(crate) mod decision;
 pub(crate) mod late_id;
+pub(crate) mod log;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -305,7 +306,10 @@ impl JobState {
     /// Lets nothing else run beside it, and says so, because all other messages wait.
     pub(crate) fn isolate(&mut self) {
         if self.batch_limit != BatchLimit::Alone {
-            tracing::warn!(parent: &self.span, "the message runs alone, because it may cause crashes; all others wait for it");
+            log::warn!(
+                self,
+                "the message runs alone, because it may cause crashes; all others wait for it"
+            );
         }
         self.batch_limit = BatchLimit::Alone;
     }

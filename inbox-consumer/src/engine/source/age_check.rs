@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::Message;
+use inbox_core::{ConsumerGroup, Message};
 
 /// Warns once of a message that no checkpoint covers, and that is older than the records. Such a message
 /// still runs, because it looks the same as one from a long backlog.
@@ -13,10 +13,11 @@ impl AgeCheck {
         Self(retention)
     }
 
-    pub(crate) fn look_at(&mut self, message: &Message) {
+    pub(crate) fn look_at(&mut self, group: &ConsumerGroup, message: &Message) {
         let age = || SystemTime::now().duration_since(message.published_at?).ok();
         if let Some(retention) = self.0.take_if(|retention| age() > Some(*retention)) {
             tracing::warn!(
+                %group,
                 message_id = message.original_id,
                 origin = message.origin,
                 ?retention,

@@ -137,7 +137,7 @@ impl<'p> BrokerSource<'p> {
     /// Schedules deliveries that no checkpoint covers. So only their records could keep them from running twice.
     fn pass(&mut self, jobs: Vec<Job>, scheduler: &mut Scheduler) {
         for job in jobs {
-            self.age_check.look_at(job.message());
+            self.age_check.look_at(&job.pending.group, job.message());
             scheduler.add(job);
         }
     }
@@ -149,7 +149,7 @@ impl<'p> BrokerSource<'p> {
             let Origin::Broker(delivery) = job.origin else {
                 return None;
             };
-            Some((delivery, Reply::Ack, job.span))
+            Some((delivery, Reply::Ack, job.into_label()))
         });
         self.parts.acks.reply(acks.collect());
     }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::engine::job::decision::Ending;
-use crate::engine::job::{Job, Progress};
+use crate::engine::job::{Job, Progress, log};
 use crate::engine::options::Options;
 
 /// A message gets its first warning when it has waited this much longer than it should.
@@ -21,7 +21,11 @@ const REPETITION: Duration = Duration::from_secs(120);
 pub(crate) fn note_conflict(job: &Job, before: Duration) {
     let waited = job.conflicts.lasted();
     if warnings_within(waited) > warnings_within(before) {
-        tracing::warn!(parent: &job.span, ?waited, "the message keeps conflicting with another transaction; trying again");
+        log::warn!(
+            job,
+            ?waited,
+            "the message keeps conflicting with another transaction; trying again"
+        );
     }
 }
 
@@ -86,7 +90,7 @@ pub(crate) fn note_delay(job: &mut Job, delay: Duration, options: &Options) {
     // A long delay is only the store's estimate, and must not cause a warning by itself.
     job.in_flight_for += delay.min(NOTABLE);
     if warnings_within(job.in_flight_for.saturating_sub(permitted)) > warnings_within(before) {
-        tracing::warn!(parent: &job.span, "the message stays in flight in another transaction; trying again");
+        log::warn!(job, "the message stays in flight in another transaction; trying again");
     }
 }
 

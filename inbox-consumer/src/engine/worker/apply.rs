@@ -7,13 +7,13 @@ use futures_util::future::BoxFuture;
 use inbox_core::for_consumers::{self};
 use inbox_core::{Delay, Error, Lease, Result, Transactions};
 use tokio::time::Instant;
-use tracing::Span;
 
 use super::{early_end, rescue};
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Again, Decision, Done};
 use crate::engine::job::late_id::{is_accepted_copy, next_error};
+use crate::engine::job::log::{self, Label};
 use crate::engine::job::{Awaited, BatchLimit, DeliveryNumber, Job, Origin, Parking, Prefetch, Progress, Task};
 use crate::engine::options::{TimeSource, YEAR};
 use crate::engine::parts::{Parts, Shard};
@@ -68,7 +68,7 @@ impl DueTimes {
 pub(crate) struct Results<'p> {
     parts: &'p Parts,
     shard: &'p Shard,
-    replies: Vec<(DeliveryNumber, Reply, Span)>,
+    replies: Vec<(DeliveryNumber, Reply, Label)>,
     processed: u64,
     again: Vec<Job>,
     unsettled: Vec<KeyPosition>,
@@ -154,7 +154,7 @@ impl<'p> Results<'p> {
     /// Ends the consumer's work on a message.
     fn leave(&mut self, job: Job, reply: Reply) {
         match job.origin {
-            Origin::Broker(delivery) => self.replies.push((delivery, reply, job.span)),
+            Origin::Broker(delivery) => self.replies.push((delivery, reply, job.into_label())),
             Origin::Store => {
                 self.shard.leases.forget(job.message().lease());
                 if !matches!(reply, Reply::Ack) {
@@ -279,7 +279,10 @@ impl<'p> Results<'p> {
                 }
             }
             if self.parts.options.time == TimeSource::Store {
-                tracing::warn!(parent: &job.span, "only this message is held back; give its route a `rate_limit` to stop the others");
+                log::warn!(
+                    job,
+                    "only this message is held back; give its route a `rate_limit` to stop the others"
+                );
             }
         }
         let reason = job.pending.error.clone();

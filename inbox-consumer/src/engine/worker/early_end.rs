@@ -1,6 +1,7 @@
 //! Transactions that a handler has ended itself: finds out what is stored of their messages.
 
 use inbox_core::for_consumers::Remains;
+use inbox_core::store::internal::cut_text;
 use inbox_core::{Delivery, EarlyEnd, Error, ErrorKind, Result, Transactions};
 
 use super::transaction::{failed, is_processed};
@@ -42,7 +43,10 @@ pub(super) async fn read(shard: &Shard, jobs: &mut [Job], error: Error) -> Resul
     Ok(match end {
         Some(end) if end.stores_claims() => {
             let group = shard.inbox.group();
-            tracing::warn!(%group, error = error.details(), "a handler has committed the transaction");
+            let only = jobs.first().filter(|_| jobs.len() == 1);
+            let message_id = only.map(|job| cut_text(&job.message().original_id));
+            let message_id = message_id.as_deref();
+            tracing::warn!(%group, message_id, error = error.details(), "a handler has committed the transaction");
             Ending::Committed
         }
         Some(EarlyEnd::PartlyRolledBack) => Ending::Stopped,

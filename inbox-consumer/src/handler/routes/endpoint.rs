@@ -88,7 +88,7 @@ where
 /// The handler inside a [wrapper](super::Routes::around).
 #[must_use = "unless it runs, the message counts as processed without its handler"]
 pub struct Next<'a, Tx> {
-    pub(super) wrappers: &'a [Box<dyn for<'b> WrapperFn<'b, Tx>>],
+    pub(super) wrappers: &'a [Box<dyn Wrapper<Tx>>],
     pub(super) endpoint: &'a dyn Endpoint<Tx>,
     pub(super) message: &'a Message,
     pub(super) stepped: &'a Stepped,
@@ -104,7 +104,7 @@ impl<Tx: 'static> Next<'_, Tx> {
         let call = match self.wrappers.split_first() {
             Some((wrapper, inner)) => {
                 self.wrappers = inner;
-                wrapper.start(tx, self.message, self)
+                wrapper.run(tx, self.message, self)
             }
             None => self.endpoint.handle(tx, self.message, self.stepped)?,
         };
@@ -123,7 +123,9 @@ impl<Tx> fmt::Debug for Next<'_, Tx> {
 /// A wrapper around handlers: an `async fn(&mut Tx, &Message, Next<'_, Tx>) -> Result<(), E>`.
 #[diagnostic::on_unimplemented(
     message = "this function is not a wrapper for these routes",
-    label = "expected `async fn(tx: &mut Tx, message: &Message, next: Next<'_, Tx>) -> Result<(), BoxError>`"
+    label = "expected `async fn(tx: &mut Tx, message: &Message, next: Next<'_, Tx>) -> Result<(), BoxError>`",
+    note = "an async closure must not capture variables; give them to `around_with` as the wrapper's state",
+    note = "keep no value across an `.await` that is not `Send`"
 )]
 pub trait WrapperFn<'a, Tx>: Send + Sync + 'static {
     #[doc(hidden)]
@@ -139,5 +141,52 @@ where
 {
     fn start(&self, tx: &'a mut Tx, message: &'a Message, next: Next<'a, Tx>) -> Call<'a> {
         Box::pin(self(tx, message, next).map_err(boxed))
+    }
+}
+
+/// A wrapper with a state: an `async fn(&mut Tx, &Message, &State, Next<'_, Tx>) -> Result<(), E>`.
+#[diagnostic::on_unimplemented(
+    message = "this function is not a wrapper with this state for these routes",
+    label = "expected `async fn(tx: &mut Tx, message: &Message, state: &{State}, next: Next<'_, Tx>) -> Result<(), BoxError>`",
+    note = "an async closure must not capture variables; put them into the state",
+    note = "keep no value across an `.await` that is not `Send`"
+)]
+pub trait StatefulWrapperFn<'a, Tx, State>: Send + Sync + 'static {
+    fn start(&self, tx: &'a mut Tx, message: &'a Message, state: &'a State, next: Next<'a, Tx>) -> Call<'a>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<'a, F, R, E, Tx: 'a, State: 'a> StatefulWrapperFn<'a, Tx, State> for F
+where
+    F: Fn(&'a mut Tx, &'a Message, &'a State, Next<'a, Tx>) -> R + Send + Sync + 'static,
+    R: Future<Output = Result<(), E>> + Send + 'a,
+    E: Into<BoxError> + 'static,
+{
+    fn start(&self, tx: &'a mut Tx, message: &'a Message, state: &'a State, next: Next<'a, Tx>) -> Call<'a> {
+        Box::pin(self(tx, message, state, next).map_err(boxed))
+    }
+}
+
+/// A wrapper of either kind, without its type. Unlike a [`WrapperFn`], its future can borrow from it.
+pub(super) trait Wrapper<Tx>: Send + Sync {
+    fn run<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, next: Next<'a, Tx>) -> Call<'a>;
+}
+
+pub(super) struct Stateless<F>(pub(super) F);
+
+impl<Tx, F: for<'a> WrapperFn<'a, Tx>> Wrapper<Tx> for Stateless<F> {
+    fn run<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, next: Next<'a, Tx>) -> Call<'a> {
+        self.0.start(tx, message, next)
+    }
+}
+
+pub(super) struct WithState<F, State> {
+    pub(super) wrapper: F,
+    pub(super) state: State,
+}
+
+impl<Tx, F: for<'a> StatefulWrapperFn<'a, Tx, State>, State: Send + Sync> Wrapper<Tx> for WithState<F, State> {
+    fn run<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, next: Next<'a, Tx>) -> Call<'a> {
+        self.wrapper.start(tx, message, &self.state, next)
     }
 }

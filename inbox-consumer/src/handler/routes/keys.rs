@@ -9,7 +9,7 @@ use inbox_core::store::internal::cut_text;
 use super::candidate::Candidate;
 use super::route::{KeyFn, Ordering, Route};
 use crate::engine::options::Selector;
-use crate::handler::plan::Order;
+use crate::handler::plan::{GroupName, Order};
 
 /// The key of a message is that of its route, or else the one that all routes share, or else the consumer's.
 pub(super) struct Keys {
@@ -17,6 +17,7 @@ pub(super) struct Keys {
     pub(super) routes: Vec<(Route, bool)>,
     pub(super) shared: Option<KeyFn>,
     pub(super) ignores_unknown: bool,
+    pub(super) group: GroupName,
 }
 
 impl Keys {
@@ -41,7 +42,10 @@ impl Keys {
         let route = found.map(|(route, _)| route);
         let own = match route.map(|route| (route, &route.ordering)) {
             Some((_, Ordering::None)) => return Order::None,
-            Some((route, Ordering::By(key))) => route.read(&candidate).ok().and_then(|message| key.0(&message)),
+            Some((route, Ordering::By(key))) => route
+                .read(&candidate, &self.group)
+                .ok()
+                .and_then(|message| key.0(&message)),
             _ if is_ignored => return Order::OfTheConsumer,
             Some(_) if self.shared.is_none() => return Order::OfTheConsumer,
             _ => None,
@@ -53,10 +57,12 @@ impl Keys {
         if message.token != 0 {
             return Order::OfTheConsumer;
         }
+        let group = self.group.get();
         let message_id = &*cut_text(&message.original_id);
         let subject = &*cut_text(&message.subject);
         if route.is_some() || self.shared.is_some() {
             tracing::warn!(
+                group,
                 message_id,
                 subject,
                 route = route.map(tracing::field::display),
@@ -65,6 +71,7 @@ impl Keys {
             );
         } else if self.has_keys() {
             tracing::warn!(
+                group,
                 message_id,
                 subject,
                 "no route matches this message, so later messages with the key in its payload do not wait for it; read \

@@ -1,5 +1,6 @@
 //! [`Routes`]: one handler for each type of message.
 
+mod bypass;
 mod candidate;
 mod effects;
 mod endpoint;
@@ -18,8 +19,9 @@ use std::time::Duration;
 
 use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 
+use self::bypass::BypassWarning;
 use self::candidate::Candidate;
-use self::endpoint::{Direct, Endpoint, WithStep};
+use self::endpoint::{Direct, Endpoint, StatefulWrapperFn, Stateless, WithState, WithStep, Wrapper};
 pub use self::endpoint::{Next, WrapperFn};
 pub use self::functions::{RouteFn, StepFn};
 use self::keys::Keys;
@@ -32,7 +34,7 @@ use self::untyped::UntypedWarning;
 use crate::engine::job::Stepped;
 use crate::engine::options::Selector;
 use crate::handler::Handler;
-use crate::handler::plan::Plan;
+use crate::handler::plan::{GroupName, Plan};
 use crate::timers::schedule::Schedule;
 
 /// A route without an endpoint ignores its messages.
@@ -89,10 +91,12 @@ type Chosen<'a, Tx> = (&'a dyn Endpoint<Tx>, Cow<'a, Message>);
 pub struct Routes<Tx, State = ()> {
     state: Arc<State>,
     table: Vec<Entry<Tx>>,
-    wrappers: Vec<Box<dyn for<'a> WrapperFn<'a, Tx>>>,
+    wrappers: Vec<Box<dyn Wrapper<Tx>>>,
     key: Option<KeyFn>,
     ignores_unknown: bool,
     untyped: UntypedWarning,
+    bypass: BypassWarning,
+    group: GroupName,
     has_steps: bool,
     lease: Option<Duration>,
     schedules: Vec<Schedule>,
@@ -108,6 +112,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
             key: None,
             ignores_unknown: false,
             untyped: UntypedWarning::default(),
+            bypass: BypassWarning::default(),
+            group: GroupName::default(),
             has_steps: false,
             lease: None,
             schedules: Vec::new(),
@@ -273,7 +279,34 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// let routes = Routes::new(()).around(as_tenant);
     /// ```
     pub fn around(mut self, wrapper: impl for<'a> WrapperFn<'a, Tx>) -> Self {
-        self.wrappers.push(Box::new(wrapper));
+        self.wrappers.push(Box::new(Stateless(wrapper)));
+        self
+    }
+
+    /// Like [`around`](Self::around), for a wrapper with a state of its own, which it takes before `next`.
+    ///
+    /// ```
+    /// # use std::collections::HashSet;
+    /// # use inbox_consumer::{Next, Routes};
+    /// # use inbox_core::{BoxError, Error, MemoryTx, Message};
+    /// # type Tx = MemoryTx<()>;
+    /// type Tenants = HashSet<String>;
+    ///
+    /// async fn only_known(tx: &mut Tx, message: &Message, known: &Tenants, next: Next<'_, Tx>) -> Result<(), BoxError> {
+    ///     match message.headers.get("Tenant") {
+    ///         Some(tenant) if known.contains(tenant) => next.run(tx).await,
+    ///         _ => Err(Error::poison("unknown tenant").into()),
+    ///     }
+    /// }
+    ///
+    /// let routes = Routes::new(()).around_with(Tenants::from(["acme".into()]), only_known);
+    /// ```
+    pub fn around_with<W: Send + Sync + 'static>(
+        mut self,
+        state: W,
+        wrapper: impl for<'a> StatefulWrapperFn<'a, Tx, W>,
+    ) -> Self {
+        self.wrappers.push(Box::new(WithState { wrapper, state }));
         self
     }
 
@@ -285,9 +318,9 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
             return self.unknown(&candidate).map(|()| None);
         };
         let mut later = entries.filter_map(|(route, endpoint)| endpoint.is_some().then_some(route));
-        route.warn_if_it_hides(&mut later, &candidate);
+        route.warn_if_it_hides(&mut later, &candidate, &self.group);
         match endpoint {
-            Some(endpoint) => Ok(Some((&**endpoint, route.read(&candidate)?))),
+            Some(endpoint) => Ok(Some((&**endpoint, route.read(&candidate, &self.group)?))),
             None => Ok(None),
         }
     }
@@ -297,7 +330,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         candidate.require_readable()?;
         if self.ignores_unknown {
             let mut routes = self.table.iter().map(|(route, _)| route);
-            self.untyped.check(&mut routes, candidate);
+            self.untyped.check(&mut routes, candidate, &self.group);
             return Ok(());
         }
         let facts = candidate.describe(self.table.iter().flat_map(|(route, _)| route.facts(candidate)));
@@ -336,7 +369,11 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
     type Error = BoxError;
 
     /// For tests. A consumer runs the step before the transaction, but this method runs it inside.
+    ///
+    /// **Do not call this from a handler of your own.** Its consumer would not know the routes' ordering keys, steps, lease,
+    /// limits, attempts and schedules, and the log has one error if they have any. Use [`Routes::around_with`] instead.
     async fn handle(&self, tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
+        self.bypass.check(self, message);
         let stepped = self.route_step(message).await?;
         self.route_handle(tx, message, &stepped).await
     }
@@ -353,6 +390,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
                 .collect(),
             shared: self.key.clone(),
             ignores_unknown: self.ignores_unknown,
+            group: self.group.clone(),
         };
         Ok(Plan {
             has_steps: self.has_steps,
@@ -363,6 +401,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
             unknown_type: Some(self.unknown_type()),
             ignores_unknown: self.ignores_unknown,
             schedules: self.schedules.clone(),
+            group: self.group.clone(),
             policies: policies.map_err(|mistake| Error::new(ErrorKind::InvalidInput, mistake))?,
         })
     }

@@ -17,6 +17,7 @@ use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::Selector;
 use crate::engine::options::policy::Overrides;
 use crate::engine::options::rate::Rate;
+use crate::handler::plan::GroupName;
 use crate::json_field::Field;
 use crate::stored_texts::RouteName;
 
@@ -251,14 +252,14 @@ impl Route {
     }
 
     /// Returns a message that matches as the functions of this route get it.
-    pub(super) fn read<'m>(&self, candidate: &Candidate<'m>) -> Result<Cow<'m, Message>> {
+    pub(super) fn read<'m>(&self, candidate: &Candidate<'m>, group: &GroupName) -> Result<Cow<'m, Message>> {
         if self.is_for_cloud_events() {
             return candidate.unwrapped();
         }
         let (message, has_warned) = (candidate.message, &self.has_warned);
         if !has_warned.load(Relaxed) && CloudEvent::is_structured(message) && !has_warned.swap(true, Relaxed) {
             tracing::warn!(
-                message_id = message.original_id, route = %self,
+                group = group.get(), message_id = message.original_id, route = %self,
                 "this route gets the whole envelope of a CloudEvent, whose fields such as `id` are not those of its data; \
                  to get the data, use `Route::cloud_event`"
             );
@@ -268,7 +269,12 @@ impl Route {
 
     /// Warns if this route takes a message by its content, although the application has given it the subject of a `later` route.
     /// A handler that passes its payload on would get it back, again and again.
-    pub(super) fn warn_if_it_hides(&self, mut later: &mut dyn Iterator<Item = &Self>, candidate: &Candidate<'_>) {
+    pub(super) fn warn_if_it_hides(
+        &self,
+        mut later: &mut dyn Iterator<Item = &Self>,
+        candidate: &Candidate<'_>,
+        group: &GroupName,
+    ) {
         if self.subject_pattern().is_some() || !looks_enqueued(candidate.message) {
             return;
         }
@@ -279,7 +285,7 @@ impl Route {
         };
         if !hidden.is_known_as_hidden.swap(true, Relaxed) {
             tracing::warn!(
-                message_id = candidate.message.original_id, route = %self, later_route = %hidden,
+                group = group.get(), message_id = candidate.message.original_id, route = %self, later_route = %hidden,
                 "a route takes an enqueued message or a timer by its content, although a later route is for its subject; if \
                  the message is meant for that one, move it up"
             );

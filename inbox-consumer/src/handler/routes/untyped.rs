@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::candidate::Candidate;
 use super::route::Route;
+use crate::handler::plan::GroupName;
 
 /// Routes that look for the type in the wrong place match nothing, so every message would be dropped in silence.
 #[derive(Default)]
@@ -14,7 +15,7 @@ pub(super) struct UntypedWarning {
 
 impl UntypedWarning {
     /// Warns once if there are routes by content, and none of them finds a value in this ignored message.
-    pub(super) fn check(&self, routes: &mut dyn Iterator<Item = &Route>, ignored: &Candidate<'_>) {
+    pub(super) fn check(&self, routes: &mut dyn Iterator<Item = &Route>, ignored: &Candidate<'_>, group: &GroupName) {
         let mut by_content = routes.filter(|route| route.subject_pattern().is_none()).peekable();
         let Some(&first) = by_content.peek() else {
             return;
@@ -23,8 +24,8 @@ impl UntypedWarning {
             return;
         }
         tracing::warn!(
-            message_id = ignored.message.original_id, subject = ignored.message.subject, route = %first,
-            found = ignored.outline(),
+            group = group.get(), message_id = ignored.message.original_id, subject = ignored.message.subject,
+            route = %first, found = ignored.outline(),
             "ignored a message in which no route can read a type, so `ignore_unknown` may drop messages that you need; check \
              the path of the routes' field, the case of their header's name, and the format of the payload. If the message \
              is not for you, name it with `ignore`"

@@ -53,6 +53,7 @@ impl<S: Transactions> Inbox<S> {
     ///
     /// If you drop the future, the current transaction behaves as in [`process`](Self::process). Parts of the batch
     /// that are already committed stay committed.
+    #[must_use = "messages can fail; acknowledge each only if its outcome allows it"]
     pub async fn process_batch<M, D, E, F>(
         &self,
         messages: &[M],
@@ -90,6 +91,7 @@ impl<S: Transactions> Inbox<S> {
     /// # Cancel safety
     ///
     /// The same as for [`process_batch`](Self::process_batch).
+    #[must_use = "messages can fail; acknowledge each only if its outcome allows it"]
     pub async fn process_batch_with<M, D, E, F>(
         &self,
         options: BatchOptions,
@@ -305,12 +307,13 @@ pub enum BatchResult {
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
 /// # let inbox = Inbox::new(MemoryInbox::new(), "billing")?;
 /// # let ids = [MessageId::new("a")?];
-/// inbox.process_batch(&ids, |id| *id, async |_tx, new| {
+/// let outcomes = inbox.process_batch(&ids, |id| *id, async |_tx, new| {
 ///     for (position, &&id) in new.iter().enumerate() {
 ///         check(id).map_err(|error| FailedAt::new([position], error))?;
 ///     }
 ///     Ok::<_, BoxError>(())
 /// }).await;
+/// assert!(outcomes.iter().all(Result::is_ok));
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]

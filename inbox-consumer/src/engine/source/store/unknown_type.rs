@@ -13,7 +13,7 @@ use inbox_core::{Error, Message, MessageId, RetryPolicy};
 use tokio::time::Instant;
 
 use crate::broker::publisher::looks_enqueued;
-use crate::engine::job::{Job, Task};
+use crate::engine::job::{Job, Task, log};
 use crate::engine::options::{Options, Sources};
 use crate::engine::outage::LogInterval;
 use crate::stored_texts::{
@@ -64,7 +64,11 @@ impl UnknownTypes {
             return Some(Task::Fail(Error::poison(text)));
         }
         if waited >= WORTH_A_WARNING && self.warnings.allows(WORTH_A_WARNING) {
-            tracing::warn!(parent: &job.span, reason = problem, "the message waits for a consumer that knows its type");
+            log::warn!(
+                job,
+                reason = problem,
+                "the message waits for a consumer that knows its type"
+            );
         }
         let pause = if waited.is_zero() && self.is_new(message.id) {
             QUICK_PAUSE

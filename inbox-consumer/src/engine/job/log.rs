@@ -1,0 +1,56 @@
+//! Warnings and errors about one message.
+//!
+//! The message's span has the level `info`, so a log with the level `warn` leaves its fields out. With a higher level, every
+//! message would pay for the span. So these events name the message themselves.
+
+use inbox_core::ConsumerGroup;
+use tracing::Span;
+
+use super::JobState;
+
+/// Like `tracing::event`, for a job.
+macro_rules! event {
+    ($level:ident, $job:expr, $($rest:tt)+) => {
+        tracing::event!(
+            parent: &$job.span,
+            tracing::Level::$level,
+            group = %$job.pending.group,
+            message_id = &*inbox_core::store::internal::cut_text(&$job.message().original_id),
+            subject = &*inbox_core::store::internal::cut_text(&$job.message().subject),
+            attempt = $job.message().attempt,
+            $($rest)+
+        )
+    };
+}
+
+/// Logs a warning about the job in its first argument.
+macro_rules! warning {
+    ($($all:tt)+) => { $crate::engine::job::log::event!(WARN, $($all)+) };
+}
+
+/// Logs an error about the job in its first argument.
+macro_rules! error {
+    ($($all:tt)+) => { $crate::engine::job::log::event!(ERROR, $($all)+) };
+}
+
+// A macro cannot be imported by the name `warn`, which is also that of an attribute.
+pub(crate) use {error, event, warning as warn};
+
+/// What a warning needs to name a message whose job has ended.
+#[derive(Clone)]
+pub(crate) struct Label {
+    pub(crate) span: Span,
+    pub(crate) group: ConsumerGroup,
+    pub(crate) message_id: String,
+}
+
+impl JobState {
+    /// Copies no text, because every delivery ends here.
+    pub(crate) fn into_label(self) -> Label {
+        Label {
+            span: self.span,
+            group: self.pending.group,
+            message_id: self.pending.message.original_id,
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! [`BypassWarning`]: notices a consumer that reaches routes only through `Handler::handle`.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use inbox_core::store::internal::cut_text;
+use inbox_core::{Message, for_consumers};
+
+use super::Routes;
+use super::candidate::Candidate;
+use super::route::{Ordering, Route};
+use crate::broker::publisher::looks_enqueued;
+use crate::engine::options::policy::Overrides;
+
+/// Such a consumer never gets the routes' plan, so all that it would do for them is missing.
+#[derive(Default)]
+pub(super) struct BypassWarning {
+    has_warned: AtomicBool,
+}
+
+impl BypassWarning {
+    /// Logs one error if a consumer is running this message, and the routes lose something.
+    pub(super) fn check<Tx, State>(&self, routes: &Routes<Tx, State>, message: &Message) {
+        if self.has_warned.load(Relaxed) {
+            return;
+        }
+        let Some(group) = for_consumers::handled_group() else {
+            return;
+        };
+        routes.group.set(&group);
+        let mut lost = Vec::new();
+        for (route, _) in &routes.table {
+            lost.extend(losses_of(route));
+        }
+        lost.extend(routes.key.is_some().then_some(ORDER));
+        lost.extend(routes.lease.is_some().then_some("the lease"));
+        lost.extend((!routes.schedules.is_empty()).then_some("schedules"));
+        if looks_enqueued(message) {
+            let candidate = Candidate::new(message);
+            if !routes.table.iter().any(|(route, _)| route.matches(&candidate)) {
+                lost.push("the wait of enqueued messages for a consumer that knows their type");
+            }
+        }
+        if !lost.is_empty() && !self.has_warned.swap(true, Relaxed) {
+            log(group.as_str(), message, lost);
+        }
+    }
+}
+
+const ORDER: &str = "ordering keys";
+
+fn losses_of(route: &Route) -> impl Iterator<Item = &'static str> {
+    let Overrides {
+        attempts,
+        backoff,
+        handler_timeout,
+    } = route.overrides;
+    let settings = [
+        (matches!(route.ordering, Ordering::By(_)), ORDER),
+        (route.has_step, "steps before the transaction"),
+        (route.rate.is_some(), "rate limits"),
+        (route.concurrency.is_some(), "caps"),
+        (attempts.is_some(), "attempts"),
+        (backoff.is_some(), "backoff"),
+        (handler_timeout.is_some(), "time limits"),
+    ];
+    settings.into_iter().filter_map(|(is_set, name)| is_set.then_some(name))
+}
+
+fn log(group: &str, message: &Message, mut lost: Vec<&str>) {
+    lost.sort_unstable();
+    lost.dedup();
+    tracing::error!(
+        group,
+        message_id = &*cut_text(&message.original_id),
+        lost = lost.join(", "),
+        "a handler calls `Routes::handle`, so the consumer ignores what the field `lost` names; give the routes \
+         themselves to the consumer, and add your own code with `Routes::around_with`"
+    );
+}
