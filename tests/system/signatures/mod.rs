@@ -1,4 +1,5 @@
-//! Tests that the compiler names the fix for each likely mistake in a handler's signature.
+//! Tests that the compiler names the fix for each likely mistake in a handler's signature, and for each ignored result
+//! that carries failures.
 
 use std::cmp::Reverse;
 use std::fs;
@@ -8,9 +9,10 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 const HANDLERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/signatures/handlers.rs");
+const RESULTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/signatures/results.rs");
 
 /// Only checks the types, against libraries that are already built.
-fn compile(library: &Path, options: &[&str]) -> Output {
+fn compile(library: &Path, file: &str, options: &[&str]) -> Output {
     let folder = tempfile::tempdir().unwrap();
     Command::new(std::env::var_os("RUSTC").unwrap_or("rustc".into()))
         .args([
@@ -18,13 +20,12 @@ fn compile(library: &Path, options: &[&str]) -> Output {
             "--crate-type=lib",
             "--emit=metadata",
             "--error-format=json",
-            "-Awarnings",
         ])
         .arg(format!("--out-dir={}", folder.path().display()))
         .arg(format!("-Ldependency={}", library.parent().unwrap().display()))
         .arg(format!("--extern=inbox={}", library.display()))
         .args(options)
-        .arg(HANDLERS)
+        .arg(file)
         .output()
         .unwrap()
 }
@@ -40,28 +41,26 @@ fn library() -> PathBuf {
     // The programs of released commits are built in the same folder.
     builds.retain(|build| built_at(build) <= built_at(&test));
     builds.sort_by_cached_key(|build| Reverse(built_at(build)));
-    let found = builds.iter().find(|build| compile(build, &[]).status.success());
-    let found = found.unwrap_or_else(|| panic!("{:?}", compile(&builds[0], &[])));
+    let found = builds
+        .iter()
+        .find(|build| compile(build, HANDLERS, &[]).status.success());
+    let found = found.unwrap_or_else(|| panic!("{:?}", compile(&builds[0], HANDLERS, &[])));
     found.clone()
 }
 
 /// Returns an error's own words. These exclude the source that it quotes, which contains the expected phrase.
 fn words(error: &Value) -> String {
     let labels = error["spans"].as_array().unwrap().iter().map(|span| &span["label"]);
-    let notes = error["children"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|note| &note["message"]);
-    let texts = [&error["message"]].into_iter().chain(labels).chain(notes);
-    texts.filter_map(Value::as_str).collect::<Vec<_>>().join("\n")
+    let own = [&error["message"]].into_iter().chain(labels).filter_map(Value::as_str);
+    let notes = error["children"].as_array().unwrap().iter().map(words);
+    own.map(String::from).chain(notes).collect::<Vec<_>>().join("\n")
 }
 
-#[test]
-fn the_error_for_each_mistake_names_the_fix() {
-    let output = String::from_utf8(compile(&library(), &["--cfg=mistakes"]).stderr).unwrap();
+/// Asserts that the first message about each line with a comment contains that comment. Returns the number of these lines.
+fn check_advice(file: &str, options: &[&str]) -> usize {
+    let output = String::from_utf8(compile(&library(), file, options).stderr).unwrap();
     let errors: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let source = fs::read_to_string(HANDLERS).unwrap();
+    let source = fs::read_to_string(file).unwrap();
     let mut checked = 0;
     for (line, number) in source.lines().zip(1..) {
         let Some((_, fix)) = line.split_once("; // ") else {
@@ -75,5 +74,15 @@ fn the_error_for_each_mistake_names_the_fix() {
         assert!(said.contains(fix), "{line}\n{said}");
         checked += 1;
     }
-    assert!(checked >= 10);
+    checked
+}
+
+#[test]
+fn the_error_for_each_mistake_names_the_fix() {
+    assert!(check_advice(HANDLERS, &["--cfg=mistakes", "-Awarnings"]) >= 20);
+}
+
+#[test]
+fn the_warning_for_each_ignored_result_names_the_fix() {
+    assert!(check_advice(RESULTS, &[]) >= 6);
 }

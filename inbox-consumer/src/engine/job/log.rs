@@ -6,8 +6,6 @@
 use inbox_core::ConsumerGroup;
 use tracing::Span;
 
-use super::JobState;
-
 /// Like `tracing::event`, for a job.
 macro_rules! event {
     ($level:ident, $job:expr, $($rest:tt)+) => {
@@ -33,7 +31,7 @@ macro_rules! error {
     ($($all:tt)+) => { $crate::engine::job::log::event!(ERROR, $($all)+) };
 }
 
-// A macro cannot be imported by the name `warn`, which is also that of an attribute.
+// A plain `use warn` would be ambiguous, because an attribute has that name.
 pub(crate) use {error, event, warning as warn};
 
 /// What a warning needs to name a message whose job has ended.
@@ -42,15 +40,4 @@ pub(crate) struct Label {
     pub(crate) span: Span,
     pub(crate) group: ConsumerGroup,
     pub(crate) message_id: String,
-}
-
-impl JobState {
-    /// Copies no text, because every delivery ends here.
-    pub(crate) fn into_label(self) -> Label {
-        Label {
-            span: self.span,
-            group: self.pending.group,
-            message_id: self.pending.message.original_id,
-        }
-    }
 }

@@ -303,6 +303,15 @@ impl JobState {
         self.conflicts.is_set_aside() || self.awaits == Some(Awaited::Space)
     }
 
+    /// Copies no text, because every delivery ends here.
+    pub(crate) fn into_label(self) -> log::Label {
+        log::Label {
+            span: self.span,
+            group: self.pending.group,
+            message_id: self.pending.message.original_id,
+        }
+    }
+
     /// Lets nothing else run beside it, and says so, because all other messages wait.
     pub(crate) fn isolate(&mut self) {
         if self.batch_limit != BatchLimit::Alone {

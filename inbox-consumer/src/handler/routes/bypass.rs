@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use inbox_core::store::internal::cut_text;
 use inbox_core::{Message, for_consumers};
 
-use super::Routes;
 use super::candidate::Candidate;
 use super::route::{Ordering, Route};
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::policy::Overrides;
+use crate::handler::plan::GroupName;
 
 /// Such a consumer never gets the routes' plan, so all that it would do for them is missing.
 #[derive(Default)]
@@ -18,29 +18,41 @@ pub(super) struct BypassWarning {
     has_warned: AtomicBool,
 }
 
+/// What routes have for all of them together.
+#[derive(Clone, Copy)]
+pub(super) struct Shared {
+    pub(super) has_key: bool,
+    pub(super) has_lease: bool,
+    pub(super) has_schedules: bool,
+}
+
 impl BypassWarning {
-    /// Logs one error if a consumer is running this message, and the routes lose something.
-    pub(super) fn check<Tx, State>(&self, routes: &Routes<Tx, State>, message: &Message) {
+    /// Logs one error if a consumer is running this message, and the routes lose something. Also tells them their group.
+    pub(super) fn check(
+        &self,
+        routes: &mut dyn Iterator<Item = &Route>,
+        shared: Shared,
+        name: &GroupName,
+        message: &Message,
+    ) {
         if self.has_warned.load(Relaxed) {
             return;
         }
         let Some(group) = for_consumers::handled_group() else {
             return;
         };
-        routes.group.set(&group);
+        name.set(&group);
+        let candidate = Candidate::new(message);
+        let mut would_wait = looks_enqueued(message);
         let mut lost = Vec::new();
-        for (route, _) in &routes.table {
+        for route in routes {
             lost.extend(losses_of(route));
+            would_wait = would_wait && !route.matches(&candidate);
         }
-        lost.extend(routes.key.is_some().then_some(ORDER));
-        lost.extend(routes.lease.is_some().then_some("the lease"));
-        lost.extend((!routes.schedules.is_empty()).then_some("schedules"));
-        if looks_enqueued(message) {
-            let candidate = Candidate::new(message);
-            if !routes.table.iter().any(|(route, _)| route.matches(&candidate)) {
-                lost.push("the wait of enqueued messages for a consumer that knows their type");
-            }
-        }
+        lost.extend(shared.has_key.then_some(ORDER));
+        lost.extend(shared.has_lease.then_some("the lease"));
+        lost.extend(shared.has_schedules.then_some("schedules"));
+        lost.extend(would_wait.then_some("the wait of enqueued messages for a consumer that knows their type"));
         if !lost.is_empty() && !self.has_warned.swap(true, Relaxed) {
             log(group.as_str(), message, lost);
         }

@@ -2,6 +2,9 @@
 //!
 //! Each trait has the lifetime of the arguments as a parameter, because only then can it say that the future is `Send`. `Shape`
 //! keeps the implementations for different numbers of arguments apart.
+//!
+//! If a future is not `Send`, no shape fits, so the compiler names the value only once the caller has named the shape. The
+//! attribute `do_not_recommend` would hide that message, and the one about a closure that captures.
 
 use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
@@ -12,7 +15,7 @@ pub(super) type Call<'a, T = ()> = BoxFuture<'a, Result<T, BoxError>>;
 /// The handler of a route: an `async fn(&mut Tx, P) -> Result<(), E>`, optionally with `&State` as its third argument and
 /// `&Message` as its fourth. `E` is any error that converts into [`BoxError`].
 #[diagnostic::on_unimplemented(
-    message = "this function is not a handler for these routes",
+    message = "this function is not a handler for these routes, or holds a value that is not `Send` across an `.await`",
     label = "expected `async fn(tx: &mut Tx, payload: P, state: &{State}) -> Result<(), BoxError>`",
     note = "write `async` before `fn`, or before a closure",
     note = "take the transaction first, as `&mut`, and with the same type as the other routes",
@@ -20,7 +23,7 @@ pub(super) type Call<'a, T = ()> = BoxFuture<'a, Result<T, BoxError>>;
     note = "take the payload second, such as `Json<T>` or `String`; for a schedule, take its time as `SystemTime`, or `(): ()`",
     note = "`&{State}` and `&Message` can follow, as references and in this order",
     note = "return `Result<(), BoxError>`, and end with `Ok(())`",
-    note = "keep no value across an `.await` that is not `Send`"
+    note = "drop an `Rc` or a `MutexGuard` before the `.await`; to see the value, call `on::<_, [(); N]>`, where N counts the arguments after the payload"
 )]
 pub trait RouteFn<'a, Tx, P, State, Shape>: Send + Sync + 'static {
     #[doc(hidden)]
@@ -30,10 +33,11 @@ pub trait RouteFn<'a, Tx, P, State, Shape>: Send + Sync + 'static {
 /// The step of a route: an `async fn(P) -> Result<T, E>`, optionally with `&State` as its second argument and `&Message` as
 /// its third.
 #[diagnostic::on_unimplemented(
-    message = "this function is not a step for these routes",
+    message = "this function is not a step for these routes, or holds a value that is not `Send` across an `.await`",
     label = "expected `async fn(payload: Json<T>, state: &{State}) -> Result<Prepared, BoxError>`",
     note = "a step is `async`, and has no transaction; `&{State}` and `&Message` can follow the payload, in this order",
-    note = "for `on_step`, return `Result<(), BoxError>`"
+    note = "for `on_step`, return `Result<(), BoxError>`",
+    note = "drop an `Rc` or a `MutexGuard` before the `.await`; to see the value, call `on_step::<_, [(); N]>`, where N counts the arguments after the payload"
 )]
 pub trait StepFn<'a, P, State, T, Shape>: Send + Sync + 'static {
     #[doc(hidden)]
@@ -43,7 +47,6 @@ pub trait StepFn<'a, P, State, T, Shape>: Send + Sync + 'static {
 /// Implements both traits for functions that take the arguments in brackets, of those before them.
 macro_rules! shape {
     ($shape:ty: $state:pat, $message:pat => [$($argument:ident: $type:ty),*]) => {
-        #[diagnostic::do_not_recommend]
         impl<'a, F, R, E, Tx: 'a, P, State: 'a> RouteFn<'a, Tx, P, State, $shape> for F
         where
             F: Fn(&'a mut Tx, P, $($type),*) -> R + Send + Sync + 'static,
@@ -55,7 +58,6 @@ macro_rules! shape {
             }
         }
 
-        #[diagnostic::do_not_recommend]
         impl<'a, F, R, E, P, State: 'a, T> StepFn<'a, P, State, T, $shape> for F
         where
             F: Fn(P, $($type),*) -> R + Send + Sync + 'static,

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 
-use self::bypass::BypassWarning;
+use self::bypass::{BypassWarning, Shared};
 use self::candidate::Candidate;
 use self::endpoint::{Direct, Endpoint, StatefulWrapperFn, Stateless, WithState, WithStep, Wrapper};
 pub use self::endpoint::{Next, WrapperFn};
@@ -351,6 +351,16 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         }))
     }
 
+    fn check_bypass(&self, message: &Message) {
+        let shared = Shared {
+            has_key: self.key.is_some(),
+            has_lease: self.lease.is_some(),
+            has_schedules: !self.schedules.is_empty(),
+        };
+        let mut routes = self.table.iter().map(|(route, _)| route);
+        self.bypass.check(&mut routes, shared, &self.group, message);
+    }
+
     fn mistake(&self) -> Option<String> {
         if self.table.iter().all(|(_, endpoint)| endpoint.is_none()) {
             return Some("there is no route with a handler; add one with `on`".into());
@@ -373,7 +383,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
     /// **Do not call this from a handler of your own.** Its consumer would not know the routes' ordering keys, steps, lease,
     /// limits, attempts and schedules, and the log has one error if they have any. Use [`Routes::around_with`] instead.
     async fn handle(&self, tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
-        self.bypass.check(self, message);
+        self.check_bypass(message);
         let stepped = self.route_step(message).await?;
         self.route_handle(tx, message, &stepped).await
     }
