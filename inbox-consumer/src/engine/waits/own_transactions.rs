@@ -58,8 +58,10 @@ impl LockTimeouts {
         }
         let failed = jobs.iter().find(|job| matches!(job.progress, Progress::Failed(_)));
         if let Some(job) = failed.or(jobs.first()) {
-            tracing::warn!(
-                parent: &job.span, ?waited, error = error.details(),
+            log::warn!(
+                job,
+                ?waited,
+                error = error.details(),
                 "transactions keep reaching their lock timeout, and each holds up a worker; trying again"
             );
         }
