@@ -54,60 +54,66 @@
 //! | authors of consumers | [`for_consumers`] |
 //! | errors | [`Error`], [`ErrorKind`] |
 
-mod checkpoint;
-mod cut;
-mod delay;
-mod early_end;
+// INTERNALS.md names the five files to read first, and says which module may import which.
+
+// Plain types.
+mod claim;
 mod error;
-mod group_state;
-mod inbox;
-pub mod input;
-mod memory;
 mod message;
-pub mod operators;
 mod outcome;
 #[doc(hidden)]
 pub mod reading;
-mod retry;
-mod signs;
+
+// What `Inbox` is built on.
 pub mod store;
 mod telemetry;
-mod timer;
 
-// Comes last, so that the documentation of `Inbox` ends with the deprecated methods.
+// The page of `Inbox` shows its methods in the order of the following modules, so it begins with claims and `process`.
+// Empty lines keep rustfmt from sorting the modules.
+mod inbox;
+
+mod upkeep;
+
+// Optional features for applications.
+mod answers;
+mod pending;
+mod timers;
+
+// Optional features for operators.
+mod checkpoints;
+mod group_state;
+pub mod operators;
+
+// For other crates and for tests.
+pub mod for_consumers;
+pub mod input;
+mod memory;
+
 mod deprecated;
 
+pub use answers::Answer;
 pub use async_trait::async_trait;
-pub use delay::Delay;
+pub use claim::{Claim, InFlight, Processed, WaitPolicy};
 #[allow(deprecated, reason = "programs still use them")]
 pub use deprecated::{
     DeadLetter, DeadLetterInfo, DeadLetterPlace, DeadLetterState, DeadLetters, RetryIf, Turn, TurnQueue,
 };
-pub use early_end::EarlyEnd;
-pub use error::{BoxError, Error, ErrorKind, Result};
-pub use inbox::Inbox;
-pub use inbox::answer::Answer;
-pub use inbox::for_consumers;
-pub use inbox::process::batch::{BatchOptions, BatchResult, FailedAt};
-pub use inbox::process::handler_error::boxed;
+pub use error::{BoxError, Delay, EarlyEnd, Error, ErrorKind, Result};
+#[doc(hidden)]
+pub use for_consumers::meter;
+pub use inbox::{BatchOptions, BatchResult, FailedAt, Inbox, RetryPolicy, boxed};
 pub use memory::{MemoryInbox, MemoryTx};
-pub use message::delivery::{Delivery, Fingerprint};
-pub use message::headers::Headers;
-pub use message::id::MessageId;
-pub use message::key::{ConsumerGroup, Key, check_name};
-pub use message::{Lease, Message};
+pub use message::{ConsumerGroup, Delivery, Fingerprint, Headers, Key, Lease, Message, MessageId, check_name};
 #[doc(no_inline)]
 pub use operators::{
     BlockedKey, Checkpoint, ErrorCount, ErrorGroups, GroupStats, PendingFilter, RetryOutcome, Revision, Scan,
     Selection, Snapshot,
 };
 pub use outcome::Outcome;
-pub use retry::RetryPolicy;
-pub use store::claim::{Claim, InFlight, Processed, WaitPolicy};
-pub use store::enqueue::{Enqueued, NewMessage};
-pub use store::health::{Finding, Health, Severity};
-pub use store::pending::message::{PendingCounts, PendingMessage, PendingState};
-pub use store::schema::{SchemaVersion, SetupProgress};
+pub use store::types::{
+    Enqueued, Finding, Health, NewMessage, PendingCounts, PendingMessage, PendingState, SchemaVersion, SetupProgress,
+    Severity,
+};
 pub use store::upkeep::{Purge, Purged, Record, RecordCounts};
 #[doc(no_inline)]
 pub use store::{
@@ -115,11 +121,8 @@ pub use store::{
     PendingChange, PurgeCursor, RecordAges, ScanPage, Scanned, Take, Transactions, Upkeep, blocking,
     duration_to_micros, duration_to_ticks, from_ticks, stored_ordering_key, to_ticks, try_tables,
 };
-pub use telemetry::counts::Counts;
-#[doc(hidden)]
-pub use telemetry::meter;
-pub use telemetry::propagation::propagate_traces;
-pub use timer::{Cancellation, Timer};
+pub use telemetry::{Counts, propagate_traces};
+pub use timers::{Cancellation, Timer};
 /// Re-exported because [`MessageId`] uses `uuid::Uuid` in its public API.
 #[doc(no_inline)]
 pub use uuid;

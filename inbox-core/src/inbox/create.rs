@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::wakeups::Wakeup;
+use super::relatives::wakeups::Wakeup;
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::{ConsumerGroup, Counts, Error, Inbox, InboxStore, Key, MessageId, Result, RetryPolicy, meter};

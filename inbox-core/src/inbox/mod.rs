@@ -1,50 +1,30 @@
-//! [`Inbox`], the type that applications use.
+//! [`Inbox`], the type that applications use, with its two ways to handle a message: `try_claim` and `process`.
+//!
+//! Each further feature is a module above this one, and adds its methods with an `impl Inbox` of its own.
 
-// The documentation shows the methods in the order of these modules. Empty lines keep rustfmt from sorting them.
-mod claim;
+// The page of `Inbox` shows its methods in the order of these modules. Empty lines keep rustfmt from sorting them.
+mod try_claim;
+
 pub(crate) mod process;
 
 mod create;
-mod upkeep;
-
-// Further methods for applications.
-pub(crate) mod answer;
-mod enqueue;
-mod lease;
-mod purge;
-mod purging;
-mod timers;
-
-// Health checks.
-mod check;
-mod probe;
-
-// Methods for operators.
-mod checkpoints;
-pub(crate) mod operators;
-pub(crate) mod pause;
 
 // These add no methods.
-mod cancellation;
-mod cancels;
-mod clock;
-pub(crate) mod conflicts;
-mod erase;
-pub mod for_consumers;
-#[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
-mod recordings;
-mod relatives;
-mod stride;
-mod wakeups;
+pub(crate) mod erase;
+pub(crate) mod relatives;
+mod retry;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use self::process::batch::{BatchOptions, BatchResult, FailedAt};
+pub use self::process::handler_error::boxed;
 use self::relatives::Relatives;
-use self::wakeups::Wakeups;
+use self::relatives::wakeups::Wakeups;
+pub use self::retry::RetryPolicy;
+use crate::ConsumerGroup;
 use crate::telemetry::counts::Counters;
-use crate::{ConsumerGroup, RetryPolicy};
 
 /// Claims and processes the messages of one consumer group, and keeps their records in a store.
 ///
@@ -62,11 +42,11 @@ use crate::{ConsumerGroup, RetryPolicy};
 /// synchronous, so claim in its transactions with `SqliteTable` instead.
 pub struct Inbox<S> {
     pub(crate) store: Arc<S>,
-    group: ConsumerGroup,
+    pub(crate) group: ConsumerGroup,
     pub(crate) retry: RetryPolicy,
     pub(crate) time_limit: Duration,
     pub(crate) counters: Arc<Counters>,
-    wakeups: Arc<Wakeups>,
+    pub(crate) wakeups: Arc<Wakeups>,
     pub(crate) relatives: Arc<Relatives>,
 }
 

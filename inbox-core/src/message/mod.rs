@@ -1,16 +1,19 @@
 //! [`Message`], a message from any broker.
 
-pub(crate) mod delivery;
-pub(crate) mod headers;
-pub(crate) mod id;
-pub(crate) mod key;
+mod delivery;
+mod headers;
+mod id;
+mod key;
 pub(crate) mod ordered;
 
 use std::cmp::Reverse;
 use std::fmt;
 use std::time::SystemTime;
 
-use crate::{Headers, MessageId};
+pub use self::delivery::{Delivery, Fingerprint};
+pub use self::headers::Headers;
+pub use self::id::MessageId;
+pub use self::key::{ConsumerGroup, Key, check_name};
 
 /// A message from any broker.
 ///

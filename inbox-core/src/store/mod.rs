@@ -20,20 +20,18 @@
 //! | **operators** | [`check`](Upkeep::check), [`groups`](Upkeep::groups), [`count_records`](Upkeep::count_records), [`count_old`](Upkeep::count_old), [`record_ages`](Upkeep::record_ages), and the methods of [`Pending`] that search and repair |
 //! | **only speed** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`commit_and_chain`](Transactions::commit_and_chain), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen), [`newest_record_age`](Upkeep::newest_record_age), [`visit_pending`](Pending::visit_pending) |
 
+// The traits.
+mod checkpoints;
+mod pending;
+pub(crate) mod upkeep;
+
+// What the traits and their implementations use.
 pub(crate) mod blocking;
-pub(crate) mod checkpoints;
-pub(crate) mod claim;
-pub(crate) mod enqueue;
-pub(crate) mod health;
+mod defaults;
+mod helpers;
 #[doc(hidden)]
 pub mod internal;
-pub(crate) mod ordering_key;
-pub(crate) mod pending;
-mod rollback;
-pub(crate) mod schema;
-pub(crate) mod ticks;
-mod unfinished_enqueues;
-pub(crate) mod upkeep;
+pub(crate) mod types;
 
 use std::error::Error as StdError;
 use std::num::NonZeroUsize;
@@ -43,16 +41,14 @@ use async_trait::async_trait;
 
 pub use self::blocking::blocking;
 pub use self::checkpoints::{CheckpointRows, CheckpointSwap, Checkpoints};
-pub use self::enqueue::EnqueueIn;
-pub use self::health::try_tables;
-pub use self::ordering_key::stored_ordering_key;
-pub use self::pending::blocker::Blocker;
-pub use self::pending::due::Due;
-pub use self::pending::operators::{KeyQueue, PendingChange, ScanPage, Scanned, change_one};
+pub use self::helpers::blocker::Blocker;
+pub use self::helpers::ordering_key::stored_ordering_key;
+pub use self::helpers::rollback::try_rollback;
+pub use self::helpers::ticks::{duration_to_micros, duration_to_ticks, from_ticks, to_ticks};
 pub use self::pending::{Acquired, Pending, Take};
-pub use self::rollback::try_rollback;
-pub use self::ticks::{duration_to_micros, duration_to_ticks, from_ticks, to_ticks};
-pub use self::unfinished_enqueues::UnfinishedEnqueues;
+pub use self::types::health::try_tables;
+pub use self::types::new_message::EnqueueIn;
+pub use self::types::{Due, KeyQueue, PendingChange, ScanPage, Scanned, UnfinishedEnqueues, change_one};
 pub use self::upkeep::{PurgeCursor, RecordAges, Upkeep};
 use crate::{Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Key, Lease, PendingMessage, Result};
 
@@ -478,7 +474,7 @@ pub trait Transactions: InboxStore {
     /// Implementations return the errors of [`Pending::park`], and [`Error::not_enqueued`] if the message is in flight
     /// or leased. That is no duplicate, because the other side may still fail.
     async fn enqueue(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        enqueue::claim_and_park(self, tx, message, delay).await
+        types::new_message::claim_and_park(self, tx, message, delay).await
     }
 
     /// Returns where the inbox notes that an enqueue in `tx` was cancelled, and where the default [`enqueue`](Self::enqueue)
@@ -507,7 +503,7 @@ pub trait Transactions: InboxStore {
         tx: &mut Self::Tx,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        enqueue::one_by_one(self, tx, messages).await
+        types::new_message::one_by_one(self, tx, messages).await
     }
 }
 

@@ -3,7 +3,7 @@
 use tracing::{Span, field};
 
 use super::propagation::{self, Fields};
-use crate::cut::cut_text;
+use crate::error::truncate::cut_text;
 use crate::reading::CloudEvent;
 use crate::{ConsumerGroup, Headers, Message};
 

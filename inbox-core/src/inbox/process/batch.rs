@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::attempts::Deadline;
 use super::failure::Failure;
-use crate::early_end::Remains;
+use crate::error::Remains;
 use crate::store::internal::fitting;
 use crate::{BoxError, Claim, Delivery, Error, Inbox, Outcome, Result, Transactions, boxed, meter};
 

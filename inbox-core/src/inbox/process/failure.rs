@@ -1,6 +1,6 @@
 //! [`Failure`]: what is known about a failed attempt.
 
-use crate::early_end::{HandlerProgress, Remains, is_early_end};
+use crate::error::{HandlerProgress, Remains, is_early_end};
 use crate::{Error, ErrorKind, RetryPolicy};
 
 /// A failed attempt to process one or more messages.

@@ -5,6 +5,6 @@ mod single;
 
 pub(crate) mod attempts;
 pub(crate) mod batch;
-pub(super) mod failure;
+pub(crate) mod failure;
 pub(crate) mod handler_error;
 mod transaction;

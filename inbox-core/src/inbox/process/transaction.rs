@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use super::attempts::Deadline;
 use super::failure::Failure;
-use crate::early_end::HandlerProgress;
-use crate::error::chain;
+use crate::error::{HandlerProgress, chain};
 use crate::store::internal::idle_limit;
 use crate::{
     Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Lease, Outcome, PendingState, Result, Transactions, meter,

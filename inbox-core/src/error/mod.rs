@@ -1,0 +1,416 @@
+//! [`Error`] and [`ErrorKind`].
+
+mod delay;
+mod early_end;
+pub(crate) mod markers;
+pub(crate) mod truncate;
+
+use std::borrow::Cow;
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::error::Error as StdError;
+use std::fmt;
+use std::sync::Arc;
+
+pub use self::delay::Delay;
+pub use self::early_end::{EarlyEnd, HandlerProgress, Remains, is_early_end};
+use self::markers::POISON;
+
+/// A `Result` with this crate's [`Error`].
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// A boxed error of any type, such as a handler's error.
+pub type BoxError = Box<dyn StdError + Send + Sync + 'static>;
+
+/// The kind of an [`Error`]. Compare kinds instead of error messages, which may change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// An id, name, URL or setting is invalid. Nothing was written.
+    InvalidInput,
+    /// The inbox's table does not exist, or its structure is not suitable. Nothing was written.
+    Schema,
+    /// The database or the broker has refused the login, or its user lacks a privilege.
+    Denied,
+    /// A lock or a connection was not available in time. Retryable.
+    Busy,
+    /// The call exceeded its time limit (see [`Inbox::with_time_limit`](crate::Inbox::with_time_limit)). Retryable.
+    TimedOut,
+    /// The transaction conflicts with another one: a deadlock, a serialization failure, or a key that changed after a
+    /// Redis `WATCH`. Retryable in a new transaction.
+    Conflict,
+    /// Another consumer is processing this message and has not committed yet. Retryable.
+    InFlight,
+    /// The server does not answer or takes no writes, or the connection broke before the commit. Retryable.
+    Unavailable,
+    /// The commit was interrupted, for example because the connection broke, so the handler's changes may or may not be
+    /// stored. Do not undo them. Retryable: if the changes are stored, the next attempt finds a duplicate.
+    OutcomeUnknown,
+    /// The handler returned [`Error::transient`]. Retryable.
+    Transient,
+    /// The transaction cannot be used or committed any more, because a statement in it failed or the handler ended it.
+    TransactionEnded,
+    /// A message with the same id but a different payload was already processed, enqueued or sent, so the producer reuses ids.
+    PayloadMismatch,
+    /// The handler returned an error, which is the [`source`](StdError::source).
+    Handler,
+    /// The handler returned [`Error::poison`], because the message can never be processed.
+    Poison,
+    /// The broker has rejected a request, or has no such stream or consumer.
+    Broker,
+    /// The store does not support this operation.
+    Unsupported,
+    /// Any other database or driver error.
+    Store,
+}
+
+impl ErrorKind {
+    /// Returns `true` if running the whole transaction again may succeed.
+    pub const fn is_retryable(self) -> bool {
+        matches!(
+            self,
+            Self::Busy
+                | Self::TimedOut
+                | Self::Conflict
+                | Self::InFlight
+                | Self::Unavailable
+                | Self::OutcomeUnknown
+                | Self::Transient
+        )
+    }
+
+    /// Returns `true` if the next message would fail for the same reason.
+    pub(crate) const fn concerns_the_store(self) -> bool {
+        matches!(
+            self,
+            Self::Schema | Self::Denied | Self::Unavailable | Self::OutcomeUnknown | Self::TimedOut
+        )
+    }
+
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::InvalidInput => "invalid input",
+            Self::Schema => "schema",
+            Self::Denied => "denied",
+            Self::Busy => "busy",
+            Self::TimedOut => "timed out",
+            Self::Conflict => "conflict",
+            Self::InFlight => "in flight",
+            Self::Unavailable => "unavailable",
+            Self::OutcomeUnknown => "outcome unknown",
+            Self::Transient => "transient",
+            Self::TransactionEnded => "transaction ended",
+            Self::PayloadMismatch => "payload mismatch",
+            Self::Handler => "handler",
+            Self::Poison => "poison",
+            Self::Broker => "broker",
+            Self::Unsupported => "unsupported",
+            Self::Store => "store",
+        }
+    }
+}
+
+impl fmt::Display for ErrorKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// The error type of this crate and of all stores. Its message says what failed and what to do.
+///
+/// Use [`kind`](Self::kind) to distinguish errors, and [`is_retryable`](Self::is_retryable) to decide whether to run
+/// the transaction again. The [`source`](StdError::source) is the original error, from the database driver or the
+/// handler. The format `{:#}` also prints the causes. Cheap to clone.
+///
+/// ```
+/// use inbox_core::{ErrorKind, MessageId};
+///
+/// let error = MessageId::new("").unwrap_err();
+/// assert_eq!(error.kind(), ErrorKind::InvalidInput);
+/// assert!(!error.is_retryable());
+/// ```
+#[derive(Clone)]
+pub struct Error {
+    kind: ErrorKind,
+    early_end: Option<EarlyEnd>,
+    has_traces: bool,
+    may_have_effects: bool,
+    /// `None` if a handler failed, because then the source says everything.
+    message: Option<Cow<'static, str>>,
+    source: Option<Arc<dyn StdError + Send + Sync + 'static>>,
+}
+
+impl Error {
+    /// Creates an error. `message` should say what failed and what to do.
+    pub fn new(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
+        Self {
+            kind,
+            early_end: None,
+            has_traces: false,
+            may_have_effects: false,
+            message: Some(message.into()),
+            source: None,
+        }
+    }
+
+    /// Creates the error of a handler that failed with `source`.
+    ///
+    /// For crates that run handlers themselves.
+    pub fn of_handler(kind: ErrorKind, source: impl Into<BoxError>) -> Self {
+        Self {
+            kind,
+            early_end: None,
+            has_traces: false,
+            may_have_effects: false,
+            message: None,
+            source: Some(Arc::from(source.into())),
+        }
+    }
+
+    /// Creates an [`ErrorKind::InvalidInput`] error that quotes the invalid value:
+    /// `invalid table name "": it is empty`.
+    pub fn invalid(what: &str, given: &str, why: impl fmt::Display) -> Self {
+        Self::new(
+            ErrorKind::InvalidInput,
+            format!("invalid {what} {}: {why}", Quoted(given)),
+        )
+    }
+
+    /// Creates an error for a handler to return when a message can never be processed, for example because it cannot be
+    /// parsed. The message is not retried.
+    ///
+    /// The handler can also return its own error type with this error as a source.
+    pub fn poison(cause: impl Into<BoxError>) -> Self {
+        let cause = cause.into();
+        Self::new(ErrorKind::Poison, format!("{POISON}: {cause}")).with_source(cause)
+    }
+
+    /// Creates an error for a handler to return when a failure is temporary, such as a timeout while calling another
+    /// service. The transaction is retried, just as it is after a deadlock.
+    ///
+    /// Temporary errors from the store's database driver are recognized without this.
+    ///
+    /// ```
+    /// # use inbox_core::{Error, Inbox, MemoryInbox, MessageId};
+    /// # async fn look_up() -> std::io::Result<u64> { Ok(7) }
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// # let inbox = Inbox::new(MemoryInbox::new(), "billing")?;
+    /// # let id = MessageId::new("order-17")?;
+    /// inbox.process(id, async |_tx| look_up().await.map_err(Error::transient)).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn transient(cause: impl Into<BoxError>) -> Self {
+        let cause = cause.into();
+        Self::new(ErrorKind::Transient, format!("temporary failure: {cause}")).with_source(cause)
+    }
+
+    /// Sets the error's source.
+    #[must_use]
+    pub fn with_source(mut self, source: impl Into<BoxError>) -> Self {
+        self.source = Some(Arc::from(source.into()));
+        self
+    }
+
+    /// Says what is stored of the transaction. For stores that return [`ErrorKind::TransactionEnded`].
+    #[must_use]
+    pub const fn with_early_end(mut self, end: EarlyEnd) -> Self {
+        self.early_end = Some(end);
+        self
+    }
+
+    /// Returns what is stored of the transaction, if it did not end as a whole and the store knows that.
+    pub const fn early_end(&self) -> Option<EarlyEnd> {
+        self.early_end
+    }
+
+    /// Says that others can see which messages a handler's commit has interrupted. Those from a broker have an
+    /// [unfinished](crate::Processed::is_unfinished) record. Those from the store are dead letters, with the token of their
+    /// lease or the next one.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_traces(mut self) -> Self {
+        self.has_traces = true;
+        self
+    }
+
+    /// Returns whether the store has called [`with_traces`](Self::with_traces).
+    #[doc(hidden)]
+    pub const fn has_traces(&self) -> bool {
+        self.has_traces
+    }
+
+    /// Says that effects of the message may be stored although it failed, so that a retry could repeat them. A consumer
+    /// makes it a dead letter that [operators have to check](crate::PendingMessage::may_have_effects).
+    #[must_use]
+    pub const fn with_possible_effects(mut self) -> Self {
+        self.may_have_effects = true;
+        self
+    }
+
+    /// Returns whether this error, or one of its causes, [says](Self::with_possible_effects) that effects of the message
+    /// may be stored.
+    pub fn may_have_effects(&self) -> bool {
+        chain(self).any(|link| link.downcast_ref::<Self>().is_some_and(|error| error.may_have_effects))
+    }
+
+    /// Appends `text` to the message.
+    pub(crate) fn and(mut self, text: fmt::Arguments<'_>) -> Self {
+        let message = self.message.take().unwrap_or_else(|| self.whole_details().into());
+        self.message = Some(format!("{message}{text}").into());
+        self
+    }
+
+    /// Returns the kind of this error.
+    pub const fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// Returns `true` if running the whole transaction again may succeed.
+    pub const fn is_retryable(&self) -> bool {
+        self.kind.is_retryable()
+    }
+
+    /// Returns the error with its causes as text, like the format `{:#}`, but without the words "the handler failed".
+    ///
+    /// Use this where all errors are from handlers. The text is never empty. For a pending message, call
+    /// [`stored_text`](Self::stored_text).
+    ///
+    /// A text with more than 4,096 bytes is cut, and keeps its beginning, its root cause and its end. `{:#}` cuts nothing.
+    pub fn details(&self) -> String {
+        self.cut(self.whole_details())
+    }
+
+    /// Limits the length of a text that contains this error with its causes.
+    pub(crate) fn cut(&self, text: String) -> String {
+        if text.len() <= truncate::LONGEST {
+            return text;
+        }
+        let root = chain(self).last().and_then(|root| text.find(&root.to_string()));
+        truncate::around_root_cause(&text, root.unwrap_or(0))
+    }
+
+    pub(crate) fn whole_details(&self) -> String {
+        let links = chain(self).filter(|link| {
+            let own = link.downcast_ref::<Self>();
+            own.is_none_or(|error| error.message.is_some())
+        });
+        let details = join(links);
+        if details.is_empty() { self.to_string() } else { details }
+    }
+
+    /// Returns the first cause of type `E`, such as the driver's error or the handler's error.
+    pub fn downcast_ref<E: StdError + 'static>(&self) -> Option<&E> {
+        chain(self).skip(1).find_map(|link| link.downcast_ref())
+    }
+}
+
+/// Iterates over an error and its causes.
+pub(crate) fn chain<'e>(error: &'e (dyn StdError + 'static)) -> impl Iterator<Item = &'e (dyn StdError + 'static)> {
+    std::iter::successors(Some(error), |&link| link.source())
+}
+
+thread_local! {
+    /// The kind of the last [`Error`] that was asked for its source.
+    static ASKED: Cell<Option<ErrorKind>> = const { Cell::new(None) };
+}
+
+/// Returns the kind of `error` if it is an [`Error`], or wraps one with `#[error(transparent)]`.
+///
+/// Such a wrapper cannot be downcast, and leaves our error out of its causes. But it forwards the call of `source`.
+pub(crate) fn own_kind(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+    ASKED.set(None);
+    let _ = error.source();
+    ASKED.take()
+}
+
+/// Joins the messages of errors with colons. Skips a message that the previous one already contains.
+fn join<'e>(errors: impl Iterator<Item = &'e (dyn StdError + 'static)>) -> String {
+    let (mut joined, mut last) = (String::new(), String::new());
+    for error in errors {
+        let text = error.to_string();
+        if !last.contains(&text) {
+            if !joined.is_empty() {
+                joined.push_str(": ");
+            }
+            joined.push_str(&text);
+            last = text;
+        }
+    }
+    joined
+}
+
+/// Formats text for an error message: in quotes, escaped, and cut after 64 characters.
+pub(crate) struct Quoted<'a>(pub(crate) &'a str);
+
+impl fmt::Display for Quoted<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.char_indices().nth(64) {
+            Some((cut, _)) => write!(f, "{:?}...", &self.0[..cut]),
+            None => write!(f, "{:?}", self.0),
+        }
+    }
+}
+
+/// `{}` prints the message. `{:#}` also prints the causes, separated by colons.
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if f.alternate() {
+            return f.write_str(&join(chain(self)));
+        }
+        f.write_str(self.message.as_deref().unwrap_or("the handler failed"))
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut debug = f.debug_struct("Error");
+        debug.field("kind", &self.kind).field("message", &self.to_string());
+        if let Some(end) = &self.early_end {
+            debug.field("early_end", end).field("has_traces", &self.has_traces);
+        }
+        if self.may_have_effects {
+            debug.field("may_have_effects", &true);
+        }
+        if let Some(source) = &self.source {
+            debug.field("source", source);
+        }
+        debug.finish()
+    }
+}
+
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        ASKED.set(Some(self.kind));
+        self.source.as_deref().map(|source| source as &(dyn StdError + 'static))
+    }
+}
+
+/// Lets functions that take `impl TryInto<T>` also accept a `T`.
+impl From<Infallible> for Error {
+    fn from(never: Infallible) -> Self {
+        match never {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alternate_format_prints_each_cause_once() {
+        let poison = Error::poison("no amount");
+        assert_eq!(format!("{poison:#}"), "the message can never be processed: no amount");
+        let inner =
+            Error::new(ErrorKind::Store, "write failed: disk full").with_source(std::io::Error::other("disk full"));
+        let outer = Error::new(ErrorKind::Handler, "the handler failed").with_source(inner);
+        assert_eq!(format!("{outer:#}"), "the handler failed: write failed: disk full");
+        assert_eq!(outer.to_string(), "the handler failed");
+    }
+
+    #[test]
+    fn downcast_finds_the_source() {
+        let error = Error::new(ErrorKind::Store, "the disk is full; free some").with_source(std::io::Error::other("x"));
+        assert_eq!(error.to_string(), "the disk is full; free some");
+        assert!(error.downcast_ref::<std::io::Error>().is_some());
+    }
+}

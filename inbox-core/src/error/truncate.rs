@@ -1,0 +1,68 @@
+//! Cuts the texts of handlers and producers, which can have any length, before they are stored or logged.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use super::markers;
+
+/// A text with more bytes is cut.
+pub(crate) const LONGEST: usize = 4_096;
+
+/// The bytes that are kept of each part. The rest of [`LONGEST`] is for the signs.
+const BEGINNING: usize = 1_536;
+const ROOT_CAUSE: usize = 1_024;
+const END: usize = 768;
+
+const GAP: &str = " […] ";
+
+/// Cuts the middle out of a text with more than 4,096 bytes.
+pub fn cut_text(text: &str) -> Cow<'_, str> {
+    if text.len() <= LONGEST {
+        return text.into();
+    }
+    [part(text, 0..BEGINNING), end(text, END)].join(GAP).into()
+}
+
+/// Like [`cut_text`], but keeps all that any version reads from a stored error.
+pub fn cut_error(text: &str) -> Cow<'_, str> {
+    if text.len() <= LONGEST {
+        return text.into();
+    }
+    around_root_cause(text, 0).into()
+}
+
+/// Cuts an error with more than [`LONGEST`] bytes, whose root cause begins at the byte `root`.
+pub(crate) fn around_root_cause(text: &str, root: usize) -> String {
+    let root_end = root + ROOT_CAUSE;
+    let mut parts = if root <= BEGINNING {
+        vec![part(text, 0..root_end.max(BEGINNING)), end(text, END)]
+    } else if root_end + END >= text.len() {
+        vec![part(text, 0..BEGINNING), end(text, END.max(text.len() - root))]
+    } else {
+        vec![part(text, 0..BEGINNING), part(text, root..root_end), end(text, END)]
+    };
+    for sign in markers::OF_EFFECTS.into_iter().chain([markers::POISON]) {
+        if !parts.iter().any(|part| part.contains(sign)) && text.contains(sign) {
+            // Not at either end, because consumers read those too.
+            parts.insert(1, sign);
+        }
+    }
+    parts.join(GAP)
+}
+
+/// Returns at most the last `bytes` of a longer text.
+pub(crate) fn end(text: &str, bytes: usize) -> &str {
+    part(text, text.len() - bytes..text.len())
+}
+
+/// Returns the whole characters within a range of bytes. It splits no escaped quote, which would change an error's pattern.
+pub(crate) fn part(text: &str, bytes: Range<usize>) -> &str {
+    let follows_backslash = |position: usize| text[..position].ends_with('\\');
+    let mut boundaries = (bytes.start..=bytes.end).filter(|position| {
+        *position == text.len() || (text.is_char_boundary(*position) && !follows_backslash(*position))
+    });
+    match (boundaries.next(), boundaries.next_back()) {
+        (Some(first), Some(last)) => &text[first..last],
+        _ => "",
+    }
+}

@@ -1,0 +1,213 @@
+//! The steps of a transaction, for authors of consumers. Applications use [`Inbox::process`] instead.
+//!
+//! These functions ignore the inbox's retry policy and time limit, and do not count messages in the [metrics](meter).
+//! Each waits ten seconds longer than the store's [`longest_wait`](Transactions::longest_wait) for an answer. They are
+//! as cancel safe as the methods of the store that they call.
+
+mod uncounted;
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+pub use crate::checkpoints::{Canary, CheckpointParts, CheckpointTable, GroupNotes};
+#[doc(hidden)]
+pub use crate::checkpoints::{DatabaseName, Evidence, Numbers, Rereadable, Unexplained, heartbeat};
+pub use crate::error::{HandlerProgress, Remains, is_early_end};
+#[doc(hidden)]
+pub use crate::inbox::erase::{erase, erase_upkeep};
+use crate::inbox::process::attempts::Deadline;
+pub use crate::inbox::relatives::Reading;
+pub use crate::inbox::relatives::wakeups::Wakeup;
+#[doc(hidden)]
+pub use crate::pending::id_conflicts::handled_group;
+pub use crate::pending::id_conflicts::{Enqueuing, OnConflict, handling};
+pub use crate::telemetry::meter;
+#[doc(hidden)]
+pub use crate::timers::handler_cancels::Cancels;
+pub use crate::upkeep::purge::background::purge_from_start;
+use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions};
+
+/// How timers and schedules are stored. Only for the crates of this project.
+#[doc(hidden)]
+pub mod timers {
+    pub use crate::timers::change::{Rest, TimerChange};
+    pub use crate::timers::check_timer_name;
+    pub use crate::timers::slot::{Content, FIRED, Recurrence, Slot, TICK, Version, whole};
+}
+
+/// How ordered ids are derived and noted. Only for the crates of this project.
+#[doc(hidden)]
+pub mod ordered {
+    pub use crate::group_state::rows::IdOrder;
+    pub use crate::message::ordered::{number_in, number_of, with_number};
+}
+
+/// The rows of a group that are no checkpoints. Only for the crates of this project.
+#[doc(hidden)]
+pub mod state {
+    pub use crate::group_state::rows::{
+        GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, LimitRow, Pause, Rows, Term, is_refusal,
+    };
+}
+
+/// Begins a transaction, and claims messages in it. Returns one answer per delivery, in the same order.
+///
+/// A delivery [with a lease](Delivery::with_lease) is [settled](crate::Pending::settle). Its answer is
+/// [`Claim::InFlight`] if the lease is lost. If an id occurs twice, the second answer is [`Claim::Duplicate`], which
+/// holds only if the transaction commits.
+///
+/// # Errors
+///
+/// Returns the errors of [`Transactions::begin`] and [`Inbox::try_claim_batch`], after a rollback.
+pub async fn begin<S: Transactions>(inbox: &Inbox<S>, deliveries: &[Delivery]) -> Result<(S::Tx, Vec<Result<Claim>>)> {
+    Ok(inbox.begin(deliveries, None, deadline(inbox)).await?)
+}
+
+/// Like [`begin`], with an [idle limit](Transactions::begin_limited) for a handler that may take `handler_time`.
+#[doc(hidden)]
+pub async fn begin_limited<S: Transactions>(
+    inbox: &Inbox<S>,
+    deliveries: &[Delivery],
+    handler_time: Duration,
+) -> Result<(S::Tx, Vec<Result<Claim>>)> {
+    Ok(inbox.begin(deliveries, Some(handler_time), deadline(inbox)).await?)
+}
+
+/// Like [`begin`], for a transaction that has [begun early](Transactions::can_begin_early) and is still empty.
+///
+/// # Errors
+///
+/// Returns the errors of [`Inbox::try_claim_batch`], after a rollback.
+pub async fn claim<S: Transactions>(
+    inbox: &Inbox<S>,
+    tx: S::Tx,
+    deliveries: &[Delivery],
+) -> Result<(S::Tx, Vec<Result<Claim>>)> {
+    Ok(inbox.claim_or_abort(tx, deliveries, deadline(inbox)).await?)
+}
+
+/// Commits a transaction.
+///
+/// # Errors
+///
+/// Returns the errors of [`Transactions::commit`], and [`ErrorKind::OutcomeUnknown`] if the store does not answer.
+pub async fn commit<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx) -> Result<()> {
+    Ok(inbox.commit(tx, deadline(inbox)).await?)
+}
+
+/// Like [`commit`], but with [`Transactions::commit_and_chain`].
+#[doc(hidden)]
+pub async fn commit_and_chain<S: Transactions>(
+    inbox: &Inbox<S>,
+    tx: S::Tx,
+    idle_limit: Duration,
+) -> Result<Option<S::Tx>> {
+    let commit = inbox.store().commit_and_chain(tx, idle_limit);
+    Ok(inbox.await_commit(commit, deadline(inbox)).await?)
+}
+
+/// Rolls back a transaction. Waits only five seconds, because the store can continue in the background.
+///
+/// # Errors
+///
+/// Returns the errors of [`Transactions::rollback`], and [`ErrorKind::Unavailable`] if the store does not answer.
+pub async fn roll_back<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx) -> Result<()> {
+    inbox.roll_back(tx).await
+}
+
+/// Waits for any other call of the store.
+///
+/// # Errors
+///
+/// Returns the error of `call`, or [`ErrorKind::Unavailable`] if the store does not answer.
+pub async fn answer<S: Transactions, T>(inbox: &Inbox<S>, call: impl Future<Output = Result<T>>) -> Result<T> {
+    deadline(inbox).answer(call, ErrorKind::Unavailable).await
+}
+
+/// Returns the record of a message if the message is not pending.
+///
+/// # Errors
+///
+/// Returns the errors of [`begin`], and [`ErrorKind::Unsupported`] if the store does not keep pending messages.
+pub async fn find_processed<S: Transactions>(inbox: &Inbox<S>, delivery: Delivery) -> Result<Option<Processed>> {
+    answer(inbox, inbox.find_processed(delivery)).await
+}
+
+/// Runs `work` for any time, and keeps renewing the leases for `duration`. If all are lost, drops `work` and returns
+/// `None`. Applications use [`Inbox::process_leased`] instead.
+///
+/// If you drop the future, the leases are released in the background. Requires a tokio runtime.
+pub async fn renew_during<S: Transactions, T>(
+    inbox: &Inbox<S>,
+    leases: &[Lease],
+    duration: Duration,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    inbox.renew_during(leases, duration, work).await
+}
+
+/// Ends leases without counting their attempts.
+///
+/// # Errors
+///
+/// Returns the errors of [`Pending::release_batch`](crate::Pending::release_batch). The leases then expire.
+pub async fn release<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Result<()> {
+    let leases = Lease::newest(leases.to_vec());
+    let released = inbox.pending()?.release_batch(inbox.group(), &leases);
+    answer(inbox, released).await.map(drop)
+}
+
+/// Ends leases without counting their attempts, and makes the messages due after `delay`. Returns how many were valid.
+///
+/// # Errors
+///
+/// Returns the errors of [`Pending::postpone_batch`](crate::Pending::postpone_batch). The leases then expire.
+pub async fn postpone<S: Transactions>(
+    inbox: &Inbox<S>,
+    leases: &[Lease],
+    reason: &str,
+    delay: Duration,
+) -> Result<usize> {
+    let leases = Lease::newest(leases.to_vec());
+    let postponed = inbox.pending()?.postpone_batch(inbox.group(), &leases, reason, delay);
+    Ok(answer(inbox, postponed)
+        .await?
+        .into_iter()
+        .filter(|is_valid| *is_valid)
+        .count())
+}
+
+/// Deletes taken messages whose work was outside the store.
+///
+/// # Errors
+///
+/// Returns the errors of [`Transactions::finish_batch`].
+pub async fn finish<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Result<()> {
+    let leases = Lease::newest(leases.to_vec());
+    answer(inbox, inbox.store().finish_batch(inbox.group(), &leases)).await
+}
+
+/// Returns whether an operator has [paused](Inbox::pause) the inbox's group.
+///
+/// # Errors
+///
+/// Returns the same errors as [`Inbox::pause`], also if the table is missing.
+pub async fn is_paused<S: Transactions>(inbox: &Inbox<S>) -> Result<bool> {
+    Ok(answer(inbox, inbox.read_pause(state::Pause::OfGroup)).await?.is_some())
+}
+
+/// Subscribes to hints that this process has enqueued messages for the inbox's group.
+pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
+    inbox.wakeups.subscribe(inbox.group())
+}
+
+/// Notes that a consumer of the inbox reads `source`. Warns if another consumer of its group, on a clone of the inbox, reads
+/// something else.
+pub fn reading<S: Transactions>(inbox: &Inbox<S>, source: &str) -> Reading {
+    inbox.relatives.read(inbox.group(), source)
+}
+
+fn deadline<S: Transactions>(inbox: &Inbox<S>) -> Deadline {
+    Deadline::after(Duration::MAX, inbox.store().longest_wait())
+}

@@ -1,0 +1,126 @@
+//! Counts the messages that failed for the same reason.
+
+use std::collections::HashMap;
+use std::time::SystemTime;
+
+use crate::error::markers::POISON;
+use crate::input::short;
+use crate::{Inbox, Pending, PendingFilter, PendingMessage, PendingState, Result, Snapshot};
+
+/// The number of patterns to keep in memory, unless the caller asks for more.
+const PATTERNS: usize = 5_000;
+
+/// Dead letters with similar errors.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ErrorCount {
+    /// The [pattern](PendingMessage::error_pattern) of their errors.
+    pub pattern: String,
+    /// The first line of one of the errors, cut after 300 characters.
+    pub example: String,
+    /// The number of dead letters.
+    pub count: u64,
+    /// When the first of these messages failed for the first time.
+    pub oldest: SystemTime,
+    /// Names exactly the messages that were counted.
+    pub snapshot: Snapshot,
+}
+
+impl ErrorCount {
+    /// Returns whether these messages can never be processed. See [`PendingMessage::is_poison`].
+    pub fn is_poison(&self) -> bool {
+        self.pattern.contains(POISON) || self.example.contains(POISON)
+    }
+}
+
+/// The result of [`Inbox::group_errors`].
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct ErrorGroups {
+    /// The errors, the most frequent one first.
+    pub groups: Vec<ErrorCount>,
+    /// The number of messages with other errors.
+    pub left_out: u64,
+}
+
+/// # For operators: messages by error
+impl<S: Pending> Inbox<S> {
+    /// Groups the dead letters by error, the most frequent error first. Returns all groups, however many there are.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::scan_pending`].
+    #[deprecated(note = "use `group_errors`, with a filter for `PendingState::Dead`")]
+    pub async fn count_errors(&self) -> Result<Vec<ErrorCount>> {
+        let dead = PendingFilter::new().state(PendingState::Dead);
+        Ok(self.group_errors(&dead, usize::MAX).await?.groups)
+    }
+
+    /// Groups the messages that match by error, and returns the `limit` largest groups.
+    ///
+    /// The memory does not grow with the number of messages. All counts are exact, but among more than 5,000 groups, those
+    /// with less than one in 5,000 messages may be left out in favour of smaller ones.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scan::next`](crate::Scan::next).
+    pub async fn group_errors(&self, filter: &PendingFilter, limit: usize) -> Result<ErrorGroups> {
+        let (mut scan, mut tally, mut is_exact) = (self.scan(filter), Tally::default(), true);
+        while let Some(pending) = scan.next().await? {
+            if tally.groups.len() > limit.max(PATTERNS) {
+                tally.drop_rare();
+                is_exact = false;
+            }
+            tally.add(pending.error_pattern(), &pending);
+        }
+        if !is_exact {
+            tally = self.count_again(filter, &tally.groups).await?;
+        }
+        let mut groups: Vec<ErrorCount> = tally.groups.into_values().collect();
+        groups.sort_by(|a, b| b.count.cmp(&a.count).then_with(|| a.pattern.cmp(&b.pattern)));
+        groups.truncate(limit);
+        let left_out = tally.total - groups.iter().map(|group| group.count).sum::<u64>();
+        Ok(ErrorGroups { groups, left_out })
+    }
+
+    async fn count_again(&self, filter: &PendingFilter, frequent: &HashMap<String, ErrorCount>) -> Result<Tally> {
+        let (mut scan, mut tally) = (self.scan(filter), Tally::default());
+        while let Some(pending) = scan.next().await? {
+            match pending.error_pattern() {
+                pattern if frequent.contains_key(&pattern) => tally.add(pattern, &pending),
+                _ => tally.total += 1,
+            }
+        }
+        Ok(tally)
+    }
+}
+
+#[derive(Default)]
+struct Tally {
+    groups: HashMap<String, ErrorCount>,
+    total: u64,
+}
+
+impl Tally {
+    fn add(&mut self, pattern: String, pending: &PendingMessage) {
+        let group = self.groups.entry(pattern).or_insert_with_key(|pattern| ErrorCount {
+            pattern: pattern.clone(),
+            example: short(pending.error_line()),
+            count: 0,
+            oldest: pending.created_at,
+            snapshot: Snapshot::default(),
+        });
+        group.count += 1;
+        group.oldest = group.oldest.min(pending.created_at);
+        group.snapshot = group.snapshot.merge(Snapshot::of(pending));
+        self.total += 1;
+    }
+
+    /// Takes one message from each group, which frequent errors survive (the algorithm of Misra and Gries).
+    fn drop_rare(&mut self) {
+        self.groups.retain(|_, group| {
+            group.count -= 1;
+            group.count > 0
+        });
+    }
+}

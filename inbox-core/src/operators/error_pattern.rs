@@ -1,0 +1,161 @@
+//! Takes the values out of an error, so that what remains names its cause.
+
+use std::borrow::Cow;
+
+use crate::PendingMessage;
+use crate::error::truncate;
+
+/// The length after which a pattern is cut, in bytes. It must fit into a URL.
+const LONGEST: usize = 300;
+
+/// Only this many bytes at each end of a line are read. Earlier versions have stored errors of any length.
+const READ: usize = 8_192;
+
+/// After these words, a short number is a part of the cause.
+const BEFORE_CODES: [&str; 5] = ["http", "status", "code", "error", "errno"];
+
+/// After these words, a quoted name is a part of the cause.
+const BEFORE_NAMES: [&str; 5] = ["field", "column", "constraint", "relation", "table"];
+
+impl PendingMessage {
+    /// Returns the first line of the error, with `*` instead of what varies between messages: quoted text, words that
+    /// contain a digit, mail addresses, and the paths of URLs. So errors with one cause have the same pattern.
+    ///
+    /// A value stays if the word before it says that it names the cause, as in `HTTP 503` or `column "amount"`. Long
+    /// patterns are cut after about 300 bytes.
+    pub fn error_pattern(&self) -> String {
+        let line = without_quoted(&both_ends(self.error_line()));
+        let is_value = |before: &str, word: &str| word.len() > 3 || !ends_with_one_of(before, &BEFORE_CODES);
+        without_lists(&without_numbers(&without_addresses(&line), is_value))
+    }
+
+    /// Returns the error's pattern, and then those of earlier versions, which kept more. Scripts may still contain them.
+    pub(super) fn error_patterns(&self) -> impl Iterator<Item = String> {
+        let line = both_ends(self.error_line());
+        let earlier = [without_addresses(&line).into_owned(), line.into_owned()].into_iter();
+        std::iter::once(self.error_pattern())
+            .chain(earlier.map(|line| without_numbers(&line, |_, word| word.len() > 3)))
+    }
+}
+
+/// The end closes the quote of a long value, and often names the cause.
+fn both_ends(line: &str) -> Cow<'_, str> {
+    if line.len() <= 2 * READ {
+        return line.into();
+    }
+    [truncate::part(line, 0..READ), truncate::end(line, READ)]
+        .concat()
+        .into()
+}
+
+fn ends_with_one_of(text: &str, words: &[&str]) -> bool {
+    let text = text.trim_end_matches([' ', ':', '=', '(']);
+    let last = text.rsplit(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
+    words.iter().any(|word| word.eq_ignore_ascii_case(last))
+}
+
+fn without_quoted(line: &str) -> String {
+    let (mut pattern, mut rest) = (String::new(), line);
+    // The limit keeps a long line with many open quotes from being searched again for each.
+    let mut open_quotes = 0;
+    while let Some(first) = rest.chars().next() {
+        rest = &rest[first.len_utf8()..];
+        // An apostrophe inside a word begins no quote.
+        let may_begin = open_quotes < 10 && (first != '\'' || !pattern.ends_with(char::is_alphanumeric));
+        let quote = closing_quote(first).filter(|_| may_begin);
+        let end = quote.and_then(|quote| end_of_quoted(rest, quote));
+        open_quotes += usize::from(quote.is_some() && end.is_none());
+        let is_name = end.is_some() && ends_with_one_of(&pattern, &BEFORE_NAMES);
+        pattern.push(first);
+        if let Some((quote, end)) = quote.zip(end) {
+            pattern.push_str(if is_name { &rest[..end] } else { "*" });
+            pattern.push(quote);
+            rest = &rest[end + quote.len_utf8()..];
+        }
+    }
+    pattern
+}
+
+const fn closing_quote(opening: char) -> Option<char> {
+    match opening {
+        '"' | '\'' | '`' => Some(opening),
+        '“' => Some('”'),
+        '‘' => Some('’'),
+        '«' => Some('»'),
+        _ => None,
+    }
+}
+
+/// Returns where the closing quote is. One after a backslash or before a letter belongs to the value.
+fn end_of_quoted(text: &str, quote: char) -> Option<usize> {
+    let mut characters = text.char_indices();
+    while let Some((index, character)) = characters.next() {
+        if character == '\\' {
+            characters.next();
+        } else if character == quote && !characters.as_str().starts_with(char::is_alphanumeric) {
+            return Some(index);
+        }
+    }
+    None
+}
+
+fn without_addresses(line: &str) -> Cow<'_, str> {
+    if !line.contains(['@', '/']) {
+        return line.into();
+    }
+    let is_separator = |c: char| c.is_whitespace() || "\"`<>()[]{},;".contains(c);
+    let mut pattern = String::new();
+    for part in line.split_inclusive(is_separator) {
+        let word = part.trim_end_matches(|c| is_separator(c) || ".:!?'".contains(c));
+        match variable_part(word) {
+            Some(start) => pattern.extend([&word[..start], "*", &part[word.len()..]]),
+            None => pattern.push_str(part),
+        }
+    }
+    pattern.into()
+}
+
+/// Returns where a mail address or the path of a URL begins. The host of a URL stays, because it says what has failed.
+fn variable_part(word: &str) -> Option<usize> {
+    if let Some((_, address)) = word.split_once("://") {
+        let (_, path) = address.split_once(['/', '?'])?;
+        return Some(word.len() - path.len());
+    }
+    let (before, domain) = word.split_once('@')?;
+    let name = before.rsplit(['=', ':']).next()?.trim_start_matches('\'');
+    (!name.is_empty() && domain.starts_with(char::is_alphanumeric)).then(|| before.len() - name.len())
+}
+
+/// Replaces the words with a digit that are values. `is_value` gets the pattern so far, and the word.
+fn without_numbers(line: &str, is_value: impl Fn(&str, &str) -> bool) -> String {
+    let in_word = |c: char| c.is_alphanumeric() || c == '-';
+    let mut pattern = String::new();
+    for part in line.split_inclusive(|c| !in_word(c)) {
+        if pattern.len() > LONGEST {
+            pattern.push('…');
+            break;
+        }
+        let word = part.trim_end_matches(|c| !in_word(c));
+        let varies = word.contains(|c: char| c.is_ascii_digit()) && is_value(&pattern, word) || word.len() > LONGEST;
+        pattern.push_str(if varies { "*" } else { word });
+        pattern.push_str(&part[word.len()..]);
+    }
+    pattern
+}
+
+/// Makes one value of those with a varying number of parts, such as `12.50`, `10:30:05` and `1, 2, 3`.
+fn without_lists(pattern: &str) -> String {
+    let mut pattern = pattern.to_owned();
+    for (list, one) in [
+        ("*.*", "*"),
+        ("*:*", "*"),
+        ("*,*", "*"),
+        ("*, *", "*"),
+        (r#""*", "*""#, r#""*""#),
+    ] {
+        while pattern.contains(list) {
+            pattern = pattern.replace(list, one);
+        }
+    }
+    pattern
+}

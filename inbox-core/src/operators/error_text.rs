@@ -1,0 +1,33 @@
+//! What the error of a pending message tells.
+
+use crate::PendingMessage;
+use crate::error::markers::POISON;
+
+impl PendingMessage {
+    /// Returns whether the last attempt failed with [`Error::poison`](crate::Error::poison), so that a retry only helps
+    /// after a change of the handler.
+    pub fn is_poison(&self) -> bool {
+        self.error.contains(POISON)
+    }
+
+    pub(super) fn error_line(&self) -> &str {
+        self.error.lines().next().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Message, MessageId, PendingState};
+
+    /// The handler can return the error inside an error of its own.
+    #[test]
+    fn poison_is_recognized_behind_another_error() {
+        let id = MessageId::new("order-17").unwrap();
+        let group = "billing".try_into().unwrap();
+        let mut message = PendingMessage::new(group, Message::new(id, ""), PendingState::Dead);
+        assert!(!message.is_poison());
+        message.error = format!("cannot bill: {}", crate::Error::poison("no amount"));
+        assert!(message.is_poison());
+    }
+}

@@ -1,0 +1,32 @@
+//! For authors of tools for operators: filters, selections and statistics. The command and the web page are built on them.
+//!
+//! Start with [`PendingFilter`], [`Selection`] and [`Inbox::apply`](crate::Inbox::apply).
+
+// Comes first, so that the page of `Inbox` shows the methods for one message before those for many.
+mod single;
+
+mod blocked;
+mod change;
+mod error_groups;
+mod error_pattern;
+mod error_text;
+mod export;
+mod filter;
+mod repair;
+mod retry_outcome;
+mod search;
+mod selection;
+mod stats;
+
+pub use self::blocked::BlockedKey;
+pub use self::error_groups::{ErrorCount, ErrorGroups};
+pub use self::filter::PendingFilter;
+pub use self::retry_outcome::RetryOutcome;
+pub use self::search::Scan;
+pub use self::selection::{Selection, Snapshot};
+pub use self::stats::GroupStats;
+pub use crate::checkpoints::{Anchor, Checkpoint, FormerFilter, Ranges, Sharding, Unsurveyed};
+pub use crate::group_state::Hold;
+pub use crate::store::types::Revision;
+pub use crate::timers::slot::TimerRequest;
+pub use crate::timers::{ScheduleRuns, TimerInfo, TimerPage};

@@ -1,0 +1,97 @@
+//! What a retry has achieved.
+
+use std::collections::HashSet;
+use std::fmt;
+
+use crate::error::truncate::cut_text;
+use crate::{Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Result};
+
+/// What has happened to messages since an operator [retried](Inbox::retry_checked) them. Its [`Display`](fmt::Display) form is
+/// text such as `3 processed, 1 failed again: HTTP 503`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct RetryOutcome {
+    /// Messages that were processed.
+    pub processed: u64,
+    /// Messages that consumers are processing.
+    pub running: u64,
+    /// Messages that no consumer has taken yet.
+    pub waiting: u64,
+    /// Messages that failed again.
+    pub failed: u64,
+    /// Messages that an operator has discarded since then.
+    pub discarded: u64,
+    /// The first line of one of the new errors. Empty if no message failed again.
+    pub error: String,
+}
+
+impl RetryOutcome {
+    /// Returns whether the outcome of some messages is not known yet.
+    pub const fn is_open(&self) -> bool {
+        self.running + self.waiting > 0
+    }
+
+    fn add(&mut self, pending: &PendingMessage) {
+        match pending.state {
+            // A retry resets the attempts.
+            PendingState::Waiting if pending.message.attempt == 0 => self.waiting += 1,
+            PendingState::Running | PendingState::Leased => self.running += 1,
+            PendingState::Discarded => self.discarded += 1,
+            PendingState::Waiting | PendingState::Dead => {
+                self.failed += 1;
+                self.error = cut_text(pending.error_line()).into_owned();
+            }
+        }
+    }
+}
+
+impl fmt::Display for RetryOutcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counts = [
+            (self.processed, "processed"),
+            (self.running, "running"),
+            (self.waiting, "still waiting"),
+            (self.discarded, "discarded"),
+            (self.failed, "failed again"),
+        ];
+        let counts = counts.iter().filter(|(count, _)| *count > 0);
+        let counts: Vec<String> = counts.map(|(count, what)| format!("{count} {what}")).collect();
+        f.write_str(&counts.join(", "))?;
+        if self.error.is_empty() {
+            return Ok(());
+        }
+        write!(f, ": {}", self.error)
+    }
+}
+
+/// # For operators: the outcome of a retry
+impl<S: Pending> Inbox<S> {
+    /// Returns what has happened to these messages since they were [retried](Self::retry_checked).
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::find_pending`] and [`Pending::scan_pending`].
+    pub async fn retry_outcome(&self, ids: &[MessageId]) -> Result<RetryOutcome> {
+        /// Up to this number, looking messages up is cheaper than reading the whole group.
+        const FEW: usize = 100;
+        let mut outcome = RetryOutcome::default();
+        if ids.len() <= FEW {
+            for id in ids {
+                if let Some(pending) = self.find_pending(*id).await? {
+                    outcome.add(&pending);
+                }
+            }
+        } else {
+            let ids: HashSet<&MessageId> = ids.iter().collect();
+            let mut scan = self.scan(&PendingFilter::new());
+            while let Some(pending) = scan.next().await? {
+                if ids.contains(&pending.message.id) {
+                    outcome.add(&pending);
+                }
+            }
+        }
+        let left = outcome.running + outcome.waiting + outcome.discarded + outcome.failed;
+        outcome.processed = (ids.len() as u64).saturating_sub(left);
+        Ok(outcome)
+    }
+}

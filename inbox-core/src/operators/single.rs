@@ -1,0 +1,100 @@
+//! Lists pending messages, and retries or discards one of them.
+
+#[cfg(doc)]
+use crate::Selection;
+use crate::{
+    Error, ErrorKind, Inbox, MessageId, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Result,
+    Revision,
+};
+
+/// # For operators: inspecting and retrying pending messages
+impl<S: Pending> Inbox<S> {
+    /// Returns a page of pending messages, oldest first, without headers and payloads.
+    ///
+    /// If `state` is given, such as [`PendingState::Dead`], returns only messages in that state. `after` is the last
+    /// message of the previous page.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::list_pending`].
+    pub async fn list_pending(
+        &self,
+        state: impl Into<Option<PendingState>> + Send,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        self.store.list_pending(self.group(), state.into(), after, limit).await
+    }
+
+    /// Returns a pending message with its headers and payload.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::find_pending`].
+    pub async fn find_pending(&self, id: MessageId) -> Result<Option<PendingMessage>> {
+        self.store.find_pending(&self.key(id)).await
+    }
+
+    /// Counts the pending messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::count_pending`].
+    pub async fn count_pending(&self) -> Result<PendingCounts> {
+        self.store.count_pending(self.group()).await
+    }
+
+    /// Retries a dead letter, a waiting message or a [discarded](Self::discard) one now. A consumer of the group
+    /// processes it, and its attempts start again at 1. Returns `false` if there is no such message.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the message [may have effects](PendingMessage::may_have_effects), and the
+    /// errors of [`Pending::change_batch`]. To retry such a message after you have undone its effects, see
+    /// [`Selection::effects_checked`].
+    pub async fn retry_checked(&self, id: MessageId) -> Result<bool> {
+        let change = PendingChange::Retry;
+        let Some(pending) = self
+            .find_pending(id)
+            .await?
+            .filter(|pending| change.applies_to(pending))
+        else {
+            return Ok(false);
+        };
+        if pending.may_have_effects() {
+            let problem = "the message was not retried, because some of its effects may be stored, and would be repeated; \
+                           complete them by hand, and discard the message";
+            return Err(Error::new(ErrorKind::InvalidInput, problem));
+        }
+        // By its revision, because it may run and fail in another way meanwhile.
+        let changed = self
+            .store
+            .change_batch(self.group(), change, &[Revision::from(&pending)])
+            .await?;
+        Ok(changed == [true])
+    }
+
+    /// Like [`retry_checked`](Self::retry_checked), but also retries a message that
+    /// [may have effects](PendingMessage::may_have_effects).
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::retry`].
+    #[deprecated = "can repeat effects; call `retry_checked`"]
+    pub async fn retry(&self, id: MessageId) -> Result<bool> {
+        self.store.retry(&self.key(id)).await
+    }
+
+    /// Gives up a dead letter or a waiting message. Consumers no longer process it, and redeliveries are duplicates.
+    /// Returns `false` if there is no such message.
+    ///
+    /// To undo this, [restore](Self::restore) the message. This is possible until a [purge](Self::purge) deletes the
+    /// message, which is when it was discarded longer ago than the purge keeps records.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::discard`].
+    pub async fn discard(&self, id: MessageId) -> Result<bool> {
+        self.store.discard(&self.key(id)).await
+    }
+}

@@ -1,0 +1,160 @@
+//! Statistics of all groups.
+
+use std::time::{Duration, SystemTime};
+
+use crate::checkpoints::operators::{Shards, read_table};
+use crate::checkpoints::{Canary, CheckpointTable};
+use crate::{
+    ConsumerGroup, ErrorKind, Inbox, Message, MessageId, Pending, PendingCounts, PendingFilter, PendingMessage,
+    PendingState, RecordCounts, Result, Upkeep,
+};
+
+/// The number of messages to read at once.
+const PAGE: u32 = 1_000;
+
+/// The numbers of records and pending messages of a group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupStats {
+    /// The consumer group.
+    pub group: ConsumerGroup,
+    /// The records of messages, without those that checkpoints add.
+    pub records: RecordCounts,
+    /// The pending messages.
+    pub pending: PendingCounts,
+    /// The messages that were processed in each of the last minutes, newest first. Unlike
+    /// [`RecordCounts::per_minute`], this leaves out pending messages. Only [`Inbox::group_stats`] fills it.
+    pub done_per_minute: Vec<u64>,
+    /// The messages that became pending in these minutes, have failed, and are still not processed.
+    pub failed_per_minute: Vec<u64>,
+}
+
+impl GroupStats {
+    /// Returns the number of processed messages.
+    pub const fn done(&self) -> u64 {
+        // These messages have a record, although they are not processed.
+        let pending = &self.pending;
+        let others = pending.waiting + pending.running + pending.dead + pending.discarded;
+        self.records.total.saturating_sub(others)
+    }
+}
+
+/// # For operators: statistics
+impl<S: Upkeep + Pending> Inbox<S> {
+    /// Counts the records and pending messages of **every group** in the store. The groups are in alphabetical order.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Upkeep::groups`], [`Upkeep::count_records`] and [`Pending::count_pending`].
+    pub async fn stats(&self) -> Result<Vec<GroupStats>> {
+        let mut stats = Vec::new();
+        for group in self.groups().await? {
+            stats.push(self.for_group(group)?.group_stats(0).await?);
+        }
+        Ok(stats)
+    }
+
+    /// Counts the records and pending messages of the inbox's group, and what was done or has failed in each of the last
+    /// `minutes`, at most 60.
+    ///
+    /// This reads the messages that became pending in these minutes, and if there are 1,000 or more, all pending
+    /// messages. It assumes that this machine's clock agrees with the store's.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Upkeep::count_records`], [`Pending::count_pending`], [`Pending::list_pending`] and
+    /// [`Pending::scan_pending`].
+    pub async fn group_stats(&self, minutes: u8) -> Result<GroupStats> {
+        let now = SystemTime::now();
+        let mut stats = GroupStats {
+            group: self.group().clone(),
+            records: self.store.count_records(self.group()).await?,
+            pending: self.count_pending().await?,
+            done_per_minute: Vec::new(),
+            failed_per_minute: Vec::new(),
+        };
+        for age in self.ages_without_message().await? {
+            let records = &mut stats.records;
+            records.total = records.total.saturating_sub(1);
+            let minute = usize::try_from(age.as_secs() / 60).unwrap_or(usize::MAX);
+            if let Some(count) = records.per_minute.get_mut(minute) {
+                *count = count.saturating_sub(1);
+            }
+        }
+        let (mut unfinished, mut failed) = (RecordCounts::default(), RecordCounts::default());
+        if minutes > 0 && stats.done() < stats.records.total {
+            let start = now - Duration::from_secs(60 * u64::from(minutes.min(60)));
+            self.each_pending_since(start, |pending| {
+                unfinished.add(pending.created_at, now);
+                if pending.state == PendingState::Dead || !pending.error.is_empty() {
+                    failed.add(pending.created_at, now);
+                }
+            })
+            .await?;
+        }
+        // The store has counted a moment later, so it may have put a record into the minute before.
+        let mut surplus = 0;
+        for minute in 0..usize::from(minutes.min(60)) {
+            let (records, unfinished) = (
+                stats.records.per_minute[minute],
+                unfinished.per_minute[minute] + surplus,
+            );
+            surplus = unfinished.saturating_sub(records);
+            let done = records.saturating_sub(unfinished).min(stats.done());
+            stats.done_per_minute.push(done);
+            stats.failed_per_minute.push(failed.per_minute[minute]);
+        }
+        Ok(stats)
+    }
+
+    /// Returns the ages of the records that checkpoints have added: the canaries and the seal. Statistics also work where
+    /// checkpoints cannot be read.
+    async fn ages_without_message(&self) -> Result<Vec<Duration>> {
+        let (shards, mut ages) = (Shards::of(self.store()), Vec::new());
+        let shards = shards.each();
+        for &shard in &shards {
+            let Ok(Some(table)) = read_table(shard, self.group()).await else {
+                continue;
+            };
+            let canaries = table.notes().unwrap_or_default().canaries;
+            let mut ids: Vec<_> = canaries.iter().map(Canary::id).collect();
+            ids.push(CheckpointTable::seal_id());
+            // Shards use the same ids, and write them at about the same time. `find` returns the record of any shard.
+            if shards.len() > 1 {
+                ids = shard.may_have_records(self.group(), &ids).await?;
+            }
+            for id in ids {
+                let at = self.find(id).await?.and_then(|record| record.processed_at);
+                ages.extend(at.map(|at| table.now().duration_since(at).unwrap_or_default()));
+            }
+        }
+        Ok(ages)
+    }
+
+    /// Visits the pending messages that have a record, and were created since `start`.
+    async fn each_pending_since(&self, start: SystemTime, mut visit: impl FnMut(&PendingMessage) + Send) -> Result<()> {
+        let mut visit = |pending: &PendingMessage| {
+            if pending.state != PendingState::Leased {
+                visit(pending);
+            }
+        };
+        match self.store.visit_pending(self.group(), start, &mut visit).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {}
+            visited => return visited,
+        }
+        let any = Message::new(MessageId::new("any")?, []);
+        let mut after = PendingMessage::new(self.group().clone(), any, PendingState::Dead);
+        after.created_at = start;
+        let page = self.list_pending(None::<PendingState>, Some(&after), PAGE).await?;
+        if page.len() < PAGE as usize {
+            page.iter().for_each(visit);
+            return Ok(());
+        }
+        // Some stores sort the whole group for each page of a list, but a scan reads it once.
+        let mut scan = self.scan(&PendingFilter::new().since(start));
+        while let Some(pending) = scan.next().await? {
+            visit(&pending);
+        }
+        Ok(())
+    }
+}

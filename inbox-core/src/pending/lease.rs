@@ -1,0 +1,217 @@
+//! [`Inbox::process_leased`], for work outside a transaction by one consumer at a time.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use crate::inbox::process::attempts::YEAR;
+use crate::inbox::process::failure::Failure;
+use crate::{
+    Acquired, BoxError, Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Key, Lease, Outcome, Pending, Result,
+    Transactions, meter,
+};
+
+/// # For applications: effects outside the database
+impl<S: Transactions> Inbox<S> {
+    /// Processes a message in two steps: runs `work` under a lease and outside a transaction, then runs `handler` with
+    /// the result in a transaction.
+    ///
+    /// Use this for effects outside the database, such as payments. Only one consumer at a time runs `work` for a
+    /// message: the inbox renews the [`Lease`] while `work` runs, and drops `work` if the lease is lost. `work` can
+    /// still run **more than once**, because the process can crash between the payment and the commit. So pass the
+    /// message id to the payment service as an idempotency key.
+    ///
+    /// Taking the lease and the transaction each have the same retries and time limit as [`process`](Self::process).
+    /// `work` has no time limit.
+    ///
+    /// Process all messages of a group either with this method or with `process`, because `process` does not check for
+    /// leases.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use inbox_core::{BoxError, Inbox, Lease, MemoryInbox, MessageId};
+    /// # async fn pay(idempotency_key: MessageId, attempt: u32) -> Result<u64, BoxError> { Ok(7) }
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// let inbox = Inbox::new(MemoryInbox::with_state(Vec::new()), "payments")?;
+    /// let id = MessageId::new("order-17")?;
+    /// let work = async |lease: Lease| pay(lease.id, lease.attempt).await;
+    /// let outcome = inbox.process_leased(id, Duration::from_secs(30), work, async |tx, &receipt| {
+    ///     tx.apply(move |receipts| receipts.push(receipt));
+    ///     Ok::<_, BoxError>(())
+    /// }).await?;
+    /// assert!(outcome.may_acknowledge());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the lease is released in the background.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`process`](Self::process), for both steps. After an error, the lease is released, so that
+    /// a redelivery can start immediately. Returns [`ErrorKind::Unsupported`] if the store does not keep [pending
+    /// messages](Pending).
+    pub async fn process_leased<T, U, E, F, W, H>(
+        &self,
+        delivery: impl Into<Delivery>,
+        lease: Duration,
+        work: W,
+        handler: H,
+    ) -> Result<Outcome<U>>
+    where
+        W: AsyncFnOnce(Lease) -> Result<T, E>,
+        H: AsyncFnOnce(&mut S::Tx, &T) -> Result<U, F> + Clone,
+        E: Into<BoxError> + 'static,
+        F: Into<BoxError> + 'static,
+    {
+        let outcome = self.run_leased(delivery.into(), lease, work, handler).await;
+        meter::message(self.group(), outcome.as_ref());
+        outcome
+    }
+
+    pub(crate) async fn run_leased<T, U, E, F, W, H>(
+        &self,
+        delivery: Delivery,
+        lease: Duration,
+        work: W,
+        handler: H,
+    ) -> Result<Outcome<U>>
+    where
+        W: AsyncFnOnce(Lease) -> Result<T, E>,
+        H: AsyncFnOnce(&mut S::Tx, &T) -> Result<U, F> + Clone,
+        E: Into<BoxError> + 'static,
+        F: Into<BoxError> + 'static,
+    {
+        let (store, key) = (self.pending()?, self.key(delivery.id()));
+        let leased = match self.acquire(&key, lease).await? {
+            Acquired::Leased(leased) => leased,
+            Acquired::Duplicate(processed) => {
+                let _ = Claim::Duplicate(processed).verified(&delivery)?;
+                return Ok(Outcome::Duplicate(processed));
+            }
+            Acquired::InFlight(in_flight) => return Ok(Outcome::InFlight(in_flight)),
+        };
+        // Until the end of this function, so that the lease is released if the caller drops the future.
+        let (done, lost) = self.keep_renewing(&[leased], lease);
+        let work = async {
+            let _time = meter::time(self.group(), "prepare");
+            work(leased).await
+        };
+        let result = tokio::select! {
+            biased;
+            result = work => result,
+            // Another consumer may be processing the message.
+            _ = lost => {
+                meter::lost_leases(self.group(), 1);
+                tracing::warn!(group = %self.group(), message_id = %leased.id, "the lease is lost; cancelling the work");
+                return Ok(Outcome::InFlight(InFlight::new()));
+            }
+        };
+        let outcome = match result {
+            Ok(result) => {
+                // From now on, the transaction checks the lease.
+                let run = async |tx: &mut S::Tx| handler.clone()(tx, &result).await;
+                self.run(delivery.with_lease(leased.token), run).await
+            }
+            Err(error) => Err(self.handler_error(error)),
+        };
+        if let Err(error) = &outcome {
+            let text = error.details();
+            let failed = store.fail(&key, leased.token, &text, Some(Duration::ZERO));
+            if let Err(error) = self.attempts().deadline.answer(failed, ErrorKind::Busy).await {
+                tracing::debug!(%error, "cannot end a lease; trying again in the background");
+                return outcome;
+            }
+        }
+        let _ = done.send(());
+        outcome
+    }
+
+    /// Leases a message. Tries again after a temporary failure, such as a deadlock.
+    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        let (store, mut attempts) = (self.pending()?, self.attempts());
+        loop {
+            let acquired = store.acquire(key, lease);
+            match attempts.deadline.answer(acquired, ErrorKind::Busy).await {
+                Err(error) => attempts.pause_after(Failure::of_the_store(error)).await?,
+                acquired => return acquired,
+            }
+        }
+    }
+
+    pub(crate) async fn renew_during<T>(
+        &self,
+        leases: &[Lease],
+        duration: Duration,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        let (done, lost) = self.keep_renewing(leases, duration);
+        tokio::select! {
+            biased;
+            result = work => {
+                let _ = done.send(());
+                Some(result)
+            }
+            _ = lost => {
+                meter::lost_leases(self.group(), leases.len());
+                let only = leases.first().filter(|_| leases.len() == 1);
+                let message_id = only.map(|lease| tracing::field::display(lease.id));
+                tracing::warn!(group = %self.group(), message_id, "the lease is lost; cancelling the work");
+                None
+            }
+        }
+    }
+
+    /// Renews leases in a separate task, so that this continues if the caller blocks its thread. The task ends when all
+    /// leases are lost. If the sender is dropped before it sends, the task releases the leases.
+    fn keep_renewing(&self, leases: &[Lease], duration: Duration) -> (oneshot::Sender<()>, JoinHandle<()>) {
+        let (done, is_done) = oneshot::channel();
+        let (inbox, leases) = (self.clone(), leases.to_vec());
+        let renewing = tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                is_done = is_done => if is_done.is_err() { inbox.release(&leases).await },
+                () = inbox.renew(&leases, duration) => {}
+            }
+        });
+        (done, renewing)
+    }
+
+    /// Renews leases until all of them are lost, or have expired because the store did not answer.
+    async fn renew(&self, leases: &[Lease], duration: Duration) {
+        let Ok(store) = self.pending() else { return };
+        let duration = duration.min(YEAR);
+        let mut ends = Instant::now() + duration;
+        loop {
+            tokio::time::sleep(duration / 3).await;
+            let asked = Instant::now();
+            match tokio::time::timeout_at(ends, store.renew_batch(self.group(), leases, duration)).await {
+                Ok(Ok(valid)) if valid.contains(&true) => ends = asked + duration,
+                Ok(Err(error)) if asked < ends => tracing::debug!(%error, "cannot renew leases; trying again"),
+                _ => return,
+            }
+        }
+    }
+
+    /// Ends leases without counting the attempts. See [`for_consumers::release`](crate::for_consumers::release).
+    #[doc(hidden)]
+    pub async fn release(&self, leases: &[Lease]) {
+        let Ok(store) = self.pending() else { return };
+        if let Err(error) = store.release_batch(self.group(), leases).await {
+            tracing::debug!(%error, "cannot release leases; they will expire");
+        }
+    }
+
+    pub(crate) fn pending(&self) -> Result<&dyn Pending<Tx = S::Tx>> {
+        self.store.pending().ok_or_else(|| {
+            Error::new(
+                ErrorKind::Unsupported,
+                "leases require a store that keeps pending messages",
+            )
+        })
+    }
+}

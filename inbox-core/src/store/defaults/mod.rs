@@ -1,0 +1,3 @@
+//! The default implementations that are too long to stand in their traits.
+
+pub(super) mod pending;

@@ -1,0 +1,145 @@
+//! The default implementations of the optional methods, built from those that every store has.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::time::SystemTime;
+
+use crate::group_state::rows::CLOCK;
+use crate::{
+    ConsumerGroup, Error, ErrorKind, Key, KeyQueue, Pending, PendingChange, PendingState, Result, Revision, ScanPage,
+    Scanned, stored_ordering_key,
+};
+
+const PAGE: u32 = 1_000;
+
+pub(crate) async fn scan_pending(
+    store: &(impl Pending + ?Sized),
+    group: &ConsumerGroup,
+    page: ScanPage<'_>,
+) -> Result<Vec<Scanned>> {
+    let mut scanned: Vec<Scanned> = Vec::new();
+    // A list may return short pages before its end.
+    while scanned.len() < page.limit as usize {
+        let after = scanned.last().or(page.after).map(|last| &last.pending);
+        let listed = store.list_pending(group, page.state, after, page.limit).await?;
+        if listed.is_empty() {
+            break;
+        }
+        scanned.extend(listed.into_iter().map(|pending| Scanned {
+            pending,
+            is_whole: false,
+            position: 0,
+        }));
+    }
+    scanned.truncate(page.limit as usize);
+    Ok(scanned)
+}
+
+pub(crate) async fn change_batch(
+    store: &(impl Pending + ?Sized),
+    group: &ConsumerGroup,
+    change: PendingChange,
+    messages: &[Revision],
+) -> Result<Vec<bool>> {
+    let mut changed = Vec::with_capacity(messages.len());
+    for seen in messages {
+        let key = Key::new(group.clone(), seen.id);
+        let current = store.find_pending(&key).await?;
+        let is_same = current.is_some_and(|current| seen.matches(current.state, current.message.token));
+        changed.push(match change {
+            PendingChange::Retry => is_same && store.retry(&key).await?,
+            PendingChange::Discard => is_same && store.discard(&key).await?,
+            PendingChange::Restore => return Err(unsupported("restore a discarded message")),
+        });
+    }
+    Ok(changed)
+}
+
+pub(crate) async fn bring_forward(
+    store: &(impl Pending + ?Sized),
+    group: &ConsumerGroup,
+    reason: &str,
+    from: SystemTime,
+    limit: u32,
+) -> Result<Vec<SystemTime>> {
+    // Only checkpoints tell the store's time, and only a store that has them can have rate limits.
+    let Some(checkpoints) = store.checkpoints() else {
+        return Ok(Vec::new());
+    };
+    let now = checkpoints.read_checkpoints(group, CLOCK).await?.now;
+    let (mut chosen, mut times) = (Vec::new(), Vec::new());
+    let mut last = None;
+    while chosen.len() < limit as usize {
+        let page = ScanPage::new(Some(PendingState::Waiting), last.as_ref(), PAGE);
+        let page = store.scan_pending(group, page).await?;
+        last = page.get(PAGE as usize - 1).cloned();
+        for Scanned { pending, .. } in page {
+            let is_wanted = pending.error == reason && pending.message.attempt == 0 && chosen.len() < limit as usize;
+            if let Some(due) = pending
+                .available_at
+                .filter(|due| is_wanted && now < *due && from <= *due)
+            {
+                let mut seen = Revision::from(&pending);
+                seen.token = Some(pending.message.token);
+                chosen.push(seen);
+                times.push(due);
+            }
+        }
+        if last.is_none() {
+            break;
+        }
+    }
+    if !chosen.is_empty() {
+        store.change_batch(group, PendingChange::Retry, &chosen).await?;
+    }
+    Ok(times)
+}
+
+pub(crate) async fn queues(
+    store: &(impl Pending + ?Sized),
+    group: &ConsumerGroup,
+    only: Option<&str>,
+    limit: u32,
+) -> Result<Vec<KeyQueue>> {
+    let only = only.map(stored_ordering_key);
+    let is_asked = |key: &String| only.as_ref().is_none_or(|only| *only == stored_ordering_key(key));
+    // For each key, the position of its first message, and its length.
+    let mut keys = HashMap::new();
+    let dead = store.can_block_keys().then_some(PendingState::Dead);
+    for state in [PendingState::Running, PendingState::Waiting].into_iter().chain(dead) {
+        let mut last = None;
+        loop {
+            let page = store
+                .scan_pending(group, ScanPage::new(Some(state), last.as_ref(), PAGE))
+                .await?;
+            last = page.get(PAGE as usize - 1).cloned();
+            for Scanned { pending, position, .. } in page {
+                let is_queued = state != PendingState::Dead || pending.blocks_key;
+                let Some(key) = pending.ordering_key.filter(|key| is_queued && is_asked(key)) else {
+                    continue;
+                };
+                let this = (position, pending.created_at, pending.message.id);
+                let (first, length) = keys.entry(key).or_insert((this, 0));
+                *first = this.min(*first);
+                *length += 1;
+            }
+            if last.is_none() {
+                break;
+            }
+        }
+    }
+    let queues = keys
+        .into_values()
+        .map(|((.., first), length)| KeyQueue { first, length });
+    let mut queues: Vec<KeyQueue> = queues.filter(|queue| queue.length > 1).collect();
+    queues.sort_by_key(|queue| (Reverse(queue.length), queue.first));
+    queues.truncate(limit as usize);
+    Ok(queues)
+}
+
+pub(crate) fn unsupported(what: &str) -> Error {
+    Error::new(
+        ErrorKind::Unsupported,
+        format!("this store cannot {what}; you can retry the message as it is"),
+    )
+}

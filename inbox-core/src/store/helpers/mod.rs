@@ -1,0 +1,6 @@
+//! Public building blocks for authors of stores. Unlike those in `internal`, they are part of the stable API.
+
+pub(super) mod blocker;
+pub(super) mod ordering_key;
+pub(super) mod rollback;
+pub(super) mod ticks;

@@ -1,0 +1,33 @@
+//! Whether a pending message may have effects.
+
+use crate::error::markers;
+use crate::{Error, PendingMessage, PendingState};
+
+impl Error {
+    /// Returns the text to store as the [error of a pending message](PendingMessage::error): the
+    /// [`details`](Self::details), and a marker if the message [may have effects](Self::may_have_effects). It has at
+    /// most 4,096 bytes.
+    pub fn stored_text(&self) -> String {
+        if self.may_have_effects() {
+            return self.cut(format!("{}; {}", self.whole_details(), markers::CHECK_EFFECTS));
+        }
+        self.details()
+    }
+}
+
+impl PendingMessage {
+    /// The marker in the error of a message that [may have effects](Self::may_have_effects).
+    #[doc(hidden)]
+    pub const CHECK_EFFECTS: &'static str = markers::CHECK_EFFECTS;
+
+    /// Returns whether a retry of this dead or discarded message could repeat an effect: its handler has ended the
+    /// transaction by itself, Redis has run only some of its commands, it may be a copy of another dead letter, or a
+    /// migration has found that a later delivery was processed.
+    pub fn may_have_effects(&self) -> bool {
+        matches!(self.state, PendingState::Dead | PendingState::Discarded) && Self::tells_of_effects(&self.error)
+    }
+
+    pub(crate) fn tells_of_effects(error: &str) -> bool {
+        markers::OF_EFFECTS.into_iter().any(|sign| error.contains(sign))
+    }
+}

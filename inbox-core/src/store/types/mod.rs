@@ -1,0 +1,20 @@
+//! The types that the traits of a store take and return.
+
+pub(super) mod due;
+pub(super) mod health;
+pub(super) mod new_message;
+mod operators;
+mod pending_message;
+mod schema;
+mod unfinished_enqueues;
+
+// Comes last, so that the page of `PendingMessage` begins with its constructor.
+mod effects;
+
+pub use self::due::Due;
+pub use self::health::{Finding, Health, Severity};
+pub use self::new_message::{Enqueued, NewMessage};
+pub use self::operators::{KeyQueue, PendingChange, Revision, ScanPage, Scanned, change_one};
+pub use self::pending_message::{PendingCounts, PendingMessage, PendingState};
+pub use self::schema::{SchemaVersion, SetupProgress};
+pub use self::unfinished_enqueues::UnfinishedEnqueues;

@@ -1,0 +1,350 @@
+//! [`NewMessage`], and [`EnqueueIn`], by which a store enqueues it in an open transaction.
+
+use std::mem;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde::Serialize;
+
+use super::due::{Due, cannot_replace};
+use crate::store::UnfinishedEnqueues;
+use crate::telemetry::trace::is_trace_header;
+use crate::{
+    Claim, ConsumerGroup, Error, ErrorKind, Fingerprint, InboxStore, Key, Message, MessageId, PendingMessage,
+    PendingState, Processed, Result, Transactions,
+};
+
+const CONTENT_TYPE: &str = "Content-Type";
+
+/// A message to [enqueue](crate::Inbox::enqueue).
+///
+/// ```
+/// use std::time::Duration;
+/// use inbox_core::NewMessage;
+///
+/// let reminder = NewMessage::new("reminder-17", r#"{"invoice":17}"#)?
+///     .subject("invoices.remind")
+///     .header("Content-Type", "application/json")
+///     .delay(Duration::from_secs(3600));
+/// assert_eq!(reminder.message.original_id, "reminder-17");
+/// # Ok::<_, inbox_core::Error>(())
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use = "a message does nothing until it is enqueued"]
+pub struct NewMessage {
+    /// The message that a consumer gets. Its attempt and token are ignored.
+    pub message: Message,
+    /// See [`delay`](Self::delay()).
+    pub delay: Duration,
+    /// See [`ordering_key`](Self::ordering_key()).
+    pub ordering_key: Option<String>,
+    /// The id, if the library has derived it and not the application.
+    derived_id: Option<MessageId>,
+}
+
+impl NewMessage {
+    /// Creates a message that is due at once. `id` is read as by [`MessageId::new`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if `id` is blank or the nil UUID.
+    pub fn new(id: impl AsRef<str>, payload: impl Into<Vec<u8>>) -> Result<Self> {
+        let mut message = Message::new(MessageId::new(&id)?, payload);
+        id.as_ref().clone_into(&mut message.original_id);
+        Ok(message.into())
+    }
+
+    /// Creates a message whose payload is `value` as JSON.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if `id` is blank or the nil UUID, or if `value` has no JSON form.
+    pub fn json(id: impl AsRef<str>, value: &(impl Serialize + ?Sized)) -> Result<Self> {
+        Self::new(id, [])?.with_json(value)
+    }
+
+    /// Replaces the payload with `value` as JSON, and sets the header `Content-Type`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if `value` has no JSON form, such as a map whose keys are not text.
+    pub fn with_json(mut self, value: &(impl Serialize + ?Sized)) -> Result<Self> {
+        self.message.payload = serde_json::to_vec(value).map_err(|error| {
+            Error::new(
+                ErrorKind::InvalidInput,
+                "cannot write the payload as JSON; change its type",
+            )
+            .with_source(error)
+        })?;
+        self.message.headers.remove(CONTENT_TYPE);
+        Ok(self.header(CONTENT_TYPE, "application/json"))
+    }
+
+    /// Sets the subject, topic or routing key.
+    pub fn subject(mut self, subject: impl Into<String>) -> Self {
+        self.message.subject = subject.into();
+        self
+    }
+
+    /// Appends a header.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
+        self.message.headers.push(name, value);
+        self
+    }
+
+    /// Makes the message due this long after it is enqueued, by the store's clock. Later messages with the same ordering
+    /// key wait for it. To move it later, use a [`Timer`](crate::Timer) instead.
+    pub const fn delay(mut self, delay: Duration) -> Self {
+        self.delay = delay;
+        self
+    }
+
+    /// Sets the ordering key. Only one consumer at a time has messages with this key.
+    ///
+    /// The message runs after those that its transaction has enqueued earlier, and after those that were committed
+    /// before it was enqueued. Messages of overlapping transactions run in either order.
+    ///
+    /// With the shards of Redis, all this holds per shard.
+    pub fn ordering_key(mut self, key: impl Into<String>) -> Self {
+        self.ordering_key = Some(key.into());
+        self
+    }
+
+    /// Returns the message as a store keeps it for `group`, and its delay.
+    pub fn into_pending(mut self, group: ConsumerGroup) -> (PendingMessage, Duration) {
+        (self.message.attempt, self.message.token) = (0, 0);
+        let mut pending = PendingMessage::new(group, self.message, PendingState::Waiting);
+        pending.ordering_key = self.ordering_key;
+        (pending, self.delay)
+    }
+
+    /// Says that the application has not chosen the id, so that it cannot mean two different messages to be one.
+    #[doc(hidden)]
+    pub const fn with_derived_id(mut self) -> Self {
+        self.derived_id = Some(self.message.id);
+        self
+    }
+
+    pub(crate) fn has_derived_id(&self) -> bool {
+        self.derived_id == Some(self.message.id)
+    }
+
+    /// Leaves out what differs when an application enqueues the same message again: its trace, and its delay.
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
+        let message = &self.message;
+        // The delay is all that tells two reminders of one cause apart.
+        let delay = if self.has_derived_id() {
+            self.delay
+        } else {
+            Duration::ZERO
+        };
+        let delay = delay.as_micros().to_be_bytes();
+        let key = self.ordering_key.as_deref().unwrap_or_default();
+        let headers = message.headers.iter().filter(|(name, _)| !is_trace_header(name));
+        let parts = [message.subject.as_bytes(), &message.payload, key.as_bytes(), &delay];
+        Fingerprint::of_content(
+            parts
+                .into_iter()
+                .chain(headers.flat_map(|(name, value)| [name.as_bytes(), value])),
+        )
+    }
+}
+
+impl From<Message> for NewMessage {
+    fn from(message: Message) -> Self {
+        Self {
+            message,
+            delay: Duration::ZERO,
+            ordering_key: None,
+            derived_id: None,
+        }
+    }
+}
+
+/// The result of [`Inbox::enqueue`](crate::Inbox::enqueue).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Enqueued {
+    /// The message is stored when the transaction commits.
+    New,
+    /// The group already has a message with this id, pending or processed. Nothing was changed.
+    Duplicate,
+}
+
+impl Enqueued {
+    /// Returns the answer of [`Transactions::enqueue`] for a message whose id has this record. For authors of stores.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::PayloadMismatch`] if the record is that of a message with other content. The transaction must
+    /// still be usable after this error.
+    pub fn duplicate_of(message: &PendingMessage, record: Processed) -> Result<Self> {
+        match (record.fingerprint, message.content) {
+            (Some(stored), Some(given)) if stored.contradicts(given) => Err(Error::new(
+                ErrorKind::PayloadMismatch,
+                format!(
+                    "group {} already has a different message with the id {:?}, so this one was not stored; give each \
+                     message its own id",
+                    message.group, message.message.original_id
+                ),
+            )),
+            _ => Ok(Self::Duplicate),
+        }
+    }
+}
+
+/// Enqueues a message inside a transaction of type `T` that the caller began directly through the database driver.
+///
+/// Implement this trait for the same types as [`ClaimIn`](crate::ClaimIn). Every store can enqueue in its own
+/// [`InboxStore::Tx`] without it.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot enqueue messages on `{T}`",
+    label = "not a transaction that this store supports",
+    note = "begin a transaction with the database driver, and pass it as `&mut tx`",
+    note = "for sqlx 0.9, enable the feature `postgres` or `mysql`; sqlx 0.8 has only `postgres-sqlx-0_8`"
+)]
+#[async_trait]
+pub trait EnqueueIn<T: Send>: InboxStore {
+    /// Like [`Transactions::enqueue`], but in the caller's transaction.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`Transactions::enqueue`].
+    async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued>;
+
+    /// Like [`Transactions::enqueue_batch`], but in the caller's transaction.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`Transactions::enqueue_batch`].
+    async fn enqueue_batch_in(
+        &self,
+        tx: &mut T,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        one_by_one(self, tx, messages).await
+    }
+
+    /// Like [`Pending::replace`](crate::Pending::replace), but in the caller's transaction.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`Pending::replace`](crate::Pending::replace). The default implementation
+    /// returns [`ErrorKind::Unsupported`].
+    async fn replace_in(
+        &self,
+        tx: &mut T,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let _ = (tx, key, new);
+        Err(cannot_replace("EnqueueIn::replace_in"))
+    }
+}
+
+pub(crate) async fn one_by_one<S: EnqueueIn<T> + ?Sized, T: Send>(
+    store: &S,
+    tx: &mut T,
+    messages: &[(&PendingMessage, Duration)],
+) -> Result<Vec<Result<Enqueued>>> {
+    let mut answers = Vec::with_capacity(messages.len());
+    for &(message, delay) in messages {
+        match store.enqueue_in(tx, message, delay).await {
+            Err(error) if error.kind() != ErrorKind::PayloadMismatch => return Err(error),
+            answer => answers.push(answer),
+        }
+    }
+    Ok(answers)
+}
+
+/// A call that is cancelled stays [unfinished](Transactions::unfinished_enqueues), even if it has written nothing yet.
+#[async_trait]
+impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
+    async fn enqueue_in(&self, tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        note(self, tx, UnfinishedEnqueues::begin);
+        let answer = self.enqueue(tx, message, delay).await;
+        note(self, tx, UnfinishedEnqueues::finish);
+        answer
+    }
+
+    async fn enqueue_batch_in(
+        &self,
+        tx: &mut S::Tx,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        note(self, tx, UnfinishedEnqueues::begin);
+        let answers = self.enqueue_batch(tx, messages).await;
+        note(self, tx, UnfinishedEnqueues::finish);
+        answers
+    }
+
+    async fn replace_in(
+        &self,
+        tx: &mut S::Tx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let pending = self.pending().ok_or_else(|| cannot_replace("Pending::replace"))?;
+        note(self, tx, UnfinishedEnqueues::begin);
+        let previous = pending.replace(tx, key, new).await;
+        note(self, tx, UnfinishedEnqueues::finish);
+        previous
+    }
+}
+
+fn note<S: Transactions + ?Sized>(store: &S, tx: &mut S::Tx, step: fn(&mut UnfinishedEnqueues)) {
+    if let Some(enqueues) = store.unfinished_enqueues(tx) {
+        step(enqueues);
+    }
+}
+
+impl Error {
+    /// Creates the [`ErrorKind::InFlight`] error of [`Transactions::enqueue`]. For authors of stores.
+    pub fn not_enqueued(key: &Key) -> Self {
+        let message = format!(
+            "could not enqueue {key}, because someone else is working on a message with this id and may still fail; \
+             roll back, and run the transaction again"
+        );
+        Self::new(ErrorKind::InFlight, message)
+    }
+}
+
+pub(crate) async fn claim_and_park<S: Transactions + ?Sized>(
+    store: &S,
+    tx: &mut S::Tx,
+    message: &PendingMessage,
+    delay: Duration,
+) -> Result<Enqueued> {
+    let Some(pending) = store.pending() else {
+        let why = "this store cannot enqueue messages, because it keeps no pending messages";
+        return Err(Error::new(ErrorKind::Unsupported, why));
+    };
+    let is_guarded = store.unfinished_enqueues(tx).map(UnfinishedEnqueues::begin).is_some();
+    let alarm = Alarm((!is_guarded).then_some(message));
+    let answer = match store.try_claim(tx, &message.group, message.delivery()).await? {
+        Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
+        Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
+        Claim::New if pending.park(tx, message, delay).await? => Ok(Enqueued::New),
+        // No method undoes a claim, so the enqueue stays unfinished.
+        Claim::New => return Err(Error::not_enqueued(&message.key())),
+    };
+    mem::forget(alarm);
+    note(store, tx, UnfinishedEnqueues::finish);
+    answer
+}
+
+/// Reports an unfinished enqueue when it is dropped, for stores that cannot refuse the commit.
+struct Alarm<'m>(Option<&'m PendingMessage>);
+
+impl Drop for Alarm<'_> {
+    fn drop(&mut self) {
+        if let Some(PendingMessage { group, message, .. }) = self.0 {
+            tracing::warn!(
+                %group,
+                message_id = message.original_id,
+                "an enqueue has failed or was cancelled; roll back its transaction. This store does not implement \
+                 `unfinished_enqueues`, so a commit could lose the message and make its id a duplicate"
+            );
+        }
+    }
+}

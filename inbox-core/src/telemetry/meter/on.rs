@@ -1,0 +1,445 @@
+//! The functions of the meter, with a feature for the crate `metrics`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::instruments::{Counter, Gauge, Histogram, counter, describe_all, gauge, histogram};
+use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Outcome, PendingState, Result, Transactions};
+
+const MESSAGES: &str = "messaging.client.consumed.messages";
+const PROCESS_DURATION: &str = "messaging.process.duration";
+const COMMIT_DURATION: &str = "inbox.commit.duration";
+const RETRIES: &str = "inbox.transaction.retries";
+const PENDING: &str = "inbox.pending.messages";
+const PENDING_AGE: &str = "inbox.pending.age";
+const DEAD_LETTERS: &str = "inbox.dead_letters";
+const LOST_LEASES: &str = "inbox.lost_leases";
+const OUT_OF_ORDER: &str = "inbox.out_of_order";
+const NOT_STORED: &str = "inbox.not_stored";
+const ID_CONFLICTS: &str = "inbox.id_conflicts";
+const DIFFERING_DUPLICATES: &str = "inbox.differing_duplicates";
+const CANCELLED_ENQUEUES: &str = "inbox.cancelled_enqueues";
+const OUTAGES: &str = "inbox.outages";
+const RELAYS: &str = "inbox.relays";
+const PAUSED: &str = "inbox.paused";
+const LATENESS: &str = "inbox.timers.lateness";
+const TIMERS_PAUSED: &str = "inbox.timers.paused";
+const SKIPPED_RUNS: &str = "inbox.schedules.skipped";
+const HOLD: &str = "inbox.limits.hold";
+const POSTPONED: &str = "inbox.postponed";
+const PURGED: &str = "inbox.purged_records";
+const OLDEST_RECORD: &str = "inbox.oldest_record.age";
+const RETENTION: &str = "inbox.retention";
+const SKIPPED: &str = "inbox.checkpoint.skipped";
+const REREAD: &str = "inbox.checkpoint.reread";
+const UNCHECKED: &str = "inbox.checkpoint.unchecked";
+
+const GROUP: &str = "messaging.consumer.group.name";
+const OPERATION: &str = "messaging.operation.name";
+const OUTCOME: &str = "inbox.outcome";
+const STATE: &str = "inbox.state";
+const ERROR: &str = "error.type";
+const SERVER: &str = "inbox.server";
+
+/// The kinds of errors with which an attempt can fail.
+const FAILURES: [ErrorKind; 17] = [
+    ErrorKind::InvalidInput,
+    ErrorKind::Schema,
+    ErrorKind::Denied,
+    ErrorKind::Busy,
+    ErrorKind::TimedOut,
+    ErrorKind::Conflict,
+    ErrorKind::InFlight,
+    ErrorKind::Unavailable,
+    ErrorKind::OutcomeUnknown,
+    ErrorKind::Transient,
+    ErrorKind::TransactionEnded,
+    ErrorKind::PayloadMismatch,
+    ErrorKind::Handler,
+    ErrorKind::Poison,
+    ErrorKind::Broker,
+    ErrorKind::Unsupported,
+    ErrorKind::Store,
+];
+
+/// How often consumers record their pending messages.
+const INTERVAL: Duration = Duration::from_secs(15);
+
+fn describe() {
+    describe_all! {
+        describe_counter!(MESSAGES, Count, "Deliveries and retries of messages, by outcome");
+        describe_histogram!(PROCESS_DURATION, Seconds, "Time in the handler, or in the step before it");
+        describe_histogram!(COMMIT_DURATION, Seconds, "Time to commit a transaction");
+        describe_counter!(RETRIES, Count, "Transactions that ran again after a temporary failure");
+        describe_gauge!(PENDING, Count, "Pending messages of the group, by state");
+        describe_gauge!(PENDING_AGE, Seconds, "Age of the group's oldest pending message, by state");
+        describe_counter!(DEAD_LETTERS, Count, "Messages that became dead letters");
+        describe_counter!(LOST_LEASES, Count, "Leases that ended while a consumer still worked on the message");
+        describe_counter!(PURGED, Count, "Old records that were deleted");
+        describe_counter!(OUT_OF_ORDER, Count, "Times that the order of messages could not be kept");
+        describe_counter!(NOT_STORED, Count, "Times that the store refused to take a message over");
+        describe_counter!(ID_CONFLICTS, Count, "Messages that were not enqueued or sent, because a different one has their id");
+        describe_counter!(DIFFERING_DUPLICATES, Count, "Skipped duplicates with another payload than the first");
+        describe_counter!(CANCELLED_ENQUEUES, Count, "Calls of enqueue or send that were cancelled before they had finished");
+        describe_gauge!(OUTAGES, Count, "Above 0 while a consumer waits for its store or broker");
+        describe_gauge!(PAUSED, Count, "Consumers and relays that an operator has paused");
+        describe_counter!(POSTPONED, Count, "Times that a handler has postponed a message");
+        describe_gauge!(LATENESS, Seconds, "How long a timer or a run of a schedule has been due without being processed");
+        describe_gauge!(TIMERS_PAUSED, Count, "Above 0 while an operator has paused the timers");
+        describe_counter!(SKIPPED_RUNS, Count, "Times of schedules that have got no run");
+        describe_gauge!(HOLD, Seconds, "How much longer a handler holds a rate limit back");
+        describe_gauge!(RELAYS, Count, "Relays that are running for an outbox");
+        describe_gauge!(OLDEST_RECORD, Seconds, "Age of the oldest record that a purge may delete");
+        describe_gauge!(RETENTION, Seconds, "Age at which the background purge deletes records");
+        describe_counter!(SKIPPED, Count, "Replayed messages that a checkpoint has skipped");
+        describe_counter!(REREAD, Count, "Messages that were read again, because the database has lost them");
+        describe_counter!(UNCHECKED, Count, "Acknowledged positions that may be lost, and were not read again");
+    }
+}
+
+/// Describes the metrics, and starts the counters at zero. Otherwise, Prometheus would not see the first events as
+/// an increase.
+pub fn start(group: &ConsumerGroup) {
+    describe();
+    for server in ["store", "broker"] {
+        // Not `set`, because another consumer of the group may be waiting.
+        outages(group, server).increment(0.0);
+    }
+    gauge!(PAUSED, GROUP => name(group)).increment(0.0);
+    for gauge in [LATENESS, TIMERS_PAUSED, HOLD] {
+        gauge!(gauge, GROUP => name(group)).increment(0.0);
+    }
+    for outcome in ["processed", "duplicate", "in_flight"] {
+        messages(group, outcome).increment(0);
+    }
+    for kind in FAILURES {
+        failures(group, kind).increment(0);
+        if kind.is_retryable() {
+            retries(group, kind).increment(0);
+        }
+    }
+    for rare in [
+        DEAD_LETTERS,
+        LOST_LEASES,
+        OUT_OF_ORDER,
+        NOT_STORED,
+        ID_CONFLICTS,
+        DIFFERING_DUPLICATES,
+        CANCELLED_ENQUEUES,
+        PURGED,
+        SKIPPED,
+        REREAD,
+        UNCHECKED,
+        POSTPONED,
+        SKIPPED_RUNS,
+    ] {
+        counter!(rare, GROUP => name(group)).increment(0);
+    }
+}
+
+/// Counts a message by its outcome.
+pub fn message<T>(group: &ConsumerGroup, outcome: Result<&Outcome<T>, &Error>) {
+    let counter = match outcome {
+        Ok(Outcome::Processed(_)) => messages(group, "processed"),
+        Ok(Outcome::Duplicate(_)) => messages(group, "duplicate"),
+        Ok(Outcome::InFlight(_)) => messages(group, "in_flight"),
+        Err(error) => failures(group, error.kind()),
+    };
+    counter.increment(1);
+}
+
+/// Counts processed messages.
+pub fn processed(group: &ConsumerGroup, count: u64) {
+    messages(group, "processed").increment(count);
+}
+
+fn messages(group: &ConsumerGroup, outcome: &'static str) -> Counter {
+    counter!(MESSAGES, GROUP => name(group), OUTCOME => outcome, OPERATION => "process")
+}
+
+fn failures(group: &ConsumerGroup, kind: ErrorKind) -> Counter {
+    counter!(MESSAGES, GROUP => name(group), OUTCOME => "failed", ERROR => format!("{kind:?}"), OPERATION => "process")
+}
+
+/// Counts a message that became a dead letter.
+pub fn dead_letter(group: &ConsumerGroup) {
+    counter!(DEAD_LETTERS, GROUP => name(group)).increment(1);
+}
+
+/// Counts a transaction that runs again.
+pub fn retry(group: &ConsumerGroup, kind: ErrorKind) {
+    retries(group, kind).increment(1);
+}
+
+fn retries(group: &ConsumerGroup, kind: ErrorKind) -> Counter {
+    counter!(RETRIES, GROUP => name(group), ERROR => format!("{kind:?}"))
+}
+
+/// Counts a message that may be processed out of order.
+pub fn out_of_order(group: &ConsumerGroup) {
+    counter!(OUT_OF_ORDER, GROUP => name(group)).increment(1);
+}
+
+/// Counts a message that the store refused to take over from the broker.
+pub fn not_stored(group: &ConsumerGroup) {
+    counter!(NOT_STORED, GROUP => name(group)).increment(1);
+}
+
+/// Counts a duplicate that was skipped, although its record is that of another payload.
+#[doc(hidden)]
+pub fn differing_duplicate(group: &ConsumerGroup) {
+    counter!(DIFFERING_DUPLICATES, GROUP => name(group)).increment(1);
+}
+
+/// Counts leases that ended while a consumer worked on their messages.
+pub fn lost_leases(group: &ConsumerGroup, count: usize) {
+    counter!(LOST_LEASES, GROUP => name(group)).increment(count as u64);
+}
+
+/// Counts replayed messages that a checkpoint has skipped.
+pub fn skipped(group: &ConsumerGroup, messages: u64) {
+    counter!(SKIPPED, GROUP => name(group)).increment(messages);
+}
+
+/// Counts messages that were read again, because the database has lost their commits.
+pub fn reread(group: &ConsumerGroup, messages: u64) {
+    counter!(REREAD, GROUP => name(group)).increment(messages);
+}
+
+/// Counts acknowledged positions whose commits may be lost, and that were not read again.
+pub fn unchecked(group: &ConsumerGroup, positions: u64) {
+    counter!(UNCHECKED, GROUP => name(group)).increment(positions);
+}
+
+pub(crate) fn oldest_record(group: &ConsumerGroup, age: Duration, retention: Duration) {
+    gauge!(OLDEST_RECORD, GROUP => name(group)).set(age.as_secs_f64());
+    gauge!(RETENTION, GROUP => name(group)).set(retention.as_secs_f64());
+}
+
+pub(crate) fn cancelled_enqueue(group: &ConsumerGroup) {
+    counter!(CANCELLED_ENQUEUES, GROUP => name(group)).increment(1);
+}
+
+pub(crate) fn id_conflict(group: &ConsumerGroup) {
+    counter!(ID_CONFLICTS, GROUP => name(group)).increment(1);
+}
+
+pub(crate) fn purged(group: &ConsumerGroup, records: u64) {
+    counter!(PURGED, GROUP => name(group)).increment(records);
+}
+
+/// Reports an outage until it is dropped. So a consumer that ends or recovers does not hide the outage of another.
+#[derive(Debug)]
+#[must_use = "it reports the outage until it is dropped"]
+pub struct Outage(Gauge);
+
+/// Reports that a consumer waits for its store.
+pub fn store_outage(group: &ConsumerGroup) -> Outage {
+    Outage::begin(outages(group, "store"))
+}
+
+/// Reports that a consumer or relay waits for its broker.
+pub fn broker_outage(group: &ConsumerGroup) -> Outage {
+    Outage::begin(outages(group, "broker"))
+}
+
+fn outages(group: &ConsumerGroup, server: &'static str) -> Gauge {
+    gauge!(OUTAGES, GROUP => name(group), SERVER => server)
+}
+
+impl Outage {
+    fn begin(gauge: Gauge) -> Self {
+        gauge.increment(1.0);
+        Self(gauge)
+    }
+}
+
+impl Drop for Outage {
+    fn drop(&mut self) {
+        self.0.decrement(1.0);
+    }
+}
+
+/// Reports that a consumer is paused, until the result is dropped.
+pub fn paused(group: &ConsumerGroup) -> impl Send + use<> {
+    Outage::begin(gauge!(PAUSED, GROUP => name(group)))
+}
+
+/// Counts a message that its handler has postponed.
+pub fn postponed(group: &ConsumerGroup) {
+    counter!(POSTPONED, GROUP => name(group)).increment(1);
+}
+
+/// Reports that an operator has paused the timers, until the result is dropped.
+#[doc(hidden)]
+pub fn timers_paused(group: &ConsumerGroup) -> Outage {
+    Outage::begin(gauge!(TIMERS_PAUSED, GROUP => name(group)))
+}
+
+/// Counts times of a schedule that get no run.
+#[doc(hidden)]
+pub fn skipped_runs(group: &ConsumerGroup, times: u64) {
+    counter!(SKIPPED_RUNS, GROUP => name(group)).increment(times);
+}
+
+/// Reports what is left of the longest hold of a consumer's rate limits.
+#[doc(hidden)]
+pub fn hold(group: &ConsumerGroup, left: Duration) {
+    gauge!(HOLD, GROUP => name(group)).set(left.as_secs_f64());
+}
+
+/// Reports how late the latest timer or run is that this process knows of.
+pub fn lateness(group: &ConsumerGroup, lateness: Duration) {
+    gauge!(LATENESS, GROUP => name(group)).set(lateness.as_secs_f64());
+}
+
+/// Reports that a relay runs, until the result is dropped.
+pub fn relay(group: &ConsumerGroup) -> impl Send + use<> {
+    Outage::begin(gauge!(RELAYS, GROUP => name(group)))
+}
+
+/// Records the time until it is dropped, so that it includes code that is cancelled or panics.
+#[derive(Debug)]
+#[must_use = "it records the time until it is dropped"]
+pub struct Timer {
+    started: Instant,
+    histogram: Histogram,
+}
+
+/// Measures a call of the application's code: `handle` or `prepare`.
+pub fn time(group: &ConsumerGroup, operation: &'static str) -> Timer {
+    Timer {
+        histogram: histogram!(PROCESS_DURATION, GROUP => name(group), OPERATION => operation),
+        started: Instant::now(),
+    }
+}
+
+pub(crate) fn time_commit(group: &ConsumerGroup) -> Timer {
+    Timer {
+        histogram: histogram!(COMMIT_DURATION, GROUP => name(group)),
+        started: Instant::now(),
+    }
+}
+
+impl Drop for Timer {
+    fn drop(&mut self) {
+        self.histogram.record(self.started.elapsed().as_secs_f64());
+    }
+}
+
+/// Records the pending messages regularly, in an endless loop.
+pub async fn keep_recording_pending<S: Transactions>(inbox: Inbox<S>) {
+    keep_recording_shards(vec![inbox]).await;
+}
+
+/// Like [`keep_recording_pending`], for the sum of several inboxes of one group.
+pub async fn keep_recording_shards<S: Transactions>(inboxes: Vec<Inbox<S>>) {
+    let Some(group) = inboxes.first().map(Inbox::group) else {
+        return;
+    };
+    start(group);
+    let stores: Vec<Arc<S>> = inboxes.iter().map(|inbox| Arc::clone(&inbox.store)).collect();
+    loop {
+        let pause = try_recording(group, &stores).await.pause;
+        sleep(pause).await;
+    }
+}
+
+/// Records the pending messages of a group that may have no consumer, in a task that related inboxes share. It ends
+/// after the store is dropped, or when the group has no messages and these inboxes are dropped with their clones.
+/// Does nothing outside a tokio runtime.
+pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
+    let Ok(runtime) = Handle::try_current() else { return };
+    let group = inbox.group().clone();
+    let relatives = Arc::clone(&inbox.relatives);
+    if !relatives.recordings.join(&group, &inbox.counters) {
+        return;
+    }
+    start(&group);
+    let store = Arc::downgrade(&inbox.store);
+    runtime.spawn(async move {
+        let mut pause = INTERVAL;
+        loop {
+            // Before the pause, because a transaction can commit after its outbox was dropped.
+            relatives.recordings.forget_dropped_users(&group);
+            sleep(pause).await;
+            let Some(store) = store.upgrade() else { return };
+            let recorded = try_recording(&group, &[store]).await;
+            if recorded.is_empty && relatives.recordings.end_if_unused(&group) {
+                return;
+            }
+            pause = recorded.pause;
+        }
+    });
+}
+
+struct Recorded {
+    /// Whether the stores have said that they have no messages.
+    is_empty: bool,
+    /// Until the next time. Every process counts the whole backlog, which could keep a slow server busy.
+    pause: Duration,
+}
+
+async fn try_recording<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) -> Recorded {
+    let began = Instant::now();
+    let messages = timeout(INTERVAL, record_pending(group, stores)).await;
+    if let Ok(Err(error)) = &messages {
+        tracing::debug!(%error, "cannot count the pending messages; trying again");
+    }
+    Recorded {
+        is_empty: matches!(messages, Ok(Ok(0))),
+        pause: INTERVAL.max(10 * began.elapsed().min(INTERVAL)),
+    }
+}
+
+impl<S: Transactions> Inbox<S> {
+    /// Updates the metrics `inbox.pending.messages` and `inbox.pending.age`, which describe the [pending
+    /// messages](crate::Pending) of the group. Requires the feature `metrics` or `metrics-0_24`.
+    ///
+    /// Consumers do this every 15 seconds, or less often if it is slow. If you write the loop yourself, call this
+    /// method regularly. It does nothing if the store does not keep pending messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Pending::count_pending`](crate::Pending::count_pending). The metrics then keep their
+    /// last values.
+    pub async fn record_pending(&self) -> Result<()> {
+        record_pending(self.group(), std::slice::from_ref(&self.store))
+            .await
+            .map(drop)
+    }
+}
+
+/// Returns their number.
+async fn record_pending<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) -> Result<u64> {
+    let mut totals: BTreeMap<PendingState, (u64, Duration)> = BTreeMap::new();
+    for store in stores {
+        let Some(store) = store.pending() else { continue };
+        let counts = store.count_pending(group).await?;
+        for (state, count, oldest) in [
+            (PendingState::Waiting, counts.waiting, counts.oldest_waiting),
+            (PendingState::Running, counts.running, counts.oldest_running),
+            (PendingState::Dead, counts.dead, counts.oldest_dead),
+            (PendingState::Leased, counts.leased, None),
+        ] {
+            let age = oldest.and_then(|oldest| SystemTime::now().duration_since(oldest).ok());
+            let (total, greatest_age) = totals.entry(state).or_default();
+            *total += count;
+            *greatest_age = age.unwrap_or_default().max(*greatest_age);
+        }
+    }
+    for (state, &(count, age)) in &totals {
+        #[allow(clippy::cast_precision_loss, reason = "exact up to 2^53 messages")]
+        gauge!(PENDING, GROUP => name(group), STATE => state.as_str()).set(count as f64);
+        gauge!(PENDING_AGE, GROUP => name(group), STATE => state.as_str()).set(age.as_secs_f64());
+    }
+    Ok(totals.values().map(|(count, _)| count).sum())
+}
+
+fn name(group: &ConsumerGroup) -> Arc<str> {
+    Arc::clone(&group.0)
+}

@@ -1,0 +1,208 @@
+//! [`Timer`], a message for later that has a name, and [`Cancellation`], the result of cancelling one.
+
+use std::sync::Once;
+use std::time::{Duration, SystemTime};
+
+use serde::Serialize;
+
+use crate::pending::id_conflicts::{handled_batch, handled_message};
+use crate::{Error, ErrorKind, Message, MessageId, NewMessage, PendingMessage, PendingState, Result, check_name};
+
+const LONGEST_NAME: usize = 255;
+
+/// A message for later, with a name by which it can be moved or cancelled. See [`Inbox::set_timer`](crate::Inbox::set_timer).
+///
+/// ```
+/// use std::time::Duration;
+/// use inbox_core::Timer;
+///
+/// let reminder = Timer::json("remind-17", &17)?
+///     .subject("invoices.remind")
+///     .after(Duration::from_secs(14 * 24 * 3600));
+/// # Ok::<_, inbox_core::Error>(())
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use = "a timer does nothing until it is set"]
+pub struct Timer {
+    pub(super) name: String,
+    pub(super) id: Option<String>,
+    /// It gets its id when the timer is set.
+    pub(super) message: NewMessage,
+    pub(super) at: Option<SystemTime>,
+}
+
+impl Timer {
+    /// Creates a timer that is due at once. Names are compared byte for byte, within one group.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if `name` is blank, has more than 255 bytes, or contains a control character.
+    pub fn new(name: impl Into<String>, payload: impl Into<Vec<u8>>) -> Result<Self> {
+        let name = name.into();
+        check_timer_name(&name)?;
+        Ok(Self {
+            name,
+            id: None,
+            message: Message::new(MessageId::MAX, payload).into(),
+            at: None,
+        })
+    }
+
+    /// Creates a timer whose payload is `value` as JSON.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`new`](Self::new) and [`NewMessage::with_json`].
+    pub fn json(name: impl Into<String>, value: &(impl Serialize + ?Sized)) -> Result<Self> {
+        let mut timer = Self::new(name, [])?;
+        timer.message = timer.message.with_json(value)?;
+        Ok(timer)
+    }
+
+    /// Makes the timer due this long after it is set, by the store's clock. The limit is 100 years.
+    pub const fn after(mut self, delay: Duration) -> Self {
+        (self.message.delay, self.at) = (delay, None);
+        self
+    }
+
+    /// Makes the timer due at this time, by the store's clock. If it has passed, the timer is due at once.
+    pub const fn at(mut self, time: SystemTime) -> Self {
+        self.at = Some(time);
+        self
+    }
+
+    /// Sets the id of the message, which is read as by [`MessageId::new`]. **Each setting of a name needs its own id**, which
+    /// must be the same if your transaction runs again. A timer whose id was used before becomes a dead letter when it is due.
+    ///
+    /// In a consumer's handler for one message, you can leave it out. The id then derives from the name and that message.
+    pub fn id(mut self, id: impl Into<String>) -> Self {
+        self.id = Some(id.into());
+        self
+    }
+
+    /// Sets the subject, topic or routing key.
+    pub fn subject(mut self, subject: impl Into<String>) -> Self {
+        self.message = self.message.subject(subject);
+        self
+    }
+
+    /// Appends a header.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
+        self.message = self.message.header(name, value);
+        self
+    }
+
+    /// Sets the [ordering key](NewMessage::ordering_key()). The message gets its place among the others with this key when it
+    /// is due, so nothing waits for it until then.
+    pub fn ordering_key(mut self, key: impl Into<String>) -> Self {
+        self.message = self.message.ordering_key(key);
+        self
+    }
+
+    /// Returns the payload of its message.
+    pub fn payload(&self) -> &[u8] {
+        &self.message.message.payload
+    }
+
+    pub(crate) fn stored(name: &str, message: NewMessage, at: SystemTime) -> Self {
+        Self {
+            name: name.into(),
+            id: Some(message.message.original_id.clone()),
+            message,
+            at: Some(at),
+        }
+    }
+
+    /// Returns the message from whose id its own derives. For the outbox.
+    #[doc(hidden)]
+    pub fn cause(&self) -> Option<MessageId> {
+        let (_, cause) = handled_message()?;
+        self.id.is_none().then_some(cause)
+    }
+
+    /// Gives the message its id, and lets `change` adapt it. For the outbox.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if there is no valid id, and the error of `change`.
+    #[doc(hidden)]
+    pub fn with_message(mut self, change: impl FnOnce(NewMessage) -> Result<NewMessage>) -> Result<Self> {
+        let id = self.id.take().map_or_else(|| derived_id(&self.name), Ok)?;
+        (self.message.message.id, self.message.message.original_id) = (MessageId::new(&id)?, id);
+        self.message = change(self.message)?;
+        self.id = Some(self.message.message.original_id.clone());
+        Ok(self)
+    }
+}
+
+/// This text is part of the stored format. A random id would repeat the message's follow-ups after a restore.
+fn derived_id(name: &str) -> Result<String> {
+    let Some((group, cause)) = handled_message() else {
+        warn_of_batch(name);
+        let text = format!(
+            "the timer {name:?} needs an id, because no consumer's handler for one message sets it; call `Timer::id` with \
+             a text that differs each time you set this name"
+        );
+        return Err(Error::new(ErrorKind::InvalidInput, text));
+    };
+    Ok(format!("{name}@{group}/{cause}"))
+}
+
+/// The consumer halves a batch until its handler succeeds, so nobody would see the error.
+fn warn_of_batch(timer: &str) {
+    static ONCE: Once = Once::new();
+    if let Some(group) = handled_batch() {
+        ONCE.call_once(|| {
+            tracing::warn!(
+                %group,
+                timer,
+                "a handler for batches sets a timer without an id, so its batches shrink to one message; give the timer an \
+                 `.id(..)`"
+            );
+        });
+    }
+}
+
+/// Checks the name of a timer or a schedule.
+///
+/// # Errors
+///
+/// Returns the same errors as [`Timer::new`].
+pub fn check_timer_name(name: &str) -> Result<()> {
+    check_name("name", name, LONGEST_NAME)?;
+    if name.trim().is_empty() {
+        return Err(Error::invalid("name", name, "it is blank"));
+    }
+    Ok(())
+}
+
+/// The result of [`Inbox::cancel_timer`](crate::Inbox::cancel_timer) and [`Inbox::cancel`](crate::Inbox::cancel). It holds once
+/// your transaction has committed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Cancellation {
+    /// The message never runs, and no consumer or relay has had it.
+    Cancelled,
+    /// The effects of its handler never commit. But a consumer or relay has had the message, so its step or its publication
+    /// may have happened, or may be happening now.
+    Interrupted,
+    /// There is nothing to cancel: the message is processed, was cancelled before, or never existed. This is also the answer
+    /// for a message that your own transaction processes.
+    NotFound,
+}
+
+impl Cancellation {
+    /// Returns the answer after the pending message of an id was deleted.
+    #[doc(hidden)]
+    pub fn of(deleted: Option<&PendingMessage>) -> Self {
+        match deleted {
+            None => Self::NotFound,
+            // Each lease leaves a token, also if its attempt does not count.
+            Some(PendingMessage { state, message, .. })
+                if *state == PendingState::Running || message.attempt > 0 || message.token != 0 =>
+            {
+                Self::Interrupted
+            }
+            Some(_) => Self::Cancelled,
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Checks the store, the state of the group, and the clock.
+
+use std::time::Duration;
+
+use humantime::format_rfc3339_seconds;
+use tokio::time::{Instant, timeout_at};
+
+use super::clock::{self, Reading};
+use crate::checkpoints::CheckpointTable;
+use crate::checkpoints::operators::{self, Shards};
+use crate::group_state::Hold;
+use crate::group_state::rows::{Overview, is_refusal};
+use crate::{ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, Result, Upkeep};
+
+const LIMIT: Duration = Duration::from_millis(1_900);
+
+/// With less time left, the clock's speed is not measured, because a request that is cut off costs a connection.
+const TIME_FOR_SPEED: Duration = Duration::from_millis(500);
+
+/// # For health checks: the store
+impl<S: Upkeep> Inbox<S> {
+    /// Checks that messages can be claimed, and that the database's settings do not break [the exactly-once
+    /// guarantee](crate#the-guarantee). Returns within two seconds, which usually suffices for a server 50 ms away if two
+    /// connections are free. [`Upkeep::check`] has no such limit. For a readiness probe, use [`probe`](Self::probe), which
+    /// ignores settings.
+    ///
+    /// If the store keeps [checkpoints](crate::Checkpoints), this also compares its clock with this machine's. A difference of
+    /// more than ten minutes is a fault, and one of more than a minute a warning. So is another speed, which is measured for a
+    /// tenth of a second if time is left.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Unavailable`] if the store does not answer, and the errors of [`Upkeep::check`].
+    pub async fn check(&self) -> Result<Health> {
+        let deadline = Instant::now() + LIMIT;
+        let shards = Shards::of(self.store());
+        let of_store = async {
+            timeout_at(deadline, self.store.check()).await.unwrap_or_else(|_| {
+                let message = format!("the store did not answer within {LIMIT:?}; check that the database is running");
+                Err(Error::new(ErrorKind::Unavailable, message))
+            })
+        };
+        let of_group = || timeout_at(deadline, read_group(&shards, &self.group));
+        let (mut health, mut reads) = tokio::try_join!(of_store, async { Ok(of_group().await) })?;
+        // The server may have had no second connection.
+        if reads.as_deref().is_ok_and(has_outage) {
+            reads = of_group().await;
+        }
+        // The store has answered, so it is no outage if the time has ended.
+        let Ok(reads) = reads else {
+            health.warning(
+                "no time was left to look at the group's state and the store's clock",
+                "check again, or run `inbox check`, which waits longer",
+            );
+            return Ok(health);
+        };
+        let readings = report_group(reads, &self.group, &mut health)?;
+        clock::report_offset(&readings, &mut health);
+        if Instant::now() + TIME_FOR_SPEED < deadline {
+            let _ = timeout_at(deadline, clock::check_speed(readings, &self.group, &mut health)).await;
+        }
+        Ok(health)
+    }
+
+    /// Like [`check`](Self::check), for callers that have a time limit of their own.
+    #[doc(hidden)]
+    pub async fn check_without_limit(&self) -> Result<Health> {
+        let mut health = self.store.check().await?;
+        let shards = Shards::of(self.store());
+        let reads = read_group(&shards, &self.group).await;
+        let readings = report_group(reads, &self.group, &mut health)?;
+        clock::report_offset(&readings, &mut health);
+        clock::check_speed(readings, &self.group, &mut health).await;
+        Ok(health)
+    }
+}
+
+/// # For health checks: the consumers
+impl<S: InboxStore> Inbox<S> {
+    /// Adds what the group's consumers have noted in the store to the result of a check. [`check`](Self::check) does this
+    /// for its own group. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error only if it is [retryable](Error::is_retryable), and `health` has no fault that may explain it.
+    pub async fn check_consumers(&self, health: &mut Health) -> Result<()> {
+        let shards = Shards::of(self.store());
+        let reads = read_group(&shards, &self.group).await;
+        report_group(reads, &self.group, health).map(drop)
+    }
+}
+
+/// Reads all rows of the group, with one call for each shard.
+async fn read_group<'s>(shards: &'s Shards<'_>, group: &ConsumerGroup) -> Vec<Result<Reading<'s>>> {
+    let mut reads = Vec::new();
+    for shard in shards.each() {
+        reads.push(Reading::of(shard, group, "").await);
+    }
+    reads
+}
+
+fn has_outage(reads: &[Result<Reading<'_>>]) -> bool {
+    reads.iter().any(|read| read.as_ref().is_err_and(Error::is_retryable))
+}
+
+/// Returns the readings that have succeeded.
+fn report_group<'s>(
+    reads: Vec<Result<Reading<'s>>>,
+    group: &ConsumerGroup,
+    health: &mut Health,
+) -> Result<Vec<Reading<'s>>> {
+    let mut readings = Vec::new();
+    for read in reads {
+        match read {
+            Ok(reading) => readings.push(reading),
+            // The store's own check has said why.
+            Err(error) if is_refusal(&error) || !health.is_healthy() => {}
+            Err(error) if error.is_retryable() => return Err(error),
+            Err(error) => report_refused_start(&error, group, health),
+        }
+    }
+    let states = readings.iter().map(|reading| Overview::within(&reading.rows));
+    report_state(&states.collect::<Vec<_>>(), group, health);
+    let tables = readings
+        .iter()
+        .map(|reading| CheckpointTable::within(reading.shard, group, &reading.rows));
+    operators::report(&tables.collect::<Vec<_>>(), group, health);
+    Ok(readings)
+}
+
+fn report_state(shards: &[Overview], group: &ConsumerGroup, health: &mut Health) {
+    if let Some(error) = shards.iter().find_map(|shard| shard.ids.get().err()) {
+        report_refused_start(&error, group, health);
+    }
+    if let Some(since) = shards.iter().filter_map(|shard| shard.pause.since()).min() {
+        let since = format_rfc3339_seconds(since);
+        health.warning(
+            format!("the group {group} is paused since {since}, so its messages wait"),
+            "when the reason is gone, run `inbox resume` with this `--group`",
+        );
+    }
+    for Hold { scope, until, .. } in shards.iter().flat_map(|shard| Hold::all_in(&shard.limits)) {
+        let until = format_rfc3339_seconds(until);
+        health.warning(
+            format!("a handler of the group {group} holds {scope} back until {until}, so its messages wait"),
+            "if that is too long, `inbox holds` says how to end it",
+        );
+    }
+    if let Some(since) = shards.iter().filter_map(|shard| shard.pause_of_timers.since()).min() {
+        let since = format_rfc3339_seconds(since);
+        health.warning(
+            format!("the timers and schedules of the group {group} are paused since {since}"),
+            "when the reason is gone, run `inbox timers resume` with this `--group`",
+        );
+    }
+}
+
+/// A consumer must know which ids its group uses.
+fn report_refused_start(error: &Error, group: &ConsumerGroup, health: &mut Health) {
+    let remedy = format!("no consumer of a broker starts in the group {group} until this is fixed");
+    health.fault(error.to_string(), remedy);
+}

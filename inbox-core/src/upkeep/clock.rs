@@ -1,0 +1,118 @@
+//! Compares the store's clock with this machine's.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use crate::checkpoints::CheckpointTable;
+use crate::group_state::rows::CLOCK;
+use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Health, Result};
+
+/// Clocks that are synchronized differ by far less.
+const NOTABLE_OFFSET: Duration = Duration::from_secs(60);
+
+/// Less than any time zone differs from UTC.
+const WRONG_OFFSET: Duration = Duration::from_secs(10 * 60);
+
+/// The time between two readings.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// For clocks that move in ticks.
+const SLACK: Duration = Duration::from_millis(20);
+
+/// Returns how far the store's clock was ahead in these reads, if a check calls that a fault.
+pub(super) fn faulty_lead(tables: &[CheckpointTable<'_>]) -> Option<Duration> {
+    let latest = tables.iter().filter_map(CheckpointTable::real_time).max()?;
+    let lead = latest.duration_since(SystemTime::now()).ok()?;
+    (lead > WRONG_OFFSET).then_some(lead)
+}
+
+/// Reports the shard whose clock differs most.
+pub(super) fn report_offset(readings: &[Reading<'_>], health: &mut Health) {
+    let real = readings.iter().filter(|reading| reading.is_real());
+    if let Some(worst) = real.max_by_key(|reading| reading.offset) {
+        worst.report_offset(health);
+    }
+}
+
+/// Reads each clock again. It leaves out one that it cannot read.
+pub(super) async fn check_speed(readings: Vec<Reading<'_>>, group: &ConsumerGroup, health: &mut Health) {
+    for reading in readings {
+        if reading.is_real() && reading.has_wrong_speed(group).await {
+            health.warning(
+                "the store's clock runs at another speed than this machine's, or in coarse steps, so delays and leases \
+                 have the wrong length",
+                "let the store read a real clock each time, in milliseconds or finer",
+            );
+            return;
+        }
+    }
+}
+
+/// Some rows of a shard, with the time.
+///
+/// The store has read its clock at some moment between the question and the answer, so a slow call causes no finding.
+pub(super) struct Reading<'s> {
+    pub(super) shard: &'s dyn Checkpoints,
+    pub(super) rows: CheckpointRows,
+    asked: Instant,
+    answered: Instant,
+    /// The least by which the clocks differ.
+    offset: Duration,
+    is_ahead: bool,
+}
+
+impl<'s> Reading<'s> {
+    pub(super) async fn of(shard: &'s dyn Checkpoints, group: &ConsumerGroup, prefix: &str) -> Result<Self> {
+        let (asked, before) = (Instant::now(), SystemTime::now());
+        let rows = shard.read_checkpoints(group, prefix).await?;
+        let ahead = rows.now.duration_since(SystemTime::now()).ok();
+        let behind = before.duration_since(rows.now).ok();
+        Ok(Self {
+            shard,
+            rows,
+            asked,
+            answered: Instant::now(),
+            offset: ahead.or(behind).unwrap_or_default(),
+            is_ahead: ahead.is_some(),
+        })
+    }
+
+    fn is_real(&self) -> bool {
+        self.rows.real_time().is_some()
+    }
+
+    fn report_offset(&self, health: &mut Health) {
+        let (side, result) = if self.is_ahead {
+            ("ahead of", "early")
+        } else {
+            ("behind", "late")
+        };
+        let minutes = (self.offset.as_secs_f64() / 60.0).round();
+        let problem = format!(
+            "the store's clock is {minutes} min {side} this machine's, so a timer for a given time fires that much too {result}"
+        );
+        let remedy = "synchronize both clocks, and let the store use UTC instead of local time";
+        if self.offset > WRONG_OFFSET {
+            health.fault(problem, remedy);
+        } else if self.offset > NOTABLE_OFFSET {
+            health.warning(problem, remedy);
+        }
+    }
+
+    /// Measures up to three times, because somebody may just have set the clock.
+    async fn has_wrong_speed(mut self, group: &ConsumerGroup) -> bool {
+        for _ in 0..3 {
+            tokio::time::sleep(PAUSE.saturating_sub(self.answered.elapsed())).await;
+            let Ok(next) = Self::of(self.shard, group, CLOCK).await else {
+                return false;
+            };
+            let passed = next.rows.now.duration_since(self.rows.now).unwrap_or_default();
+            let least = (next.asked - self.answered).saturating_sub(SLACK);
+            let most = next.answered - self.asked + SLACK;
+            if (least..=most).contains(&passed) {
+                return false;
+            }
+            self = next;
+        }
+        true
+    }
+}

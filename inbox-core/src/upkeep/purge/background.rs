@@ -1,0 +1,266 @@
+//! Purges regularly, in the background.
+
+use std::pin::Pin;
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::once::delay_of;
+use super::step_size::Stride;
+use crate::checkpoints::CheckpointTable;
+use crate::inbox::erase::erase_upkeep;
+use crate::store::internal::AnyUpkeep;
+use crate::upkeep::clock::faulty_lead;
+use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Result, RetryPolicy, Upkeep, meter};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// How often a long purge looks at the age of the oldest record, unless its interval is shorter.
+const METER_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The most steps that run at the same time. Each needs a connection, and has to pass over the records of the others.
+const MOST_LANES: usize = 4;
+
+/// # For applications: purging regularly
+impl<S: Upkeep> Inbox<S> {
+    /// Deletes old records regularly. Returns a future that purges about every `interval` until you drop it.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use inbox_core::{Inbox, MemoryInbox, Purge};
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// # let inbox = Inbox::new(MemoryInbox::new(), "billing")?;
+    /// const HOUR: Duration = Duration::from_secs(60 * 60);
+    /// tokio::spawn(inbox.purge_every(HOUR, Purge::older_than(30 * 24 * HOUR))?);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// Every process can do this, because several purges can run at the same time. Each pause has a random length, from
+    /// half of `interval` to all of it, so that processes do not purge together. A purge begins by using the database for a
+    /// tenth of the time. It works harder the longer it is behind, and without pauses after half of `interval`. While it
+    /// is more than `interval` behind and still loses ground, it adds steps that run at once, up to four, each on a connection
+    /// of its own, and ends those that only repeat another. It logs errors, and tries again after the next pause.
+    ///
+    /// While it works without pauses, steps of the [default size](Purge::step) grow to at most 16,000 records, for as long as they
+    /// take less than a tenth of a second.
+    ///
+    /// If the store's clock is more than ten minutes ahead of this machine's, a purge warns, and keeps records that much longer.
+    ///
+    /// A store whose records expire, such as Redis, then keeps them at least as long as `purge` does.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if `purge` would delete all records, like [`purge`](Self::purge).
+    pub fn purge_every(&self, interval: Duration, purge: Purge) -> Result<impl Future<Output = ()> + Send + use<S>> {
+        Ok(Purging::new(erase_upkeep(self), interval, purge)?.run(First::AfterPause))
+    }
+}
+
+/// Like [`Inbox::purge_every`], but the first purge begins when `idle` is known, so that short jobs purge too.
+///
+/// `idle` is the [age](Upkeep::record_ages) of the group's newest record **before this process has claimed anything**. A
+/// broker may still redeliver what was processed just before a long pause. So purges count back from that record for as
+/// long as the retention, but for at least one minute and at most ten. With `None`, the first purge waits that long.
+///
+/// # Errors
+///
+/// Returns the errors of [`Inbox::purge_every`].
+pub fn purge_from_start<S: Upkeep, F: Future<Output = Option<Duration>> + Send>(
+    inbox: &Inbox<S>,
+    interval: Duration,
+    purge: Purge,
+    idle: F,
+) -> Result<impl Future<Output = ()> + Send + use<S, F>> {
+    let grace = purge.older_than.clamp(MINUTE, 10 * MINUTE);
+    let mut purging = Purging::new(erase_upkeep(inbox), interval, purge)?;
+    Ok(async move {
+        let idle = idle.await;
+        let at = Instant::now();
+        purging.start = idle.map(|idle| Start { at, idle, grace });
+        if idle.is_none() {
+            sleep(grace).await;
+        }
+        purging.run(First::AtOnce).await;
+    })
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum First {
+    AtOnce,
+    AfterPause,
+}
+
+/// The start of a process, from whose newest record purges count back for the time of `grace`.
+struct Start {
+    at: Instant,
+    idle: Duration,
+    grace: Duration,
+}
+
+/// Keeps one purge from deleting records that only look old, because the store's clock has jumped ahead.
+struct ClockGuard {
+    group: ConsumerGroup,
+    warning: Once,
+}
+
+impl ClockGuard {
+    fn lead(&self, tables: &[CheckpointTable<'_>]) -> Duration {
+        let Some(lead) = faulty_lead(tables) else {
+            return Duration::ZERO;
+        };
+        self.warning.call_once(|| {
+            tracing::warn!(
+                group = %self.group, minutes = lead.as_secs() / 60,
+                "the store's clock is ahead of this machine's, so this purge keeps records that much longer, unless they \
+                 expire; synchronize both clocks"
+            );
+        });
+        lead
+    }
+}
+
+struct Purging {
+    inbox: Inbox<AnyUpkeep>,
+    purge: Purge,
+    interval: Duration,
+    start: Option<Start>,
+}
+
+impl Purging {
+    fn new(inbox: Inbox<AnyUpkeep>, interval: Duration, purge: Purge) -> Result<Self> {
+        Ok(Self {
+            purge: inbox.checked(purge)?,
+            inbox,
+            interval: interval.max(Duration::from_secs(1)),
+            start: None,
+        })
+    }
+
+    fn group(&self) -> &ConsumerGroup {
+        self.purge.group.as_ref().unwrap_or(self.inbox.group())
+    }
+
+    /// It is boxed, because each application would compile an `async fn` again.
+    fn run(self, first: First) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(self.keep_purging(first))
+    }
+
+    async fn keep_purging(self, first: First) {
+        let group = self.group();
+        let pauses = RetryPolicy::never().with_pauses(self.interval / 2, self.interval / 2);
+        let mut waits = first == First::AfterPause;
+        loop {
+            let keep = self.inbox.store().keep_records_for(group, self.purge.older_than);
+            if let Err(error) = in_time(self.interval, keep).await {
+                tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
+            }
+            if waits {
+                sleep(pauses.pause_after(1)).await;
+            }
+            if let Err(error) = self.purge_once().await {
+                tracing::warn!(%group, error = format!("{error:#}"), "cannot delete old records; trying again later");
+            }
+            let _ = timeout(MINUTE, self.inbox.warn_of_neglect(group)).await;
+            if cfg!(any(feature = "metrics", feature = "metrics-0_24")) {
+                self.measure().await;
+            }
+            waits = true;
+        }
+    }
+
+    async fn purge_once(&self) -> Result<()> {
+        // Each lane has a cursor of its own.
+        let mut lanes = vec![self.purge.clone()];
+        let mut stride = Stride::of(&self.purge);
+        let clock = Arc::new(ClockGuard {
+            group: self.group().clone(),
+            warning: Once::new(),
+        });
+        let began = Instant::now();
+        let (mut measured, mut oldest) = (began, None);
+        loop {
+            let started = Instant::now();
+            for lane in &mut lanes {
+                lane.step = stride.size();
+            }
+            lanes = match self.advance(lanes.clone(), &clock).await {
+                Err(_) if stride.has_grown() => {
+                    stride.retreat();
+                    continue;
+                }
+                unfinished => unfinished?,
+            };
+            let Some(last) = lanes.last().cloned() else {
+                return Ok(());
+            };
+            let work = started.elapsed().max(Duration::from_millis(1));
+            let ease = 1.0 - began.elapsed().div_duration_f64(self.interval / 2);
+            if ease > 0.0 {
+                sleep(work.mul_f64(9.0 * ease)).await;
+            } else {
+                stride.adapt(work);
+            }
+            if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
+                let before = std::mem::replace(&mut oldest, self.measure().await.filter(|_| ease <= 0.0));
+                if oldest.is_some_and(|age| age <= self.purge.older_than.saturating_add(self.interval)) {
+                    // Lanes are wasteful, and records get this old between two purges anyway.
+                    lanes.truncate(1);
+                } else if before.is_some() && oldest > before && lanes.len() < MOST_LANES {
+                    lanes.push(last);
+                }
+                measured = Instant::now();
+            }
+        }
+    }
+
+    /// Runs a step in each lane, and returns the lanes that have more to do.
+    async fn advance(&self, lanes: Vec<Purge>, clock: &Arc<ClockGuard>) -> Result<Vec<Purge>> {
+        let start = self.start.as_ref().filter(|start| start.at.elapsed() < start.grace);
+        let least = start.map_or(Duration::ZERO, |start| start.idle.saturating_add(start.at.elapsed()));
+        let step = |mut lane: Purge| {
+            let (inbox, interval) = (self.inbox.clone(), self.interval);
+            let clock = Arc::clone(clock);
+            let delay =
+                move |tables: &[CheckpointTable<'_>]| least.max(delay_of(tables)).saturating_add(clock.lead(tables));
+            async move {
+                let purged = in_time(interval, inbox.purge_step(&mut lane, delay)).await?;
+                Ok((lane, purged))
+            }
+        };
+        let mut steps: JoinSet<Result<_>> = lanes.into_iter().map(step).collect();
+        let (mut unfinished, mut removed) = (Vec::new(), 0);
+        while let Some(ended) = steps.join_next().await {
+            let failed = |cause| Error::new(ErrorKind::Store, "a step of the purge has failed").with_source(cause);
+            let (lane, purged) = ended.map_err(failed)??;
+            removed += purged.removed;
+            unfinished.extend(purged.more.then_some(lane));
+        }
+        if have_shared_a_page(&unfinished, removed) {
+            unfinished.truncate(1);
+        }
+        Ok(unfinished)
+    }
+
+    /// Updates the metric for the age of the oldest record, and returns that age.
+    async fn measure(&self) -> Option<Duration> {
+        let ages = in_time(self.interval, self.inbox.store().record_ages(self.group()));
+        let oldest = ages.await.ok()?.oldest;
+        meter::oldest_record(self.group(), oldest, self.purge.older_than);
+        Some(oldest)
+    }
+}
+
+/// A store that reads its pages without locks gives all lanes the same one. Further lanes then only multiply its cost.
+fn have_shared_a_page(lanes: &[Purge], removed: u64) -> bool {
+    let Some(first) = lanes.first() else { return false };
+    let are_level = first.cursor.is_some() && lanes.iter().all(|lane| lane.cursor == first.cursor);
+    are_level && removed <= u64::from(first.step.get())
+}
+
+/// Keeps a connection that hangs from stopping all later purges.
+async fn in_time<T>(interval: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
+    let answer = timeout(interval.max(10 * MINUTE), call).await;
+    answer.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the store did not answer")))
+}

@@ -1,0 +1,40 @@
+//! Sets up the store, and finds and deletes single records.
+
+use crate::checkpoints::operators::warn_if_denied;
+use crate::{Inbox, MessageId, Record, Result, Upkeep};
+
+/// # For applications: tables and records
+impl<S: Upkeep> Inbox<S> {
+    /// Creates the inbox's table if it does not exist, and migrates older data. You can call this at every start, even
+    /// from several processes at once. See [`Upkeep::setup`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Upkeep::setup`].
+    pub async fn setup(&self) -> Result<()> {
+        self.store.setup().await
+    }
+
+    /// Returns this group's record of a message, or `None` if there is no record.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Upkeep::find`].
+    pub async fn find(&self, id: MessageId) -> Result<Option<Record>> {
+        self.store.find(&self.key(id)).await
+    }
+
+    /// Deletes this group's record of a message, so that the next delivery is processed again. Returns `false` if there
+    /// was no record. Even then, no [checkpoint](crate::Checkpoint) skips the next delivery.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Upkeep::forget`] and [`Checkpoints`](crate::Checkpoints). Repeat the call after an error, or
+    /// if you have dropped its future.
+    pub async fn forget(&self, id: MessageId) -> Result<bool> {
+        // In this order, because consumers remove the mark of a message that has a record.
+        let is_deleted = self.store.forget(&self.key(id)).await?;
+        warn_if_denied(self.mark_forgotten(id).await)?;
+        Ok(is_deleted)
+    }
+}
