@@ -111,10 +111,9 @@ pub use operators::{
 };
 pub use outcome::Outcome;
 pub use store::types::{
-    Enqueued, Finding, Health, NewMessage, PendingCounts, PendingMessage, PendingState, SchemaVersion, SetupProgress,
-    Severity,
+    Enqueued, Finding, Health, NewMessage, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record,
+    RecordCounts, SchemaVersion, SetupProgress, Severity,
 };
-pub use store::upkeep::{Purge, Purged, Record, RecordCounts};
 #[doc(no_inline)]
 pub use store::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, ClaimIn, EnqueueIn, InboxStore, KeyQueue, Pending,

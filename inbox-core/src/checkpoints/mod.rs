@@ -5,12 +5,15 @@
 
 mod checkpoint;
 mod evidence;
+pub(crate) mod health;
 mod invariants;
+mod json;
 mod notes;
 mod numbers;
 pub(crate) mod operators;
 mod parts;
 mod ranges;
+pub(crate) mod shards;
 mod stalls;
 mod table;
 

@@ -1,50 +1,14 @@
-//! Shows, releases and resets checkpoints, and makes `forget` and `check` respect them.
+//! Shows, releases and resets checkpoints, and makes `forget` respect them.
 
-use std::collections::BTreeSet;
 use std::mem;
 use std::time::Duration;
 
 use super::CheckpointTable;
-use crate::{Checkpoint, Checkpoints, ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, MessageId, Result};
-
-/// `check` and purges report an unfinished checkpoint that nobody has continued for this long.
-const NEGLECTED: Duration = Duration::from_secs(24 * 60 * 60);
-
-const NEGLECT_REMEDY: &str = "start its consumer, and let it catch up. If you will not read this partition again, run \
-                              `inbox checkpoints release` with this `--group`";
+use super::shards::{Shards, read_table, unless_missing};
+use crate::{Checkpoint, Checkpoints, ConsumerGroup, Error, ErrorKind, Inbox, InboxStore, MessageId, Result};
 
 /// How often a change is tried beside consumers that write the same rows.
 const ATTEMPTS: usize = 20;
-
-/// The checkpoints of each shard of a store. A store without shards counts as one, unless it keeps no checkpoints.
-pub(crate) struct Shards<'s> {
-    whole: Option<&'s dyn Checkpoints>,
-    several: Vec<Box<dyn Checkpoints + 's>>,
-}
-
-impl<'s> Shards<'s> {
-    pub(crate) fn of(store: &'s impl InboxStore) -> Self {
-        let whole = store.checkpoints();
-        let several = whole.map(Checkpoints::per_shard).unwrap_or_default();
-        Self { whole, several }
-    }
-
-    pub(crate) fn each(&self) -> Vec<&dyn Checkpoints> {
-        if self.several.is_empty() {
-            return self.whole.into_iter().collect();
-        }
-        self.several.iter().map(|shard| &**shard).collect()
-    }
-
-    /// Reads the [table](read_table) of each shard that has one.
-    pub(crate) async fn tables<'t>(&'t self, group: &'t ConsumerGroup) -> Result<Vec<CheckpointTable<'t>>> {
-        let mut tables = Vec::new();
-        for shard in self.each() {
-            tables.extend(read_table(shard, group).await?);
-        }
-        Ok(tables)
-    }
-}
 
 /// # For operators: checkpoints
 impl<S: InboxStore> Inbox<S> {
@@ -118,22 +82,6 @@ impl<S: InboxStore> Inbox<S> {
         }
         Ok(())
     }
-
-    /// Says why a group's records pile up. The purge itself reports a store that fails.
-    pub(crate) async fn warn_of_neglect(&self, group: &ConsumerGroup) {
-        let shards = Shards::of(self.store());
-        if let Some(neglect) = neglect(&shards.tables(group).await.unwrap_or_default(), group) {
-            tracing::warn!(%group, "{neglect}; {NEGLECT_REMEDY}");
-        }
-    }
-}
-
-/// The table lacks the parts of large checkpoints.
-pub(crate) async fn read_table<'s>(
-    shard: &'s dyn Checkpoints,
-    group: &'s ConsumerGroup,
-) -> Result<Option<CheckpointTable<'s>>> {
-    unless_missing(CheckpointTable::read_without_parts(shard, group).await)
 }
 
 async fn release(shard: &dyn Checkpoints, group: &ConsumerGroup, older_than: Duration) -> Result<usize> {
@@ -186,52 +134,6 @@ async fn mark_forgotten(table: &CheckpointTable<'_>, id: MessageId) -> Result<()
         }
     }
     Err(keeps_changing())
-}
-
-/// Adds what the checkpoints of all shards say about a group's consumers to the result of a check.
-pub(crate) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, health: &mut Health) {
-    if let Some(neglect) = neglect(tables, group) {
-        health.warning(neglect, NEGLECT_REMEDY);
-    }
-    let mut sources = BTreeSet::new();
-    for table in tables {
-        let notes = table.notes().unwrap_or_default();
-        sources.extend(notes.current_sources(table.now()).map(String::from));
-    }
-    if sources.len() > 1 {
-        health.warning(
-            format!(
-                "consumers of the group {group} read different sources ({}), so each retries the other's messages with its \
-                 own handler",
-                Vec::from_iter(sources).join("; ")
-            ),
-            "unless the handlers are the same, give each a group of its own",
-        );
-    }
-}
-
-/// Describes the oldest checkpoint that purges wait for, if it is [`NEGLECTED`].
-fn neglect(tables: &[CheckpointTable<'_>], group: &ConsumerGroup) -> Option<String> {
-    let awaited = tables
-        .iter()
-        .flat_map(|table| table.awaited().map(move |(_, one)| (table, one)));
-    let (table, oldest) = awaited.min_by_key(|(_, one)| one.continued_at())?;
-    let since = humantime::format_rfc3339_seconds(oldest.continued_at());
-    (table.age_of(oldest.continued_at()) > NEGLECTED).then(|| {
-        format!(
-            "purges keep all newer records of the group {group}, because no consumer has continued the unfinished checkpoint \
-             of {} in {} since {since}",
-            oldest.subscription, oldest.partition
-        )
-    })
-}
-
-/// Returns `None` if the database keeps no checkpoints.
-fn unless_missing(table: Result<CheckpointTable<'_>>) -> Result<Option<CheckpointTable<'_>>> {
-    match table {
-        Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Unsupported) => Ok(None),
-        table => table.map(Some),
-    }
 }
 
 /// Lets a user without the privileges for checkpoints do what it could do without them.

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::json::to_json;
 use super::ranges::Page;
-use super::table::to_json;
 use super::{Checkpoint, FormerFilter, Ranges};
 use crate::Result;
 

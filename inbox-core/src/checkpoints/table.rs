@@ -1,13 +1,13 @@
 //! [`CheckpointTable`]: reads and writes the rows of a group.
 
 use std::collections::{BTreeSet, HashSet};
-use std::fmt::{self, Write};
+use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
+use super::json::to_json;
 use super::parts::{self, CheckpointParts, PartId};
 use super::stalls::{Clock, Obstacle};
 use super::{Checkpoint, DatabaseName, GroupNotes};
@@ -408,18 +408,4 @@ fn name_of(subscription: &str, partition: &str) -> String {
 
 fn name_of_reset(partition: &str) -> String {
     format!("{RESET}{}", Uuid::new_v5(&MessageId::NAMESPACE, partition.as_bytes()))
-}
-
-/// Escapes what is not ASCII, so that the text is the same in every encoding of a database.
-pub(super) fn to_json(value: &impl Serialize) -> Result<String> {
-    let failure = |error| Error::new(ErrorKind::Store, "the store's clock is before 1970").with_source(error);
-    let json = serde_json::to_string(value).map_err(failure)?;
-    let mut ascii = String::with_capacity(json.len());
-    for unit in json.encode_utf16() {
-        match u8::try_from(unit) {
-            Ok(byte) if byte.is_ascii() => ascii.push(byte.into()),
-            _ => drop(write!(ascii, "\\u{unit:04x}")),
-        }
-    }
-    Ok(ascii)
 }

@@ -4,6 +4,7 @@
 //! Each waits ten seconds longer than the store's [`longest_wait`](Transactions::longest_wait) for an answer. They are
 //! as cancel safe as the methods of the store that they call.
 
+pub mod meter;
 mod uncounted;
 
 use std::time::Duration;
@@ -14,15 +15,15 @@ pub use crate::checkpoints::{Canary, CheckpointParts, CheckpointTable, GroupNote
 #[doc(hidden)]
 pub use crate::checkpoints::{DatabaseName, Evidence, Numbers, Rereadable, Unexplained, heartbeat};
 pub use crate::error::{HandlerProgress, Remains, is_early_end};
+use crate::inbox::deadline::Deadline;
 #[doc(hidden)]
 pub use crate::inbox::erase::{erase, erase_upkeep};
-use crate::inbox::process::attempts::Deadline;
 pub use crate::inbox::relatives::Reading;
 pub use crate::inbox::relatives::wakeups::Wakeup;
 #[doc(hidden)]
 pub use crate::pending::id_conflicts::handled_group;
-pub use crate::pending::id_conflicts::{Enqueuing, OnConflict, handling};
-pub use crate::telemetry::meter;
+pub use crate::pending::id_conflicts::{Enqueuing, OnConflict};
+pub use crate::pending::running_handler::handling;
 #[doc(hidden)]
 pub use crate::timers::handler_cancels::Cancels;
 pub use crate::upkeep::purge::background::purge_from_start;

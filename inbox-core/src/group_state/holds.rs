@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use super::rows::{GroupState, LimitRow, Rows};
 #[cfg(doc)]
 use crate::Checkpoints;
-use crate::checkpoints::operators::Shards;
+use crate::checkpoints::shards::Shards;
 use crate::{Error, ErrorKind, Inbox, InboxStore, Result};
 
 /// How often a change is tried beside the consumers.

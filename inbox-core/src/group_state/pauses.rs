@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use super::rows::{GroupState, Pause};
 #[cfg(doc)]
 use crate::Checkpoints;
-use crate::checkpoints::operators::Shards;
+use crate::checkpoints::shards::Shards;
 use crate::{Error, ErrorKind, Inbox, InboxStore, Result};
 
 /// # For operators: pauses

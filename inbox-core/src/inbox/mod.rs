@@ -10,6 +10,7 @@ pub(crate) mod process;
 mod create;
 
 // These add no methods.
+pub(crate) mod deadline;
 pub(crate) mod erase;
 pub(crate) mod relatives;
 mod retry;

@@ -3,7 +3,7 @@
 //! Input past [`MAX_TEXT`], [`MAX_ID`], [`MAX_PAYLOAD`] or [`MAX_DEPTH`] is refused before it is parsed. All errors have
 //! the kind [`InvalidInput`](crate::ErrorKind::InvalidInput), and are worded for the person who typed.
 
-pub(crate) mod encoding;
+mod encoding;
 mod id;
 mod payload;
 mod text;

@@ -2,9 +2,10 @@
 
 use serde::de::IgnoredAny;
 
-use super::encoding::{UTF_8_MARK, decode, has_mark, is_narrow_text, require_utf_8, wide_encoding};
+use super::encoding::{decode, require_utf_8};
 use super::text::{check_size, invalid};
 use crate::Result;
+use crate::reading::encoding::{UTF_8_MARK, has_mark, is_narrow_text, wide_encoding};
 
 /// The most bytes in a corrected payload.
 pub const MAX_PAYLOAD: usize = 4 * 1024 * 1024;

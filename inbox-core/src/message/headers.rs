@@ -155,6 +155,14 @@ impl fmt::Debug for Headers {
     }
 }
 
+/// The header that says which trace a message is part of: <https://www.w3.org/TR/trace-context/>.
+pub(crate) const TRACEPARENT: &str = "traceparent";
+pub(crate) const TRACESTATE: &str = "tracestate";
+
+pub(crate) fn is_trace_header(name: &str) -> bool {
+    name.eq_ignore_ascii_case(TRACEPARENT) || name.eq_ignore_ascii_case(TRACESTATE)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

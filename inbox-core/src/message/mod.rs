@@ -1,7 +1,7 @@
 //! [`Message`], a message from any broker.
 
 mod delivery;
-mod headers;
+pub(crate) mod headers;
 mod id;
 mod key;
 pub(crate) mod ordered;

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::checkpoints::operators::{Shards, read_table};
+use crate::checkpoints::shards::{Shards, read_table};
 use crate::checkpoints::{Canary, CheckpointTable};
+use crate::timers::slot::Slot;
 use crate::{
     ConsumerGroup, ErrorKind, Inbox, Message, MessageId, Pending, PendingCounts, PendingFilter, PendingMessage,
     PendingState, RecordCounts, Result, Upkeep,
@@ -36,6 +37,22 @@ impl GroupStats {
         let pending = &self.pending;
         let others = pending.waiting + pending.running + pending.dead + pending.discarded;
         self.records.total.saturating_sub(others)
+    }
+}
+
+/// # For operators: groups
+impl<S: Upkeep> Inbox<S> {
+    /// Returns all groups of the store that have records, pending messages, timers or schedules, in alphabetical order.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Upkeep::groups`].
+    pub async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
+        let owner = |group| Slot::owner(&group).unwrap_or(group);
+        let mut groups: Vec<ConsumerGroup> = self.store.groups().await?.into_iter().map(owner).collect();
+        groups.sort();
+        groups.dedup();
+        Ok(groups)
     }
 }
 

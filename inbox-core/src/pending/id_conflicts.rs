@@ -2,42 +2,8 @@
 
 use std::time::Duration;
 
-use crate::{ConsumerGroup, Enqueued, Error, ErrorKind, MessageId, NewMessage, PendingMessage, Result, meter};
-
-tokio::task_local! {
-    /// The messages of the handler that is running.
-    static HANDLED: (ConsumerGroup, Vec<MessageId>);
-}
-
-/// Runs the handler of these messages. If it enqueues one of their ids for `group`, that is a conflict even with the same
-/// content: a reminder that enqueues itself wants to run again.
-pub fn handling<F: Future>(
-    group: &ConsumerGroup,
-    ids: Vec<MessageId>,
-    handler: F,
-) -> impl Future<Output = F::Output> + use<F> {
-    HANDLED.scope((group.clone(), ids), handler)
-}
-
-/// Returns the group whose consumer has called the running code.
-pub fn handled_group() -> Option<ConsumerGroup> {
-    HANDLED.try_with(|(group, _)| group.clone()).ok()
-}
-
-/// Returns the message whose handler is running, unless that has a whole batch.
-pub(crate) fn handled_message() -> Option<(ConsumerGroup, MessageId)> {
-    let only = |(group, ids): &(ConsumerGroup, Vec<MessageId>)| match ids[..] {
-        [id] => Some((group.clone(), id)),
-        _ => None,
-    };
-    HANDLED.try_with(only).ok().flatten()
-}
-
-/// Returns the group whose handler is running for several messages at once.
-pub(crate) fn handled_batch() -> Option<ConsumerGroup> {
-    let several = |(group, ids): &(ConsumerGroup, Vec<MessageId>)| (ids.len() > 1).then(|| group.clone());
-    HANDLED.try_with(several).ok().flatten()
-}
+use super::running_handler::is_handled;
+use crate::{ConsumerGroup, Enqueued, Error, ErrorKind, NewMessage, PendingMessage, Result, meter};
 
 /// What happens if a different message has the id of a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,10 +50,9 @@ impl Enqueuing {
     /// Returns the store's error, unless it is a conflict that only needs a warning.
     pub fn finish(&self, answer: Result<Enqueued>) -> Result<Enqueued> {
         let (group, message) = (&self.pending.group, &self.pending.message);
-        let is_handled = || HANDLED.try_with(|(own, ids)| own == group && ids.contains(&message.id)) == Ok(true);
         let conflict = match answer {
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => error,
-            Ok(Enqueued::Duplicate) if is_handled() => {
+            Ok(Enqueued::Duplicate) if is_handled(group, message.id) => {
                 let text = format!(
                     "the handler of message {:?} has enqueued this id again, so the new message was not stored; give each \
                      run its own id",

@@ -6,11 +6,12 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::inbox::process::attempts::YEAR;
+#[cfg(doc)]
+use crate::Pending;
+use crate::inbox::deadline::YEAR;
 use crate::inbox::process::failure::Failure;
 use crate::{
-    Acquired, BoxError, Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Key, Lease, Outcome, Pending, Result,
-    Transactions, meter,
+    Acquired, BoxError, Claim, Delivery, ErrorKind, InFlight, Inbox, Key, Lease, Outcome, Result, Transactions, meter,
 };
 
 /// # For applications: effects outside the database
@@ -204,14 +205,5 @@ impl<S: Transactions> Inbox<S> {
         if let Err(error) = store.release_batch(self.group(), leases).await {
             tracing::debug!(%error, "cannot release leases; they will expire");
         }
-    }
-
-    pub(crate) fn pending(&self) -> Result<&dyn Pending<Tx = S::Tx>> {
-        self.store.pending().ok_or_else(|| {
-            Error::new(
-                ErrorKind::Unsupported,
-                "leases require a store that keeps pending messages",
-            )
-        })
     }
 }

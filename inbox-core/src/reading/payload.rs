@@ -2,8 +2,7 @@
 
 use std::borrow::Cow;
 
-pub use crate::input::encoding::UTF_8_MARK;
-use crate::input::encoding::{is_narrow_text, marked_utf_16, wide_encoding};
+use super::encoding::{UTF_8_MARK, is_narrow_text, marked_utf_16, wide_encoding};
 
 /// Returns a payload without its byte order mark. UTF-16 that has this mark becomes UTF-8.
 pub fn unmarked(payload: &[u8]) -> Cow<'_, [u8]> {

@@ -9,6 +9,9 @@ use async_trait::async_trait;
 use crate::{Checkpoint, Inbox, InboxStore, Upkeep};
 use crate::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
 
+/// A prefix that no row has. A read of it returns only the store's time.
+pub(crate) const CLOCK: &str = "clock";
+
 /// A store that keeps [checkpoints](Checkpoint). Return it from [`InboxStore::checkpoints`].
 ///
 /// It is a table of texts by group and name, which the store does not interpret. A name has at most 64 characters of

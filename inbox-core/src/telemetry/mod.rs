@@ -1,9 +1,9 @@
 //! Counts, metrics and traces.
 
 pub(crate) mod counts;
-pub mod meter;
+pub(crate) mod meter;
 mod propagation;
-pub(crate) mod trace;
+mod trace;
 
 pub use self::counts::Counts;
 pub use self::propagation::propagate_traces;

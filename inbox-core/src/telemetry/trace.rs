@@ -4,16 +4,9 @@ use tracing::{Span, field};
 
 use super::propagation::{self, Fields};
 use crate::error::truncate::cut_text;
+use crate::message::headers::{TRACEPARENT, TRACESTATE};
 use crate::reading::CloudEvent;
 use crate::{ConsumerGroup, Headers, Message};
-
-/// The header that says which trace a message is part of: <https://www.w3.org/TR/trace-context/>.
-const TRACEPARENT: &str = "traceparent";
-const TRACESTATE: &str = "tracestate";
-
-pub(crate) fn is_trace_header(name: &str) -> bool {
-    name.eq_ignore_ascii_case(TRACEPARENT) || name.eq_ignore_ascii_case(TRACESTATE)
-}
 
 impl Message {
     /// A span for everything that is logged about this run of the message.

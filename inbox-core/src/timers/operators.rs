@@ -4,9 +4,7 @@ use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use super::slot::{Content, FIRED, SCHEDULE, Slot, TimerRequest};
-use crate::{
-    ConsumerGroup, Error, ErrorKind, Inbox, Key, Pending, PendingMessage, PendingState, Result, ScanPage, Timer, Upkeep,
-};
+use crate::{Error, ErrorKind, Inbox, Key, Pending, PendingMessage, PendingState, Result, ScanPage, Timer};
 
 const PAGE: u32 = 1_000;
 
@@ -101,22 +99,6 @@ impl ScheduleRuns {
                 .map(|run| run.error.clone())
                 .unwrap_or_default(),
         }
-    }
-}
-
-/// # For operators: groups
-impl<S: Upkeep> Inbox<S> {
-    /// Returns all groups of the store that have records, pending messages, timers or schedules, in alphabetical order.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Upkeep::groups`].
-    pub async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
-        let owner = |group| Slot::owner(&group).unwrap_or(group);
-        let mut groups: Vec<ConsumerGroup> = self.store.groups().await?.into_iter().map(owner).collect();
-        groups.sort();
-        groups.dedup();
-        Ok(groups)
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
-use crate::pending::id_conflicts::{handled_batch, handled_message};
+use crate::pending::running_handler::{handled_batch, handled_message};
 use crate::{Error, ErrorKind, Message, MessageId, NewMessage, PendingMessage, PendingState, Result, check_name};
 
 const LONGEST_NAME: usize = 255;

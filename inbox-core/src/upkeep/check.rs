@@ -6,8 +6,8 @@ use humantime::format_rfc3339_seconds;
 use tokio::time::{Instant, timeout_at};
 
 use super::clock::{self, Reading};
-use crate::checkpoints::CheckpointTable;
-use crate::checkpoints::operators::{self, Shards};
+use crate::checkpoints::shards::Shards;
+use crate::checkpoints::{self, CheckpointTable};
 use crate::group_state::Hold;
 use crate::group_state::rows::{Overview, is_refusal};
 use crate::{ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, Result, Upkeep};
@@ -124,7 +124,7 @@ fn report_group<'s>(
     let tables = readings
         .iter()
         .map(|reading| CheckpointTable::within(reading.shard, group, &reading.rows));
-    operators::report(&tables.collect::<Vec<_>>(), group, health);
+    checkpoints::health::report(&tables.collect::<Vec<_>>(), group, health);
     Ok(readings)
 }
 

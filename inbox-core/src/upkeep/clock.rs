@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::checkpoints::CheckpointTable;
-use crate::group_state::rows::CLOCK;
+use crate::store::CLOCK;
 use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Health, Result};
 
 /// Clocks that are synchronized differ by far less.

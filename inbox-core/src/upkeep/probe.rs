@@ -1,7 +1,7 @@
-//! Questions that are answered by a claim which is rolled back.
+//! [`Inbox::probe`], which shows by a claim that is rolled back that messages can be processed.
 
 use crate::store::internal::begin_own;
-use crate::{Claim, Delivery, Inbox, MessageId, Processed, Result, Transactions};
+use crate::{Inbox, MessageId, Result, Transactions};
 
 /// # For health checks: readiness
 impl<S: Transactions> Inbox<S> {
@@ -22,23 +22,5 @@ impl<S: Transactions> Inbox<S> {
             Some(store) => store.find_pending(&self.key(id)).await.map(drop),
             None => Ok(()),
         }
-    }
-
-    /// Returns the record of a message if the message needs no more work.
-    #[doc(hidden)]
-    pub async fn find_processed(&self, delivery: Delivery) -> Result<Option<Processed>> {
-        let mut tx = begin_own(self.store()).await?;
-        let claim = self.store.try_claim(&mut tx, self.group(), delivery).await;
-        self.store.rollback(tx).await?;
-        let claim = claim?;
-        if matches!(claim, Claim::Duplicate(record) if record.is_unfinished) {
-            return Ok(None);
-        }
-        let Claim::Duplicate(processed) = claim.verified(&delivery)? else {
-            return Ok(None);
-        };
-        // A pending message has a record, too. It is created before or with its record, so look for it afterwards.
-        let pending = self.pending()?.find_pending(&self.key(delivery.id())).await?;
-        Ok(pending.is_none().then_some(processed))
     }
 }

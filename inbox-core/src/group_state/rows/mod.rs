@@ -24,5 +24,4 @@ pub use self::ids::{IdOrder, IdOrderRow};
 pub use self::limit::LimitRow;
 pub(crate) use self::overview::Overview;
 pub use self::pause::Pause;
-pub(crate) use self::table::CLOCK;
 pub use self::table::{GroupState, INTERVAL_AFTER_REFUSAL, Rows, is_refusal};

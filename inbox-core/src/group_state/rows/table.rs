@@ -3,7 +3,8 @@
 use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
 
-use crate::inbox::process::attempts::Deadline;
+use crate::inbox::deadline::Deadline;
+use crate::store::CLOCK;
 use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Error, ErrorKind, Inbox, Result, Transactions};
 
 // Stores read by prefix, so no name may begin with another one.
@@ -12,7 +13,6 @@ pub(super) const TIMERS_PAUSED: &str = "timers-paused";
 pub(super) const LIMITS: &str = "limit/";
 pub(super) const HOME: &str = "home";
 pub(super) const IDS: &str = "ids";
-pub(crate) const CLOCK: &str = "clock";
 
 /// Without the table or the privilege, each read leaves an error in the server's log.
 pub const INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(60);

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use super::attempts::Deadline;
 use super::failure::Failure;
 use crate::error::Remains;
+use crate::inbox::deadline::Deadline;
 use crate::store::internal::fitting;
 use crate::{BoxError, Claim, Delivery, Error, Inbox, Outcome, Result, Transactions, boxed, meter};
 

@@ -3,8 +3,9 @@
 // Comes first, so that the documentation shows `process` before `process_batch`.
 mod single;
 
-pub(crate) mod attempts;
+mod attempts;
 pub(crate) mod batch;
 pub(crate) mod failure;
 pub(crate) mod handler_error;
+mod leased;
 mod transaction;

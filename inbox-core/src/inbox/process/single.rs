@@ -1,7 +1,8 @@
 //! [`Inbox::process`]: begin, claim, run the handler, commit.
 
-use super::attempts::{Attempts, Deadline};
+use super::attempts::Attempts;
 use super::failure::Failure;
+use crate::inbox::deadline::Deadline;
 use crate::{BoxError, Claim, Delivery, Inbox, Outcome, Result, Transactions, meter};
 #[cfg(doc)]
 use crate::{Error, ErrorKind};

@@ -1,15 +1,12 @@
 //! Begins, commits and rolls back the transaction of one attempt.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
-use super::attempts::Deadline;
 use super::failure::Failure;
 use crate::error::{HandlerProgress, chain};
+use crate::inbox::deadline::Deadline;
 use crate::store::internal::idle_limit;
-use crate::{
-    Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Lease, Outcome, PendingState, Result, Transactions, meter,
-};
+use crate::{Claim, Delivery, Error, ErrorKind, Inbox, Result, Transactions, meter};
 
 impl<S: Transactions> Inbox<S> {
     /// Begins a transaction and claims the messages in it. Without a `handler_time`, the server may wait for ever.
@@ -50,46 +47,6 @@ impl<S: Transactions> Inbox<S> {
             Ok(claims) => Ok((tx, claims)),
             Err(error) => Err(self.abort(tx, Failure::of_the_claim(error), deadline).await),
         }
-    }
-
-    /// Claims messages. If a delivery has a lease, ends the lease in the same transaction.
-    async fn claim_or_settle_all(&self, tx: &mut S::Tx, deliveries: &[Delivery]) -> Result<Vec<Result<Claim>>> {
-        let leases = Lease::newest(deliveries.iter().filter_map(lease_of).collect());
-        if leases.is_empty() {
-            return self.try_claim_batch(tx, deliveries).await;
-        }
-        let states = self.pending()?.settle_batch(tx, self.group(), &leases).await?;
-        let mut settled: HashMap<Lease, Option<PendingState>> = leases.into_iter().zip(states).collect();
-
-        let mut claims = Vec::with_capacity(deliveries.len());
-        for &delivery in deliveries {
-            let claim = match lease_of(&delivery).map(|lease| settled.remove(&lease).flatten()) {
-                None | Some(Some(PendingState::Leased)) => self.try_claim(tx, delivery).await,
-                // The message already has a record, from when the store took it over.
-                Some(Some(_)) => Ok(Claim::New),
-                Some(None) => Ok(Claim::InFlight(InFlight::new())),
-            };
-            match claim {
-                Err(error) if error.kind() != ErrorKind::PayloadMismatch && !error.may_have_effects() => {
-                    return Err(error);
-                }
-                claim => claims.push(claim),
-            }
-        }
-        Ok(claims)
-    }
-
-    /// Returns the outcome of a message that is in flight. If this is because its lease is lost, the message may be
-    /// processed. For example, an earlier attempt may have committed without getting an answer.
-    pub(super) async fn in_flight<T>(&self, delivery: Delivery, in_flight: InFlight, deadline: Deadline) -> Outcome<T> {
-        if delivery.token().is_some() {
-            meter::lost_leases(self.group(), 1);
-            let processed = deadline.answer(self.find_processed(delivery), ErrorKind::Busy).await;
-            if let Ok(Some(processed)) = processed {
-                return Outcome::Duplicate(processed);
-            }
-        }
-        Outcome::InFlight(in_flight)
     }
 
     /// Commits if the handler succeeded, and otherwise rolls back.
@@ -171,12 +128,4 @@ impl<S: Transactions> Inbox<S> {
         }
         rolled_back
     }
-}
-
-fn lease_of(delivery: &Delivery) -> Option<Lease> {
-    Some(Lease {
-        id: delivery.id(),
-        token: delivery.token()?,
-        attempt: 0,
-    })
 }

@@ -1,10 +1,10 @@
-//! The default implementations of the optional methods, built from those that every store has.
+//! The optional methods of [`Pending`], built from those that it requires.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::SystemTime;
 
-use crate::group_state::rows::CLOCK;
+use crate::store::CLOCK;
 use crate::{
     ConsumerGroup, Error, ErrorKind, Key, KeyQueue, Pending, PendingChange, PendingState, Result, Revision, ScanPage,
     Scanned, stored_ordering_key,

@@ -16,7 +16,7 @@ pub use self::purge::purge_in_steps;
 pub use self::single_forms::{lease_of, only};
 pub use self::trial::{Consequence, answered, unless_provided};
 pub use super::helpers::rollback::{require_rolled_back, try_rollback_with_fingerprint};
-pub use super::types::health::write_test_message;
+pub use super::helpers::tables::write_test_message;
 pub use crate::error::truncate::{cut_error, cut_text};
 pub use crate::with_single_forms;
 

@@ -1,10 +1,12 @@
 //! The types that the traits of a store take and return.
 
 pub(super) mod due;
-pub(super) mod health;
-pub(super) mod new_message;
+mod health;
+mod new_message;
 mod operators;
 mod pending_message;
+mod purge;
+mod record;
 mod schema;
 mod unfinished_enqueues;
 
@@ -14,7 +16,9 @@ mod effects;
 pub use self::due::Due;
 pub use self::health::{Finding, Health, Severity};
 pub use self::new_message::{Enqueued, NewMessage};
-pub use self::operators::{KeyQueue, PendingChange, Revision, ScanPage, Scanned, change_one};
+pub use self::operators::{KeyQueue, PendingChange, Revision, ScanPage, Scanned};
 pub use self::pending_message::{PendingCounts, PendingMessage, PendingState};
+pub use self::purge::{Purge, PurgeCursor, Purged};
+pub use self::record::{Record, RecordAges, RecordCounts};
 pub use self::schema::{SchemaVersion, SetupProgress};
 pub use self::unfinished_enqueues::UnfinishedEnqueues;

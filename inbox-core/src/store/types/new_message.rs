@@ -1,17 +1,15 @@
-//! [`NewMessage`], and [`EnqueueIn`], by which a store enqueues it in an open transaction.
+//! [`NewMessage`], a message that the application enqueues, and [`Enqueued`], the result of that.
 
-use std::mem;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use serde::Serialize;
 
-use super::due::{Due, cannot_replace};
-use crate::store::UnfinishedEnqueues;
-use crate::telemetry::trace::is_trace_header;
+#[cfg(doc)]
+use crate::Transactions;
+use crate::message::headers::is_trace_header;
 use crate::{
-    Claim, ConsumerGroup, Error, ErrorKind, Fingerprint, InboxStore, Key, Message, MessageId, PendingMessage,
-    PendingState, Processed, Result, Transactions,
+    ConsumerGroup, Error, ErrorKind, Fingerprint, Key, Message, MessageId, PendingMessage, PendingState, Processed,
+    Result,
 };
 
 const CONTENT_TYPE: &str = "Content-Type";
@@ -193,111 +191,6 @@ impl Enqueued {
     }
 }
 
-/// Enqueues a message inside a transaction of type `T` that the caller began directly through the database driver.
-///
-/// Implement this trait for the same types as [`ClaimIn`](crate::ClaimIn). Every store can enqueue in its own
-/// [`InboxStore::Tx`] without it.
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot enqueue messages on `{T}`",
-    label = "not a transaction that this store supports",
-    note = "begin a transaction with the database driver, and pass it as `&mut tx`",
-    note = "for sqlx 0.9, enable the feature `postgres` or `mysql`; sqlx 0.8 has only `postgres-sqlx-0_8`"
-)]
-#[async_trait]
-pub trait EnqueueIn<T: Send>: InboxStore {
-    /// Like [`Transactions::enqueue`], but in the caller's transaction.
-    ///
-    /// # Errors
-    ///
-    /// Implementations return the same errors as [`Transactions::enqueue`].
-    async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued>;
-
-    /// Like [`Transactions::enqueue_batch`], but in the caller's transaction.
-    ///
-    /// # Errors
-    ///
-    /// Implementations return the same errors as [`Transactions::enqueue_batch`].
-    async fn enqueue_batch_in(
-        &self,
-        tx: &mut T,
-        messages: &[(&PendingMessage, Duration)],
-    ) -> Result<Vec<Result<Enqueued>>> {
-        one_by_one(self, tx, messages).await
-    }
-
-    /// Like [`Pending::replace`](crate::Pending::replace), but in the caller's transaction.
-    ///
-    /// # Errors
-    ///
-    /// Implementations return the same errors as [`Pending::replace`](crate::Pending::replace). The default implementation
-    /// returns [`ErrorKind::Unsupported`].
-    async fn replace_in(
-        &self,
-        tx: &mut T,
-        key: &Key,
-        new: Option<(&PendingMessage, Due)>,
-    ) -> Result<Option<PendingMessage>> {
-        let _ = (tx, key, new);
-        Err(cannot_replace("EnqueueIn::replace_in"))
-    }
-}
-
-pub(crate) async fn one_by_one<S: EnqueueIn<T> + ?Sized, T: Send>(
-    store: &S,
-    tx: &mut T,
-    messages: &[(&PendingMessage, Duration)],
-) -> Result<Vec<Result<Enqueued>>> {
-    let mut answers = Vec::with_capacity(messages.len());
-    for &(message, delay) in messages {
-        match store.enqueue_in(tx, message, delay).await {
-            Err(error) if error.kind() != ErrorKind::PayloadMismatch => return Err(error),
-            answer => answers.push(answer),
-        }
-    }
-    Ok(answers)
-}
-
-/// A call that is cancelled stays [unfinished](Transactions::unfinished_enqueues), even if it has written nothing yet.
-#[async_trait]
-impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
-    async fn enqueue_in(&self, tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        note(self, tx, UnfinishedEnqueues::begin);
-        let answer = self.enqueue(tx, message, delay).await;
-        note(self, tx, UnfinishedEnqueues::finish);
-        answer
-    }
-
-    async fn enqueue_batch_in(
-        &self,
-        tx: &mut S::Tx,
-        messages: &[(&PendingMessage, Duration)],
-    ) -> Result<Vec<Result<Enqueued>>> {
-        note(self, tx, UnfinishedEnqueues::begin);
-        let answers = self.enqueue_batch(tx, messages).await;
-        note(self, tx, UnfinishedEnqueues::finish);
-        answers
-    }
-
-    async fn replace_in(
-        &self,
-        tx: &mut S::Tx,
-        key: &Key,
-        new: Option<(&PendingMessage, Due)>,
-    ) -> Result<Option<PendingMessage>> {
-        let pending = self.pending().ok_or_else(|| cannot_replace("Pending::replace"))?;
-        note(self, tx, UnfinishedEnqueues::begin);
-        let previous = pending.replace(tx, key, new).await;
-        note(self, tx, UnfinishedEnqueues::finish);
-        previous
-    }
-}
-
-fn note<S: Transactions + ?Sized>(store: &S, tx: &mut S::Tx, step: fn(&mut UnfinishedEnqueues)) {
-    if let Some(enqueues) = store.unfinished_enqueues(tx) {
-        step(enqueues);
-    }
-}
-
 impl Error {
     /// Creates the [`ErrorKind::InFlight`] error of [`Transactions::enqueue`]. For authors of stores.
     pub fn not_enqueued(key: &Key) -> Self {
@@ -306,45 +199,5 @@ impl Error {
              roll back, and run the transaction again"
         );
         Self::new(ErrorKind::InFlight, message)
-    }
-}
-
-pub(crate) async fn claim_and_park<S: Transactions + ?Sized>(
-    store: &S,
-    tx: &mut S::Tx,
-    message: &PendingMessage,
-    delay: Duration,
-) -> Result<Enqueued> {
-    let Some(pending) = store.pending() else {
-        let why = "this store cannot enqueue messages, because it keeps no pending messages";
-        return Err(Error::new(ErrorKind::Unsupported, why));
-    };
-    let is_guarded = store.unfinished_enqueues(tx).map(UnfinishedEnqueues::begin).is_some();
-    let alarm = Alarm((!is_guarded).then_some(message));
-    let answer = match store.try_claim(tx, &message.group, message.delivery()).await? {
-        Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
-        Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
-        Claim::New if pending.park(tx, message, delay).await? => Ok(Enqueued::New),
-        // No method undoes a claim, so the enqueue stays unfinished.
-        Claim::New => return Err(Error::not_enqueued(&message.key())),
-    };
-    mem::forget(alarm);
-    note(store, tx, UnfinishedEnqueues::finish);
-    answer
-}
-
-/// Reports an unfinished enqueue when it is dropped, for stores that cannot refuse the commit.
-struct Alarm<'m>(Option<&'m PendingMessage>);
-
-impl Drop for Alarm<'_> {
-    fn drop(&mut self) {
-        if let Some(PendingMessage { group, message, .. }) = self.0 {
-            tracing::warn!(
-                %group,
-                message_id = message.original_id,
-                "an enqueue has failed or was cancelled; roll back its transaction. This store does not implement \
-                 `unfinished_enqueues`, so a commit could lose the message and make its id a duplicate"
-            );
-        }
     }
 }

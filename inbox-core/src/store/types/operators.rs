@@ -1,6 +1,8 @@
 //! The arguments and results of the methods that a store has for operators.
 
-use crate::{Key, MessageId, Pending, PendingMessage, PendingState, Result};
+#[cfg(doc)]
+use crate::Pending;
+use crate::{MessageId, PendingMessage, PendingState};
 
 /// What an operator does with pending messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -138,27 +140,4 @@ pub struct KeyQueue {
     pub first: MessageId,
     /// The number of messages, including the first.
     pub length: u64,
-}
-
-/// Changes one message through [`Pending::change_batch`], in whichever state it is. Returns `false` if there is no message
-/// in a state that the change [starts from](PendingChange::starts_from).
-///
-/// A store that overrides `change_batch` can build [`Pending::retry`] and [`Pending::discard`] on this function.
-///
-/// # Errors
-///
-/// Returns the errors of [`Pending::change_batch`].
-pub async fn change_one(store: &(impl Pending + ?Sized), key: &Key, change: PendingChange) -> Result<bool> {
-    // In the order in which a message passes the states, so that one that moves on meanwhile is still found.
-    for state in [PendingState::Waiting, PendingState::Dead, PendingState::Discarded] {
-        let seen = [Revision {
-            id: key.id(),
-            state,
-            token: None,
-        }];
-        if change.starts_from(state) && store.change_batch(key.group(), change, &seen).await? == [true] {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

@@ -1,7 +1,5 @@
-//! Records metrics through the `metrics` crate. Without a feature for one of its versions, these functions do nothing.
-//!
-//! The names follow OpenTelemetry's conventions for messaging, if these define the metric. The page `monitoring.md` of
-//! the guide explains each metric.
+//! One function per metric, so that no caller depends on a feature. [`for_consumers::meter`](crate::meter) publishes
+//! them.
 
 #[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
 mod instruments;

@@ -2,10 +2,9 @@
 
 #![allow(missing_docs, reason = "the same items are documented in `on`")]
 
-use std::future::{Ready, ready};
 use std::time::Duration;
 
-use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Outcome, Result};
+use crate::{ConsumerGroup, Error, ErrorKind, Outcome, Result};
 
 #[derive(Debug)]
 pub struct Timer;
@@ -66,14 +65,4 @@ pub fn time(_: &ConsumerGroup, _: &'static str) -> Timer {
 
 pub(crate) fn time_commit(_: &ConsumerGroup) -> Timer {
     Timer
-}
-
-pub fn record_in_background<S>(_: &Inbox<S>) {}
-
-pub fn keep_recording_shards<S>(_: Vec<Inbox<S>>) -> Ready<()> {
-    ready(())
-}
-
-pub fn keep_recording_pending<S>(_: Inbox<S>) -> Ready<()> {
-    ready(())
 }

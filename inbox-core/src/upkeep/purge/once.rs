@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::checkpoints::operators::{Shards, warn_if_denied};
+use crate::checkpoints::operators::warn_if_denied;
+use crate::checkpoints::shards::Shards;
 use crate::checkpoints::{CheckpointTable, Obstacle};
 use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Purged, Result, Upkeep, meter};
 

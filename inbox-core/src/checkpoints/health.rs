@@ -1,0 +1,62 @@
+//! Tells checks and purges what the checkpoints show about the consumers of a group.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::CheckpointTable;
+use super::shards::Shards;
+use crate::{ConsumerGroup, Health, Inbox, InboxStore};
+
+/// `check` and purges report an unfinished checkpoint that nobody has continued for this long.
+const NEGLECTED: Duration = Duration::from_secs(24 * 60 * 60);
+
+const NEGLECT_REMEDY: &str = "start its consumer, and let it catch up. If you will not read this partition again, run \
+                              `inbox checkpoints release` with this `--group`";
+
+impl<S: InboxStore> Inbox<S> {
+    /// Says why a group's records pile up. The purge itself reports a store that fails.
+    pub(crate) async fn warn_of_neglect(&self, group: &ConsumerGroup) {
+        let shards = Shards::of(self.store());
+        if let Some(neglect) = neglect(&shards.tables(group).await.unwrap_or_default(), group) {
+            tracing::warn!(%group, "{neglect}; {NEGLECT_REMEDY}");
+        }
+    }
+}
+
+/// Adds what the checkpoints of all shards say about a group's consumers to the result of a check.
+pub(crate) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, health: &mut Health) {
+    if let Some(neglect) = neglect(tables, group) {
+        health.warning(neglect, NEGLECT_REMEDY);
+    }
+    let mut sources = BTreeSet::new();
+    for table in tables {
+        let notes = table.notes().unwrap_or_default();
+        sources.extend(notes.current_sources(table.now()).map(String::from));
+    }
+    if sources.len() > 1 {
+        health.warning(
+            format!(
+                "consumers of the group {group} read different sources ({}), so each retries the other's messages with its \
+                 own handler",
+                Vec::from_iter(sources).join("; ")
+            ),
+            "unless the handlers are the same, give each a group of its own",
+        );
+    }
+}
+
+/// Describes the oldest checkpoint that purges wait for, if it is [`NEGLECTED`].
+fn neglect(tables: &[CheckpointTable<'_>], group: &ConsumerGroup) -> Option<String> {
+    let awaited = tables
+        .iter()
+        .flat_map(|table| table.awaited().map(move |(_, one)| (table, one)));
+    let (table, oldest) = awaited.min_by_key(|(_, one)| one.continued_at())?;
+    let since = humantime::format_rfc3339_seconds(oldest.continued_at());
+    (table.age_of(oldest.continued_at()) > NEGLECTED).then(|| {
+        format!(
+            "purges keep all newer records of the group {group}, because no consumer has continued the unfinished checkpoint \
+             of {} in {} since {since}",
+            oldest.subscription, oldest.partition
+        )
+    })
+}

@@ -1,0 +1,65 @@
+//! [`Deadline`], the time limit of one call.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::{Error, ErrorKind, Result};
+
+/// Used instead of longer durations, because `Duration::MAX` cannot be added to the current time.
+pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
+/// The time by which a call must be finished.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Deadline {
+    at: Instant,
+    limit: Duration,
+    /// The time limit for each call of the store.
+    longest_call: Duration,
+}
+
+impl Deadline {
+    pub(crate) fn after(limit: Duration, longest_wait: Duration) -> Self {
+        Self {
+            at: Instant::now() + limit.min(YEAR),
+            limit,
+            longest_call: longest_wait.saturating_add(Duration::from_secs(10)),
+        }
+    }
+
+    /// Waits for one call of the store. If there is no answer for a long time, the connection is probably dead, and the
+    /// error has the kind `late`. The next attempt gets another connection.
+    pub(crate) async fn answer<T>(self, call: impl Future<Output = Result<T>>, late: ErrorKind) -> Result<T> {
+        let longest = self.longest_call;
+        let patience = Instant::now() + longest.min(YEAR);
+        if patience < self.at {
+            let answer = tokio::time::timeout_at(patience, call).await;
+            return answer
+                .unwrap_or_else(|_| Err(Error::new(late, format!("the store did not answer within {longest:?}"))));
+        }
+        let advice = "check that the database is running, and that it has free connections and no long transactions";
+        self.limit(call, "the store did not answer", advice).await
+    }
+
+    pub(crate) fn time_left(self) -> Duration {
+        self.at.saturating_duration_since(Instant::now())
+    }
+
+    pub(crate) fn has_passed(self) -> bool {
+        self.at <= Instant::now()
+    }
+
+    /// Waits for `step`. Returns [`ErrorKind::TimedOut`] if it does not finish by the deadline.
+    pub(crate) async fn wait<T>(self, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let advice = "if this happens often, do less in the handler or raise the limit";
+        self.limit(step, "processing did not finish", advice).await
+    }
+
+    async fn limit<T>(self, step: impl Future<Output = Result<T>>, problem: &str, advice: &str) -> Result<T> {
+        let result = tokio::time::timeout_at(self.at, step).await;
+        result.unwrap_or_else(|_| {
+            let message = format!("{problem} within the time limit of {:?}; {advice}", self.limit);
+            Err(Error::new(ErrorKind::TimedOut, message))
+        })
+    }
+}

@@ -1,0 +1,45 @@
+//! Recognizes the encoding of a text by its bytes.
+
+/// The byte order mark of UTF-8.
+pub const UTF_8_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// Converts valid UTF-16 that begins with a byte order mark.
+pub(crate) fn marked_utf_16(bytes: &[u8]) -> Option<String> {
+    match bytes {
+        [0xff, 0xfe, 0, 0, ..] => None,
+        [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf_16(rest, u16::from_be_bytes),
+        _ => None,
+    }
+}
+
+fn utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
+    let pairs = bytes.chunks(2).map(|pair| pair.try_into().ok().map(unit));
+    String::from_utf16(&pairs.collect::<Option<Vec<u16>>>()?).ok()
+}
+
+/// Returns whether the bytes begin with a byte order mark.
+pub(crate) fn has_mark(bytes: &[u8]) -> bool {
+    let marks: [&[u8]; 4] = [UTF_8_MARK, b"\xff\xfe", b"\xfe\xff", b"\0\0\xfe\xff"];
+    marks.iter().any(|mark| bytes.starts_with(mark))
+}
+
+/// Returns whether the bytes could be text in UTF-8, or in an encoding with one byte per character.
+pub(crate) fn is_narrow_text(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte >= b' ' || byte.is_ascii_whitespace())
+}
+
+/// Recognizes UTF-16 and UTF-32 by their mark, or by the zeros in their first characters.
+pub(crate) fn wide_encoding(bytes: &[u8]) -> Option<&'static str> {
+    match bytes {
+        [0xff, 0xfe, 0, 0, ..]
+        | [0, 0, 0xfe, 0xff, ..]
+        | [b' '..=b'~', 0, 0, 0, b'\t'..=b'~', 0, 0, 0, ..]
+        | [0, 0, 0, b' '..=b'~', 0, 0, 0, b'\t'..=b'~', ..] => Some("UTF-32"),
+        [0xff, 0xfe, ..]
+        | [0xfe, 0xff, ..]
+        | [b' '..=b'~', 0, b'\t'..=b'~', 0, ..]
+        | [0, b' '..=b'~', 0, b'\t'..=b'~', ..] => Some("UTF-16"),
+        _ => None,
+    }
+}

@@ -1,0 +1,69 @@
+//! Enqueues messages with the methods that every store with pending messages has.
+
+use std::mem;
+use std::time::Duration;
+
+use crate::store::UnfinishedEnqueues;
+use crate::{Claim, EnqueueIn, Enqueued, Error, ErrorKind, PendingMessage, Result, Transactions};
+
+pub(crate) async fn claim_and_park<S: Transactions + ?Sized>(
+    store: &S,
+    tx: &mut S::Tx,
+    message: &PendingMessage,
+    delay: Duration,
+) -> Result<Enqueued> {
+    let Some(pending) = store.pending() else {
+        let why = "this store cannot enqueue messages, because it keeps no pending messages";
+        return Err(Error::new(ErrorKind::Unsupported, why));
+    };
+    let is_guarded = store.unfinished_enqueues(tx).map(UnfinishedEnqueues::begin).is_some();
+    let alarm = Alarm((!is_guarded).then_some(message));
+    let answer = match store.try_claim(tx, &message.group, message.delivery()).await? {
+        Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
+        Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
+        Claim::New if pending.park(tx, message, delay).await? => Ok(Enqueued::New),
+        // No method undoes a claim, so the enqueue stays unfinished.
+        Claim::New => return Err(Error::not_enqueued(&message.key())),
+    };
+    mem::forget(alarm);
+    note(store, tx, UnfinishedEnqueues::finish);
+    answer
+}
+
+pub(crate) async fn one_by_one<S: EnqueueIn<T> + ?Sized, T: Send>(
+    store: &S,
+    tx: &mut T,
+    messages: &[(&PendingMessage, Duration)],
+) -> Result<Vec<Result<Enqueued>>> {
+    let mut answers = Vec::with_capacity(messages.len());
+    for &(message, delay) in messages {
+        match store.enqueue_in(tx, message, delay).await {
+            Err(error) if error.kind() != ErrorKind::PayloadMismatch => return Err(error),
+            answer => answers.push(answer),
+        }
+    }
+    Ok(answers)
+}
+
+/// Counts the beginning or the end of an enqueue in `tx`, if the store keeps that count.
+pub(crate) fn note<S: Transactions + ?Sized>(store: &S, tx: &mut S::Tx, step: fn(&mut UnfinishedEnqueues)) {
+    if let Some(enqueues) = store.unfinished_enqueues(tx) {
+        step(enqueues);
+    }
+}
+
+/// Reports an unfinished enqueue when it is dropped, for stores that cannot refuse the commit.
+struct Alarm<'m>(Option<&'m PendingMessage>);
+
+impl Drop for Alarm<'_> {
+    fn drop(&mut self) {
+        if let Some(PendingMessage { group, message, .. }) = self.0 {
+            tracing::warn!(
+                %group,
+                message_id = message.original_id,
+                "an enqueue has failed or was cancelled; roll back its transaction. This store does not implement \
+                 `unfinished_enqueues`, so a commit could lose the message and make its id a duplicate"
+            );
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! [`EnqueueIn`], the trait by which a store enqueues in a transaction of the application's own driver.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::UnfinishedEnqueues;
+use super::defaults::enqueue::{note, one_by_one};
+use super::types::due::{Due, cannot_replace};
+#[cfg(doc)]
+use crate::ErrorKind;
+use crate::{Enqueued, InboxStore, Key, PendingMessage, Result, Transactions};
+
+/// Enqueues a message inside a transaction of type `T` that the caller began directly through the database driver.
+///
+/// Implement this trait for the same types as [`ClaimIn`](crate::ClaimIn). Every store can enqueue in its own
+/// [`InboxStore::Tx`] without it.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot enqueue messages on `{T}`",
+    label = "not a transaction that this store supports",
+    note = "begin a transaction with the database driver, and pass it as `&mut tx`",
+    note = "for sqlx 0.9, enable the feature `postgres` or `mysql`; sqlx 0.8 has only `postgres-sqlx-0_8`"
+)]
+#[async_trait]
+pub trait EnqueueIn<T: Send>: InboxStore {
+    /// Like [`Transactions::enqueue`], but in the caller's transaction.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`Transactions::enqueue`].
+    async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued>;
+
+    /// Like [`Transactions::enqueue_batch`], but in the caller's transaction.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`Transactions::enqueue_batch`].
+    async fn enqueue_batch_in(
+        &self,
+        tx: &mut T,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        one_by_one(self, tx, messages).await
+    }
+
+    /// Like [`Pending::replace`](crate::Pending::replace), but in the caller's transaction.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`Pending::replace`](crate::Pending::replace). The default implementation
+    /// returns [`ErrorKind::Unsupported`].
+    async fn replace_in(
+        &self,
+        tx: &mut T,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let _ = (tx, key, new);
+        Err(cannot_replace("EnqueueIn::replace_in"))
+    }
+}
+
+/// A call that is cancelled stays [unfinished](Transactions::unfinished_enqueues), even if it has written nothing yet.
+#[async_trait]
+impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
+    async fn enqueue_in(&self, tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
+        note(self, tx, UnfinishedEnqueues::begin);
+        let answer = self.enqueue(tx, message, delay).await;
+        note(self, tx, UnfinishedEnqueues::finish);
+        answer
+    }
+
+    async fn enqueue_batch_in(
+        &self,
+        tx: &mut S::Tx,
+        messages: &[(&PendingMessage, Duration)],
+    ) -> Result<Vec<Result<Enqueued>>> {
+        note(self, tx, UnfinishedEnqueues::begin);
+        let answers = self.enqueue_batch(tx, messages).await;
+        note(self, tx, UnfinishedEnqueues::finish);
+        answers
+    }
+
+    async fn replace_in(
+        &self,
+        tx: &mut S::Tx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let pending = self.pending().ok_or_else(|| cannot_replace("Pending::replace"))?;
+        note(self, tx, UnfinishedEnqueues::begin);
+        let previous = pending.replace(tx, key, new).await;
+        note(self, tx, UnfinishedEnqueues::finish);
+        previous
+    }
+}

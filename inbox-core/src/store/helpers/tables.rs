@@ -1,0 +1,44 @@
+//! [`try_tables`], which proves that a store's tables can be used.
+
+use std::time::Duration;
+
+use crate::{ConsumerGroup, Error, ErrorKind, Key, Message, MessageId, Pending, PendingMessage, PendingState, Result};
+
+/// Claims a test message twice in `tx`, then [parks](Pending::park) and [settles](Pending::settle) it, to check that
+/// the store's tables can be used.
+///
+/// This is a building block for [`Upkeep::setup`](crate::Upkeep::setup) and [`Upkeep::check`](crate::Upkeep::check).
+/// Roll back `tx` afterwards.
+///
+/// # Errors
+///
+/// Returns the errors of [`InboxStore::try_claim`](crate::InboxStore::try_claim) and [`Pending::park`], and
+/// [`ErrorKind::Schema`] if the first claim is not new, or if the second one is.
+pub async fn try_tables<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<()> {
+    write_test_message(store, tx).await.map(drop)
+}
+
+/// Like [`try_tables`], but returns the key of the record that it has written.
+///
+/// # Errors
+///
+/// Returns the same errors.
+pub async fn write_test_message<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<Key> {
+    let (id, group) = (MessageId::random(), ConsumerGroup::new("inbox check")?);
+    let first = store.try_claim(tx, &group, id.into()).await?;
+    let second = store.try_claim(tx, &group, id.into()).await?;
+    if !first.is_new() || second.is_new() {
+        return Err(Error::new(
+            ErrorKind::Schema,
+            "the inbox's table does not distinguish new messages from duplicates; compare its primary key with \
+             `setup_sql`, and remove its triggers",
+        ));
+    }
+    let pending = PendingMessage::new(group, Message::new(id, ""), PendingState::Waiting);
+    if !store.park(tx, &pending, Duration::ZERO).await? {
+        let problem = "the table of pending messages drops a new row; remove its triggers";
+        return Err(Error::new(ErrorKind::Schema, problem));
+    }
+    store.settle(tx, &pending.key(), 0).await?;
+    Ok(pending.key())
+}

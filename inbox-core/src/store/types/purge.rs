@@ -1,0 +1,175 @@
+//! [`Purge`], which selects the records to delete, and [`Purged`], the result.
+
+use std::num::NonZeroU32;
+use std::time::{Duration, SystemTime};
+
+use crate::{ConsumerGroup, to_ticks};
+#[cfg(doc)]
+use crate::{PendingState, Record, Upkeep};
+
+/// Selects the records to delete.
+///
+/// ```
+/// use std::time::Duration;
+/// use inbox_core::Purge;
+///
+/// let older_than_a_week = Purge::older_than(Duration::from_secs(7 * 24 * 60 * 60));
+/// # let _ = older_than_a_week;
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Purge {
+    /// Delete records that are older than this, by the store's clock. A record's age counts from
+    /// [`Record::processed_at`], or from when the message was [discarded](PendingState::Discarded).
+    ///
+    /// **Keep records for longer than a message can arrive again.** If its record is deleted, the next delivery is processed
+    /// again. [Checkpoints](crate::Checkpoint) cover replays of a log, but not a producer's second copy.
+    pub older_than: Duration,
+    /// Delete only this group's records. If this is `None`, [`Inbox::purge_with`](crate::Inbox::purge_with) deletes the
+    /// records of the inbox's own group, and [`Upkeep::purge`] those of all groups.
+    pub group: Option<ConsumerGroup>,
+    /// The maximum number of records to delete in one step. The default is 1,000. Unless you choose one, a
+    /// [background purge](crate::Inbox::purge_every) that is behind raises it.
+    pub step: NonZeroU32,
+    /// The [cursor](Purged::cursor) that the previous step returned, or `None` in the first step.
+    pub cursor: Option<PurgeCursor>,
+    /// Whether the caller passes cursors on, as [`Inbox`](crate::Inbox) does. Otherwise, a step must look until it has found
+    /// records to delete, or the caller would repeat it for ever.
+    pub follows_cursors: bool,
+    pub(crate) everything: bool,
+    is_step_chosen: bool,
+}
+
+/// Where the next step of a purge continues. Only the store that has created it knows what the numbers mean.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PurgeCursor {
+    /// Such as the time of the last record that the step has looked at.
+    pub time: i64,
+    /// Such as its id.
+    pub position: u128,
+}
+
+impl Purge {
+    const DEFAULT_STEP: NonZeroU32 = NonZeroU32::new(1_000).unwrap();
+
+    /// Selects records that are older than this.
+    pub const fn older_than(older_than: Duration) -> Self {
+        Self {
+            older_than,
+            group: None,
+            step: Self::DEFAULT_STEP,
+            cursor: None,
+            follows_cursors: false,
+            everything: false,
+            is_step_chosen: false,
+        }
+    }
+
+    /// Selects all records, whatever their age. [`Inbox::purge_with`](crate::Inbox::purge_with) also resets the group's
+    /// checkpoints. Redelivered messages are then processed again.
+    pub const fn everything() -> Self {
+        let mut purge = Self::older_than(Duration::ZERO);
+        purge.everything = true;
+        purge
+    }
+
+    /// Selects only this group's records.
+    #[must_use]
+    pub fn of_group(mut self, group: ConsumerGroup) -> Self {
+        self.group = Some(group);
+        self
+    }
+
+    /// Sets the maximum number of records to delete in one step.
+    #[must_use]
+    pub const fn in_steps_of(mut self, step: NonZeroU32) -> Self {
+        self.step = step;
+        self.is_step_chosen = true;
+        self
+    }
+
+    /// Callers can also assign the field.
+    pub(crate) fn has_own_step(&self) -> bool {
+        self.is_step_chosen || self.step != Self::DEFAULT_STEP
+    }
+
+    /// Returns the time before which records are old enough to delete, if the current time is `now`. Returns `None` if
+    /// that time cannot be represented, which means that no record is old enough.
+    ///
+    /// Use this for embedded databases. With a database server, compare with the server's clock instead, for example
+    /// with `processed_at < now() - ..`.
+    pub fn cutoff(&self, now: SystemTime) -> Option<SystemTime> {
+        now.checked_sub(self.older_than)
+    }
+
+    /// Like [`cutoff`](Self::cutoff), for stores that keep times as whole ticks since 1970 (see [`to_ticks`]). Returns
+    /// `i64::MIN` if no record is old enough.
+    pub fn cutoff_in_ticks(&self, now: SystemTime, tick: Duration) -> i64 {
+        self.cutoff(now).map_or(i64::MIN, |cutoff| to_ticks(cutoff, tick))
+    }
+
+    /// Returns `true` if records of this group are selected.
+    pub fn is_of(&self, group: &str) -> bool {
+        self.group.as_ref().is_none_or(|asked| asked.as_str() == group)
+    }
+}
+
+/// The result of a purge, or of one step of a purge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Purged {
+    /// The number of deleted records.
+    pub removed: u64,
+    /// Whether there may be more records to delete.
+    pub more: bool,
+    /// Where the next step continues, if not at the oldest record.
+    pub cursor: Option<PurgeCursor>,
+}
+
+impl Purged {
+    /// Creates a result.
+    pub const fn new(removed: u64, more: bool) -> Self {
+        Self {
+            removed,
+            more,
+            cursor: None,
+        }
+    }
+
+    /// Says where the next step continues.
+    #[must_use]
+    pub const fn continued_at(mut self, cursor: PurgeCursor) -> Self {
+        self.cursor = Some(cursor);
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cutoff_is_that_long_ago() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(100);
+        let cutoff = |older_than| Purge::older_than(older_than).cutoff(now);
+        assert_eq!(cutoff(Duration::ZERO), Some(now));
+        let cut = SystemTime::UNIX_EPOCH + Duration::from_secs(60);
+        assert_eq!(cutoff(Duration::from_secs(40)), Some(cut));
+        assert_eq!(cutoff(Duration::MAX), None);
+
+        let in_millis = |older_than| Purge::older_than(older_than).cutoff_in_ticks(now, Duration::from_millis(1));
+        assert_eq!(in_millis(Duration::from_secs(40)), 60_000);
+        // Rounded down, as the times of records are, so that a record from the same tick is kept.
+        assert_eq!(in_millis(Duration::from_nanos(1)), 99_999);
+        assert_eq!(in_millis(Duration::MAX), i64::MIN);
+    }
+
+    #[test]
+    fn group_filter_compares_whole_names() {
+        let all = Purge::everything();
+        assert!(all.is_of("billing"));
+        let billing = all.of_group("billing".try_into().unwrap());
+        assert!(billing.is_of("billing"));
+        assert!(!billing.is_of("Billing") && !billing.is_of("billing2") && !billing.is_of(""));
+    }
+}
