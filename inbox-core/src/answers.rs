@@ -1,9 +1,12 @@
 //! [`Inbox::process_with_answer`], which stores the handler's answer in the message's record.
 
-use crate::{
-    BoxError, Delivery, Error, ErrorKind, InFlight, Inbox, MessageId, Outcome, PendingState, Processed, Result,
-    Transactions,
-};
+use crate::claim::{InFlight, Processed};
+use crate::error::{BoxError, Error, ErrorKind, Result};
+use crate::inbox::Inbox;
+use crate::message::{Delivery, MessageId};
+use crate::outcome::Outcome;
+use crate::store::Transactions;
+use crate::store::types::PendingState;
 
 /// The result of [`Inbox::process_with_answer`].
 #[derive(Debug, Clone, PartialEq, Eq)]

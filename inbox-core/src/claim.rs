@@ -2,7 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::{Delivery, EarlyEnd, Error, ErrorKind, Fingerprint, Result};
+use crate::error::{EarlyEnd, Error, ErrorKind, Result};
+use crate::message::{Delivery, Fingerprint};
 
 /// A store's answer when a message is claimed.
 ///

@@ -13,10 +13,13 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use crate::{
-    BoxError, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, Headers, Health, Inbox, Key, Lease, Message,
-    MessageId, Outcome, Pending, PendingMessage, PendingState, Processed, Result, Transactions, boxed,
-};
+use crate::claim::Processed;
+use crate::error::{BoxError, Error, ErrorKind, Result};
+use crate::inbox::{Inbox, boxed};
+use crate::message::{ConsumerGroup, Delivery, Fingerprint, Headers, Key, Lease, Message, MessageId};
+use crate::outcome::Outcome;
+use crate::store::types::{Health, PendingMessage, PendingState};
+use crate::store::{Pending, Transactions};
 
 impl Health {
     /// Returns `true` if the check found no fault.

@@ -1,6 +1,6 @@
 //! [`Outcome`], the result of processing a message.
 
-use crate::{InFlight, Processed};
+use crate::claim::{InFlight, Processed};
 
 /// The result of processing a message.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Evidence, Ranges};
-use crate::{Message, MessageId};
+use crate::message::{Message, MessageId};
+use crate::store::to_ticks;
 
 /// How far a consumer group has got in one partition of a broker's log, as its database knows it.
 ///
@@ -392,7 +393,7 @@ impl Anchor {
 
     /// Describes a message by its id and the time at which it was published.
     pub fn new(position: u64, message: &Message) -> Self {
-        let nanos = |time| crate::to_ticks(time, Duration::from_nanos(1));
+        let nanos = |time| to_ticks(time, Duration::from_nanos(1));
         Self {
             position,
             id: *message.id.as_bytes(),

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use super::CheckpointTable;
 use super::shards::Shards;
-use crate::{ConsumerGroup, Health, Inbox, InboxStore};
+use crate::inbox::Inbox;
+use crate::message::ConsumerGroup;
+use crate::store::InboxStore;
+use crate::store::types::Health;
 
 /// `check` and purges report an unfinished checkpoint that nobody has continued for this long.
 const NEGLECTED: Duration = Duration::from_secs(24 * 60 * 60);

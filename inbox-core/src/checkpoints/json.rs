@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use serde::Serialize;
 
-use crate::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// Escapes what is not ASCII, so that the text is the same in every encoding of a database.
 pub(super) fn to_json(value: &impl Serialize) -> Result<String> {

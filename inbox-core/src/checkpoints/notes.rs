@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::stalls::Stalls;
-use crate::{MessageId, to_ticks};
+use crate::message::MessageId;
+use crate::store::to_ticks;
 
 /// What the consumers of a group tell each other, beside their checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

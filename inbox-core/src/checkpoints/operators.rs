@@ -3,9 +3,12 @@
 use std::mem;
 use std::time::Duration;
 
-use super::CheckpointTable;
 use super::shards::{Shards, read_table, unless_missing};
-use crate::{Checkpoint, Checkpoints, ConsumerGroup, Error, ErrorKind, Inbox, InboxStore, MessageId, Result};
+use super::{Checkpoint, CheckpointTable};
+use crate::error::{Error, ErrorKind, Result};
+use crate::inbox::Inbox;
+use crate::message::{ConsumerGroup, MessageId};
+use crate::store::{Checkpoints, InboxStore};
 
 /// How often a change is tried beside consumers that write the same rows.
 const ATTEMPTS: usize = 20;

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use super::json::to_json;
 use super::ranges::Page;
 use super::{Checkpoint, FormerFilter, Ranges};
-use crate::Result;
+use crate::error::Result;
 
 pub(super) const PREFIX: &str = "part/";
 

@@ -1,7 +1,9 @@
 //! [`Shards`]: finds the checkpoints of each shard of a store.
 
 use super::CheckpointTable;
-use crate::{Checkpoints, ConsumerGroup, ErrorKind, InboxStore, Result};
+use crate::error::{ErrorKind, Result};
+use crate::message::ConsumerGroup;
+use crate::store::{Checkpoints, InboxStore};
 
 /// The checkpoints of each shard of a store. A store without shards counts as one, unless it keeps no checkpoints.
 pub(crate) struct Shards<'s> {

@@ -11,7 +11,9 @@ use super::json::to_json;
 use super::parts::{self, CheckpointParts, PartId};
 use super::stalls::{Clock, Obstacle};
 use super::{Checkpoint, DatabaseName, GroupNotes};
-use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Error, ErrorKind, MessageId, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, MessageId};
+use crate::store::{CheckpointRows, Checkpoints};
 
 /// The prefix of the rows that are read together.
 const STATE: &str = "state/";

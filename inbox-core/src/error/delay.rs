@@ -4,7 +4,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::time::Duration;
 
-use crate::{BoxError, Error, ErrorKind};
+use super::{BoxError, Error, ErrorKind};
 
 /// When a handler wants to see its message again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! [`EarlyEnd`], and [`Remains`]: what it means for one message.
 
+use super::{Error, ErrorKind};
 #[cfg(doc)]
 use crate::Transactions;
-use crate::{Error, ErrorKind};
 
 /// What is stored of a transaction that ended before the store could end it. See [`ErrorKind::TransactionEnded`].
 ///

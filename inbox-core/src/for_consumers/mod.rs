@@ -14,20 +14,24 @@ use tokio::sync::watch;
 pub use crate::checkpoints::{Canary, CheckpointParts, CheckpointTable, GroupNotes};
 #[doc(hidden)]
 pub use crate::checkpoints::{DatabaseName, Evidence, Numbers, Rereadable, Unexplained, heartbeat};
+use crate::claim::{Claim, Processed};
+use crate::error::{ErrorKind, Result};
 pub use crate::error::{HandlerProgress, Remains, is_early_end};
+use crate::inbox::Inbox;
 use crate::inbox::deadline::Deadline;
 #[doc(hidden)]
 pub use crate::inbox::erase::{erase, erase_upkeep};
 pub use crate::inbox::relatives::Reading;
 pub use crate::inbox::relatives::wakeups::Wakeup;
+use crate::message::{Delivery, Lease};
 #[doc(hidden)]
 pub use crate::pending::id_conflicts::handled_group;
 pub use crate::pending::id_conflicts::{Enqueuing, OnConflict};
 pub use crate::pending::running_handler::handling;
+use crate::store::Transactions;
 #[doc(hidden)]
 pub use crate::timers::handler_cancels::Cancels;
 pub use crate::upkeep::purge::background::purge_from_start;
-use crate::{Claim, Delivery, ErrorKind, Inbox, Lease, Processed, Result, Transactions};
 
 /// How timers and schedules are stored. Only for the crates of this project.
 #[doc(hidden)]

@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use crate::{BoxError, Delivery, Inbox, Lease, Outcome, Result, Transactions};
+use crate::error::{BoxError, Result};
+use crate::inbox::Inbox;
+use crate::message::{Delivery, Lease};
+use crate::outcome::Outcome;
+use crate::store::Transactions;
 
 impl<S: Transactions> Inbox<S> {
     /// Like [`process`](Self::process), but leaves `meter::message` to the caller.

@@ -6,7 +6,9 @@ use super::rows::{GroupState, Pause};
 #[cfg(doc)]
 use crate::Checkpoints;
 use crate::checkpoints::shards::Shards;
-use crate::{Error, ErrorKind, Inbox, InboxStore, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::inbox::Inbox;
+use crate::store::InboxStore;
 
 /// # For operators: pauses
 impl<S: InboxStore> Inbox<S> {

@@ -4,9 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::relatives::wakeups::Wakeup;
+use super::{Inbox, RetryPolicy};
 #[cfg(doc)]
 use crate::ErrorKind;
-use crate::{ConsumerGroup, Counts, Error, Inbox, InboxStore, Key, MessageId, Result, RetryPolicy, meter};
+use crate::error::{Error, Result};
+use crate::message::{ConsumerGroup, Key, MessageId};
+use crate::store::InboxStore;
+use crate::telemetry::{Counts, meter};
 
 /// # For applications: creating an inbox
 impl<S: InboxStore> Inbox<S> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// Used instead of longer durations, because `Duration::MAX` cannot be added to the current time.
 pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);

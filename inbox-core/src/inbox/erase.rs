@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use super::Inbox;
 use crate::store::internal::{AnyStore, AnyUpkeep, Erased};
-use crate::{Inbox, Transactions, Upkeep};
+use crate::store::{Transactions, Upkeep};
 
 /// Returns the same inbox without the type of its store.
 #[doc(hidden)]

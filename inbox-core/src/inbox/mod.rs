@@ -24,7 +24,7 @@ pub use self::process::handler_error::boxed;
 use self::relatives::Relatives;
 use self::relatives::wakeups::Wakeups;
 pub use self::retry::RetryPolicy;
-use crate::ConsumerGroup;
+use crate::message::ConsumerGroup;
 use crate::telemetry::counts::Counters;
 
 /// Claims and processes the messages of one consumer group, and keeps their records in a store.

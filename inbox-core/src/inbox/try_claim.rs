@@ -3,7 +3,11 @@
 //! For a transaction that does not fit, the compiler often reports mismatched types, without the notes of [`ClaimIn`]. But it
 //! quotes the line with the method's name, so a comment there has the advice.
 
-use crate::{Claim, ClaimIn, Delivery, Error, ErrorKind, Inbox, InboxStore, Processed, Result};
+use super::Inbox;
+use crate::claim::{Claim, Processed};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Delivery;
+use crate::store::{ClaimIn, InboxStore};
 
 /// # Claims in your own transaction
 impl<S: InboxStore> Inbox<S> {

@@ -3,8 +3,9 @@
 use uuid::Uuid;
 
 use super::text::{check_size, invalid, trim, unescaped};
+use crate::error::Result;
+use crate::message::MessageId;
 use crate::message::ordered::{number_in, with_number};
-use crate::{MessageId, Result};
 
 /// The most bytes in a typed id. For a message with a longer one, type its UUID.
 pub const MAX_ID: usize = 128 * 1024;

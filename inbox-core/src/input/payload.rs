@@ -4,7 +4,7 @@ use serde::de::IgnoredAny;
 
 use super::encoding::{decode, require_utf_8};
 use super::text::{check_size, invalid};
-use crate::Result;
+use crate::error::Result;
 use crate::reading::encoding::{UTF_8_MARK, has_mark, is_narrow_text, wide_encoding};
 
 /// The most bytes in a corrected payload.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::Write;
 
-use crate::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// The most bytes in a search text, a duration, a time or the URL of a store.
 pub const MAX_TEXT: usize = 4_096;

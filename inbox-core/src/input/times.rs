@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::text::{MAX_TEXT, check_size, invalid, short, trim};
-use crate::Result;
+use crate::error::Result;
 
 /// Reads a duration such as `30d`, `1h 30m` or `6 months`. Upper and lower case are the same, except that `m` means
 /// minutes and `M` months.

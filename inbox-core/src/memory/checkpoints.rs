@@ -5,7 +5,9 @@ use std::time::SystemTime;
 use async_trait::async_trait;
 
 use super::MemoryInbox;
-use crate::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Key, Result};
+use crate::error::Result;
+use crate::message::{ConsumerGroup, Key};
+use crate::store::{CheckpointRows, CheckpointSwap, Checkpoints};
 
 /// This store never loses a commit while it exists.
 const TIMELINE: &str = "memory";

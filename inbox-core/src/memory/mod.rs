@@ -14,11 +14,11 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::pending::Row;
-use crate::store::UnfinishedEnqueues;
-use crate::{
-    Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Fingerprint, Health, InFlight, InboxStore, Key,
-    Pending, Processed, Purge, Purged, Record, RecordAges, RecordCounts, Result, Transactions, Upkeep, WaitPolicy,
-};
+use crate::claim::{Claim, InFlight, Processed, WaitPolicy};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, Delivery, Fingerprint, Key};
+use crate::store::types::{Health, Purge, Purged, Record, RecordAges, RecordCounts, UnfinishedEnqueues};
+use crate::store::{Checkpoints, InboxStore, Pending, Transactions, Upkeep};
 
 /// A store in memory for unit tests. It supports transactions, rollbacks, and claims that wait for each other.
 ///

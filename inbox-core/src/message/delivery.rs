@@ -4,7 +4,8 @@ use std::fmt;
 
 use sha2::{Digest, Sha256};
 
-use crate::{Error, MessageId, Result};
+use super::MessageId;
+use crate::error::{Error, Result};
 
 /// The first bytes of the fingerprint of an enqueued message.
 const CONTENT_MARK: &[u8] = b"enq1";

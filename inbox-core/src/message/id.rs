@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use uuid::Uuid;
 
-use crate::error::Quoted;
-use crate::{Delivery, Error, ErrorKind, Fingerprint, Result};
+use super::{Delivery, Fingerprint};
+use crate::error::{Error, ErrorKind, Quoted, Result};
 
 /// Identifies a message. An id is a UUID, and is the same in every delivery of the message.
 ///

@@ -4,9 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use super::MessageId;
 #[cfg(doc)]
 use crate::ErrorKind;
-use crate::{Error, MessageId, Result};
+use crate::error::{Error, Result};
 
 const INTERNAL: &str = "inbox.internal";
 

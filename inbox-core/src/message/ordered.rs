@@ -2,9 +2,10 @@
 
 use uuid::Uuid;
 
+use super::MessageId;
 #[cfg(doc)]
 use crate::ErrorKind;
-use crate::{MessageId, Result};
+use crate::error::Result;
 
 /// A number from here on loses its last [`DROPPED_BITS`] in the prefix, which then has this bit.
 const LARGE: u64 = 1 << 47;

@@ -1,6 +1,10 @@
 //! Finds out which message holds up an ordering key.
 
-use crate::{Headers, Inbox, Pending, PendingMessage, Result};
+use crate::error::Result;
+use crate::inbox::Inbox;
+use crate::message::Headers;
+use crate::store::Pending;
+use crate::store::types::PendingMessage;
 
 /// An ordering key whose messages wait for an earlier one.
 #[derive(Debug, Clone, PartialEq, Eq)]

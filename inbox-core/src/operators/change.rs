@@ -2,9 +2,14 @@
 
 use std::collections::HashSet;
 
+use super::PendingFilter;
 use super::selection::{Selected, Selection};
+use crate::error::Result;
+use crate::inbox::Inbox;
 use crate::input::printable;
-use crate::{Inbox, MessageId, Pending, PendingChange, PendingFilter, PendingState, Result, Revision};
+use crate::message::MessageId;
+use crate::store::Pending;
+use crate::store::types::{PendingChange, PendingState, Revision};
 
 /// The most messages that one transaction changes. Consumers may have to wait for it.
 const LARGEST_BATCH: usize = 1_000;

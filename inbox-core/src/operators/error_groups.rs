@@ -3,9 +3,13 @@
 use std::collections::HashMap;
 use std::time::SystemTime;
 
+use super::{PendingFilter, Snapshot};
+use crate::error::Result;
 use crate::error::markers::POISON;
+use crate::inbox::Inbox;
 use crate::input::short;
-use crate::{Inbox, Pending, PendingFilter, PendingMessage, PendingState, Result, Snapshot};
+use crate::store::Pending;
+use crate::store::types::{PendingMessage, PendingState};
 
 /// The number of patterns to keep in memory, unless the caller asks for more.
 const PATTERNS: usize = 5_000;

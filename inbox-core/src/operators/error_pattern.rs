@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use crate::PendingMessage;
 use crate::error::truncate;
+use crate::store::types::PendingMessage;
 
 /// The length after which a pattern is cut, in bytes. It must fit into a URL.
 const LONGEST: usize = 300;

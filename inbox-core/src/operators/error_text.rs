@@ -1,7 +1,7 @@
 //! What the error of a pending message tells.
 
-use crate::PendingMessage;
 use crate::error::markers::POISON;
+use crate::store::types::PendingMessage;
 
 impl PendingMessage {
     /// Returns whether the last attempt failed with [`Error::poison`](crate::Error::poison), so that a retry only helps

@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
 use crate::input::printable;
-use crate::{PendingMessage, PendingState};
+use crate::store::types::{PendingMessage, PendingState};
 
 impl PendingMessage {
     /// Returns the whole message as a JSON object on one line, without control characters.

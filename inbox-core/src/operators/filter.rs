@@ -6,7 +6,8 @@ use std::time::SystemTime;
 
 use crate::input::{printable, unescaped};
 use crate::reading::unmarked;
-use crate::{PendingMessage, PendingState, stored_ordering_key};
+use crate::store::stored_ordering_key;
+use crate::store::types::{PendingMessage, PendingState};
 
 /// Says which pending messages to list, count, change or export. A message must meet all conditions that are set.
 /// In texts, invisible characters can also be written as their [escapes](crate::input::printable).

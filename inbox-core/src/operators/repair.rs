@@ -1,7 +1,11 @@
 //! Retries a message with a corrected payload.
 
+use crate::error::{Error, ErrorKind, Result};
+use crate::inbox::Inbox;
 use crate::input::printable;
-use crate::{Error, ErrorKind, Inbox, Message, Pending, PendingChange, PendingMessage, Result, Revision};
+use crate::message::Message;
+use crate::store::Pending;
+use crate::store::types::{PendingChange, PendingMessage, Revision};
 
 impl PendingMessage {
     /// The reserved header in which a [repaired](Inbox::repair) message keeps its original payload. The value starts with

@@ -3,8 +3,13 @@
 use std::collections::HashSet;
 use std::fmt;
 
+use super::PendingFilter;
+use crate::error::Result;
 use crate::error::truncate::cut_text;
-use crate::{Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Result};
+use crate::inbox::Inbox;
+use crate::message::MessageId;
+use crate::store::Pending;
+use crate::store::types::{PendingMessage, PendingState};
 
 /// What has happened to messages since an operator [retried](Inbox::retry_checked) them. Its [`Display`](fmt::Display) form is
 /// text such as `3 processed, 1 failed again: HTTP 503`.

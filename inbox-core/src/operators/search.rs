@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 use std::{fmt, vec};
 
-use crate::{
-    Headers, Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Result, ScanPage, Scanned,
-};
+use super::PendingFilter;
+use crate::error::Result;
+use crate::inbox::Inbox;
+use crate::message::{Headers, MessageId};
+use crate::store::Pending;
+use crate::store::types::{PendingMessage, PendingState, ScanPage, Scanned};
 
 /// The most messages to read at once.
 const PAGE: u32 = 1_000;

@@ -5,7 +5,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::{Error, ErrorKind, MessageId, PendingChange, PendingMessage, PendingState, Result, Revision, to_ticks};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::MessageId;
+use crate::store::to_ticks;
+use crate::store::types::{PendingChange, PendingMessage, PendingState, Revision};
 
 /// A fixed list of distinct pending messages of one group, as they were when they were selected. It needs about 60 bytes
 /// per message.

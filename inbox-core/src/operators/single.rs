@@ -2,10 +2,11 @@
 
 #[cfg(doc)]
 use crate::Selection;
-use crate::{
-    Error, ErrorKind, Inbox, MessageId, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Result,
-    Revision,
-};
+use crate::error::{Error, ErrorKind, Result};
+use crate::inbox::Inbox;
+use crate::message::MessageId;
+use crate::store::Pending;
+use crate::store::types::{PendingChange, PendingCounts, PendingMessage, PendingState, Revision};
 
 /// # For operators: inspecting and retrying pending messages
 impl<S: Pending> Inbox<S> {

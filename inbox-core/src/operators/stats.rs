@@ -2,13 +2,15 @@
 
 use std::time::{Duration, SystemTime};
 
+use super::PendingFilter;
 use crate::checkpoints::shards::{Shards, read_table};
 use crate::checkpoints::{Canary, CheckpointTable};
+use crate::error::{ErrorKind, Result};
+use crate::inbox::Inbox;
+use crate::message::{ConsumerGroup, Message, MessageId};
+use crate::store::types::{PendingCounts, PendingMessage, PendingState, RecordCounts};
+use crate::store::{Pending, Upkeep};
 use crate::timers::slot::Slot;
-use crate::{
-    ConsumerGroup, ErrorKind, Inbox, Message, MessageId, Pending, PendingCounts, PendingFilter, PendingMessage,
-    PendingState, RecordCounts, Result, Upkeep,
-};
 
 /// The number of messages to read at once.
 const PAGE: u32 = 1_000;

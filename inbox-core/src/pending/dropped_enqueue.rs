@@ -2,7 +2,8 @@
 
 use std::mem;
 
-use crate::{ConsumerGroup, MessageId, meter};
+use crate::message::{ConsumerGroup, MessageId};
+use crate::telemetry::meter;
 
 /// Runs a store's `enqueue`, and warns if it is dropped before it has finished. `first` is the id of its first message.
 pub(crate) async fn reported<F: Future>(group: &ConsumerGroup, first: MessageId, enqueue: F) -> F::Output {

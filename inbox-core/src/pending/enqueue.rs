@@ -4,8 +4,11 @@ use std::collections::HashMap;
 
 use super::dropped_enqueue::reported;
 use super::id_conflicts::{Enqueuing, OnConflict};
+use crate::error::{Error, ErrorKind, Result};
+use crate::inbox::Inbox;
 use crate::inbox::relatives::wakeups::Wakeup;
-use crate::{EnqueueIn, Enqueued, Error, ErrorKind, Inbox, InboxStore, NewMessage, Result};
+use crate::store::types::{Enqueued, NewMessage};
+use crate::store::{EnqueueIn, InboxStore};
 
 /// # For applications: work for later
 impl<S: InboxStore> Inbox<S> {

@@ -7,8 +7,12 @@ use std::time::{Duration, SystemTime};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::error::Result;
+use crate::inbox::Inbox;
+use crate::message::ConsumerGroup;
+use crate::store::Transactions;
+use crate::store::types::PendingState;
 use crate::telemetry::meter;
-use crate::{ConsumerGroup, Inbox, PendingState, Result, Transactions};
 
 /// How often consumers record their pending messages.
 const INTERVAL: Duration = Duration::from_secs(15);

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use super::running_handler::is_handled;
-use crate::{ConsumerGroup, Enqueued, Error, ErrorKind, NewMessage, PendingMessage, Result, meter};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::ConsumerGroup;
+use crate::store::types::{Enqueued, NewMessage, PendingMessage};
+use crate::telemetry::meter;
 
 /// What happens if a different message has the id of a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

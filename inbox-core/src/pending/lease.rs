@@ -8,11 +8,15 @@ use tokio::time::Instant;
 
 #[cfg(doc)]
 use crate::Pending;
+use crate::claim::{Claim, InFlight};
+use crate::error::{BoxError, ErrorKind, Result};
+use crate::inbox::Inbox;
 use crate::inbox::deadline::YEAR;
 use crate::inbox::process::failure::Failure;
-use crate::{
-    Acquired, BoxError, Claim, Delivery, ErrorKind, InFlight, Inbox, Key, Lease, Outcome, Result, Transactions, meter,
-};
+use crate::message::{Delivery, Key, Lease};
+use crate::outcome::Outcome;
+use crate::store::{Acquired, Transactions};
+use crate::telemetry::meter;
 
 /// # For applications: effects outside the database
 impl<S: Transactions> Inbox<S> {

@@ -1,6 +1,6 @@
 //! Knows which messages the running handler has, so that enqueues and timers can refer to them.
 
-use crate::{ConsumerGroup, MessageId};
+use crate::message::{ConsumerGroup, MessageId};
 
 tokio::task_local! {
     /// The messages of the handler that is running.

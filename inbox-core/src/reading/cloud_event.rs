@@ -10,7 +10,8 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use serde_json::value::RawValue;
 
 use super::payload::{json_problem, unmarked};
-use crate::{Error, ErrorKind, Headers, Message, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{Headers, Message};
 
 /// What precedes an attribute in the name of its header: for Kafka, for NATS, and twice for AMQP.
 const PREFIXES: [&str; 4] = ["ce_", "ce-", "cloudEvents_", "cloudEvents:"];

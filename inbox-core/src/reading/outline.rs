@@ -6,7 +6,7 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
 use crate::error::Quoted;
-use crate::{Headers, Message};
+use crate::message::{Headers, Message};
 
 /// The producer chooses the names, and the error is stored and logged.
 const MOST_NAMES: usize = 30;

@@ -1,6 +1,6 @@
 //! [`blocking`], for stores whose driver blocks the thread.
 
-use crate::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// Runs `work` on a separate thread, so that it does not block the async runtime.
 ///

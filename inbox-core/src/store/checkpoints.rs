@@ -5,9 +5,10 @@ use std::time::SystemTime;
 
 use async_trait::async_trait;
 
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, Key, MessageId};
 #[cfg(doc)]
 use crate::{Checkpoint, Inbox, InboxStore, Upkeep};
-use crate::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
 
 /// A prefix that no row has. A read of it returns only the store's time.
 pub(crate) const CLOCK: &str = "clock";

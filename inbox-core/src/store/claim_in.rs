@@ -2,7 +2,10 @@
 
 use async_trait::async_trait;
 
-use crate::{Claim, ConsumerGroup, Delivery, InboxStore, Result};
+use super::InboxStore;
+use crate::claim::Claim;
+use crate::error::Result;
+use crate::message::{ConsumerGroup, Delivery};
 
 /// Claims a message inside a transaction of type `T` that the caller began directly through the database driver.
 ///

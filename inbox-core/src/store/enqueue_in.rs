@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::UnfinishedEnqueues;
 use super::defaults::enqueue::{note, one_by_one};
-use super::types::due::{Due, cannot_replace};
+use super::types::due::cannot_replace;
+use super::types::{Due, Enqueued, PendingMessage, UnfinishedEnqueues};
+use super::{InboxStore, Transactions};
 #[cfg(doc)]
 use crate::ErrorKind;
-use crate::{Enqueued, InboxStore, Key, PendingMessage, Result, Transactions};
+use crate::error::Result;
+use crate::message::Key;
 
 /// Enqueues a message inside a transaction of type `T` that the caller began directly through the database driver.
 ///

@@ -6,8 +6,11 @@
 
 use async_trait::async_trait;
 
+use super::Checkpoints;
 use super::claim_in::one_by_one;
-use crate::{Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Key, Result};
+use crate::claim::Claim;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, Delivery, Key};
 #[cfg(doc)]
 use crate::{Transactions, Upkeep};
 

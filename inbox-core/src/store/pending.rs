@@ -4,12 +4,14 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 
-use super::defaults;
-use super::types::due::{Due, cannot_replace};
-use crate::{
-    ConsumerGroup, Error, ErrorKind, InFlight, InboxStore, Key, KeyQueue, Lease, PendingChange, PendingCounts,
-    PendingMessage, PendingState, Processed, Result, Revision, ScanPage, Scanned,
+use super::types::due::cannot_replace;
+use super::types::{
+    Due, KeyQueue, PendingChange, PendingCounts, PendingMessage, PendingState, Revision, ScanPage, Scanned,
 };
+use super::{InboxStore, defaults};
+use crate::claim::{InFlight, Processed};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, Key, Lease};
 
 /// The optional part of a store that keeps messages which still need work: retries, dead letters and leases.
 ///

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::{UnfinishedEnqueues, defaults, internal};
+use super::types::{Enqueued, PendingMessage, UnfinishedEnqueues};
+use super::{InboxStore, Pending, defaults, internal};
+use crate::error::{ErrorKind, Result};
+use crate::message::{ConsumerGroup, Delivery, Lease};
 #[cfg(doc)]
 use crate::{Claim, Error};
-use crate::{ConsumerGroup, Delivery, Enqueued, ErrorKind, InboxStore, Lease, Pending, PendingMessage, Result};
 
 /// A store that begins and ends transactions itself. [`Inbox::process`](crate::Inbox::process) needs this trait.
 #[async_trait]

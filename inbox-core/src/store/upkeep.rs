@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use super::InboxStore;
+use super::types::{Health, Purge, Purged, Record, RecordAges, RecordCounts, SchemaVersion, SetupProgress};
 #[cfg(doc)]
 use crate::Pending;
-use crate::{
-    ConsumerGroup, Error, ErrorKind, Health, InboxStore, Key, MessageId, Purge, Purged, Record, RecordAges,
-    RecordCounts, Result, SchemaVersion, SetupProgress,
-};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, Key, MessageId};
 
 /// Creates and checks the store's table, and finds and deletes records.
 ///

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::{Claim, Result};
+use crate::claim::Claim;
+use crate::error::Result;
 
 /// How many claims an [`Inbox`](crate::Inbox) and its clones have made, by the store's answer.
 ///

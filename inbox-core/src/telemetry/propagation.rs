@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use tracing::Span;
 
-use crate::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// The headers `traceparent` and `tracestate`. OpenTelemetry's propagators read and write this type.
 pub(super) type Fields = HashMap<String, String>;

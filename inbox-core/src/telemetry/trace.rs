@@ -5,8 +5,8 @@ use tracing::{Span, field};
 use super::propagation::{self, Fields};
 use crate::error::truncate::cut_text;
 use crate::message::headers::{TRACEPARENT, TRACESTATE};
+use crate::message::{ConsumerGroup, Headers, Message};
 use crate::reading::CloudEvent;
-use crate::{ConsumerGroup, Headers, Message};
 
 impl Message {
     /// A span for everything that is logged about this run of the message.

@@ -6,8 +6,9 @@ use uuid::Uuid;
 
 use super::slot::{Content, Slot};
 use super::{Cancellation, Timer};
-use crate::store::Due;
-use crate::{ConsumerGroup, Error, Key, PendingMessage, Result};
+use crate::error::{Error, Result};
+use crate::message::{ConsumerGroup, Key};
+use crate::store::types::{Due, PendingMessage};
 
 /// First [replace](crate::Pending::replace) the slot, and then pass its previous content to [`next`](Self::next).
 #[derive(Debug)]

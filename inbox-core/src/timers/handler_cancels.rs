@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::Key;
+use crate::message::Key;
 
 tokio::task_local! {
     static CURRENT: Cancels;

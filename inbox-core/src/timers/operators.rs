@@ -3,8 +3,13 @@
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
+use super::Timer;
 use super::slot::{Content, FIRED, SCHEDULE, Slot, TimerRequest};
-use crate::{Error, ErrorKind, Inbox, Key, Pending, PendingMessage, PendingState, Result, ScanPage, Timer};
+use crate::error::{Error, ErrorKind, Result};
+use crate::inbox::Inbox;
+use crate::message::Key;
+use crate::store::Pending;
+use crate::store::types::{PendingMessage, PendingState, ScanPage};
 
 const PAGE: u32 = 1_000;
 

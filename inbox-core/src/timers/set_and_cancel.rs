@@ -2,12 +2,16 @@
 
 use super::change::{Rest, TimerChange};
 use super::handler_cancels::Cancels;
+use super::{Cancellation, Timer};
 #[cfg(doc)]
 use crate::ErrorKind;
+use crate::error::Result;
+use crate::inbox::Inbox;
 use crate::inbox::relatives::wakeups::Wakeup;
+use crate::message::{Key, MessageId};
 use crate::pending::dropped_enqueue::reported;
-use crate::store::Due;
-use crate::{Cancellation, EnqueueIn, Inbox, InboxStore, Key, MessageId, PendingMessage, Result, Timer};
+use crate::store::types::{Due, PendingMessage};
+use crate::store::{EnqueueIn, InboxStore};
 
 /// # For applications: timers
 impl<S: InboxStore> Inbox<S> {

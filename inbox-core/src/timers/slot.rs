@@ -15,11 +15,10 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::check_timer_name;
-use crate::store::Due;
-use crate::{
-    ConsumerGroup, Error, ErrorKind, Key, Message, MessageId, NewMessage, PendingMessage, PendingState, Result,
-    duration_to_ticks, from_ticks, to_ticks,
-};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, Key, Message, MessageId};
+use crate::store::types::{Due, NewMessage, PendingMessage, PendingState};
+use crate::store::{duration_to_ticks, from_ticks, to_ticks};
 
 const SUFFIX: &str = "/inbox-timers";
 const HEADER: &str = "Inbox-Timer";

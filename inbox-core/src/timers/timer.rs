@@ -5,8 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{Message, MessageId, check_name};
 use crate::pending::running_handler::{handled_batch, handled_message};
-use crate::{Error, ErrorKind, Message, MessageId, NewMessage, PendingMessage, PendingState, Result, check_name};
+use crate::store::types::{NewMessage, PendingMessage, PendingState};
 
 const LONGEST_NAME: usize = 255;
 

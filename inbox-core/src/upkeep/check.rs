@@ -8,9 +8,13 @@ use tokio::time::{Instant, timeout_at};
 use super::clock::{self, Reading};
 use crate::checkpoints::shards::Shards;
 use crate::checkpoints::{self, CheckpointTable};
+use crate::error::{Error, ErrorKind, Result};
 use crate::group_state::Hold;
 use crate::group_state::rows::{Overview, is_refusal};
-use crate::{ConsumerGroup, Error, ErrorKind, Health, Inbox, InboxStore, Result, Upkeep};
+use crate::inbox::Inbox;
+use crate::message::ConsumerGroup;
+use crate::store::types::Health;
+use crate::store::{InboxStore, Upkeep};
 
 const LIMIT: Duration = Duration::from_millis(1_900);
 

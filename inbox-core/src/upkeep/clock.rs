@@ -3,8 +3,10 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::checkpoints::CheckpointTable;
-use crate::store::CLOCK;
-use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Health, Result};
+use crate::error::Result;
+use crate::message::ConsumerGroup;
+use crate::store::types::Health;
+use crate::store::{CLOCK, CheckpointRows, Checkpoints};
 
 /// Clocks that are synchronized differ by far less.
 const NOTABLE_OFFSET: Duration = Duration::from_secs(60);

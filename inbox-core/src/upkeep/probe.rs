@@ -1,7 +1,10 @@
 //! [`Inbox::probe`], which shows by a claim that is rolled back that messages can be processed.
 
+use crate::error::Result;
+use crate::inbox::Inbox;
+use crate::message::MessageId;
+use crate::store::Transactions;
 use crate::store::internal::begin_own;
-use crate::{Inbox, MessageId, Result, Transactions};
 
 /// # For health checks: readiness
 impl<S: Transactions> Inbox<S> {

@@ -1,7 +1,11 @@
 //! Sets up the store, and finds and deletes single records.
 
 use crate::checkpoints::operators::warn_if_denied;
-use crate::{Inbox, MessageId, Record, Result, Upkeep};
+use crate::error::Result;
+use crate::inbox::Inbox;
+use crate::message::MessageId;
+use crate::store::Upkeep;
+use crate::store::types::Record;
 
 /// # For applications: tables and records
 impl<S: Upkeep> Inbox<S> {

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::table::{GroupState, HOME, Rows};
-use crate::{Error, ErrorKind, Result, from_ticks, to_ticks};
+use crate::error::{Error, ErrorKind, Result};
+use crate::store::{from_ticks, to_ticks};
 
 const TICK: Duration = Duration::from_micros(1);
 

@@ -5,7 +5,8 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::table::{GroupState, IDS, Rows};
-use crate::{Error, ErrorKind, Result, from_ticks, to_ticks};
+use crate::error::{Error, ErrorKind, Result};
+use crate::store::{from_ticks, to_ticks};
 
 const TICK: Duration = Duration::from_millis(1);
 

@@ -7,7 +7,9 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::table::{GroupState, LIMITS, Rows};
-use crate::{MessageId, Result, from_ticks};
+use crate::error::Result;
+use crate::message::MessageId;
+use crate::store::from_ticks;
 
 /// Times are in microseconds since 1970. Version 0.1.4 knows only the first three fields, and drops the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

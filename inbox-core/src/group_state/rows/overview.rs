@@ -2,7 +2,7 @@
 
 use super::table::{IDS, LIMITS, PAUSED, TIMERS_PAUSED};
 use super::{IdOrderRow, LimitRow, Pause, Rows};
-use crate::CheckpointRows;
+use crate::store::CheckpointRows;
 
 /// The rows that can keep a group from working.
 pub(crate) struct Overview {

@@ -5,7 +5,9 @@ use std::time::{Duration, SystemTime};
 use serde::Deserialize;
 
 use super::table::{GroupState, PAUSED, Rows, TIMERS_PAUSED};
-use crate::{Error, ErrorKind, MessageId, Result, from_ticks, to_ticks};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::MessageId;
+use crate::store::{from_ticks, to_ticks};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -3,9 +3,11 @@
 use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
 
+use crate::error::{Error, ErrorKind, Result};
+use crate::inbox::Inbox;
 use crate::inbox::deadline::Deadline;
-use crate::store::CLOCK;
-use crate::{CheckpointRows, Checkpoints, ConsumerGroup, Error, ErrorKind, Inbox, Result, Transactions};
+use crate::message::ConsumerGroup;
+use crate::store::{CLOCK, CheckpointRows, Checkpoints, Transactions};
 
 // Stores read by prefix, so no name may begin with another one.
 pub(super) const PAUSED: &str = "paused";

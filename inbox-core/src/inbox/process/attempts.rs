@@ -5,8 +5,11 @@ use std::time::Duration;
 use backon::ExponentialBackoff;
 
 use super::failure::Failure;
+use crate::error::{Error, ErrorKind, Result};
+use crate::inbox::RetryPolicy;
 use crate::inbox::deadline::Deadline;
-use crate::{ConsumerGroup, Error, ErrorKind, Result, RetryPolicy, meter};
+use crate::message::ConsumerGroup;
+use crate::telemetry::meter;
 
 /// Decides whether and when a call makes another attempt.
 pub(crate) struct Attempts<'g> {

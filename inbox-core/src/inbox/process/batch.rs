@@ -3,10 +3,15 @@
 use std::fmt;
 
 use super::failure::Failure;
-use crate::error::Remains;
+use crate::claim::Claim;
+use crate::error::{BoxError, Error, Remains, Result};
 use crate::inbox::deadline::Deadline;
+use crate::inbox::{Inbox, boxed};
+use crate::message::Delivery;
+use crate::outcome::Outcome;
+use crate::store::Transactions;
 use crate::store::internal::fitting;
-use crate::{BoxError, Claim, Delivery, Error, Inbox, Outcome, Result, Transactions, boxed, meter};
+use crate::telemetry::meter;
 
 /// # Processing a batch
 impl<S: Transactions> Inbox<S> {

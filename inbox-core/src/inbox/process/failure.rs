@@ -1,7 +1,7 @@
 //! [`Failure`]: what is known about a failed attempt.
 
-use crate::error::{HandlerProgress, Remains, is_early_end};
-use crate::{Error, ErrorKind, RetryPolicy};
+use crate::error::{Error, ErrorKind, HandlerProgress, Remains, is_early_end};
+use crate::inbox::RetryPolicy;
 
 /// A failed attempt to process one or more messages.
 pub(crate) struct Failure {

@@ -1,7 +1,8 @@
 //! Converts a handler's error to an [`Error`].
 
-use crate::error::{chain, own_kind};
-use crate::{BoxError, Error, ErrorKind, Inbox, Transactions};
+use crate::error::{BoxError, Error, ErrorKind, chain, own_kind};
+use crate::inbox::Inbox;
+use crate::store::Transactions;
 
 /// # For authors of consumers: errors of handlers
 impl<S: Transactions> Inbox<S> {

@@ -4,12 +4,16 @@
 
 use std::collections::HashMap;
 
+use crate::claim::{Claim, InFlight, Processed};
+use crate::error::{Error, ErrorKind, Result};
+use crate::inbox::Inbox;
 use crate::inbox::deadline::Deadline;
+use crate::message::{Delivery, Lease};
+use crate::outcome::Outcome;
 use crate::store::internal::begin_own;
-use crate::{
-    Claim, Delivery, Error, ErrorKind, InFlight, Inbox, Lease, Outcome, Pending, PendingState, Processed, Result,
-    Transactions, meter,
-};
+use crate::store::types::PendingState;
+use crate::store::{Pending, Transactions};
+use crate::telemetry::meter;
 
 impl<S: Transactions> Inbox<S> {
     /// Claims messages. If a delivery has a lease, ends the lease in the same transaction.

@@ -2,8 +2,14 @@
 
 use super::attempts::Attempts;
 use super::failure::Failure;
+use crate::claim::Claim;
+use crate::error::{BoxError, Result};
+use crate::inbox::Inbox;
 use crate::inbox::deadline::Deadline;
-use crate::{BoxError, Claim, Delivery, Inbox, Outcome, Result, Transactions, meter};
+use crate::message::Delivery;
+use crate::outcome::Outcome;
+use crate::store::Transactions;
+use crate::telemetry::meter;
 #[cfg(doc)]
 use crate::{Error, ErrorKind};
 

@@ -3,10 +3,14 @@
 use std::time::Duration;
 
 use super::failure::Failure;
-use crate::error::{HandlerProgress, chain};
+use crate::claim::Claim;
+use crate::error::{Error, ErrorKind, HandlerProgress, Result, chain};
+use crate::inbox::Inbox;
 use crate::inbox::deadline::Deadline;
+use crate::message::Delivery;
+use crate::store::Transactions;
 use crate::store::internal::idle_limit;
-use crate::{Claim, Delivery, Error, ErrorKind, Inbox, Result, Transactions, meter};
+use crate::telemetry::meter;
 
 impl<S: Transactions> Inbox<S> {
     /// Begins a transaction and claims the messages in it. Without a `handler_time`, the server may wait for ever.

@@ -6,7 +6,7 @@ pub(crate) mod wakeups;
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use crate::ConsumerGroup;
+use crate::message::ConsumerGroup;
 
 /// Shared by an inbox and all that are derived from it.
 #[derive(Default)]

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use crate::ConsumerGroup;
+use crate::message::ConsumerGroup;
 use crate::telemetry::counts::Counters;
 
 /// An inbox and its clones share their counters, so these show whether any of them is left.

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
-use crate::ConsumerGroup;
+use crate::message::ConsumerGroup;
 
 /// Why a consumer should look for due messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,11 +9,13 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 
 use super::{MemoryInbox, NO_TX, State, TxNumber};
-use crate::store::Due;
-use crate::{
-    Acquired, ConsumerGroup, InFlight, Key, Lease, Message, Pending, PendingChange, PendingCounts, PendingMessage,
-    PendingState, Processed, Result, Revision, ScanPage, Scanned, Take,
+use crate::claim::{InFlight, Processed};
+use crate::error::Result;
+use crate::message::{ConsumerGroup, Key, Lease, Message};
+use crate::store::types::{
+    Due, PendingChange, PendingCounts, PendingMessage, PendingState, Revision, ScanPage, Scanned,
 };
+use crate::store::{Acquired, Pending, Take};
 
 /// A pending message.
 #[derive(Debug, Clone)]

@@ -1,8 +1,10 @@
 //! Reads and changes pending messages for operators.
 
 use super::Row;
+use crate::error::Result;
 use crate::memory::{MemoryInbox, NO_TX, State, TxNumber};
-use crate::{ConsumerGroup, Headers, Key, PendingChange, PendingMessage, Result, Revision, ScanPage, Scanned};
+use crate::message::{ConsumerGroup, Headers, Key};
+use crate::store::types::{PendingChange, PendingMessage, Revision, ScanPage, Scanned};
 
 impl State {
     pub(super) fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Vec<Scanned> {

@@ -2,8 +2,8 @@
 
 use super::{Row, later};
 use crate::memory::{MemoryTx, State, TxNumber};
-use crate::store::Due;
-use crate::{Key, PendingMessage, PendingState};
+use crate::message::Key;
+use crate::store::types::{Due, PendingMessage, PendingState};
 
 impl State {
     /// Returns the previous message, or as an error the transaction to wait for.

@@ -4,7 +4,9 @@ use std::time::SystemTime;
 
 use super::Row;
 use crate::memory::State;
-use crate::{ConsumerGroup, Key, PendingMessage, Take};
+use crate::message::{ConsumerGroup, Key};
+use crate::store::Take;
+use crate::store::types::PendingMessage;
 
 /// The messages that wait for each other, in order.
 type Queue<'s> = Vec<&'s Row>;

@@ -3,8 +3,10 @@
 use std::mem;
 use std::time::Duration;
 
-use crate::store::UnfinishedEnqueues;
-use crate::{Claim, EnqueueIn, Enqueued, Error, ErrorKind, PendingMessage, Result, Transactions};
+use crate::claim::Claim;
+use crate::error::{Error, ErrorKind, Result};
+use crate::store::types::{Enqueued, PendingMessage, UnfinishedEnqueues};
+use crate::store::{EnqueueIn, Transactions};
 
 pub(crate) async fn claim_and_park<S: Transactions + ?Sized>(
     store: &S,

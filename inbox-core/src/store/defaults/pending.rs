@@ -4,11 +4,10 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::SystemTime;
 
-use crate::store::CLOCK;
-use crate::{
-    ConsumerGroup, Error, ErrorKind, Key, KeyQueue, Pending, PendingChange, PendingState, Result, Revision, ScanPage,
-    Scanned, stored_ordering_key,
-};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, Key};
+use crate::store::types::{KeyQueue, PendingChange, PendingState, Revision, ScanPage, Scanned};
+use crate::store::{CLOCK, Pending, stored_ordering_key};
 
 const PAGE: u32 = 1_000;
 

@@ -1,6 +1,6 @@
 //! [`Blocker`]: how a table whose queues have only waiting and running messages keeps a dead letter that blocks its key.
 
-use crate::{PendingMessage, PendingState};
+use crate::store::types::{PendingMessage, PendingState};
 
 /// The row of a dead letter that [blocks its key](crate::Pending::block), in a table that version 0.1.2 also uses. The row is
 /// never due, and its state keeps it in its key's queue. A new store does not need this type.

@@ -1,6 +1,9 @@
 //! [`change_one`], which builds an operator's change of one message on the method for batches.
 
-use crate::{Key, Pending, PendingChange, PendingState, Result, Revision};
+use crate::error::Result;
+use crate::message::Key;
+use crate::store::Pending;
+use crate::store::types::{PendingChange, PendingState, Revision};
 
 /// Changes one message through [`Pending::change_batch`], in whichever state it is. Returns `false` if there is no message
 /// in a state that the change [starts from](PendingChange::starts_from).

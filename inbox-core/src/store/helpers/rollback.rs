@@ -1,7 +1,10 @@
 //! [`try_rollback`], which proves that a database undoes a transaction.
 
+use crate::claim::Claim;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, Delivery, Key, MessageId};
+use crate::store::Transactions;
 use crate::store::internal::begin_own;
-use crate::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, Key, MessageId, Result, Transactions};
 
 /// How often a claim is tried. A cluster can abort even a transaction that shares no row with others.
 const ATTEMPTS: u32 = 5;

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use crate::{ConsumerGroup, Error, ErrorKind, Key, Message, MessageId, Pending, PendingMessage, PendingState, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, Key, Message, MessageId};
+use crate::store::Pending;
+use crate::store::types::{PendingMessage, PendingState};
 
 /// Claims a test message twice in `tx`, then [parks](Pending::park) and [settles](Pending::settle) it, to check that
 /// the store's tables can be used.

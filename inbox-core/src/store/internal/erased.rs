@@ -14,13 +14,14 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 
 use super::any_tx::AnyTx;
-use crate::store::{Due, UnfinishedEnqueues};
-use crate::{
-    Acquired, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind, Health, InboxStore, Key,
-    KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record,
-    RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress, Take, Transactions,
-    Upkeep,
+use crate::claim::Claim;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, Delivery, Key, Lease};
+use crate::store::types::{
+    Due, Enqueued, Health, KeyQueue, PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record,
+    RecordAges, RecordCounts, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress, UnfinishedEnqueues,
 };
+use crate::store::{Acquired, Checkpoints, InboxStore, Pending, Take, Transactions, Upkeep};
 
 /// Forwards each method to the store `S`, but has [`AnyTx`] as its transaction. So all such stores fit one trait object.
 pub struct Erased<S>(pub Arc<S>);

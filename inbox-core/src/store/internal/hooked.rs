@@ -11,12 +11,15 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 
-use crate::store::{Due, UnfinishedEnqueues};
-use crate::{
-    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
-    Health, InboxStore, Key, KeyQueue, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage,
-    PendingState, Purge, Purged, Record, RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion,
-    SetupProgress, Take, Transactions, Upkeep,
+use crate::claim::Claim;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{ConsumerGroup, Delivery, Key, Lease, MessageId};
+use crate::store::types::{
+    Due, Enqueued, Health, KeyQueue, PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record,
+    RecordAges, RecordCounts, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress, UnfinishedEnqueues,
+};
+use crate::store::{
+    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, InboxStore, Pending, Take, Transactions, Upkeep,
 };
 
 /// A store whose asynchronous methods all run through a [`Hook`].

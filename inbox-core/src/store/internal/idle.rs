@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::{Result, Transactions};
+use crate::error::Result;
+use crate::store::Transactions;
 
 /// A client that works reaches its own time limit this much sooner than the server.
 pub const IDLE_MARGIN: Duration = Duration::from_secs(10);

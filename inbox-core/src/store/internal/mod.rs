@@ -21,6 +21,6 @@ pub use crate::error::truncate::{cut_error, cut_text};
 pub use crate::with_single_forms;
 
 /// Returns how many of the `wanted` messages [fit](crate::Transactions::largest_batch) into one transaction.
-pub fn fitting(store: &(impl crate::Transactions + ?Sized), wanted: usize) -> usize {
+pub fn fitting(store: &(impl super::Transactions + ?Sized), wanted: usize) -> usize {
     store.largest_batch().map_or(wanted, |most| wanted.min(most.get()))
 }

@@ -1,6 +1,9 @@
 //! Builds every form of [`Upkeep::purge`] on the one that [`Inbox`](crate::Inbox) uses.
 
-use crate::{ConsumerGroup, Purge, PurgeCursor, Purged, Result, Upkeep};
+use crate::error::Result;
+use crate::message::ConsumerGroup;
+use crate::store::Upkeep;
+use crate::store::types::{Purge, PurgeCursor, Purged};
 
 /// Implements [`Upkeep::purge`] with `step`, which looks at one page of a group's records, beginning at a cursor.
 ///

@@ -1,6 +1,7 @@
 //! Derives the methods of [`Pending`](crate::Pending) for one message from those for batches.
 
-use crate::{Error, ErrorKind, Key, Lease, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{Key, Lease};
 
 /// Completes an implementation of [`Pending`](crate::Pending), whose transactions have the type in the first argument.
 ///

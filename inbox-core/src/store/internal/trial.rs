@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use crate::{Error, ErrorKind, Health, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::store::types::Health;
 
 /// What happens if a trial fails. Prints a clause that says so.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

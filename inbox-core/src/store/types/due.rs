@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind};
 
 /// When a message is due, by the store's clock. See [`Pending::replace`](crate::Pending::replace).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

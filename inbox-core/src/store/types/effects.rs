@@ -1,7 +1,7 @@
 //! Whether a pending message may have effects.
 
-use crate::error::markers;
-use crate::{Error, PendingMessage, PendingState};
+use super::{PendingMessage, PendingState};
+use crate::error::{Error, markers};
 
 impl Error {
     /// Returns the text to store as the [error of a pending message](PendingMessage::error): the

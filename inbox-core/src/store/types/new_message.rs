@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::{PendingMessage, PendingState};
 #[cfg(doc)]
 use crate::Transactions;
+use crate::claim::Processed;
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::headers::is_trace_header;
-use crate::{
-    ConsumerGroup, Error, ErrorKind, Fingerprint, Key, Message, MessageId, PendingMessage, PendingState, Processed,
-    Result,
-};
+use crate::message::{ConsumerGroup, Fingerprint, Key, Message, MessageId};
 
 const CONTENT_TYPE: &str = "Content-Type";
 

@@ -1,8 +1,9 @@
 //! The arguments and results of the methods that a store has for operators.
 
+use super::{PendingMessage, PendingState};
 #[cfg(doc)]
 use crate::Pending;
-use crate::{MessageId, PendingMessage, PendingState};
+use crate::message::MessageId;
 
 /// What an operator does with pending messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

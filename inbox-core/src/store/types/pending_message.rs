@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 #[cfg(doc)]
 use crate::Pending;
-use crate::{ConsumerGroup, Delivery, Fingerprint, Key, Message};
+use crate::message::{ConsumerGroup, Delivery, Fingerprint, Key, Message};
 
 /// A message that still needs work, such as a retry or a dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,7 +3,8 @@
 use std::num::NonZeroU32;
 use std::time::{Duration, SystemTime};
 
-use crate::{ConsumerGroup, to_ticks};
+use crate::message::ConsumerGroup;
+use crate::store::to_ticks;
 #[cfg(doc)]
 use crate::{PendingState, Record, Upkeep};
 

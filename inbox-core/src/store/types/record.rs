@@ -2,7 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::{Fingerprint, Key, Processed};
+use crate::claim::Processed;
+use crate::message::{Fingerprint, Key};
 #[cfg(doc)]
 use crate::{Pending, Upkeep};
 

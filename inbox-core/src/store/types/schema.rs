@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// The format of a store's data. [`Upkeep::setup`](crate::Upkeep::setup) migrates older formats.
 ///

@@ -1,6 +1,6 @@
 //! [`UnfinishedEnqueues`], which keeps a transaction from committing a record without its message.
 
-use crate::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// Counts the enqueues of a transaction that were cancelled, or that failed between the record and its message. A commit
 /// would lose such a message, and could make it a duplicate forever.

@@ -4,7 +4,9 @@
 
 use std::time::Duration;
 
-use crate::{ConsumerGroup, Error, ErrorKind, Outcome, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::ConsumerGroup;
+use crate::outcome::Outcome;
 
 #[derive(Debug)]
 pub struct Timer;

@@ -6,7 +6,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::instruments::{Counter, Gauge, Histogram, counter, describe_all, gauge, histogram};
-use crate::{ConsumerGroup, Error, ErrorKind, Outcome, PendingState, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::ConsumerGroup;
+use crate::outcome::Outcome;
+use crate::store::types::PendingState;
 
 const MESSAGES: &str = "messaging.client.consumed.messages";
 const PROCESS_DURATION: &str = "messaging.process.duration";

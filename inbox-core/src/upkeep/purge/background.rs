@@ -10,10 +10,15 @@ use tokio::time::{Instant, sleep, timeout};
 use super::once::delay_of;
 use super::step_size::Stride;
 use crate::checkpoints::CheckpointTable;
+use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::erase::erase_upkeep;
+use crate::inbox::{Inbox, RetryPolicy};
+use crate::message::ConsumerGroup;
+use crate::store::Upkeep;
 use crate::store::internal::AnyUpkeep;
+use crate::store::types::Purge;
+use crate::telemetry::meter;
 use crate::upkeep::clock::faulty_lead;
-use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Result, RetryPolicy, Upkeep, meter};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -5,7 +5,12 @@ use std::time::Duration;
 use crate::checkpoints::operators::warn_if_denied;
 use crate::checkpoints::shards::Shards;
 use crate::checkpoints::{CheckpointTable, Obstacle};
-use crate::{ConsumerGroup, Error, ErrorKind, Inbox, Purge, Purged, Result, Upkeep, meter};
+use crate::error::{Error, ErrorKind, Result};
+use crate::inbox::Inbox;
+use crate::message::ConsumerGroup;
+use crate::store::Upkeep;
+use crate::store::types::{Purge, Purged};
+use crate::telemetry::meter;
 
 /// # For applications: purging once
 impl<S: Upkeep> Inbox<S> {

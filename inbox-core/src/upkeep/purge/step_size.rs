@@ -5,7 +5,7 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use crate::Purge;
+use crate::store::types::Purge;
 
 /// A step doubles if it takes less than this, and halves if it takes more than twice as long.
 const QUICK: Duration = Duration::from_millis(100);
