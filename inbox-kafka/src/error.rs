@@ -3,7 +3,7 @@
 use inbox_core::{Error, ErrorKind};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
-use crate::assignment::PartitionName;
+use crate::delivery::assignment::PartitionName;
 
 /// An error of a consumer.
 #[derive(Debug)]

@@ -28,41 +28,21 @@
 //! The settings are those of librdkafka. TLS, SCRAM and OAuth need the feature `tls`. The Kafka user needs the
 //! permission `Read` on the topics and the group, and `Write` on the topics to which it publishes.
 
-// `Kafka` (broker.rs), a thread that owns the client (clients.rs, poller.rs, intake.rs) and one that looks for silent
-// faults (inspector.rs) share the assigned partitions. The bookkeeping (assignment.rs, partition/, crashes.rs, health.rs)
-// does no I/O. For checkpoints (log.rs), a third thread reads messages again (reader.rs).
-mod assignment;
 mod broker;
-mod clients;
-mod commit;
-mod context;
-mod crashes;
+mod connection;
+mod delivery;
 mod error;
-mod health;
-mod inspector;
-mod intake;
+mod fetch;
 mod log;
 mod message;
-mod neglect;
-mod oauth;
-mod offsets;
-mod openssl;
-mod partition;
-mod poller;
 mod publisher;
-mod reader;
-mod received;
 mod settings;
-mod shared;
-mod signature;
-mod stalls;
-mod subscription;
 
-pub use assignment::Receipt;
 pub use broker::Kafka;
+pub use connection::oauth::Token;
+pub use connection::openssl::init_openssl;
+pub use delivery::assignment::Receipt;
 pub use message::ID_HEADER;
-pub use oauth::Token;
-pub use openssl::init_openssl;
 pub use publisher::KafkaPublisher;
 /// The Kafka client.
 #[doc(no_inline)]

@@ -13,10 +13,10 @@ use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use crate::delivery::receipt::Receipt;
+use crate::fetch::order::{Recovery, Sequencer};
+use crate::fetch::pull::{Puller, WAIT};
 use crate::log::StreamLog;
-use crate::order::{Recovery, Sequencer};
-use crate::pull::{Puller, WAIT};
-use crate::receipt::Receipt;
 use crate::settings;
 
 /// Connects a JetStream pull consumer to a [`Consumer`](inbox_consumer::Consumer).

@@ -56,27 +56,20 @@
 //! For TLS and credentials, enable features of async-nats in your own `Cargo.toml`.
 
 mod broker;
-mod client;
-mod confirmed;
-mod deliveries;
+mod connection;
+mod delivery;
 mod deprecated;
-mod duplicate;
+mod fetch;
 mod log;
 mod message;
-mod order;
 mod publisher;
-mod pull;
-mod receipt;
-mod replies;
 mod settings;
-mod stream_end;
-mod streams;
 
 /// The NATS client.
 #[doc(no_inline)]
 pub use async_nats;
 pub use broker::JetStream;
+pub use delivery::receipt::Receipt;
 #[allow(deprecated, reason = "programs still use it")]
 pub use deprecated::MessageIds;
 pub use publisher::JetStreamPublisher;
-pub use receipt::Receipt;

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use inbox_consumer::{Fetched, IdSource};
 use inbox_core::{Headers, Message};
 
-use crate::receipt::Receipt;
+use crate::delivery::receipt::Receipt;
 
 /// Converts a delivery. Returns `None` if the message is not from a stream.
 pub(crate) fn convert(

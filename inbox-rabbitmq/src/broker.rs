@@ -10,13 +10,13 @@ use inbox_core::{Error, ErrorKind, Result};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-use crate::deliveries::Receipt;
-use crate::endpoint::{Endpoint, Link};
+use crate::connection::endpoint::{Endpoint, Link};
+use crate::delivery::receipt::Receipt;
 use crate::error::{after_start, within_time};
-use crate::order::{LockWatch, Turn, take_turn};
-use crate::properties::MESSAGE_ID_HEADER;
-use crate::queue::Queue;
-use crate::subscription::{Standby, Subscription};
+use crate::fetch::order::{LockWatch, Turn, take_turn};
+use crate::fetch::subscription::{Standby, Subscription};
+use crate::message::properties::MESSAGE_ID_HEADER;
+use crate::settings::queue::Queue;
 
 /// How often an ordered consumer that stands by looks whether it can take over.
 const STANDBY_PAUSE: Duration = Duration::from_millis(250);

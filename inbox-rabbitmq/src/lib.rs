@@ -32,27 +32,20 @@
 //! default one.
 
 mod broker;
-mod deliveries;
-mod endpoint;
+mod connection;
+mod delivery;
 mod error;
-mod losses;
+mod fetch;
 mod message;
-mod order;
-mod properties;
 mod publisher;
-mod queue;
-mod subscription;
-mod tags;
-mod version;
-mod wire;
-mod withheld;
+mod settings;
 
 pub use broker::RabbitMq;
-pub use deliveries::Receipt;
-pub use endpoint::Endpoint;
+pub use connection::endpoint::Endpoint;
+pub use delivery::receipt::Receipt;
 /// The RabbitMQ client.
 #[doc(no_inline)]
 pub use lapin;
-pub use properties::{EXCHANGE_HEADER, MESSAGE_ID_HEADER};
+pub use message::properties::{EXCHANGE_HEADER, MESSAGE_ID_HEADER};
 pub use publisher::RabbitMqPublisher;
-pub use queue::Queue;
+pub use settings::queue::Queue;

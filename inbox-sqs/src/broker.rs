@@ -9,14 +9,14 @@ use aws_sdk_sqs::Client;
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
 use inbox_core::Result;
 
-use crate::delivery::Bodies;
-use crate::format::ID_HEADER;
-use crate::polls::Polls;
-use crate::queue::{Queue, QueueUrl, is_fifo, seconds};
-use crate::receipt::{LONGEST_HIDING, Receipt};
+use crate::connection::queue::{Queue, QueueUrl, is_fifo, seconds};
+use crate::delivery::convert::Bodies;
+use crate::delivery::receipt::{LONGEST_HIDING, Receipt};
+use crate::delivery::visibility::Visibility;
+use crate::fetch::Polls;
+use crate::message::format::ID_HEADER;
+use crate::message::system_attributes::SystemAttributes;
 use crate::settings::SettingsCheck;
-use crate::system::SystemAttributes;
-use crate::visibility::Visibility;
 
 /// A standard or FIFO queue of SQS, for a [`Consumer`](inbox_consumer::Consumer). Any number of processes can share it.
 ///

@@ -8,9 +8,9 @@ use inbox_consumer::IdSource;
 use inbox_core::{Message, Result};
 use serde_json::Value;
 
-use crate::delivery::{Bodies, Delivery};
+use crate::delivery::convert::{Bodies, Delivery};
 use crate::error::invalid;
-use crate::system::SystemAttributes;
+use crate::message::system_attributes::SystemAttributes;
 
 const ADVICE: &str = "pass an unchanged element of `Records`, from an event of SQS";
 

@@ -37,22 +37,14 @@
 //! cannot be attributes of text share the attribute `Inbox-Headers`. [`Sqs`] reverses both.
 
 mod broker;
+mod connection;
 mod delivery;
-mod envelope;
 mod error;
-mod format;
-mod group;
+mod fetch;
 mod lambda;
-mod polls;
+mod message;
 mod publisher;
-mod queue;
-mod receipt;
-mod region;
-mod repeat;
 mod settings;
-mod system;
-mod trace;
-mod visibility;
 
 /// AWS's client for SNS.
 #[doc(no_inline)]
@@ -61,7 +53,7 @@ pub use aws_sdk_sns;
 #[doc(no_inline)]
 pub use aws_sdk_sqs;
 pub use broker::Sqs;
-pub use format::{ID_HEADER, SNS_ID_HEADER, SQS_ID_HEADER};
+pub use delivery::receipt::Receipt;
 pub use lambda::read_lambda_record;
+pub use message::format::{ID_HEADER, SNS_ID_HEADER, SQS_ID_HEADER};
 pub use publisher::{SnsPublisher, SqsPublisher};
-pub use receipt::Receipt;

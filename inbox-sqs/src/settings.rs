@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::queue::Queue;
+use crate::connection::queue::Queue;
 
 /// The default of SQS. A shorter retention may not outlast an outage over a weekend.
 const SHORTEST_RETENTION: Duration = Duration::from_hours(4 * 24);

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::durable::Durable;
-use crate::client::API_TIMEOUT;
+use crate::connection::API_TIMEOUT;
 
 /// The pause between two tries of a request that may be forbidden.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);

@@ -21,9 +21,9 @@ use tokio::time::sleep;
 use self::api::Api;
 use self::durable::{Durable, Filter, obstacle};
 use self::resets::Look;
+use crate::delivery::receipt::Receipt;
+use crate::fetch::pull::{Received, WAIT};
 use crate::message::convert_stored;
-use crate::pull::{Received, WAIT};
-use crate::receipt::Receipt;
 
 #[derive(Debug)]
 pub(crate) struct StreamLog {

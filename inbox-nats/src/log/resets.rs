@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::api::Api;
 use super::durable::Durable;
-use crate::deliveries::Deliveries;
+use crate::delivery::numbers::Deliveries;
 
 /// The floor has passed messages without their acks.
 #[derive(Debug, Clone, Copy)]

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::line::Line;
 use self::sender::Sender;
-use crate::endpoint::Endpoint;
+use crate::connection::endpoint::Endpoint;
 use crate::error::silent;
 
 /// The time limit for one call of `publish`.

@@ -11,10 +11,10 @@ use lapin::{BasicProperties, Channel, Confirmation};
 use tokio::sync::Semaphore;
 
 use super::idle::Idle;
-use crate::endpoint::{Endpoint, Link};
+use crate::connection::endpoint::{Endpoint, Link};
+use crate::connection::wire::version::Version;
 use crate::error::{cannot, reply_code, short, unavailable};
-use crate::properties;
-use crate::version::Version;
+use crate::message::properties;
 
 /// The most bytes that AMQP adds to the name and the value of a header.
 const HEADER_OVERHEAD: usize = 11;

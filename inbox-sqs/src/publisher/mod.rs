@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 pub use self::sns::SnsPublisher;
 pub use self::sqs::SqsPublisher;
+use crate::connection::queue::{BATCH, in_parallel, is_fifo};
+use crate::connection::retries::{self, BatchResult};
 use crate::error::{Cause, Failure, invalid};
-use crate::format::Encoded;
-use crate::group::{deduplication_id, group_of, group_of_key};
-use crate::queue::{BATCH, in_parallel, is_fifo};
-use crate::repeat::{self, BatchResult};
+use crate::message::fifo::{deduplication_id, group_of, group_of_key};
+use crate::message::format::Encoded;
 
 /// The time limit of one call.
 const TIME_LIMIT: Duration = Duration::from_secs(14);
@@ -160,7 +160,7 @@ async fn request<D: Destination>(
     let entries: Vec<_> = batch.iter().collect();
     // A silent request gets no second one. On a slow line, that would double both the load and the messages.
     let results =
-        repeat::failed_entries(&entries, |entries| destination.send(entries, deadline - Instant::now())).await?;
+        retries::failed_entries(&entries, |entries| destination.send(entries, deadline - Instant::now())).await?;
     let blame = |entry, failure: Failure| match failure.cause {
         Cause::Content | Cause::Parameter => rejection(destination, entry, failure),
         _ => outage(destination, failure),

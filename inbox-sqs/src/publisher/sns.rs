@@ -12,11 +12,11 @@ use inbox_consumer::Publisher;
 use inbox_core::{Error, Message, Result};
 
 use super::{Destination, Entry, Routes};
+use crate::connection::queue::is_name;
+use crate::connection::region;
+use crate::connection::retries::BatchResult;
 use crate::error::{Failure, answer, by_entry};
-use crate::format::{Encoded, Value};
-use crate::queue::is_name;
-use crate::region;
-use crate::repeat::BatchResult;
+use crate::message::format::{Encoded, Value};
 
 /// Publishes the messages of an outbox to standard or FIFO topics of SNS. The client needs `sns:Publish`.
 ///

@@ -12,10 +12,10 @@ use inbox_consumer::Publisher;
 use inbox_core::{Message, Result};
 
 use super::{Destination, Entry, Routes};
+use crate::connection::queue::{QueueUrl, failures};
+use crate::connection::retries::BatchResult;
 use crate::error::{Failure, answer, by_entry};
-use crate::format::{Encoded, Value};
-use crate::queue::{QueueUrl, failures};
-use crate::repeat::BatchResult;
+use crate::message::format::{Encoded, Value};
 
 /// Publishes the messages of an outbox to standard or FIFO queues of SQS. The client needs `sqs:SendMessage`.
 ///

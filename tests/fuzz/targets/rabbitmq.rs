@@ -4,14 +4,12 @@
 
 #[path = "../../../inbox-rabbitmq/src/error.rs"]
 mod error;
-#[path = "../../../inbox-rabbitmq/src/wire/filter.rs"]
+#[path = "../../../inbox-rabbitmq/src/connection/wire/filter.rs"]
 mod filter;
-#[path = "../../../inbox-rabbitmq/src/properties.rs"]
-mod properties;
-#[path = "../../../inbox-rabbitmq/src/version.rs"]
+#[path = "../../../inbox-rabbitmq/src/message/mod.rs"]
+mod message;
+#[path = "../../../inbox-rabbitmq/src/connection/wire/version.rs"]
 mod version;
-#[path = "../../../inbox-rabbitmq/src/withheld.rs"]
-mod withheld;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,7 +22,7 @@ use lapin::protocol::basic::{AMQPMethod, parse_properties};
 use lapin::protocol::constants::{FRAME_END, FRAME_HEADER, FRAME_METHOD, FRAME_MIN_SIZE};
 
 use self::filter::{Filter, Observed};
-use self::properties::to_headers;
+use self::message::properties::to_headers;
 
 const TAG: u64 = 7;
 

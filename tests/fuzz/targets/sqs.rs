@@ -2,9 +2,9 @@
 //! a [`message`], which is also read as if another producer had sent it.
 #![no_main]
 
-#[path = "../../../inbox-sqs/src/envelope.rs"]
+#[path = "../../../inbox-sqs/src/message/envelope.rs"]
 mod envelope;
-#[path = "../../../inbox-sqs/src/format.rs"]
+#[path = "../../../inbox-sqs/src/message/format.rs"]
 mod format;
 
 /// The crate's own module needs the SDK.

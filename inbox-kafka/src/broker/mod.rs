@@ -1,0 +1,302 @@
+//! [`Kafka`], the [`Broker`] for a consumer group.
+
+mod clients;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use inbox_consumer::broker::Log;
+use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
+use inbox_core::{BoxError, Error, ErrorKind, Result};
+use rdkafka::ClientConfig;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use self::clients::Clients;
+use crate::connection::oauth::{Token, Tokens};
+use crate::connection::openssl::init_openssl;
+use crate::delivery::assignment::{Assignment, Receipt};
+use crate::delivery::partition::Partition;
+use crate::fetch::state::{Phase, Shared, spawn};
+use crate::log::KafkaLog;
+use crate::log::reader::Reader;
+use crate::message::ID_HEADER;
+use crate::settings;
+use crate::settings::subscription::Subscription;
+
+/// How long a fetch waits for the first message.
+const WAIT: Duration = Duration::from_millis(250);
+
+/// The same until Kafka has accepted or refused the consumer. An empty answer would claim that it works.
+const FIRST_WAIT: Duration = Duration::from_secs(10);
+
+/// Used instead of longer delays, because `Duration::MAX` cannot be added to the current time.
+const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
+/// Connects a Kafka consumer group to a [`Consumer`](inbox_consumer::Consumer).
+///
+/// It commits each partition up to its first unacknowledged message: every `auto.commit.interval.ms` (500 by default),
+/// before a rebalance, and when it is closed. A thread of its own keeps it in the group, however long a handler or an
+/// outage of the store takes. Its partitions take turns, so the lag of one does not hold up the others.
+///
+/// After an error, each fetch without messages fails until Kafka has accepted a commit again, and all topics and
+/// partitions can be reached. A client is replaced if it has a fatal error, or no longer reads a partition. The broker
+/// itself stops only if another process has taken its `group.instance.id`, or if continuing would skip messages.
+///
+/// It has a [log](Broker::log), so the consumer keeps [checkpoints](inbox_consumer::Consumer::checkpoints). They need no
+/// further permission.
+///
+/// Fetching is cancel safe, and dropping the broker does not block.
+pub struct Kafka {
+    shared: Arc<Shared>,
+    ids: IdSource,
+    group: String,
+    source: String,
+    reader: Arc<Reader>,
+    /// The result of the thread, once it has ended.
+    outcome: watch::Receiver<Option<Result<()>>>,
+}
+
+impl Kafka {
+    /// Creates a broker for `topics`. A name that begins with `^` is a regular expression, which need not match
+    /// to the end of a name, and leaves out Kafka's internal topics. It reads message ids from the header [`id`](ID_HEADER).
+    ///
+    /// `config` needs `bootstrap.servers` and `group.id`. Other settings, such as those for TLS and SASL, are passed to
+    /// the client. This function does not wait for Kafka: the broker joins its group at the first fetch.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if a topic or a setting is missing or invalid, or if a setting is unsafe:
+    /// `enable.auto.commit=true`, `enable.auto.offset.store=true`, `auto.offset.reset=latest` or
+    /// `isolation.level=read_uncommitted`.
+    pub fn new(config: &ClientConfig, topics: &[&str]) -> Result<Self> {
+        Self::start(config, topics, Tokens::default())
+    }
+
+    /// Like [`new`](Self::new), but logs in with OAuth tokens (SASL `OAUTHBEARER`). Needs the feature `tls`.
+    /// `security.protocol` is `sasl_ssl` by default.
+    ///
+    /// `tokens` runs on the current runtime whenever a client needs a token, and has 10 seconds. If it fails, it is
+    /// called again after 10 seconds. That counts as a refused login.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`new`](Self::new). Also returns [`ErrorKind::InvalidInput`] outside a tokio runtime, or
+    /// if `config` chooses another way to log in.
+    pub fn with_oauth<F>(
+        config: &ClientConfig,
+        topics: &[&str],
+        tokens: impl Fn() -> F + Send + Sync + 'static,
+    ) -> Result<Self>
+    where
+        F: Future<Output = Result<Token, BoxError>> + Send + 'static,
+    {
+        Self::start(&settings::with_oauth(config)?, topics, Tokens::from_function(tokens)?)
+    }
+
+    fn start(config: &ClientConfig, topics: &[&str], tokens: Tokens) -> Result<Self> {
+        init_openssl();
+        let clients = Clients {
+            subscription: Subscription::new(topics)?,
+            settings: settings::for_consumer(config)?,
+            tokens,
+            shared: Arc::default(),
+        };
+        let (member, inspector) = (clients.member()?, Arc::new(clients.inspector()?));
+        let group = config.get("group.id").unwrap_or_default();
+        let (ended, outcome) = watch::channel(None);
+        // First, so that its drop ends one thread if the other cannot start.
+        let broker = Self {
+            shared: Arc::clone(&clients.shared),
+            ids: IdSource::header(ID_HEADER),
+            group: group.into(),
+            source: clients.subscription.describe(group),
+            reader: Arc::new(clients.reader()),
+            outcome,
+        };
+        // So that closing does not wait for the end of its client.
+        let weak_inspector = Arc::downgrade(&inspector);
+        spawn("inbox-kafka", move || {
+            ended.send_replace(Some(clients.run(member, &weak_inspector)));
+        })?;
+        spawn("inbox-inspector", move || inspector.run())?;
+        Ok(broker)
+    }
+
+    /// Sets where message ids come from. A message without a usable id becomes a dead letter.
+    #[must_use]
+    pub fn ids(mut self, source: impl Into<IdSource>) -> Self {
+        self.ids = source.into();
+        self
+    }
+
+    fn take_buffered(&self, limit: FetchLimit) -> Vec<Fetched<Receipt>> {
+        let mut assignment = self.shared.assignment.lock();
+        let deliveries = assignment.deliver(Instant::now(), limit);
+        if assignment.is_running_low() {
+            self.shared.is_running_low.notify_one();
+        }
+        drop(assignment);
+        let fetched = deliveries.into_iter().map(|(tenure, in_log, delivery)| {
+            let position = delivery.position;
+            let mut fetched = delivery.received.identify(&self.ids, Receipt { tenure, position });
+            fetched.deliveries = delivery.count;
+            fetched.is_suspect = delivery.is_suspect;
+            fetched.position = in_log;
+            fetched
+        });
+        fetched.collect()
+    }
+
+    /// Waits until the thread has ended, and returns its result.
+    async fn ended(&self) -> Result<()> {
+        let mut outcome = self.outcome.clone();
+        let result = outcome
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|result| result.clone());
+        result.unwrap_or_else(|| Err(stopped()))
+    }
+}
+
+#[async_trait]
+impl Broker for Kafka {
+    type Receipt = Receipt;
+
+    async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<Receipt>>> {
+        self.fetch_within(FetchLimit::new(limit, usize::MAX)).await
+    }
+
+    async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
+        self.shared.advance_to(Phase::Running);
+        let began = Instant::now();
+        *self.shared.fetched_at.lock() = Some(began);
+        let mut deadline = began + WAIT;
+        loop {
+            let fetched = self.take_buffered(limit);
+            if !fetched.is_empty() {
+                return Ok(fetched);
+            }
+            if Instant::now() >= deadline {
+                let health = self.shared.health.lock();
+                if !health.is_starting() {
+                    return health.error(Instant::now()).map_or(Ok(fetched), Err);
+                }
+                if began.elapsed() >= FIRST_WAIT {
+                    let text = "Kafka has not answered yet; if this lasts, check the cluster and `bootstrap.servers`";
+                    return Err(Error::new(ErrorKind::Unavailable, text));
+                }
+                deadline = Instant::now() + WAIT;
+            }
+            let due = self
+                .shared
+                .assignment
+                .lock()
+                .partitions()
+                .filter_map(Partition::next_due)
+                .min();
+            let wake = due.map_or(deadline, |due| due.min(deadline));
+            tokio::select! {
+                () = self.shared.has_messages.notified() => {}
+                () = sleep(wake.saturating_duration_since(Instant::now())) => {}
+                result = self.ended() => return result.and(Err(stopped())),
+            }
+        }
+    }
+
+    async fn ack(&self, delivery: Committed<Receipt>) -> Result<()> {
+        ack(&mut self.shared.assignment.lock(), &delivery)
+    }
+
+    async fn ack_batch(&self, deliveries: Vec<Committed<Receipt>>) -> Vec<Result<()>> {
+        let mut assignment = self.shared.assignment.lock();
+        deliveries
+            .iter()
+            .map(|delivery| ack(&mut assignment, delivery))
+            .collect()
+    }
+
+    /// Keeps the message in memory until it is due. If its partition moves, the new owner delivers it at once.
+    async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
+        if let Some(partition) = self.shared.assignment.lock().during(delivery.tenure) {
+            partition.nack(delivery.position, Instant::now() + delay.min(YEAR));
+        }
+        self.shared.has_messages.notify_one();
+        Ok(())
+    }
+
+    async fn extend(&self, _: &Receipt) -> Result<()> {
+        Ok(())
+    }
+
+    fn ack_deadline(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Sends no request, because the threads watch Kafka from the first fetch on.
+    async fn ping(&self) -> Result<()> {
+        self.shared.health.lock().error(Instant::now()).map_or(Ok(()), Err)
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
+        Some(self.ids.clone())
+    }
+
+    fn source(&self) -> Option<String> {
+        Some(self.source.clone())
+    }
+
+    fn keep_order(&self) -> DeliveryOrder {
+        DeliveryOrder::Kept
+    }
+
+    fn is_current(&self, delivery: &Receipt) -> bool {
+        self.shared.assignment.lock().during(delivery.tenure).is_some()
+    }
+
+    fn log(&self) -> Option<Arc<dyn Log>> {
+        Some(Arc::new(KafkaLog {
+            group: self.group.clone(),
+            shared: Arc::clone(&self.shared),
+            reader: Arc::clone(&self.reader),
+            ids: self.ids.clone(),
+        }))
+    }
+
+    /// Commits and leaves the group. If the future is dropped, that continues in the background.
+    async fn close(&self) -> Result<()> {
+        self.shared.advance_to(Phase::Closed);
+        self.ended().await
+    }
+}
+
+impl Drop for Kafka {
+    fn drop(&mut self) {
+        self.shared.advance_to(Phase::Abandoned);
+    }
+}
+
+impl fmt::Debug for Kafka {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Kafka")
+            .field("phase", &self.shared.phase())
+            .finish_non_exhaustive()
+    }
+}
+
+fn ack(assignment: &mut Assignment, delivery: &Committed<Receipt>) -> Result<()> {
+    let (receipt, database) = (delivery.receipt(), assignment.database);
+    let Some(partition) = assignment.during(receipt.tenure) else {
+        let text = "Kafka has revoked the partition; its next owner will skip the message as a duplicate";
+        return Err(Error::new(ErrorKind::Unavailable, text));
+    };
+    partition.ack(receipt.position, database);
+    Ok(())
+}
+
+fn stopped() -> Error {
+    Error::new(ErrorKind::Broker, "the Kafka client has stopped; create a new broker")
+}

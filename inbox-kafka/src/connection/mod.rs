@@ -1,0 +1,4 @@
+//! What all clients need to connect, whether they consume or publish.
+
+pub(crate) mod oauth;
+pub(crate) mod openssl;

@@ -1,0 +1,230 @@
+//! [`Assignment`]: the partitions that this member of the group owns.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use inbox_consumer::FetchLimit;
+use inbox_consumer::broker::{LogPosition, LogProgress};
+
+use super::commit::Commit;
+use super::partition::{Delivery, Partition, Position, Progress};
+use super::signature::Database;
+use crate::message::check_topic;
+
+/// How much memory the messages may use that wait for a fetch. Beyond that, a partition only gets its share of this.
+const BUFFER_BYTES: usize = 8 << 20;
+
+/// Identifies a delivery from Kafka. It expires when its partition is revoked, even if the partition comes back.
+#[derive(Debug, Clone)]
+pub struct Receipt {
+    pub(crate) tenure: Tenure,
+    pub(crate) position: Position,
+}
+
+/// The ownership of one partition, from its assignment until it is revoked. Unique in this process.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Tenure(u64);
+
+impl Tenure {
+    fn next() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PartitionName {
+    pub(crate) topic: String,
+    pub(crate) number: i32,
+    /// Both, as checkpoints name the partition.
+    text: Arc<str>,
+}
+
+impl PartitionName {
+    pub(crate) fn new(topic: &str, number: i32) -> Self {
+        let (topic, text) = (topic.into(), format!("{topic}/{number}").into());
+        Self { topic, number, text }
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (topic, number) = text.split_once('/')?;
+        check_topic(topic).ok()?;
+        Some(Self::new(topic, number.parse().ok().filter(|number| *number >= 0)?))
+    }
+}
+
+/// What remains of a partition that was revoked.
+#[derive(Debug)]
+struct Former {
+    progress: Progress,
+    /// `false` while its last commit is on its way.
+    is_over: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Assignment {
+    partitions: BTreeMap<Tenure, (PartitionName, Partition)>,
+    tenures: BTreeMap<String, BTreeMap<i32, Tenure>>,
+    former: BTreeMap<Arc<str>, Former>,
+    /// Where the next fetch begins, so that a busy partition does not starve the others.
+    turn: Tenure,
+    /// The database for which this member acknowledges, if that is known.
+    pub(crate) database: Option<Database>,
+}
+
+impl Assignment {
+    pub(crate) fn assign(&mut self, topic: &str, number: i32) {
+        let tenures = self.tenures.entry(topic.into()).or_default();
+        let tenure = *tenures.entry(number).or_insert_with(Tenure::next);
+        let new = (PartitionName::new(topic, number), Partition::default());
+        self.partitions.entry(tenure).or_insert(new);
+    }
+
+    /// Forgets a partition and its messages. Returns what remains to be committed. Then call [`part`](Self::part).
+    pub(crate) fn revoke(&mut self, topic: &str, number: i32) -> Option<(PartitionName, Commit)> {
+        let tenure = self.tenures.get_mut(topic)?.remove(&number)?;
+        let (name, partition) = self.partitions.remove(&tenure)?;
+        let commit = partition.parting_commit();
+        self.retire(&name, partition);
+        Some((name, commit?))
+    }
+
+    /// Forgets all partitions and their messages. Then call [`part`](Self::part).
+    pub(crate) fn revoke_all(&mut self) {
+        self.tenures.clear();
+        for (name, partition) in mem::take(&mut self.partitions).into_values() {
+            self.retire(&name, partition);
+        }
+    }
+
+    fn retire(&mut self, name: &PartitionName, partition: Partition) {
+        let former = Former {
+            progress: partition.progress,
+            is_over: false,
+        };
+        self.former.insert(Arc::clone(&name.text), former);
+    }
+
+    /// Ends the progress of the revoked partitions, with those of their last commits that Kafka has confirmed.
+    pub(crate) fn part(&mut self, confirmed: &[(PartitionName, Commit)]) {
+        for (name, commit) in confirmed {
+            if let Some(former) = self.former.get_mut(&name.text) {
+                former.progress.confirm(*commit);
+            }
+        }
+        self.former.values_mut().for_each(|former| former.is_over = true);
+    }
+
+    /// Returns the latest progress of each partition that this member has, or had.
+    pub(crate) fn progress(&self) -> Vec<LogProgress> {
+        let former = self.former.iter().filter_map(|(name, former)| {
+            let mut report = former.progress.report(name, self.database)?;
+            report.is_over = former.is_over;
+            Some(report)
+        });
+        let current = (self.partitions.values())
+            .filter_map(|(name, partition)| partition.progress.report(&name.text, self.database));
+        let mut latest = BTreeMap::new();
+        for report in former.chain(current) {
+            latest.insert(Arc::clone(&report.partition), report);
+        }
+        latest.into_values().collect()
+    }
+
+    pub(crate) fn named(&mut self, topic: &str, number: i32) -> Option<&mut Partition> {
+        self.during(self.tenure(topic, number)?)
+    }
+
+    pub(crate) fn tenure(&self, topic: &str, number: i32) -> Option<Tenure> {
+        self.tenures.get(topic)?.get(&number).copied()
+    }
+
+    /// Returns the partition of a tenure, unless that has ended.
+    pub(crate) fn during(&mut self, tenure: Tenure) -> Option<&mut Partition> {
+        self.partitions.get_mut(&tenure).map(|(_, partition)| partition)
+    }
+
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = &Partition> {
+        self.partitions.values().map(|(_, partition)| partition)
+    }
+
+    pub(crate) fn partitions_mut(&mut self) -> impl Iterator<Item = &mut Partition> {
+        self.partitions.values_mut().map(|(_, partition)| partition)
+    }
+
+    /// Returns the values that `select` finds, with the names of their partitions.
+    pub(crate) fn select<T>(&self, select: impl Fn(&Partition) -> Option<T>) -> Vec<(PartitionName, T)> {
+        self.partitions
+            .values()
+            .filter_map(|(name, partition)| select(partition).map(|value| (name.clone(), value)))
+            .collect()
+    }
+
+    /// Returns how many more bytes may be buffered.
+    pub(crate) fn room(&self) -> usize {
+        BUFFER_BYTES.saturating_sub(self.partitions().map(Partition::buffered_bytes).sum())
+    }
+
+    /// Returns how many bytes each partition may buffer, whatever the others have.
+    pub(crate) fn share(&self) -> usize {
+        BUFFER_BYTES / self.partitions.len().max(1)
+    }
+
+    /// Returns whether it is worth reading more.
+    pub(crate) fn is_running_low(&self) -> bool {
+        self.room() > BUFFER_BYTES / 2 || self.has_run_out()
+    }
+
+    /// Returns whether the consumer has got all new messages, and there is room for more.
+    pub(crate) fn has_run_out(&self) -> bool {
+        self.room() > 0 && !self.partitions().any(Partition::has_fresh)
+    }
+
+    /// Takes equally many messages from each partition, as far as it has them.
+    pub(crate) fn deliver(
+        &mut self,
+        now: Instant,
+        mut limit: FetchLimit,
+    ) -> Vec<(Tenure, Option<LogPosition>, Delivery)> {
+        let mut deliveries = Vec::with_capacity(limit.messages.min(self.partitions().map(Partition::buffered).sum()));
+        // The first partition whose message did not fit. It must begin the next fetch, or it might never fit.
+        let mut left_out = None;
+        while deliveries.len() < limit.messages {
+            let before = deliveries.len();
+            let ready = self
+                .partitions()
+                .filter(|partition| partition.next(now).is_some())
+                .count();
+            let each = (limit.messages - before).div_ceil(ready.max(1));
+            for range in [self.turn..Tenure(u64::MAX), Tenure(0)..self.turn] {
+                for (&tenure, (name, partition)) in self.partitions.range_mut(range) {
+                    for taken in 0..each.min(limit.messages - deliveries.len()) {
+                        let max_size = if deliveries.is_empty() { usize::MAX } else { limit.bytes };
+                        let Some(delivery) = partition.deliver(now, max_size) else {
+                            if before + taken == 0 && partition.next(now).is_some() {
+                                left_out.get_or_insert(tenure);
+                            }
+                            break;
+                        };
+                        limit.bytes = limit.bytes.saturating_sub(delivery.received.size());
+                        let in_log = delivery.offset.map(|position| LogPosition {
+                            partition: Arc::clone(&name.text),
+                            position,
+                        });
+                        deliveries.push((tenure, in_log, delivery));
+                    }
+                }
+            }
+            if deliveries.len() == before {
+                break;
+            }
+        }
+        if let Some((Tenure(last), ..)) = deliveries.last() {
+            self.turn = left_out.unwrap_or(Tenure(last + 1));
+        }
+        deliveries
+    }
+}

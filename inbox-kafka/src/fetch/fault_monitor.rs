@@ -1,0 +1,161 @@
+//! [`Inspector`]: a thread that asks Kafka for what the consumer's client does not report.
+//!
+//! It finds missing topics, partitions without a leader, a group without a coordinator, messages that were deleted
+//! unread, and messages that nobody reads. It has a client of its own, which never joins the group. On the consumer's
+//! connections, its requests would wait behind fetches, and their timeouts would break those.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::{KafkaError, KafkaResult};
+use rdkafka::metadata::MetadataTopic;
+use rdkafka::{Offset, TopicPartitionList};
+
+use super::group_stalls::Neglect;
+use super::member::Member;
+use super::offsets;
+use super::state::{Phase, Shared};
+use crate::delivery::assignment::PartitionName;
+use crate::delivery::partition::{Gap, Partition};
+use crate::error::{self, Failure};
+use crate::settings::OffsetReset;
+
+/// The time between two inspections while the consumer works.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// The same while something is wrong.
+const SHORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often the thread looks for new partitions.
+const TICK: Duration = Duration::from_millis(100);
+
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct Inspector {
+    pub(crate) client: BaseConsumer<Member>,
+    pub(crate) shared: Arc<Shared>,
+    /// The topics that the subscription names, without its patterns.
+    pub(crate) topics: Vec<String>,
+    pub(crate) offset_reset: OffsetReset,
+    /// See [`Neglect`].
+    pub(crate) patience: Duration,
+}
+
+/// The partitions of this member, each with its gap from before the inspection.
+pub(crate) type Owned = Vec<(PartitionName, Option<Gap>)>;
+
+impl Inspector {
+    /// Runs until the broker has stopped.
+    pub(crate) fn run(&self) {
+        self.shared.block_while_unused();
+        let (mut ended_at, mut inspected, mut has_failed) = (None::<Instant>, Owned::new(), false);
+        let mut neglect = Neglect::new(self.patience);
+        while self.shared.phase() == Phase::Running {
+            // Gets OAuth tokens. The consumer's client reports the same errors as this one.
+            self.client.poll(TICK);
+            let is_well = !has_failed && self.shared.health.lock().is_working();
+            let interval = if is_well { INTERVAL } else { SHORT_INTERVAL };
+            let gap = |partition: &Partition| (!partition.needs_note()).then(|| partition.gap());
+            let owned = self.shared.assignment.lock().select(gap);
+            let is_same = (owned.iter().map(|(name, _)| name)).eq(inspected.iter().map(|(name, _)| name));
+            if is_same && ended_at.is_some_and(|time| time.elapsed() < interval) {
+                continue;
+            }
+            let began = Instant::now();
+            let result = self.inspect(&owned, is_well).and_then(|()| {
+                let fetched_at = *self.shared.fetched_at.lock();
+                let outage = neglect.check(&self.client, &self.topics, &owned, fetched_at);
+                outage.map_or(Ok(()), |error| Err(Failure::Cause(error)))
+            });
+            has_failed = result.is_err();
+            match result {
+                Ok(()) => self.shared.health.lock().inspection_has_passed(began),
+                // A leader may just have moved.
+                Err(Failure::Symptom(_)) if is_well => {}
+                Err(failure) => self.shared.fail(failure),
+            }
+            (ended_at, inspected) = (Some(Instant::now()), owned);
+        }
+    }
+
+    fn inspect(&self, owned: &Owned, is_well: bool) -> Result<(), Failure> {
+        let failure = |what: &str, error: KafkaError| error::of_consumer(&error, &format!("{what}: {error}"));
+        let owned_topics: BTreeSet<&String> = owned.iter().map(|(name, _)| &name.topic).collect();
+        let named_topics: BTreeSet<&String> = self.topics.iter().collect();
+        // An assigned topic exists. But after a failure, the client must learn who leads its partitions now.
+        let unknown = if is_well {
+            &named_topics - &owned_topics
+        } else {
+            &named_topics | &owned_topics
+        };
+        for topic in unknown {
+            self.find(topic)
+                .map_err(|error| failure(&format!("cannot look up the topic {topic}"), error))?;
+        }
+        self.pass_deleted_messages(owned, TIMEOUT)
+            .and_then(|()| self.find_ends(owned))
+            .map_err(|error| failure("cannot reach all assigned partitions", error))?;
+        offsets::find_coordinator(&self.client, TIMEOUT)
+            .map_err(|error| failure("cannot reach the group's coordinator", error))
+    }
+
+    fn find(&self, topic: &str) -> KafkaResult<()> {
+        let metadata = self.client.fetch_metadata(Some(topic), TIMEOUT)?;
+        let error = metadata.topics().iter().find_map(MetadataTopic::error);
+        error.map_or(Ok(()), |code| Err(KafkaError::MetadataFetch(code.into())))
+    }
+
+    /// Asks each partition's leader for the beginning or the end of its log.
+    fn ask_leaders(&self, owned: &Owned, side: Offset, timeout: Duration) -> KafkaResult<TopicPartitionList> {
+        let mut request = TopicPartitionList::new();
+        if owned.is_empty() {
+            return Ok(request);
+        }
+        for (name, _) in owned {
+            request.add_partition_offset(&name.topic, name.number, side)?;
+        }
+        self.client.offsets_for_times(request, timeout)
+    }
+
+    /// Tells the partitions where their logs end, so that [stalls](crate::fetch::client_stalls) show.
+    fn find_ends(&self, owned: &Owned) -> KafkaResult<()> {
+        for element in self.ask_leaders(owned, Offset::End, TIMEOUT)?.elements() {
+            if let Some(partition) = self
+                .shared
+                .assignment
+                .lock()
+                .named(element.topic(), element.partition())
+            {
+                partition.log_end = element.error().ok().and(element.offset().to_raw());
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells the partitions where their logs start.
+    pub(crate) fn pass_deleted_messages(&self, owned: &Owned, timeout: Duration) -> KafkaResult<()> {
+        let starts = self.ask_leaders(owned, Offset::Beginning, timeout)?;
+        for ((PartitionName { topic, number, .. }, gap), element) in owned.iter().zip(starts.elements()) {
+            element.error()?;
+            let (Offset::Offset(start), OffsetReset::Earliest) = (element.offset(), self.offset_reset) else {
+                continue;
+            };
+            let mut assignment = self.shared.assignment.lock();
+            let partition = assignment.named(topic, *number);
+            let lost = partition.map_or(0, |partition| partition.pass_deleted(start, *gap));
+            drop(assignment);
+            if lost > 0 {
+                tracing::warn!(
+                    topic,
+                    partition = number,
+                    lost,
+                    "Kafka has deleted up to {lost} messages before the consumer read them; raise the topic's \
+                     retention, and alert on the group's lag"
+                );
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,132 @@
+//! [`Neglect`]: notices partitions of the subscription on which no member works.
+//!
+//! A coordinator can leave a partition without an owner, or with one that does nothing. The other members get no error, and
+//! cannot take it. So they watch the group's offsets, and report what they see.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use inbox_core::{Error, ErrorKind};
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::KafkaResult;
+use rdkafka::metadata::MetadataTopic;
+use rdkafka::{Offset, TopicPartitionList};
+
+use super::fault_monitor::{Owned, TIMEOUT};
+use super::member::Member;
+use crate::delivery::assignment::PartitionName;
+
+/// How often the offsets are read in the time for which they may stand still.
+const LOOKS: u32 = 10;
+
+/// If the consumer has not fetched for this time, its whole group is probably paused, or waits for the database.
+const IDLE: Duration = Duration::from_secs(10);
+
+pub(crate) struct Neglect {
+    /// How long an offset may stand still while messages wait.
+    patience: Duration,
+    looked_at: Instant,
+    /// The group's offset in each partition of others in which messages wait, and since when it is there.
+    waiting: BTreeMap<PartitionName, (Offset, Instant)>,
+    outage: Option<Error>,
+}
+
+impl Neglect {
+    pub(crate) fn new(patience: Duration) -> Self {
+        Self {
+            patience,
+            looked_at: Instant::now(),
+            waiting: BTreeMap::new(),
+            outage: None,
+        }
+    }
+
+    /// Warns of neglected partitions. Returns an outage if this member has no partitions, and all in which messages wait are
+    /// neglected. Otherwise, one blocked member would make all others report an outage.
+    pub(crate) fn check(
+        &mut self,
+        client: &BaseConsumer<Member>,
+        topics: &[String],
+        owned: &Owned,
+        fetched_at: Option<Instant>,
+    ) -> Option<Error> {
+        let is_outage = self.outage.is_some();
+        if is_outage || self.looked_at.elapsed() >= self.patience / LOOKS {
+            let is_fetching = fetched_at.is_some_and(|time| time.elapsed() < IDLE);
+            let found = is_fetching.then(|| waiting_elsewhere(client, topics, owned));
+            self.looked_at = Instant::now();
+            // The inspector reports what cannot be reached.
+            let found = found.and_then(Result::ok).unwrap_or_default();
+            let neglected = self.judge(found);
+            let is_all = owned.is_empty() && self.waiting.values().all(|one| self.is_neglected(one.1));
+            self.outage = match neglected {
+                Some(error) if !is_all => {
+                    tracing::warn!("{error}");
+                    None
+                }
+                outage => outage,
+            };
+        }
+        self.outage.clone()
+    }
+
+    fn is_neglected(&self, since: Instant) -> bool {
+        self.looked_at.duration_since(since) >= self.patience
+    }
+
+    fn judge(&mut self, found: Vec<(PartitionName, Offset)>) -> Option<Error> {
+        let dated = found.into_iter().map(|(name, offset)| {
+            let same = self.waiting.get(&name).filter(|(earlier, _)| *earlier == offset);
+            let since = same.map_or(self.looked_at, |(_, since)| *since);
+            (name, (offset, since))
+        });
+        self.waiting = dated.collect();
+        let mut neglected = self.waiting.iter().filter(|(_, (_, since))| self.is_neglected(*since));
+        let (PartitionName { topic, number, .. }, _) = neglected.next()?;
+        let text = format!(
+            "messages wait in {topic}/{number} and {} more partitions that this consumer does not have, and the group has not \
+             advanced there for {:?}; find their owner with `kafka-consumer-groups.sh --describe`, and restart it, or the \
+             group's coordinator if there is none",
+            neglected.count(),
+            self.patience
+        );
+        Some(Error::new(ErrorKind::Unavailable, text))
+    }
+}
+
+/// Returns the group's offsets in the partitions of others in which messages wait.
+fn waiting_elsewhere(
+    client: &BaseConsumer<Member>,
+    topics: &[String],
+    owned: &Owned,
+) -> KafkaResult<Vec<(PartitionName, Offset)>> {
+    let own: BTreeSet<(&String, i32)> = owned.iter().map(|(name, _)| (&name.topic, name.number)).collect();
+    let topics: BTreeSet<&String> = topics.iter().chain(own.iter().map(|(topic, _)| *topic)).collect();
+    let mut others = TopicPartitionList::new();
+    for topic in topics {
+        let metadata = client.fetch_metadata(Some(topic), TIMEOUT)?;
+        for partition in metadata.topics().iter().flat_map(MetadataTopic::partitions) {
+            if !own.contains(&(topic, partition.id())) {
+                others.add_partition_offset(topic, partition.id(), Offset::End)?;
+            }
+        }
+    }
+    if others.count() == 0 {
+        return Ok(Vec::new());
+    }
+    let ends = client.offsets_for_times(others.clone(), TIMEOUT)?;
+    let committed = client.committed_offsets(others, TIMEOUT)?;
+    let waiting = committed.elements().into_iter().filter_map(|element| {
+        let end = ends.find_partition(element.topic(), element.partition())?.offset();
+        let next = element.offset().to_raw()?.max(0);
+        // Other clients stay before the marker that ends a transaction.
+        let has_messages = element.error().is_ok() && end.to_raw()? > next + 1;
+        has_messages.then(|| {
+            (
+                PartitionName::new(element.topic(), element.partition()),
+                element.offset(),
+            )
+        })
+    });
+    Ok(waiting.collect())
+}

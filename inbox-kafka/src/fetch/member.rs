@@ -1,0 +1,170 @@
+//! The client's callbacks: rebalances, tokens, errors and logs. They run on the thread that polls.
+
+use std::error::Error;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rdkafka::client::OAuthToken;
+use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
+use rdkafka::error::KafkaError;
+use rdkafka::{ClientContext, TopicPartitionList};
+
+use super::offsets;
+use super::state::{Phase, Shared};
+use crate::connection::oauth::Tokens;
+use crate::error::ClientError;
+
+/// Passes the client's logs to `tracing`.
+fn log(level: RDKafkaLogLevel, facility: &str, text: &str) {
+    match level {
+        RDKafkaLogLevel::Debug => tracing::debug!(target: "librdkafka", facility, "{text}"),
+        RDKafkaLogLevel::Info | RDKafkaLogLevel::Notice => tracing::info!(target: "librdkafka", facility, "{text}"),
+        _ => tracing::warn!(target: "librdkafka", facility, "{text}"),
+    }
+}
+
+/// The callbacks of a publisher's clients.
+#[derive(Clone)]
+pub(crate) struct Sender {
+    tokens: Tokens,
+    /// Explains why messages time out. A confirmation removes it.
+    pub(crate) last_error: Arc<Mutex<Option<ClientError>>>,
+}
+
+impl Sender {
+    pub(crate) fn new(tokens: Tokens) -> Self {
+        let last_error = Arc::default();
+        Self { tokens, last_error }
+    }
+}
+
+impl ClientContext for Sender {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
+        log(level, facility, text);
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        tracing::warn!(target: "librdkafka", %error, "{reason}");
+        if let Some(error) = ClientError::new(&error, reason) {
+            *self.last_error.lock() = Some(error);
+        }
+    }
+
+    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
+        self.tokens.next()
+    }
+}
+
+/// The callbacks of a member of a consumer group.
+pub(crate) struct Member {
+    pub(crate) shared: Arc<Shared>,
+    tokens: Tokens,
+    /// Topics whose partitions stay paused, and are not part of the assignment. A pattern cannot exclude them, because with
+    /// the new group protocol, the server matches it.
+    left_out: Vec<&'static str>,
+    /// The explanation of the error that the current poll returns, which itself has only a code.
+    pub(crate) reason: Mutex<Option<String>>,
+}
+
+impl Member {
+    pub(crate) fn new(shared: Arc<Shared>, tokens: Tokens) -> Self {
+        Self {
+            shared,
+            tokens,
+            left_out: Vec::new(),
+            reason: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn leaving_out(self, left_out: Vec<&'static str>) -> Self {
+        Self { left_out, ..self }
+    }
+
+    fn assign(&self, partitions: &TopicPartitionList) {
+        tracing::info!(partitions = partitions.count(), "Kafka has assigned partitions");
+        self.shared.health.lock().member_has_joined();
+        let mut assignment = self.shared.assignment.lock();
+        for element in partitions.elements() {
+            if !self.left_out.contains(&element.topic()) {
+                assignment.assign(element.topic(), element.partition());
+            }
+        }
+    }
+
+    fn pause_left_out(&self, client: &BaseConsumer<Self>, partitions: &TopicPartitionList) {
+        let mut unread = TopicPartitionList::new();
+        for topic in &self.left_out {
+            for element in partitions.elements_for_topic(topic) {
+                unread.add_partition(topic, element.partition());
+            }
+        }
+        if unread.count() == 0 {
+            return;
+        }
+        if let Err(error) = client.pause(&unread) {
+            tracing::warn!(%error, "cannot pause Kafka's internal topics; their messages are fetched, but not processed");
+        }
+    }
+
+    /// Does not wait for running handlers. Their claims keep the next owner from repeating or overtaking them.
+    fn revoke(&self, client: &BaseConsumer<Self>, partitions: &TopicPartitionList) {
+        tracing::info!(partitions = partitions.count(), "Kafka has revoked partitions");
+        let mut commits: Vec<_> = partitions
+            .elements()
+            .iter()
+            .filter_map(|element| {
+                self.shared
+                    .assignment
+                    .lock()
+                    .revoke(element.topic(), element.partition())
+            })
+            .collect();
+        // Another member may own lost partitions already, and an abandoned broker must not report a clean stop.
+        if client.assignment_lost() || self.shared.phase() == Phase::Abandoned {
+            commits.clear();
+        }
+        if let Err(error) = offsets::part(client, &self.shared.assignment, &commits) {
+            tracing::warn!(%error, "cannot commit revoked partitions; their next owner will skip duplicates");
+        }
+    }
+}
+
+impl ClientContext for Member {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
+        log(level, facility, text);
+    }
+
+    fn error(&self, _: KafkaError, reason: &str) {
+        *self.reason.lock() = Some(reason.into());
+    }
+
+    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
+        self.tokens.next()
+    }
+}
+
+impl ConsumerContext for Member {
+    fn post_rebalance(&self, client: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
+        if let Rebalance::Assign(partitions) = rebalance {
+            self.pause_left_out(client, partitions);
+        }
+    }
+
+    fn pre_rebalance(&self, client: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
+        match rebalance {
+            Rebalance::Assign(partitions) => self.assign(partitions),
+            Rebalance::Revoke(partitions) => self.revoke(client, partitions),
+            // The client gives up all partitions.
+            Rebalance::Error(_) => {
+                let mut assignment = self.shared.assignment.lock();
+                assignment.revoke_all();
+                assignment.part(&[]);
+            }
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Reads and writes the offsets of the group.
+//!
+//! Only the polling thread commits, and it waits for Kafka's answer. So an older commit cannot replace a newer one.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext};
+use rdkafka::error::KafkaResult;
+use rdkafka::{Offset, TopicPartitionList};
+
+use crate::delivery::assignment::{Assignment, PartitionName};
+use crate::delivery::commit::Commit;
+
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Gives new partitions the offsets and notes of their previous owners.
+pub(crate) fn read_notes(
+    client: &BaseConsumer<impl ConsumerContext>,
+    assignment: &Mutex<Assignment>,
+) -> KafkaResult<()> {
+    let new = assignment
+        .lock()
+        .select(|partition| partition.needs_note().then_some(()));
+    if new.is_empty() {
+        return Ok(());
+    }
+    let mut list = TopicPartitionList::new();
+    for (name, ()) in new {
+        list.add_partition(&name.topic, name.number);
+    }
+    for element in client.committed_offsets(list, READ_TIMEOUT)?.elements() {
+        element.error()?;
+        // rdkafka panics if another program has written metadata that is not UTF-8.
+        let metadata = catch_unwind(AssertUnwindSafe(|| element.metadata())).unwrap_or_default();
+        let found = match element.offset() {
+            Offset::Offset(offset) => Some(Commit::parse(offset, metadata)),
+            _ => None,
+        };
+        if let Some(partition) = assignment.lock().named(element.topic(), element.partition()) {
+            partition.inherit(found);
+        }
+    }
+    Ok(())
+}
+
+/// Waits until the client is connected to the group's coordinator.
+pub(crate) fn find_coordinator(client: &BaseConsumer<impl ConsumerContext>, timeout: Duration) -> KafkaResult<()> {
+    client.committed_offsets(TopicPartitionList::new(), timeout).map(drop)
+}
+
+/// Passes the transaction markers and aborted messages that the client has read, which would remain as lag.
+///
+/// Every message that the client has returned must be in `assignment`, or be acknowledged.
+pub(crate) fn skip_markers(client: &BaseConsumer<impl ConsumerContext>, assignment: &Mutex<Assignment>) {
+    for element in client.position().unwrap_or_default().elements() {
+        let mut assignment = assignment.lock();
+        let partition = assignment.named(element.topic(), element.partition());
+        if let (Some(partition), Offset::Offset(offset)) = (partition, element.offset()) {
+            partition.skip_to(offset);
+        }
+    }
+}
+
+pub(crate) fn commit(
+    client: &BaseConsumer<impl ConsumerContext>,
+    commits: &[(PartitionName, Commit)],
+) -> KafkaResult<()> {
+    if commits.is_empty() {
+        return Ok(());
+    }
+    let mut list = TopicPartitionList::new();
+    for (name, commit) in commits {
+        let mut element = list.add_partition(&name.topic, name.number);
+        element.set_offset(Offset::Offset(commit.offset))?;
+        element.set_metadata(commit.metadata());
+    }
+    client.commit(&list, CommitMode::Sync)
+}
+
+/// Sends the last commits of revoked partitions.
+pub(crate) fn part(
+    client: &BaseConsumer<impl ConsumerContext>,
+    assignment: &Mutex<Assignment>,
+    commits: &[(PartitionName, Commit)],
+) -> KafkaResult<()> {
+    let result = commit(client, commits);
+    assignment.lock().part(if result.is_ok() { commits } else { &[] });
+    result
+}

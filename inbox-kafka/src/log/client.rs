@@ -1,0 +1,194 @@
+//! [`Client`]: reads several partitions of a topic with the same requests.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inbox_consumer::FetchLimit;
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
+use rdkafka::metadata::{Metadata, MetadataTopic};
+use rdkafka::{ClientConfig, Message as _, Offset, TopicPartitionList};
+
+use crate::connection::oauth::Tokens;
+use crate::delivery::assignment::PartitionName;
+use crate::error;
+use crate::fetch::member::Member;
+use crate::message::received::{Blocks, Received};
+
+pub(crate) struct Query {
+    pub(crate) partition: PartitionName,
+    pub(crate) offsets: Range<u64>,
+    pub(crate) limit: FetchLimit,
+}
+
+/// An [`Excerpt`](inbox_consumer::broker::Excerpt) whose messages have no ids yet.
+pub(crate) struct Found {
+    pub(crate) messages: Vec<(u64, Received)>,
+    pub(crate) end: u64,
+    pub(crate) deleted: u64,
+    pub(crate) log_end: u64,
+}
+
+/// Has partitions only during a read. It discards what it has fetched when it loses them, so no read sees an earlier log.
+pub(super) struct Client {
+    client: BaseConsumer<Member>,
+    /// Set if a read has failed. For example, the client ignores a leader whose epoch is lower than in a deleted topic.
+    pub(super) may_be_stuck: bool,
+}
+
+/// What Kafka says of the leaders of a topic's partitions.
+pub(super) struct Leaders(Metadata);
+
+impl Leaders {
+    /// Fails if a partition has no leader. A read would wait for one, and hold up the other partitions.
+    pub(super) fn find(&self, query: &Query) -> KafkaResult<()> {
+        let mut partitions = self.0.topics().iter().flat_map(MetadataTopic::partitions);
+        let code = match partitions.find(|partition| partition.id() == query.partition.number) {
+            Some(partition) if partition.leader() >= 0 => return Ok(()),
+            Some(_) => RDKafkaErrorCode::LeaderNotAvailable,
+            None => (self.0.topics().iter().find_map(MetadataTopic::error))
+                .map_or(RDKafkaErrorCode::UnknownTopicOrPartition, Into::into),
+        };
+        Err(KafkaError::MetadataFetch(code))
+    }
+}
+
+/// A query that needs more messages.
+struct Open<'f> {
+    found: &'f mut Found,
+    /// No message at or above this offset is wanted.
+    until: u64,
+    limit: FetchLimit,
+}
+
+impl Open<'_> {
+    /// Takes the partition's next message, and returns whether the excerpt is complete. The `bytes` are those of all
+    /// partitions, so that reading many needs hardly more memory than reading one.
+    fn take(&mut self, offset: u64, received: Received, bytes: usize) -> bool {
+        let Found { messages, end, .. } = self.found;
+        if offset >= self.until || (bytes > self.limit.bytes && !messages.is_empty()) {
+            *end = offset.min(self.until);
+            return true;
+        }
+        messages.push((offset, received));
+        *end = offset + 1;
+        *end == self.until || messages.len() >= self.limit.messages
+    }
+}
+
+impl Client {
+    pub(super) fn connect(config: &ClientConfig, tokens: Tokens) -> KafkaResult<Self> {
+        let client: BaseConsumer<Member> = config.create_with_context(Member::new(Arc::default(), tokens))?;
+        // Gets the first OAuth token.
+        client.poll(Duration::from_millis(1));
+        Ok(Self {
+            client,
+            may_be_stuck: false,
+        })
+    }
+
+    pub(super) fn leaders(&self, topic: &str, timeout: Duration) -> KafkaResult<Leaders> {
+        self.client.fetch_metadata(Some(topic), timeout).map(Leaders)
+    }
+
+    /// Answers queries for different partitions of one topic, in their order. Kafka may be silent for the `timeout`.
+    pub(super) fn read(&mut self, queries: &[&Query], timeout: Duration) -> KafkaResult<Vec<Found>> {
+        let found = self.try_read(queries, timeout);
+        self.may_be_stuck = found.is_err();
+        found
+    }
+
+    fn try_read(&self, queries: &[&Query], timeout: Duration) -> KafkaResult<Vec<Found>> {
+        let starts = self.offsets(queries, Offset::Beginning, timeout)?;
+        // For this client, a log ends at its first open transaction.
+        let ends = self.offsets(queries, Offset::End, timeout)?;
+        let nothing = |(query, (log_start, log_end)): (&&Query, (&u64, u64))| Found {
+            messages: Vec::new(),
+            end: query.offsets.end,
+            deleted: query.offsets.end.min(*log_start).saturating_sub(query.offsets.start),
+            log_end,
+        };
+        let mut all: Vec<_> = queries.iter().zip(starts.iter().zip(ends)).map(nothing).collect();
+
+        let (mut open, mut partitions) = (BTreeMap::new(), TopicPartitionList::new());
+        for ((query, found), log_start) in queries.iter().zip(&mut all).zip(starts) {
+            let (PartitionName { topic, number, .. }, limit) = (&query.partition, query.limit);
+            let (first, until) = (query.offsets.start.max(log_start), query.offsets.end.min(found.log_end));
+            if first < until {
+                partitions.add_partition_offset(
+                    topic,
+                    *number,
+                    Offset::Offset(first.try_into().unwrap_or(i64::MAX)),
+                )?;
+                open.insert(*number, Open { found, until, limit });
+            }
+        }
+        if !open.is_empty() {
+            self.client.assign(&partitions)?;
+            self.collect(open, timeout)?;
+            self.client.unassign()?;
+        }
+        Ok(all)
+    }
+
+    /// Returns where the log of each query begins or ends.
+    fn offsets(&self, queries: &[&Query], which: Offset, timeout: Duration) -> KafkaResult<Vec<u64>> {
+        let mut asked = TopicPartitionList::new();
+        for Query { partition, .. } in queries {
+            asked.add_partition_offset(&partition.topic, partition.number, which)?;
+        }
+        let answers = self.client.offsets_for_times(asked, timeout)?;
+        let offset = |Query { partition, .. }: &&Query| {
+            let answer = answers.find_partition(&partition.topic, partition.number);
+            match answer.map(|one| one.error().map(|()| one.offset())).transpose()? {
+                Some(Offset::Offset(offset)) => Ok(offset.unsigned_abs()),
+                _ => Err(KafkaError::MetadataFetch(RDKafkaErrorCode::OffsetNotAvailable)),
+            }
+        };
+        queries.iter().map(offset).collect()
+    }
+
+    fn collect(&self, mut open: BTreeMap<i32, Open<'_>>, timeout: Duration) -> KafkaResult<()> {
+        let (mut bytes, mut deadline, mut blocks) = (0, Instant::now() + timeout, Blocks::default());
+        while !open.is_empty() {
+            let silent = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
+            let wait = deadline.checked_duration_since(Instant::now()).ok_or(silent)?;
+            let message = match self.client.poll(wait) {
+                Some(Ok(message)) => message,
+                // The last offsets have no messages.
+                Some(Err(KafkaError::PartitionEOF(number))) => {
+                    if let Some(Open { found, until, .. }) = open.remove(&number) {
+                        found.end = until;
+                    }
+                    continue;
+                }
+                Some(Err(error)) if !error::is_routine(&error) => return Err(error),
+                Some(Err(_)) | None => continue,
+            };
+            let Some(query) = open.get_mut(&message.partition()) else {
+                continue;
+            };
+            let received = Received::new(&message, &mut blocks);
+            bytes += received.size();
+            if query.take(message.offset().unsigned_abs(), received, bytes) {
+                open.remove(&message.partition());
+            }
+            deadline = Instant::now() + timeout;
+        }
+        Ok(())
+    }
+
+    /// Errors between reads, such as a closed connection, do not concern the next one.
+    pub(super) fn forget_errors(&self) {
+        while self.client.poll(Duration::ZERO).is_some() {}
+        self.client.context().reason.lock().take();
+    }
+
+    /// Explains an error, which itself has only a code. A timeout can be a refused login.
+    pub(super) fn last_reason(&self) -> Option<String> {
+        let reason = || self.client.context().reason.lock().take();
+        reason().or_else(|| self.client.poll(Duration::ZERO).and_then(|_| reason()))
+    }
+}

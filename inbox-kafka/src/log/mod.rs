@@ -1,0 +1,76 @@
+//! [`KafkaLog`]: what the consumer's checkpoints see of Kafka.
+
+mod client;
+pub(crate) mod reader;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use inbox_consumer::broker::{Excerpt, Log, LogProgress};
+use inbox_consumer::{FetchLimit, IdSource};
+use inbox_core::{Error, ErrorKind, Result};
+
+use self::client::{Found, Query};
+use self::reader::Reader;
+use crate::delivery::assignment::PartitionName;
+use crate::delivery::signature::Database;
+use crate::error::lacks_partition;
+use crate::fetch::state::Shared;
+
+/// Positions are offsets. It also works after its broker is closed.
+pub(crate) struct KafkaLog {
+    pub(crate) group: String,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) reader: Arc<Reader>,
+    pub(crate) ids: IdSource,
+}
+
+impl KafkaLog {
+    async fn ask(&self, partition: &str, offsets: Range<u64>, limit: FetchLimit) -> Result<Found> {
+        let Some(partition) = PartitionName::parse(partition) else {
+            let text = format!("{partition:?} is not the name of a Kafka partition; use one such as `orders/3`");
+            return Err(Error::new(ErrorKind::InvalidInput, text));
+        };
+        let query = Query {
+            partition,
+            offsets,
+            limit,
+        };
+        self.reader.read(query).await
+    }
+}
+
+#[async_trait]
+impl Log for KafkaLog {
+    fn subscription(&self) -> String {
+        self.group.clone()
+    }
+
+    async fn progress(&self) -> Result<Vec<LogProgress>> {
+        Ok(self.shared.assignment.lock().progress())
+    }
+
+    async fn read(&self, partition: &str, positions: Range<u64>, limit: FetchLimit) -> Result<Excerpt> {
+        let found = self.ask(partition, positions, limit).await?;
+        let messages = (found.messages.iter()).map(|(offset, received)| received.identify(&self.ids, *offset));
+        let mut excerpt = Excerpt::new(messages.collect(), found.end);
+        excerpt.deleted = found.deleted;
+        Ok(excerpt)
+    }
+
+    async fn end(&self, partition: &str) -> Result<u64> {
+        Ok(self.ask(partition, 0..0, FetchLimit::new(1, 1)).await?.log_end)
+    }
+
+    async fn answers_for(&self, partition: &str) -> bool {
+        self.end(partition)
+            .await
+            .err()
+            .is_none_or(|error| lacks_partition(&error))
+    }
+
+    fn work_for(&self, database: Option<&str>) {
+        self.shared.assignment.lock().database = database.and_then(Database::parse);
+    }
+}

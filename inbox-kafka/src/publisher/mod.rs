@@ -1,0 +1,209 @@
+//! [`KafkaPublisher`], the [`Publisher`] for Kafka.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use std::{fmt, mem};
+
+use async_trait::async_trait;
+use inbox_consumer::Publisher;
+use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
+use parking_lot::Mutex;
+use rdkafka::ClientConfig;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::producer::{DeliveryFuture, FutureProducer, Producer as _};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout_at};
+
+use crate::connection::oauth::{Token, Tokens};
+use crate::connection::openssl::init_openssl;
+use crate::fetch::member::Sender;
+use crate::message::outgoing;
+use crate::{error, settings};
+
+/// The time limit of one call.
+const TIME_LIMIT: Duration = Duration::from_secs(14);
+
+type Producer = FutureProducer<Sender>;
+
+/// Publishes the messages of an outbox to Kafka, and waits until all in-sync replicas have them.
+///
+/// A message's subject is the topic, its [key](Message::key) chooses the partition as in Java's producer, and its id
+/// goes in the header [`id`](crate::ID_HEADER). An empty [tombstone](Message::is_tombstone) is sent without a value.
+///
+/// A message is rejected for good if it is too large, if its topic does not exist, or if the topic refuses it. The
+/// publisher creates no topics, unless you set `allow.auto.create.topics=true`.
+pub struct KafkaPublisher {
+    config: ClientConfig,
+    context: Sender,
+    producer: Mutex<Producer>,
+    /// The latest examiner, while a call uses it, and the topics that it has seen.
+    examiner: Mutex<(Weak<Examiner>, HashSet<String>)>,
+}
+
+/// A client that finds out which rejected messages are to blame.
+///
+/// Kafka rejects a whole batch because of one message, and a client remembers that a topic was missing. So this one
+/// forms no batches, and gets each topic only once.
+struct Examiner(Option<Producer>);
+
+impl Examiner {
+    fn producer(&self) -> &Producer {
+        self.0
+            .as_ref()
+            .unwrap_or_else(|| unreachable!("only the drop takes it"))
+    }
+}
+
+impl Drop for Examiner {
+    fn drop(&mut self) {
+        discard(self.0.take());
+    }
+}
+
+impl KafkaPublisher {
+    /// Creates a publisher, which connects in the background.
+    ///
+    /// `config` needs `bootstrap.servers`. Other settings, such as those for TLS and SASL, are passed to the client.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if a setting is missing, invalid or unsafe: `acks` other than `all`,
+    /// `delivery.report.only.error=true`, a `transactional.id`, or a `message.timeout.ms` outside 1 to 10,000.
+    pub fn new(config: &ClientConfig) -> Result<Self> {
+        Self::start(config, Tokens::default())
+    }
+
+    /// Like [`new`](Self::new), but logs in with OAuth tokens, as [`Kafka::with_oauth`](crate::Kafka::with_oauth) does.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`new`](Self::new). Also returns [`ErrorKind::InvalidInput`] outside a tokio runtime, or
+    /// if `config` chooses another way to log in.
+    pub fn with_oauth<F>(config: &ClientConfig, tokens: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
+    where
+        F: Future<Output = Result<Token, BoxError>> + Send + 'static,
+    {
+        Self::start(&settings::with_oauth(config)?, Tokens::from_function(tokens)?)
+    }
+
+    fn start(config: &ClientConfig, tokens: Tokens) -> Result<Self> {
+        init_openssl();
+        let (config, context) = (settings::for_producer(config)?, Sender::new(tokens));
+        let producer = config
+            .create_with_context(context.clone())
+            .map_err(error::of_settings)?;
+        Ok(Self {
+            config,
+            context,
+            producer: Mutex::new(producer),
+            examiner: Mutex::default(),
+        })
+    }
+
+    /// Returns the producer. Replaces it after a fatal error, because it would refuse all further messages.
+    fn producer(&self) -> Result<Producer> {
+        let mut producer = self.producer.lock();
+        if producer.client().fatal_error().is_some() {
+            discard(mem::replace(&mut *producer, self.another_producer(&self.config)?));
+        }
+        Ok(producer.clone())
+    }
+
+    /// Calls for different topics share an examiner, because each has its own threads and connections.
+    fn examiner(&self, messages: &[&Message]) -> Result<Arc<Examiner>> {
+        let (latest, seen) = &mut *self.examiner.lock();
+        let topics = messages.iter().map(|message| &message.subject);
+        let examiner = match latest.upgrade() {
+            Some(examiner) if !topics.clone().any(|topic| seen.contains(topic)) => examiner,
+            _ => {
+                let mut config = self.config.clone();
+                // An idempotent producer would start over after each rejection.
+                config.set("batch.num.messages", "1").set("enable.idempotence", "false");
+                config.remove("enable.gapless.guarantee");
+                let examiner = Arc::new(Examiner(Some(self.another_producer(&config)?)));
+                (*latest, *seen) = (Arc::downgrade(&examiner), HashSet::new());
+                examiner
+            }
+        };
+        seen.extend(topics.cloned());
+        Ok(examiner)
+    }
+
+    async fn send(&self, producer: &Producer, messages: &[&Message], deadline: Instant) -> Vec<Result<()>> {
+        let enqueue = |message: &&Message| {
+            let report = producer.send_result(outgoing(message)?);
+            report.map_err(|(error, _)| self.explain(&error, &message.subject))
+        };
+        let reports: Vec<_> = messages.iter().map(enqueue).collect();
+        let mut results = Vec::with_capacity(messages.len());
+        for (report, message) in reports.into_iter().zip(messages) {
+            results.push(self.confirmation(report, &message.subject, deadline).await);
+        }
+        if results.iter().any(Result::is_ok) {
+            *self.context.last_error.lock() = None;
+        }
+        results
+    }
+
+    async fn confirmation(&self, report: Result<DeliveryFuture>, topic: &str, deadline: Instant) -> Result<()> {
+        let error = match timeout_at(deadline, report?).await {
+            Ok(Ok(Ok(_stored))) => return Ok(()),
+            Ok(Ok(Err((error, _)))) => error,
+            Ok(Err(_cancelled)) => KafkaError::Canceled,
+            Err(_elapsed) => KafkaError::MessageProduction(RDKafkaErrorCode::MessageTimedOut),
+        };
+        Err(self.explain(&error, topic))
+    }
+
+    fn explain(&self, error: &KafkaError, topic: &str) -> Error {
+        error::of_producer(error, topic, self.context.last_error.lock().clone())
+    }
+
+    /// The settings have worked before, so a failure is an outage and must not make dead letters.
+    fn another_producer(&self, config: &ClientConfig) -> Result<Producer> {
+        config.create_with_context(self.context.clone()).map_err(|error| {
+            Error::new(ErrorKind::Unavailable, "cannot create a Kafka producer").with_source(error::of_settings(error))
+        })
+    }
+}
+
+#[async_trait]
+impl Publisher for KafkaPublisher {
+    async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
+        let deadline = Instant::now() + TIME_LIMIT;
+        let mut results = match self.producer() {
+            Ok(producer) => self.send(&producer, messages, deadline).await,
+            Err(error) => return vec![Err(error); messages.len()],
+        };
+        let (rejections, rejected): (Vec<_>, Vec<&Message>) = results
+            .iter_mut()
+            .zip(messages.iter().copied())
+            .filter(|(result, _)| matches!(result, Err(error) if error.kind() == ErrorKind::InvalidInput))
+            .unzip();
+        if !rejected.is_empty() {
+            let verdicts = match self.examiner(&rejected) {
+                Ok(examiner) => self.send(examiner.producer(), &rejected, deadline).await,
+                Err(error) => vec![Err(error); rejected.len()],
+            };
+            for (result, verdict) in rejections.into_iter().zip(verdicts) {
+                *result = verdict;
+            }
+        }
+        results
+    }
+}
+
+/// Omits the settings, because they may be secret.
+impl fmt::Debug for KafkaPublisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KafkaPublisher").finish_non_exhaustive()
+    }
+}
+
+/// Dropping a producer waits for its threads.
+fn discard(producer: impl Send + 'static) {
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn_blocking(|| drop(producer));
+    }
+}

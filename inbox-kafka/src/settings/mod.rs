@@ -1,0 +1,252 @@
+//! Checks the user's client settings, and adds defaults.
+
+pub(crate) mod subscription;
+
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Result};
+use rdkafka::ClientConfig;
+use rdkafka::config::RDKafkaLogLevel;
+
+/// The longest time for which the producer tries to publish a message.
+const MESSAGE_TIMEOUT_MS: u32 = 10_000;
+
+pub(crate) struct ConsumerSettings {
+    pub(crate) config: ClientConfig,
+    pub(crate) commit_interval: Duration,
+    /// The setting `max.poll.interval.ms`: for how long a member may hold partitions without working on them.
+    pub(crate) patience: Duration,
+    pub(crate) protocol: GroupProtocol,
+    pub(crate) offset_reset: OffsetReset,
+}
+
+/// The setting `group.protocol`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum GroupProtocol {
+    Classic,
+    Consumer,
+}
+
+/// The setting `auto.offset.reset`: what happens if Kafka does not have the group's next message.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum OffsetReset {
+    Earliest,
+    Error,
+}
+
+/// Returns the settings for logging in with tokens.
+pub(crate) fn with_oauth(config: &ClientConfig) -> Result<ClientConfig> {
+    let mut settings = Settings(config.clone());
+    let harm = "does not use the function for OAuth tokens";
+    settings.restrict("security.protocol", &["sasl_ssl", "sasl_plaintext"], harm)?;
+    settings.restrict("sasl.mechanism", &["OAUTHBEARER"], harm)?;
+    settings.check("sasl.oauthbearer.method", |value| value == "default", harm)?;
+    settings.check(
+        "sasl.oauthbearer.extensions",
+        |_| false,
+        "is not sent with tokens from a function, because the crate rdkafka cannot do that (if the server needs it, use \
+         `new` with `sasl.oauthbearer.method=oidc`)",
+    )?;
+    Ok(settings.0)
+}
+
+pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
+    let mut settings = Settings::new(config)?;
+    settings.require("group.id", "the name of the consumer group")?;
+    for name in ["enable.auto.commit", "enable.auto.offset.store"] {
+        settings.restrict(name, &["false"], "commits messages before they are processed")?;
+    }
+    settings.restrict(
+        "isolation.level",
+        &["read_committed"],
+        "delivers messages of aborted transactions",
+    )?;
+    settings.restrict(
+        "auto.offset.reset",
+        &["earliest", "smallest", "beginning", "error"],
+        "skips messages whenever a partition has no valid offset (to start at the end once, run \
+         `kafka-consumer-groups.sh --reset-offsets --to-latest`)",
+    )?;
+    // By default, the client delivers a message that was damaged on a disk or on its way.
+    settings.suggest("check.crcs", "true");
+    if settings.is("check.crcs", &["false", "f", "0"]) {
+        tracing::warn!("the Kafka setting `check.crcs=false` lets damaged messages reach the handler; remove it");
+    }
+    // By default, the client prefetches 100,000 messages, and then rests for a second even if they are used up.
+    settings.suggest("queued.min.messages", "10000");
+    settings.suggest("fetch.queue.backoff.ms", "10");
+    // A node answers one fetch at a time. By default, one for quiet partitions keeps the others waiting for 500 ms.
+    settings.suggest("fetch.wait.max.ms", "100");
+
+    let interval = config.get("auto.commit.interval.ms").unwrap_or("500").parse();
+    let interval = interval.map_err(|_| invalid("set `auto.commit.interval.ms` to a number of milliseconds".into()))?;
+    // The client refuses a value that is no number.
+    let patience = config.get("max.poll.interval.ms").and_then(|text| text.parse().ok());
+    let is_new_protocol = settings.is("group.protocol", &["consumer"]);
+    let stops_at_gaps = settings.is("auto.offset.reset", &["error"]);
+    Ok(ConsumerSettings {
+        config: settings.0,
+        commit_interval: Duration::from_millis(interval),
+        patience: Duration::from_millis(patience.unwrap_or(300_000)),
+        protocol: if is_new_protocol {
+            GroupProtocol::Consumer
+        } else {
+            GroupProtocol::Classic
+        },
+        offset_reset: if stops_at_gaps {
+            OffsetReset::Error
+        } else {
+            OffsetReset::Earliest
+        },
+    })
+}
+
+/// Changes a consumer's settings for a client that does not join the group.
+pub(crate) fn for_onlooker(consumer: &ClientConfig) -> ClientConfig {
+    let mut config = consumer.clone();
+    // Its logs would repeat those of the member.
+    config.set_log_level(RDKafkaLogLevel::Emerg).remove("debug");
+    config
+}
+
+/// The same for a client that reads short ranges.
+pub(crate) fn for_reader(consumer: &ClientConfig) -> ClientConfig {
+    let mut settings = Settings(for_onlooker(consumer));
+    for (name, value) in [
+        // It reads what is asked for, from the leader, or fails.
+        ("auto.offset.reset", "error"),
+        ("allow.auto.create.topics", "false"),
+        ("client.rack", ""),
+        // It never waits for messages.
+        ("enable.partition.eof", "true"),
+        ("fetch.wait.max.ms", "0"),
+        ("fetch.error.backoff.ms", "50"),
+        // It hardly reads ahead, because most ranges have one message. Kafka sends a larger batch all the same.
+        ("max.partition.fetch.bytes", "65536"),
+        ("queued.min.messages", "1"),
+        ("fetch.queue.backoff.ms", "1"),
+    ] {
+        settings.replace(name, value);
+    }
+    settings.0
+}
+
+pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
+    let mut settings = Settings::new(config)?;
+    settings.restrict("acks", &["all", "-1"], "loses confirmed messages when a node fails")?;
+    settings.restrict("delivery.report.only.error", &["false"], "hides the confirmations")?;
+    settings.check(
+        "transactional.id",
+        |_| false,
+        "needs Kafka transactions, which the outbox does not use",
+    )?;
+    settings.check(
+        "message.timeout.ms",
+        |value| matches!(value.parse(), Ok(1..=MESSAGE_TIMEOUT_MS)),
+        "piles up copies during an outage, because the outbox itself tries again after 10 seconds",
+    )?;
+    settings.suggest("message.timeout.ms", &MESSAGE_TIMEOUT_MS.to_string());
+    settings.suggest("enable.idempotence", "true");
+    // By default, a misspelled name creates a topic that nobody reads.
+    settings.suggest("allow.auto.create.topics", "false");
+    // Puts a key in the same partition as Java's producer does.
+    settings.suggest("partitioner", "murmur2_random");
+    // Below the timeout. Otherwise, a missing topic would look like an outage.
+    let timeout = settings
+        .entries("message.timeout.ms")
+        .find_map(|(_, value)| value.parse().ok());
+    let propagation = timeout.unwrap_or(MESSAGE_TIMEOUT_MS) / 5;
+    settings.suggest("topic.metadata.propagation.max.ms", &propagation.to_string());
+    // So that the consumer's settings can be used without a warning.
+    for name in ["group.id", "group.instance.id", "group.protocol"] {
+        settings.0.remove(name);
+    }
+    Ok(settings.0)
+}
+
+struct Settings(ClientConfig);
+
+impl Settings {
+    fn new(config: &ClientConfig) -> Result<Self> {
+        let mut settings = Self(config.clone());
+        settings.require(
+            "bootstrap.servers",
+            "the addresses of the cluster, such as `localhost:9092`",
+        )?;
+        // By default, new topics and partitions go unnoticed for five minutes.
+        settings.suggest("topic.metadata.refresh.interval.ms", "30000");
+        // The default without a logger for the crate `log`. It would hide that retention has deleted unread messages.
+        if matches!(config.log_level, RDKafkaLogLevel::Error) {
+            settings.0.set_log_level(RDKafkaLogLevel::Warning);
+        }
+        Ok(settings)
+    }
+
+    /// Returns the entries for a setting, under all names that the client accepts for it.
+    fn entries(&self, name: &str) -> impl Iterator<Item = (&str, &str)> {
+        let entries = self.0.config_map().into_iter();
+        entries.filter(move |(other, _)| canonical(other) == canonical(name))
+    }
+
+    fn is(&self, name: &str, values: &[&str]) -> bool {
+        let is_one = |value: &str| values.iter().any(|one| one.eq_ignore_ascii_case(value));
+        self.entries(name).any(|(_, value)| is_one(value))
+    }
+
+    fn suggest(&mut self, name: &str, default: &str) {
+        if self.entries(name).next().is_none() {
+            self.0.set(name, default);
+        }
+    }
+
+    fn replace(&mut self, name: &str, value: &str) {
+        let aliases: Vec<String> = self.entries(name).map(|(alias, _)| alias.into()).collect();
+        for alias in aliases {
+            self.0.remove(&alias);
+        }
+        self.0.set(name, value);
+    }
+
+    fn require(&self, name: &str, meaning: &str) -> Result<()> {
+        if self.entries(name).any(|(_, value)| !value.trim().is_empty()) {
+            return Ok(());
+        }
+        Err(invalid(format!(
+            "the Kafka setting `{name}` is missing; set it to {meaning}"
+        )))
+    }
+
+    fn check(&self, name: &str, is_safe: impl Fn(&str) -> bool, harm: &str) -> Result<()> {
+        match self.entries(name).find(|(_, value)| !is_safe(value)) {
+            Some((name, value)) => Err(invalid(format!("the Kafka setting `{name}={value}` {harm}; remove it"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Allows only the `safe` values. The first one is the default.
+    fn restrict(&mut self, name: &str, safe: &[&str], harm: &str) -> Result<()> {
+        self.suggest(name, safe[0]);
+        self.check(
+            name,
+            |value| safe.iter().any(|safe| safe.eq_ignore_ascii_case(value)),
+            harm,
+        )
+    }
+}
+
+fn canonical(name: &str) -> &str {
+    match name.strip_prefix("topic.").unwrap_or(name) {
+        "metadata.broker.list" => "bootstrap.servers",
+        "sasl.mechanisms" => "sasl.mechanism",
+        "fetch.message.max.bytes" => "max.partition.fetch.bytes",
+        "request.required.acks" => "acks",
+        "delivery.timeout.ms" => "message.timeout.ms",
+        // With the prefix, this is another setting, which must not replace the default.
+        "enable.auto.commit" => name,
+        other => other,
+    }
+}
+
+fn invalid(text: String) -> Error {
+    Error::new(ErrorKind::InvalidInput, text)
+}

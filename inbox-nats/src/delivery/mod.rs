@@ -1,0 +1,4 @@
+//! What the broker knows of a delivery, and how it acknowledges one.
+
+pub(crate) mod numbers;
+pub(crate) mod receipt;

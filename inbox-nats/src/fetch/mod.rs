@@ -1,0 +1,6 @@
+//! Gets messages from JetStream. [`pull`] sends the requests, and [`order`] restores the order after a lost delivery.
+
+pub(crate) mod order;
+pub(crate) mod pull;
+mod replies;
+mod stream_end;

@@ -1,0 +1,187 @@
+//! [`Sequencer`]: holds messages back while earlier deliveries are lost. It does no I/O.
+//!
+//! JetStream redelivers a lost message only after `ack_wait`, and delivers later ones meanwhile. But it numbers its
+//! deliveries. So after a gap in these numbers, and at the start, the sequencer holds messages back until this client has
+//! every message that the server counts as unacknowledged. Then it releases them in the order of the stream.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use async_nats::jetstream::consumer::Info;
+use inbox_consumer::{FetchLimit, Fetched};
+
+use crate::delivery::receipt::Receipt;
+
+/// The most positions to recall at once. Other lost messages return after `ack_wait`.
+const MAX_RECALLS: usize = 20_000;
+
+#[derive(Debug)]
+pub(crate) struct Sequencer {
+    state: State,
+    last: Option<Receipt>,
+    /// The positions of the messages that the consumer has, and has not answered.
+    released: BTreeSet<u64>,
+    held_back: BTreeMap<u64, Fetched<Receipt>>,
+    /// Whether the last pull ended with a redelivery, so that more may follow.
+    is_redelivering: bool,
+    /// How long to wait for a lost message while the server answers.
+    patience: Duration,
+    /// Messages that never came. The sequencer does not wait for them again.
+    skipped: Option<Missing>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum State {
+    InOrder,
+    /// Deliveries may be lost. `is_recalled` says whether the server was asked for them since the last gap.
+    Recovering {
+        is_recalled: bool,
+        waited: Duration,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Missing {
+    ack_floor: u64,
+    count: usize,
+}
+
+/// What the caller has to do before it pulls again.
+pub(crate) enum Recovery {
+    Continue,
+    /// Nack these messages, so that they return at once. The server ignores those that are acknowledged.
+    Recall(Vec<Receipt>),
+}
+
+impl Sequencer {
+    pub(crate) fn new(ack_wait: Duration) -> Self {
+        Self {
+            state: State::InOrder,
+            last: None,
+            released: BTreeSet::new(),
+            held_back: BTreeMap::new(),
+            is_redelivering: false,
+            patience: 2 * ack_wait + Duration::from_secs(10),
+            skipped: None,
+        }
+    }
+
+    pub(crate) fn receive(&mut self, pulled: Vec<Fetched<Receipt>>) {
+        self.is_redelivering = false;
+        for fetched in pulled {
+            let Receipt { position, delivery, .. } = fetched.receipt;
+            if self.last.as_ref().is_none_or(|last| last.delivery + 1 != delivery) {
+                self.note_gap();
+            }
+            self.last = Some(fetched.receipt.clone());
+            // The receipt of an earlier delivery also acknowledges this one.
+            let is_known = self.released.contains(&position) || self.held_back.contains_key(&position);
+            self.is_redelivering = fetched.deliveries > 1 && !is_known;
+            if !is_known {
+                self.held_back.insert(position, fetched);
+            }
+        }
+    }
+
+    fn note_gap(&mut self) {
+        let waited = match self.state {
+            State::InOrder => Duration::ZERO,
+            State::Recovering { waited, .. } => waited,
+        };
+        self.state = State::Recovering {
+            is_recalled: false,
+            waited,
+        };
+    }
+
+    /// Returns whether more pulls would mostly bring new messages, for which there is no room.
+    pub(crate) fn is_full(&self, limit: FetchLimit) -> bool {
+        let bytes = || {
+            self.held_back
+                .values()
+                .map(|fetched| fetched.message.size())
+                .sum::<usize>()
+        };
+        !self.is_redelivering && (self.held_back.len() >= limit.messages || bytes() >= limit.bytes)
+    }
+
+    pub(crate) fn needs_info(&self) -> bool {
+        matches!(self.state, State::Recovering { .. }) && !self.held_back.is_empty() && !self.is_redelivering
+    }
+
+    /// Compares this client's messages with the server's state, after a pull that took the time `took`.
+    pub(crate) fn recover(&mut self, info: &Info, took: Duration) -> Recovery {
+        let (State::Recovering { is_recalled, waited }, Some(last)) = (self.state, &self.last) else {
+            return Recovery::Continue;
+        };
+        // A cluster without a leader can answer with an old or empty state.
+        let is_current = info.delivered.consumer_sequence >= last.delivery;
+        let ack_floor = info.ack_floor.stream_sequence;
+        let waited = waited + took;
+        self.state = State::Recovering {
+            is_recalled: is_recalled || is_current,
+            waited,
+        };
+
+        // Recall even if the numbers agree: another client may have acknowledged a message that this one counts.
+        if is_current && !is_recalled {
+            let positions = ack_floor + 1..=info.delivered.stream_sequence;
+            let absent = positions.filter(|at| !self.released.contains(at) && !self.held_back.contains_key(at));
+            let recalls: Vec<Receipt> = absent.take(MAX_RECALLS).map(|at| last.for_position(at)).collect();
+            if !recalls.is_empty() {
+                return Recovery::Recall(recalls);
+            }
+        }
+
+        let here = self.released.range(ack_floor + 1..).count() + self.held_back.range(ack_floor + 1..).count();
+        let missing = Missing {
+            ack_floor,
+            count: info.num_ack_pending.saturating_sub(here),
+        };
+        if is_current && (missing.count == 0 || self.skipped == Some(missing)) {
+            self.state = State::InOrder;
+        } else if waited > self.patience {
+            self.state = State::InOrder;
+            self.skipped = Some(missing);
+            if let Some(first) = self.held_back.values_mut().next() {
+                first.is_out_of_order = true;
+            }
+        }
+        Recovery::Continue
+    }
+
+    /// Returns the next messages, unless earlier ones may be lost.
+    pub(crate) fn release(&mut self, limit: FetchLimit) -> Vec<Fetched<Receipt>> {
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        while let (State::InOrder, Some(next)) = (self.state, self.held_back.first_entry()) {
+            bytes += next.get().message.size();
+            if messages.len() == limit.messages || (bytes > limit.bytes && !messages.is_empty()) {
+                break;
+            }
+            self.released.insert(*next.key());
+            messages.push(next.remove());
+        }
+        messages
+    }
+
+    /// Call this before the acks are sent, so that this client never counts more messages than the server.
+    pub(crate) fn acknowledged(&mut self, receipts: &[&Receipt]) {
+        for receipt in receipts {
+            self.released.remove(&receipt.position);
+        }
+    }
+
+    pub(crate) fn returned(&mut self, receipt: &Receipt) {
+        self.released.remove(&receipt.position);
+        self.note_gap();
+    }
+
+    pub(crate) fn take_held_back(&mut self) -> Vec<Receipt> {
+        self.note_gap();
+        std::mem::take(&mut self.held_back)
+            .into_values()
+            .map(|fetched| fetched.receipt)
+            .collect()
+    }
+}

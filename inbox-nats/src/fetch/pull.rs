@@ -1,0 +1,424 @@
+//! [`Puller`]: requests messages within the limits of the server.
+
+use std::collections::HashSet;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use async_nats::Client;
+use async_nats::jetstream::Context;
+use async_nats::jetstream::consumer::pull::{BatchConfig, BatchError, BatchErrorKind};
+use async_nats::jetstream::consumer::{Config, Info, PullConsumer};
+use async_nats::jetstream::context::ConsumerInfoErrorKind;
+use inbox_consumer::{FetchLimit, Fetched, IdSource};
+use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::replies::Replies;
+use super::stream_end::EndCheck;
+use crate::connection::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK, is_cut_off};
+use crate::delivery::numbers::Deliveries;
+use crate::delivery::receipt::{REPLY, Receipt};
+use crate::message::convert;
+use crate::settings;
+use crate::settings::streams::Streams;
+
+/// How long a request waits for a message. It is short, because at `max_ack_pending` the server keeps a request open
+/// that already has some messages.
+pub(crate) const WAIT: Duration = Duration::from_millis(100);
+
+/// The most bytes in one request. The server drops a client for which it has to buffer 64 MiB.
+const MAX_BYTES: usize = 8 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Puller {
+    consumer: PullConsumer,
+    pub(crate) ids: IdSource,
+    pub(crate) received: Arc<Received>,
+    /// Known from the first message on.
+    client: OnceLock<Arc<Client>>,
+    /// Stands in until then.
+    client_of_context: OnceLock<Client>,
+    reconnector: Reconnector,
+    streams: Streams,
+    end_check: EndCheck,
+    /// The warnings about the consumer's settings that were logged.
+    warnings: Mutex<HashSet<&'static str>>,
+    /// Kept only after a request that the server has ended, so that no message can arrive unnoticed.
+    replies: Mutex<Option<Replies>>,
+    limits: Mutex<Limits>,
+    unreadable: Mutex<Unreadable>,
+    last_delivery: Mutex<Option<u64>>,
+    /// When a request has last worked.
+    worked_at: Mutex<Option<Instant>>,
+}
+
+/// What the log learns from the deliveries.
+#[derive(Debug, Default)]
+pub(crate) struct Received {
+    /// Unless the application has given it, the first message brings it. A consumer does not reveal its own.
+    pub(crate) context: OnceLock<Context>,
+    pub(crate) deliveries: Mutex<Deliveries>,
+}
+
+/// What one request asks for.
+#[derive(Debug, Clone, Copy)]
+struct Limits {
+    messages: usize,
+    /// 0 means no limit.
+    bytes: usize,
+    wait: Duration,
+}
+
+/// Whether the stream contains a message with a header that is not UTF-8. async-nats closes the connection at each of
+/// its deliveries, which also loses the messages after it.
+#[derive(Debug, Clone, Copy)]
+enum Unreadable {
+    NoSign,
+    /// A request got no answer when the consumer had this ack floor and had made this many deliveries.
+    Possible {
+        ack_floor: u64,
+        deliveries: u64,
+    },
+    /// It happened again at the same ack floor, so messages are fetched one by one until this time.
+    Likely {
+        until: Instant,
+    },
+}
+
+/// How a request ended.
+enum End {
+    Complete,
+    /// The server ended it with an error. It also does so if the next message exceeds the request's bytes.
+    Refused(BoxError),
+    Silent,
+    /// The client has stopped for good.
+    Closed,
+}
+
+impl Limits {
+    fn of(config: &Config) -> Self {
+        let limit = |setting: i64| {
+            usize::try_from(setting)
+                .ok()
+                .filter(|limit| *limit > 0)
+                .unwrap_or(usize::MAX)
+        };
+        Self {
+            messages: limit(config.max_batch)
+                .min(limit(config.max_ack_pending))
+                .min(i32::MAX as usize),
+            bytes: limit(config.max_bytes).min(MAX_BYTES),
+            wait: if config.max_expires.is_zero() {
+                WAIT
+            } else {
+                config.max_expires.min(WAIT)
+            },
+        }
+    }
+}
+
+impl Puller {
+    pub(crate) fn new(consumer: PullConsumer) -> Self {
+        let limits = Mutex::new(Limits::of(&consumer.cached_info().config));
+        let puller = Self {
+            consumer,
+            ids: IdSource::header("Nats-Msg-Id"),
+            received: Arc::default(),
+            client: OnceLock::new(),
+            client_of_context: OnceLock::new(),
+            reconnector: Reconnector::default(),
+            streams: Streams::default(),
+            end_check: EndCheck::default(),
+            warnings: Mutex::default(),
+            replies: Mutex::new(None),
+            limits,
+            unreadable: Mutex::new(Unreadable::NoSign),
+            last_delivery: Mutex::new(None),
+            worked_at: Mutex::new(None),
+        };
+        puller.warn_of_settings(puller.consumer.cached_info());
+        puller
+    }
+
+    fn warn_of_settings(&self, info: &Info) {
+        for warning in settings::of_consumer(info).filter(|warning| self.warnings.lock().insert(warning)) {
+            tracing::warn!(stream = info.stream_name, consumer = info.name, "{warning}");
+        }
+    }
+
+    /// Returns the consumer's state at the start.
+    pub(crate) fn first_info(&self) -> &Info {
+        self.consumer.cached_info()
+    }
+
+    pub(crate) fn source(&self) -> String {
+        let Info { stream_name, name, .. } = self.consumer.cached_info();
+        format!("JetStream consumer {name:?} of stream {stream_name}")
+    }
+
+    /// Returns `STREAM.CONSUMER`.
+    pub(crate) fn name(&self) -> String {
+        let info = self.consumer.cached_info();
+        format!("{}.{}", info.stream_name, info.name)
+    }
+
+    /// Returns how long the server waits for an acknowledgement. If the consumer has a backoff, the server ignores
+    /// `ack_wait`.
+    pub(crate) fn ack_waits(&self) -> RangeInclusive<Duration> {
+        let Config { backoff, ack_wait, .. } = &self.consumer.cached_info().config;
+        *backoff.iter().min().unwrap_or(ack_wait)..=*backoff.iter().max().unwrap_or(ack_wait)
+    }
+
+    pub(crate) fn is_one_by_one(&self) -> bool {
+        matches!(*self.unreadable.lock(), Unreadable::Likely { until } if Instant::now() < until)
+    }
+
+    pub(crate) fn has_just_worked(&self) -> bool {
+        self.worked_at.lock().is_some_and(|time| time.elapsed() < REPLY)
+    }
+
+    /// Waits briefly for a message, and returns all that are available then.
+    pub(crate) async fn pull(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
+        let mut limits = *self.limits.lock();
+        limits.messages = if self.is_one_by_one() {
+            1
+        } else {
+            limits.messages.min(limit.messages)
+        };
+        limits.bytes = limits.bytes.min(limit.bytes);
+        let mut messages = Vec::with_capacity(limits.messages.min(1_000));
+        let connection = self.connection();
+        let mut end = self.request(limits, &mut messages).await;
+        if messages.is_empty() && matches!(end, End::Silent) && Box::pin(self.may_have_expired(connection)).await {
+            // A request that does not wait cannot expire, so only its silence shows an outage.
+            let at_once = Limits {
+                messages: 1,
+                bytes: 0,
+                wait: Duration::ZERO,
+            };
+            end = Box::pin(self.request(at_once, &mut messages)).await;
+        }
+        if messages.is_empty() && matches!(end, End::Refused(_)) {
+            // The next message is too large for the request, or the consumer's limits have changed.
+            let wait = Limits::of(&self.info().await?.config).wait;
+            end = self
+                .request(
+                    Limits {
+                        messages: 1,
+                        bytes: 0,
+                        wait,
+                    },
+                    &mut messages,
+                )
+                .await;
+        }
+        if matches!(end, End::Complete) || !messages.is_empty() {
+            self.note_success();
+        }
+        if let Some(last) = messages.last() {
+            *self.last_delivery.lock() = Some(last.receipt.delivery);
+        }
+        if let Some(context) = self.received.context.get() {
+            self.streams.note(context, &self.consumer.cached_info().stream_name, "");
+        }
+        // Somebody may have set `headers_only` since the start.
+        let is_stripped =
+            |message: &Message| message.payload.is_empty() && message.headers.get("Nats-Msg-Size").is_some();
+        if messages.iter().any(|fetched| is_stripped(&fetched.message)) {
+            self.info().await?;
+        }
+        let error = match end {
+            End::Complete => return Ok(messages),
+            End::Refused(_) if !messages.is_empty() => return Ok(messages),
+            End::Refused(error) => {
+                let text = format!(
+                    "the NATS server refused a request for messages of {}: {error}",
+                    self.name()
+                );
+                Error::new(ErrorKind::Unavailable, text).with_source(error)
+            }
+            End::Silent => self.explain_silence().await,
+            // Only the application can create another client.
+            End::Closed => Error::new(
+                ErrorKind::Broker,
+                "the NATS client is closed; do not drain it while the consumer runs, and leave \
+                 `max_reconnects` unlimited",
+            ),
+        };
+        self.end_check.note_failure();
+        if messages.is_empty() { Err(error) } else { Ok(messages) }
+    }
+
+    fn note_success(&self) {
+        *self.worked_at.lock() = Some(Instant::now());
+        if let Some((context, connection)) = self.received.context.get().zip(self.connection()) {
+            self.end_check.note_success(connection.number, context, &self.consumer);
+        }
+    }
+
+    fn connection(&self) -> Option<Connection<'_>> {
+        if let Some(client) = self.client.get() {
+            return Some(Connection::of(client));
+        }
+        let context = self.received.context.get()?;
+        Some(Connection::of(self.client_of_context.get_or_init(|| context.client())))
+    }
+
+    async fn request(&self, limits: Limits, messages: &mut Vec<Fetched<Receipt>>) -> End {
+        let request = BatchConfig {
+            batch: limits.messages,
+            max_bytes: if limits.messages == 1 { 0 } else { limits.bytes },
+            expires: Some(limits.wait),
+            no_wait: true,
+            ..BatchConfig::default()
+        };
+        let earlier = self.replies.lock().take();
+        let mut replies = match timeout(REPLY, Replies::request(earlier, &self.consumer, request)).await {
+            Ok(Ok(replies)) => replies,
+            // Subscribing needs no answer, so it fails only if the client's task has ended.
+            Ok(Err(error)) if error.downcast_ref().map(BatchError::kind) == Some(BatchErrorKind::Subscribe) => {
+                return End::Closed;
+            }
+            Ok(Err(error)) => return End::Refused(error),
+            Err(_elapsed) => return End::Silent,
+        };
+        loop {
+            // The timers start only if no message is ready.
+            let next = tokio::select! {
+                biased;
+                next = replies.next() => next,
+                () = async { sleep(limits.wait + REPLY).await } => return End::Silent,
+                true = async { Box::pin(self.has_expired(limits.wait, messages.last())).await } => return End::Complete,
+            };
+            match next {
+                Ok(Some(message)) => {
+                    let fetched = convert(message, &self.ids, &self.client);
+                    messages.extend(fetched.inspect(|fetched| self.received.deliveries.lock().note(fetched)));
+                    // Last, because the log looks at the deliveries as soon as it has the context.
+                    self.received.context.get_or_init(|| message.context.clone());
+                }
+                Ok(None) => break,
+                Err(error) => return End::Refused(error),
+            }
+        }
+        *self.replies.lock() = Some(replies);
+        End::Complete
+    }
+
+    /// Returns whether an overdue request is gone without losing a delivery. nats-server 2.9 sends no answer if a
+    /// request expires just when it has a message for it.
+    async fn has_expired(&self, wait: Duration, last: Option<&Fetched<Receipt>>) -> bool {
+        sleep(wait + WAIT).await;
+        // Only once without a message, so that missing permissions are still reported.
+        let Some(seen) = last
+            .map(|last| last.receipt.delivery)
+            .or_else(|| self.last_delivery.lock().take())
+        else {
+            return false;
+        };
+        self.info()
+            .await
+            .is_ok_and(|info| info.num_waiting == 0 && info.delivered.consumer_sequence == seen)
+    }
+
+    /// Returns whether a silent request on this connection may only have expired. [`has_expired`](Self::has_expired) cannot
+    /// prove that if other processes share the consumer, because their requests and deliveries count too.
+    async fn may_have_expired(&self, connection: Option<Connection<'_>>) -> bool {
+        if let Some(connection) = connection {
+            return connection.is_open();
+        }
+        // Without the client, only the consumer's state shows a message that closes the connection.
+        let Ok(info) = self.info().await else { return false };
+        self.note_silence(&info);
+        !self.is_one_by_one()
+    }
+
+    /// Looks for signs of an [unreadable](Unreadable) message.
+    fn note_silence(&self, info: &Info) {
+        let (floor, made) = (info.ack_floor.stream_sequence, info.delivered.consumer_sequence);
+        let mut unreadable = self.unreadable.lock();
+        let is_repeated = match *unreadable {
+            Unreadable::NoSign => false,
+            Unreadable::Possible { ack_floor, deliveries } => ack_floor == floor && deliveries < made,
+            Unreadable::Likely { until } => Instant::now() < until,
+        };
+        *unreadable = match (info.num_ack_pending, is_repeated) {
+            (0, _) => Unreadable::NoSign,
+            (_, false) => Unreadable::Possible {
+                ack_floor: floor,
+                deliveries: made,
+            },
+            (_, true) => Unreadable::Likely {
+                until: Instant::now() + 2 * *self.ack_waits().start() + REPLY,
+            },
+        };
+    }
+
+    async fn explain_silence(&self) -> Error {
+        match self.info().await {
+            Ok(info) => self.note_silence(&info),
+            Err(error) => return error,
+        }
+        let text = format!(
+            "the NATS server did not deliver messages; if this repeats, check that this user may publish to \
+             $JS.API.CONSUMER.MSG.NEXT.{} and subscribe to _INBOX.>, and delete messages whose headers are not UTF-8",
+            self.name()
+        );
+        Error::new(ErrorKind::Unavailable, text)
+    }
+
+    /// Returns the consumer's current state, and adopts its limits.
+    pub(crate) async fn info(&self) -> Result<Info> {
+        let info = match self.ask().await {
+            Err(error) if error.kind() == ErrorKind::Broker => {
+                sleep(SECOND_LOOK).await;
+                self.ask().await?
+            }
+            info => info?,
+        };
+        if let Some(problem) = settings::unsuitable(&info) {
+            return Err(Error::new(ErrorKind::Broker, problem));
+        }
+        self.warn_of_settings(&info);
+        *self.limits.lock() = Limits::of(&info.config);
+        Ok(info)
+    }
+
+    async fn ask(&self) -> Result<Info> {
+        let connection = self.connection();
+        let error = match timeout(API_TIMEOUT, self.consumer.get_info()).await {
+            Ok(Ok(info)) => return Ok(info),
+            Ok(Err(error)) => error,
+            Err(_elapsed) => ConsumerInfoErrorKind::TimedOut.into(),
+        };
+        self.end_check.note_failure();
+        let needs_another = match error.kind() {
+            ConsumerInfoErrorKind::JetStream(answer) => is_cut_off(&answer),
+            kind => kind == ConsumerInfoErrorKind::TimedOut,
+        };
+        if let Some(connection) = connection.filter(|_| needs_another) {
+            self.reconnector.replace(connection).await;
+        }
+        let Info { stream_name, name, .. } = self.consumer.cached_info();
+        let (kind, text) = match error.kind() {
+            ConsumerInfoErrorKind::NotFound | ConsumerInfoErrorKind::StreamNotFound => (
+                ErrorKind::Broker,
+                format!("the consumer {name} of stream {stream_name} was deleted; create it again"),
+            ),
+            ConsumerInfoErrorKind::TimedOut => {
+                let text = format!(
+                    "the NATS server does not answer; if it is running, check that this user may publish to \
+                     $JS.API.CONSUMER.INFO.{stream_name}.{name} and subscribe to _INBOX.>"
+                );
+                (ErrorKind::Unavailable, text)
+            }
+            _ => (
+                ErrorKind::Unavailable,
+                format!("the NATS server is unavailable: {error}"),
+            ),
+        };
+        Err(Error::new(kind, text).with_source(error))
+    }
+}

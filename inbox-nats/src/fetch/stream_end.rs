@@ -1,0 +1,82 @@
+//! [`EndCheck`]: notices a durable consumer that is beyond the end of its stream.
+//!
+//! After a power cut, nats-server 2.9 keeps a consumer's position even if the stream has lost its last messages. It never delivers
+//! the new messages up to there. To checkpoints, that looks like deleted messages, because only the stream's state has its true end.
+
+use async_nats::jetstream::Context;
+use async_nats::jetstream::consumer::PullConsumer;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+use tracing::Instrument;
+
+use crate::connection::{API_TIMEOUT, SECOND_LOOK};
+use crate::settings::streams::describe;
+
+/// A server that is starting, or a stream without a leader, is asked this often.
+const TRIES: u32 = 3;
+
+/// Checks at the start, and after each sign that a server may have restarted.
+#[derive(Debug, Default)]
+pub(crate) struct EndCheck {
+    /// The number of the connection of the last check, unless a request has failed since.
+    checked_on: Mutex<Option<u64>>,
+}
+
+impl EndCheck {
+    pub(crate) fn note_failure(&self) {
+        *self.checked_on.lock() = None;
+    }
+
+    /// Notes that a request for messages has worked. The check runs in a task, because a user without its permission gets no answer.
+    pub(crate) fn note_success(&self, connection: u64, context: &Context, consumer: &PullConsumer) {
+        if self.checked_on.lock().replace(connection) != Some(connection) {
+            tokio::spawn(keep_trying(context.clone(), consumer.clone()).in_current_span());
+        }
+    }
+}
+
+async fn keep_trying(context: Context, consumer: PullConsumer) {
+    for _ in 0..TRIES {
+        if check(&context, &consumer).await.is_some() {
+            tracing::debug!("compared the consumer with the end of its stream");
+            return;
+        }
+        sleep(SECOND_LOOK).await;
+    }
+}
+
+/// Returns `None` if the server has not answered.
+async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
+    // The consumer first, because both move on.
+    let info = timeout(API_TIMEOUT, consumer.get_info()).await.ok()?.ok()?;
+    // A consumer may have been told to begin at a future position.
+    if info.delivered.consumer_sequence == 0 {
+        return Some(());
+    }
+    let delivered = info.delivered.stream_sequence;
+    let last = last_position(context, &info.stream_name).await?;
+    let mut is_beyond = last < delivered;
+    if is_beyond && info.cluster.is_some() {
+        // The consumer's server can store a message a moment before the stream's leader does.
+        sleep(SECOND_LOOK).await;
+        is_beyond = last_position(context, &info.stream_name).await? < delivered;
+    }
+    if is_beyond {
+        tracing::error!(
+            stream = info.stream_name,
+            consumer = info.name,
+            position = last + 1,
+            delivered,
+            "the durable consumer is beyond the end of its stream, which has lost messages, so the server does not deliver \
+             the next ones; rewind it to this position, or to the time of the server's failure if anybody has published since"
+        );
+    }
+    Some(())
+}
+
+/// Returns `None` unless the stream's leader answers.
+async fn last_position(context: &Context, stream: &str) -> Option<u64> {
+    let info = describe(context, stream).await?;
+    let has_leader = info.get("cluster").is_none_or(|cluster| cluster["leader"].is_string());
+    info["state"]["last_seq"].as_u64().filter(|_| has_leader)
+}

@@ -1,0 +1,100 @@
+//! Finds out whether a message that JetStream has dropped as a duplicate really is one. The server compares only ids.
+
+use std::borrow::Cow;
+
+use async_nats::header::NATS_MESSAGE_ID;
+use async_nats::jetstream::message::StreamMessage;
+use async_nats::jetstream::publish::PublishAck;
+use async_nats::jetstream::stream::RawMessageErrorKind;
+use async_nats::jetstream::{Context, ErrorCode};
+use inbox_consumer::broker::is_named_follow_up;
+use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
+use tokio::time::timeout;
+
+use crate::connection::{API_TIMEOUT, other_domain};
+
+/// The subject under which a message was published. Mappings, imports and transforms change the stored one.
+pub(crate) const SUBJECT_HEADER: &str = "Inbox-Subject";
+
+/// Returns the value of a message's header `Nats-Msg-Id`.
+pub(crate) fn id_of(message: &Message) -> Cow<'_, str> {
+    // Receivers trim headers, which could give two messages the same id. The UUID stands for the exact text.
+    let id = &message.original_id;
+    if id.trim() == id && !id.contains(char::is_control) {
+        id.into()
+    } else {
+        message.id.to_string().into()
+    }
+}
+
+/// Fails unless the message counts as published.
+pub(crate) async fn check(context: &Context, message: &Message, ack: &PublishAck) -> Result<()> {
+    if ack.sequence == 0 {
+        let text = "the cluster knows the id of the message, but has not stored it yet";
+        return Err(Error::new(ErrorKind::Unavailable, text));
+    }
+    if is_named_follow_up(message) {
+        return Ok(());
+    }
+    let mut first = find(context, message, ack).await.map_err(|cause| {
+        let text = format!(
+            "cannot compare the message with the one that has its id; if this repeats, check that this user may \
+             publish to $JS.API.STREAM.MSG.GET.{}",
+            ack.stream
+        );
+        Error::new(ErrorKind::Unavailable, text).with_source(cause)
+    })?;
+    if let (None, Some(remote)) = (&first, other_domain(context, &ack.domain)) {
+        first = find(&remote, message, ack).await.ok().flatten();
+    }
+    let Some(first) = first else {
+        // It is most likely a copy, whose dead letter would invite an operator to repeat its effects.
+        tracing::warn!(
+            id = ?message.original_id,
+            subject = message.subject,
+            stream = ack.stream,
+            "the stream drops a message because of its id, and the publisher cannot compare it with the first one, \
+             which is deleted or out of reach; if two different messages had this id, send this one again with another"
+        );
+        return Ok(());
+    };
+    compare(&first, message, &ack.stream)
+}
+
+fn compare(first: &StreamMessage, message: &Message, stream: &str) -> Result<()> {
+    let published_to = first.headers.get(SUBJECT_HEADER).map(async_nats::HeaderValue::as_str);
+    let subject = published_to.unwrap_or(&first.subject);
+    let has_same_payload = first.payload == message.payload;
+    if has_same_payload && subject == message.subject.trim() {
+        return Ok(());
+    }
+    if has_same_payload && published_to.is_none() {
+        let text = format!(
+            "a message on {subject} has the same id and payload, so the stream {stream} drops this one; discard it if \
+             the server has changed its subject to that, and otherwise send it again with an id of its own"
+        );
+        return Err(Error::new(ErrorKind::InvalidInput, text).with_possible_effects());
+    }
+    let text = format!(
+        "a different message on {subject} has the same id, so the stream {stream} drops this one; discard it if a \
+         restore has made its sender repeat that message, and otherwise send it again with an id of its own"
+    );
+    Err(Error::new(ErrorKind::InvalidInput, text))
+}
+
+/// Returns the message that `ack` refers to. A work queue has often deleted it by now, and a leaf node has other
+/// streams than its hub.
+async fn find(context: &Context, message: &Message, ack: &PublishAck) -> Result<Option<StreamMessage>, BoxError> {
+    let stream = context.get_stream_no_info(&ack.stream).await?;
+    match timeout(API_TIMEOUT, stream.get_raw_message(ack.sequence)).await? {
+        Ok(found) => {
+            let id = found.headers.get(NATS_MESSAGE_ID);
+            Ok(id.is_some_and(|id| id.as_str() == id_of(message)).then_some(found))
+        }
+        Err(error) => match error.kind() {
+            RawMessageErrorKind::NoMessageFound => Ok(None),
+            RawMessageErrorKind::JetStream(answer) if answer.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(None),
+            _ => Err(error.into()),
+        },
+    }
+}

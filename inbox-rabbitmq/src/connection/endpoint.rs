@@ -1,0 +1,184 @@
+//! [`Endpoint`], which says how to connect, and [`Link`], an open connection.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use inbox_core::{Error, ErrorKind, Result};
+use lapin::protocol::constants::REPLY_SUCCESS;
+use lapin::tcp::OwnedTLSConfig;
+use lapin::uri::{AMQPScheme, AMQPUri};
+use lapin::{Channel, Connection, ConnectionProperties};
+use tokio::time::timeout;
+
+use super::wire::{self, Observed};
+use crate::error::{cannot, unavailable};
+
+/// With the server's default of 60, the messages of a lost machine would wait for minutes.
+const HEARTBEAT_SECONDS: u16 = 10;
+
+/// The time limit for the connection to one node.
+const CONNECT: Duration = Duration::from_secs(10);
+
+/// The address and credentials of a RabbitMQ server or cluster.
+#[derive(Clone)]
+pub struct Endpoint {
+    nodes: Vec<AMQPUri>,
+    tls: Option<OwnedTLSConfig>,
+    /// The position of the node to try first. It moves on when that node fails.
+    preferred: Arc<AtomicUsize>,
+}
+
+impl Endpoint {
+    /// Creates an endpoint from a URL such as `amqp://user:password@host:5672/vhost`. It does not connect yet.
+    ///
+    /// `amqps://` requires the feature `tls`. The heartbeat is 10 seconds, unless the URL has `?heartbeat=SECONDS`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid.
+    pub fn new(url: &str) -> Result<Self> {
+        Ok(Self {
+            nodes: vec![parse(url)?],
+            tls: None,
+            preferred: Arc::default(),
+        })
+    }
+
+    /// Adds another node of the same cluster, which is used if the others do not answer.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid.
+    pub fn or(mut self, url: &str) -> Result<Self> {
+        self.nodes.push(parse(url)?);
+        Ok(self)
+    }
+
+    /// Sets a client certificate, or certificates to trust in addition to those of the system. Connections then fail
+    /// unless their URL begins with `amqps://`.
+    #[must_use]
+    pub fn tls(mut self, config: OwnedTLSConfig) -> Self {
+        self.tls = Some(config);
+        self
+    }
+
+    pub(crate) fn virtual_host(&self) -> &str {
+        &self.nodes[0].vhost
+    }
+
+    pub(crate) const fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    pub(crate) fn preferred(&self) -> usize {
+        self.preferred.load(Ordering::Relaxed)
+    }
+
+    /// Stops preferring the node at this position. One that is cut off from its cluster may still accept connections.
+    pub(crate) fn pass_over(&self, node: usize) {
+        let next = (node + 1) % self.nodes.len();
+        // A clone may have moved on already.
+        let _ = self
+            .preferred
+            .compare_exchange(node, next, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
+    /// Tries each node once. Operators see `name` in the server's list of connections.
+    pub(crate) async fn connect(&self, name: &str) -> Result<Link> {
+        let first = self.preferred();
+        let mut position = first;
+        loop {
+            let error = match self.connect_to(position, name).await {
+                Ok(link) => return Ok(link),
+                Err(error) => error,
+            };
+            position = (position + 1) % self.nodes.len();
+            self.preferred.store(position, Ordering::Relaxed);
+            if position == first {
+                return Err(error);
+            }
+        }
+    }
+
+    async fn connect_to(&self, position: usize, name: &str) -> Result<Link> {
+        let node = &self.nodes[position];
+        let action = format!("connect to {}:{}", node.authority.host, node.authority.port);
+        if self.tls.is_some() && node.scheme != AMQPScheme::AMQPS {
+            let text = format!("cannot {action} with TLS; begin the URL with amqps://");
+            return Err(Error::new(ErrorKind::InvalidInput, text));
+        }
+        // The client's own recovery stays off, so a delivery tag means one message for the life of its channel.
+        let properties = ConnectionProperties::default().with_connection_name(name.into());
+        let (tls, observed) = (self.tls.clone().unwrap_or_default(), Arc::default());
+        match timeout(
+            CONNECT,
+            wire::connect(node.clone(), properties, tls, Arc::clone(&observed)),
+        )
+        .await
+        {
+            Ok(connected) => Ok(Link {
+                connection: connected.map_err(|error| cannot(&action, error))?,
+                observed,
+                node: position,
+            }),
+            Err(_elapsed) => Err(unavailable(format!("cannot {action}; RabbitMQ does not answer"))),
+        }
+    }
+}
+
+/// Omits passwords and keys.
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Endpoint")
+            .field("nodes", &self.nodes)
+            .finish_non_exhaustive()
+    }
+}
+
+fn parse(url: &str) -> Result<AMQPUri> {
+    let mut node: AMQPUri = url.parse().map_err(|cause: String| {
+        let text = "the URL of RabbitMQ is invalid; write it as amqp://user:password@host:5672/vhost";
+        Error::new(ErrorKind::InvalidInput, text).with_source(cause)
+    })?;
+    node.query.heartbeat.get_or_insert(HEARTBEAT_SECONDS);
+    // Like most clients, take a trailing slash for the default virtual host.
+    if node.vhost.is_empty() {
+        node.vhost = "/".into();
+    }
+    Ok(node)
+}
+
+/// A connection that closes when it is dropped. The client would keep it open for its channels and consumers.
+#[derive(Debug)]
+pub(crate) struct Link {
+    connection: Connection,
+    pub(crate) observed: Arc<Observed>,
+    /// The position of its node in the endpoint.
+    pub(crate) node: usize,
+}
+
+impl Link {
+    pub(crate) const fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
+    pub(crate) async fn channel(&self) -> Result<Channel> {
+        let channel = self.connection.create_channel().await;
+        channel.map_err(|error| cannot("open a channel", error))
+    }
+
+    /// Waits until the connection has ended, in whatever way.
+    pub(crate) async fn close(&self) {
+        let _ = self.connection.close(REPLY_SUCCESS, "OK".into()).await;
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        // The first poll passes the request to the client's own task.
+        self.close().now_or_never();
+    }
+}

@@ -1,0 +1,203 @@
+//! [`Filter`]: withholds the parts of deliveries that would end the client's connection.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use lapin::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_HEARTBEAT, FRAME_METHOD, FRAME_MIN_SIZE};
+use lapin::types::DeliveryTag;
+use lapin::types::parsing::parse_field_table;
+use parking_lot::Mutex;
+
+use super::version::Version;
+use crate::message::withheld::{Withheld, is_readable, take_short};
+
+/// The bytes before the payload of a frame: its type, channel and size.
+const FRAME_START: usize = 7;
+
+// The class and the number with which a method begins.
+const CONNECTION_START: [u8; 4] = [0, 10, 0, 10];
+const BASIC_CANCEL: [u8; 4] = [0, 60, 0, 30];
+const BASIC_DELIVER: [u8; 4] = [0, 60, 0, 60];
+
+/// The bytes of a content header before the properties: the class, a weight and the size of the body.
+const BEFORE_PROPERTIES: usize = 12;
+
+/// What the filter has seen on a connection with at most one subscription.
+#[derive(Debug, Default)]
+pub(crate) struct Observed {
+    version: OnceLock<Version>,
+    is_cancelled: AtomicBool,
+    withheld: Mutex<BTreeMap<DeliveryTag, Withheld>>,
+}
+
+impl Observed {
+    /// Returns the server's version, if it has named one.
+    pub(crate) fn version(&self) -> Option<Version> {
+        self.version.get().copied()
+    }
+
+    /// Returns whether the server has cancelled the subscription.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::Relaxed)
+    }
+
+    /// Returns what is missing from a delivery.
+    pub(crate) fn take_withheld(&self, tag: DeliveryTag) -> Option<Withheld> {
+        self.withheld.lock().remove(&tag)
+    }
+}
+
+/// Passes on whole frames. Whatever it does not understand stays unchanged, for the client to refuse.
+pub(super) struct Filter {
+    observed: Arc<Observed>,
+    /// The beginning of a frame.
+    partial: Vec<u8>,
+    /// The delivery whose content header comes next.
+    delivery: Option<DeliveryTag>,
+    /// Whether the server has sent something else than a frame. Nobody then knows where a next one would begin.
+    is_other_protocol: bool,
+}
+
+impl Filter {
+    pub(super) const fn new(observed: Arc<Observed>) -> Self {
+        Self {
+            observed,
+            partial: Vec::new(),
+            delivery: None,
+            is_other_protocol: false,
+        }
+    }
+
+    pub(super) fn pass(&mut self, input: &[u8], output: &mut VecDeque<u8>) {
+        if self.is_other_protocol {
+            output.extend(input);
+            return;
+        }
+        let mut bytes = mem::take(&mut self.partial);
+        bytes.extend_from_slice(input);
+        let mut rest = &bytes[..];
+        while let Some(&[kind, _, _, size @ ..]) = rest.first_chunk::<FRAME_START>() {
+            if !matches!(kind, FRAME_METHOD | FRAME_HEADER | FRAME_BODY | FRAME_HEARTBEAT) {
+                // Its "size" means nothing, so do not wait for more.
+                self.is_other_protocol = true;
+                output.extend(mem::take(&mut rest));
+                break;
+            }
+            let length = (u32::from_be_bytes(size) as usize).saturating_add(FRAME_START + 1);
+            let Some(frame) = rest.split_off(..length) else { break };
+            let payload = &frame[FRAME_START..length - 1];
+            let replacement = match kind {
+                _ if !frame.ends_with(&[FRAME_END]) => None,
+                FRAME_METHOD => self.method(payload),
+                FRAME_HEADER => self.content_header(payload, length),
+                _ => None,
+            };
+            match replacement {
+                None => output.extend(frame),
+                Some(payload) => {
+                    output.extend(&frame[..FRAME_START - size.len()]);
+                    output.extend(u32::try_from(payload.len()).unwrap_or(u32::MAX).to_be_bytes());
+                    output.extend(payload.into_iter().chain([FRAME_END]));
+                }
+            }
+        }
+        let passed = bytes.len() - rest.len();
+        bytes.drain(..passed);
+        self.partial = bytes;
+    }
+
+    /// Returns a replacement for the payload, if it needs one.
+    fn method(&mut self, payload: &[u8]) -> Option<Vec<u8>> {
+        let (&method, arguments) = payload.split_first_chunk()?;
+        match method {
+            BASIC_DELIVER => return self.deliver(arguments),
+            BASIC_CANCEL => self.observed.is_cancelled.store(true, Ordering::Relaxed),
+            CONNECTION_START => {
+                // The server's properties follow two bytes with the version of the protocol.
+                let (_, properties) = parse_field_table(arguments.get(2..)?).ok()?;
+                let _ = self.observed.version.set(Version::of(&properties)?);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    fn deliver(&mut self, arguments: &[u8]) -> Option<Vec<u8>> {
+        let mut rest = arguments;
+        let _consumer = take_short(&mut rest)?;
+        let (&[tag @ .., _is_redelivered], mut route) = rest.split_first_chunk::<9>()?;
+        let before_route = &arguments[..arguments.len() - route.len()];
+        let (exchange, key) = (take_short(&mut route)?, take_short(&mut route)?);
+        let tag = *self.delivery.insert(DeliveryTag::from_be_bytes(tag));
+        if str::from_utf8(exchange).is_ok() && str::from_utf8(key).is_ok() {
+            return None;
+        }
+        self.observed.withheld.lock().entry(tag).or_default().route = Some([exchange, key].map(Vec::from));
+        let two_empty_texts = [0, 0];
+        Some([&BASIC_DELIVER, before_route, &two_empty_texts].concat())
+    }
+
+    fn content_header(&mut self, payload: &[u8], frame_length: usize) -> Option<Vec<u8>> {
+        let tag = self.delivery.take()?;
+        let (before, properties) = payload.split_at_checked(BEFORE_PROPERTIES)?;
+        // The server sends headers in one frame, even if that exceeds the agreed size. Each agreement allows this one.
+        if frame_length <= FRAME_MIN_SIZE as usize && is_readable(properties) {
+            return None;
+        }
+        self.observed.withheld.lock().entry(tag).or_default().properties = Some(properties.into());
+        let no_properties = [0, 0];
+        Some([before, &no_properties].concat())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn delivery(key: &[u8], properties: &[u8]) -> Vec<u8> {
+        let frame = |kind: u8, parts: &[&[u8]]| {
+            let payload = parts.concat();
+            let size = u32::try_from(payload.len()).unwrap().to_be_bytes();
+            [&[kind, 0, 1], &size[..], &payload, &[FRAME_END]].concat()
+        };
+        let method = frame(FRAME_METHOD, &[&BASIC_DELIVER, b"\x01c\0\0\0\0\0\0\0\x07\0\0", key]);
+        let header = frame(FRAME_HEADER, &[b"\0\x3c\0\0\0\0\0\0\0\0\0\x01", properties]);
+        [method, header, frame(FRAME_BODY, &[b"\xff"])].concat()
+    }
+
+    fn assert_unchanged(input: &[u8]) {
+        for size in 1..=input.len() {
+            let (mut filter, mut output) = (Filter::new(Arc::default()), VecDeque::new());
+            input.chunks(size).for_each(|chunk| filter.pass(chunk, &mut output));
+            assert_eq!(output, input, "in chunks of {size}");
+        }
+    }
+
+    #[test]
+    fn another_protocol_passes_whole() {
+        assert_unchanged(b"AMQP\0\0\x09\x01");
+    }
+
+    #[test]
+    fn frame_with_a_wrong_end_is_not_repaired() {
+        let bytes = delivery(b"\x01\xff", b"\x80\0\x01\xff").into_iter();
+        let broken: Vec<_> = bytes.map(|byte| if byte == FRAME_END { 0 } else { byte }).collect();
+        assert_unchanged(&broken);
+    }
+
+    #[test]
+    fn output_is_the_same_however_the_input_is_split() {
+        let readable = delivery(b"\x01k", b"\x80\0\x01t");
+        let input = [delivery(b"\x01\xff", b"\x80\0\x01\xff"), readable.clone()].concat();
+        for size in 1..=input.len() {
+            let (mut filter, mut output) = (Filter::new(Arc::default()), VecDeque::new());
+            input.chunks(size).for_each(|chunk| filter.pass(chunk, &mut output));
+            assert_eq!(output, [delivery(b"\0", b"\0\0"), readable.clone()].concat());
+            let withheld = filter.observed.take_withheld(7).unwrap();
+            assert_eq!(withheld.route.unwrap()[1], b"\xff");
+            assert_eq!(withheld.properties.unwrap(), b"\x80\0\x01\xff");
+        }
+    }
+}

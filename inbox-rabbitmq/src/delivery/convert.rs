@@ -1,0 +1,82 @@
+//! Converts deliveries.
+
+use std::fmt::Write;
+use std::sync::LazyLock;
+
+use inbox_consumer::{Fetched, IdSource};
+use inbox_core::reading::outline_of_headers;
+use inbox_core::{Error, ErrorKind, Message};
+use lapin::types::DeliveryTag;
+
+use super::receipt::Receipt;
+use crate::message::properties::{EXCHANGE_HEADER, MESSAGE_ID_HEADER, delivery_count, to_headers};
+use crate::settings::queue::Kind;
+
+/// Converts a delivery. Without `ids`, its id is the property `message_id`.
+pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Option<&IdSource>) -> Fetched<Receipt> {
+    static PROPERTY: LazyLock<IdSource> = LazyLock::new(|| IdSource::header(MESSAGE_ID_HEADER));
+
+    let mut message = content(&receipt);
+    // A message without an id gets one from its origin. A hash of the content would drop the second of two equal ones.
+    message.origin = origin(subscription, receipt.tag());
+    let mut fetched = ids.unwrap_or(&PROPERTY).identify(message, receipt);
+
+    if ids.is_none() && fetched.invalid.is_some() && fetched.message.headers.get_bytes(MESSAGE_ID_HEADER).is_none() {
+        let text = format!(
+            "the message has no property message_id; read the id from a header or from a field of the payload with \
+             `RabbitMq::ids`, as \"Producers\" in the guide shows, or let the producer set the property; {}; \
+             nothing links this message to a copy, so retry it only if no copy has run or will run",
+            outline_of_headers(&fetched.message.headers)
+        );
+        fetched.invalid = Some(Error::new(ErrorKind::InvalidInput, text));
+    }
+    let has_id = fetched.invalid.is_none();
+    if let Some(unreadable) = &fetched.receipt.unreadable {
+        fetched.invalid = Some(match fetched.invalid {
+            Some(missing_id) => unreadable.error().with_source(missing_id),
+            None => unreadable.error(),
+        });
+    }
+    let delivery = &fetched.receipt.delivery;
+    if delivery.redelivered {
+        // In a first delivery and in other queues, the count is whatever the producer wrote.
+        let earlier = delivery_count(&delivery.properties).filter(|_| kind == Kind::Quorum);
+        fetched.deliveries = earlier.unwrap_or(1).saturating_add(1);
+        fetched.is_suspect = earlier.is_none();
+        if let Some(cause) = fetched.invalid.take_if(|_| !has_id) {
+            // Retrying both would repeat the effect.
+            let copy = Error::new(cause.kind(), "this redelivery may be a copy of another dead letter");
+            fetched.invalid = Some(copy.with_source(cause).with_possible_effects());
+        }
+    }
+    fetched.deliveries = fetched.deliveries.saturating_add(fetched.receipt.nacks);
+    fetched
+}
+
+/// Copies the message. The receipt keeps the original, because a nack repeats it from memory.
+fn content(receipt: &Receipt) -> Message {
+    let (delivery, unreadable) = (&receipt.delivery, receipt.unreadable.as_deref());
+    let [exchange, key] = match unreadable.and_then(|unreadable| unreadable.route.as_ref()) {
+        Some(route) => route.each_ref().map(String::as_str),
+        None => [delivery.exchange.as_str(), delivery.routing_key.as_str()],
+    };
+    let mut message = IdSource::unidentified(delivery.data.clone());
+    message.subject = key.into();
+    message.headers = to_headers(&delivery.properties);
+    for (name, value) in unreadable.iter().flat_map(|unreadable| unreadable.headers.iter()) {
+        message.headers.append(name, value);
+    }
+    if !exchange.is_empty() {
+        message.headers.append(EXCHANGE_HEADER, exchange.as_bytes());
+    }
+    message
+}
+
+/// Allocates once, whereas `format!` would grow the text.
+fn origin(subscription: &str, tag: DeliveryTag) -> String {
+    const MAX_DIGITS: usize = 20;
+    let mut origin = String::with_capacity(subscription.len() + 1 + MAX_DIGITS);
+    origin.extend([subscription, "/"]);
+    let _ = write!(origin, "{tag}");
+    origin
+}

@@ -1,0 +1,228 @@
+//! Decodes the parts of a delivery that the [filter](crate::connection::wire) has kept from the client, as far as possible.
+
+use std::fmt::{self, Write};
+
+use inbox_core::{Error, ErrorKind, Headers};
+use lapin::BasicProperties;
+use lapin::message::Delivery;
+use lapin::protocol::basic::parse_properties;
+use lapin::types::parsing::parse_value;
+use lapin::types::{AMQPValue, FieldTable};
+
+use super::properties::{MESSAGE_ID_HEADER, push_header};
+
+/// Has all properties as the server sent them, if even their lengths are wrong.
+const RAW_HEADER: &str = "Amqp-Raw-Properties";
+
+enum Field {
+    /// Has the name of its header.
+    Text(&'static str),
+    Table,
+    /// Has its size.
+    Number(usize),
+}
+
+/// The properties in the order of their flags, from the highest bit down.
+const FIELDS: [Field; 14] = [
+    Field::Text("Amqp-Content-Type"),
+    Field::Text("Amqp-Content-Encoding"),
+    Field::Table,
+    Field::Number(1),
+    Field::Number(1),
+    Field::Text("Amqp-Correlation-Id"),
+    Field::Text("Amqp-Reply-To"),
+    Field::Text("Amqp-Expiration"),
+    Field::Text(MESSAGE_ID_HEADER),
+    Field::Number(8),
+    Field::Text("Amqp-Type"),
+    Field::Text("Amqp-User-Id"),
+    Field::Text("Amqp-App-Id"),
+    Field::Text("Amqp-Cluster-Id"),
+];
+
+#[derive(Default)]
+pub(crate) struct Withheld {
+    /// The exchange and the routing key.
+    pub(crate) route: Option<[Vec<u8>; 2]>,
+    pub(crate) properties: Option<Vec<u8>>,
+}
+
+/// Omits the content, because it may be secret.
+impl fmt::Debug for Withheld {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Withheld").finish_non_exhaustive()
+    }
+}
+
+/// The parts of a message that do not fit the client's types.
+#[derive(Default)]
+pub(crate) struct Unreadable {
+    /// The exchange and the routing key, escaped.
+    pub(crate) route: Option<[String; 2]>,
+    pub(crate) headers: Headers,
+}
+
+impl Withheld {
+    /// Puts back what is readable, and returns the rest.
+    pub(crate) fn restore(self, delivery: &mut Delivery) -> Option<Unreadable> {
+        let mut unreadable = Unreadable {
+            route: self.route.map(|route| route.map(|name| escaped(&name))),
+            headers: Headers::default(),
+        };
+        if let Some(bytes) = self.properties {
+            if let Some(properties) = decode(&bytes) {
+                delivery.properties = properties;
+                return unreadable.route.is_some().then_some(unreadable);
+            }
+            (delivery.properties, unreadable.headers) = salvage(&bytes)
+                .unwrap_or_else(|| (BasicProperties::default(), [(RAW_HEADER, bytes)].into_iter().collect()));
+        }
+        Some(unreadable)
+    }
+}
+
+impl Unreadable {
+    pub(crate) fn error(&self) -> Error {
+        let part = match self.route {
+            Some(_) => "its routing key or exchange is not UTF-8",
+            None => "a property or the name of a header is not UTF-8, or a header is nested too deeply",
+        };
+        let text = format!(
+            "the message is not valid AMQP: {part}; correct the producer, and retry the message if the handler can \
+             process it as it is stored"
+        );
+        Error::new(ErrorKind::InvalidInput, text)
+    }
+}
+
+/// Returns whether the client would decode the properties.
+pub(crate) fn is_readable(bytes: &[u8]) -> bool {
+    after_plain(bytes).is_some_and(<[u8]>::is_empty) || decode(bytes).is_some()
+}
+
+/// Skips the most common forms of readable properties, which is much cheaper than decoding them.
+fn after_plain(bytes: &[u8]) -> Option<&[u8]> {
+    let (flags, mut rest) = bytes.split_first_chunk()?;
+    // The two lowest bits belong to no property.
+    let flags = Some(u16::from_be_bytes(*flags)).filter(|flags| flags.trailing_zeros() >= 2)?;
+    for (field, _) in present(flags) {
+        match field {
+            Field::Number(size) => rest = rest.get(*size..)?,
+            Field::Text(_) => _ = str::from_utf8(take_short(&mut rest)?).ok()?,
+            Field::Table => {
+                let mut table = take_long(&mut rest)?;
+                while !table.is_empty() {
+                    str::from_utf8(take_short(&mut table)?).ok()?;
+                    match table.split_off_first()? {
+                        b'S' | b'x' => take_long(&mut table)?,
+                        b'I' => table.split_off(..4)?,
+                        b'l' => table.split_off(..8)?,
+                        _ => return None,
+                    };
+                }
+            }
+        }
+    }
+    Some(rest)
+}
+
+/// Returns the fields that `flags` announce, each with its flag.
+fn present(flags: u16) -> impl Iterator<Item = (&'static Field, u16)> {
+    let fields = FIELDS.iter().zip((0..16).rev().map(|bit| 1_u16 << bit));
+    fields.filter(move |(_, flag)| flags & flag != 0)
+}
+
+/// Decodes properties exactly if the client would.
+fn decode(bytes: &[u8]) -> Option<BasicProperties> {
+    let (rest, properties) = parse_properties(bytes).ok()?;
+    rest.is_empty().then_some(properties)
+}
+
+/// Returns the readable properties, and the others as headers.
+fn salvage(bytes: &[u8]) -> Option<(BasicProperties, Headers)> {
+    let (&flags, mut rest) = bytes.split_first_chunk()?;
+    let (flags, mut others) = (u16::from_be_bytes(flags), Headers::default());
+    let (mut readable_flags, mut readable, mut table) = (0_u16, Vec::new(), FieldTable::default());
+    for (field, flag) in present(flags) {
+        let before = rest;
+        match field {
+            Field::Number(size) => rest = rest.get(*size..)?,
+            Field::Table => {
+                table = salvage_table(take_long(&mut rest)?, &mut others)?;
+                continue;
+            }
+            Field::Text(name) => {
+                let text = take_short(&mut rest)?;
+                if str::from_utf8(text).is_err() {
+                    others.push(*name, text);
+                    continue;
+                }
+            }
+        }
+        readable_flags |= flag;
+        readable.extend(&before[..before.len() - rest.len()]);
+    }
+    let properties = decode(&[&readable_flags.to_be_bytes(), &readable[..], rest].concat())?;
+    Some((properties.with_headers(table), others))
+}
+
+fn salvage_table(mut rest: &[u8], others: &mut Headers) -> Option<FieldTable> {
+    let mut table = FieldTable::default();
+    while !rest.is_empty() {
+        let name = take_short(&mut rest)?;
+        let value = if let Ok((after, value)) = parse_value(rest) {
+            rest = after;
+            value
+        } else {
+            // Only an array or a table can contain something unreadable.
+            rest.split_off_first().filter(|kind| b"AF".contains(kind))?;
+            AMQPValue::ByteArray(take_long(&mut rest)?.into())
+        };
+        if let Ok(name) = str::from_utf8(name) {
+            table.insert(name.into(), value);
+        } else {
+            push_header(others, &escaped(name), &value);
+        }
+    }
+    Some(table)
+}
+
+/// Takes bytes that follow their length in one byte.
+pub(crate) fn take_short<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
+    let length = *rest.split_off_first()?;
+    rest.split_off(..usize::from(length))
+}
+
+/// Takes bytes that follow their length in four bytes.
+fn take_long<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
+    let length = u32::from_be_bytes(rest.split_off(..4)?.try_into().ok()?);
+    rest.split_off(..length as usize)
+}
+
+/// Writes bytes that are not UTF-8 like `\xff`. A replacement character would make different names equal.
+fn escaped(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in bytes.utf8_chunks() {
+        let _ = write!(text, "{}{}", chunk.valid(), chunk.invalid().escape_ascii());
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortcut_accepts_nothing_that_the_client_refuses() {
+        let table = b"\x01aS\0\0\0\x01v\x01bx\0\0\0\x01v\x01cI1234\x01dl12345678";
+        let plain = [&b"\xb0\xc0\x01t\0\0\0\x22"[..], table, b"\x02\x02id12345678"].concat();
+        assert_eq!(after_plain(&plain), Some(&[][..]));
+        for (at, byte) in (0..plain.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+            let mut changed = plain.clone();
+            changed[at] = byte;
+            for bytes in [&changed[..], &changed[..=at]] {
+                assert_eq!(is_readable(bytes), decode(bytes).is_some(), "{bytes:?}");
+            }
+        }
+    }
+}

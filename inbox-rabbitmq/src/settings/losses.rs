@@ -1,0 +1,105 @@
+//! Warns of settings with which RabbitMQ deletes messages that nobody has processed.
+//!
+//! AMQP cannot read the settings of a queue. What is left are our own arguments, and what the deliveries show.
+
+use std::collections::BTreeMap;
+
+use lapin::message::Delivery;
+use lapin::types::AMQPValue;
+
+use super::queue::{Kind, Queue};
+use crate::message::properties::{PERSISTENT, delivery_count};
+
+/// Half of the default delivery limit of RabbitMQ 4.
+const MANY_DELIVERIES: u32 = 10;
+
+pub(crate) fn warn_of_arguments(queue: &str, arguments: &BTreeMap<String, AMQPValue>) {
+    let overflow = arguments.get("x-overflow").and_then(AMQPValue::as_long_string);
+    let rejects = overflow.is_some_and(|overflow| overflow.as_bytes().starts_with(b"reject-publish"));
+    for setting in arguments.keys() {
+        let effect = match setting.as_str() {
+            "x-message-ttl" => "deletes messages that wait too long; remove it",
+            "x-expires" => "deletes the queue with its messages if no consumer runs; remove it",
+            "x-max-length" | "x-max-length-bytes" if !rejects => {
+                "deletes the oldest messages of a full queue; set `x-overflow` to `reject-publish`"
+            }
+            _ => continue,
+        };
+        tracing::warn!(queue, setting, "messages can be lost, because this argument {effect}");
+    }
+}
+
+/// Looks at the deliveries of a subscription, and warns once of each setting.
+#[derive(Debug)]
+pub(crate) struct Losses {
+    queue: String,
+    unseen: Vec<Risk>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Risk {
+    Expiration,
+    Transient,
+    DeliveryLimit,
+    Stream,
+}
+
+impl Losses {
+    pub(crate) fn new(queue: &Queue) -> Self {
+        let mut unseen = vec![Risk::Expiration];
+        unseen.extend((queue.kind != Kind::Quorum).then_some(Risk::Transient));
+        if queue.is_existing {
+            unseen.extend([Risk::DeliveryLimit, Risk::Stream]);
+        }
+        Self {
+            queue: queue.name.clone(),
+            unseen,
+        }
+    }
+
+    pub(crate) fn look_at(&mut self, delivery: &Delivery) {
+        for risk in self.unseen.extract_if(.., |risk| risk.shows_in(delivery)) {
+            let (setting, cause) = risk.description();
+            tracing::warn!(queue = self.queue, setting, "messages can be lost, because {cause}");
+        }
+    }
+}
+
+impl Risk {
+    fn shows_in(self, delivery: &Delivery) -> bool {
+        let properties = &delivery.properties;
+        match self {
+            Self::Expiration => properties.expiration().is_some(),
+            Self::Transient => *properties.delivery_mode() != Some(PERSISTENT),
+            Self::DeliveryLimit => delivery.redelivered && delivery_count(properties) >= Some(MANY_DELIVERIES),
+            Self::Stream => properties
+                .headers()
+                .iter()
+                .any(|all| all.contains_key("x-stream-offset")),
+        }
+    }
+
+    const fn description(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Expiration => (
+                "expiration",
+                "a producer sets this property, and RabbitMQ deletes its messages if they wait too long; remove it",
+            ),
+            Self::Transient => (
+                "delivery_mode",
+                "a producer does not make them persistent, and a classic queue forgets them when its node restarts; \
+                 set this property to 2",
+            ),
+            Self::DeliveryLimit => (
+                "delivery-limit",
+                "one was delivered more than ten times, and a quorum queue deletes it at its limit, which is 20 by \
+                 default in RabbitMQ 4; make sure that a policy sets it to 1000000",
+            ),
+            Self::Stream => (
+                "x-queue-type",
+                "one comes from a stream, and a subscription to a stream skips all that were published before it; \
+                 consume from a classic or quorum queue",
+            ),
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! [`Queue`], the description of a queue.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Once};
+
+use inbox_core::{Error, ErrorKind, Result};
+use lapin::Channel;
+use lapin::options::{QueueBindOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+
+use super::losses::warn_of_arguments;
+use crate::connection::endpoint::Endpoint;
+use crate::error::{PRECONDITION_FAILED, cannot, reply_code, short, within_time};
+
+/// Not -1 for "unlimited": RabbitMQ 3 takes that for 0, and RabbitMQ 4 then requeues messages out of order.
+const DELIVERY_LIMIT: i32 = 1_000_000;
+
+/// The queue to consume from. The consumer declares it, with its bindings, each time that it connects.
+#[derive(Debug, Clone)]
+pub struct Queue {
+    pub(crate) name: String,
+    pub(crate) kind: Kind,
+    /// Whether someone else declares it.
+    pub(crate) is_existing: bool,
+    arguments: BTreeMap<String, AMQPValue>,
+    /// An application may declare the queue again and again, to count its messages.
+    warnings: Arc<Once>,
+    /// Pairs of an exchange and a routing key.
+    bindings: Vec<(String, String)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Quorum,
+    Classic,
+    /// AMQP has no way to read the type and the arguments of a queue.
+    Unknown,
+}
+
+impl Queue {
+    /// A quorum queue, which is replicated and counts deliveries. Its `x-delivery-limit` is 1,000,000, because by
+    /// default RabbitMQ 4 deletes a message after 21 deliveries. A policy must not set a lower limit.
+    pub fn quorum(name: impl Into<String>) -> Self {
+        Self::new(name.into(), Kind::Quorum)
+    }
+
+    /// A durable classic queue. It does not count deliveries, so the store takes over each redelivered message.
+    pub fn classic(name: impl Into<String>) -> Self {
+        Self::new(name.into(), Kind::Classic)
+    }
+
+    /// A classic or quorum queue that someone else declares. Streams are not supported.
+    ///
+    /// **Its settings cannot be checked**, so the consumer logs a warning. Make sure that it is durable, and that a
+    /// quorum queue has a delivery limit of 1,000,000.
+    pub fn existing(name: impl Into<String>) -> Self {
+        Self {
+            is_existing: true,
+            ..Self::new(name.into(), Kind::Unknown)
+        }
+    }
+
+    /// Like [`existing`](Self::existing), for a quorum queue. The consumer trusts its count of deliveries, so the store
+    /// does not take over all prefetched messages after a restart.
+    pub fn existing_quorum(name: impl Into<String>) -> Self {
+        Self {
+            kind: Kind::Quorum,
+            ..Self::existing(name)
+        }
+    }
+
+    fn new(name: String, kind: Kind) -> Self {
+        Self {
+            name,
+            kind,
+            is_existing: false,
+            arguments: BTreeMap::new(),
+            warnings: Arc::new(Once::new()),
+            bindings: Vec::new(),
+        }
+    }
+
+    /// Binds the queue to an exchange, which must exist.
+    #[must_use]
+    pub fn bind(mut self, exchange: impl Into<String>, routing_key: impl Into<String>) -> Self {
+        self.bindings.push((exchange.into(), routing_key.into()));
+        self
+    }
+
+    /// Adds an argument to the declaration, such as `x-quorum-initial-group-size`. The declaration fails if this is
+    /// `x-queue-type` or `x-delivery-limit`, or if the queue is [`existing`](Self::existing).
+    /// [`declare`](Self::declare) logs a warning for an argument with which RabbitMQ deletes messages.
+    #[must_use]
+    pub fn argument(mut self, name: impl Into<String>, value: impl Into<AMQPValue>) -> Self {
+        self.arguments.insert(name.into(), value.into());
+        self.warnings = Arc::new(Once::new());
+        self
+    }
+
+    /// Declares the queue and its bindings on a new connection, for example before a producer starts. Returns the
+    /// number of messages that are ready, which excludes those that consumers have prefetched.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::InvalidInput`] if a name or an argument is invalid, or the queue exists with other arguments.
+    /// - [`ErrorKind::Broker`] if an exchange or an [existing](Self::existing) queue is missing.
+    /// - [`ErrorKind::Denied`] if the password is wrong, or the virtual host or a permission is missing.
+    /// - [`ErrorKind::Unavailable`] if the server does not answer.
+    pub async fn declare(&self, endpoint: &Endpoint) -> Result<u32> {
+        self.warnings
+            .call_once(|| warn_of_arguments(&self.name, &self.arguments));
+        let mut nodes_left = endpoint.node_count();
+        loop {
+            let link = endpoint.connect("inbox setup").await?;
+            nodes_left -= 1;
+            let declared = within_time(async {
+                let state = self.declare_on(&link.channel().await?).await?;
+                link.close().await;
+                Ok(state.message_count())
+            });
+            match declared.await {
+                Err(error) if error.is_retryable() && nodes_left > 0 => endpoint.pass_over(link.node),
+                result => return result,
+            }
+        }
+    }
+
+    pub(crate) async fn declare_on(&self, channel: &Channel) -> Result<lapin::Queue> {
+        let name = self.short_name()?;
+        let options = QueueDeclareOptions {
+            passive: self.is_existing,
+            durable: true,
+            ..QueueDeclareOptions::default()
+        };
+        let declared = channel
+            .queue_declare(name.clone(), options, self.all_arguments()?)
+            .await;
+        let state = declared.map_err(|error| match reply_code(&error) {
+            Some(PRECONDITION_FAILED) => self
+                .invalid(
+                    "if it exists with other arguments, pass the same ones or use `Queue::existing`; for a quorum \
+                     queue, first raise its delivery limit with a policy, or RabbitMQ can delete messages",
+                )
+                .with_source(error),
+            _ => cannot(&format!("declare the queue {name}"), error),
+        })?;
+        for (exchange, key) in &self.bindings {
+            let action = format!("bind the queue {name} to the exchange {exchange}");
+            let (exchange, key) = (short("the exchange", exchange)?, short("the routing key", key)?);
+            let bind = channel.queue_bind(
+                name.clone(),
+                exchange,
+                key,
+                QueueBindOptions::default(),
+                FieldTable::default(),
+            );
+            bind.await.map_err(|error| cannot(&action, error))?;
+        }
+        Ok(state)
+    }
+
+    pub(crate) fn has_argument(&self, name: &str) -> bool {
+        self.arguments.contains_key(name)
+    }
+
+    pub(crate) fn short_name(&self) -> Result<ShortString> {
+        if self.name.is_empty() {
+            // The server would create another queue for each connection.
+            return Err(self.invalid("give it a name"));
+        }
+        short("the name of the queue", &self.name)
+    }
+
+    fn all_arguments(&self) -> Result<FieldTable> {
+        let mut all = FieldTable::default();
+        match self.kind {
+            Kind::Quorum => {
+                all.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+                all.insert("x-delivery-limit".into(), DELIVERY_LIMIT.into());
+            }
+            Kind::Classic => {
+                all.insert("x-queue-type".into(), AMQPValue::LongString("classic".into()));
+            }
+            Kind::Unknown => {}
+        }
+        for (name, value) in &self.arguments {
+            if self.is_existing || all.contains_key(name) {
+                return Err(self.invalid(&format!("remove the argument {name}, which cannot be changed")));
+            }
+            all.insert(short("the name of an argument", name)?, value.clone());
+        }
+        Ok(all)
+    }
+
+    fn invalid(&self, advice: &str) -> Error {
+        Error::new(
+            ErrorKind::InvalidInput,
+            format!("cannot declare the queue {:?}; {advice}", self.name),
+        )
+    }
+}

@@ -1,0 +1,100 @@
+//! [`Visibility`]: joins the extensions and nacks of single messages into batches.
+
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Error, ErrorKind, Result};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use super::receipt::Receipt;
+use crate::connection::queue::Queue;
+
+/// How long a change waits for others. The consumer asks for all of them at the same time.
+const LINGER: Duration = Duration::from_millis(2);
+
+/// The shortest time between two equal warnings.
+const WARNING_PAUSE: Duration = Duration::from_mins(10);
+
+type Change = ((Receipt, Duration), oneshot::Sender<Result<()>>);
+
+pub(crate) struct Visibility {
+    queue: Arc<Queue>,
+    waiting: Arc<Mutex<Vec<Change>>>,
+    denied: Warning,
+    used_up: Warning,
+}
+
+impl Visibility {
+    pub(crate) fn new(queue: Arc<Queue>) -> Self {
+        Self {
+            queue,
+            waiting: Arc::default(),
+            denied: Warning::default(),
+            used_up: Warning::default(),
+        }
+    }
+
+    /// Hides a message for `time` from now on. The request is also sent if the future is dropped.
+    pub(crate) async fn change(&self, receipt: &Receipt, time: Duration) -> Result<()> {
+        let (sender, result) = oneshot::channel();
+        let is_first = {
+            let mut waiting = self.waiting.lock();
+            waiting.push(((receipt.clone(), time), sender));
+            waiting.len() == 1
+        };
+        if is_first {
+            tokio::spawn(send(Arc::clone(&self.queue), Arc::clone(&self.waiting)));
+        }
+        let cancelled = |_| Err(Error::new(ErrorKind::Unavailable, "the request to SQS was cancelled"));
+        result.await.unwrap_or_else(cancelled)
+    }
+
+    /// Like [`change`](Self::change), but warns of failures that will not pass. The consumer does not show them.
+    pub(crate) async fn extend(&self, receipt: &Receipt, time: Duration) -> Result<()> {
+        let queue = self.queue.name();
+        if receipt.hiding_left().is_zero() {
+            let text = "a message has waited for 12 hours, and SQS hides none for longer; it will deliver it again, which \
+                        counts as a receive";
+            if self.used_up.is_due() {
+                tracing::warn!(queue, "{text}");
+            }
+            return Err(Error::new(ErrorKind::Unavailable, text));
+        }
+        self.change(receipt, time).await.inspect_err(|error| {
+            if error.kind() == ErrorKind::Denied && self.denied.is_due() {
+                let error = format!("{error:#}");
+                tracing::warn!(
+                    queue,
+                    error,
+                    "cannot keep messages hidden, so SQS will deliver them again"
+                );
+            }
+        })
+    }
+}
+
+async fn send(queue: Arc<Queue>, waiting: Arc<Mutex<Vec<Change>>>) {
+    sleep(LINGER).await;
+    let (changes, senders): (Vec<_>, Vec<_>) = mem::take(&mut *waiting.lock()).into_iter().unzip();
+    for (sender, result) in senders.into_iter().zip(queue.hide(&changes).await) {
+        let _ = sender.send(result);
+    }
+}
+
+/// When a warning was last logged.
+#[derive(Default)]
+struct Warning(Mutex<Option<Instant>>);
+
+impl Warning {
+    fn is_due(&self) -> bool {
+        let mut logged_at = self.0.lock();
+        let is_due = logged_at.is_none_or(|at| at.elapsed() >= WARNING_PAUSE);
+        if is_due {
+            *logged_at = Some(Instant::now());
+        }
+        is_due
+    }
+}
