@@ -3,8 +3,6 @@
 use inbox_core::{Error, ErrorKind};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
-use crate::delivery::assignment::PartitionName;
-
 /// An error of a consumer.
 #[derive(Debug)]
 pub(crate) enum Failure {
@@ -143,7 +141,7 @@ pub(crate) fn of_commit(error: KafkaError) -> Error {
 
 /// Never [`Denied`](ErrorKind::Denied), which would end the checkpoints for good. Reading needs only the permissions of the
 /// consumer, which waits for their repair too.
-pub(crate) fn of_reader(error: KafkaError, partition: &PartitionName, reason: Option<String>) -> Error {
+pub(crate) fn of_reader(error: KafkaError, partition: &str, reason: Option<String>) -> Error {
     let remedy = match code_of(&error) {
         _ if lacks_permission(&error) => "give the user the permission `Read` on the topics and the group",
         Code::BadCompression | Code::BadMessage | Code::NotImplemented => {
@@ -151,9 +149,8 @@ pub(crate) fn of_reader(error: KafkaError, partition: &PartitionName, reason: Op
         }
         _ => "if this lasts, check the topic and the cluster",
     };
-    let PartitionName { topic, number, .. } = partition;
     let reason = reason.unwrap_or_else(|| error.to_string());
-    let text = format!("cannot read {topic}/{number} from Kafka again: {reason}; {remedy}");
+    let text = format!("cannot read {partition} from Kafka again: {reason}; {remedy}");
     Error::new(ErrorKind::Unavailable, text).with_source(error)
 }
 

@@ -1,38 +1,13 @@
-//! Converts JetStream messages.
+//! How a message of the inbox looks in JetStream.
 
-use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use async_nats::jetstream::stream::RawMessage;
-use async_nats::{Client, HeaderMap, HeaderName, jetstream};
+use async_nats::{HeaderMap, HeaderName};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use inbox_consumer::{Fetched, IdSource};
 use inbox_core::{Headers, Message};
-
-use crate::delivery::receipt::Receipt;
-
-/// Converts a delivery. Returns `None` if the message is not from a stream.
-pub(crate) fn convert(
-    delivery: &jetstream::Message,
-    ids: &IdSource,
-    client: &OnceLock<Arc<Client>>,
-) -> Option<Fetched<Receipt>> {
-    let info = delivery.info().ok()?;
-    let receipt = Receipt {
-        client: Arc::clone(client.get_or_init(|| Arc::new(delivery.context.client()))),
-        reply: delivery.reply.clone()?,
-        position: info.stream_sequence,
-        delivery: info.consumer_sequence,
-    };
-    let mut message = located(delivery.payload.to_vec(), info.stream, info.stream_sequence);
-    message.subject = delivery.subject.as_str().into();
-    message.headers = delivery.headers.as_ref().map(headers).unwrap_or_default();
-    message.published_at = Some(SystemTime::from(info.published));
-    let mut fetched = ids.identify(message, receipt);
-    fetched.deliveries = u32::try_from(info.delivered).unwrap_or(u32::MAX);
-    Some(fetched)
-}
 
 /// Converts a message that was read from a stream, to the same as its delivery. Returns `None` if it cannot be delivered,
 /// because async-nats refuses its headers.
@@ -46,7 +21,8 @@ pub(crate) fn convert_stored(stored: &RawMessage, stream: &str, ids: &IdSource) 
     Some(ids.identify(message, stored.sequence))
 }
 
-fn located(payload: Vec<u8>, stream: &str, position: u64) -> Message {
+/// Creates a message without an id, whose origin is this position of a stream.
+pub(crate) fn located(payload: Vec<u8>, stream: &str, position: u64) -> Message {
     let mut message = IdSource::unidentified(payload);
     message.origin = [stream, "/", itoa::Buffer::new().format(position)].concat();
     message
@@ -65,7 +41,7 @@ fn parse_headers(block: &[u8]) -> Option<HeaderMap> {
     Some(parsed)
 }
 
-fn headers(original: &HeaderMap) -> Headers {
+pub(crate) fn headers(original: &HeaderMap) -> Headers {
     // async-nats preserves the order of one header's values, but not the order of the headers.
     let mut sorted: Vec<_> = original.iter().collect();
     sorted.sort_unstable_by_key(|(name, _)| AsRef::<str>::as_ref(*name));

@@ -49,6 +49,11 @@ impl PartitionName {
         Self { topic, number, text }
     }
 
+    /// Returns a name such as `orders/3`.
+    pub(crate) fn as_str(&self) -> &str {
+        &self.text
+    }
+
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (topic, number) = text.split_once('/')?;
         check_topic(topic).ok()?;

@@ -1,4 +1,5 @@
-//! The client's callbacks: rebalances, tokens, errors and logs. They run on the thread that polls.
+//! [`Member`]: the callbacks of a consumer's clients, for rebalances, tokens, errors and logs. They run on the thread
+//! that polls.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -12,51 +13,8 @@ use rdkafka::{ClientContext, TopicPartitionList};
 
 use super::offsets;
 use super::state::{Phase, Shared};
+use crate::connection::logs::log;
 use crate::connection::oauth::Tokens;
-use crate::error::ClientError;
-
-/// Passes the client's logs to `tracing`.
-fn log(level: RDKafkaLogLevel, facility: &str, text: &str) {
-    match level {
-        RDKafkaLogLevel::Debug => tracing::debug!(target: "librdkafka", facility, "{text}"),
-        RDKafkaLogLevel::Info | RDKafkaLogLevel::Notice => tracing::info!(target: "librdkafka", facility, "{text}"),
-        _ => tracing::warn!(target: "librdkafka", facility, "{text}"),
-    }
-}
-
-/// The callbacks of a publisher's clients.
-#[derive(Clone)]
-pub(crate) struct Sender {
-    tokens: Tokens,
-    /// Explains why messages time out. A confirmation removes it.
-    pub(crate) last_error: Arc<Mutex<Option<ClientError>>>,
-}
-
-impl Sender {
-    pub(crate) fn new(tokens: Tokens) -> Self {
-        let last_error = Arc::default();
-        Self { tokens, last_error }
-    }
-}
-
-impl ClientContext for Sender {
-    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
-
-    fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
-        log(level, facility, text);
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        tracing::warn!(target: "librdkafka", %error, "{reason}");
-        if let Some(error) = ClientError::new(&error, reason) {
-            *self.last_error.lock() = Some(error);
-        }
-    }
-
-    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
-        self.tokens.next()
-    }
-}
 
 /// The callbacks of a member of a consumer group.
 pub(crate) struct Member {

@@ -110,7 +110,7 @@ impl Login {
         (client.leaders(&query.partition.topic, TIMEOUT))
             .and_then(|leaders| leaders.find(query))
             .and_then(|()| Ok(client.read(&[query], TIMEOUT)?.remove(0)))
-            .map_err(|error| error::of_reader(error, &query.partition, client.last_reason()))
+            .map_err(|error| error::of_reader(error, query.partition.as_str(), client.last_reason()))
     }
 
     fn ready<'c>(&self, client: &'c mut Option<Client>) -> Result<&'c mut Client> {

@@ -1,5 +1,7 @@
 //! [`KafkaPublisher`], the [`Publisher`] for Kafka.
 
+mod context;
+
 use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,9 +17,9 @@ use rdkafka::producer::{DeliveryFuture, FutureProducer, Producer as _};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
+use self::context::Sender;
 use crate::connection::oauth::{Token, Tokens};
 use crate::connection::openssl::init_openssl;
-use crate::fetch::member::Sender;
 use crate::message::outgoing;
 use crate::{error, settings};
 

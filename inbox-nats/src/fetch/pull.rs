@@ -18,9 +18,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::replies::Replies;
 use super::stream_end::EndCheck;
 use crate::connection::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK, is_cut_off};
+use crate::delivery::convert::convert;
 use crate::delivery::numbers::Deliveries;
 use crate::delivery::receipt::{REPLY, Receipt};
-use crate::message::convert;
 use crate::settings;
 use crate::settings::streams::Streams;
 

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use aws_sdk_sqs::config::timeout::TimeoutConfig;
 use aws_sdk_sqs::types::{
-    BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry, DeleteMessageBatchRequestEntry, Message,
-    MessageSystemAttributeName, QueueAttributeName,
+    BatchResultErrorEntry, DeleteMessageBatchRequestEntry, Message, MessageSystemAttributeName, QueueAttributeName,
 };
 use aws_sdk_sqs::{Client, Config};
 use futures_util::{StreamExt, stream};
@@ -17,7 +16,6 @@ use tokio::time::Instant;
 
 use super::region;
 use super::retries::{self, BatchResult};
-use crate::delivery::receipt::Receipt;
 use crate::error::{Cause, Failure, TIME_LIMIT, answer, by_entry};
 
 /// The most messages in one request.
@@ -74,8 +72,8 @@ pub(crate) fn is_fifo(name: &str) -> bool {
 }
 
 pub(crate) struct Queue {
-    client: Client,
-    url: QueueUrl,
+    pub(crate) client: Client,
+    pub(crate) url: QueueUrl,
     /// When the latest request ended, if it worked.
     answered_at: Mutex<Option<Instant>>,
     /// A handle from the latest delete, if SQS has refused or missed that whole request.
@@ -155,31 +153,6 @@ impl Queue {
         Ok(by_entry(handles.len(), successful, failures(&deleted.failed)))
     }
 
-    /// Hides each message for its time from now on, or for as long as SQS still allows. Returns one result per message.
-    pub(crate) async fn hide(&self, changes: &[(Receipt, Duration)]) -> Vec<Result<()>> {
-        let batches = changes.chunks(BATCH).map(|batch| {
-            let action = "change the visibility of a message in";
-            let fail = |failure| self.cannot(action, "sqs:ChangeMessageVisibility", failure);
-            let request = retries::batch(batch, |changes| self.hide_batch(changes));
-            each_result(batch.len(), request, fail)
-        });
-        in_parallel(batches.collect()).await
-    }
-
-    async fn hide_batch(&self, changes: Vec<(Receipt, Duration)>) -> BatchResult {
-        let mut request = (self.client.change_message_visibility_batch()).queue_url(self.url.as_str());
-        for (position, (receipt, time)) in changes.iter().enumerate() {
-            let entry = ChangeMessageVisibilityBatchRequestEntry::builder()
-                .id(position.to_string())
-                .receipt_handle(receipt.handle())
-                .visibility_timeout(seconds(receipt.hiding_left().min(*time)));
-            request = request.entries(entry.build().map_err(Failure::other)?);
-        }
-        let hidden = self.note(answer(TIME_LIMIT, request.send()).await)?;
-        let successful = hidden.successful.iter().map(|entry| &*entry.id);
-        Ok(by_entry(changes.len(), successful, failures(&hidden.failed)))
-    }
-
     /// Returns the queue's settings, or `None` if the client may not read them.
     pub(crate) async fn settings(&self) -> Result<Option<HashMap<QueueAttributeName, String>>> {
         // Not by name, because a standard queue refuses the names of a FIFO queue's settings.
@@ -214,12 +187,12 @@ impl Queue {
         self.settings().await.map(drop)
     }
 
-    fn note<T>(&self, answer: Result<T, Failure>) -> Result<T, Failure> {
+    pub(crate) fn note<T>(&self, answer: Result<T, Failure>) -> Result<T, Failure> {
         *self.answered_at.lock() = answer.is_ok().then(Instant::now);
         answer
     }
 
-    fn cannot(&self, action: &str, permission: &str, failure: Failure) -> Error {
+    pub(crate) fn cannot(&self, action: &str, permission: &str, failure: Failure) -> Error {
         failure.cannot(&format!("{action} the queue {}", self.name()), permission)
     }
 }
@@ -234,7 +207,7 @@ pub(crate) fn failures(failed: &[BatchResultErrorEntry]) -> impl Iterator<Item =
 }
 
 /// Gives each entry of a batch its own result, or that of the request if it has failed as a whole.
-async fn each_result(
+pub(crate) async fn each_result(
     count: usize,
     request: impl Future<Output = BatchResult>,
     fail: impl Fn(Failure) -> Error,

@@ -4,13 +4,16 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_sdk_sqs::types::ChangeMessageVisibilityBatchRequestEntry;
 use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::receipt::Receipt;
-use crate::connection::queue::Queue;
+use crate::connection::queue::{BATCH, Queue, each_result, failures, in_parallel, seconds};
+use crate::connection::retries::{self, BatchResult};
+use crate::error::{Failure, TIME_LIMIT, answer, by_entry};
 
 /// How long a change waits for others. The consumer asks for all of them at the same time.
 const LINGER: Duration = Duration::from_millis(2);
@@ -73,6 +76,33 @@ impl Visibility {
                 );
             }
         })
+    }
+}
+
+impl Queue {
+    /// Hides each message for its time from now on, or for as long as SQS still allows. Returns one result per message.
+    pub(crate) async fn hide(&self, changes: &[(Receipt, Duration)]) -> Vec<Result<()>> {
+        let batches = changes.chunks(BATCH).map(|batch| {
+            let action = "change the visibility of a message in";
+            let fail = |failure| self.cannot(action, "sqs:ChangeMessageVisibility", failure);
+            let request = retries::batch(batch, |changes| self.hide_batch(changes));
+            each_result(batch.len(), request, fail)
+        });
+        in_parallel(batches.collect()).await
+    }
+
+    async fn hide_batch(&self, changes: Vec<(Receipt, Duration)>) -> BatchResult {
+        let mut request = (self.client.change_message_visibility_batch()).queue_url(self.url.as_str());
+        for (position, (receipt, time)) in changes.iter().enumerate() {
+            let entry = ChangeMessageVisibilityBatchRequestEntry::builder()
+                .id(position.to_string())
+                .receipt_handle(receipt.handle())
+                .visibility_timeout(seconds(receipt.hiding_left().min(*time)));
+            request = request.entries(entry.build().map_err(Failure::other)?);
+        }
+        let hidden = self.note(answer(TIME_LIMIT, request.send()).await)?;
+        let successful = hidden.successful.iter().map(|entry| &*entry.id);
+        Ok(by_entry(changes.len(), successful, failures(&hidden.failed)))
     }
 }
 

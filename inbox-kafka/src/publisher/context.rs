@@ -1,0 +1,48 @@
+//! [`Sender`]: the callbacks of a publisher's clients, for tokens, errors and logs.
+
+use std::error::Error;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rdkafka::ClientContext;
+use rdkafka::client::OAuthToken;
+use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::error::KafkaError;
+
+use crate::connection::logs::log;
+use crate::connection::oauth::Tokens;
+use crate::error::ClientError;
+
+/// The callbacks of a publisher's clients.
+#[derive(Clone)]
+pub(crate) struct Sender {
+    tokens: Tokens,
+    /// Explains why messages time out. A confirmation removes it.
+    pub(crate) last_error: Arc<Mutex<Option<ClientError>>>,
+}
+
+impl Sender {
+    pub(crate) fn new(tokens: Tokens) -> Self {
+        let last_error = Arc::default();
+        Self { tokens, last_error }
+    }
+}
+
+impl ClientContext for Sender {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
+        log(level, facility, text);
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        tracing::warn!(target: "librdkafka", %error, "{reason}");
+        if let Some(error) = ClientError::new(&error, reason) {
+            *self.last_error.lock() = Some(error);
+        }
+    }
+
+    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
+        self.tokens.next()
+    }
+}
