@@ -1,4 +1,4 @@
-//! [`Outcome`], the result of processing a message.
+//! [`Outcome`], the result of processing a message, which says whether the message may be acknowledged.
 
 use crate::claim::{InFlight, Processed};
 

@@ -112,7 +112,7 @@ impl RabbitMq {
             let text = "messages in RabbitMQ have no position; take their ids from a property, a header or the payload";
             return Err(Error::new(ErrorKind::InvalidInput, text));
         }
-        // The server may limit the connections.
+        // Close the spare connection first, because the server may limit their number.
         *self.spare.lock() = None;
         let was_standing_by = matches!(state, State::StandingBy(_));
         let standby = match state {

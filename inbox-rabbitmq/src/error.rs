@@ -16,7 +16,7 @@ pub(crate) const PRECONDITION_FAILED: u16 = 406;
 const NOT_ALLOWED: u16 = 530;
 
 /// The time limit for a few requests to the server.
-const REPLY: Duration = Duration::from_secs(20);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn reply_code(error: &lapin::Error) -> Option<u16> {
     match error.kind() {
@@ -68,7 +68,7 @@ pub(crate) fn silent() -> Error {
 }
 
 pub(crate) async fn within_time<T>(requests: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout(REPLY, requests).await.unwrap_or_else(|_| Err(silent()))
+    timeout(REPLY_TIMEOUT, requests).await.unwrap_or_else(|_| Err(silent()))
 }
 
 /// Converts a name. The client's own conversion panics if it is too long.

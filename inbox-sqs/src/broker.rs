@@ -163,7 +163,7 @@ impl Broker for Sqs {
         Some(self.ids.clone())
     }
 
-    /// Not the URL, because one queue has several.
+    /// Names the queue instead of its URL, because one queue has several URLs.
     fn source(&self) -> Option<String> {
         Some(format!("SQS queue {:?}", self.queue.name()))
     }

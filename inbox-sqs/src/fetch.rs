@@ -35,15 +35,16 @@ const SHORT_WAIT: Duration = Duration::from_secs(1);
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 
 /// How long a fetch collects answers from a backlog. With one answer per fetch, each transaction would have ten messages.
-const GATHERING: Duration = Duration::from_millis(30);
+const GATHER_TIME: Duration = Duration::from_millis(30);
 
 pub(crate) struct Polls {
-    shared: Arc<Shared>,
-    /// Dropping them ends them.
+    receiver: Arc<Receiver>,
+    /// The open polls, and the task that keeps messages hidden. Dropping the set ends them.
     tasks: Mutex<JoinSet<()>>,
 }
 
-struct Shared {
+/// What the tasks of the polls share with the fetches.
+struct Receiver {
     queue: Arc<Queue>,
     visibility: Arc<Visibility>,
     receipts: Receipts,
@@ -81,7 +82,7 @@ struct Poll {
 
 impl Polls {
     pub(crate) fn new(queue: Arc<Queue>, visibility: Arc<Visibility>) -> Self {
-        let shared = Shared {
+        let receiver = Receiver {
             queue,
             visibility,
             receipts: Receipts::default(),
@@ -89,7 +90,7 @@ impl Polls {
             answered: Notify::new(),
         };
         Self {
-            shared: Arc::new(shared),
+            receiver: Arc::new(receiver),
             tasks: Mutex::default(),
         }
     }
@@ -97,11 +98,11 @@ impl Polls {
     /// Waits briefly for messages, which are hidden for `hiding`. Cancel safe.
     pub(crate) async fn fetch(&self, limit: FetchLimit, hiding: Duration) -> Result<Vec<Delivery>> {
         let deadline = Instant::now() + FETCH_WAIT;
-        let _ = timeout(GATHERING, self.gather(limit, hiding)).await;
+        let _ = timeout(GATHER_TIME, self.gather(limit, hiding)).await;
         loop {
-            let answered = self.shared.answered.notified();
+            let answered = self.receiver.answered.notified();
             let is_late = Instant::now() >= deadline;
-            if let Some(result) = self.shared.state.lock().result(limit, is_late) {
+            if let Some(result) = self.receiver.state.lock().result(limit, is_late) {
                 return result;
             }
             if is_late {
@@ -115,9 +116,9 @@ impl Polls {
     /// Begins polls, and replaces them for as long as the queue has a backlog and the limit has room.
     async fn gather(&self, limit: FetchLimit, hiding: Duration) {
         loop {
-            let answered = self.shared.answered.notified();
+            let answered = self.receiver.answered.notified();
             self.begin(limit, hiding);
-            if !self.shared.state.lock().expects_more(limit) {
+            if !self.receiver.state.lock().expects_more(limit) {
                 return;
             }
             answered.await;
@@ -127,19 +128,19 @@ impl Polls {
     fn begin(&self, limit: FetchLimit, hiding: Duration) {
         let mut tasks = self.tasks.lock();
         if tasks.is_empty() {
-            tasks.spawn(Arc::clone(&self.shared).keep_hiding(hiding));
+            tasks.spawn(Arc::clone(&self.receiver).keep_hiding(hiding));
         }
         while tasks.try_join_next().is_some() {}
-        let mut state = self.shared.state.lock();
-        while let Some(poll) = state.next_poll(limit, self.shared.receipts.any()) {
+        let mut state = self.receiver.state.lock();
+        while let Some(poll) = state.next_poll(limit, self.receiver.receipts.any()) {
             state.open.push(poll);
-            tasks.spawn(Arc::clone(&self.shared).poll(poll, hiding));
+            tasks.spawn(Arc::clone(&self.receiver).poll(poll, hiding));
         }
     }
 
     /// Ends the polls, and returns the messages that no fetch has taken to the queue.
     pub(crate) async fn close(&self) -> Result<()> {
-        let Shared { state, answered, .. } = &*self.shared;
+        let Receiver { state, answered, .. } = &*self.receiver;
         let short_polls = async {
             loop {
                 let answered = answered.notified();
@@ -155,14 +156,14 @@ impl Polls {
         let arrived = std::mem::take(&mut *state.lock()).arrived;
         let changes = arrived.into_iter().map(|delivery| (delivery.receipt, Duration::ZERO));
         let changes: Vec<_> = changes.collect();
-        self.shared.queue.hide(&changes).await.into_iter().collect()
+        self.receiver.queue.hide(&changes).await.into_iter().collect()
     }
 }
 
-impl Shared {
+impl Receiver {
     async fn poll(self: Arc<Self>, poll: Poll, hiding: Duration) {
         let asked_at = Instant::now();
-        // Otherwise, the poll would count as open for ever. The client runs the application's code, such as for credentials.
+        // Catch a panic, or the poll would count as open for ever. The client runs the application's code, such as for credentials.
         let received = AssertUnwindSafe(self.queue.receive(poll.count, poll.wait, hiding)).catch_unwind();
         let panicked = |_| Err(Error::new(ErrorKind::Unavailable, "the client of SQS has panicked"));
         let answer = received.await.unwrap_or_else(panicked).map(|messages| {
@@ -178,7 +179,7 @@ impl Shared {
 
     /// Extends the messages that the consumer does not know yet, in an endless loop.
     async fn keep_hiding(self: Arc<Self>, hiding: Duration) {
-        // Often enough that a message has time left for the consumer's first extension.
+        // Extend often enough that a message has time left for the consumer's first extension.
         let pause = hiding / 4;
         sleep(pause).await;
         loop {

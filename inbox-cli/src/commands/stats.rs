@@ -86,7 +86,7 @@ pub(crate) async fn stats<S: Store>(session: &Session<S>, options: &Stats) -> Re
             }
             // If the terminal wrapped a line, the next refresh could not replace it.
             Ok(stats) if options.watch => {
-                // A command that is cut would reach other data.
+                // Omit hints that do not fit: a truncated command could name another store or group.
                 let hints: String = hints(session, &stats).filter(|hint| fit(hint) == *hint).collect();
                 fit(&text(&stats)) + &hints
             }

@@ -86,7 +86,7 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
 /// Waits until the store of a shard answers and passes all checks, and makes it available.
 pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], position: usize) -> Result<()> {
     let shard @ Shard { inbox, health, .. } = &parts.shards[position];
-    health.ask(|| probe_for_start(inbox)).await?;
+    health.retry(|| probe_for_start(inbox)).await?;
     try_claims(shard, &parts.options).await?;
     for extension in extensions {
         extension.check_shard(parts, position).await?;
@@ -113,12 +113,12 @@ async fn try_claims(shard: &Shard, options: &Options) -> Result<()> {
     let Shard { inbox, health, .. } = shard;
     let plain = || with_store_timeout(inbox, try_rollback(inbox.store(), inbox.group()));
     if options.comparison != Comparison::Warn || options.sources == Sources::Store {
-        return health.ask(plain).await;
+        return health.retry(plain).await;
     }
     let with_fingerprint = || with_store_timeout(inbox, try_rollback_with_fingerprint(inbox.store(), inbox.group()));
-    match health.ask(with_fingerprint).await {
+    match health.retry(with_fingerprint).await {
         Err(refusal) if health.ends_run(&refusal) => {
-            health.ask(plain).await?;
+            health.retry(plain).await?;
             shard.reused_ids.turn_off(inbox.group(), &refusal);
             Ok(())
         }

@@ -111,11 +111,11 @@ impl Extension for IdGuard {
     async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
         let shard @ Shard { inbox, health, .. } = &parts.shards[position];
         if let GroupUse::Outbox(follow_ups) = parts.options.group {
-            return health.ask(|| check_relay(inbox, follow_ups)).await;
+            return health.retry(|| check_relay(inbox, follow_ups)).await;
         }
         match &self.ids {
-            Some(Ids::Unordered) => health.ask(|| check_unordered(inbox)).await,
-            Some(Ids::Ordered(ids)) => health.ask(|| self.check_ordered(parts, shard, ids)).await,
+            Some(Ids::Unordered) => health.retry(|| check_unordered(inbox)).await,
+            Some(Ids::Ordered(ids)) => health.retry(|| self.check_ordered(parts, shard, ids)).await,
             None => Ok(()),
         }
     }

@@ -66,13 +66,13 @@ impl Extension for KeepRecords {
             return Ok(());
         };
         if !expires_records(parts, position) {
-            return shard.health.ask(|| keep(&retention)).await;
+            return shard.health.retry(|| keep(&retention)).await;
         }
         let keep_twice = || async {
             let (first, other) = select(keep(&retention), keep(&retention)).await.into_inner();
             first.map(|()| other)
         };
-        let other = shard.health.ask(keep_twice).await?;
+        let other = shard.health.retry(keep_twice).await?;
         *self.unfinished[position].lock() = Some(other);
         Ok(())
     }

@@ -32,8 +32,8 @@ impl Extension for OutboxGuard {
     async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
         let Shard { inbox, health, .. } = &parts.shards[position];
         match parts.options.group {
-            GroupUse::Outbox(_) => health.ask(|| mark_group_unless_full(inbox)).await,
-            GroupUse::Handlers => health.ask(|| refuse_group(inbox)).await,
+            GroupUse::Outbox(_) => health.retry(|| mark_group_unless_full(inbox)).await,
+            GroupUse::Handlers => health.retry(|| refuse_group(inbox)).await,
         }
     }
 }

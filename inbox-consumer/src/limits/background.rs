@@ -54,7 +54,7 @@ impl Extension for LimitTasks {
 
     async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
         match &self.limits {
-            Some(limits) if position == 0 => parts.shards[0].health.ask(|| limits.check()).await,
+            Some(limits) if position == 0 => parts.shards[0].health.retry(|| limits.check()).await,
             _ => Ok(()),
         }
     }

@@ -14,7 +14,7 @@ use inbox_core::store::internal::cut_error;
 use tokio::time::Instant;
 
 /// A family fails if this many of its members have failed since any has worked.
-const MANY: usize = 32;
+const FAILURE_THRESHOLD: usize = 32;
 
 /// A family is forgotten if none of its calls has failed for this long.
 const MEMORY: Duration = Duration::from_secs(30);
@@ -34,7 +34,7 @@ enum Name {
 }
 
 struct Failures {
-    /// At most [`MANY`].
+    /// At most [`FAILURE_THRESHOLD`].
     members: HashSet<String>,
     latest: Instant,
     /// Set if the family fails.
@@ -86,10 +86,10 @@ impl Families {
                 reason: None,
             });
             failures.latest = now;
-            if failures.members.len() < MANY {
+            if failures.members.len() < FAILURE_THRESHOLD {
                 failures.members.insert(member);
             }
-            if failures.members.len() == MANY {
+            if failures.members.len() == FAILURE_THRESHOLD {
                 failures.reason = Some(cut_error(&format!("many similar subjects fail: {reason}")).into());
             }
         }

@@ -63,7 +63,7 @@ impl Outcomes {
             let confirmed = leases(&self.confirmed);
             shard
                 .health
-                .ask(|| for_consumers::finish(&shard.inbox, &confirmed))
+                .retry(|| for_consumers::finish(&shard.inbox, &confirmed))
                 .await?;
         }
         let mut results = Results::new(parts, shard);
@@ -77,7 +77,7 @@ impl Outcomes {
         for (reason, jobs) in self.postponed {
             let (leases, delay) = (leases(&jobs), destinations.lock().delay(jobs.len(), Instant::now()));
             let postpone = || for_consumers::postpone(&shard.inbox, &leases, &reason, delay);
-            shard.health.ask(postpone).await?;
+            shard.health.retry(postpone).await?;
             for lease in leases {
                 shard.leases.forget(lease);
             }

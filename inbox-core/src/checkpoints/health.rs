@@ -11,25 +11,25 @@ use crate::store::InboxStore;
 use crate::store::types::Health;
 
 /// `check` and purges report an unfinished checkpoint that nobody has continued for this long.
-const NEGLECTED: Duration = Duration::from_secs(24 * 60 * 60);
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
-const NEGLECT_REMEDY: &str = "start its consumer, and let it catch up. If you will not read this partition again, run \
+const ABANDONED_REMEDY: &str = "start its consumer, and let it catch up. If you will not read this partition again, run \
                               `inbox checkpoints release` with this `--group`";
 
 impl<S: InboxStore> Inbox<S> {
-    /// Says why a group's records pile up. The purge itself reports a store that fails.
-    pub(crate) async fn warn_of_neglect(&self, group: &ConsumerGroup) {
+    /// Warns if an abandoned checkpoint makes a group's records pile up. It ignores errors, which the purge itself reports.
+    pub(crate) async fn warn_of_abandoned_checkpoint(&self, group: &ConsumerGroup) {
         let shards = Shards::of(self.store());
-        if let Some(neglect) = neglect(&shards.tables(group).await.unwrap_or_default(), group) {
-            tracing::warn!(%group, "{neglect}; {NEGLECT_REMEDY}");
+        if let Some(problem) = describe_abandoned(&shards.tables(group).await.unwrap_or_default(), group) {
+            tracing::warn!(%group, "{problem}; {ABANDONED_REMEDY}");
         }
     }
 }
 
 /// Adds what the checkpoints of all shards say about a group's consumers to the result of a check.
 pub(crate) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, health: &mut Health) {
-    if let Some(neglect) = neglect(tables, group) {
-        health.warning(neglect, NEGLECT_REMEDY);
+    if let Some(problem) = describe_abandoned(tables, group) {
+        health.warning(problem, ABANDONED_REMEDY);
     }
     let mut sources = BTreeSet::new();
     for table in tables {
@@ -48,14 +48,14 @@ pub(crate) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, heal
     }
 }
 
-/// Describes the oldest checkpoint that purges wait for, if it is [`NEGLECTED`].
-fn neglect(tables: &[CheckpointTable<'_>], group: &ConsumerGroup) -> Option<String> {
+/// Describes the oldest checkpoint that purges wait for, if nobody has continued it for [`ABANDONED_AFTER`].
+fn describe_abandoned(tables: &[CheckpointTable<'_>], group: &ConsumerGroup) -> Option<String> {
     let awaited = tables
         .iter()
         .flat_map(|table| table.awaited().map(move |(_, one)| (table, one)));
     let (table, oldest) = awaited.min_by_key(|(_, one)| one.continued_at())?;
     let since = humantime::format_rfc3339_seconds(oldest.continued_at());
-    (table.age_of(oldest.continued_at()) > NEGLECTED).then(|| {
+    (table.age_of(oldest.continued_at()) > ABANDONED_AFTER).then(|| {
         format!(
             "purges keep all newer records of the group {group}, because no consumer has continued the unfinished checkpoint \
              of {} in {} since {since}",

@@ -111,7 +111,7 @@ async fn reset(shard: &dyn Checkpoints, group: &ConsumerGroup) -> Result<usize> 
     let Some(first) = read_table(shard, group).await? else {
         return Ok(0);
     };
-    // Later parts may be those of new checkpoints.
+    // List the parts now, because those that appear later may belong to new checkpoints, and must stay.
     let (parts, mut left) = (first.all_parts().await?, first.checkpoint_names());
     let count = left.len();
     for _ in 0..ATTEMPTS {

@@ -52,9 +52,9 @@ struct Row {
 /// What is missing in a checkpoint's row.
 #[derive(Serialize, Deserialize)]
 struct Index {
-    /// Without their ranges.
+    /// The former filters, without their ranges.
     former: Vec<FormerFilter>,
-    /// For each set of ranges, in the order of [`all_ranges`].
+    /// The pages of each set of ranges, in the order of [`all_ranges`].
     pages: Vec<Vec<(PartId, Range<u64>)>>,
 }
 
@@ -119,7 +119,7 @@ impl CheckpointParts {
                 id
             })
         };
-        // It changes each second, so it stays in the row.
+        // The last page changes each second, so it stays in the row instead of becoming a part.
         let last = checkpoint.finished.pages.pop();
         let pages = all_ranges(&mut checkpoint).map(|ranges| {
             let pages = mem::take(&mut ranges.pages).into_iter();
@@ -129,7 +129,7 @@ impl CheckpointParts {
         checkpoint.finished.pages.extend(last);
         let former = mem::take(&mut checkpoint.former);
         let text = to_json(&Index { former, pages })?;
-        // The text is ASCII.
+        // The text is ASCII, so a cut between any two bytes is valid.
         let pieces = text.as_bytes().chunks(LONGEST_PIECE).map(String::from_utf8_lossy);
         let index = pieces.map(|piece| Ok(part(to_json(&piece)?.into())));
         let root = Root {

@@ -102,7 +102,7 @@ impl Ranges {
                 }
             }
             if after != before {
-                // Evenly, so that each page has room for more.
+                // Fill the pages evenly, so that each has room for more ranges.
                 let length = after.len().div_ceil(after.len().div_ceil(PAGE).max(1)).max(1);
                 self.pages.splice(places, after.chunks(length).filter_map(Page::pack));
             }
@@ -151,7 +151,7 @@ impl FromIterator<Range<u64>> for Ranges {
 
 impl PartialEq for Ranges {
     fn eq(&self, other: &Self) -> bool {
-        // Most changes are at the end.
+        // Compare from the end, where most changes are.
         self.pages == other.pages || self.iter().rev().eq(other.iter().rev())
     }
 }
@@ -164,7 +164,7 @@ impl fmt::Debug for Ranges {
     }
 }
 
-/// As pairs of a start and an end.
+/// Writes the ranges as pairs of a start and an end.
 impl Serialize for Ranges {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let pairs: Vec<_> = self.iter().map(|range| (range.start, range.end)).collect();

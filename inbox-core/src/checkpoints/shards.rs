@@ -35,7 +35,7 @@ impl<'s> Shards<'s> {
     }
 }
 
-/// The table lacks the parts of large checkpoints.
+/// Reads a shard's table without the parts of large checkpoints. Returns `None` if the database keeps no checkpoints.
 pub(crate) async fn read_table<'s>(
     shard: &'s dyn Checkpoints,
     group: &'s ConsumerGroup,

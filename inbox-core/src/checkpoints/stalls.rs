@@ -12,17 +12,17 @@ use super::Checkpoint;
 /// A purge waits this many retentions for a checkpoint that does not advance.
 const RETENTIONS: u32 = 3;
 
-/// It waits at least this long, because a healthy checkpoint can rest for some seconds.
+/// A purge waits at least this long, because a healthy checkpoint can rest for some seconds.
 const SHORTEST_WAIT: Duration = Duration::from_secs(30);
 
-/// This keeps the notes small. Further checkpoints are counted when these are released.
-const MOST: usize = 300;
+/// The most stalls in the notes, which must stay small. Further checkpoints are counted when these are released.
+const MOST_STALLS: usize = 300;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Stalls {
     counted_at: Option<SystemTime>,
-    /// By the names of their rows.
+    /// The stalled checkpoints, by the names of their rows.
     rows: BTreeMap<String, Stall>,
 }
 
@@ -62,7 +62,7 @@ impl Clock {
         self.now.duration_since(checkpoint.continued_at()).unwrap_or_default()
     }
 
-    /// Also returns the position that purges wait for. They must wait for a message that the broker has no ack of.
+    /// Returns why a checkpoint may not advance, and the position that purges wait for. A message that the broker has no ack of is no obstacle, because purges must wait for it.
     pub(super) fn obstacle(self, checkpoint: &Checkpoint) -> Option<(Obstacle, u64)> {
         let waited_for = self.now.duration_since(checkpoint.purge_limit()?).unwrap_or_default();
         if waited_for <= 2 * heartbeat(self.checkpoints) {
@@ -92,7 +92,7 @@ impl Stalls {
         let stall = |(name, checkpoint): (&String, Checkpoint)| {
             let (obstacle, position) = clock.obstacle(&checkpoint)?;
             let earlier = self.rows.get(name).filter(|earlier| earlier.position == position);
-            // Its age says nothing more, because it may just have come from a backup.
+            // Count only the time that it takes to notice a missing consumer. The checkpoint's age proves no more, because it may just have come from a backup.
             let unnoticed = match obstacle {
                 Obstacle::NoConsumer => (2 * heartbeat(0)).min(at_work_for).as_secs(),
                 Obstacle::Gap | Obstacle::Survey => 0,
@@ -100,8 +100,8 @@ impl Stalls {
             let seconds = earlier.map_or(unnoticed, |earlier| earlier.seconds + added);
             Some((name.clone(), Stall { position, seconds }))
         };
-        self.rows = awaited.filter_map(stall).take(MOST).collect();
-        // The rest of a second counts the next time.
+        self.rows = awaited.filter_map(stall).take(MOST_STALLS).collect();
+        // Only whole seconds were added, so leave the fraction for the next count.
         let rest = Duration::new(0, since_count.unwrap_or_default().subsec_nanos());
         self.counted_at = (!self.rows.is_empty()).then(|| clock.now - rest);
     }

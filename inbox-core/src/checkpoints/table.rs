@@ -63,7 +63,7 @@ impl<'s> CheckpointTable<'s> {
                 return Ok(table);
             }
             let read = store.read_checkpoints(group, STATE).await?;
-            // Then the part was not replaced, and its checkpoint is damaged.
+            // If no row has changed, the missing part was not replaced: its checkpoint is damaged, and reading again is useless.
             if read.rows == table.read.rows {
                 return Ok(table);
             }
@@ -75,7 +75,7 @@ impl<'s> CheckpointTable<'s> {
         ))
     }
 
-    /// For callers that need no ranges.
+    /// Reads the table without the parts of large checkpoints, so their ranges are incomplete.
     pub(crate) async fn read_without_parts(store: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Result<Self> {
         let (read, parts) = (store.read_checkpoints(group, STATE).await?, CheckpointParts::default());
         Ok(Self {
@@ -86,7 +86,7 @@ impl<'s> CheckpointTable<'s> {
         })
     }
 
-    /// Finds the same among all rows of the group.
+    /// Like [`read_without_parts`](Self::read_without_parts), but takes the rows from a read of the whole group.
     pub(crate) fn within(store: &'s dyn Checkpoints, group: &'s ConsumerGroup, all: &CheckpointRows) -> Self {
         Self {
             store,
@@ -131,7 +131,7 @@ impl<'s> CheckpointTable<'s> {
         self.read.now
     }
 
-    /// Returns the same, unless it is simulated.
+    /// Returns the store's time at the read, unless that clock is simulated.
     pub(crate) fn real_time(&self) -> Option<SystemTime> {
         self.read.real_time()
     }
@@ -288,7 +288,7 @@ impl<'s> CheckpointTable<'s> {
     /// Notes how far a checkpoint has got, and deletes it.
     pub(crate) async fn reset(&mut self, name: String) -> Result<bool> {
         if let Ok(Some(checkpoint)) = self.parse::<Checkpoint>(&name) {
-            // The group may have got anywhere behind an open one.
+            // An open checkpoint does not show how far the group has got, so assume the furthest position.
             let reached = if checkpoint.is_open {
                 u64::MAX
             } else {

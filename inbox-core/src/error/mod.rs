@@ -1,4 +1,4 @@
-//! [`Error`] and [`ErrorKind`].
+//! [`Error`] and [`ErrorKind`], and what an error says about its message.
 
 mod delay;
 mod early_end;
@@ -277,11 +277,11 @@ impl Error {
     ///
     /// A text with more than 4,096 bytes is cut, and keeps its beginning, its root cause and its end. `{:#}` cuts nothing.
     pub fn details(&self) -> String {
-        self.cut(self.whole_details())
+        self.truncate(self.whole_details())
     }
 
     /// Limits the length of a text that contains this error with its causes.
-    pub(crate) fn cut(&self, text: String) -> String {
+    pub(crate) fn truncate(&self, text: String) -> String {
         if text.len() <= truncate::LONGEST {
             return text;
         }
@@ -311,16 +311,16 @@ pub(crate) fn chain<'e>(error: &'e (dyn StdError + 'static)) -> impl Iterator<It
 
 thread_local! {
     /// The kind of the last [`Error`] that was asked for its source.
-    static ASKED: Cell<Option<ErrorKind>> = const { Cell::new(None) };
+    static LAST_ASKED_KIND: Cell<Option<ErrorKind>> = const { Cell::new(None) };
 }
 
 /// Returns the kind of `error` if it is an [`Error`], or wraps one with `#[error(transparent)]`.
 ///
 /// Such a wrapper cannot be downcast, and leaves our error out of its causes. But it forwards the call of `source`.
 pub(crate) fn own_kind(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
-    ASKED.set(None);
+    LAST_ASKED_KIND.set(None);
     let _ = error.source();
-    ASKED.take()
+    LAST_ASKED_KIND.take()
 }
 
 /// Joins the messages of errors with colons. Skips a message that the previous one already contains.
@@ -380,7 +380,7 @@ impl fmt::Debug for Error {
 
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        ASKED.set(Some(self.kind));
+        LAST_ASKED_KIND.set(Some(self.kind));
         self.source.as_deref().map(|source| source as &(dyn StdError + 'static))
     }
 }

@@ -8,7 +8,7 @@ use super::markers;
 /// A text with more bytes is cut.
 pub(crate) const LONGEST: usize = 4_096;
 
-/// The bytes that are kept of each part. The rest of [`LONGEST`] is for the signs.
+/// The bytes that are kept of each part. The rest of [`LONGEST`] is for the markers.
 const BEGINNING: usize = 1_536;
 const ROOT_CAUSE: usize = 1_024;
 const END: usize = 768;
@@ -41,10 +41,10 @@ pub(crate) fn around_root_cause(text: &str, root: usize) -> String {
     } else {
         vec![part(text, 0..BEGINNING), part(text, root..root_end), end(text, END)]
     };
-    for sign in markers::OF_EFFECTS.into_iter().chain([markers::POISON]) {
-        if !parts.iter().any(|part| part.contains(sign)) && text.contains(sign) {
-            // Not at either end, because consumers read those too.
-            parts.insert(1, sign);
+    for marker in markers::OF_EFFECTS.into_iter().chain([markers::POISON]) {
+        if !parts.iter().any(|part| part.contains(marker)) && text.contains(marker) {
+            // Insert the marker after the first part, because consumers also read the beginning and the end of the text.
+            parts.insert(1, marker);
         }
     }
     parts.join(GAP)

@@ -81,7 +81,7 @@ impl<S: InboxStore> Inbox<S> {
 
     /// The consumer of a shard reads only that shard's row. The group is paused if any shard is.
     async fn set_paused(&self, pause: Pause, is_paused: bool) -> Result<bool> {
-        // This also fails if a shard is down, before any other has changed.
+        // Read all shards first, so that one which is down stops the call before any other has changed.
         let was_paused = self.read_pause(pause).await?.is_some();
         let (shards, mut has_changed) = (Shards::of(self.store()), false);
         for shard in shards.each() {

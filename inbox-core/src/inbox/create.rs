@@ -1,4 +1,4 @@
-//! Creating an inbox, and its options.
+//! Creates an inbox, and sets its options.
 
 use std::sync::Arc;
 use std::time::Duration;

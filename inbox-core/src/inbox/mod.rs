@@ -47,7 +47,9 @@ pub struct Inbox<S> {
     pub(crate) retry: RetryPolicy,
     pub(crate) time_limit: Duration,
     pub(crate) counters: Arc<Counters>,
+    /// Tells the consumers in this process about enqueued messages.
     pub(crate) wakeups: Arc<Wakeups>,
+    /// What else runs on the clones of this inbox, and on those for other groups.
     pub(crate) relatives: Arc<Relatives>,
 }
 

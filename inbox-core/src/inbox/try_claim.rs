@@ -1,13 +1,14 @@
-//! Claims in the caller's transaction.
+//! [`Inbox::try_claim`]: claims a message in a transaction that the application begins and commits itself.
 //!
-//! For a transaction that does not fit, the compiler often reports mismatched types, without the notes of [`ClaimIn`]. But it
-//! quotes the line with the method's name, so a comment there has the advice.
+//! The store decides whether the message is new. The inbox only compares the payload's fingerprint, and counts the answer.
 
 use super::Inbox;
 use crate::claim::{Claim, Processed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Delivery;
 use crate::store::{ClaimIn, InboxStore};
+
+// If a transaction has the wrong type, the compiler often omits the notes of `ClaimIn`. But it quotes the line with the method's name, so the comments on those lines have the advice.
 
 /// # Claims in your own transaction
 impl<S: InboxStore> Inbox<S> {

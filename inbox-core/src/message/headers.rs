@@ -38,7 +38,7 @@ impl Headers {
     /// Like [`push`](Self::push), but without a copy in between.
     pub fn append(&mut self, name: &str, value: &[u8]) {
         if self.is_empty() {
-            // Room for an id and a key.
+            // Reserve room for an id and a key, so that most messages need one allocation.
             self.0.reserve(112);
         }
         for field in [name.as_bytes(), value] {

@@ -1,4 +1,4 @@
-//! [`Message`], a message from any broker.
+//! [`Message`], a message from any broker, and the types that identify one.
 
 mod delivery;
 pub(crate) mod headers;

@@ -12,7 +12,7 @@ use crate::store::Pending;
 use crate::store::types::{PendingMessage, PendingState};
 
 /// The number of patterns to keep in memory, unless the caller asks for more.
-const PATTERNS: usize = 5_000;
+const MOST_PATTERNS: usize = 5_000;
 
 /// Dead letters with similar errors.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl<S: Pending> Inbox<S> {
     pub async fn group_errors(&self, filter: &PendingFilter, limit: usize) -> Result<ErrorGroups> {
         let (mut scan, mut tally, mut is_exact) = (self.scan(filter), Tally::default(), true);
         while let Some(pending) = scan.next().await? {
-            if tally.groups.len() > limit.max(PATTERNS) {
+            if tally.groups.len() > limit.max(MOST_PATTERNS) {
                 tally.drop_rare();
                 is_exact = false;
             }
@@ -120,7 +120,7 @@ impl Tally {
         self.total += 1;
     }
 
-    /// Takes one message from each group, which frequent errors survive (the algorithm of Misra and Gries).
+    /// Subtracts one message from each group, so that rare errors disappear and frequent ones stay (the algorithm of Misra and Gries).
     fn drop_rare(&mut self) {
         self.groups.retain(|_, group| {
             group.count -= 1;

@@ -9,7 +9,7 @@ use crate::store::types::PendingMessage;
 const LONGEST: usize = 300;
 
 /// Only this many bytes at each end of a line are read. Earlier versions have stored errors of any length.
-const READ: usize = 8_192;
+const BYTES_PER_END: usize = 8_192;
 
 /// After these words, a short number is a part of the cause.
 const BEFORE_CODES: [&str; 5] = ["http", "status", "code", "error", "errno"];
@@ -38,14 +38,17 @@ impl PendingMessage {
     }
 }
 
-/// The end closes the quote of a long value, and often names the cause.
+/// Cuts the middle out of a long line. Its end must stay, because that closes the quote of a long value, and often names the cause.
 fn both_ends(line: &str) -> Cow<'_, str> {
-    if line.len() <= 2 * READ {
+    if line.len() <= 2 * BYTES_PER_END {
         return line.into();
     }
-    [truncate::part(line, 0..READ), truncate::end(line, READ)]
-        .concat()
-        .into()
+    [
+        truncate::part(line, 0..BYTES_PER_END),
+        truncate::end(line, BYTES_PER_END),
+    ]
+    .concat()
+    .into()
 }
 
 fn ends_with_one_of(text: &str, words: &[&str]) -> bool {

@@ -78,9 +78,9 @@ impl<S: Pending> Inbox<S> {
     /// Returns the errors of [`Pending::find_pending`] and [`Pending::scan_pending`].
     pub async fn retry_outcome(&self, ids: &[MessageId]) -> Result<RetryOutcome> {
         /// Up to this number, looking messages up is cheaper than reading the whole group.
-        const FEW: usize = 100;
+        const MOST_LOOKUPS: usize = 100;
         let mut outcome = RetryOutcome::default();
-        if ids.len() <= FEW {
+        if ids.len() <= MOST_LOOKUPS {
             for id in ids {
                 if let Some(pending) = self.find_pending(*id).await? {
                     outcome.add(&pending);

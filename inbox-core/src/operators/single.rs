@@ -67,7 +67,7 @@ impl<S: Pending> Inbox<S> {
                            complete them by hand, and discard the message";
             return Err(Error::new(ErrorKind::InvalidInput, problem));
         }
-        // By its revision, because it may run and fail in another way meanwhile.
+        // Retry only this revision, because the message may run and fail with possible effects meanwhile.
         let changed = self
             .store
             .change_batch(self.group(), change, &[Revision::from(&pending)])

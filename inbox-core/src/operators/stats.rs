@@ -111,7 +111,7 @@ impl<S: Upkeep + Pending> Inbox<S> {
             })
             .await?;
         }
-        // The store has counted a moment later, so it may have put a record into the minute before.
+        // The store has counted a moment later, so it may have put a record into the minute before. Carry such a surplus over.
         let mut surplus = 0;
         for minute in 0..usize::from(minutes.min(60)) {
             let (records, unfinished) = (

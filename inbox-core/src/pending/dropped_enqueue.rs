@@ -6,16 +6,16 @@ use crate::message::{ConsumerGroup, MessageId};
 use crate::telemetry::meter;
 
 /// Runs a store's `enqueue`, and warns if it is dropped before it has finished. `first` is the id of its first message.
-pub(crate) async fn reported<F: Future>(group: &ConsumerGroup, first: MessageId, enqueue: F) -> F::Output {
-    let alarm = Alarm(group, first);
+pub(crate) async fn warn_if_dropped<F: Future>(group: &ConsumerGroup, first: MessageId, enqueue: F) -> F::Output {
+    let warning = WarnOnDrop(group, first);
     let answer = enqueue.await;
-    mem::forget(alarm);
+    mem::forget(warning);
     answer
 }
 
-struct Alarm<'g>(&'g ConsumerGroup, MessageId);
+struct WarnOnDrop<'g>(&'g ConsumerGroup, MessageId);
 
-impl Drop for Alarm<'_> {
+impl Drop for WarnOnDrop<'_> {
     fn drop(&mut self) {
         let Self(group, message_id) = *self;
         meter::cancelled_enqueue(group);

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::dropped_enqueue::reported;
+use super::dropped_enqueue::warn_if_dropped;
 use super::id_conflicts::{Enqueuing, OnConflict};
 use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::Inbox;
@@ -133,7 +133,7 @@ impl<S: InboxStore> Inbox<S> {
     {
         let new = Enqueuing::new(message, self.group.clone(), on_conflict);
         let stored = self.store.enqueue_in(tx, &new.pending, new.delay);
-        let enqueued = new.finish(reported(&self.group, new.pending.message.id, stored).await)?;
+        let enqueued = new.finish(warn_if_dropped(&self.group, new.pending.message.id, stored).await)?;
         tracing::debug!(group = %self.group, message_id = %new.pending.message.id, ?enqueued, "enqueued");
         if enqueued == Enqueued::New && new.delay.is_zero() {
             self.wakeups.send(&self.group, Wakeup::Enqueued);
@@ -158,7 +158,7 @@ impl<S: InboxStore> Inbox<S> {
         for places in places_of_distinct_ids(&batch) {
             let row = |&place: &usize| (&batch[place].pending, batch[place].delay);
             let rows: Vec<_> = places.iter().map(row).collect();
-            let stored = reported(
+            let stored = warn_if_dropped(
                 &self.group,
                 rows[0].0.message.id,
                 self.store.enqueue_batch_in(tx, &rows),

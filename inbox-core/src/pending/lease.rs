@@ -100,7 +100,7 @@ impl<S: Transactions> Inbox<S> {
             }
             Acquired::InFlight(in_flight) => return Ok(Outcome::InFlight(in_flight)),
         };
-        // Until the end of this function, so that the lease is released if the caller drops the future.
+        // `done` lives until the end of this function, so the lease is released if the caller drops the future.
         let (done, lost) = self.keep_renewing(&[leased], lease);
         let work = async {
             let _time = meter::time(self.group(), "prepare");

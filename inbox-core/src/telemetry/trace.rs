@@ -54,7 +54,7 @@ impl Message {
     }
 }
 
-/// The header wins, because it names the latest sender, whereas a CloudEvent's attribute names the first.
+/// Returns the trace of a message. The header wins, because it names the latest sender, whereas a CloudEvent's attribute names the first.
 fn trace_of(message: &Message) -> Fields {
     if text(&message.headers, TRACEPARENT).is_none() {
         if let Some(event) = CloudEvent::with_attribute(message, TRACEPARENT) {
@@ -69,7 +69,7 @@ fn fields(read: impl Fn(&str) -> Option<String>) -> Fields {
     [TRACEPARENT, TRACESTATE].into_iter().filter_map(field).collect()
 }
 
-/// Adds no other headers, because they would change the message's fingerprint from one attempt to the next.
+/// Adds only the two headers of a trace. Any others would change the message's fingerprint from one attempt to the next.
 fn add(headers: &mut Headers, fields: &Fields) {
     for name in [TRACEPARENT, TRACESTATE] {
         // A broker would reject the whole message because of a malformed header.

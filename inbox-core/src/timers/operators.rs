@@ -157,7 +157,7 @@ impl<S: Pending> Inbox<S> {
         for row in first.into_iter().skip(places.start) {
             let whole = self.store.find_pending(&row.key()).await?;
             let current = whole.as_ref().map(TimerInfo::of).transpose()?.flatten();
-            // It may have fired since. Without it, the list would be short, as if there were no further timers.
+            // List a timer even if it has fired since. Otherwise, the page would be short, as if there were no further timers.
             result.timers.push(current.unwrap_or_else(|| TimerInfo::as_listed(row)));
         }
         Ok(result)

@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::inbox::Inbox;
 use crate::inbox::relatives::wakeups::Wakeup;
 use crate::message::{Key, MessageId};
-use crate::pending::dropped_enqueue::reported;
+use crate::pending::dropped_enqueue::warn_if_dropped;
 use crate::store::types::{Due, PendingMessage};
 use crate::store::{EnqueueIn, InboxStore};
 
@@ -147,6 +147,6 @@ impl<S: InboxStore> Inbox<S> {
     where
         S: EnqueueIn<T>,
     {
-        reported(&self.group, key.id(), self.store.replace_in(tx, key, new)).await
+        warn_if_dropped(&self.group, key.id(), self.store.replace_in(tx, key, new)).await
     }
 }

@@ -28,7 +28,7 @@ const LONGEST_NAME: usize = 255;
 pub struct Timer {
     pub(super) name: String,
     pub(super) id: Option<String>,
-    /// It gets its id when the timer is set.
+    /// The message, which gets its id when the timer is set.
     pub(super) message: NewMessage,
     pub(super) at: Option<SystemTime>,
 }
@@ -137,7 +137,7 @@ impl Timer {
     }
 }
 
-/// This text is part of the stored format. A random id would repeat the message's follow-ups after a restore.
+/// Derives a timer's id from the message of the running handler. The text is part of the stored format. A random id would repeat the message's follow-ups after a restore.
 fn derived_id(name: &str) -> Result<String> {
     let Some((group, cause)) = handled_message() else {
         warn_of_batch(name);
@@ -150,7 +150,7 @@ fn derived_id(name: &str) -> Result<String> {
     Ok(format!("{name}@{group}/{cause}"))
 }
 
-/// The consumer halves a batch until its handler succeeds, so nobody would see the error.
+/// Warns once if a handler for batches sets a timer without an id. The consumer halves a batch until its handler succeeds, so nobody would see the error.
 fn warn_of_batch(timer: &str) {
     static ONCE: Once = Once::new();
     if let Some(group) = handled_batch() {

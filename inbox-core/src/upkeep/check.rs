@@ -5,7 +5,7 @@ use std::time::Duration;
 use humantime::format_rfc3339_seconds;
 use tokio::time::{Instant, timeout_at};
 
-use super::clock::{self, Reading};
+use super::clock::{self, ClockReading};
 use crate::checkpoints::shards::Shards;
 use crate::checkpoints::{self, CheckpointTable};
 use crate::error::{Error, ErrorKind, Result};
@@ -16,7 +16,7 @@ use crate::message::ConsumerGroup;
 use crate::store::types::Health;
 use crate::store::{InboxStore, Upkeep};
 
-const LIMIT: Duration = Duration::from_millis(1_900);
+const TIME_LIMIT: Duration = Duration::from_millis(1_900);
 
 /// With less time left, the clock's speed is not measured, because a request that is cut off costs a connection.
 const TIME_FOR_SPEED: Duration = Duration::from_millis(500);
@@ -36,21 +36,22 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Returns [`ErrorKind::Unavailable`] if the store does not answer, and the errors of [`Upkeep::check`].
     pub async fn check(&self) -> Result<Health> {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIME_LIMIT;
         let shards = Shards::of(self.store());
         let of_store = async {
             timeout_at(deadline, self.store.check()).await.unwrap_or_else(|_| {
-                let message = format!("the store did not answer within {LIMIT:?}; check that the database is running");
+                let message =
+                    format!("the store did not answer within {TIME_LIMIT:?}; check that the database is running");
                 Err(Error::new(ErrorKind::Unavailable, message))
             })
         };
         let of_group = || timeout_at(deadline, read_group(&shards, &self.group));
         let (mut health, mut reads) = tokio::try_join!(of_store, async { Ok(of_group().await) })?;
-        // The server may have had no second connection.
+        // Read the group again, because the server may have had no second connection during the store's own check.
         if reads.as_deref().is_ok_and(has_outage) {
             reads = of_group().await;
         }
-        // The store has answered, so it is no outage if the time has ended.
+        // The store has answered, so running out of time here is a warning and no outage.
         let Ok(reads) = reads else {
             health.warning(
                 "no time was left to look at the group's state and the store's clock",
@@ -95,29 +96,29 @@ impl<S: InboxStore> Inbox<S> {
 }
 
 /// Reads all rows of the group, with one call for each shard.
-async fn read_group<'s>(shards: &'s Shards<'_>, group: &ConsumerGroup) -> Vec<Result<Reading<'s>>> {
+async fn read_group<'s>(shards: &'s Shards<'_>, group: &ConsumerGroup) -> Vec<Result<ClockReading<'s>>> {
     let mut reads = Vec::new();
     for shard in shards.each() {
-        reads.push(Reading::of(shard, group, "").await);
+        reads.push(ClockReading::of(shard, group, "").await);
     }
     reads
 }
 
-fn has_outage(reads: &[Result<Reading<'_>>]) -> bool {
+fn has_outage(reads: &[Result<ClockReading<'_>>]) -> bool {
     reads.iter().any(|read| read.as_ref().is_err_and(Error::is_retryable))
 }
 
 /// Returns the readings that have succeeded.
 fn report_group<'s>(
-    reads: Vec<Result<Reading<'s>>>,
+    reads: Vec<Result<ClockReading<'s>>>,
     group: &ConsumerGroup,
     health: &mut Health,
-) -> Result<Vec<Reading<'s>>> {
+) -> Result<Vec<ClockReading<'s>>> {
     let mut readings = Vec::new();
     for read in reads {
         match read {
             Ok(reading) => readings.push(reading),
-            // The store's own check has said why.
+            // The store's own check has already reported the cause.
             Err(error) if is_refusal(&error) || !health.is_healthy() => {}
             Err(error) if error.is_retryable() => return Err(error),
             Err(error) => report_refused_start(&error, group, health),
@@ -159,7 +160,7 @@ fn report_state(shards: &[Overview], group: &ConsumerGroup, health: &mut Health)
     }
 }
 
-/// A consumer must know which ids its group uses.
+/// Reports a fault, because no consumer starts unless it can read which kind of ids its group uses.
 fn report_refused_start(error: &Error, group: &ConsumerGroup, health: &mut Health) {
     let remedy = format!("no consumer of a broker starts in the group {group} until this is fixed");
     health.fault(error.to_string(), remedy);

@@ -8,17 +8,17 @@ use crate::message::ConsumerGroup;
 use crate::store::types::Health;
 use crate::store::{CLOCK, CheckpointRows, Checkpoints};
 
-/// Clocks that are synchronized differ by far less.
+/// A larger offset is a warning. Synchronized clocks differ by far less.
 const NOTABLE_OFFSET: Duration = Duration::from_secs(60);
 
-/// Less than any time zone differs from UTC.
+/// A larger offset is a fault. Every time zone but UTC has one, so this finds a store that uses local time.
 const WRONG_OFFSET: Duration = Duration::from_secs(10 * 60);
 
 /// The time between two readings.
-const PAUSE: Duration = Duration::from_millis(100);
+const READING_INTERVAL: Duration = Duration::from_millis(100);
 
-/// For clocks that move in ticks.
-const SLACK: Duration = Duration::from_millis(20);
+/// The error that is allowed between two readings, because some clocks move in ticks.
+const TICK_TOLERANCE: Duration = Duration::from_millis(20);
 
 /// Returns how far the store's clock was ahead in these reads, if a check calls that a fault.
 pub(super) fn faulty_lead(tables: &[CheckpointTable<'_>]) -> Option<Duration> {
@@ -28,7 +28,7 @@ pub(super) fn faulty_lead(tables: &[CheckpointTable<'_>]) -> Option<Duration> {
 }
 
 /// Reports the shard whose clock differs most.
-pub(super) fn report_offset(readings: &[Reading<'_>], health: &mut Health) {
+pub(super) fn report_offset(readings: &[ClockReading<'_>], health: &mut Health) {
     let real = readings.iter().filter(|reading| reading.is_real());
     if let Some(worst) = real.max_by_key(|reading| reading.offset) {
         worst.report_offset(health);
@@ -36,7 +36,7 @@ pub(super) fn report_offset(readings: &[Reading<'_>], health: &mut Health) {
 }
 
 /// Reads each clock again. It leaves out one that it cannot read.
-pub(super) async fn check_speed(readings: Vec<Reading<'_>>, group: &ConsumerGroup, health: &mut Health) {
+pub(super) async fn check_speed(readings: Vec<ClockReading<'_>>, group: &ConsumerGroup, health: &mut Health) {
     for reading in readings {
         if reading.is_real() && reading.has_wrong_speed(group).await {
             health.warning(
@@ -52,7 +52,7 @@ pub(super) async fn check_speed(readings: Vec<Reading<'_>>, group: &ConsumerGrou
 /// Some rows of a shard, with the time.
 ///
 /// The store has read its clock at some moment between the question and the answer, so a slow call causes no finding.
-pub(super) struct Reading<'s> {
+pub(super) struct ClockReading<'s> {
     pub(super) shard: &'s dyn Checkpoints,
     pub(super) rows: CheckpointRows,
     asked: Instant,
@@ -62,7 +62,7 @@ pub(super) struct Reading<'s> {
     is_ahead: bool,
 }
 
-impl<'s> Reading<'s> {
+impl<'s> ClockReading<'s> {
     pub(super) async fn of(shard: &'s dyn Checkpoints, group: &ConsumerGroup, prefix: &str) -> Result<Self> {
         let (asked, before) = (Instant::now(), SystemTime::now());
         let rows = shard.read_checkpoints(group, prefix).await?;
@@ -100,16 +100,16 @@ impl<'s> Reading<'s> {
         }
     }
 
-    /// Measures up to three times, because somebody may just have set the clock.
+    /// Returns whether the clock's speed is wrong in three measurements in a row. One is not enough, because somebody may just have set the clock.
     async fn has_wrong_speed(mut self, group: &ConsumerGroup) -> bool {
         for _ in 0..3 {
-            tokio::time::sleep(PAUSE.saturating_sub(self.answered.elapsed())).await;
+            tokio::time::sleep(READING_INTERVAL.saturating_sub(self.answered.elapsed())).await;
             let Ok(next) = Self::of(self.shard, group, CLOCK).await else {
                 return false;
             };
             let passed = next.rows.now.duration_since(self.rows.now).unwrap_or_default();
-            let least = (next.asked - self.answered).saturating_sub(SLACK);
-            let most = next.answered - self.asked + SLACK;
+            let least = (next.asked - self.answered).saturating_sub(TICK_TOLERANCE);
+            let most = next.answered - self.asked + TICK_TOLERANCE;
             if (least..=most).contains(&passed) {
                 return false;
             }

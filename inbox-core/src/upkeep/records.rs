@@ -36,7 +36,7 @@ impl<S: Upkeep> Inbox<S> {
     /// Returns the errors of [`Upkeep::forget`] and [`Checkpoints`](crate::Checkpoints). Repeat the call after an error, or
     /// if you have dropped its future.
     pub async fn forget(&self, id: MessageId) -> Result<bool> {
-        // In this order, because consumers remove the mark of a message that has a record.
+        // Delete the record first, because consumers remove the mark of a message that still has one.
         let is_deleted = self.store.forget(&self.key(id)).await?;
         warn_if_denied(self.mark_forgotten(id).await)?;
         Ok(is_deleted)

@@ -8,42 +8,42 @@ use rdkafka::consumer::BaseConsumer;
 
 use crate::connection::oauth::Tokens;
 use crate::error::{self, Failure};
-use crate::fetch::client_stalls::Stalls;
-use crate::fetch::fault_monitor::Inspector;
+use crate::fetch::client_stalls::ClientStalls;
+use crate::fetch::fault_monitor::FaultMonitor;
 use crate::fetch::member::Member;
 use crate::fetch::poller::{End, Poller};
-use crate::fetch::state::{Phase, Shared};
+use crate::fetch::state::{ConsumerState, Phase};
 use crate::log::reader::Reader;
 use crate::settings::subscription::Subscription;
 use crate::settings::{self, ConsumerSettings};
 
 /// The time between the end of a client and the start of the next one.
-const PAUSE: Duration = Duration::from_secs(1);
+const REPLACEMENT_PAUSE: Duration = Duration::from_secs(1);
 
 pub(crate) struct Clients {
     pub(crate) settings: ConsumerSettings,
     pub(crate) subscription: Subscription,
     pub(crate) tokens: Tokens,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) state: Arc<ConsumerState>,
 }
 
 impl Clients {
     pub(crate) fn member(&self) -> Result<BaseConsumer<Member>> {
-        let member = Member::new(Arc::clone(&self.shared), self.tokens.clone());
+        let member = Member::new(Arc::clone(&self.state), self.tokens.clone());
         let member = member.leaving_out(self.subscription.left_out());
         let client = self.settings.config.create_with_context(member);
         client.map_err(error::of_settings)
     }
 
-    pub(crate) fn inspector(&self) -> Result<Inspector> {
-        let config = settings::for_onlooker(&self.settings.config);
+    pub(crate) fn monitor(&self) -> Result<FaultMonitor> {
+        let config = settings::for_non_member(&self.settings.config);
         let client = config.create_with_context(Member::new(Arc::default(), self.tokens.clone()));
-        Ok(Inspector {
+        Ok(FaultMonitor {
             client: client.map_err(error::of_settings)?,
-            shared: Arc::clone(&self.shared),
+            state: Arc::clone(&self.state),
             topics: self.subscription.names(),
             offset_reset: self.settings.offset_reset,
-            patience: self.settings.patience,
+            max_poll_interval: self.settings.max_poll_interval,
         })
     }
 
@@ -52,16 +52,16 @@ impl Clients {
     }
 
     /// Runs one client after another, until the broker is closed or dropped, or cannot continue.
-    pub(crate) fn run(self, first: BaseConsumer<Member>, inspector: &Weak<Inspector>) -> Result<()> {
-        self.shared.block_while_unused();
+    pub(crate) fn run(self, first: BaseConsumer<Member>, monitor: &Weak<FaultMonitor>) -> Result<()> {
+        self.state.block_while_unused();
         let topics = self.subscription.for_client(self.settings.protocol);
-        let (mut next, mut stalls) = (Some(first), Stalls::default());
+        let (mut next, mut stalls) = (Some(first), ClientStalls::default());
         while let Some(client) = next {
-            let poller = Poller::new(client, Weak::clone(inspector), self.settings.commit_interval);
+            let poller = Poller::new(client, Weak::clone(monitor), self.settings.commit_interval);
             next = match poller.run(&topics, &mut stalls) {
                 End::ClientIsDead => self.replacement(),
                 End::Stopped(result) => {
-                    self.shared.advance_to(Phase::Closed);
+                    self.state.advance_to(Phase::Closed);
                     return result;
                 }
             };
@@ -69,16 +69,16 @@ impl Clients {
         Ok(())
     }
 
-    /// Returns `None` if the broker stops meanwhile.
+    /// Tries to create a new client until that works. Returns `None` if the broker stops meanwhile.
     fn replacement(&self) -> Option<BaseConsumer<Member>> {
-        while self.shared.keeps_running_for(PAUSE) {
+        while self.state.keeps_running_for(REPLACEMENT_PAUSE) {
             match self.member() {
                 Ok(client) => return Some(client),
-                // The settings have worked before. Perhaps a certificate is being replaced.
+                // The settings have worked before, so this is an outage. Perhaps a certificate is being replaced.
                 Err(error) => {
                     let text = format!("cannot create a new Kafka client: {error}");
                     let error = Error::new(ErrorKind::Unavailable, text);
-                    self.shared.fail(Failure::Cause(error));
+                    self.state.fail(Failure::Cause(error));
                 }
             }
         }

@@ -19,7 +19,7 @@ use crate::connection::oauth::{Token, Tokens};
 use crate::connection::openssl::init_openssl;
 use crate::delivery::assignment::{Assignment, Receipt};
 use crate::delivery::partition::Partition;
-use crate::fetch::state::{Phase, Shared, spawn};
+use crate::fetch::state::{ConsumerState, Phase, spawn};
 use crate::log::KafkaLog;
 use crate::log::reader::Reader;
 use crate::message::ID_HEADER;
@@ -27,10 +27,10 @@ use crate::settings;
 use crate::settings::subscription::Subscription;
 
 /// How long a fetch waits for the first message.
-const WAIT: Duration = Duration::from_millis(250);
+const FETCH_WAIT: Duration = Duration::from_millis(250);
 
-/// The same until Kafka has accepted or refused the consumer. An empty answer would claim that it works.
-const FIRST_WAIT: Duration = Duration::from_secs(10);
+/// How long a fetch waits until Kafka has accepted or refused the consumer. An empty answer would claim that Kafka works.
+const FIRST_FETCH_WAIT: Duration = Duration::from_secs(10);
 
 /// Used instead of longer delays, because `Duration::MAX` cannot be added to the current time.
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -50,7 +50,7 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 ///
 /// Fetching is cancel safe, and dropping the broker does not block.
 pub struct Kafka {
-    shared: Arc<Shared>,
+    state: Arc<ConsumerState>,
     ids: IdSource,
     group: String,
     source: String,
@@ -102,26 +102,26 @@ impl Kafka {
             subscription: Subscription::new(topics)?,
             settings: settings::for_consumer(config)?,
             tokens,
-            shared: Arc::default(),
+            state: Arc::default(),
         };
-        let (member, inspector) = (clients.member()?, Arc::new(clients.inspector()?));
+        let (member, monitor) = (clients.member()?, Arc::new(clients.monitor()?));
         let group = config.get("group.id").unwrap_or_default();
         let (ended, outcome) = watch::channel(None);
-        // First, so that its drop ends one thread if the other cannot start.
+        // Create the broker first, so that its drop ends one thread if the other cannot start.
         let broker = Self {
-            shared: Arc::clone(&clients.shared),
+            state: Arc::clone(&clients.state),
             ids: IdSource::header(ID_HEADER),
             group: group.into(),
             source: clients.subscription.describe(group),
             reader: Arc::new(clients.reader()),
             outcome,
         };
-        // So that closing does not wait for the end of its client.
-        let weak_inspector = Arc::downgrade(&inspector);
+        // The polling thread gets only a weak reference, so that closing does not wait for the end of the monitor's client.
+        let weak_monitor = Arc::downgrade(&monitor);
         spawn("inbox-kafka", move || {
-            ended.send_replace(Some(clients.run(member, &weak_inspector)));
+            ended.send_replace(Some(clients.run(member, &weak_monitor)));
         })?;
-        spawn("inbox-inspector", move || inspector.run())?;
+        spawn("inbox-inspector", move || monitor.run())?;
         Ok(broker)
     }
 
@@ -133,10 +133,10 @@ impl Kafka {
     }
 
     fn take_buffered(&self, limit: FetchLimit) -> Vec<Fetched<Receipt>> {
-        let mut assignment = self.shared.assignment.lock();
+        let mut assignment = self.state.assignment.lock();
         let deliveries = assignment.deliver(Instant::now(), limit);
         if assignment.is_running_low() {
-            self.shared.is_running_low.notify_one();
+            self.state.is_running_low.notify_one();
         }
         drop(assignment);
         let fetched = deliveries.into_iter().map(|(tenure, in_log, delivery)| {
@@ -171,28 +171,28 @@ impl Broker for Kafka {
     }
 
     async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
-        self.shared.advance_to(Phase::Running);
+        self.state.advance_to(Phase::Running);
         let began = Instant::now();
-        *self.shared.fetched_at.lock() = Some(began);
-        let mut deadline = began + WAIT;
+        *self.state.fetched_at.lock() = Some(began);
+        let mut deadline = began + FETCH_WAIT;
         loop {
             let fetched = self.take_buffered(limit);
             if !fetched.is_empty() {
                 return Ok(fetched);
             }
             if Instant::now() >= deadline {
-                let health = self.shared.health.lock();
+                let health = self.state.health.lock();
                 if !health.is_starting() {
                     return health.error(Instant::now()).map_or(Ok(fetched), Err);
                 }
-                if began.elapsed() >= FIRST_WAIT {
+                if began.elapsed() >= FIRST_FETCH_WAIT {
                     let text = "Kafka has not answered yet; if this lasts, check the cluster and `bootstrap.servers`";
                     return Err(Error::new(ErrorKind::Unavailable, text));
                 }
-                deadline = Instant::now() + WAIT;
+                deadline = Instant::now() + FETCH_WAIT;
             }
             let due = self
-                .shared
+                .state
                 .assignment
                 .lock()
                 .partitions()
@@ -200,7 +200,7 @@ impl Broker for Kafka {
                 .min();
             let wake = due.map_or(deadline, |due| due.min(deadline));
             tokio::select! {
-                () = self.shared.has_messages.notified() => {}
+                () = self.state.has_messages.notified() => {}
                 () = sleep(wake.saturating_duration_since(Instant::now())) => {}
                 result = self.ended() => return result.and(Err(stopped())),
             }
@@ -208,11 +208,11 @@ impl Broker for Kafka {
     }
 
     async fn ack(&self, delivery: Committed<Receipt>) -> Result<()> {
-        ack(&mut self.shared.assignment.lock(), &delivery)
+        ack(&mut self.state.assignment.lock(), &delivery)
     }
 
     async fn ack_batch(&self, deliveries: Vec<Committed<Receipt>>) -> Vec<Result<()>> {
-        let mut assignment = self.shared.assignment.lock();
+        let mut assignment = self.state.assignment.lock();
         deliveries
             .iter()
             .map(|delivery| ack(&mut assignment, delivery))
@@ -221,10 +221,10 @@ impl Broker for Kafka {
 
     /// Keeps the message in memory until it is due. If its partition moves, the new owner delivers it at once.
     async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
-        if let Some(partition) = self.shared.assignment.lock().during(delivery.tenure) {
+        if let Some(partition) = self.state.assignment.lock().during(delivery.tenure) {
             partition.nack(delivery.position, Instant::now() + delay.min(YEAR));
         }
-        self.shared.has_messages.notify_one();
+        self.state.has_messages.notify_one();
         Ok(())
     }
 
@@ -238,7 +238,7 @@ impl Broker for Kafka {
 
     /// Sends no request, because the threads watch Kafka from the first fetch on.
     async fn ping(&self) -> Result<()> {
-        self.shared.health.lock().error(Instant::now()).map_or(Ok(()), Err)
+        self.state.health.lock().error(Instant::now()).map_or(Ok(()), Err)
     }
 
     fn id_source(&self) -> Option<IdSource> {
@@ -254,13 +254,13 @@ impl Broker for Kafka {
     }
 
     fn is_current(&self, delivery: &Receipt) -> bool {
-        self.shared.assignment.lock().during(delivery.tenure).is_some()
+        self.state.assignment.lock().during(delivery.tenure).is_some()
     }
 
     fn log(&self) -> Option<Arc<dyn Log>> {
         Some(Arc::new(KafkaLog {
             group: self.group.clone(),
-            shared: Arc::clone(&self.shared),
+            state: Arc::clone(&self.state),
             reader: Arc::clone(&self.reader),
             ids: self.ids.clone(),
         }))
@@ -268,21 +268,21 @@ impl Broker for Kafka {
 
     /// Commits and leaves the group. If the future is dropped, that continues in the background.
     async fn close(&self) -> Result<()> {
-        self.shared.advance_to(Phase::Closed);
+        self.state.advance_to(Phase::Closed);
         self.ended().await
     }
 }
 
 impl Drop for Kafka {
     fn drop(&mut self) {
-        self.shared.advance_to(Phase::Abandoned);
+        self.state.advance_to(Phase::Abandoned);
     }
 }
 
 impl fmt::Debug for Kafka {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Kafka")
-            .field("phase", &self.shared.phase())
+            .field("phase", &self.state.phase())
             .finish_non_exhaustive()
     }
 }

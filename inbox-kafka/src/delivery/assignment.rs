@@ -39,7 +39,7 @@ impl Tenure {
 pub(crate) struct PartitionName {
     pub(crate) topic: String,
     pub(crate) number: i32,
-    /// Both, as checkpoints name the partition.
+    /// The topic and the number as one text, by which checkpoints name the partition.
     text: Arc<str>,
 }
 
@@ -88,7 +88,7 @@ impl Assignment {
         self.partitions.entry(tenure).or_insert(new);
     }
 
-    /// Forgets a partition and its messages. Returns what remains to be committed. Then call [`part`](Self::part).
+    /// Forgets a partition and its messages. Returns what remains to be committed. Then call [`finish_revocation`](Self::finish_revocation).
     pub(crate) fn revoke(&mut self, topic: &str, number: i32) -> Option<(PartitionName, Commit)> {
         let tenure = self.tenures.get_mut(topic)?.remove(&number)?;
         let (name, partition) = self.partitions.remove(&tenure)?;
@@ -97,7 +97,7 @@ impl Assignment {
         Some((name, commit?))
     }
 
-    /// Forgets all partitions and their messages. Then call [`part`](Self::part).
+    /// Forgets all partitions and their messages. Then call [`finish_revocation`](Self::finish_revocation).
     pub(crate) fn revoke_all(&mut self) {
         self.tenures.clear();
         for (name, partition) in mem::take(&mut self.partitions).into_values() {
@@ -114,7 +114,7 @@ impl Assignment {
     }
 
     /// Ends the progress of the revoked partitions, with those of their last commits that Kafka has confirmed.
-    pub(crate) fn part(&mut self, confirmed: &[(PartitionName, Commit)]) {
+    pub(crate) fn finish_revocation(&mut self, confirmed: &[(PartitionName, Commit)]) {
         for (name, commit) in confirmed {
             if let Some(former) = self.former.get_mut(&name.text) {
                 former.progress.confirm(*commit);

@@ -1,4 +1,4 @@
-//! [`Stalls`]: notices that the client no longer reads one of its partitions. It does no I/O.
+//! [`ClientStalls`]: notices that the client no longer reads one of its partitions. It does no I/O.
 //!
 //! The client gives a partition up for good if its request for the group's offset fails in certain ways, such as a crash
 //! of the coordinator while the assignment changes. It stays in the group, and Kafka accepts its commits. So the only sign
@@ -13,19 +13,19 @@ use crate::delivery::assignment::PartitionName;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A partition is stalled after so many looks. They are counted, because a busy client is not looked at.
-const PATIENCE: u32 = 15;
+const LOOKS_UNTIL_STALL: u32 = 15;
 
-/// Outlives the clients of a broker.
+/// Outlives the clients of a broker, so that a new client does not forget earlier stalls.
 #[derive(Debug, Default)]
-pub(crate) struct Stalls {
+pub(crate) struct ClientStalls {
     looked_at: Option<Instant>,
     /// The offset at which each partition waits, and for how many looks it has done so.
     waiting: BTreeMap<PartitionName, (i64, u32)>,
-    /// The same at its last stall. A slow network or a compacted end can look like one, so each repetition takes twice as long.
+    /// The offset and the number of looks at each partition's last stall. A slow network or a compacted end can look like one, so each repetition takes twice as long.
     earlier: BTreeMap<PartitionName, (i64, u32)>,
 }
 
-impl Stalls {
+impl ClientStalls {
     pub(crate) fn is_due(&self, now: Instant) -> bool {
         self.looked_at.is_none_or(|time| now >= time + INTERVAL)
     }
@@ -42,7 +42,7 @@ impl Stalls {
         });
         (self.looked_at, self.waiting) = (Some(now), counted.collect());
         let (stalled, _) = self.waiting.iter().find(|(name, (offset, looks))| {
-            *looks >= PATIENCE.max(looks_at(&self.earlier, name, *offset).saturating_mul(2))
+            *looks >= LOOKS_UNTIL_STALL.max(looks_at(&self.earlier, name, *offset).saturating_mul(2))
         })?;
         let stalled = stalled.clone();
         self.earlier.append(&mut self.waiting);
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn stall_needs_one_offset_for_long_and_twice_as_long_when_it_repeats() {
-        let (mut stalls, name) = (Stalls::default(), PartitionName::new("orders", 0));
+        let (mut stalls, name) = (ClientStalls::default(), PartitionName::new("orders", 0));
         let mut is_stalled = |offset| stalls.look(Instant::now(), vec![(name.clone(), offset)]).is_some();
         assert!(!(0..100).any(&mut is_stalled));
         let looks = [7, 7, 7, 8].map(|offset| (1..1_000).find(|_| is_stalled(offset)));

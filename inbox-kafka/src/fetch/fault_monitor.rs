@@ -1,4 +1,4 @@
-//! [`Inspector`]: a thread that asks Kafka for what the consumer's client does not report.
+//! [`FaultMonitor`]: a thread that asks Kafka for what the consumer's client does not report.
 //!
 //! It finds missing topics, partitions without a leader, a group without a coordinator, messages that were deleted
 //! unread, and messages that nobody reads. It has a client of its own, which never joins the group. On the consumer's
@@ -13,10 +13,10 @@ use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::metadata::MetadataTopic;
 use rdkafka::{Offset, TopicPartitionList};
 
-use super::group_stalls::Neglect;
+use super::group_stalls::GroupStalls;
 use super::member::Member;
 use super::offsets;
-use super::state::{Phase, Shared};
+use super::state::{ConsumerState, Phase};
 use crate::delivery::assignment::PartitionName;
 use crate::delivery::partition::{Gap, Partition};
 use crate::error::{self, Failure};
@@ -25,7 +25,7 @@ use crate::settings::OffsetReset;
 /// The time between two inspections while the consumer works.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The same while something is wrong.
+/// The time between two inspections while something is wrong.
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the thread looks for new partitions.
@@ -33,54 +33,54 @@ const TICK: Duration = Duration::from_millis(100);
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) struct Inspector {
+pub(crate) struct FaultMonitor {
     pub(crate) client: BaseConsumer<Member>,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) state: Arc<ConsumerState>,
     /// The topics that the subscription names, without its patterns.
     pub(crate) topics: Vec<String>,
     pub(crate) offset_reset: OffsetReset,
-    /// See [`Neglect`].
-    pub(crate) patience: Duration,
+    /// How long the group's offset may stand still before [`GroupStalls`] reports it.
+    pub(crate) max_poll_interval: Duration,
 }
 
 /// The partitions of this member, each with its gap from before the inspection.
-pub(crate) type Owned = Vec<(PartitionName, Option<Gap>)>;
+pub(crate) type OwnedPartitions = Vec<(PartitionName, Option<Gap>)>;
 
-impl Inspector {
+impl FaultMonitor {
     /// Runs until the broker has stopped.
     pub(crate) fn run(&self) {
-        self.shared.block_while_unused();
-        let (mut ended_at, mut inspected, mut has_failed) = (None::<Instant>, Owned::new(), false);
-        let mut neglect = Neglect::new(self.patience);
-        while self.shared.phase() == Phase::Running {
+        self.state.block_while_unused();
+        let (mut ended_at, mut inspected, mut has_failed) = (None::<Instant>, OwnedPartitions::new(), false);
+        let mut group_stalls = GroupStalls::new(self.max_poll_interval);
+        while self.state.phase() == Phase::Running {
             // Gets OAuth tokens. The consumer's client reports the same errors as this one.
             self.client.poll(TICK);
-            let is_well = !has_failed && self.shared.health.lock().is_working();
+            let is_well = !has_failed && self.state.health.lock().is_working();
             let interval = if is_well { INTERVAL } else { SHORT_INTERVAL };
             let gap = |partition: &Partition| (!partition.needs_note()).then(|| partition.gap());
-            let owned = self.shared.assignment.lock().select(gap);
+            let owned = self.state.assignment.lock().select(gap);
             let is_same = (owned.iter().map(|(name, _)| name)).eq(inspected.iter().map(|(name, _)| name));
             if is_same && ended_at.is_some_and(|time| time.elapsed() < interval) {
                 continue;
             }
             let began = Instant::now();
             let result = self.inspect(&owned, is_well).and_then(|()| {
-                let fetched_at = *self.shared.fetched_at.lock();
-                let outage = neglect.check(&self.client, &self.topics, &owned, fetched_at);
+                let fetched_at = *self.state.fetched_at.lock();
+                let outage = group_stalls.check(&self.client, &self.topics, &owned, fetched_at);
                 outage.map_or(Ok(()), |error| Err(Failure::Cause(error)))
             });
             has_failed = result.is_err();
             match result {
-                Ok(()) => self.shared.health.lock().inspection_has_passed(began),
-                // A leader may just have moved.
+                Ok(()) => self.state.health.lock().inspection_has_passed(began),
+                // Ignore one vague error of a consumer that works, because a leader may just have moved.
                 Err(Failure::Symptom(_)) if is_well => {}
-                Err(failure) => self.shared.fail(failure),
+                Err(failure) => self.state.fail(failure),
             }
             (ended_at, inspected) = (Some(Instant::now()), owned);
         }
     }
 
-    fn inspect(&self, owned: &Owned, is_well: bool) -> Result<(), Failure> {
+    fn inspect(&self, owned: &OwnedPartitions, is_well: bool) -> Result<(), Failure> {
         let failure = |what: &str, error: KafkaError| error::of_consumer(&error, &format!("{what}: {error}"));
         let owned_topics: BTreeSet<&String> = owned.iter().map(|(name, _)| &name.topic).collect();
         let named_topics: BTreeSet<&String> = self.topics.iter().collect();
@@ -108,7 +108,7 @@ impl Inspector {
     }
 
     /// Asks each partition's leader for the beginning or the end of its log.
-    fn ask_leaders(&self, owned: &Owned, side: Offset, timeout: Duration) -> KafkaResult<TopicPartitionList> {
+    fn ask_leaders(&self, owned: &OwnedPartitions, side: Offset, timeout: Duration) -> KafkaResult<TopicPartitionList> {
         let mut request = TopicPartitionList::new();
         if owned.is_empty() {
             return Ok(request);
@@ -120,14 +120,9 @@ impl Inspector {
     }
 
     /// Tells the partitions where their logs end, so that [stalls](crate::fetch::client_stalls) show.
-    fn find_ends(&self, owned: &Owned) -> KafkaResult<()> {
+    fn find_ends(&self, owned: &OwnedPartitions) -> KafkaResult<()> {
         for element in self.ask_leaders(owned, Offset::End, TIMEOUT)?.elements() {
-            if let Some(partition) = self
-                .shared
-                .assignment
-                .lock()
-                .named(element.topic(), element.partition())
-            {
+            if let Some(partition) = self.state.assignment.lock().named(element.topic(), element.partition()) {
                 partition.log_end = element.error().ok().and(element.offset().to_raw());
             }
         }
@@ -135,14 +130,14 @@ impl Inspector {
     }
 
     /// Tells the partitions where their logs start.
-    pub(crate) fn pass_deleted_messages(&self, owned: &Owned, timeout: Duration) -> KafkaResult<()> {
+    pub(crate) fn pass_deleted_messages(&self, owned: &OwnedPartitions, timeout: Duration) -> KafkaResult<()> {
         let starts = self.ask_leaders(owned, Offset::Beginning, timeout)?;
         for ((PartitionName { topic, number, .. }, gap), element) in owned.iter().zip(starts.elements()) {
             element.error()?;
             let (Offset::Offset(start), OffsetReset::Earliest) = (element.offset(), self.offset_reset) else {
                 continue;
             };
-            let mut assignment = self.shared.assignment.lock();
+            let mut assignment = self.state.assignment.lock();
             let partition = assignment.named(topic, *number);
             let lost = partition.map_or(0, |partition| partition.pass_deleted(start, *gap));
             drop(assignment);

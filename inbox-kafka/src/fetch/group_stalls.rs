@@ -1,4 +1,4 @@
-//! [`Neglect`]: notices partitions of the subscription on which no member works.
+//! [`GroupStalls`]: notices partitions of the subscription on which no member works.
 //!
 //! A coordinator can leave a partition without an owner, or with one that does nothing. The other members get no error, and
 //! cannot take it. So they watch the group's offsets, and report what they see.
@@ -12,17 +12,17 @@ use rdkafka::error::KafkaResult;
 use rdkafka::metadata::MetadataTopic;
 use rdkafka::{Offset, TopicPartitionList};
 
-use super::fault_monitor::{Owned, TIMEOUT};
+use super::fault_monitor::{OwnedPartitions, TIMEOUT};
 use super::member::Member;
 use crate::delivery::assignment::PartitionName;
 
 /// How often the offsets are read in the time for which they may stand still.
-const LOOKS: u32 = 10;
+const LOOKS_PER_PATIENCE: u32 = 10;
 
 /// If the consumer has not fetched for this time, its whole group is probably paused, or waits for the database.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_AFTER: Duration = Duration::from_secs(10);
 
-pub(crate) struct Neglect {
+pub(crate) struct GroupStalls {
     /// How long an offset may stand still while messages wait.
     patience: Duration,
     looked_at: Instant,
@@ -31,7 +31,7 @@ pub(crate) struct Neglect {
     outage: Option<Error>,
 }
 
-impl Neglect {
+impl GroupStalls {
     pub(crate) fn new(patience: Duration) -> Self {
         Self {
             patience,
@@ -41,25 +41,25 @@ impl Neglect {
         }
     }
 
-    /// Warns of neglected partitions. Returns an outage if this member has no partitions, and all in which messages wait are
-    /// neglected. Otherwise, one blocked member would make all others report an outage.
+    /// Warns of stalled partitions. Returns an outage if this member has no partitions, and all in which messages wait are
+    /// stalled. Otherwise, one blocked member would make all others report an outage.
     pub(crate) fn check(
         &mut self,
         client: &BaseConsumer<Member>,
         topics: &[String],
-        owned: &Owned,
+        owned: &OwnedPartitions,
         fetched_at: Option<Instant>,
     ) -> Option<Error> {
         let is_outage = self.outage.is_some();
-        if is_outage || self.looked_at.elapsed() >= self.patience / LOOKS {
-            let is_fetching = fetched_at.is_some_and(|time| time.elapsed() < IDLE);
+        if is_outage || self.looked_at.elapsed() >= self.patience / LOOKS_PER_PATIENCE {
+            let is_fetching = fetched_at.is_some_and(|time| time.elapsed() < IDLE_AFTER);
             let found = is_fetching.then(|| waiting_elsewhere(client, topics, owned));
             self.looked_at = Instant::now();
-            // The inspector reports what cannot be reached.
+            // Ignore an error, because the monitor's inspection reports what cannot be reached.
             let found = found.and_then(Result::ok).unwrap_or_default();
-            let neglected = self.judge(found);
-            let is_all = owned.is_empty() && self.waiting.values().all(|one| self.is_neglected(one.1));
-            self.outage = match neglected {
+            let stalled = self.judge(found);
+            let is_all = owned.is_empty() && self.waiting.values().all(|one| self.is_stalled(one.1));
+            self.outage = match stalled {
                 Some(error) if !is_all => {
                     tracing::warn!("{error}");
                     None
@@ -70,7 +70,7 @@ impl Neglect {
         self.outage.clone()
     }
 
-    fn is_neglected(&self, since: Instant) -> bool {
+    fn is_stalled(&self, since: Instant) -> bool {
         self.looked_at.duration_since(since) >= self.patience
     }
 
@@ -81,13 +81,13 @@ impl Neglect {
             (name, (offset, since))
         });
         self.waiting = dated.collect();
-        let mut neglected = self.waiting.iter().filter(|(_, (_, since))| self.is_neglected(*since));
-        let (PartitionName { topic, number, .. }, _) = neglected.next()?;
+        let mut stalled = self.waiting.iter().filter(|(_, (_, since))| self.is_stalled(*since));
+        let (PartitionName { topic, number, .. }, _) = stalled.next()?;
         let text = format!(
             "messages wait in {topic}/{number} and {} more partitions that this consumer does not have, and the group has not \
              advanced there for {:?}; find their owner with `kafka-consumer-groups.sh --describe`, and restart it, or the \
              group's coordinator if there is none",
-            neglected.count(),
+            stalled.count(),
             self.patience
         );
         Some(Error::new(ErrorKind::Unavailable, text))
@@ -98,7 +98,7 @@ impl Neglect {
 fn waiting_elsewhere(
     client: &BaseConsumer<Member>,
     topics: &[String],
-    owned: &Owned,
+    owned: &OwnedPartitions,
 ) -> KafkaResult<Vec<(PartitionName, Offset)>> {
     let own: BTreeSet<(&String, i32)> = owned.iter().map(|(name, _)| (&name.topic, name.number)).collect();
     let topics: BTreeSet<&String> = topics.iter().chain(own.iter().map(|(topic, _)| *topic)).collect();
@@ -119,7 +119,7 @@ fn waiting_elsewhere(
     let waiting = committed.elements().into_iter().filter_map(|element| {
         let end = ends.find_partition(element.topic(), element.partition())?.offset();
         let next = element.offset().to_raw()?.max(0);
-        // Other clients stay before the marker that ends a transaction.
+        // A lag of one is no waiting message, because other clients stay before the marker that ends a transaction.
         let has_messages = element.error().is_ok() && end.to_raw()? > next + 1;
         has_messages.then(|| {
             (

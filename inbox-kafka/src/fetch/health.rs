@@ -1,7 +1,7 @@
 //! [`Health`]: whether the consumer works, and why not.
 //!
 //! The client reports many errors only once, and never reports their end. So each error begins an outage, which lasts
-//! until three things hold: the [inspector](crate::fetch::fault_monitor) has found nothing wrong, Kafka has accepted a commit, and
+//! until three things hold: the [monitor](crate::fetch::fault_monitor) has found nothing wrong, Kafka has accepted a commit, and
 //! no error has come for a while.
 
 use std::time::{Duration, Instant};
@@ -10,15 +10,15 @@ use inbox_core::{Error, ErrorKind};
 
 use crate::error::Failure;
 
-/// Longer than the client waits before it repeats a request that Kafka has refused.
-const QUIET: Duration = Duration::from_secs(3);
+/// An outage ends only after this time without an error. The client repeats a refused request sooner, so a lasting error shows again.
+const ERROR_FREE_TIME: Duration = Duration::from_secs(3);
 
-/// The same for a member without partitions. It has nothing to commit, and may still wait for the answer to its join.
-const LONG_QUIET: Duration = Duration::from_secs(30);
+/// That time for a member without partitions, which has nothing to commit, and may still wait for the answer to its join.
+const ERROR_FREE_TIME_WITHOUT_PARTITIONS: Duration = Duration::from_secs(30);
 
 /// How long a refusal must last before it can stop a starting consumer. The client also reports a connection that
 /// breaks during the login as a refusal.
-const GRACE: Duration = Duration::from_secs(5);
+const REFUSAL_GRACE: Duration = Duration::from_secs(5);
 
 /// The time between two warnings about one outage.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -64,13 +64,13 @@ impl Health {
             return None;
         };
         // Once the consumer has worked, its settings are known to be right. A node that refuses it may be restarting.
-        if error.is_retryable() || (!self.has_worked && now >= *began_at + GRACE) {
+        if error.is_retryable() || (!self.has_worked && now >= *began_at + REFUSAL_GRACE) {
             return Some(error.clone());
         }
         Some(Error::new(ErrorKind::Unavailable, error.to_string()))
     }
 
-    /// Makes the proof wait as after an error.
+    /// Makes the end of an outage wait, as if an error had just come.
     pub(crate) fn doubt(&mut self, now: Instant) {
         self.in_doubt_since = Some(now);
     }
@@ -113,9 +113,9 @@ impl Health {
     /// Returns whether only a commit is missing to show that the consumer works.
     pub(crate) fn awaits_proof(&self, now: Instant, has_partitions: bool) -> bool {
         let quiet = if has_partitions || self.is_starting() {
-            QUIET
+            ERROR_FREE_TIME
         } else {
-            LONG_QUIET
+            ERROR_FREE_TIME_WITHOUT_PARTITIONS
         };
         let has_joined_at_once = self.is_starting() && self.has_worked;
         let is_quiet = |since| self.inspected_at > Some(since) && now >= since + quiet;

@@ -16,7 +16,7 @@ use rdkafka::message::BorrowedMessage;
 use rdkafka::{Message as _, TopicPartitionList};
 
 use super::member::Member;
-use super::state::Shared;
+use super::state::ConsumerState;
 use crate::delivery::assignment::{PartitionName, Tenure};
 use crate::delivery::partition::Partition;
 use crate::message::received::{Blocks, Received};
@@ -24,16 +24,16 @@ use crate::message::received::{Blocks, Received};
 /// How long the thread waits for Kafka before it looks for other work.
 const IDLE_WAIT: Duration = Duration::from_millis(50);
 
-/// The same while messages are buffered, because a fetch can make room or call for a commit at any time.
+/// How long it waits while messages are buffered. That is shorter, because a fetch can make room or call for a commit at any time.
 pub(crate) const BUSY_WAIT: Duration = Duration::from_millis(10);
 
 /// A consumer is slow if it needs longer than this for half of the buffer. That half then also lasts until a resumed
 /// partition delivers again.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SLOW_AFTER: Duration = Duration::from_secs(1);
 
 /// The time between resuming one partition and the next. Each may fetch much more than it has room for, which its next
 /// pause discards.
-const TURN: Duration = Duration::from_millis(250);
+const RESUME_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How many messages are read before a waiting fetch is woken.
 const CHUNK: usize = 500;
@@ -41,7 +41,7 @@ const CHUNK: usize = 500;
 pub(crate) struct Intake {
     /// When the buffer became full, unless it has run low since.
     filled_at: Option<Instant>,
-    /// The oldest pause is first. Includes revoked partitions, because the client keeps them paused when they come back.
+    /// The paused partitions, the oldest pause first. Includes revoked partitions, because the client keeps them paused when they come back.
     paused: VecDeque<(String, i32)>,
     resumed_at: Instant,
     blocks: Blocks,
@@ -61,8 +61,8 @@ struct Run {
 }
 
 impl Run {
-    fn begin(shared: &Shared, first: &BorrowedMessage<'_>) -> Self {
-        let (topic, number, mut assignment) = (first.topic(), first.partition(), shared.assignment.lock());
+    fn begin(state: &ConsumerState, first: &BorrowedMessage<'_>) -> Self {
+        let (topic, number, mut assignment) = (first.topic(), first.partition(), state.assignment.lock());
         let buffered = assignment
             .named(topic, number)
             .map_or(0, |partition| partition.buffered_bytes());
@@ -75,8 +75,8 @@ impl Run {
         }
     }
 
-    fn end(self, shared: &Shared) {
-        let mut assignment = shared.assignment.lock();
+    fn end(self, state: &ConsumerState) {
+        let mut assignment = state.assignment.lock();
         if let Some(partition) = self.tenure.and_then(|tenure| assignment.during(tenure)) {
             for (offset, received) in self.messages {
                 partition.receive(offset, received);
@@ -99,19 +99,19 @@ impl Intake {
     /// Reads some messages, and runs the client's callbacks. Afterwards, even after an error, the assignment has each
     /// message that the client has returned.
     pub(crate) fn read(&mut self, client: &BaseConsumer<Member>) -> KafkaResult<()> {
-        let shared = &client.context().shared;
+        let state = &client.context().state;
         self.has_drained = false;
         self.resume(client)?;
 
-        let mut assignment = shared.assignment.lock();
+        let mut assignment = state.assignment.lock();
         let room = assignment.room();
         if assignment.is_running_low() {
             self.filled_at = None;
         } else if room == 0 {
             self.filled_at.get_or_insert_with(Instant::now);
         }
-        if self.filled_at.is_some_and(|time| time.elapsed() < PATIENCE) {
-            shared.is_running_low.wait_for(&mut assignment, BUSY_WAIT);
+        if self.filled_at.is_some_and(|time| time.elapsed() < SLOW_AFTER) {
+            state.is_running_low.wait_for(&mut assignment, BUSY_WAIT);
             return Ok(());
         }
         let is_busy = assignment.partitions().any(Partition::has_fresh);
@@ -120,7 +120,7 @@ impl Intake {
         let (mut run, wait) = (None, if is_busy { BUSY_WAIT } else { IDLE_WAIT });
         let result = self.poll(client, &mut run, room, wait);
         if let Some(run) = run {
-            run.end(shared);
+            run.end(state);
         }
         result
     }
@@ -140,16 +140,16 @@ impl Intake {
         mut room: usize,
         mut wait: Duration,
     ) -> KafkaResult<()> {
-        let (shared, is_slow) = (&client.context().shared, self.filled_at.is_some());
+        let (state, is_slow) = (&client.context().state, self.filled_at.is_some());
         for _ in 0..CHUNK {
             let Some(message) = client.poll(mem::take(&mut wait)).transpose()? else {
                 self.has_drained = true;
                 break;
             };
             if let Some(run) = last.take_if(|run| run.number != message.partition() || run.topic != message.topic()) {
-                run.end(shared);
+                run.end(state);
             }
-            let run = last.get_or_insert_with(|| Run::begin(shared, &message));
+            let run = last.get_or_insert_with(|| Run::begin(state, &message));
             let received = Received::new(&message, &mut self.blocks);
             room = room.saturating_sub(received.memory());
             run.rest_of_share = run.rest_of_share.saturating_sub(received.memory());
@@ -173,10 +173,10 @@ impl Intake {
         if self.paused.is_empty() {
             return Ok(());
         }
-        let mut assignment = client.context().shared.assignment.lock();
+        let mut assignment = client.context().state.assignment.lock();
         let due = if assignment.has_run_out() {
             Some(0..self.paused.len())
-        } else if self.resumed_at.elapsed() >= TURN {
+        } else if self.resumed_at.elapsed() >= RESUME_INTERVAL {
             let (is_low, half_share) = (assignment.is_running_low(), assignment.share() / 2);
             let next = self.paused.iter().position(|(topic, number)| {
                 let partition = assignment.named(topic, *number);

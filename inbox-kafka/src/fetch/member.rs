@@ -12,13 +12,13 @@ use rdkafka::error::KafkaError;
 use rdkafka::{ClientContext, TopicPartitionList};
 
 use super::offsets;
-use super::state::{Phase, Shared};
+use super::state::{ConsumerState, Phase};
 use crate::connection::logs::log;
 use crate::connection::oauth::Tokens;
 
 /// The callbacks of a member of a consumer group.
 pub(crate) struct Member {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) state: Arc<ConsumerState>,
     tokens: Tokens,
     /// Topics whose partitions stay paused, and are not part of the assignment. A pattern cannot exclude them, because with
     /// the new group protocol, the server matches it.
@@ -28,9 +28,9 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    pub(crate) fn new(shared: Arc<Shared>, tokens: Tokens) -> Self {
+    pub(crate) fn new(state: Arc<ConsumerState>, tokens: Tokens) -> Self {
         Self {
-            shared,
+            state,
             tokens,
             left_out: Vec::new(),
             reason: Mutex::default(),
@@ -43,8 +43,8 @@ impl Member {
 
     fn assign(&self, partitions: &TopicPartitionList) {
         tracing::info!(partitions = partitions.count(), "Kafka has assigned partitions");
-        self.shared.health.lock().member_has_joined();
-        let mut assignment = self.shared.assignment.lock();
+        self.state.health.lock().member_has_joined();
+        let mut assignment = self.state.assignment.lock();
         for element in partitions.elements() {
             if !self.left_out.contains(&element.topic()) {
                 assignment.assign(element.topic(), element.partition());
@@ -74,17 +74,17 @@ impl Member {
             .elements()
             .iter()
             .filter_map(|element| {
-                self.shared
+                self.state
                     .assignment
                     .lock()
                     .revoke(element.topic(), element.partition())
             })
             .collect();
         // Another member may own lost partitions already, and an abandoned broker must not report a clean stop.
-        if client.assignment_lost() || self.shared.phase() == Phase::Abandoned {
+        if client.assignment_lost() || self.state.phase() == Phase::Abandoned {
             commits.clear();
         }
-        if let Err(error) = offsets::part(client, &self.shared.assignment, &commits) {
+        if let Err(error) = offsets::commit_revoked(client, &self.state.assignment, &commits) {
             tracing::warn!(%error, "cannot commit revoked partitions; their next owner will skip duplicates");
         }
     }
@@ -119,9 +119,9 @@ impl ConsumerContext for Member {
             Rebalance::Revoke(partitions) => self.revoke(client, partitions),
             // The client gives up all partitions.
             Rebalance::Error(_) => {
-                let mut assignment = self.shared.assignment.lock();
+                let mut assignment = self.state.assignment.lock();
                 assignment.revoke_all();
-                assignment.part(&[]);
+                assignment.finish_revocation(&[]);
             }
         }
     }

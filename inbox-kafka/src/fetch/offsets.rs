@@ -80,12 +80,14 @@ pub(crate) fn commit(
 }
 
 /// Sends the last commits of revoked partitions.
-pub(crate) fn part(
+pub(crate) fn commit_revoked(
     client: &BaseConsumer<impl ConsumerContext>,
     assignment: &Mutex<Assignment>,
     commits: &[(PartitionName, Commit)],
 ) -> KafkaResult<()> {
     let result = commit(client, commits);
-    assignment.lock().part(if result.is_ok() { commits } else { &[] });
+    assignment
+        .lock()
+        .finish_revocation(if result.is_ok() { commits } else { &[] });
     result
 }

@@ -7,12 +7,12 @@ use inbox_core::{Error, ErrorKind, Result};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult};
 
-use super::client_stalls::Stalls;
-use super::fault_monitor::{Inspector, Owned};
+use super::client_stalls::ClientStalls;
+use super::fault_monitor::{FaultMonitor, OwnedPartitions};
 use super::intake::{BUSY_WAIT, Intake};
 use super::member::Member;
 use super::offsets;
-use super::state::{Phase, Shared};
+use super::state::{ConsumerState, Phase};
 use crate::delivery::assignment::PartitionName;
 use crate::delivery::commit::Commit;
 use crate::delivery::partition::Partition;
@@ -29,13 +29,13 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Poller {
     client: BaseConsumer<Member>,
-    shared: Arc<Shared>,
+    state: Arc<ConsumerState>,
     commit_interval: Duration,
     next_commit: NextCommit,
     intake: Intake,
-    inspector: Weak<Inspector>,
+    monitor: Weak<FaultMonitor>,
     /// The gaps at the previous commit.
-    known_gaps: Owned,
+    known_gaps: OwnedPartitions,
 }
 
 /// Why a client has ended.
@@ -48,68 +48,68 @@ pub(crate) enum End {
 
 #[derive(Clone, Copy)]
 enum NextCommit {
-    /// Or earlier, if a message waits for it.
+    /// At this time, or earlier if a message waits for the commit.
     By(Instant),
     NotBefore(Instant),
 }
 
 impl Poller {
-    pub(crate) fn new(client: BaseConsumer<Member>, inspector: Weak<Inspector>, commit_interval: Duration) -> Self {
+    pub(crate) fn new(client: BaseConsumer<Member>, monitor: Weak<FaultMonitor>, commit_interval: Duration) -> Self {
         Self {
-            shared: Arc::clone(&client.context().shared),
+            state: Arc::clone(&client.context().state),
             client,
             commit_interval,
             next_commit: NextCommit::By(Instant::now()),
             intake: Intake::new(),
-            inspector,
-            known_gaps: Owned::new(),
+            monitor,
+            known_gaps: OwnedPartitions::new(),
         }
     }
 
     /// Runs until the client ends. Then it leaves the group by dropping the client, which can block for as long as the
     /// group's session lasts.
-    pub(crate) fn run(mut self, topics: &[String], stalls: &mut Stalls) -> End {
+    pub(crate) fn run(mut self, topics: &[String], stalls: &mut ClientStalls) -> End {
         let consumed = self.consume(topics, stalls);
-        let last_commit = match self.shared.phase() {
+        let last_commit = match self.state.phase() {
             Phase::Abandoned => Partition::running_commit,
             _ => Partition::parting_commit,
         };
         // The client discards messages while it leaves, so nothing may be committed after this.
-        let mut assignment = self.shared.assignment.lock();
+        let mut assignment = self.state.assignment.lock();
         let commits = assignment.select(last_commit);
         assignment.revoke_all();
         drop(assignment);
-        let committed = offsets::part(&self.client, &self.shared.assignment, &commits);
+        let committed = offsets::commit_revoked(&self.client, &self.state.assignment, &commits);
         consumed
             .err()
             .unwrap_or_else(|| End::Stopped(committed.map_err(error::of_commit)))
     }
 
-    fn consume(&mut self, topics: &[String], stalls: &mut Stalls) -> Result<(), End> {
-        if self.shared.phase() == Phase::Running {
+    fn consume(&mut self, topics: &[String], stalls: &mut ClientStalls) -> Result<(), End> {
+        if self.state.phase() == Phase::Running {
             let topics: Vec<&str> = topics.iter().map(String::as_str).collect();
             let subscribed = self.client.subscribe(&topics);
             subscribed.map_err(|error| End::Stopped(Err(error::of_settings(error))))?;
-            self.shared.health.lock().doubt(Instant::now());
+            self.state.health.lock().doubt(Instant::now());
         }
-        while self.shared.phase() == Phase::Running {
+        while self.state.phase() == Phase::Running {
             self.intake.read(&self.client).or_else(|error| self.report(&error))?;
             self.serve();
             self.look_for_stalls(stalls)?;
         }
-        offsets::skip_markers(&self.client, &self.shared.assignment);
+        offsets::skip_markers(&self.client, &self.state.assignment);
         Ok(())
     }
 
     /// Ends the client if it no longer reads one of its partitions.
-    fn look_for_stalls(&self, stalls: &mut Stalls) -> Result<(), End> {
+    fn look_for_stalls(&self, stalls: &mut ClientStalls) -> Result<(), End> {
         let now = Instant::now();
         if !self.intake.has_drained() || !stalls.is_due(now) {
             return Ok(());
         }
         // An outage explains the silence, and is reported already.
-        let is_working = self.shared.health.lock().is_working();
-        let mut unread = self.shared.assignment.lock().select(Partition::unread);
+        let is_working = self.state.health.lock().is_working();
+        let mut unread = self.state.assignment.lock().select(Partition::unread);
         unread.retain(|(name, _)| is_working && !self.intake.is_paused(name));
         let Some(PartitionName { topic, number, .. }) = stalls.look(now, unread) else {
             return Ok(());
@@ -119,16 +119,16 @@ impl Poller {
              joins its group again"
         );
         let error = Error::new(ErrorKind::Unavailable, text);
-        self.shared.fail(Failure::Cause(error));
+        self.state.fail(Failure::Cause(error));
         Err(End::ClientIsDead)
     }
 
     fn serve(&mut self) {
         self.commit_if_due();
         if self.any_partition(Partition::has_fresh) {
-            self.shared.has_messages.notify_one();
+            self.state.has_messages.notify_one();
         }
-        let warning = self.shared.health.lock().due_warning(Instant::now());
+        let warning = self.state.health.lock().due_warning(Instant::now());
         if let Some(error) = warning {
             tracing::warn!("{error}");
         }
@@ -137,7 +137,7 @@ impl Poller {
     fn commit_if_due(&mut self) {
         let now = Instant::now();
         let has_partitions = self.has_partitions();
-        let needs_proof = self.shared.health.lock().awaits_proof(now, has_partitions);
+        let needs_proof = self.state.health.lock().awaits_proof(now, has_partitions);
         let is_awaited = |partition: &Partition| partition.needs_note() || partition.awaits_commit();
         let is_due = match self.next_commit {
             NextCommit::By(time) => time <= now || needs_proof || self.any_partition(is_awaited),
@@ -155,9 +155,9 @@ impl Poller {
             Ok(()) => NextCommit::By(Instant::now() + self.commit_interval),
             Err(error) => {
                 if error::lacks_permission(&error) {
-                    self.shared.fail(Failure::Cause(error::of_commit(error)));
+                    self.state.fail(Failure::Cause(error::of_commit(error)));
                 } else if !error::is_routine(&error) {
-                    self.shared.fail(Failure::Symptom(error::of_commit(error)));
+                    self.state.fail(Failure::Symptom(error::of_commit(error)));
                 }
                 NextCommit::NotBefore(Instant::now() + COMMIT_BACKOFF)
             }
@@ -168,22 +168,22 @@ impl Poller {
     /// read their topics, so it shows what an empty fetch does not.
     fn prove_health(&mut self) -> KafkaResult<()> {
         offsets::find_coordinator(&self.client, PROBE_TIMEOUT)?;
-        (self.shared.assignment.lock().partitions_mut()).for_each(Partition::commit_again);
+        (self.state.assignment.lock().partitions_mut()).for_each(Partition::commit_again);
         self.commit()?;
         // A new partition has nothing to commit until the start of its log is known.
         if self.any_partition(|partition| !partition.is_committed()) {
             return Ok(());
         }
         let has_partitions = self.has_partitions();
-        self.shared.health.lock().prove(Instant::now(), has_partitions);
+        self.state.health.lock().prove(Instant::now(), has_partitions);
         Ok(())
     }
 
     fn commit(&mut self) -> KafkaResult<()> {
-        offsets::read_notes(&self.client, &self.shared.assignment)?;
-        offsets::skip_markers(&self.client, &self.shared.assignment);
+        offsets::read_notes(&self.client, &self.state.assignment)?;
+        offsets::skip_markers(&self.client, &self.state.assignment);
         self.explain_gaps();
-        let mut commits = self.shared.assignment.lock().select(Partition::running_commit);
+        let mut commits = self.state.assignment.lock().select(Partition::running_commit);
         let result = self.commit_and_confirm(&commits);
         if !result.as_ref().is_err_and(error::concerns_one_topic) {
             return result;
@@ -199,26 +199,26 @@ impl Poller {
     /// so that a partition without a leader does not hold up the others.
     fn explain_gaps(&mut self) {
         let gaps = self
-            .shared
+            .state
             .assignment
             .lock()
             .select(|partition| partition.gap().map(Some));
-        let new: Owned = gaps
+        let new: OwnedPartitions = gaps
             .iter()
             .filter(|gap| !self.known_gaps.contains(gap))
             .cloned()
             .collect();
         self.known_gaps = gaps;
-        if let Some(inspector) = self.inspector.upgrade() {
-            // Its own thread asks again, and reports a failure.
-            inspector.pass_deleted_messages(&new, PROBE_TIMEOUT).ok();
+        if let Some(monitor) = self.monitor.upgrade() {
+            // Ignore a failure, because the monitor's own thread asks again, and reports it.
+            monitor.pass_deleted_messages(&new, PROBE_TIMEOUT).ok();
         }
     }
 
     fn commit_and_confirm(&self, commits: &[(PartitionName, Commit)]) -> KafkaResult<()> {
         offsets::commit(&self.client, commits)?;
         for (name, commit) in commits {
-            if let Some(partition) = self.shared.assignment.lock().named(&name.topic, name.number) {
+            if let Some(partition) = self.state.assignment.lock().named(&name.topic, name.number) {
                 partition.confirm(*commit);
             }
         }
@@ -246,26 +246,26 @@ impl Poller {
                 }
                 return Err(End::Stopped(Err(error)));
             }
-            failure => self.shared.fail(failure),
+            failure => self.state.fail(failure),
         }
         if is_dead { Err(End::ClientIsDead) } else { Ok(()) }
     }
 
     fn cannot_read_offsets(&self) -> bool {
-        offsets::read_notes(&self.client, &self.shared.assignment).is_err()
+        offsets::read_notes(&self.client, &self.state.assignment).is_err()
     }
 
     /// Lets the consumer finish what it has received, so that the group's offset is that of the unreadable messages.
     /// Otherwise, an operator who skips those would skip good ones too.
     fn finish_received(&mut self, cause: &Error) {
         let waiting = Error::new(ErrorKind::Unavailable, cause.to_string());
-        self.shared.fail(Failure::Cause(waiting));
+        self.state.fail(Failure::Cause(waiting));
         let began = Instant::now();
         while self.any_partition(|partition| !partition.is_finished())
             && began.elapsed() < FINISH_TIMEOUT
-            && self.shared.keeps_running_for(BUSY_WAIT)
+            && self.state.keeps_running_for(BUSY_WAIT)
         {
-            self.shared.health.lock().doubt(Instant::now());
+            self.state.health.lock().doubt(Instant::now());
             self.serve();
         }
     }
@@ -275,6 +275,6 @@ impl Poller {
     }
 
     fn any_partition(&self, condition: impl Fn(&Partition) -> bool) -> bool {
-        self.shared.assignment.lock().partitions().any(condition)
+        self.state.assignment.lock().partitions().any(condition)
     }
 }

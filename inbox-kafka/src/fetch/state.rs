@@ -1,4 +1,4 @@
-//! [`Shared`]: what the broker and its threads have in common.
+//! [`ConsumerState`]: the partitions, the health and the phase, which the broker shares with its threads.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use crate::error::Failure;
 
 /// No lock is held during a call to the client, so async code never waits for Kafka when it takes one.
 #[derive(Debug, Default)]
-pub(crate) struct Shared {
+pub(crate) struct ConsumerState {
     pub(crate) assignment: Mutex<Assignment>,
     phase: Mutex<Phase>,
     has_advanced: Condvar,
@@ -38,7 +38,7 @@ pub(crate) enum Phase {
     Closed,
 }
 
-impl Shared {
+impl ConsumerState {
     /// Enters a phase, unless a later one has begun.
     pub(crate) fn advance_to(&self, next: Phase) {
         let mut phase = self.phase.lock();

@@ -16,18 +16,18 @@ use self::reader::Reader;
 use crate::delivery::assignment::PartitionName;
 use crate::delivery::signature::Database;
 use crate::error::lacks_partition;
-use crate::fetch::state::Shared;
+use crate::fetch::state::ConsumerState;
 
-/// Positions are offsets. It also works after its broker is closed.
+/// The log of a consumer group, whose positions are Kafka's offsets. It also works after its broker is closed.
 pub(crate) struct KafkaLog {
     pub(crate) group: String,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) state: Arc<ConsumerState>,
     pub(crate) reader: Arc<Reader>,
     pub(crate) ids: IdSource,
 }
 
 impl KafkaLog {
-    async fn ask(&self, partition: &str, offsets: Range<u64>, limit: FetchLimit) -> Result<Found> {
+    async fn query_reader(&self, partition: &str, offsets: Range<u64>, limit: FetchLimit) -> Result<Found> {
         let Some(partition) = PartitionName::parse(partition) else {
             let text = format!("{partition:?} is not the name of a Kafka partition; use one such as `orders/3`");
             return Err(Error::new(ErrorKind::InvalidInput, text));
@@ -48,11 +48,11 @@ impl Log for KafkaLog {
     }
 
     async fn progress(&self) -> Result<Vec<LogProgress>> {
-        Ok(self.shared.assignment.lock().progress())
+        Ok(self.state.assignment.lock().progress())
     }
 
     async fn read(&self, partition: &str, positions: Range<u64>, limit: FetchLimit) -> Result<Excerpt> {
-        let found = self.ask(partition, positions, limit).await?;
+        let found = self.query_reader(partition, positions, limit).await?;
         let messages = (found.messages.iter()).map(|(offset, received)| received.identify(&self.ids, *offset));
         let mut excerpt = Excerpt::new(messages.collect(), found.end);
         excerpt.deleted = found.deleted;
@@ -60,7 +60,7 @@ impl Log for KafkaLog {
     }
 
     async fn end(&self, partition: &str) -> Result<u64> {
-        Ok(self.ask(partition, 0..0, FetchLimit::new(1, 1)).await?.log_end)
+        Ok(self.query_reader(partition, 0..0, FetchLimit::new(1, 1)).await?.log_end)
     }
 
     async fn answers_for(&self, partition: &str) -> bool {
@@ -71,6 +71,6 @@ impl Log for KafkaLog {
     }
 
     fn work_for(&self, database: Option<&str>) {
-        self.shared.assignment.lock().database = database.and_then(Database::parse);
+        self.state.assignment.lock().database = database.and_then(Database::parse);
     }
 }

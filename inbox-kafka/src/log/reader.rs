@@ -22,11 +22,11 @@ use crate::fetch::state::spawn;
 /// How long Kafka may be silent during a read.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for a read of several partitions. After that, each is read alone.
+/// How long Kafka may be silent during a read of several partitions. After that, each is read alone.
 const SHARED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the client is kept after a read.
-const LINGER: Duration = Duration::from_secs(30);
+const CLOSE_AFTER_IDLE: Duration = Duration::from_secs(30);
 
 /// How often an idle client is polled, which renews its OAuth token.
 const TICK: Duration = Duration::from_millis(100);
@@ -139,7 +139,7 @@ fn next_request(requests: &Receiver<Request>, client: &mut Option<Client>) -> Op
     let began = Instant::now();
     while let Some(idle) = client {
         match requests.recv_timeout(TICK) {
-            Err(RecvTimeoutError::Timeout) if began.elapsed() < LINGER => idle.forget_errors(),
+            Err(RecvTimeoutError::Timeout) if began.elapsed() < CLOSE_AFTER_IDLE => idle.forget_errors(),
             Err(RecvTimeoutError::Timeout) => *client = None,
             request => return request.ok(),
         }

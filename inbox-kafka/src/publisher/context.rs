@@ -1,4 +1,4 @@
-//! [`Sender`]: the callbacks of a publisher's clients, for tokens, errors and logs.
+//! [`PublisherContext`]: the callbacks of a publisher's clients, for tokens, errors and logs.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -15,20 +15,20 @@ use crate::error::ClientError;
 
 /// The callbacks of a publisher's clients.
 #[derive(Clone)]
-pub(crate) struct Sender {
+pub(crate) struct PublisherContext {
     tokens: Tokens,
     /// Explains why messages time out. A confirmation removes it.
     pub(crate) last_error: Arc<Mutex<Option<ClientError>>>,
 }
 
-impl Sender {
+impl PublisherContext {
     pub(crate) fn new(tokens: Tokens) -> Self {
         let last_error = Arc::default();
         Self { tokens, last_error }
     }
 }
 
-impl ClientContext for Sender {
+impl ClientContext for PublisherContext {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {

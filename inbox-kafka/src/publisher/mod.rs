@@ -17,7 +17,7 @@ use rdkafka::producer::{DeliveryFuture, FutureProducer, Producer as _};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
-use self::context::Sender;
+use self::context::PublisherContext;
 use crate::connection::oauth::{Token, Tokens};
 use crate::connection::openssl::init_openssl;
 use crate::message::outgoing;
@@ -26,7 +26,7 @@ use crate::{error, settings};
 /// The time limit of one call.
 const TIME_LIMIT: Duration = Duration::from_secs(14);
 
-type Producer = FutureProducer<Sender>;
+type Producer = FutureProducer<PublisherContext>;
 
 /// Publishes the messages of an outbox to Kafka, and waits until all in-sync replicas have them.
 ///
@@ -37,19 +37,19 @@ type Producer = FutureProducer<Sender>;
 /// publisher creates no topics, unless you set `allow.auto.create.topics=true`.
 pub struct KafkaPublisher {
     config: ClientConfig,
-    context: Sender,
+    context: PublisherContext,
     producer: Mutex<Producer>,
-    /// The latest examiner, while a call uses it, and the topics that it has seen.
-    examiner: Mutex<(Weak<Examiner>, HashSet<String>)>,
+    /// The latest unbatched producer, while a call uses it, and the topics that it has seen.
+    unbatched: Mutex<(Weak<UnbatchedProducer>, HashSet<String>)>,
 }
 
 /// A client that finds out which rejected messages are to blame.
 ///
 /// Kafka rejects a whole batch because of one message, and a client remembers that a topic was missing. So this one
 /// forms no batches, and gets each topic only once.
-struct Examiner(Option<Producer>);
+struct UnbatchedProducer(Option<Producer>);
 
-impl Examiner {
+impl UnbatchedProducer {
     fn producer(&self) -> &Producer {
         self.0
             .as_ref()
@@ -57,7 +57,7 @@ impl Examiner {
     }
 }
 
-impl Drop for Examiner {
+impl Drop for UnbatchedProducer {
     fn drop(&mut self) {
         discard(self.0.take());
     }
@@ -91,7 +91,7 @@ impl KafkaPublisher {
 
     fn start(config: &ClientConfig, tokens: Tokens) -> Result<Self> {
         init_openssl();
-        let (config, context) = (settings::for_producer(config)?, Sender::new(tokens));
+        let (config, context) = (settings::for_producer(config)?, PublisherContext::new(tokens));
         let producer = config
             .create_with_context(context.clone())
             .map_err(error::of_settings)?;
@@ -99,7 +99,7 @@ impl KafkaPublisher {
             config,
             context,
             producer: Mutex::new(producer),
-            examiner: Mutex::default(),
+            unbatched: Mutex::default(),
         })
     }
 
@@ -112,24 +112,24 @@ impl KafkaPublisher {
         Ok(producer.clone())
     }
 
-    /// Calls for different topics share an examiner, because each has its own threads and connections.
-    fn examiner(&self, messages: &[&Message]) -> Result<Arc<Examiner>> {
-        let (latest, seen) = &mut *self.examiner.lock();
+    /// Calls for different topics share an unbatched producer, because each has its own threads and connections.
+    fn unbatched(&self, messages: &[&Message]) -> Result<Arc<UnbatchedProducer>> {
+        let (latest, seen) = &mut *self.unbatched.lock();
         let topics = messages.iter().map(|message| &message.subject);
-        let examiner = match latest.upgrade() {
-            Some(examiner) if !topics.clone().any(|topic| seen.contains(topic)) => examiner,
+        let unbatched = match latest.upgrade() {
+            Some(unbatched) if !topics.clone().any(|topic| seen.contains(topic)) => unbatched,
             _ => {
                 let mut config = self.config.clone();
                 // An idempotent producer would start over after each rejection.
                 config.set("batch.num.messages", "1").set("enable.idempotence", "false");
                 config.remove("enable.gapless.guarantee");
-                let examiner = Arc::new(Examiner(Some(self.another_producer(&config)?)));
-                (*latest, *seen) = (Arc::downgrade(&examiner), HashSet::new());
-                examiner
+                let unbatched = Arc::new(UnbatchedProducer(Some(self.another_producer(&config)?)));
+                (*latest, *seen) = (Arc::downgrade(&unbatched), HashSet::new());
+                unbatched
             }
         };
         seen.extend(topics.cloned());
-        Ok(examiner)
+        Ok(unbatched)
     }
 
     async fn send(&self, producer: &Producer, messages: &[&Message], deadline: Instant) -> Vec<Result<()>> {
@@ -184,8 +184,8 @@ impl Publisher for KafkaPublisher {
             .filter(|(result, _)| matches!(result, Err(error) if error.kind() == ErrorKind::InvalidInput))
             .unzip();
         if !rejected.is_empty() {
-            let verdicts = match self.examiner(&rejected) {
-                Ok(examiner) => self.send(examiner.producer(), &rejected, deadline).await,
+            let verdicts = match self.unbatched(&rejected) {
+                Ok(unbatched) => self.send(unbatched.producer(), &rejected, deadline).await,
                 Err(error) => vec![Err(error); rejected.len()],
             };
             for (result, verdict) in rejections.into_iter().zip(verdicts) {
@@ -203,7 +203,7 @@ impl fmt::Debug for KafkaPublisher {
     }
 }
 
-/// Dropping a producer waits for its threads.
+/// Drops a producer on a blocking thread, because the drop waits for the producer's own threads.
 fn discard(producer: impl Send + 'static) {
     if let Ok(runtime) = Handle::try_current() {
         runtime.spawn_blocking(|| drop(producer));

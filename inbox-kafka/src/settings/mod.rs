@@ -15,7 +15,7 @@ pub(crate) struct ConsumerSettings {
     pub(crate) config: ClientConfig,
     pub(crate) commit_interval: Duration,
     /// The setting `max.poll.interval.ms`: for how long a member may hold partitions without working on them.
-    pub(crate) patience: Duration,
+    pub(crate) max_poll_interval: Duration,
     pub(crate) protocol: GroupProtocol,
     pub(crate) offset_reset: OffsetReset,
 }
@@ -81,13 +81,13 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
     let interval = config.get("auto.commit.interval.ms").unwrap_or("500").parse();
     let interval = interval.map_err(|_| invalid("set `auto.commit.interval.ms` to a number of milliseconds".into()))?;
     // The client refuses a value that is no number.
-    let patience = config.get("max.poll.interval.ms").and_then(|text| text.parse().ok());
+    let max_poll_interval = config.get("max.poll.interval.ms").and_then(|text| text.parse().ok());
     let is_new_protocol = settings.is("group.protocol", &["consumer"]);
     let stops_at_gaps = settings.is("auto.offset.reset", &["error"]);
     Ok(ConsumerSettings {
         config: settings.0,
         commit_interval: Duration::from_millis(interval),
-        patience: Duration::from_millis(patience.unwrap_or(300_000)),
+        max_poll_interval: Duration::from_millis(max_poll_interval.unwrap_or(300_000)),
         protocol: if is_new_protocol {
             GroupProtocol::Consumer
         } else {
@@ -102,16 +102,16 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
 }
 
 /// Changes a consumer's settings for a client that does not join the group.
-pub(crate) fn for_onlooker(consumer: &ClientConfig) -> ClientConfig {
+pub(crate) fn for_non_member(consumer: &ClientConfig) -> ClientConfig {
     let mut config = consumer.clone();
     // Its logs would repeat those of the member.
     config.set_log_level(RDKafkaLogLevel::Emerg).remove("debug");
     config
 }
 
-/// The same for a client that reads short ranges.
+/// Changes a consumer's settings for a client that does not join the group, and reads short ranges.
 pub(crate) fn for_reader(consumer: &ClientConfig) -> ClientConfig {
-    let mut settings = Settings(for_onlooker(consumer));
+    let mut settings = Settings(for_non_member(consumer));
     for (name, value) in [
         // It reads what is asked for, from the leader, or fails.
         ("auto.offset.reset", "error"),
@@ -151,13 +151,13 @@ pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
     settings.suggest("allow.auto.create.topics", "false");
     // Puts a key in the same partition as Java's producer does.
     settings.suggest("partitioner", "murmur2_random");
-    // Below the timeout. Otherwise, a missing topic would look like an outage.
+    // Give up on a missing topic before the message's timeout. Otherwise, that topic would look like an outage.
     let timeout = settings
         .entries("message.timeout.ms")
         .find_map(|(_, value)| value.parse().ok());
     let propagation = timeout.unwrap_or(MESSAGE_TIMEOUT_MS) / 5;
     settings.suggest("topic.metadata.propagation.max.ms", &propagation.to_string());
-    // So that the consumer's settings can be used without a warning.
+    // Remove the group's settings, so that a publisher can use those of a consumer without a warning.
     for name in ["group.id", "group.instance.id", "group.protocol"] {
         settings.0.remove(name);
     }

@@ -1,4 +1,4 @@
-//! [`Deliveries`]: what the numbers of this client's deliveries say about the consumer. It does no I/O.
+//! [`DeliveryNumbers`]: what the numbers of this client's deliveries say about the consumer. It does no I/O.
 //!
 //! The server numbers the deliveries to all clients from 1, and begins again when the consumer is created or reset.
 
@@ -13,8 +13,8 @@ use super::receipt::Receipt;
 const OPENING: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Deliveries {
-    /// The number of the latest, or 0.
+pub(crate) struct DeliveryNumbers {
+    /// The number of the latest delivery, or 0.
     pub(crate) last: u64,
     /// How often the numbers have gone back.
     pub(crate) setbacks: u64,
@@ -35,7 +35,7 @@ enum Opening {
     Over,
 }
 
-impl Deliveries {
+impl DeliveryNumbers {
     pub(crate) fn note(&mut self, fetched: &Fetched<Receipt>) {
         let Receipt { position, delivery, .. } = fetched.receipt;
         if self.last == 0 && delivery == 1 {

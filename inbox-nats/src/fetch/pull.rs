@@ -19,7 +19,7 @@ use super::replies::Replies;
 use super::stream_end::EndCheck;
 use crate::connection::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK, is_cut_off};
 use crate::delivery::convert::convert;
-use crate::delivery::numbers::Deliveries;
+use crate::delivery::numbers::DeliveryNumbers;
 use crate::delivery::receipt::{REPLY, Receipt};
 use crate::settings;
 use crate::settings::streams::Streams;
@@ -59,7 +59,7 @@ pub(crate) struct Puller {
 pub(crate) struct Received {
     /// Unless the application has given it, the first message brings it. A consumer does not reveal its own.
     pub(crate) context: OnceLock<Context>,
-    pub(crate) deliveries: Mutex<Deliveries>,
+    pub(crate) deliveries: Mutex<DeliveryNumbers>,
 }
 
 /// What one request asks for.

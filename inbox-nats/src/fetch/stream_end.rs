@@ -47,7 +47,7 @@ async fn keep_trying(context: Context, consumer: PullConsumer) {
 
 /// Returns `None` if the server has not answered.
 async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
-    // The consumer first, because both move on.
+    // Ask for the consumer before the stream. Both advance, so the other order could find a healthy consumer beyond the end.
     let info = timeout(API_TIMEOUT, consumer.get_info()).await.ok()?.ok()?;
     // A consumer may have been told to begin at a future position.
     if info.delivered.consumer_sequence == 0 {

@@ -20,13 +20,13 @@ const PROBE_PAUSE: Duration = Duration::from_millis(500);
 /// After so many tries without an answer, while the consumer's state is readable, the request is forbidden.
 const PROBES: u32 = 4;
 
-/// The same while the stream may have no leader.
+/// The number of tries while the stream may have no leader.
 const PROBES_IN_ELECTION: u32 = 30;
 
 #[derive(Clone, Copy)]
 pub(super) struct Api<'a> {
     pub(super) context: &'a Context,
-    /// As it was at the start.
+    /// The consumer's state at the start.
     pub(super) consumer: &'a Info,
 }
 
@@ -91,7 +91,7 @@ impl Api<'_> {
         Ok(())
     }
 
-    /// Not the direct get, which a replica may answer that lacks the message.
+    /// Returns the subject on which the leader answers. The direct get would not do, because a replica that lacks the message may answer it.
     fn subject_of_gets(self) -> String {
         format!("STREAM.MSG.GET.{}", self.consumer.stream_name)
     }
@@ -108,7 +108,7 @@ impl Api<'_> {
             .map_err(|error| refused(&subject, &answer).with_source(error))
     }
 
-    /// Never reconnects. Fetches do that if the connection is at fault.
+    /// Sends a request. It never reconnects, because fetches do that if the connection is at fault.
     async fn request(self, subject: &str, request: &Value) -> Result<Value> {
         let answer = async {
             Ok::<_, BoxError>(timeout(API_TIMEOUT, self.context.request(subject.to_owned(), request)).await??)
@@ -120,7 +120,7 @@ impl Api<'_> {
     }
 }
 
-/// If the stream or the consumer is gone, a fetch finds that out.
+/// Reports a refusal as an outage. If the stream or the consumer is gone, a fetch finds that out.
 fn refused(subject: &str, answer: &Value) -> Error {
     let text = format!("the NATS server refused $JS.API.{subject}: {}", answer["error"]);
     Error::new(ErrorKind::Unavailable, text)

@@ -81,7 +81,7 @@ impl Durable {
         }
     }
 
-    /// Returns the same as a request for a message, which can also name a time. `None` if the server cannot move the
+    /// Returns where the consumer was told to begin, as a request for a message, which can also name a time. `None` if the server cannot move the
     /// consumer.
     pub(super) fn start_before_resets(&self) -> Option<Value> {
         let by_time = || Some(json!({"start_time": self.config()["opt_start_time"].as_str()?}));

@@ -27,14 +27,14 @@ use crate::message::convert_stored;
 
 #[derive(Debug)]
 pub(crate) struct StreamLog {
-    /// As it was at the start.
+    /// The consumer's state at the start.
     consumer: Info,
     partition: Arc<str>,
     ids: IdSource,
     received: Arc<Received>,
     /// The last look that was reported. Shards take turns, so that looks are compared in their order.
     last: Mutex<Option<Look>>,
-    /// Stays set, because the floor may have passed unfinished messages meanwhile.
+    /// Whether the settings or permissions allow no checkpoints. It stays set, because the floor may have passed unfinished messages meanwhile.
     is_off: AtomicBool,
     is_closed: AtomicBool,
     hint: Once,
@@ -190,7 +190,7 @@ impl Log for StreamLog {
     }
 
     async fn progress(&self) -> Result<Vec<LogProgress>> {
-        // Before the request, so that its answer has the last acks.
+        // Read this flag before the request, so that the answer for a closed log has the last acks.
         let is_closed = self.is_closed.load(Ordering::Acquire);
         let mut last = self.last.lock().await;
         if let Some(api) = self.api().filter(|_| !self.is_off())

@@ -16,7 +16,7 @@ use super::durable::Filter;
 use crate::message::convert_stored;
 
 /// The most requests for one excerpt, so that it does not take long if the filter selects little.
-const REQUESTS: u64 = 2_048;
+const MOST_REQUESTS: u64 = 2_048;
 
 /// The most bytes that open requests may bring. The server drops a client for which it has to buffer 64 MiB, and Base64
 /// adds a third.
@@ -26,7 +26,7 @@ const OPEN_REQUESTS: usize = 32;
 
 /// After so many messages of other subjects in a row, the server searches for the next that the filter selects. It does not
 /// say what is deleted on the way, but the stream then seems to keep its messages.
-const UNSELECTED: u32 = 16;
+const SEARCH_AFTER_UNSELECTED: u32 = 16;
 
 pub(super) async fn read(
     api: Api<'_>,
@@ -49,7 +49,7 @@ pub(super) async fn read(
             .buffered(open)
     };
     let (mut answers, mut bytes, mut unselected) = (ask_from(excerpt.end), 0, 0);
-    for _ in 0..REQUESTS {
+    for _ in 0..MOST_REQUESTS {
         let Some(stored) = answers.next().await.transpose()? else {
             break;
         };
@@ -65,7 +65,7 @@ pub(super) async fn read(
         }
         excerpt.end += 1;
         unselected = if is_unselected { unselected + 1 } else { 0 };
-        if unselected == UNSELECTED {
+        if unselected == SEARCH_AFTER_UNSELECTED {
             let patterns: Vec<&str> = filter.patterns().collect();
             excerpt.end = next_of(api, &patterns, excerpt.end..positions.end).await?;
             (answers, unselected) = (ask_from(excerpt.end), 0);

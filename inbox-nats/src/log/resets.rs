@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::api::Api;
 use super::durable::Durable;
-use crate::delivery::numbers::Deliveries;
+use crate::delivery::numbers::DeliveryNumbers;
 
 /// The floor has passed messages without their acks.
 #[derive(Debug, Clone, Copy)]
@@ -27,14 +27,19 @@ pub(super) struct Reset {
 #[derive(Debug)]
 pub(super) struct Look {
     pub(super) durable: Durable,
-    /// This client's [`Deliveries::setbacks`] before the request.
+    /// This client's [`DeliveryNumbers::setbacks`] before the request.
     pub(super) setbacks: u64,
     /// The last that this client knows of.
     pub(super) reset: Option<Reset>,
 }
 
 /// Returns the last reset. `own` are this client's deliveries after the answer `now`.
-pub(super) async fn find(api: Api<'_>, before: Option<&Look>, now: &Durable, own: Deliveries) -> Result<Option<Reset>> {
+pub(super) async fn find(
+    api: Api<'_>,
+    before: Option<&Look>,
+    now: &Durable,
+    own: DeliveryNumbers,
+) -> Result<Option<Reset>> {
     match before {
         Some(before) if before.durable.created() == now.created() => {
             Ok(since(api, before, now, own).await?.or(before.reset))
@@ -44,7 +49,7 @@ pub(super) async fn find(api: Api<'_>, before: Option<&Look>, now: &Durable, own
     }
 }
 
-async fn since(api: Api<'_>, before: &Look, now: &Durable, own: Deliveries) -> Result<Option<Reset>> {
+async fn since(api: Api<'_>, before: &Look, now: &Durable, own: DeliveryNumbers) -> Result<Option<Reset>> {
     let earlier = &before.durable;
     let has_gone_back = now.deliveries() < earlier.deliveries() || own.setbacks > before.setbacks;
     let has_passed = if has_gone_back {

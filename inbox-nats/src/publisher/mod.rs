@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::duplicate::SUBJECT_HEADER;
-use self::positions::Confirmed;
+use self::positions::ConfirmedPositions;
 use crate::connection::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK, is_cut_off};
 use crate::settings::streams::Streams;
 
@@ -33,7 +33,7 @@ use crate::settings::streams::Streams;
 const MAX_SUBJECT: usize = 3_900;
 
 /// How long the first message of a stream waits for the check of its settings, so that a short job also warns.
-const FIRST_LOOK: Duration = Duration::from_millis(500);
+const FIRST_CHECK_WAIT: Duration = Duration::from_millis(500);
 
 /// The server's errors that concern one message, and that waiting does not cure.
 const REJECTIONS: [ErrorCode; 10] = [
@@ -68,15 +68,15 @@ const REJECTIONS: [ErrorCode; 10] = [
 pub struct JetStreamPublisher {
     context: Context,
     /// Created at its first use, because the constructor is `const`.
-    memory: OnceLock<Arc<Memory>>,
+    state: OnceLock<Arc<PublisherState>>,
 }
 
 #[derive(Debug, Default)]
-struct Memory {
-    /// Those that have confirmed a message.
+struct PublisherState {
+    /// The streams that have confirmed a message.
     streams: Streams,
     confirmations: AtomicU64,
-    confirmed: Confirmed,
+    confirmed: ConfirmedPositions,
     reconnector: Reconnector,
 }
 
@@ -92,12 +92,12 @@ impl JetStreamPublisher {
     pub const fn new(context: Context) -> Self {
         Self {
             context,
-            memory: OnceLock::new(),
+            state: OnceLock::new(),
         }
     }
 
-    fn memory(&self) -> &Memory {
-        self.memory.get_or_init(Arc::default)
+    fn state(&self) -> &PublisherState {
+        self.state.get_or_init(Arc::default)
     }
 
     async fn send(&self, message: &Message, is_connected: bool) -> Result<(), Failure> {
@@ -116,16 +116,16 @@ impl JetStreamPublisher {
             .context
             .publish_with_headers(message.subject.clone(), headers, message.payload.clone().into());
         let ack = sent.await?.await?;
-        self.memory().confirmations.fetch_add(1, Ordering::Relaxed);
-        if let Some(look) = self.memory().streams.note(&self.context, &ack.stream, &ack.domain) {
-            let _ = Box::pin(timeout(FIRST_LOOK, look)).await;
+        self.state().confirmations.fetch_add(1, Ordering::Relaxed);
+        if let Some(look) = self.state().streams.note(&self.context, &ack.stream, &ack.domain) {
+            let _ = Box::pin(timeout(FIRST_CHECK_WAIT, look)).await;
         }
         if ack.duplicate {
             Box::pin(duplicate::check(&self.context, message, &ack))
                 .await
                 .map_err(Failure::Other)?;
         } else {
-            self.memory().confirmed.note(ack, sent_at);
+            self.state().confirmed.note(ack, sent_at);
         }
         Ok(())
     }
@@ -157,7 +157,7 @@ impl JetStreamPublisher {
 
     /// Returns whether the JetStream of the context answers that it has no stream for the subject.
     async fn lacks_stream(&self, subject: &str) -> bool {
-        let confirmations = || self.memory().confirmations.load(Ordering::Relaxed);
+        let confirmations = || self.state().confirmations.load(Ordering::Relaxed);
         let client = self.context.client();
         let (before, connection) = (confirmations(), Connection::of(&client));
         let found = timeout(API_TIMEOUT, self.context.stream_by_subject(subject)).await;
@@ -174,7 +174,7 @@ impl JetStreamPublisher {
             // The connection works, and a new one would lose the confirmations that other subjects wait for.
             _ if confirmations() != before => false,
             Ok(Err(_)) | Err(_) => {
-                self.memory().reconnector.replace(connection).await;
+                self.state().reconnector.replace(connection).await;
                 false
             }
         }
@@ -182,7 +182,7 @@ impl JetStreamPublisher {
 
     /// Messages cross leaf nodes, but requests to JetStream's API stay in their domain.
     async fn sees_all_streams(&self) -> bool {
-        let mut remote = self.memory().streams.possibly_remote();
+        let mut remote = self.state().streams.possibly_remote();
         let mut names = self.context.stream_names();
         while !remote.is_empty() {
             let Ok(Some(name)) = names.try_next().await else {

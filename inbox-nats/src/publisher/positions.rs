@@ -1,4 +1,4 @@
-//! [`Confirmed`]: notices a stream that has lost confirmed messages, because it uses their positions again.
+//! [`ConfirmedPositions`]: notices a stream that has lost confirmed messages, because it uses their positions again.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The shortest time between two errors of one stream. Two streams with the same name and domain would cause one in each batch.
-const REPETITION: Duration = Duration::from_secs(60);
+const ERROR_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The highest position that each stream has confirmed, by its domain and name.
 #[derive(Debug, Default)]
-pub(crate) struct Confirmed(Mutex<HashMap<(String, String), Highest>>);
+pub(crate) struct ConfirmedPositions(Mutex<HashMap<(String, String), Highest>>);
 
 #[derive(Debug)]
 struct Highest {
@@ -21,7 +21,7 @@ struct Highest {
     reported_at: Option<Instant>,
 }
 
-impl Confirmed {
+impl ConfirmedPositions {
     /// Notes that a message was stored, which was sent at this time or later. A duplicate has the position of its first copy, so it
     /// must not be noted.
     pub(crate) fn note(&self, ack: PublishAck, sent_at: Instant) {
@@ -37,7 +37,7 @@ impl Confirmed {
             if sent_at <= highest.known_since {
                 return;
             }
-            if highest.reported_at.is_none_or(|time| now - time >= REPETITION) {
+            if highest.reported_at.is_none_or(|time| now - time >= ERROR_INTERVAL) {
                 highest.reported_at = Some(now);
                 tracing::error!(
                     stream = ack.stream,

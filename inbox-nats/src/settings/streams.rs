@@ -17,7 +17,7 @@ use crate::settings;
 /// The time between two looks at a stream.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The same if no look has succeeded yet. The server logs each request that the user may not send.
+/// The time between two looks if none has succeeded yet. It is long, because the server logs each request that the user may not send.
 const DENIED_INTERVAL: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, Clone, Default)]
@@ -28,7 +28,7 @@ struct Stream {
     next_look: Instant,
     /// Whether the JetStream of the context has described it.
     is_local: bool,
-    /// Those of the last look that succeeded.
+    /// The warnings of the last look that succeeded.
     warnings: Option<HashSet<&'static str>>,
 }
 

@@ -16,11 +16,11 @@ use tokio::time::timeout;
 use super::wire::{self, Observed};
 use crate::error::{cannot, unavailable};
 
-/// With the server's default of 60, the messages of a lost machine would wait for minutes.
+/// The default heartbeat. With the server's own of 60 seconds, the messages of a lost machine would wait for minutes.
 const HEARTBEAT_SECONDS: u16 = 10;
 
 /// The time limit for the connection to one node.
-const CONNECT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The address and credentials of a RabbitMQ server or cluster.
 #[derive(Clone)]
@@ -80,7 +80,7 @@ impl Endpoint {
     /// Stops preferring the node at this position. One that is cut off from its cluster may still accept connections.
     pub(crate) fn pass_over(&self, node: usize) {
         let next = (node + 1) % self.nodes.len();
-        // A clone may have moved on already.
+        // Change nothing if a clone has moved on already.
         let _ = self
             .preferred
             .compare_exchange(node, next, Ordering::Relaxed, Ordering::Relaxed);
@@ -114,7 +114,7 @@ impl Endpoint {
         let properties = ConnectionProperties::default().with_connection_name(name.into());
         let (tls, observed) = (self.tls.clone().unwrap_or_default(), Arc::default());
         match timeout(
-            CONNECT,
+            CONNECT_TIMEOUT,
             wire::connect(node.clone(), properties, tls, Arc::clone(&observed)),
         )
         .await

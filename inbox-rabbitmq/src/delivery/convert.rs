@@ -44,7 +44,7 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
         fetched.deliveries = earlier.unwrap_or(1).saturating_add(1);
         fetched.is_suspect = earlier.is_none();
         if let Some(cause) = fetched.invalid.take_if(|_| !has_id) {
-            // Retrying both would repeat the effect.
+            // Flag this dead letter, because retrying both copies would repeat the effect.
             let copy = Error::new(cause.kind(), "this redelivery may be a copy of another dead letter");
             fetched.invalid = Some(copy.with_source(cause).with_possible_effects());
         }

@@ -29,7 +29,7 @@ impl Tags {
         let mut tags: Vec<_> = tags.into_iter().filter(|tag| self.open.remove(tag)).collect();
         let last = *tags.iter().max()?;
         if self.open.first().is_none_or(|first| last < *first) {
-            // Its ack covers the others.
+            // Keep only the last tag, because its ack covers the others.
             tags.retain(|tag| *tag == last);
         }
         self.finished.extend(tags);

@@ -19,11 +19,11 @@ use crate::connection::wire::version::Version;
 use crate::delivery::convert::convert;
 use crate::delivery::receipt::{Deliveries, Receipt};
 use crate::error::{cannot, unavailable};
-use crate::settings::losses::Losses;
+use crate::settings::losses::LossWarnings;
 use crate::settings::queue::{Kind, Queue};
 
 /// How long a fetch waits for its first message.
-const WAIT: Duration = Duration::from_millis(100);
+const FETCH_WAIT: Duration = Duration::from_millis(100);
 
 /// The server pushes messages one by one. While more keep coming, a fetch pauses this often, so that batches fill up.
 const PAUSES: usize = 5;
@@ -36,7 +36,7 @@ const BURST: usize = 32;
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
 
 /// How long a standby believes a count of consumers that may be wrong. Each check replaces its connection.
-const TRUST: Duration = Duration::from_secs(30);
+const TRUST_COUNT_FOR: Duration = Duration::from_secs(30);
 
 /// A connection that has declared the queue, and gets no messages yet.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Standby {
     pub(crate) fn doubts_consumer(&self, queue: &Queue) -> bool {
         let version = self.link.observed.version();
         let may_miscount = queue.kind != Kind::Classic && version < Some(Version::COUNTS_LIVE_CONSUMERS);
-        may_miscount && self.since.elapsed() >= TRUST
+        may_miscount && self.since.elapsed() >= TRUST_COUNT_FOR
     }
 
     pub(crate) async fn subscribe(self, queue: &Queue, prefetch: u16, is_ordered: bool) -> Result<Subscription> {
@@ -87,7 +87,7 @@ impl Standby {
         Ok(Subscription {
             deliveries: Deliveries::new(self.channel.clone()),
             overtaking: is_ordered.then(|| Overtaking::new(queue, link.observed.version())),
-            losses: Losses::new(queue),
+            losses: LossWarnings::new(queue),
             link,
             channel: self.channel,
             stream,
@@ -123,7 +123,7 @@ pub(crate) struct Subscription {
     kind: Kind,
     /// Only for an ordered consumer.
     overtaking: Option<Overtaking>,
-    losses: Losses,
+    losses: LossWarnings,
     /// Messages that no fetch has returned yet.
     ready: Vec<Fetched<Receipt>>,
 }
@@ -141,7 +141,7 @@ impl Subscription {
             self.ready.push(convert(receipt, &self.name, self.kind, ids));
         }
         if self.ready.is_empty() {
-            timeout(WAIT, self.receive(ids)).await.unwrap_or(Ok(()))?;
+            timeout(FETCH_WAIT, self.receive(ids)).await.unwrap_or(Ok(()))?;
         }
         let mut before = 0;
         self.receive_arrived(limit.messages, ids)?;

@@ -1,4 +1,4 @@
-//! [`Idle`]: keeps channels for their next use. A burst with many subjects opens hundreds, which should not stay.
+//! [`IdleChannels`]: keeps channels for their next use. A burst with many subjects opens hundreds, which should not stay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,19 +7,19 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 /// An unused channel is dropped after one to two times this.
-const PATIENCE: Duration = Duration::from_secs(30);
+const DROP_AFTER_IDLE: Duration = Duration::from_secs(30);
 
 /// The channels with the times of their last use, oldest first.
 #[derive(Debug)]
-pub(super) struct Idle<C>(Arc<Mutex<Vec<(C, Instant)>>>);
+pub(super) struct IdleChannels<C>(Arc<Mutex<Vec<(C, Instant)>>>);
 
-impl<C: Send + 'static> Idle<C> {
+impl<C: Send + 'static> IdleChannels<C> {
     pub(super) fn new() -> Self {
         let idle = Self(Arc::default());
         let channels = Arc::downgrade(&idle.0);
         tokio::spawn(async move {
             loop {
-                sleep(PATIENCE).await;
+                sleep(DROP_AFTER_IDLE).await;
                 let Some(channels) = channels.upgrade() else { return };
                 Self(channels).drop_unused();
             }
@@ -39,7 +39,7 @@ impl<C: Send + 'static> Idle<C> {
     fn drop_unused(&self) {
         let mut channels = self.0.lock();
         let newest = channels.pop();
-        channels.retain(|(_, used)| used.elapsed() < PATIENCE);
+        channels.retain(|(_, used)| used.elapsed() < DROP_AFTER_IDLE);
         channels.extend(newest);
     }
 }
@@ -51,16 +51,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn burst_leaves_only_the_channels_that_are_still_used() {
         for burst in [50, 500] {
-            let idle = Idle::new();
+            let idle = IdleChannels::new();
             (0..burst).for_each(|channel| idle.push(channel));
             for _ in 0..10 {
                 for channel in [idle.pop(), idle.pop()] {
                     idle.push(channel.unwrap());
                 }
-                sleep(PATIENCE / 4).await;
+                sleep(DROP_AFTER_IDLE / 4).await;
             }
             assert_eq!(idle.0.lock().len(), 2);
-            sleep(2 * PATIENCE).await;
+            sleep(2 * DROP_AFTER_IDLE).await;
             assert_eq!(idle.0.lock().len(), 1);
         }
     }

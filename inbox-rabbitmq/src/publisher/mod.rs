@@ -1,7 +1,7 @@
 //! [`RabbitMqPublisher`], the [`Publisher`] for an exchange.
 
+mod connection;
 mod idle;
-mod line;
 mod sender;
 
 use std::collections::HashMap;
@@ -13,7 +13,7 @@ use inbox_core::{ErrorKind, Message, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use self::line::Line;
+use self::connection::LazyConnection;
 use self::sender::Sender;
 use crate::connection::endpoint::Endpoint;
 use crate::error::silent;
@@ -22,7 +22,7 @@ use crate::error::silent;
 const TIME_LIMIT: Duration = Duration::from_secs(14);
 
 /// How long a subject stays on the second connection after it has got no answer.
-const SUSPICION: Duration = Duration::from_mins(10);
+const SUSPECT_FOR: Duration = Duration::from_mins(10);
 
 /// Publishes the messages of an outbox to RabbitMQ, and reconnects when necessary.
 ///
@@ -44,9 +44,9 @@ pub struct RabbitMqPublisher {
     endpoint: Endpoint,
     exchange: String,
     is_single_node: bool,
-    main: Line,
-    /// For the `suspects`. It tries one node after the other, while the main line continues to work.
-    side: Line,
+    main: LazyConnection,
+    /// The connection for the `suspects`. It tries one node after the other, while the main connection continues to work.
+    side: LazyConnection,
     /// The subjects that have got no answer, with the last time of that.
     suspects: Mutex<HashMap<String, Instant>>,
 }
@@ -59,8 +59,8 @@ impl RabbitMqPublisher {
             endpoint,
             exchange: String::new(),
             is_single_node: false,
-            main: Line::default(),
-            side: Line::default(),
+            main: LazyConnection::default(),
+            side: LazyConnection::default(),
             suspects: Mutex::default(),
         }
     }
@@ -83,12 +83,12 @@ impl RabbitMqPublisher {
     fn has_suspect(&self, messages: &[&Message]) -> bool {
         let suspects = self.suspects.lock();
         let mut times = messages.iter().filter_map(|message| suspects.get(&message.subject));
-        times.any(|time| time.elapsed() < SUSPICION)
+        times.any(|time| time.elapsed() < SUSPECT_FOR)
     }
 
     fn suspect(&self, messages: &[&Message]) {
         let (mut suspects, now) = (self.suspects.lock(), Instant::now());
-        suspects.retain(|_, time| now.duration_since(*time) < SUSPICION);
+        suspects.retain(|_, time| now.duration_since(*time) < SUSPECT_FOR);
         suspects.extend(messages.iter().map(|message| (message.subject.clone(), now)));
     }
 
@@ -97,17 +97,17 @@ impl RabbitMqPublisher {
         let deadline = Instant::now() + TIME_LIMIT;
         let mut size = messages.len();
         let is_suspect = self.has_suspect(messages);
-        let line = if is_suspect { &self.side } else { &self.main };
+        let connection = if is_suspect { &self.side } else { &self.main };
         while let rest @ [_, ..] = &messages[results.len()..] {
             // Boxed at its first poll, because it is large and rarely needed.
             let connect =
                 async { Box::pin(Sender::connect(&self.endpoint, &self.exchange, self.is_single_node)).await };
-            let sender = timeout_at(deadline, line.sender(connect))
+            let sender = timeout_at(deadline, connection.sender(connect))
                 .await
                 .map_err(|_| silent())??;
             let answers = sender.answers();
             let Ok(sent) = timeout_at(deadline, sender.send(&rest[..size])).await else {
-                // An alarm blocks the whole cluster.
+                // An alarm blocks the whole cluster, so it is no reason to suspect these subjects or this node.
                 if !sender.is_blocked() {
                     self.suspect(&rest[..size]);
                     self.endpoint.pass_over(sender.node());

@@ -10,7 +10,7 @@ use lapin::types::ShortString;
 use lapin::{BasicProperties, Channel, Confirmation};
 use tokio::sync::Semaphore;
 
-use super::idle::Idle;
+use super::idle::IdleChannels;
 use crate::connection::endpoint::{Endpoint, Link};
 use crate::connection::wire::version::Version;
 use crate::error::{cannot, reply_code, short, unavailable};
@@ -24,7 +24,7 @@ const FRAME_RESERVE: usize = 1_024;
 
 /// The most unconfirmed messages of a channel. If a queue does not answer, its channel stops reading, and with more than
 /// this waiting for it, the server may stop reading the whole connection.
-const WINDOW: usize = 200;
+const MOST_UNCONFIRMED: usize = 200;
 
 #[derive(Debug)]
 pub(super) struct Sender {
@@ -32,8 +32,8 @@ pub(super) struct Sender {
     exchange: ShortString,
     routes: Routes,
     /// Channels without unconfirmed messages. Each batch has one to itself, so it sees only its own returns and errors.
-    idle: Idle<Channel>,
-    /// One for each channel in use. They are half of the connection's limit, because dropped channels take time to close.
+    idle: IdleChannels<Channel>,
+    /// One permit for each channel in use. They are half of the connection's limit, because dropped channels take time to close.
     permits: Semaphore,
     /// How many batches the server has answered.
     answers: AtomicU64,
@@ -99,7 +99,7 @@ impl Sender {
             link,
             exchange,
             routes,
-            idle: Idle::new(),
+            idle: IdleChannels::new(),
             permits: Semaphore::new(channels),
             answers: AtomicU64::new(0),
             is_abandoned: AtomicBool::new(false),
@@ -141,7 +141,7 @@ impl Sender {
             .iter()
             .map(|message| self.send_one(&channel, message))
             .collect();
-        let answers: Vec<_> = stream::iter(sends).buffered(WINDOW).collect().await;
+        let answers: Vec<_> = stream::iter(sends).buffered(MOST_UNCONFIRMED).collect().await;
         self.answers.fetch_add(1, Ordering::Relaxed);
         // Prefer the server's reason to the errors that follow from it.
         let errors = answers.iter().filter_map(|answer| answer.as_ref().err());

@@ -31,7 +31,7 @@ pub(crate) fn warn_of_arguments(queue: &str, arguments: &BTreeMap<String, AMQPVa
 
 /// Looks at the deliveries of a subscription, and warns once of each setting.
 #[derive(Debug)]
-pub(crate) struct Losses {
+pub(crate) struct LossWarnings {
     queue: String,
     unseen: Vec<Risk>,
 }
@@ -44,7 +44,7 @@ enum Risk {
     Stream,
 }
 
-impl Losses {
+impl LossWarnings {
     pub(crate) fn new(queue: &Queue) -> Self {
         let mut unseen = vec![Risk::Expiration];
         unseen.extend((queue.kind != Kind::Quorum).then_some(Risk::Transient));

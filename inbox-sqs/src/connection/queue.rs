@@ -28,7 +28,7 @@ pub(crate) const PARALLEL_RECEIVES: usize = 32;
 const PARALLEL: usize = 2 * PARALLEL_RECEIVES;
 
 /// For this long, an answer shows that SQS can be reached. It is above the longest poll, so an idle consumer sends no pings.
-const ANSWER_COUNTS: Duration = Duration::from_secs(25);
+const PING_AFTER_SILENCE: Duration = Duration::from_secs(25);
 
 /// The URL of a queue.
 #[derive(Debug, Clone)]
@@ -155,7 +155,7 @@ impl Queue {
 
     /// Returns the queue's settings, or `None` if the client may not read them.
     pub(crate) async fn settings(&self) -> Result<Option<HashMap<QueueAttributeName, String>>> {
-        // Not by name, because a standard queue refuses the names of a FIFO queue's settings.
+        // Ask for all settings, because a standard queue refuses the names of a FIFO queue's settings.
         let request = (self.client.get_queue_attributes())
             .queue_url(self.url.as_str())
             .attribute_names(QueueAttributeName::All);
@@ -181,7 +181,11 @@ impl Queue {
                 return results.into_iter().collect();
             }
         }
-        if self.answered_at.lock().is_some_and(|at| at.elapsed() < ANSWER_COUNTS) {
+        if self
+            .answered_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < PING_AFTER_SILENCE)
+        {
             return Ok(());
         }
         self.settings().await.map(drop)
@@ -197,7 +201,7 @@ impl Queue {
     }
 }
 
-/// Rounds up.
+/// Converts a time to whole seconds, rounded up.
 pub(crate) fn seconds(time: Duration) -> i32 {
     time.as_nanos().div_ceil(1_000_000_000).try_into().unwrap_or(i32::MAX)
 }

@@ -1,3 +1,5 @@
+//! Refuses a queue or topic in another region than the client's.
+//!
 //! The SDK sends each request to its client's region, whatever the URL or ARN in it says. SQS then uses the queue of that name
 //! there.
 

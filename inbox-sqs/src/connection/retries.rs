@@ -7,8 +7,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::{Cause, Failure};
 
-/// Shorter than the five seconds after which the consumer takes silence for an outage.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// The silence after which a request is sent again. It is shorter than the five seconds after which the consumer takes silence for an outage.
+const RESEND_AFTER: Duration = Duration::from_secs(3);
 
 /// The pauses before the further tries of an entry.
 const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(400)];
@@ -24,7 +24,7 @@ pub(crate) async fn if_silent<F: Future>(
     has_worked: impl Fn(&F::Output) -> bool,
 ) -> F::Output {
     let mut first = Box::pin(request());
-    if let Ok(answer) = timeout(PATIENCE, &mut first).await {
+    if let Ok(answer) = timeout(RESEND_AFTER, &mut first).await {
         return answer;
     }
     let (earlier, other) = select(first, Box::pin(request())).await.factor_first();

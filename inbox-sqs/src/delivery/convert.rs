@@ -72,7 +72,7 @@ impl<R> Delivery<R> {
         }
 
         let mut fetched = ids.identify(message, self.receipt);
-        // After the id, so that a source which reads `traceparent` finds only the producer's.
+        // Add the trace after the id is read, so that a source which reads `traceparent` finds only the producer's.
         if system_attributes == SystemAttributes::Shown {
             xray::adopt(&mut fetched.message.headers);
         }
@@ -98,7 +98,7 @@ fn read(message: &mut Message, attributes: Vec<(String, Vec<u8>)>, bodies: Bodie
         return decode(message, attributes);
     }
     let Some(envelope) = Envelope::open(&message.payload) else {
-        // So that the dead letter has its id, and a retry its payload.
+        // Decode it all the same, so that the dead letter has its id, and a retry its payload.
         decode(message, attributes)?;
         return Err(invalid(
             "the message is not in an envelope of SNS; remove `Sqs::unwrap_sns` if the subscription has raw message \

@@ -1,4 +1,4 @@
-//! [`Receipt`].
+//! [`Receipt`], by which a delivery is deleted or hidden.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ pub(crate) const LONGEST_HIDING: Duration = Duration::from_hours(12);
 #[derive(Clone)]
 pub struct Receipt {
     handle: Arc<str>,
-    /// No later than the receive.
+    /// When the receive was sent, which is no later than when SQS began to hide the message.
     asked_at: Instant,
     _count: Receipts,
 }

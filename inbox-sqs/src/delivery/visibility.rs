@@ -16,10 +16,10 @@ use crate::connection::retries::{self, BatchResult};
 use crate::error::{Failure, TIME_LIMIT, answer, by_entry};
 
 /// How long a change waits for others. The consumer asks for all of them at the same time.
-const LINGER: Duration = Duration::from_millis(2);
+const BATCH_WAIT: Duration = Duration::from_millis(2);
 
 /// The shortest time between two equal warnings.
-const WARNING_PAUSE: Duration = Duration::from_mins(10);
+const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 
 type Change = ((Receipt, Duration), oneshot::Sender<Result<()>>);
 
@@ -107,7 +107,7 @@ impl Queue {
 }
 
 async fn send(queue: Arc<Queue>, waiting: Arc<Mutex<Vec<Change>>>) {
-    sleep(LINGER).await;
+    sleep(BATCH_WAIT).await;
     let (changes, senders): (Vec<_>, Vec<_>) = mem::take(&mut *waiting.lock()).into_iter().unzip();
     for (sender, result) in senders.into_iter().zip(queue.hide(&changes).await) {
         let _ = sender.send(result);
@@ -121,7 +121,7 @@ struct Warning(Mutex<Option<Instant>>);
 impl Warning {
     fn is_due(&self) -> bool {
         let mut logged_at = self.0.lock();
-        let is_due = logged_at.is_none_or(|at| at.elapsed() >= WARNING_PAUSE);
+        let is_due = logged_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
         if is_due {
             *logged_at = Some(Instant::now());
         }

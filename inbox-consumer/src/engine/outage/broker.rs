@@ -14,7 +14,7 @@ use super::{LogInterval, OVERDUE, Outage, Outages, ends_run, with_alarm};
 use crate::broker::erased::AnyBroker;
 
 /// A relay can fail with each batch, if one of its destinations is full.
-const WARNINGS: Duration = Duration::from_millis(900);
+const WARNING_INTERVAL: Duration = Duration::from_millis(900);
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -76,7 +76,7 @@ impl BrokerHealth {
     }
 
     pub(crate) fn warn(&self, error: &Error) {
-        if self.warnings.allows(WARNINGS) {
+        if self.warnings.allows(WARNING_INTERVAL) {
             tracing::warn!(error = error.details(), "the broker is unavailable; trying again");
         }
     }

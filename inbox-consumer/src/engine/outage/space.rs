@@ -15,7 +15,7 @@ use tracing::Span;
 
 use super::{Evidence, LogInterval, OVERDUE};
 
-const WARNINGS: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Messages try again sooner. So after this time without a failure, others have processed or discarded them.
 const MEMORY: Duration = Duration::from_secs(90);
@@ -142,7 +142,7 @@ impl Space {
                 "the store is out of space for this message, although others commit; it holds up its ordering key, and \
                  uses no attempt. Free some space, or discard the message if it needs too much"
             );
-        } else if self.warnings.allows(WARNINGS) {
+        } else if self.warnings.allows(WARNING_INTERVAL) {
             tracing::warn!(
                 parent: span, %group, id, subject, error = error.details(),
                 "the store is out of space; messages such as this one wait until you free some, and use no attempts"

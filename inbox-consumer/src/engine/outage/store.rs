@@ -19,10 +19,10 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
 /// How often the cause of an outage is logged.
-const WARNINGS: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A store that has not answered for this long gets a ping. The looks for a pause come more often, so most get none.
-const QUIET: Duration = Duration::from_secs(3);
+const PING_AFTER_SILENCE: Duration = Duration::from_secs(3);
 
 /// The time between two pings in an outage.
 const PING_PAUSE: Duration = Duration::from_secs(1);
@@ -105,7 +105,7 @@ impl StoreHealth {
     }
 
     fn warn(&self, error: &Error) {
-        if self.warnings.allows(WARNINGS) {
+        if self.warnings.allows(WARNING_INTERVAL) {
             tracing::warn!(
                 error = error.details(),
                 "the store is unavailable; the consumer waits for it"
@@ -122,7 +122,7 @@ impl StoreHealth {
         outage: &mut Option<Outage>,
     ) -> Result<R> {
         let report = || {
-            if self.silence_warnings.allows(WARNINGS) {
+            if self.silence_warnings.allows(WARNING_INTERVAL) {
                 tracing::warn!(
                     group = %self.group,
                     "the store has not answered for {OVERDUE:?}; check that it runs, and that the pool has a free connection"
@@ -160,7 +160,7 @@ impl StoreHealth {
     /// Pings the store whenever no other request shows that it works, in an endless loop.
     pub(crate) async fn keep_pinging(self: Arc<Self>, inbox: AnyInbox) {
         loop {
-            self.silence(QUIET).await;
+            self.silence(PING_AFTER_SILENCE).await;
             let (began, mut outage) = (Instant::now(), None);
             let is_silent = || *self.answered_at.lock() < began;
             while is_silent() {
@@ -179,27 +179,30 @@ impl StoreHealth {
 
     /// Waits until the store can process messages.
     pub(crate) async fn wait_for(&self, inbox: &AnyInbox) -> Result<()> {
-        self.ask(|| with_store_timeout(inbox, inbox.probe())).await
+        self.retry(|| with_store_timeout(inbox, inbox.probe())).await
     }
 
     /// Repeats a request until the store answers, the error [ends the consumer](ends_run), or the shutdown begins.
-    pub(crate) async fn ask<R, F: Future<Output = Result<R>>>(&self, request: impl Fn() -> F) -> Result<R> {
+    pub(crate) async fn retry<R, F: Future<Output = Result<R>>>(&self, request: impl Fn() -> F) -> Result<R> {
         self.repeat(request, &self.shutdown).await
     }
 
-    /// Like [`ask`](Self::ask), but drops the request when the shutdown begins, and then returns `None`.
-    pub(crate) async fn ask_until_shutdown<R, F: Future<Output = Result<R>>>(
+    /// Like [`retry`](Self::retry), but drops the request when the shutdown begins, and then returns `None`.
+    pub(crate) async fn retry_until_shutdown<R, F: Future<Output = Result<R>>>(
         &self,
         request: impl Fn() -> F,
     ) -> Result<Option<R>> {
         self.shutdown
-            .run_until_cancelled(self.insist(request))
+            .run_until_cancelled(self.retry_during_shutdown(request))
             .await
             .transpose()
     }
 
-    /// Like [`ask`](Self::ask), but continues during the shutdown.
-    pub(crate) async fn insist<R, F: Future<Output = Result<R>>>(&self, request: impl Fn() -> F) -> Result<R> {
+    /// Like [`retry`](Self::retry), but continues during the shutdown.
+    pub(crate) async fn retry_during_shutdown<R, F: Future<Output = Result<R>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<R> {
         self.repeat(request, &CancellationToken::new()).await
     }
 

@@ -244,7 +244,7 @@ impl<'p> Results<'p> {
                     };
                     with_store_timeout(inbox, request)
                 };
-                match (self.shard.health.ask(fail).await?, retry_after) {
+                match (self.shard.health.retry(fail).await?, retry_after) {
                     (true, Some(delay)) => self.due_times.due.push(delay),
                     (true, None) => self.parts.counts.dead(&job),
                     (false, _) => self.parts.counts.lost_lease(&job),
@@ -328,7 +328,7 @@ impl<'p> Results<'p> {
             (Some(_), Origin::Store) => {
                 let lease = [job.message().lease()];
                 let postpone = || for_consumers::postpone(inbox, &lease, &job.pending.error, delay);
-                match self.shard.health.ask(postpone).await? {
+                match self.shard.health.retry(postpone).await? {
                     0 => self.parts.counts.lost_lease(&job),
                     _ => self.due_times.due.push(delay),
                 }

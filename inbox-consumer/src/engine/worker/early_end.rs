@@ -66,7 +66,7 @@ async fn mark_processed(shard: &Shard, deliveries: &[Delivery]) -> Result<()> {
     }
     let inbox = &shard.inbox;
     let mark = || with_store_timeout(inbox, inbox.store().mark_processed(inbox.group(), deliveries));
-    shard.health.insist(mark).await
+    shard.health.retry_during_shutdown(mark).await
 }
 
 fn not_run() -> Error {

@@ -148,7 +148,7 @@ async fn busy(Shard { inbox, health, .. }: &Shard, error: Error) -> Result<Endin
         probes.fetch_add(1, Ordering::Relaxed);
         with_store_timeout(inbox, inbox.probe())
     };
-    match health.ask_until_shutdown(probe).await? {
+    match health.retry_until_shutdown(probe).await? {
         // Each further transaction could make the shutdown wait for the lock again.
         None => Err(error),
         Some(()) if probes.into_inner() > 1 => Ok(Ending::Locked),

@@ -42,7 +42,7 @@ pub(super) async fn rescue(
         return Ok(Parking::Dead);
     }
     let retry = || with_store_timeout(&shard.inbox, retry_unchanged(store, &job.pending));
-    shard.health.insist(retry).await?;
+    shard.health.retry_during_shutdown(retry).await?;
     if job.origin == Origin::Store && job.key().is_some() {
         counts.out_of_order(job, "a handler's commit has moved it to the end of its key");
     }
@@ -72,7 +72,7 @@ async fn park(shard: &Shard, store: &dyn Pending<Tx = AnyTx>, job: &mut Job, cau
         }
         parked
     };
-    shard.health.insist(park).await
+    shard.health.retry_during_shutdown(park).await
 }
 
 async fn try_to_park(

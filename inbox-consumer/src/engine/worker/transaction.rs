@@ -252,5 +252,5 @@ pub(super) fn failed(jobs: &[Job], error: Error) -> Ending {
 
 pub(super) async fn is_processed(shard: &Shard, job: &Job) -> Result<bool> {
     let find = || for_consumers::find_processed(&shard.inbox, job.message().id.into());
-    Ok(shard.health.ask(find).await?.is_some())
+    Ok(shard.health.retry(find).await?.is_some())
 }

@@ -13,7 +13,7 @@ pub(crate) struct Overview {
 }
 
 impl Overview {
-    /// Finds them among all rows of the group.
+    /// Finds these rows in a read of the whole group.
     pub(crate) fn within(all: &CheckpointRows) -> Self {
         Self {
             pause: Rows::within(all, PAUSED),

@@ -91,7 +91,7 @@ impl<'g> Attempts<'g> {
             error = error.and(format_args!(" (gave up after {} attempts)", self.made));
         }
         match self.unknown.take() {
-            // That commit may have succeeded.
+            // An earlier commit may have succeeded, so the caller must learn that the outcome is unknown.
             Some(unknown) if error.kind() != ErrorKind::OutcomeUnknown => unknown.and(format_args!("; then: {error}")),
             _ => error,
         }

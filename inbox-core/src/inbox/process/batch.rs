@@ -242,7 +242,7 @@ impl<S: Transactions> Inbox<S> {
                 })
             };
             let result = deadline.wait(run).await;
-            if let Err(mut failure) = self.end(tx, result, deadline).await {
+            if let Err(mut failure) = self.commit_or_roll_back(tx, result, deadline).await {
                 failure.failed = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
                 match failure.remains {
                     Remains::Undone => {}

@@ -1,4 +1,4 @@
-//! Processing in transactions that the inbox begins and commits.
+//! Processing in transactions that the inbox begins and commits. Begin with [`single`].
 
 // Comes first, so that the documentation shows `process` before `process_batch`.
 mod single;

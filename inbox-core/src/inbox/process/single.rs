@@ -1,4 +1,6 @@
-//! [`Inbox::process`]: begin, claim, run the handler, commit.
+//! [`Inbox::process`]: begins a transaction, claims the message, runs the handler, and commits.
+//!
+//! Read [`Inbox::attempt`] at the end of this file, which has these steps. The functions above it only repeat it.
 
 use super::attempts::Attempts;
 use super::failure::Failure;
@@ -102,11 +104,13 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
+    /// Runs one transaction. It returns [`Outcome::Processed`] only after the commit has succeeded.
     async fn attempt<T, E, F>(&self, delivery: Delivery, handler: F, deadline: Deadline) -> Result<Outcome<T>, Failure>
     where
         F: AsyncFnOnce(&mut S::Tx) -> Result<T, E>,
         E: Into<BoxError> + 'static,
     {
+        // `begin` also claims the message, so a new one has its record in `tx` from here on.
         let (mut tx, mut claims) = self.begin(&[delivery], Some(deadline.time_left()), deadline).await?;
         match claims.remove(0) {
             Ok(Claim::New) => {
@@ -116,8 +120,11 @@ impl<S: Transactions> Inbox<S> {
                     handler(&mut tx).await.map_err(|error| self.handler_error(error))
                 };
                 let result = deadline.wait(run).await;
-                self.end(tx, result, deadline).await.map(Outcome::Processed)
+                self.commit_or_roll_back(tx, result, deadline)
+                    .await
+                    .map(Outcome::Processed)
             }
+            // Without a new claim, `tx` has written nothing. So a rollback that fails does not change the outcome.
             Ok(Claim::Duplicate(processed)) => {
                 let _ = deadline.wait(self.roll_back(tx)).await;
                 Ok(Outcome::Duplicate(processed))
@@ -130,6 +137,7 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
+    /// Starts the retries and the time limit of one call.
     pub(crate) fn attempts(&self) -> Attempts<'_> {
         let longest_wait = self.store.longest_wait();
         Attempts::new(self.retry, self.time_limit, longest_wait, self.group())

@@ -54,7 +54,12 @@ impl<S: Transactions> Inbox<S> {
     }
 
     /// Commits if the handler succeeded, and otherwise rolls back.
-    pub(super) async fn end<T>(&self, mut tx: S::Tx, result: Result<T>, deadline: Deadline) -> Result<T, Failure> {
+    pub(super) async fn commit_or_roll_back<T>(
+        &self,
+        mut tx: S::Tx,
+        result: Result<T>,
+        deadline: Deadline,
+    ) -> Result<T, Failure> {
         match result {
             Ok(value) => match self.commit(tx, deadline).await {
                 Ok(()) => Ok(value),
@@ -75,6 +80,7 @@ impl<S: Transactions> Inbox<S> {
         self.await_commit(self.store.commit(tx), deadline).await
     }
 
+    /// Waits for a commit. One that takes too long may still succeed, so its outcome is unknown.
     pub(crate) async fn await_commit<T>(
         &self,
         commit: impl Future<Output = Result<T>>,
@@ -119,8 +125,8 @@ impl<S: Transactions> Inbox<S> {
     /// Rolls back the transaction, and waits up to five seconds for the result. After that, the store continues in the
     /// background.
     pub(crate) async fn roll_back(&self, tx: S::Tx) -> Result<()> {
-        const PATIENCE: Duration = Duration::from_secs(5);
-        let rolled_back = tokio::time::timeout(PATIENCE, self.store.rollback(tx)).await;
+        const ROLLBACK_WAIT: Duration = Duration::from_secs(5);
+        let rolled_back = tokio::time::timeout(ROLLBACK_WAIT, self.store.rollback(tx)).await;
         let rolled_back = rolled_back.unwrap_or_else(|_| {
             Err(Error::new(
                 ErrorKind::Unavailable,

@@ -24,7 +24,7 @@ pub enum Wakeup {
 #[derive(Default)]
 pub(crate) struct Wakeups {
     groups: Mutex<HashMap<ConsumerGroup, watch::Sender<Wakeup>>>,
-    /// Spares commits the lock in programs that enqueue nothing.
+    /// Whether a message was enqueued since the last commit. If not, a commit need not take the lock.
     expects_commit: AtomicBool,
 }
 

@@ -19,7 +19,7 @@ pub(crate) async fn claim_and_park<S: Transactions + ?Sized>(
         return Err(Error::new(ErrorKind::Unsupported, why));
     };
     let is_guarded = store.unfinished_enqueues(tx).map(UnfinishedEnqueues::begin).is_some();
-    let alarm = Alarm((!is_guarded).then_some(message));
+    let warning = WarnOnDrop((!is_guarded).then_some(message));
     let answer = match store.try_claim(tx, &message.group, message.delivery()).await? {
         Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
         Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
@@ -27,7 +27,7 @@ pub(crate) async fn claim_and_park<S: Transactions + ?Sized>(
         // No method undoes a claim, so the enqueue stays unfinished.
         Claim::New => return Err(Error::not_enqueued(&message.key())),
     };
-    mem::forget(alarm);
+    mem::forget(warning);
     note(store, tx, UnfinishedEnqueues::finish);
     answer
 }
@@ -55,9 +55,9 @@ pub(crate) fn note<S: Transactions + ?Sized>(store: &S, tx: &mut S::Tx, step: fn
 }
 
 /// Reports an unfinished enqueue when it is dropped, for stores that cannot refuse the commit.
-struct Alarm<'m>(Option<&'m PendingMessage>);
+struct WarnOnDrop<'m>(Option<&'m PendingMessage>);
 
-impl Drop for Alarm<'_> {
+impl Drop for WarnOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(PendingMessage { group, message, .. }) = self.0 {
             tracing::warn!(

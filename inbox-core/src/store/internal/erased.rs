@@ -29,7 +29,7 @@ pub struct Erased<S>(pub Arc<S>);
 /// Any store with transactions. An inbox needs a sized store, so it cannot have the trait object itself.
 pub struct AnyStore(pub(crate) Box<dyn Transactions<Tx = AnyTx>>);
 
-/// The same for [`Upkeep`], which not every store has.
+/// Any store with [`Upkeep`], which not every store has.
 pub struct AnyUpkeep(pub(crate) Box<dyn Upkeep<Tx = AnyTx>>);
 
 /// Implements a trait for [`Erased`] and for the `$wrapper`s, by calling the same method of their store.

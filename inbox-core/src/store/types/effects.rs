@@ -1,4 +1,4 @@
-//! Whether a pending message may have effects.
+//! Writes into a stored error that its message may have effects, and reads that again.
 
 use super::{PendingMessage, PendingState};
 use crate::error::{Error, markers};
@@ -9,7 +9,7 @@ impl Error {
     /// most 4,096 bytes.
     pub fn stored_text(&self) -> String {
         if self.may_have_effects() {
-            return self.cut(format!("{}; {}", self.whole_details(), markers::CHECK_EFFECTS));
+            return self.truncate(format!("{}; {}", self.whole_details(), markers::CHECK_EFFECTS));
         }
         self.details()
     }
@@ -28,6 +28,6 @@ impl PendingMessage {
     }
 
     pub(crate) fn tells_of_effects(error: &str) -> bool {
-        markers::OF_EFFECTS.into_iter().any(|sign| error.contains(sign))
+        markers::OF_EFFECTS.into_iter().any(|marker| error.contains(marker))
     }
 }

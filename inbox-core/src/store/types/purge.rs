@@ -89,7 +89,7 @@ impl Purge {
         self
     }
 
-    /// Callers can also assign the field.
+    /// Returns whether the caller has chosen the size of a step, by the method or by assigning the field.
     pub(crate) fn has_own_step(&self) -> bool {
         self.is_step_chosen || self.step != Self::DEFAULT_STEP
     }

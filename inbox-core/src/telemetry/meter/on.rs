@@ -104,7 +104,7 @@ fn describe() {
 pub fn start(group: &ConsumerGroup) {
     describe();
     for server in ["store", "broker"] {
-        // Not `set`, because another consumer of the group may be waiting.
+        // Add zero instead of setting it, because another consumer of the group may be in an outage.
         outages(group, server).increment(0.0);
     }
     gauge!(PAUSED, GROUP => name(group)).increment(0.0);

@@ -1,4 +1,4 @@
-//! Purges regularly, in the background.
+//! [`Inbox::purge_every`]: purges regularly, and works harder the further it is behind.
 
 use std::pin::Pin;
 use std::sync::{Arc, Once};
@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::once::delay_of;
-use super::step_size::Stride;
+use super::step_size::StepSize;
 use crate::checkpoints::CheckpointTable;
 use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::erase::erase_upkeep;
@@ -59,7 +59,7 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Returns [`ErrorKind::InvalidInput`] if `purge` would delete all records, like [`purge`](Self::purge).
     pub fn purge_every(&self, interval: Duration, purge: Purge) -> Result<impl Future<Output = ()> + Send + use<S>> {
-        Ok(Purging::new(erase_upkeep(self), interval, purge)?.run(First::AfterPause))
+        Ok(BackgroundPurge::new(erase_upkeep(self), interval, purge)?.run(FirstPurge::AfterPause))
     }
 }
 
@@ -79,20 +79,20 @@ pub fn purge_from_start<S: Upkeep, F: Future<Output = Option<Duration>> + Send>(
     idle: F,
 ) -> Result<impl Future<Output = ()> + Send + use<S, F>> {
     let grace = purge.older_than.clamp(MINUTE, 10 * MINUTE);
-    let mut purging = Purging::new(erase_upkeep(inbox), interval, purge)?;
+    let mut background = BackgroundPurge::new(erase_upkeep(inbox), interval, purge)?;
     Ok(async move {
         let idle = idle.await;
         let at = Instant::now();
-        purging.start = idle.map(|idle| Start { at, idle, grace });
+        background.start = idle.map(|idle| Start { at, idle, grace });
         if idle.is_none() {
             sleep(grace).await;
         }
-        purging.run(First::AtOnce).await;
+        background.run(FirstPurge::AtOnce).await;
     })
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum First {
+enum FirstPurge {
     AtOnce,
     AfterPause,
 }
@@ -126,14 +126,15 @@ impl ClockGuard {
     }
 }
 
-struct Purging {
+/// Runs its steps in one or more *lanes*: copies of the purge, each with its own cursor, whose steps run at the same time.
+struct BackgroundPurge {
     inbox: Inbox<AnyUpkeep>,
     purge: Purge,
     interval: Duration,
     start: Option<Start>,
 }
 
-impl Purging {
+impl BackgroundPurge {
     fn new(inbox: Inbox<AnyUpkeep>, interval: Duration, purge: Purge) -> Result<Self> {
         Ok(Self {
             purge: inbox.checked(purge)?,
@@ -147,15 +148,15 @@ impl Purging {
         self.purge.group.as_ref().unwrap_or(self.inbox.group())
     }
 
-    /// It is boxed, because each application would compile an `async fn` again.
-    fn run(self, first: First) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    /// Returns a boxed future, because each application would compile an `async fn` again.
+    fn run(self, first: FirstPurge) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(self.keep_purging(first))
     }
 
-    async fn keep_purging(self, first: First) {
+    async fn keep_purging(self, first: FirstPurge) {
         let group = self.group();
         let pauses = RetryPolicy::never().with_pauses(self.interval / 2, self.interval / 2);
-        let mut waits = first == First::AfterPause;
+        let mut waits = first == FirstPurge::AfterPause;
         loop {
             let keep = self.inbox.store().keep_records_for(group, self.purge.older_than);
             if let Err(error) = in_time(self.interval, keep).await {
@@ -167,7 +168,7 @@ impl Purging {
             if let Err(error) = self.purge_once().await {
                 tracing::warn!(%group, error = format!("{error:#}"), "cannot delete old records; trying again later");
             }
-            let _ = timeout(MINUTE, self.inbox.warn_of_neglect(group)).await;
+            let _ = timeout(MINUTE, self.inbox.warn_of_abandoned_checkpoint(group)).await;
             if cfg!(any(feature = "metrics", feature = "metrics-0_24")) {
                 self.measure().await;
             }
@@ -178,7 +179,7 @@ impl Purging {
     async fn purge_once(&self) -> Result<()> {
         // Each lane has a cursor of its own.
         let mut lanes = vec![self.purge.clone()];
-        let mut stride = Stride::of(&self.purge);
+        let mut step_size = StepSize::of(&self.purge);
         let clock = Arc::new(ClockGuard {
             group: self.group().clone(),
             warning: Once::new(),
@@ -188,11 +189,11 @@ impl Purging {
         loop {
             let started = Instant::now();
             for lane in &mut lanes {
-                lane.step = stride.size();
+                lane.step = step_size.size();
             }
             lanes = match self.advance(lanes.clone(), &clock).await {
-                Err(_) if stride.has_grown() => {
-                    stride.retreat();
+                Err(_) if step_size.has_grown() => {
+                    step_size.shrink_after_failure();
                     continue;
                 }
                 unfinished => unfinished?,
@@ -205,12 +206,12 @@ impl Purging {
             if ease > 0.0 {
                 sleep(work.mul_f64(9.0 * ease)).await;
             } else {
-                stride.adapt(work);
+                step_size.adapt(work);
             }
             if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
                 let before = std::mem::replace(&mut oldest, self.measure().await.filter(|_| ease <= 0.0));
                 if oldest.is_some_and(|age| age <= self.purge.older_than.saturating_add(self.interval)) {
-                    // Lanes are wasteful, and records get this old between two purges anyway.
+                    // Go back to one lane. Each further one costs a connection, and records get this old between two purges anyway.
                     lanes.truncate(1);
                 } else if before.is_some() && oldest > before && lanes.len() < MOST_LANES {
                     lanes.push(last);
@@ -257,7 +258,7 @@ impl Purging {
     }
 }
 
-/// A store that reads its pages without locks gives all lanes the same one. Further lanes then only multiply its cost.
+/// Returns whether all lanes have read the same page, as in a store that reads without locks. Further lanes then only multiply the cost.
 fn have_shared_a_page(lanes: &[Purge], removed: u64) -> bool {
     let Some(first) = lanes.first() else { return false };
     let are_level = first.cursor.is_some() && lanes.iter().all(|lane| lane.cursor == first.cursor);

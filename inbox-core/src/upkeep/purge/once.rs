@@ -1,4 +1,4 @@
-//! Deletes old records.
+//! [`Inbox::purge`]: deletes old records in steps, but keeps those that a checkpoint still needs.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Returns the errors of [`Upkeep::count_old`].
     pub async fn count_old(&self, older_than: Duration) -> Result<u64> {
-        // A replica can count records, but has no say on checkpoints.
+        // Count without the delay if the checkpoints cannot be read, because a replica can still count records.
         let older_than = older_than.saturating_add(self.purge_delay().await.unwrap_or_default());
         self.store.count_old(&self.group, older_than).await
     }
@@ -54,13 +54,14 @@ impl<S: Upkeep> Inbox<S> {
     pub async fn purge_with(&self, purge: Purge, mut progress: impl FnMut(Purged)) -> Result<u64> {
         let mut purge = self.checked(purge)?;
         if purge.everything {
-            // First, so that no consumer takes the deleted records for lost commits.
+            // Reset the checkpoints first, so that no consumer takes the deleted records for lost commits.
             warn_if_denied(
                 self.reset_checkpoints_of(purge.group.as_ref().unwrap_or(&self.group))
                     .await,
             )?;
         }
-        self.warn_of_neglect(purge.group.as_ref().unwrap_or(&self.group)).await;
+        self.warn_of_abandoned_checkpoint(purge.group.as_ref().unwrap_or(&self.group))
+            .await;
         let mut removed = 0;
         loop {
             let step = self.purge_step(&mut purge, delay_of).await?;
@@ -129,7 +130,7 @@ impl<S: Upkeep> Inbox<S> {
 
 async fn tables<'s>(shards: &'s Shards<'_>, group: &'s ConsumerGroup) -> Result<Vec<CheckpointTable<'s>>> {
     match shards.tables(group).await {
-        // Consumers notice such a purge by their canaries.
+        // Purge without checkpoints. Consumers notice this, because their marker records, the canaries, disappear.
         Err(error) if error.kind() == ErrorKind::Denied => Ok(Vec::new()),
         tables => tables,
     }
@@ -146,7 +147,7 @@ pub(super) fn delay_of(tables: &[CheckpointTable<'_>]) -> Duration {
 /// Keeps one checkpoint from stopping all purges of a group that is at work.
 async fn release_stalled(table: &mut CheckpointTable<'_>, group: &ConsumerGroup, retention: Duration) -> Result<()> {
     let released = match table.release_stalled(retention).await {
-        // The purge waits then, and warns of that after a day.
+        // A user without the privilege releases nothing. The purge keeps waiting, and warns of that after a day.
         Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
         released => released?,
     };

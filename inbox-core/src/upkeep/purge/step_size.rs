@@ -1,4 +1,4 @@
-//! [`Stride`]: the size of the steps of a purge that is behind.
+//! [`StepSize`]: the size of the steps of a purge that is behind.
 //!
 //! In a larger step, more records share a commit, and more of them share a page. But claims may have to wait for it.
 
@@ -8,18 +8,18 @@ use std::time::Duration;
 use crate::store::types::Purge;
 
 /// A step doubles if it takes less than this, and halves if it takes more than twice as long.
-const QUICK: Duration = Duration::from_millis(100);
+const FAST_STEP: Duration = Duration::from_millis(100);
 
 const LARGEST: u32 = 16_000;
 
-pub(super) struct Stride {
+pub(super) struct StepSize {
     size: NonZeroU32,
     smallest: NonZeroU32,
     largest: u32,
 }
 
-impl Stride {
-    /// A step that the caller has chosen never grows.
+impl StepSize {
+    /// Begins with the step of `purge`. If the caller has chosen that size, it never grows.
     pub(super) fn of(purge: &Purge) -> Self {
         Self {
             size: purge.step,
@@ -41,15 +41,15 @@ impl Stride {
     }
 
     pub(super) fn adapt(&mut self, took: Duration) {
-        if took < QUICK {
+        if took < FAST_STEP {
             self.resize(self.size.get().saturating_mul(2));
-        } else if took > 2 * QUICK {
+        } else if took > 2 * FAST_STEP {
             self.resize(self.size.get() / 2);
         }
     }
 
     /// Stays below a size that has failed, because the store may have a limit.
-    pub(super) fn retreat(&mut self) {
+    pub(super) fn shrink_after_failure(&mut self) {
         self.largest = self.size.get() / 2;
         self.resize(self.largest);
     }

@@ -103,7 +103,7 @@ impl Partition {
             self.rewind(offset);
         }
         self.skip_to(offset);
-        // The topic may have been created again.
+        // Forget a start of the log that is after this message, because the topic was then created again.
         self.log_start.take_if(|start| *start > offset);
         self.arrivals += 1;
         let (arrival, slot) = (self.arrivals, self.unfinished.vacant_key());
@@ -295,7 +295,7 @@ impl Partition {
 
     /// Call this when Kafka has confirmed a commit.
     pub(crate) fn confirm(&mut self, commit: Commit) {
-        // Otherwise, each partition would keep the room for its largest backlog.
+        // Free unused memory. Otherwise, each partition would keep the room for its largest backlog.
         if self.unfinished.len() < self.unfinished.capacity() / 8 {
             self.unfinished.shrink_to_fit();
         }

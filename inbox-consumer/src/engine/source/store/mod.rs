@@ -62,7 +62,7 @@ pub(crate) struct StoreSource<'p> {
     /// The last message that had to run alone, and its shard.
     suspect: Option<(usize, Lease)>,
     requests: FuturesUnordered<BoxFuture<'p, Result<Event<'p>>>>,
-    /// Those that are not in a request.
+    /// The refills that are idle.
     refills: Vec<Refill<'p>>,
     wakeups: SelectAll<BoxStream<'static, Wakeup>>,
     /// There is one take at a time, because its answer can be a message that has to run alone.
@@ -85,11 +85,11 @@ pub(crate) enum Event<'p> {
         shard: usize,
         messages: usize,
     },
-    /// By this process.
+    /// This process has enqueued a message.
     Woken(Wakeup),
-    /// By the store.
+    /// The store has announced a message.
     Notified,
-    /// With how many fewer messages it has found than it wanted.
+    /// A refill has ended, and has found this many fewer messages than it wanted.
     Refilled(Refill<'p>, usize),
 }
 
@@ -236,7 +236,8 @@ impl<'p> StoreSource<'p> {
             if finished.reservation.has_keys() || !postponed.is_empty() || !self.polling.has_won_race() {
                 due_times.due.push(Duration::ZERO);
             }
-            // The rest after a conflict would shrink the takes, and so add requests while the store is contended.
+            // Ignore this batch's duration after a conflict, because it includes the backoff. Smaller takes would add
+            // requests while the store is contended.
             if postponed.is_empty() && !finished.again.iter().any(|job| job.conflicts.exist()) {
                 self.take_size.learn(finished.took);
                 self.pages.note_run();

@@ -51,7 +51,7 @@ pub(super) async fn take_after_outage(parts: &Parts, shard: usize, take: Take) -
             request(store, take).await
         }
     };
-    let messages = store.health.ask(request).await?;
+    let messages = store.health.retry(request).await?;
     Ok(Taken {
         shard,
         messages: hold(parts, shard, messages)?,
@@ -102,7 +102,7 @@ fn hold(parts: &Parts, shard: usize, messages: Vec<PendingMessage>) -> Result<Ve
 pub(crate) async fn release(shard: &Shard, leases: Vec<Lease>) -> Result<()> {
     shard
         .health
-        .ask(|| for_consumers::release(&shard.inbox, &leases))
+        .retry(|| for_consumers::release(&shard.inbox, &leases))
         .await?;
     for lease in leases {
         shard.leases.forget(lease);
@@ -113,7 +113,7 @@ pub(crate) async fn release(shard: &Shard, leases: Vec<Lease>) -> Result<()> {
 /// Like [`release`], but the messages wait for a reason.
 pub(super) async fn postpone(shard: &Shard, reason: String, page: Page) -> Result<DueTimes> {
     let request = || for_consumers::postpone(&shard.inbox, &page.leases, &reason, page.delay);
-    shard.health.ask(request).await?;
+    shard.health.retry(request).await?;
     for lease in page.leases {
         shard.leases.forget(lease);
     }

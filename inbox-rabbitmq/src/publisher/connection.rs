@@ -1,4 +1,4 @@
-//! [`Line`]: a connection of the publisher, which is replaced when necessary.
+//! [`LazyConnection`]: a connection of the publisher, which is replaced when necessary.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::sender::Sender;
 use crate::error::unavailable;
 
 #[derive(Debug, Default)]
-pub(super) struct Line(Mutex<State>);
+pub(super) struct LazyConnection(Mutex<State>);
 
 #[derive(Debug, Default)]
 enum State {
@@ -20,7 +20,7 @@ enum State {
     Failed(Error, Instant),
 }
 
-impl Line {
+impl LazyConnection {
     /// Connects if necessary. Calls that wait for the same attempt share its result.
     pub(super) async fn sender(&self, connect: impl Future<Output = Result<Sender>>) -> Result<Arc<Sender>> {
         let asked_at = Instant::now();
