@@ -89,7 +89,8 @@ impl<S: Transactions> Inbox<S> {
         }
         // The record of a pending message only means that the broker no longer has the message.
         if let Some(store) = self.store.pending() {
-            let (key, deadline) = (self.key(id), self.attempts().deadline);
+            let key = self.key(id);
+            let deadline = self.attempts().deadline;
             let pending = deadline.answer(store.find_pending(&key), ErrorKind::Busy).await?;
             if pending.is_some_and(|pending| pending.state != PendingState::Discarded) {
                 return Ok(Answer::InFlight(InFlight::new()));
@@ -128,7 +129,8 @@ impl<S: Transactions> Inbox<S> {
     /// [retryable](Error::is_retryable) error if the store does not answer within the [time
     /// limit](Self::with_time_limit).
     pub async fn find_answer(&self, id: MessageId) -> Result<Option<Vec<u8>>> {
-        let (key, deadline) = (self.key(id), self.attempts().deadline);
+        let key = self.key(id);
+        let deadline = self.attempts().deadline;
         deadline.answer(self.store.find_answer(&key), ErrorKind::Busy).await
     }
 }

@@ -44,8 +44,8 @@ impl Claim {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::PayloadMismatch`] if the record and `delivery` both have a fingerprint and these differ, and
-    /// [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished).
+    /// Returns [`ErrorKind::PayloadMismatch`] if the record and `delivery` both have a fingerprint and these differ,
+    /// and [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished).
     pub fn verified(self, delivery: &Delivery) -> Result<Self> {
         let Self::Duplicate(processed) = &self else {
             return Ok(self);
@@ -81,9 +81,9 @@ pub struct Processed {
     pub at: Option<SystemTime>,
     /// The payload's fingerprint, if the message was claimed with one.
     pub fingerprint: Option<Fingerprint>,
-    /// Whether a handler has committed this record early, and nobody has seen its transaction end. A store that can tell
-    /// sets this until the message is [parked](crate::Pending::park) or forgotten. [`Inbox`](crate::Inbox) then returns
-    /// an error that [may have effects](Error::may_have_effects), so applications never see `true`.
+    /// Whether a handler has committed this record early, and nobody has seen its transaction end. A store that can
+    /// tell sets this until the message is [parked](crate::Pending::park) or forgotten. [`Inbox`](crate::Inbox) then
+    /// returns an error that [may have effects](Error::may_have_effects), so applications never see `true`.
     pub is_unfinished: bool,
 }
 

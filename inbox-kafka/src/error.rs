@@ -22,7 +22,8 @@ pub(crate) struct ClientError {
 impl ClientError {
     /// Returns `None` for the summary that follows the errors of all nodes.
     pub(crate) fn new(error: &KafkaError, reason: &str) -> Option<Self> {
-        let (code, reason) = (code_of(error), reason.into());
+        let code = code_of(error);
+        let reason = reason.into();
         (code != Code::AllBrokersDown).then_some(Self { code, reason })
     }
 }
@@ -139,8 +140,8 @@ pub(crate) fn of_commit(error: KafkaError) -> Error {
     .with_source(error)
 }
 
-/// Never [`Denied`](ErrorKind::Denied), which would end the checkpoints for good. Reading needs only the permissions of the
-/// consumer, which waits for their repair too.
+/// Never [`Denied`](ErrorKind::Denied), which would end the checkpoints for good. Reading needs only the permissions of
+/// the consumer, which waits for their repair too.
 pub(crate) fn of_reader(error: KafkaError, partition: &str, reason: Option<String>) -> Error {
     let remedy = match code_of(&error) {
         _ if lacks_permission(&error) => "give the user the permission `Read` on the topics and the group",

@@ -54,11 +54,12 @@ impl JetStream {
         })
     }
 
-    /// Gives the broker the context that its consumer came from, so that [checkpoints](inbox_consumer::Consumer::checkpoints)
-    /// work from the start.
+    /// Gives the broker the context that its consumer came from, so that
+    /// [checkpoints](inbox_consumer::Consumer::checkpoints) work from the start.
     ///
-    /// A `PullConsumer` does not reveal its context, so the broker otherwise has to wait for the first delivery. After a
-    /// restore of the database, it then processes the lost messages only when a new one arrives. Only the first call counts.
+    /// A `PullConsumer` does not reveal its context, so the broker otherwise has to wait for the first delivery. After
+    /// a restore of the database, it then processes the lost messages only when a new one arrives. Only the first call
+    /// counts.
     #[must_use]
     pub fn context(self, context: Context) -> Self {
         self.puller.received.context.get_or_init(|| context);

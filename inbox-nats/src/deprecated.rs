@@ -9,7 +9,8 @@ use inbox_core::{Message, MessageId, Result};
 
 const HEADER: &str = "Nats-Msg-Id";
 
-/// Derives the same message ids as the earlier `JetStreamConsumer`. Pass it to [`JetStream::ids`](crate::JetStream::ids).
+/// Derives the same message ids as the earlier `JetStreamConsumer`. Pass it to
+/// [`JetStream::ids`](crate::JetStream::ids).
 ///
 /// **A group whose records have these ids must keep them.** With other ids, redelivered messages are processed again.
 #[deprecated(note = "for new consumer groups, use `IdSource`")]

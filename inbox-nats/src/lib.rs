@@ -49,9 +49,9 @@
 //!
 //! The NATS user needs permission to publish to `$JS.API.CONSUMER.MSG.NEXT.STREAM.CONSUMER`,
 //! `$JS.API.CONSUMER.INFO.STREAM.CONSUMER`, `$JS.ACK.STREAM.CONSUMER.>` and `$JS.ACK.*.*.STREAM.CONSUMER.>` (the form
-//! that newer servers can use), and to subscribe to `_INBOX.>`. [Checkpoints](inbox_consumer::Consumer::checkpoints) also
-//! need `$JS.API.STREAM.MSG.GET.STREAM`. With `$JS.API.STREAM.INFO.STREAM`, the consumer warns of settings with which the
-//! stream drops messages.
+//! that newer servers can use), and to subscribe to `_INBOX.>`. [Checkpoints](inbox_consumer::Consumer::checkpoints)
+//! also need `$JS.API.STREAM.MSG.GET.STREAM`. With `$JS.API.STREAM.INFO.STREAM`, the consumer warns of settings with
+//! which the stream drops messages.
 //!
 //! For TLS and credentials, enable features of async-nats in your own `Cargo.toml`.
 

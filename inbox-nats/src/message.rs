@@ -9,8 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use inbox_consumer::{Fetched, IdSource};
 use inbox_core::{Headers, Message};
 
-/// Converts a message that was read from a stream, to the same as its delivery. Returns `None` if it cannot be delivered,
-/// because async-nats refuses its headers.
+/// Converts a message that was read from a stream, to the same as its delivery. Returns `None` if it cannot be
+/// delivered, because async-nats refuses its headers.
 pub(crate) fn convert_stored(stored: &RawMessage, stream: &str, ids: &IdSource) -> Option<Fetched<u64>> {
     let mut message = located(STANDARD.decode(&stored.payload).ok()?, stream, stored.sequence);
     message.subject.clone_from(&stored.subject);

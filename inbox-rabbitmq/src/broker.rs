@@ -21,8 +21,8 @@ use crate::settings::queue::Queue;
 /// How often an ordered consumer that stands by looks whether it can take over.
 const STANDBY_PAUSE: Duration = Duration::from_millis(250);
 
-/// The default prefetch of an ordered consumer. It depends on no setting, because a quorum queue can lose its order when
-/// the prefetch falls. So never lower it.
+/// The default prefetch of an ordered consumer. It depends on no setting, because a quorum queue can lose its order
+/// when the prefetch falls. So never lower it.
 const ORDERED_PREFETCH: u16 = 500;
 
 /// Connects a RabbitMQ queue to a [`Consumer`](inbox_consumer::Consumer), and reconnects when necessary.
@@ -42,7 +42,8 @@ pub struct RabbitMq {
     is_ordered: AtomicBool,
     state: Mutex<State>,
     lock_watch: Mutex<LockWatch>,
-    /// Shows that the server is there while `state` has no connection. Only a fetch may replace that, and it reports why.
+    /// Shows that the server is there while `state` has no connection. Only a fetch may replace that, and it reports
+    /// why.
     spare: parking_lot::Mutex<Option<Link>>,
 }
 
@@ -95,11 +96,12 @@ impl RabbitMq {
     /// Sets how many unacknowledged messages the server sends to this process, at least 1. They are all in memory,
     /// whatever their size.
     ///
-    /// The default is four times the consumer's batch size or prefetch, whichever is greater, and at least 100. Raise it
-    /// if it is not above the batch size times the concurrency. Lower it for large messages or slow handlers.
+    /// The default is four times the consumer's batch size or prefetch, whichever is greater, and at least 100. Raise
+    /// it if it is not above the batch size times the concurrency. Lower it for large messages or slow handlers.
     ///
-    /// With ordering keys, the default is 500. **On a quorum queue, give all ordered consumers the same prefetch, and lower
-    /// it only while the queue is empty.** Otherwise, redeliveries can come [out of order](Fetched::is_out_of_order).
+    /// With ordering keys, the default is 500. **On a quorum queue, give all ordered consumers the same prefetch, and
+    /// lower it only while the queue is empty.** Otherwise, redeliveries can come
+    /// [out of order](Fetched::is_out_of_order).
     #[must_use]
     pub fn prefetch(mut self, messages: u16) -> Self {
         self.prefetch = Some(messages.max(1));
@@ -222,7 +224,8 @@ impl Broker for RabbitMq {
     }
 
     fn source(&self) -> Option<String> {
-        let (queue, host) = (&self.queue.name, self.endpoint.virtual_host());
+        let queue = &self.queue.name;
+        let host = self.endpoint.virtual_host();
         Some(format!("RabbitMQ queue {queue:?}, virtual host {host:?}"))
     }
 

@@ -1,5 +1,5 @@
-//! Consumes messages from **RabbitMQ** with the [consumer of the inbox pattern](inbox_consumer::Consumer), and publishes
-//! those of an outbox.
+//! Consumes messages from **RabbitMQ** with the [consumer of the inbox pattern](inbox_consumer::Consumer), and
+//! publishes those of an outbox.
 //!
 //! ```no_run
 //! use inbox_consumer::Consumer;

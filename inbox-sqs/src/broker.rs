@@ -21,11 +21,12 @@ use crate::settings::SettingsCheck;
 /// A standard or FIFO queue of SQS, for a [`Consumer`](inbox_consumer::Consumer). Any number of processes can share it.
 ///
 /// An ack deletes the message. The client needs `sqs:ReceiveMessage`, `sqs:DeleteMessage` and
-/// `sqs:ChangeMessageVisibility`. With `sqs:GetQueueAttributes`, the first fetch also warns of settings that lose messages.
+/// `sqs:ChangeMessageVisibility`. With `sqs:GetQueueAttributes`, the first fetch also warns of settings that lose
+/// messages.
 ///
 /// A request receives up to ten messages, but only if the consumer has room for them. So give it a
-/// [batch size](inbox_consumer::Consumer::batch) or [prefetch](inbox_consumer::Consumer::prefetch) of ten or more. An idle
-/// consumer sends three requests per minute.
+/// [batch size](inbox_consumer::Consumer::batch) or [prefetch](inbox_consumer::Consumer::prefetch) of ten or more. An
+/// idle consumer sends three requests per minute.
 ///
 /// To keep the order of a FIFO queue's message groups, call
 /// [`in_order_of_keys`](inbox_consumer::Consumer::in_order_of_keys). SQS has no log, so there are no checkpoints.
@@ -43,8 +44,8 @@ pub struct Sqs {
 impl Sqs {
     /// Creates a broker for the queue with this URL. It sends no request before the consumer runs.
     ///
-    /// The client's credentials, region and retries apply. Its time limits do not apply to receives, which wait for up to
-    /// 20 seconds.
+    /// The client's credentials, region and retries apply. Its time limits do not apply to receives, which wait for up
+    /// to 20 seconds.
     ///
     /// # Errors
     ///
@@ -68,37 +69,39 @@ impl Sqs {
 
     /// Sets where the id of a message is. The default is the attribute [`Message-Id`](ID_HEADER).
     ///
-    /// If the producer sets no id, see [`SQS_ID_HEADER`](crate::SQS_ID_HEADER) and [`SNS_ID_HEADER`](crate::SNS_ID_HEADER).
+    /// If the producer sets no id, see [`SQS_ID_HEADER`](crate::SQS_ID_HEADER) and
+    /// [`SNS_ID_HEADER`](crate::SNS_ID_HEADER).
     #[must_use]
     pub fn ids(mut self, ids: impl Into<IdSource>) -> Self {
         self.ids = ids.into();
         self
     }
 
-    /// Takes each message out of the envelope in which SNS delivers it. Call this if the queue's subscriptions do not have
-    /// raw message delivery. A message without an envelope then becomes a dead letter.
+    /// Takes each message out of the envelope in which SNS delivers it. Call this if the queue's subscriptions do not
+    /// have raw message delivery. A message without an envelope then becomes a dead letter.
     ///
-    /// The envelope's fields become the headers [`Sns-Message-Id`](crate::SNS_ID_HEADER), `Sns-Topic-Arn` and `Sns-Subject`.
-    /// Its signature is not checked, so let only the topic send to the queue.
+    /// The envelope's fields become the headers [`Sns-Message-Id`](crate::SNS_ID_HEADER), `Sns-Topic-Arn` and
+    /// `Sns-Subject`. Its signature is not checked, so let only the topic send to the queue.
     #[must_use]
     pub const fn unwrap_sns(mut self) -> Self {
         self.bodies = Bodies::Envelopes;
         self
     }
 
-    /// Shows SQS's own attributes, where a message has them, as the headers `AWS.MessageDeduplicationId`, `AWS.MessageGroupId`,
-    /// `AWS.SequenceNumber`, `AWS.SenderId` and `AWS.TraceHeader`. Headers of these names from the producer are dropped. A sampled
-    /// trace of X-Ray also becomes the `traceparent`, unless the message has one.
+    /// Shows SQS's own attributes, where a message has them, as the headers `AWS.MessageDeduplicationId`,
+    /// `AWS.MessageGroupId`, `AWS.SequenceNumber`, `AWS.SenderId` and `AWS.TraceHeader`. Headers of these names from
+    /// the producer are dropped. A sampled trace of X-Ray also becomes the `traceparent`, unless the message has one.
     ///
-    /// **This changes an id or a fingerprint that you derive from all headers**, so make such a function skip the added ones first.
+    /// **This changes an id or a fingerprint that you derive from all headers**, so make such a function skip the added
+    /// ones first.
     #[must_use]
     pub const fn system_attributes(mut self) -> Self {
         self.system_attributes = SystemAttributes::Shown;
         self
     }
 
-    /// Sets how long the messages of a crashed process stay hidden. The default is 30 seconds, whatever the queue's setting.
-    /// It is rounded up to whole seconds, and limited to between one second and 12 hours.
+    /// Sets how long the messages of a crashed process stay hidden. The default is 30 seconds, whatever the queue's
+    /// setting. It is rounded up to whole seconds, and limited to between one second and 12 hours.
     ///
     /// Handlers may take longer, because the consumer extends this time.
     #[must_use]

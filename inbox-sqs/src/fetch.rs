@@ -1,7 +1,7 @@
 //! [`Polls`]: receives messages in the background, and keeps them hidden until a fetch takes them.
 //!
-//! A poll outlasts its fetch, because the consumer waits for a fetch at its shutdown. But only a fetch begins one. So while
-//! the store is down or the group is paused, no receive counts are used up.
+//! A poll outlasts its fetch, because the consumer waits for a fetch at its shutdown. But only a fetch begins one. So
+//! while the store is down or the group is paused, no receive counts are used up.
 //!
 //! No message that has arrived is ever dropped or passed over, even if SQS has given it to another process since. Each
 //! answer of a FIFO queue begins with the oldest messages of its groups, so this keeps their order.
@@ -34,7 +34,8 @@ const SHORT_WAIT: Duration = Duration::from_secs(1);
 /// How long a fetch waits for a message.
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 
-/// How long a fetch collects answers from a backlog. With one answer per fetch, each transaction would have ten messages.
+/// How long a fetch collects answers from a backlog. With one answer per fetch, each transaction would have ten
+/// messages.
 const GATHER_TIME: Duration = Duration::from_millis(30);
 
 pub(crate) struct Polls {
@@ -163,7 +164,8 @@ impl Polls {
 impl Receiver {
     async fn poll(self: Arc<Self>, poll: Poll, hiding: Duration) {
         let asked_at = Instant::now();
-        // Catch a panic, or the poll would count as open for ever. The client runs the application's code, such as for credentials.
+        // Catch a panic, or the poll would count as open for ever. The client runs the application's code, such as for
+        // credentials.
         let received = AssertUnwindSafe(self.queue.receive(poll.count, poll.wait, hiding)).catch_unwind();
         let panicked = |_| Err(Error::new(ErrorKind::Unavailable, "the client of SQS has panicked"));
         let answer = received.await.unwrap_or_else(panicked).map(|messages| {

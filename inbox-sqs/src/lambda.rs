@@ -16,9 +16,9 @@ const ADVICE: &str = "pass an unchanged element of `Records`, from an event of S
 
 /// Reads one of the `Records` of the event that AWS Lambda passes to a function for a queue.
 ///
-/// The message has the id, payload, subject, key and headers that [`Sqs`](crate::Sqs) would give it by default. SQS's own
-/// attributes stay in the record's `attributes`. A subscription of SNS needs raw message delivery. `examples/aws/lambda.rs` has a
-/// whole function.
+/// The message has the id, payload, subject, key and headers that [`Sqs`](crate::Sqs) would give it by default. SQS's
+/// own attributes stay in the record's `attributes`. A subscription of SNS needs raw message delivery.
+/// `examples/aws/lambda.rs` has a whole function.
 ///
 /// ```
 /// use inbox_consumer::IdSource;
@@ -37,8 +37,8 @@ const ADVICE: &str = "pass an unchanged element of `Records`, from an event of S
 ///
 /// # Errors
 ///
-/// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if this is no record from SQS, if the message cannot
-/// be decoded, or if `ids` finds no id.
+/// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if this is no record from SQS, if the
+/// message cannot be decoded, or if `ids` finds no id.
 pub fn read_lambda_record(record: &Value, ids: &IdSource) -> Result<Message> {
     let queue = text(record, "eventSourceARN")?.rsplit(':').next().unwrap_or_default();
     let mut message = types::Message::builder()

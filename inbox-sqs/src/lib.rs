@@ -1,5 +1,5 @@
-//! Consumes messages from **Amazon SQS** with the [consumer of the inbox pattern](inbox_consumer::Consumer), and publishes
-//! those of an outbox to SQS or **Amazon SNS**.
+//! Consumes messages from **Amazon SQS** with the [consumer of the inbox pattern](inbox_consumer::Consumer), and
+//! publishes those of an outbox to SQS or **Amazon SNS**.
 //!
 //! ```no_run
 //! use inbox_consumer::Consumer;
@@ -27,14 +27,14 @@
 //!
 //! # Messages
 //!
-//! The attributes of a message are its headers, and its id is the attribute [`Message-Id`](ID_HEADER). Its subject is the
-//! attribute `Inbox-Subject`, or else the name of the queue. On a FIFO queue, its [key](inbox_core::Message::key) is its
-//! message group.
+//! The attributes of a message are its headers, and its id is the attribute [`Message-Id`](ID_HEADER). Its subject is
+//! the attribute `Inbox-Subject`, or else the name of the queue. On a FIFO queue, its [key](inbox_core::Message::key)
+//! is its message group.
 //!
 //! [`Sqs::system_attributes`] adds SQS's own attributes to the headers, and continues traces of X-Ray.
 //!
-//! The publishers send text as it is. Another payload is sent in base64, with the attribute `Inbox-Encoding`. Headers that
-//! cannot be attributes of text share the attribute `Inbox-Headers`. [`Sqs`] reverses both.
+//! The publishers send text as it is. Another payload is sent in base64, with the attribute `Inbox-Encoding`. Headers
+//! that cannot be attributes of text share the attribute `Inbox-Headers`. [`Sqs`] reverses both.
 
 mod broker;
 mod connection;

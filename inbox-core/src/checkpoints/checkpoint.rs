@@ -14,11 +14,11 @@ use crate::store::to_ticks;
 /// How far a consumer group has got in one partition of a broker's log, as its database knows it.
 ///
 /// A record says that one message is finished. A checkpoint says that of whole ranges, and stays when their records are
-/// purged. It is written after the commits that it covers, so a backup that has it also has their effects. Consumers write
-/// checkpoints by themselves; operators read them with [`Inbox::checkpoints`](crate::Inbox::checkpoints).
+/// purged. It is written after the commits that it covers, so a backup that has it also has their effects. Consumers
+/// write checkpoints by themselves; operators read them with [`Inbox::checkpoints`](crate::Inbox::checkpoints).
 ///
-/// In this example, the group has begun at 20. Its consumer was at work on 100 to 109 when the backup was made, and the broker has
-/// the acks up to 299. After the restore, the *gap* is read again:
+/// In this example, the group has begun at 20. Its consumer was at work on 100 to 109 when the backup was made, and the
+/// broker has the acks up to 299. After the restore, the *gap* is read again:
 ///
 /// ```text
 /// 0         20                       100        110                     300
@@ -31,14 +31,15 @@ use crate::store::to_ticks;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Checkpoint {
-    /// Who reads the log at the broker, such as a Kafka group or a durable consumer. If another log has taken its name, its
-    /// checkpoint stays under a name such as `billing (former log 1)`.
+    /// Who reads the log at the broker, such as a Kafka group or a durable consumer. If another log has taken its name,
+    /// its checkpoint stays under a name such as `billing (former log 1)`.
     pub subscription: String,
     /// The log, such as a partition of a topic, or a stream.
     pub partition: String,
     /// The position from which the broker's acknowledgements are not accounted for yet.
     pub next: u64,
-    /// No delivery at or above this position had arrived at the last write. One slow message can keep `next` far behind it.
+    /// No delivery at or above this position had arrived at the last write. One slow message can keep `next` far behind
+    /// it.
     #[serde(default)]
     pub reached: u64,
     /// Below this position, a message without a record may have been left out on purpose. It is not processed again.
@@ -49,8 +50,8 @@ pub struct Checkpoint {
     /// Consumers keep these out of the other shards' checkpoints, because a message can move there.
     #[serde(default)]
     pub left_out: Ranges,
-    /// From this position on, a message of this shard is `left_out` if it is neither `finished` nor has a record. An earlier
-    /// one may have been finished in another shard, or before the checkpoint began again.
+    /// From this position on, a message of this shard is `left_out` if it is neither `finished` nor has a record. An
+    /// earlier one may have been finished in another shard, or before the checkpoint began again.
     #[serde(default)]
     pub accountable_from: u64,
     /// How its consumers divide the messages among shards.
@@ -59,8 +60,8 @@ pub struct Checkpoint {
     /// For each shard, the position below which it has had no messages. Empty unless the last change has added shards.
     #[serde(default)]
     pub shards_since: Vec<u64>,
-    /// A range around the positions that only some shards had finished at a change of the sharding. Their messages may have
-    /// been processed since, so a backup from before `disputed_epoch` must not cover them.
+    /// A range around the positions that only some shards had finished at a change of the sharding. Their messages may
+    /// have been processed since, so a backup from before `disputed_epoch` must not cover them.
     #[serde(default)]
     pub disputed: Range<u64>,
     /// The last [epoch](Sharding::epoch) that has begun with `disputed` positions, or zero.
@@ -75,8 +76,8 @@ pub struct Checkpoint {
     /// Where messages may have a record that is not in `finished` yet. Purges wait for that.
     #[serde(default)]
     pub unsurveyed: Option<Unsurveyed>,
-    /// The time that the group's *seal* was given before `finished` last grew. The seal is a record without a message. If it
-    /// has an earlier time, the records were restored without this checkpoint.
+    /// The time that the group's *seal* was given before `finished` last grew. The seal is a record without a message.
+    /// If it has an earlier time, the records were restored without this checkpoint.
     #[serde(default)]
     pub sealed_at: Option<SystemTime>,
     /// Recognizes the log. Positions after it are not [covered](Self::covers).
@@ -99,8 +100,8 @@ pub struct Checkpoint {
     pub written_at: SystemTime,
     /// Whether a consumer is running, or has left deliveries unfinished. Purges then count back from `complete_at`.
     pub is_open: bool,
-    /// Whether an operator or a purge has [released](crate::Inbox::release_checkpoints) it since a consumer last continued
-    /// it. Purges then do not wait for it.
+    /// Whether an operator or a purge has [released](crate::Inbox::release_checkpoints) it since a consumer last
+    /// continued it. Purges then do not wait for it.
     #[serde(default)]
     pub is_released: bool,
     #[doc(hidden)]
@@ -162,18 +163,21 @@ impl Checkpoint {
         };
     }
 
-    /// Returns whether the message at a position is finished, provided that the log still has the [anchor](Self::anchor).
+    /// Returns whether the message at a position is finished, provided that the log still has the
+    /// [anchor](Self::anchor).
     pub fn covers(&self, position: u64) -> bool {
         self.covered_around(position).is_some()
     }
 
     /// Returns the positions next to `position` that are all [covered](Self::covers), if it is covered itself.
     pub fn covered_around(&self, position: u64) -> Option<Range<u64>> {
-        let (finished, anchor) = (self.finished.around(position)?, self.anchor?);
+        let finished = self.finished.around(position)?;
+        let anchor = self.anchor?;
         (position <= anchor.position).then(|| finished.start..finished.end.min(anchor.position + 1))
     }
 
-    /// Returns the position after the [anchor](Self::anchor), or zero. From there on, the log may have other messages by now.
+    /// Returns the position after the [anchor](Self::anchor), or zero. From there on, the log may have other messages
+    /// by now.
     pub fn recognized_until(&self) -> u64 {
         self.anchor.map_or(0, |anchor| anchor.position + 1)
     }
@@ -232,7 +236,8 @@ impl Checkpoint {
         }
     }
 
-    /// Forgets what is finished, so that only a survey of the records can cover the [passed](Self::passed) positions again.
+    /// Forgets what is finished, so that only a survey of the records can cover the [passed](Self::passed) positions
+    /// again.
     pub fn cover_nothing(&mut self, now: SystemTime) {
         let finished = mem::take(&mut self.finished);
         if let Some((first, last)) = finished.iter().next().zip(finished.iter().next_back()) {

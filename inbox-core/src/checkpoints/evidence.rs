@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Anchor, Numbers, Ranges};
 
-/// What consumers have observed beside the positions of a checkpoint. Its default is always safe: consumers then read more of
-/// the log, and skip less.
+/// What consumers have observed beside the positions of a checkpoint. Its default is always safe: consumers then read
+/// more of the log, and skip less.
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -23,7 +23,8 @@ pub struct Evidence {
     pub replayed_until: u64,
     /// The numbers of the deliveries that consumers of this database have answered.
     pub numbers: Numbers,
-    /// The positions beyond `next` that consumers of this database have acknowledged, as far as later ones need to know.
+    /// The positions beyond `next` that consumers of this database have acknowledged, as far as later ones need to
+    /// know.
     pub acked: Ranges,
     /// Running consumers have seen the database lose nothing that was delivered from this position on.
     pub watched_from: Option<u64>,

@@ -17,7 +17,8 @@ const ABANDONED_REMEDY: &str = "start its consumer, and let it catch up. If you 
                               `inbox checkpoints release` with this `--group`";
 
 impl<S: InboxStore> Inbox<S> {
-    /// Warns if an abandoned checkpoint makes a group's records pile up. It ignores errors, which the purge itself reports.
+    /// Warns if an abandoned checkpoint makes a group's records pile up. It ignores errors, which the purge itself
+    /// reports.
     pub(crate) async fn warn_of_abandoned_checkpoint(&self, group: &ConsumerGroup) {
         let shards = Shards::of(self.store());
         if let Some(problem) = describe_abandoned(&shards.tables(group).await.unwrap_or_default(), group) {

@@ -35,7 +35,8 @@ impl Checkpoint {
     }
 
     fn invariants_of_anchors(&self) -> [(bool, &'static str); 4] {
-        let (earlier, end) = (&self.evidence.earlier_anchors, self.recognized_until());
+        let earlier = &self.evidence.earlier_anchors;
+        let end = self.recognized_until();
         let all = earlier.iter().chain(&self.anchor);
         let has_further = !earlier.is_empty() || self.checked_anchor.is_some();
         [

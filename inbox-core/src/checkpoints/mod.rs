@@ -1,7 +1,7 @@
 //! Checkpoints: how far a group has got in a broker's log, kept in the rows of [`Checkpoints`](crate::Checkpoints).
 //!
-//! Consumers decide what a [`Checkpoint`] says. This module reads and writes it with [`CheckpointTable`], and shows it to
-//! operators. The names of the rows and the fields of these types are part of the stored format.
+//! Consumers decide what a [`Checkpoint`] says. This module reads and writes it with [`CheckpointTable`], and shows it
+//! to operators. The names of the rows and the fields of these types are part of the stored format.
 
 mod checkpoint;
 mod evidence;

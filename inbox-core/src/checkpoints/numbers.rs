@@ -13,7 +13,8 @@ const WORD: u64 = u64::BITS as u64;
 const MOST_RUNS: usize = 100;
 const MOST_WORDS: usize = 2_000;
 
-/// A broker deals its deliveries out to the waiting processes one by one. So the set is a bitmap until all have added theirs.
+/// A broker deals its deliveries out to the waiting processes one by one. So the set is a bitmap until all have added
+/// theirs.
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -38,7 +39,8 @@ impl Numbers {
 
     pub fn contains_all(&self, Range { mut start, end }: Range<u64>) -> bool {
         while start < end {
-            let (place, offset) = (start / WORD, start % WORD);
+            let place = start / WORD;
+            let offset = start % WORD;
             let next = match self.partial.get(&place) {
                 Some(bits) => start.saturating_add((bits >> offset).trailing_ones().into()),
                 None => self

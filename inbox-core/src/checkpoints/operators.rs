@@ -15,14 +15,15 @@ const ATTEMPTS: usize = 20;
 
 /// # For operators: checkpoints
 impl<S: InboxStore> Inbox<S> {
-    /// Returns the group's checkpoints, by subscription and partition. There are none if the store, or this database, keeps
-    /// no checkpoints. Cancel safe.
+    /// Returns the group's checkpoints, by subscription and partition. There are none if the store, or this database,
+    /// keeps no checkpoints. Cancel safe.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Checkpoints::read_checkpoints`](crate::Checkpoints::read_checkpoints).
     pub async fn checkpoints(&self) -> Result<Vec<Checkpoint>> {
-        let (shards, mut all) = (Shards::of(self.store()), Vec::new());
+        let shards = Shards::of(self.store());
+        let mut all = Vec::new();
         for shard in shards.each() {
             if let Some(table) = unless_missing(CheckpointTable::read(shard, &self.group).await)? {
                 all.extend(table.checkpoints()?);
@@ -33,17 +34,19 @@ impl<S: InboxStore> Inbox<S> {
     }
 
     /// Lets purges stop [waiting](Self::purge_delay) for the group's checkpoints that no consumer has continued for
-    /// `older_than`, and returns their number. Use it after you have stopped reading a topic, or renamed a subscription.
+    /// `older_than`, and returns their number. Use it after you have stopped reading a topic, or renamed a
+    /// subscription.
     ///
-    /// A replay still skips what they cover. **Their other messages can be processed again** once the records are purged, and
-    /// the consumer warns of that. A consumer that continues a checkpoint makes purges wait again. If you drop the future,
-    /// only some may be released.
+    /// A replay still skips what they cover. **Their other messages can be processed again** once the records are
+    /// purged, and the consumer warns of that. A consumer that continues a checkpoint makes purges wait again. If you
+    /// drop the future, only some may be released.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`reset_checkpoints`](Self::reset_checkpoints).
     pub async fn release_checkpoints(&self, older_than: Duration) -> Result<usize> {
-        let (shards, mut released) = (Shards::of(self.store()), 0);
+        let shards = Shards::of(self.store());
+        let mut released = 0;
         for shard in shards.each() {
             released += release(shard, &self.group, older_than).await?;
         }
@@ -57,14 +60,15 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Checkpoints`](crate::Checkpoints), and [`ErrorKind::Conflict`] if consumers keep changing a
-    /// checkpoint faster than it can be deleted.
+    /// Returns the errors of [`Checkpoints`](crate::Checkpoints), and [`ErrorKind::Conflict`] if consumers keep
+    /// changing a checkpoint faster than it can be deleted.
     pub async fn reset_checkpoints(&self) -> Result<usize> {
         self.reset_checkpoints_of(&self.group).await
     }
 
     pub(crate) async fn reset_checkpoints_of(&self, group: &ConsumerGroup) -> Result<usize> {
-        let (shards, mut count) = (Shards::of(self.store()), 0);
+        let shards = Shards::of(self.store());
+        let mut count = 0;
         // A shard that is down should stop the reset before it has changed the others.
         shards.tables(group).await?;
         for shard in shards.each() {
@@ -112,7 +116,8 @@ async fn reset(shard: &dyn Checkpoints, group: &ConsumerGroup) -> Result<usize> 
         return Ok(0);
     };
     // List the parts now, because those that appear later may belong to new checkpoints, and must stay.
-    let (parts, mut left) = (first.all_parts().await?, first.checkpoint_names());
+    let parts = first.all_parts().await?;
+    let mut left = first.checkpoint_names();
     let count = left.len();
     for _ in 0..ATTEMPTS {
         let Some(mut table) = read_table(shard, group).await? else {

@@ -1,8 +1,8 @@
 //! Stores a checkpoint that is too large for one row. The types here are part of the stored format.
 //!
-//! Its row then names *parts*: rows with random names that never change. They are written before that row, and deleted after
-//! it has stopped naming them. The parts that the row names are the pieces of an [`Index`], which names one part for each
-//! page of ranges. So a write costs only the pages that it changes.
+//! Its row then names *parts*: rows with random names that never change. They are written before that row, and deleted
+//! after it has stopped naming them. The parts that the row names are the pieces of an [`Index`], which names one part
+//! for each page of ranges. So a write costs only the pages that it changes.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::mem;
@@ -100,8 +100,8 @@ impl CheckpointParts {
         Some(checkpoint)
     }
 
-    /// Divides a checkpoint into rows. It shares parts only with the row that it `replaces`, because those of any other may
-    /// be deleted meanwhile.
+    /// Divides a checkpoint into rows. It shares parts only with the row that it `replaces`, because those of any other
+    /// may be deleted meanwhile.
     pub(super) fn split(&self, checkpoint: &Checkpoint, replaces: &HashSet<PartId>) -> Result<Split> {
         let mut checkpoint = checkpoint.clone();
         if all_ranges(&mut checkpoint).all(|ranges| ranges.pages.len() <= 1) {

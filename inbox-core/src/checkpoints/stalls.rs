@@ -1,6 +1,7 @@
 //! [`Stalls`]: for how long purges have waited for each checkpoint while the group was at work. No I/O.
 //!
-//! Consumers count that time, because only they know when they work. Purges act on it, because only they know the retention.
+//! Consumers count that time, because only they know when they work. Purges act on it, because only they know the
+//! retention.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -62,7 +63,8 @@ impl Clock {
         self.now.duration_since(checkpoint.continued_at()).unwrap_or_default()
     }
 
-    /// Returns why a checkpoint may not advance, and the position that purges wait for. A message that the broker has no ack of is no obstacle, because purges must wait for it.
+    /// Returns why a checkpoint may not advance, and the position that purges wait for. A message that the broker has
+    /// no ack of is no obstacle, because purges must wait for it.
     pub(super) fn obstacle(self, checkpoint: &Checkpoint) -> Option<(Obstacle, u64)> {
         let waited_for = self.now.duration_since(checkpoint.purge_limit()?).unwrap_or_default();
         if waited_for <= 2 * heartbeat(self.checkpoints) {
@@ -92,7 +94,8 @@ impl Stalls {
         let stall = |(name, checkpoint): (&String, Checkpoint)| {
             let (obstacle, position) = clock.obstacle(&checkpoint)?;
             let earlier = self.rows.get(name).filter(|earlier| earlier.position == position);
-            // Count only the time that it takes to notice a missing consumer. The checkpoint's age proves no more, because it may just have come from a backup.
+            // Count only the time that it takes to notice a missing consumer. The checkpoint's age proves no more,
+            // because it may just have come from a backup.
             let unnoticed = match obstacle {
                 Obstacle::NoConsumer => (2 * heartbeat(0)).min(at_work_for).as_secs(),
                 Obstacle::Gap | Obstacle::Survey => 0,

@@ -30,8 +30,8 @@ const SEAL: Uuid = Uuid::from_u128(0x5d0c_7a1e_93b4_4f6a_8c27_e1b0_6f4d_92a4);
 
 /// The rows of a group as they were read, with the changes that were made through this value.
 ///
-/// Each change returns `false` if somebody else has changed its row, or if the database has another timeline. All methods
-/// are cancel safe.
+/// Each change returns `false` if somebody else has changed its row, or if the database has another timeline. All
+/// methods are cancel safe.
 pub struct CheckpointTable<'s> {
     store: &'s dyn Checkpoints,
     group: &'s ConsumerGroup,
@@ -63,7 +63,8 @@ impl<'s> CheckpointTable<'s> {
                 return Ok(table);
             }
             let read = store.read_checkpoints(group, STATE).await?;
-            // If no row has changed, the missing part was not replaced: its checkpoint is damaged, and reading again is useless.
+            // If no row has changed, the missing part was not replaced: its checkpoint is damaged, and reading again is
+            // useless.
             if read.rows == table.read.rows {
                 return Ok(table);
             }
@@ -77,7 +78,8 @@ impl<'s> CheckpointTable<'s> {
 
     /// Reads the table without the parts of large checkpoints, so their ranges are incomplete.
     pub(crate) async fn read_without_parts(store: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Result<Self> {
-        let (read, parts) = (store.read_checkpoints(group, STATE).await?, CheckpointParts::default());
+        let read = store.read_checkpoints(group, STATE).await?;
+        let parts = CheckpointParts::default();
         Ok(Self {
             store,
             group,
@@ -161,7 +163,8 @@ impl<'s> CheckpointTable<'s> {
         let name = name_of(&checkpoint.subscription, &checkpoint.partition);
         let before = self.parts_of(&name);
         let parts::Split { row, new } = self.parts.split(checkpoint, &before)?;
-        let (mut touched, mut is_written) = (before, true);
+        let mut touched = before;
+        let mut is_written = true;
         for (id, text) in new {
             is_written = self.swap_part(id, None, Some(&text)).await?;
             if !is_written {
@@ -214,7 +217,8 @@ impl<'s> CheckpointTable<'s> {
 
     /// Ends the wait for the checkpoints that have not advanced for too long, and returns them.
     pub(crate) async fn release_stalled(&mut self, retention: Duration) -> Result<Vec<(Checkpoint, Obstacle)>> {
-        let (stalls, clock) = (self.notes().unwrap_or_default().stalls, self.clock());
+        let stalls = self.notes().unwrap_or_default().stalls;
+        let clock = self.clock();
         let overdue = self.awaited().filter_map(|(name, checkpoint)| {
             let obstacle = stalls.overdue(name, &checkpoint, clock, retention)?;
             Some((name.clone(), checkpoint, obstacle))
@@ -235,7 +239,8 @@ impl<'s> CheckpointTable<'s> {
         let (Some(mut row), Some(left)) = (self.parse::<serde_json::Map<_, _>>(&name)?, &checkpoint.unsurveyed) else {
             return Ok(false);
         };
-        let (passed, left) = (&checkpoint.passed, &left.positions);
+        let passed = &checkpoint.passed;
+        let left = &left.positions;
         let passed = serde_json::json!({"start": passed.start.min(left.start), "end": passed.end.max(left.end)});
         row.extend([
             ("passed".into(), passed),
@@ -279,8 +284,8 @@ impl<'s> CheckpointTable<'s> {
         self.store.swap_checkpoint(self.group, swap).await
     }
 
-    /// Returns how far the group may have got in a partition at the last [reset](crate::Inbox::reset_checkpoints). A new
-    /// checkpoint says nothing about the messages before that.
+    /// Returns how far the group may have got in a partition at the last [reset](crate::Inbox::reset_checkpoints). A
+    /// new checkpoint says nothing about the messages before that.
     pub fn reset_at(&self, partition: &str) -> Option<u64> {
         self.parse(&name_of_reset(partition)).ok().flatten()
     }
@@ -329,8 +334,8 @@ impl<'s> CheckpointTable<'s> {
         self.checkpoint_rows().map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the checkpoints that purges wait for, with their rows' names but without their parts. Consumers cannot use
-    /// rows that cannot be parsed.
+    /// Returns the checkpoints that purges wait for, with their rows' names but without their parts. Consumers cannot
+    /// use rows that cannot be parsed.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = (&String, Checkpoint)> {
         let parsed = self
             .checkpoint_rows()

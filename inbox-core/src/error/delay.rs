@@ -27,8 +27,8 @@ struct Delayed {
 
 impl Error {
     /// Creates an error for a handler to return when it knows how long the next attempt should wait. A consumer uses
-    /// `delay` instead of its backoff. **The attempt counts**, so a short delay soon makes a dead letter. For a rate limit, such
-    /// as the HTTP status 429, use [`hold_back`](Self::hold_back).
+    /// `delay` instead of its backoff. **The attempt counts**, so a short delay soon makes a dead letter. For a rate
+    /// limit, such as the HTTP status 429, use [`hold_back`](Self::hold_back).
     ///
     /// Outside a consumer, this is an ordinary error of the handler.
     pub fn retry_after(delay: Duration, cause: impl Into<BoxError>) -> Self {
@@ -36,16 +36,17 @@ impl Error {
     }
 
     /// Creates an error for a handler to return when it is too early for a message. A consumer rolls back, and runs the
-    /// message again after `delay`. **This is no attempt**, so it can go on for ever, and the message keeps blocking its
-    /// ordering key. Operators see `reason` as its error.
+    /// message again after `delay`. **This is no attempt**, so it can go on for ever, and the message keeps blocking
+    /// its ordering key. Operators see `reason` as its error.
     ///
     /// Outside a consumer, this is an ordinary error of the handler.
     pub fn postpone(delay: Duration, reason: impl Into<BoxError>) -> Self {
         Self::delayed(Delay::Postpone(delay), reason.into())
     }
 
-    /// Like [`postpone`](Self::postpone), but also holds back all other messages under the same rate limit, in all processes
-    /// of the group. That is the limit of the message's route, or else that of its consumer. Return it for the HTTP status 429.
+    /// Like [`postpone`](Self::postpone), but also holds back all other messages under the same rate limit, in all
+    /// processes of the group. That is the limit of the message's route, or else that of its consumer. Return it for
+    /// the HTTP status 429.
     ///
     /// Without a rate limit, only this message waits, and the consumer logs a warning.
     pub fn hold_back(delay: Duration, reason: impl Into<BoxError>) -> Self {

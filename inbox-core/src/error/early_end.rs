@@ -6,15 +6,15 @@ use crate::Transactions;
 
 /// What is stored of a transaction that ended before the store could end it. See [`ErrorKind::TransactionEnded`].
 ///
-/// A store reports a commit only if it can prove that **this** transaction was committed. Finding the message's record is
-/// no proof, because another consumer may have written it.
+/// A store reports a commit only if it can prove that **this** transaction was committed. Finding the message's record
+/// is no proof, because another consumer may have written it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum EarlyEnd {
     /// The transaction's claims are undone, for example because a statement failed.
     RolledBack,
-    /// The claims are undone, but effects may be stored: those that a handler wrote after its own rollback, or those beside
-    /// a command that failed in a commit on Redis.
+    /// The claims are undone, but effects may be stored: those that a handler wrote after its own rollback, or those
+    /// beside a command that failed in a commit on Redis.
     PartlyRolledBack,
     /// The handler committed. The claims are stored, and so is everything that the handler wrote.
     Committed,

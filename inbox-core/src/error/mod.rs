@@ -50,7 +50,8 @@ pub enum ErrorKind {
     Transient,
     /// The transaction cannot be used or committed any more, because a statement in it failed or the handler ended it.
     TransactionEnded,
-    /// A message with the same id but a different payload was already processed, enqueued or sent, so the producer reuses ids.
+    /// A message with the same id but a different payload was already processed, enqueued or sent, so the producer
+    /// reuses ids.
     PayloadMismatch,
     /// The handler returned an error, which is the [`source`](StdError::source).
     Handler,
@@ -224,8 +225,8 @@ impl Error {
     }
 
     /// Says that others can see which messages a handler's commit has interrupted. Those from a broker have an
-    /// [unfinished](crate::Processed::is_unfinished) record. Those from the store are dead letters, with the token of their
-    /// lease or the next one.
+    /// [unfinished](crate::Processed::is_unfinished) record. Those from the store are dead letters, with the token of
+    /// their lease or the next one.
     #[doc(hidden)]
     #[must_use]
     pub const fn with_traces(mut self) -> Self {
@@ -247,8 +248,8 @@ impl Error {
         self
     }
 
-    /// Returns whether this error, or one of its causes, [says](Self::with_possible_effects) that effects of the message
-    /// may be stored.
+    /// Returns whether this error, or one of its causes, [says](Self::with_possible_effects) that effects of the
+    /// message may be stored.
     pub fn may_have_effects(&self) -> bool {
         chain(self).any(|link| link.downcast_ref::<Self>().is_some_and(|error| error.may_have_effects))
     }
@@ -275,7 +276,8 @@ impl Error {
     /// Use this where all errors are from handlers. The text is never empty. For a pending message, call
     /// [`stored_text`](Self::stored_text).
     ///
-    /// A text with more than 4,096 bytes is cut, and keeps its beginning, its root cause and its end. `{:#}` cuts nothing.
+    /// A text with more than 4,096 bytes is cut, and keeps its beginning, its root cause and its end. `{:#}` cuts
+    /// nothing.
     pub fn details(&self) -> String {
         self.truncate(self.whole_details())
     }
@@ -325,7 +327,8 @@ pub(crate) fn own_kind(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
 
 /// Joins the messages of errors with colons. Skips a message that the previous one already contains.
 fn join<'e>(errors: impl Iterator<Item = &'e (dyn StdError + 'static)>) -> String {
-    let (mut joined, mut last) = (String::new(), String::new());
+    let mut joined = String::new();
+    let mut last = String::new();
     for error in errors {
         let text = error.to_string();
         if !last.contains(&text) {

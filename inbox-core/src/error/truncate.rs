@@ -43,7 +43,8 @@ pub(crate) fn around_root_cause(text: &str, root: usize) -> String {
     };
     for marker in markers::OF_EFFECTS.into_iter().chain([markers::POISON]) {
         if !parts.iter().any(|part| part.contains(marker)) && text.contains(marker) {
-            // Insert the marker after the first part, because consumers also read the beginning and the end of the text.
+            // Insert the marker after the first part, because consumers also read the beginning and the end of the
+            // text.
             parts.insert(1, marker);
         }
     }
@@ -55,7 +56,8 @@ pub(crate) fn end(text: &str, bytes: usize) -> &str {
     part(text, text.len() - bytes..text.len())
 }
 
-/// Returns the whole characters within a range of bytes. It splits no escaped quote, which would change an error's pattern.
+/// Returns the whole characters within a range of bytes. It splits no escaped quote, which would change an error's
+/// pattern.
 pub(crate) fn part(text: &str, bytes: Range<usize>) -> &str {
     let follows_backslash = |position: usize| text[..position].ends_with('\\');
     let mut boundaries = (bytes.start..=bytes.end).filter(|position| {

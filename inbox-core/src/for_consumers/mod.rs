@@ -207,8 +207,8 @@ pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
     inbox.wakeups.subscribe(inbox.group())
 }
 
-/// Notes that a consumer of the inbox reads `source`. Warns if another consumer of its group, on a clone of the inbox, reads
-/// something else.
+/// Notes that a consumer of the inbox reads `source`. Warns if another consumer of its group, on a clone of the inbox,
+/// reads something else.
 pub fn reading<S: Transactions>(inbox: &Inbox<S>, source: &str) -> Reading {
     inbox.relatives.read(inbox.group(), source)
 }

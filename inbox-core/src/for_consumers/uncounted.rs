@@ -1,4 +1,5 @@
-//! Processing for inbox-http, which counts outcomes itself: a request with another fingerprint can still be a duplicate.
+//! Processing for inbox-http, which counts outcomes itself: a request with another fingerprint can still be a
+//! duplicate.
 
 use std::time::Duration;
 

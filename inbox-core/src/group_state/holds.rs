@@ -55,7 +55,8 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// Returns the errors of [`Checkpoints::read_checkpoints`].
     pub async fn holds(&self) -> Result<Vec<Hold>> {
-        let (shards, mut holds) = (Shards::of(self.store()), Vec::new());
+        let shards = Shards::of(self.store());
+        let mut holds = Vec::new();
         for shard in shards.each() {
             let read = match GroupState::in_table(shard, self.group()).limits().await {
                 Err(error) if error.kind() == ErrorKind::Schema => continue,
@@ -66,8 +67,8 @@ impl<S: InboxStore> Inbox<S> {
         Ok(holds)
     }
 
-    /// Ends a [hold](Self::holds). Within a few seconds, its messages run at the limit's rate again, and a handler can ask for
-    /// another hold. Returns `false` if there is no hold with this id. Cancel safe.
+    /// Ends a [hold](Self::holds). Within a few seconds, its messages run at the limit's rate again, and a handler can
+    /// ask for another hold. Returns `false` if there is no hold with this id. Cancel safe.
     ///
     /// # Errors
     ///

@@ -12,10 +12,11 @@ use crate::store::InboxStore;
 
 /// # For operators: pauses
 impl<S: InboxStore> Inbox<S> {
-    /// Pauses the group's consumers, or its relays, in all processes. Returns `false` if it was paused already. Cancel safe.
+    /// Pauses the group's consumers, or its relays, in all processes. Returns `false` if it was paused already. Cancel
+    /// safe.
     ///
-    /// Within about two seconds, they start nothing more, and finish the batches that they have begun. Messages can still
-    /// be enqueued, and [`process`](Self::process) still works. The pause outlasts restarts.
+    /// Within about two seconds, they start nothing more, and finish the batches that they have begun. Messages can
+    /// still be enqueued, and [`process`](Self::process) still works. The pause outlasts restarts.
     ///
     /// # Errors
     ///
@@ -33,19 +34,22 @@ impl<S: InboxStore> Inbox<S> {
         self.set_paused(Pause::OfGroup, false).await
     }
 
-    /// Returns when the group was [paused](Self::pause), by the store's clock, or `None` if it is not paused. Cancel safe.
+    /// Returns when the group was [paused](Self::pause), by the store's clock, or `None` if it is not paused. Cancel
+    /// safe.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Checkpoints::read_checkpoints`], except that a database without their table has no pause.
+    /// Returns the errors of [`Checkpoints::read_checkpoints`], except that a database without their table has no
+    /// pause.
     pub async fn paused_since(&self) -> Result<Option<SystemTime>> {
         self.find_pause(Pause::OfGroup).await
     }
 
-    /// Pauses only the group's timers and schedules, in all processes. Returns `false` if they were paused already. Cancel safe.
+    /// Pauses only the group's timers and schedules, in all processes. Returns `false` if they were paused already.
+    /// Cancel safe.
     ///
-    /// Consumers finish the firings that they have begun, and process all other messages as usual, also those of timers that
-    /// have fired. Timers can still be set and cancelled. Afterwards, a schedule's policy for missed runs applies.
+    /// Consumers finish the firings that they have begun, and process all other messages as usual, also those of timers
+    /// that have fired. Timers can still be set and cancelled. Afterwards, a schedule's policy for missed runs applies.
     ///
     /// # Errors
     ///
@@ -83,7 +87,8 @@ impl<S: InboxStore> Inbox<S> {
     async fn set_paused(&self, pause: Pause, is_paused: bool) -> Result<bool> {
         // Read all shards first, so that one which is down stops the call before any other has changed.
         let was_paused = self.read_pause(pause).await?.is_some();
-        let (shards, mut has_changed) = (Shards::of(self.store()), false);
+        let shards = Shards::of(self.store());
+        let mut has_changed = false;
         for shard in shards.each() {
             has_changed |= GroupState::in_table(shard, &self.group)
                 .set_paused(pause, is_paused)
@@ -98,7 +103,8 @@ impl<S: InboxStore> Inbox<S> {
             let text = "this store cannot pause a group, because it keeps no checkpoints; stop the consumers instead";
             return Err(Error::new(ErrorKind::Unsupported, text));
         }
-        let (shards, mut times) = (Shards::of(self.store()), Vec::new());
+        let shards = Shards::of(self.store());
+        let mut times = Vec::new();
         for shard in shards.each() {
             times.extend(GroupState::in_table(shard, &self.group).pause(pause).await?.since());
         }

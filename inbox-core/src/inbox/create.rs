@@ -103,8 +103,8 @@ impl<S: InboxStore> Inbox<S> {
     }
 
     /// Makes the group's consumers look for due messages now, if their inboxes share an origin with this one through
-    /// `clone` or [`for_group`](Self::for_group). Call it after you have committed an enqueued message with your database
-    /// driver. Without the call, the message is found a little later.
+    /// `clone` or [`for_group`](Self::for_group). Call it after you have committed an enqueued message with your
+    /// database driver. Without the call, the message is found a little later.
     pub fn wake_consumers(&self) {
         self.wakeups.send(&self.group, Wakeup::Committed);
     }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 
-/// How often to run a transaction again after a [retryable](crate::Error::is_retryable) failure, and how long to pause before
-/// each attempt.
+/// How often to run a transaction again after a [retryable](crate::Error::is_retryable) failure, and how long to pause
+/// before each attempt.
 ///
 /// The default is ten attempts with pauses that double from 10 ms to 1 s. They take a few seconds in total, which is
 /// enough for deadlocks, busy locks and reconnects. If the database is unavailable for longer, do not acknowledge the

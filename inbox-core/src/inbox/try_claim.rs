@@ -1,6 +1,7 @@
 //! [`Inbox::try_claim`]: claims a message in a transaction that the application begins and commits itself.
 //!
-//! The store decides whether the message is new. The inbox only compares the payload's fingerprint, and counts the answer.
+//! The store decides whether the message is new. The inbox only compares the payload's fingerprint, and counts the
+//! answer.
 
 use super::Inbox;
 use crate::claim::{Claim, Processed};
@@ -8,7 +9,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Delivery;
 use crate::store::{ClaimIn, InboxStore};
 
-// If a transaction has the wrong type, the compiler often omits the notes of `ClaimIn`. But it quotes the line with the method's name, so the comments on those lines have the advice.
+// If a transaction has the wrong type, the compiler often omits the notes of `ClaimIn`. But it quotes the line with the
+// method's name, so the comments on those lines have the advice.
 
 /// # Claims in your own transaction
 impl<S: InboxStore> Inbox<S> {

@@ -4,8 +4,8 @@ use super::text::invalid;
 use crate::error::Result;
 use crate::reading::encoding::{UTF_8_MARK, is_narrow_text, marked_utf_16, wide_encoding};
 
-/// Reads a text file, without its byte order mark. Converts UTF-16 that has this mark, as Windows writes it. `what` names
-/// the file in errors, such as `the payload`.
+/// Reads a text file, without its byte order mark. Converts UTF-16 that has this mark, as Windows writes it. `what`
+/// names the file in errors, such as `the payload`.
 ///
 /// # Errors
 ///

@@ -29,7 +29,8 @@ pub const ORDERED_ID_HINT: &str =
 ///    [escapes](super::printable) stand for,
 /// 3. the UUID that it is apart from braces, spaces, hyphens and `urn:uuid:`,
 /// 4. for `METHOD /PATH KEY` and `METHOD /PATH KEY CALLER`, the [id of that request](http_id),
-/// 5. for several words, the id that has them as its [parts](MessageId::from_parts), such as `SOURCE ID` for a CloudEvent,
+/// 5. for several words, the id that has them as its [parts](MessageId::from_parts), such as `SOURCE ID` for a
+///    CloudEvent,
 /// 6. the [ordered](MessageId::ordered) form of these, if the text ends in a number or a ULID, or is `NUMBER ID`.
 ///
 /// # Errors
@@ -52,8 +53,8 @@ pub fn ids(text: &str) -> Result<Vec<MessageId>> {
     Ok(ids)
 }
 
-/// Returns what a `reading` of `text` is in a group with ordered ids. While a group switches, a message has records under both,
-/// and can be pending under either.
+/// Returns what a `reading` of `text` is in a group with ordered ids. While a group switches, a message has records
+/// under both, and can be pending under either.
 #[doc(hidden)]
 pub fn ordered_form(text: &str, reading: MessageId) -> Option<MessageId> {
     number_in(unquoted(trim(text))).map(|number| with_number(reading, number))
@@ -102,7 +103,8 @@ fn requests(text: &str) -> Option<Vec<MessageId>> {
         .trim_start()
         .split_once(' ')
         .filter(|(path, _)| path.starts_with('/'))?;
-    let (method, rest) = (method.to_ascii_uppercase(), rest.trim_start());
+    let method = method.to_ascii_uppercase();
+    let rest = rest.trim_start();
     let path = path.split('?').next()?;
     // A space can also belong to the key or to the caller.
     let splits = [rest.split_once(' '), rest.rsplit_once(' ')].into_iter().flatten();

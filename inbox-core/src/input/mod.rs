@@ -1,7 +1,7 @@
 //! Reads what operators type or paste, in the same way for the command and the page.
 //!
-//! Input past [`MAX_TEXT`], [`MAX_ID`], [`MAX_PAYLOAD`] or [`MAX_DEPTH`] is refused before it is parsed. All errors have
-//! the kind [`InvalidInput`](crate::ErrorKind::InvalidInput), and are worded for the person who typed.
+//! Input past [`MAX_TEXT`], [`MAX_ID`], [`MAX_PAYLOAD`] or [`MAX_DEPTH`] is refused before it is parsed. All errors
+//! have the kind [`InvalidInput`](crate::ErrorKind::InvalidInput), and are worded for the person who typed.
 
 mod encoding;
 mod id;

@@ -30,8 +30,8 @@ pub fn payload(mut file: Vec<u8>, previous: &[u8]) -> Result<Vec<u8>> {
     Ok(file)
 }
 
-/// Checks a corrected payload for slips. If the `previous` one was a JSON object or array, the new one must be JSON, too.
-/// If it was text in UTF-8, the new one must not be text in another encoding.
+/// Checks a corrected payload for slips. If the `previous` one was a JSON object or array, the new one must be JSON,
+/// too. If it was text in UTF-8, the new one must not be text in another encoding.
 ///
 /// # Errors
 ///
@@ -65,7 +65,9 @@ pub fn check_payload(new: &[u8], previous: &[u8]) -> Result<()> {
 }
 
 fn is_too_deep(json: &[u8]) -> bool {
-    let (mut depth, mut in_string, mut bytes) = (0_usize, false, json.iter());
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
         match byte {
             b'"' => in_string = !in_string,

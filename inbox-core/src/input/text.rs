@@ -21,8 +21,8 @@ pub fn search_text(text: &str) -> Result<String> {
     }
 }
 
-/// Returns whether people cannot see a character, or cannot tell it from a space: control and format characters, such as
-/// those that change the direction of text, other white space, and all that Unicode lets fonts ignore.
+/// Returns whether people cannot see a character, or cannot tell it from a space: control and format characters, such
+/// as those that change the direction of text, other white space, and all that Unicode lets fonts ignore.
 pub fn is_invisible(character: char) -> bool {
     // The category Cf, the property Default_Ignorable_Code_Point, and the blank of Braille.
     let is_ignored = matches!(
@@ -35,8 +35,8 @@ pub fn is_invisible(character: char) -> bool {
     !matches!(character, ' '..='~') && (is_ignored || character.is_control() || character.is_whitespace())
 }
 
-/// Replaces [invisible](is_invisible) characters by JSON's escapes, such as `\u001b`. Otherwise, a message could control
-/// a terminal, or hide what it contains. Filters and [`ids`](super::ids) also accept text in this form.
+/// Replaces [invisible](is_invisible) characters by JSON's escapes, such as `\u001b`. Otherwise, a message could
+/// control a terminal, or hide what it contains. Filters and [`ids`](super::ids) also accept text in this form.
 pub fn printable(text: &str) -> String {
     let mut clean = String::with_capacity(text.len());
     for character in text.chars() {
@@ -76,7 +76,8 @@ pub(crate) fn unescaped(text: &str) -> Cow<'_, str> {
     if !text.contains("\\u") {
         return text.into();
     }
-    let (mut plain, mut rest) = (String::new(), text);
+    let mut plain = String::new();
+    let mut rest = text;
     while let Some(start) = rest.find("\\u") {
         let (character, length) = escape_at(&rest[start..]).unwrap_or(('\\', 1));
         plain.push_str(&rest[..start]);

@@ -23,8 +23,8 @@ pub fn duration(text: &str) -> Result<Duration> {
     })
 }
 
-/// Reads a time such as `2026-12-01`, `2026-12-01 14:30` or `2026-12-01T14:30:05.250+01:00`. Without an offset, it is in
-/// UTC. A [`duration`] such as `2h` means that long before `now`. Its unit must not be the unclear `M`.
+/// Reads a time such as `2026-12-01`, `2026-12-01 14:30` or `2026-12-01T14:30:05.250+01:00`. Without an offset, it is
+/// in UTC. A [`duration`] such as `2h` means that long before `now`. Its unit must not be the unclear `M`.
 ///
 /// # Errors
 ///

@@ -49,7 +49,8 @@ pub struct MemoryInbox<W = ()> {
 
 struct Shared<W> {
     state: Mutex<State>,
-    /// What the effects change. It is apart from the state, whose code is then compiled once for all `W`. Lock it second.
+    /// What the effects change. It is apart from the state, whose code is then compiled once for all `W`. Lock it
+    /// second.
     value: Mutex<W>,
     /// Wakes those that wait for a transaction when one ends.
     ended: Notify,
@@ -148,10 +149,12 @@ impl<W: Send + 'static> MemoryInbox<W> {
         W: Clone,
     {
         let original = self.shared.lock();
-        let (mut state, value) = (original.clone(), Mutex::new(self.shared.value().clone()));
+        let mut state = original.clone();
+        let value = Mutex::new(self.shared.value().clone());
         (state.in_flight, state.replacing, state.waiting) = Default::default();
         state.pending.values_mut().for_each(|row| row.locked_by = None);
-        let (state, ended) = (Mutex::new(state), Notify::new());
+        let state = Mutex::new(state);
+        let ended = Notify::new();
         Self {
             shared: Arc::new(Shared { state, value, ended }),
             wait: self.wait,
@@ -378,7 +381,8 @@ impl<W: Send + 'static> Transactions for MemoryInbox<W> {
     async fn commit(&self, mut tx: Self::Tx) -> Result<()> {
         self.own(&tx)?;
         tx.enqueues.check()?;
-        let (mut state, mut value) = (self.shared.lock(), self.shared.value());
+        let mut state = self.shared.lock();
+        let mut value = self.shared.value();
         for effect in std::mem::take(&mut tx.effects) {
             effect(&mut value);
         }
@@ -485,7 +489,8 @@ impl<W: Send + 'static> Upkeep for MemoryInbox<W> {
         let age = |(_, processed): (&Key, &Processed)| state.now().duration_since(processed.at?).ok();
         let records = state.records.iter().filter(|(key, _)| key.group() == group);
         let purgeable = records.clone().filter(|(key, _)| !state.pending.contains_key(key));
-        let (oldest, newest) = (purgeable.filter_map(age).max(), records.filter_map(age).min());
+        let oldest = purgeable.filter_map(age).max();
+        let newest = records.filter_map(age).min();
         Ok(RecordAges::new(oldest.unwrap_or_default(), newest.unwrap_or_default()))
     }
 
@@ -498,7 +503,8 @@ impl<W: Send + 'static> Upkeep for MemoryInbox<W> {
 
     async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
         let state = self.shared.lock();
-        let (now, mut counts) = (state.now(), RecordCounts::default());
+        let now = state.now();
+        let mut counts = RecordCounts::default();
         let records = state.records.iter().filter(|(key, _)| key.group() == group);
         for at in records.filter_map(|(_, processed)| processed.at) {
             counts.add(at, now);

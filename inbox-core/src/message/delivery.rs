@@ -137,8 +137,8 @@ impl Fingerprint {
         Self(bytes)
     }
 
-    /// Computes the fingerprint of an enqueued message, which covers more than its payload. Its mark and the order of the
-    /// parts belong to the stored format.
+    /// Computes the fingerprint of an enqueued message, which covers more than its payload. Its mark and the order of
+    /// the parts belong to the stored format.
     pub(crate) fn of_content<'p>(parts: impl IntoIterator<Item = &'p [u8]>) -> Self {
         let mut digest = Sha256::new();
         for part in parts {
@@ -152,8 +152,8 @@ impl Fingerprint {
         Self(bytes)
     }
 
-    /// Returns whether two fingerprints prove that their messages differ. One of a payload and one of an enqueued message
-    /// do not.
+    /// Returns whether two fingerprints prove that their messages differ. One of a payload and one of an enqueued
+    /// message do not.
     #[doc(hidden)]
     pub fn contradicts(self, other: Self) -> bool {
         self != other && self.0.starts_with(CONTENT_MARK) == other.0.starts_with(CONTENT_MARK)

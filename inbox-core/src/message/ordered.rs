@@ -18,16 +18,16 @@ const ULID_DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
 const ULID_LENGTH: usize = 26;
 
 impl MessageId {
-    /// Creates an id that sorts by `number`: a time in milliseconds since 1970, or any other number that grows. New records
-    /// then lie side by side in the index, so a large table stays fast.
+    /// Creates an id that sorts by `number`: a time in milliseconds since 1970, or any other number that grows. New
+    /// records then lie side by side in the index, so a large table stays fast.
     ///
-    /// **The number must be the same in every copy of the message**, so take it from `text`, and never from a clock. The
-    /// result differs from that of [`new`](Self::new), so a message with such a record would be processed again. In a
-    /// consumer, use `IdSource::ordered` instead, which guards against both mistakes.
+    /// **The number must be the same in every copy of the message**, so take it from `text`, and never from a clock.
+    /// The result differs from that of [`new`](Self::new), so a message with such a record would be processed again. In
+    /// a consumer, use `IdSource::ordered` instead, which guards against both mistakes.
     ///
-    /// The id is a UUIDv8 with the layout of a UUIDv7. Its first 48 bits are the number. From 2⁴⁷ on, they are 2⁴⁷ plus the
-    /// number without its last 17 bits. Its 74 free bits are those of a UUIDv5, whose namespace is `MessageId::new(text)`, and
-    /// whose name is the number in decimal.
+    /// The id is a UUIDv8 with the layout of a UUIDv7. Its first 48 bits are the number. From 2⁴⁷ on, they are 2⁴⁷ plus
+    /// the number without its last 17 bits. Its 74 free bits are those of a UUIDv5, whose namespace is
+    /// `MessageId::new(text)`, and whose name is the number in decimal.
     ///
     /// ```
     /// use inbox_core::MessageId;

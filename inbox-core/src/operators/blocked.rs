@@ -20,8 +20,8 @@ pub struct BlockedKey {
 
 /// # For operators: blocked ordering keys
 impl<S: Pending> Inbox<S> {
-    /// Returns the `limit` ordering keys with the most messages that wait for an earlier one. If `ordering_key` is given,
-    /// looks only at that key.
+    /// Returns the `limit` ordering keys with the most messages that wait for an earlier one. If `ordering_key` is
+    /// given, looks only at that key.
     ///
     /// # Errors
     ///
@@ -31,7 +31,8 @@ impl<S: Pending> Inbox<S> {
         for queue in self.store.queues(self.group(), ordering_key, limit).await? {
             // If the message was just processed, its key is not stuck.
             if let Some(mut first) = self.find_pending(queue.first).await? {
-                (first.message.headers, first.message.payload) = (Headers::new(), Vec::new());
+                first.message.headers = Headers::new();
+                first.message.payload = Vec::new();
                 blocked.push(BlockedKey {
                     ordering_key: first.ordering_key.clone().unwrap_or_default(),
                     first,

@@ -22,7 +22,8 @@ impl<S: Pending> Inbox<S> {
     ///
     /// Returns the errors of [`Scan::next`](crate::Scan::next).
     pub async fn select(&self, filter: &PendingFilter) -> Result<Selection> {
-        let (mut scan, mut selected) = (self.scan(filter), Vec::new());
+        let mut scan = self.scan(filter);
+        let mut selected = Vec::new();
         while let Some(pending) = scan.next().await? {
             selected.push(Selected::new(&pending));
         }
@@ -35,7 +36,8 @@ impl<S: Pending> Inbox<S> {
     ///
     /// Returns the errors of [`Pending::find_pending`].
     pub async fn select_ids(&self, ids: &[MessageId]) -> Result<Selection> {
-        let (mut seen, mut selected) = (HashSet::new(), Vec::new());
+        let mut seen = HashSet::new();
+        let mut selected = Vec::new();
         for &id in ids {
             if seen.insert(id) {
                 selected.extend(self.find_pending(id).await?.as_ref().map(Selected::new));
@@ -51,8 +53,9 @@ impl<S: Pending> Inbox<S> {
     /// Skips messages whose state has changed since they were selected, and dead letters that have run again. A retry
     /// also skips those that [may have effects](Selection::may_have_effects).
     ///
-    /// Commits batches of at most 1,000 messages. A discard starts with the last message, so that consumers do not process
-    /// those that waited for the first. After each batch, logs a line with the changed ids, and passes them to `progress`.
+    /// Commits batches of at most 1,000 messages. A discard starts with the last message, so that consumers do not
+    /// process those that waited for the first. After each batch, logs a line with the changed ids, and passes them to
+    /// `progress`.
     ///
     /// If the call fails or is cancelled, earlier batches stay changed, and the current one may be. It is safe to apply
     /// the selection again.
@@ -73,12 +76,12 @@ impl<S: Pending> Inbox<S> {
     /// Batches, `progress` and cancelling are as for [`apply`](Self::apply).
     ///
     /// The result of a discard knows the earlier states. In another selection, only messages without an error count as
-    /// waiting, unless you [say otherwise](Selection::discarded_from). Messages that may have effects always become dead
-    /// letters.
+    /// waiting, unless you [say otherwise](Selection::discarded_from). Messages that may have effects always become
+    /// dead letters.
     ///
-    /// Stores do not keep the time for which a discarded message waited. So it is **due at once**, even if it was delayed,
-    /// and its attempts start again at 1. To let nothing run, apply [`PendingChange::Restore`] instead. A dead letter that
-    /// blocked its ordering key no longer does.
+    /// Stores do not keep the time for which a discarded message waited. So it is **due at once**, even if it was
+    /// delayed, and its attempts start again at 1. To let nothing run, apply [`PendingChange::Restore`] instead. A dead
+    /// letter that blocked its ordering key no longer does.
     ///
     /// # Errors
     ///
@@ -147,15 +150,17 @@ fn in_safe_order(mut messages: Vec<Selected>, change: PendingChange) -> Vec<Sele
     messages
 }
 
-/// Batches start small, so that progress and errors show at once. But messages with ordering keys stay together: if they
-/// were selected by their ids and have the same time, only the store knows their order.
+/// Batches start small, so that progress and errors show at once. But messages with ordering keys stay together: if
+/// they were selected by their ids and have the same time, only the store knows their order.
 fn batches(mut rest: &[Selected]) -> Vec<&[Selected]> {
     let has_order = rest.iter().any(|selected| selected.has_ordering_key);
-    let (mut batches, mut size) = (Vec::new(), if has_order { LARGEST_BATCH } else { 1 });
+    let mut batches = Vec::new();
+    let mut size = if has_order { LARGEST_BATCH } else { 1 };
     while !rest.is_empty() {
         let (batch, later) = rest.split_at(size.min(rest.len()));
         batches.push(batch);
-        (rest, size) = (later, LARGEST_BATCH.min(10 * size));
+        rest = later;
+        size = LARGEST_BATCH.min(10 * size);
     }
     batches
 }

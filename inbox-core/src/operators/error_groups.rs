@@ -62,14 +62,16 @@ impl<S: Pending> Inbox<S> {
 
     /// Groups the messages that match by error, and returns the `limit` largest groups.
     ///
-    /// The memory does not grow with the number of messages. All counts are exact, but among more than 5,000 groups, those
-    /// with less than one in 5,000 messages may be left out in favour of smaller ones.
+    /// The memory does not grow with the number of messages. All counts are exact, but among more than 5,000 groups,
+    /// those with less than one in 5,000 messages may be left out in favour of smaller ones.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Scan::next`](crate::Scan::next).
     pub async fn group_errors(&self, filter: &PendingFilter, limit: usize) -> Result<ErrorGroups> {
-        let (mut scan, mut tally, mut is_exact) = (self.scan(filter), Tally::default(), true);
+        let mut scan = self.scan(filter);
+        let mut tally = Tally::default();
+        let mut is_exact = true;
         while let Some(pending) = scan.next().await? {
             if tally.groups.len() > limit.max(MOST_PATTERNS) {
                 tally.drop_rare();
@@ -88,7 +90,8 @@ impl<S: Pending> Inbox<S> {
     }
 
     async fn count_again(&self, filter: &PendingFilter, frequent: &HashMap<String, ErrorCount>) -> Result<Tally> {
-        let (mut scan, mut tally) = (self.scan(filter), Tally::default());
+        let mut scan = self.scan(filter);
+        let mut tally = Tally::default();
         while let Some(pending) = scan.next().await? {
             match pending.error_pattern() {
                 pattern if frequent.contains_key(&pattern) => tally.add(pattern, &pending),
@@ -120,7 +123,8 @@ impl Tally {
         self.total += 1;
     }
 
-    /// Subtracts one message from each group, so that rare errors disappear and frequent ones stay (the algorithm of Misra and Gries).
+    /// Subtracts one message from each group, so that rare errors disappear and frequent ones stay (the algorithm of
+    /// Misra and Gries).
     fn drop_rare(&mut self) {
         self.groups.retain(|_, group| {
             group.count -= 1;

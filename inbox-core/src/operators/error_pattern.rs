@@ -29,7 +29,8 @@ impl PendingMessage {
         without_lists(&without_numbers(&without_addresses(&line), is_value))
     }
 
-    /// Returns the error's pattern, and then those of earlier versions, which kept more. Scripts may still contain them.
+    /// Returns the error's pattern, and then those of earlier versions, which kept more. Scripts may still contain
+    /// them.
     pub(super) fn error_patterns(&self) -> impl Iterator<Item = String> {
         let line = both_ends(self.error_line());
         let earlier = [without_addresses(&line).into_owned(), line.into_owned()].into_iter();
@@ -38,7 +39,8 @@ impl PendingMessage {
     }
 }
 
-/// Cuts the middle out of a long line. Its end must stay, because that closes the quote of a long value, and often names the cause.
+/// Cuts the middle out of a long line. Its end must stay, because that closes the quote of a long value, and often
+/// names the cause.
 fn both_ends(line: &str) -> Cow<'_, str> {
     if line.len() <= 2 * BYTES_PER_END {
         return line.into();
@@ -58,7 +60,8 @@ fn ends_with_one_of(text: &str, words: &[&str]) -> bool {
 }
 
 fn without_quoted(line: &str) -> String {
-    let (mut pattern, mut rest) = (String::new(), line);
+    let mut pattern = String::new();
+    let mut rest = line;
     // The limit keeps a long line with many open quotes from being searched again for each.
     let mut open_quotes = 0;
     while let Some(first) = rest.chars().next() {

@@ -12,12 +12,13 @@ use crate::store::types::{PendingMessage, PendingState};
 impl PendingMessage {
     /// Returns the whole message as a JSON object on one line, without control characters.
     ///
-    /// The fields are `id`, `message_id` (the producer's text), `group`, `state`, `attempts`, `error`, `subject`, `origin`,
-    /// `ordering_key`, `blocks_key`, `published_at`, `created_at`, `available_at`, `headers` (pairs of name and value),
-    /// `payload` and `original_payload`. Payloads and header values are strings if they are UTF-8, and otherwise objects such
-    /// as `{"base64":"/w=="}`. Times follow RFC 3339. Missing values are `null`.
+    /// The fields are `id`, `message_id` (the producer's text), `group`, `state`, `attempts`, `error`, `subject`,
+    /// `origin`, `ordering_key`, `blocks_key`, `published_at`, `created_at`, `available_at`, `headers` (pairs of name
+    /// and value), `payload` and `original_payload`. Payloads and header values are strings if they are UTF-8, and
+    /// otherwise objects such as `{"base64":"/w=="}`. Times follow RFC 3339. Missing values are `null`.
     pub fn to_json(&self) -> String {
-        let (message, original) = (&self.message, self.original_payload());
+        let message = &self.message;
+        let original = self.original_payload();
         let headers = message.headers.iter();
         let headers = headers.filter(|(name, _)| original.is_none() || *name != Self::ORIGINAL_PAYLOAD_HEADER);
         let json = json!({

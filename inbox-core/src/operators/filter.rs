@@ -27,9 +27,11 @@ use crate::store::types::{PendingMessage, PendingState};
 pub struct PendingFilter {
     /// The message has one of these states. Empty for any state.
     pub states: Vec<PendingState>,
-    /// It is [scheduled](PendingMessage::is_scheduled), or is not. Set this to `false` before you retry waiting messages.
+    /// It is [scheduled](PendingMessage::is_scheduled), or is not. Set this to `false` before you retry waiting
+    /// messages.
     pub scheduled: Option<bool>,
-    /// Its producer gave it exactly this [id](crate::Message::original_id). CloudEvents of different sources can share one.
+    /// Its producer gave it exactly this [id](crate::Message::original_id). CloudEvents of different sources can share
+    /// one.
     pub original_id: Option<String>,
     /// Its error has exactly this [pattern](PendingMessage::error_pattern), or had it in an earlier version.
     pub error_group: Option<String>,

@@ -1,4 +1,5 @@
-//! For authors of tools for operators: filters, selections and statistics. The command and the web page are built on them.
+//! For authors of tools for operators: filters, selections and statistics. The command and the web page are built on
+//! them.
 //!
 //! Start with [`PendingFilter`], [`Selection`] and [`Inbox::apply`](crate::Inbox::apply).
 

@@ -8,8 +8,8 @@ use crate::store::Pending;
 use crate::store::types::{PendingChange, PendingMessage, Revision};
 
 impl PendingMessage {
-    /// The reserved header in which a [repaired](Inbox::repair) message keeps its original payload. The value starts with
-    /// the message's UUID, so a header that was copied from another message does not count.
+    /// The reserved header in which a [repaired](Inbox::repair) message keeps its original payload. The value starts
+    /// with the message's UUID, so a header that was copied from another message does not count.
     pub const ORIGINAL_PAYLOAD_HEADER: &'static str = "Inbox-Original-Payload";
 
     /// Returns the payload that the broker delivered, if an operator has [replaced](Inbox::repair) it.
@@ -39,8 +39,8 @@ impl<S: Pending> Inbox<S> {
     /// changes nothing if the message is no longer as it was `shown`.
     ///
     /// It stays the same message, so it has its effect once, and redeliveries are duplicates. Its
-    /// [original payload](PendingMessage::original_payload) is kept until it is processed, however often it is repaired. If
-    /// the call is cancelled, the message is repaired completely or not at all.
+    /// [original payload](PendingMessage::original_payload) is kept until it is processed, however often it is
+    /// repaired. If the call is cancelled, the message is repaired completely or not at all.
     ///
     /// # Errors
     ///
@@ -48,7 +48,8 @@ impl<S: Pending> Inbox<S> {
     /// errors of [`Pending::repair`].
     pub async fn repair(&self, shown: &PendingMessage, payload: Vec<u8>) -> Result<bool> {
         // `shown` may come from a list, which has no payloads.
-        let (id, shown) = (shown.message.id, Revision::from(shown));
+        let id = shown.message.id;
+        let shown = Revision::from(shown);
         let is_as_shown = |current: &PendingMessage| {
             shown.matches(current.state, current.message.token) && PendingChange::Retry.applies_to(current)
         };

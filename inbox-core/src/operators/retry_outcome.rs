@@ -11,8 +11,8 @@ use crate::message::MessageId;
 use crate::store::Pending;
 use crate::store::types::{PendingMessage, PendingState};
 
-/// What has happened to messages since an operator [retried](Inbox::retry_checked) them. Its [`Display`](fmt::Display) form is
-/// text such as `3 processed, 1 failed again: HTTP 503`.
+/// What has happened to messages since an operator [retried](Inbox::retry_checked) them. Its [`Display`](fmt::Display)
+/// form is text such as `3 processed, 1 failed again: HTTP 503`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RetryOutcome {

@@ -58,8 +58,8 @@ impl<S: Pending> Scan<S> {
         }
     }
 
-    /// Returns the next message, or `None` at the end. If a call fails or is cancelled, the next one continues without a
-    /// gap.
+    /// Returns the next message, or `None` at the end. If a call fails or is cancelled, the next one continues without
+    /// a gap.
     ///
     /// # Errors
     ///
@@ -68,7 +68,8 @@ impl<S: Pending> Scan<S> {
         while let Some(mut pending) = self.next_candidate().await? {
             if self.filter.matches_text(&pending) {
                 if self.content == Content::Searched {
-                    (pending.message.headers, pending.message.payload) = (Headers::new(), Vec::new());
+                    pending.message.headers = Headers::new();
+                    pending.message.payload = Vec::new();
                 }
                 return Ok(Some(pending));
             }
@@ -174,7 +175,8 @@ impl<S: Pending> Inbox<S> {
         }
         // A scan has another order than the list, so any message can belong to the page.
         let position = |pending: &PendingMessage| (pending.created_at, pending.message.id);
-        let (mut scan, mut page) = (self.scan(filter), BTreeMap::new());
+        let mut scan = self.scan(filter);
+        let mut page = BTreeMap::new();
         while let Some(pending) = scan.next().await? {
             if Some(position(&pending)) > after.map(position) {
                 page.insert(position(&pending), pending);
@@ -192,7 +194,8 @@ impl<S: Pending> Inbox<S> {
     ///
     /// Returns the errors of [`Scan::next`].
     pub async fn count_matching(&self, filter: &PendingFilter) -> Result<u64> {
-        let (mut scan, mut count) = (self.scan(filter), 0);
+        let mut scan = self.scan(filter);
+        let mut count = 0;
         while scan.next().await?.is_some() {
             count += 1;
         }
@@ -211,7 +214,8 @@ impl<S: Pending> Inbox<S> {
         state: PendingState,
         select: impl Fn(&PendingMessage) -> bool,
     ) -> Result<Vec<MessageId>> {
-        let (mut scan, mut selected) = (self.scan(&PendingFilter::new().state(state)), Vec::new());
+        let mut scan = self.scan(&PendingFilter::new().state(state));
+        let mut selected = Vec::new();
         while let Some(pending) = scan.next().await? {
             selected.extend(select(&pending).then_some(pending.message.id));
         }

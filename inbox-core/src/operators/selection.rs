@@ -10,8 +10,8 @@ use crate::message::MessageId;
 use crate::store::to_ticks;
 use crate::store::types::{PendingChange, PendingMessage, PendingState, Revision};
 
-/// A fixed list of distinct pending messages of one group, as they were when they were selected. It needs about 60 bytes
-/// per message.
+/// A fixed list of distinct pending messages of one group, as they were when they were selected. It needs about 60
+/// bytes per message.
 ///
 /// Get one from [`Inbox::select`](crate::Inbox::select), or collect it from messages. Show it, and then pass it to
 /// [`Inbox::apply`](crate::Inbox::apply).
@@ -91,7 +91,8 @@ impl Selection {
         self.0.iter().filter(|selected| selected.may_have_effects).count()
     }
 
-    /// Says that an operator has made sure that no effect of these messages is stored. A retry then includes all of them.
+    /// Says that an operator has made sure that no effect of these messages is stored. A retry then includes all of
+    /// them.
     #[must_use]
     pub fn effects_checked(mut self) -> Self {
         for selected in &mut self.0 {
@@ -100,19 +101,20 @@ impl Selection {
         self
     }
 
-    /// Counts the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again. The others become dead letters.
+    /// Counts the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again. The others become dead
+    /// letters.
     pub fn count_waiting(&self) -> usize {
         self.0.iter().filter(|selected| selected.waits_again()).count()
     }
 
-    /// Counts the dead letters that blocked their ordering key when they were selected. A discard lets the later messages
-    /// run, and [`Inbox::restore`](crate::Inbox::restore) does not block the key again.
+    /// Counts the dead letters that blocked their ordering key when they were selected. A discard lets the later
+    /// messages run, and [`Inbox::restore`](crate::Inbox::restore) does not block the key again.
     pub fn count_blocking(&self) -> usize {
         self.0.iter().filter(|selected| selected.blocks_key).count()
     }
 
-    /// Returns the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again, and those that it makes dead
-    /// letters.
+    /// Returns the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again, and those that it makes
+    /// dead letters.
     pub fn split_by_earlier_state(&self) -> (Self, Self) {
         let (waiting, dead) = self.0.iter().copied().partition(Selected::waits_again);
         (Self(waiting), Self(dead))
@@ -143,8 +145,8 @@ impl Selection {
         self
     }
 
-    /// Returns exactly the messages that were shown. Returns `None` if one of them is missing or has died again, or if an
-    /// older one has joined them, such as a waiting message that has died since.
+    /// Returns exactly the messages that were shown. Returns `None` if one of them is missing or has died again, or if
+    /// an older one has joined them, such as a waiting message that has died since.
     #[allow(clippy::wrong_self_convention, reason = "this is not a conversion")]
     pub fn as_shown(self, shown: Snapshot) -> Option<Self> {
         Some(self.up_to(shown)).filter(|selection| selection.snapshot() == shown)

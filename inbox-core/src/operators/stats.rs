@@ -73,8 +73,8 @@ impl<S: Upkeep + Pending> Inbox<S> {
         Ok(stats)
     }
 
-    /// Counts the records and pending messages of the inbox's group, and what was done or has failed in each of the last
-    /// `minutes`, at most 60.
+    /// Counts the records and pending messages of the inbox's group, and what was done or has failed in each of the
+    /// last `minutes`, at most 60.
     ///
     /// This reads the messages that became pending in these minutes, and if there are 1,000 or more, all pending
     /// messages. It assumes that this machine's clock agrees with the store's.
@@ -100,7 +100,8 @@ impl<S: Upkeep + Pending> Inbox<S> {
                 *count = count.saturating_sub(1);
             }
         }
-        let (mut unfinished, mut failed) = (RecordCounts::default(), RecordCounts::default());
+        let mut unfinished = RecordCounts::default();
+        let mut failed = RecordCounts::default();
         if minutes > 0 && stats.done() < stats.records.total {
             let start = now - Duration::from_secs(60 * u64::from(minutes.min(60)));
             self.each_pending_since(start, |pending| {
@@ -111,13 +112,12 @@ impl<S: Upkeep + Pending> Inbox<S> {
             })
             .await?;
         }
-        // The store has counted a moment later, so it may have put a record into the minute before. Carry such a surplus over.
+        // The store has counted a moment later, so it may have put a record into the minute before. Carry such a
+        // surplus over.
         let mut surplus = 0;
         for minute in 0..usize::from(minutes.min(60)) {
-            let (records, unfinished) = (
-                stats.records.per_minute[minute],
-                unfinished.per_minute[minute] + surplus,
-            );
+            let records = stats.records.per_minute[minute];
+            let unfinished = unfinished.per_minute[minute] + surplus;
             surplus = unfinished.saturating_sub(records);
             let done = records.saturating_sub(unfinished).min(stats.done());
             stats.done_per_minute.push(done);
@@ -126,10 +126,11 @@ impl<S: Upkeep + Pending> Inbox<S> {
         Ok(stats)
     }
 
-    /// Returns the ages of the records that checkpoints have added: the canaries and the seal. Statistics also work where
-    /// checkpoints cannot be read.
+    /// Returns the ages of the records that checkpoints have added: the canaries and the seal. Statistics also work
+    /// where checkpoints cannot be read.
     async fn ages_without_message(&self) -> Result<Vec<Duration>> {
-        let (shards, mut ages) = (Shards::of(self.store()), Vec::new());
+        let shards = Shards::of(self.store());
+        let mut ages = Vec::new();
         let shards = shards.each();
         for &shard in &shards {
             let Ok(Some(table)) = read_table(shard, self.group()).await else {

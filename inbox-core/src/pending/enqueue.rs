@@ -19,12 +19,12 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// SQLite's driver is synchronous, so enqueue in your own SQLite transactions with `SqliteTable` instead.
     ///
-    /// An id is enqueued once, for as long as its record is kept. If the id belongs to a different message, the result is
-    /// still [`Enqueued::Duplicate`], with a warning and the metric `inbox.id_conflicts`.
+    /// An id is enqueued once, for as long as its record is kept. If the id belongs to a different message, the result
+    /// is still [`Enqueued::Duplicate`], with a warning and the metric `inbox.id_conflicts`.
     /// [`enqueue_checked`](Self::enqueue_checked) fails instead.
     ///
-    /// Each shard of Redis is a store of its own, and the message goes to that of `tx`. **Ids and ordering keys hold per
-    /// shard**: if transactions of two shards enqueue the same id, it is processed twice.
+    /// Each shard of Redis is a store of its own, and the message goes to that of `tx`. **Ids and ordering keys hold
+    /// per shard**: if transactions of two shards enqueue the same id, it is processed twice.
     ///
     /// ```
     /// use inbox_core::{Enqueued, Inbox, MemoryInbox, MessageId, NewMessage, Outcome};
@@ -41,11 +41,11 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Cancel safety
     ///
-    /// This method writes nothing outside `tx`. If you drop the future, roll back `tx`, because it is unknown whether the
-    /// message is in it. The call then logs a warning, and counts the metric `inbox.cancelled_enqueues`.
+    /// This method writes nothing outside `tx`. If you drop the future, roll back `tx`, because it is unknown whether
+    /// the message is in it. The call then logs a warning, and counts the metric `inbox.cancelled_enqueues`.
     ///
-    /// If you commit anyway, the transactions of the included stores fail. So do those of most drivers, but one that you
-    /// began with sqlx on MySQL can succeed without the message. It stores no record without its message.
+    /// If you commit anyway, the transactions of the included stores fail. So do those of most drivers, but one that
+    /// you began with sqlx on MySQL can succeed without the message. It stores no record without its message.
     ///
     /// # Errors
     ///
@@ -64,13 +64,13 @@ impl<S: InboxStore> Inbox<S> {
     }
 
     /// Like [`enqueue`](Self::enqueue), but fails if the id belongs to a different message: one with another subject,
-    /// payload, ordering key or header, or the one whose handler makes this call in a consumer. Delays and the headers of
-    /// traces are not compared.
+    /// payload, ordering key or header, or the one whose handler makes this call in a consumer. Delays and the headers
+    /// of traces are not compared.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::PayloadMismatch`] in that case, after which `tx` is unchanged and still works. Otherwise, it has
-    /// the same errors as [`enqueue`](Self::enqueue), and is as cancel safe.
+    /// Returns [`ErrorKind::PayloadMismatch`] in that case, after which `tx` is unchanged and still works. Otherwise,
+    /// it has the same errors as [`enqueue`](Self::enqueue), and is as cancel safe.
     pub async fn enqueue_checked<T>(&self, tx: &mut T, message: NewMessage) -> Result<Enqueued>
     where
         T: Send,
@@ -97,8 +97,8 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`enqueue`](Self::enqueue), and is as cancel safe. After an error, `tx` may contain some of
-    /// the messages, so roll it back.
+    /// Returns the same errors as [`enqueue`](Self::enqueue), and is as cancel safe. After an error, `tx` may contain
+    /// some of the messages, so roll it back.
     pub async fn enqueue_batch<T>(&self, tx: &mut T, messages: impl Into<Vec<NewMessage>>) -> Result<Vec<Enqueued>>
     where
         T: Send,
@@ -185,8 +185,8 @@ impl<S: InboxStore> Inbox<S> {
     }
 }
 
-/// Returns the places of the first message with each id, then those of the second ones, and so on. Only the first can be
-/// stored, so the order of keys is kept.
+/// Returns the places of the first message with each id, then those of the second ones, and so on. Only the first can
+/// be stored, so the order of keys is kept.
 fn places_of_distinct_ids(batch: &[Enqueuing]) -> Vec<Vec<usize>> {
     let mut calls: Vec<Vec<usize>> = Vec::new();
     let mut copies = HashMap::with_capacity(batch.len());

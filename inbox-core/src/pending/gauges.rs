@@ -1,4 +1,5 @@
-//! Counts the pending messages in the store regularly, for the metrics `inbox.pending.messages` and `inbox.pending.age`.
+//! Counts the pending messages in the store regularly, for the metrics `inbox.pending.messages` and
+//! `inbox.pending.age`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,7 +51,8 @@ pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
     runtime.spawn(async move {
         let mut pause = INTERVAL;
         loop {
-            // Forget dropped users before the pause, so that one more count follows: a transaction can commit after its outbox was dropped.
+            // Forget dropped users before the pause, so that one more count follows: a transaction can commit after its
+            // outbox was dropped.
             relatives.recordings.forget_dropped_users(&group);
             sleep(pause).await;
             let Some(store) = store.upgrade() else { return };
@@ -66,7 +68,8 @@ pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
 struct Recorded {
     /// Whether the stores have said that they have no messages.
     is_empty: bool,
-    /// The pause until the next count. It grows with the time of a count: every process counts the whole backlog, which could keep a slow server busy.
+    /// The pause until the next count. It grows with the time of a count: every process counts the whole backlog, which
+    /// could keep a slow server busy.
     pause: Duration,
 }
 

@@ -52,7 +52,8 @@ impl Enqueuing {
     ///
     /// Returns the store's error, unless it is a conflict that only needs a warning.
     pub fn finish(&self, answer: Result<Enqueued>) -> Result<Enqueued> {
-        let (group, message) = (&self.pending.group, &self.pending.message);
+        let group = &self.pending.group;
+        let message = &self.pending.message;
         let conflict = match answer {
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => error,
             Ok(Enqueued::Duplicate) if is_handled(group, message.id) => {

@@ -91,7 +91,8 @@ impl<S: Transactions> Inbox<S> {
         E: Into<BoxError> + 'static,
         F: Into<BoxError> + 'static,
     {
-        let (store, key) = (self.pending()?, self.key(delivery.id()));
+        let store = self.pending()?;
+        let key = self.key(delivery.id());
         let leased = match self.acquire(&key, lease).await? {
             Acquired::Leased(leased) => leased,
             Acquired::Duplicate(processed) => {
@@ -138,7 +139,8 @@ impl<S: Transactions> Inbox<S> {
 
     /// Leases a message. Tries again after a temporary failure, such as a deadlock.
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-        let (store, mut attempts) = (self.pending()?, self.attempts());
+        let store = self.pending()?;
+        let mut attempts = self.attempts();
         loop {
             let acquired = store.acquire(key, lease);
             match attempts.deadline.answer(acquired, ErrorKind::Busy).await {
@@ -175,7 +177,8 @@ impl<S: Transactions> Inbox<S> {
     /// leases are lost. If the sender is dropped before it sends, the task releases the leases.
     fn keep_renewing(&self, leases: &[Lease], duration: Duration) -> (oneshot::Sender<()>, JoinHandle<()>) {
         let (done, is_done) = oneshot::channel();
-        let (inbox, leases) = (self.clone(), leases.to_vec());
+        let inbox = self.clone();
+        let leases = leases.to_vec();
         let renewing = tokio::spawn(async move {
             tokio::select! {
                 biased;

@@ -7,8 +7,8 @@ tokio::task_local! {
     static HANDLED: (ConsumerGroup, Vec<MessageId>);
 }
 
-/// Runs the handler of these messages. If it enqueues one of their ids for `group`, that is a conflict even with the same
-/// content: a reminder that enqueues itself wants to run again.
+/// Runs the handler of these messages. If it enqueues one of their ids for `group`, that is a conflict even with the
+/// same content: a reminder that enqueues itself wants to run again.
 pub fn handling<F: Future>(
     group: &ConsumerGroup,
     ids: Vec<MessageId>,

@@ -1,5 +1,5 @@
-//! Reads a CloudEvent. In *binary mode*, its attributes are headers, and its data is the payload. In *structured mode*, the
-//! payload is an envelope in JSON that contains both.
+//! Reads a CloudEvent. In *binary mode*, its attributes are headers, and its data is the payload. In *structured mode*,
+//! the payload is an envelope in JSON that contains both.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,8 +23,8 @@ const CONTENT_TYPES: [&str; 2] = ["Content-Type", "Amqp-Content-Type"];
 const VERSION: &str = "specversion";
 
 impl Message {
-    /// Returns an attribute of a CloudEvent, such as `source`, `subject` or an extension, from the headers of any broker or
-    /// from the envelope of an event in structured mode. Write its name in lower case.
+    /// Returns an attribute of a CloudEvent, such as `source`, `subject` or an extension, from the headers of any
+    /// broker or from the envelope of an event in structured mode. Write its name in lower case.
     ///
     /// Returns `None` if the message is no CloudEvent with a type, or lacks the attribute.
     pub fn cloud_event_attribute(&self, name: &str) -> Option<String> {

@@ -1,4 +1,5 @@
-//! The one reading of a message that ids, routes, keys, searches and the page share. Only for the crates of this project.
+//! The one reading of a message that ids, routes, keys, searches and the page share. Only for the crates of this
+//! project.
 //!
 //! A reading never changes what is stored or fingerprinted: that is always what the broker has delivered.
 

@@ -12,8 +12,8 @@ pub fn unmarked(payload: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Says what an [unmarked] payload seems to be and what to do, unless it is text in UTF-8. This is a guess, so use it only
-/// to explain a failure.
+/// Says what an [unmarked] payload seems to be and what to do, unless it is text in UTF-8. This is a guess, so use it
+/// only to explain a failure.
 pub fn other_format(payload: &[u8]) -> Option<String> {
     const DECODE: &str = "implement `Payload` to decode it";
     const CONVERT: &str = "let the producer send UTF-8";

@@ -20,8 +20,8 @@ pub(crate) const CLOCK: &str = "clock";
 ///
 /// # Rules
 ///
-/// 1. **One history.** A backup or replica that has a row also has every commit from before the row was written. So keep
-///    the rows in the same database as the records. They need not be as durable as a commit.
+/// 1. **One history.** A backup or replica that has a row also has every commit from before the row was written. So
+///    keep the rows in the same database as the records. They need not be as durable as a commit.
 /// 2. **One winner.** Of several swaps that expect the same text, at most one succeeds.
 /// 3. **Lost commits change the timeline**, if a client could miss them otherwise. See [`CheckpointRows::timeline`].
 /// 4. **Nothing else deletes rows**: no [purge](Upkeep::purge), and no expiry.
@@ -31,12 +31,13 @@ pub trait Checkpoints: Send + Sync {
     ///
     /// # Errors
     ///
-    /// Implementations return [`ErrorKind::Schema`] if the table is missing, and [`ErrorKind::Denied`] if the user may not
-    /// use it. Both say what to do. Consumers then work without checkpoints, unless they have rate limits or ordered ids.
+    /// Implementations return [`ErrorKind::Schema`] if the table is missing, and [`ErrorKind::Denied`] if the user may
+    /// not use it. Both say what to do. Consumers then work without checkpoints, unless they have rate limits or
+    /// ordered ids.
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows>;
 
-    /// Creates, replaces or deletes one row, and commits. Returns `false`, and changes nothing, unless both the row and the
-    /// timeline are as expected. Both are compared **on the connection that writes**.
+    /// Creates, replaces or deletes one row, and commits. Returns `false`, and changes nothing, unless both the row and
+    /// the timeline are as expected. Both are compared **on the connection that writes**.
     ///
     /// If the future is dropped, the row is either changed or not.
     ///
@@ -45,12 +46,13 @@ pub trait Checkpoints: Send + Sync {
     /// Implementations return the same errors as [`read_checkpoints`](Self::read_checkpoints).
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool>;
 
-    /// Gives a record the time `new`, and commits. Returns the time that it has then. Returns `None`, and changes nothing,
-    /// unless the record exists, and has exactly the time `expected`, as a [duplicate](crate::Processed::at) reports it.
+    /// Gives a record the time `new`, and commits. Returns the time that it has then. Returns `None`, and changes
+    /// nothing, unless the record exists, and has exactly the time `expected`, as a [duplicate](crate::Processed::at)
+    /// reports it.
     ///
-    /// Consumers do this to the group's [seal](Checkpoint::sealed_at), which has no fingerprint, answer or pending message.
-    /// `new` is later than `expected`, and a whole millisecond. The record's age then counts from it. The rules 1 and 2 also
-    /// hold for this change. If the future is dropped, the time is either changed or not.
+    /// Consumers do this to the group's [seal](Checkpoint::sealed_at), which has no fingerprint, answer or pending
+    /// message. `new` is later than `expected`, and a whole millisecond. The record's age then counts from it. The
+    /// rules 1 and 2 also hold for this change. If the future is dropped, the time is either changed or not.
     ///
     /// # Errors
     ///
@@ -72,13 +74,13 @@ pub trait Checkpoints: Send + Sync {
 
     /// Returns whether the group has a committed record without a pending message. Cancel safe.
     ///
-    /// A consumer asks before a group begins with ordered ids, by which it would not recognize such a record. The time of a call
-    /// may grow with the group's pending messages, but not with the other records.
+    /// A consumer asks before a group begins with ordered ids, by which it would not recognize such a record. The time
+    /// of a call may grow with the group's pending messages, but not with the other records.
     ///
     /// # Errors
     ///
-    /// Implementations return [`ErrorKind::Unsupported`] if they cannot tell within a few seconds, as the default implementation
-    /// always does. The consumer then warns, and starts.
+    /// Implementations return [`ErrorKind::Unsupported`] if they cannot tell within a few seconds, as the default
+    /// implementation always does. The consumer then warns, and starts.
     async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
         let _ = group;
         Err(Error::new(
@@ -87,11 +89,11 @@ pub trait Checkpoints: Send + Sync {
         ))
     }
 
-    /// Returns the checkpoints of each shard, if this store joins several for operators. The default implementation returns
-    /// none, which means that the store has no shards.
+    /// Returns the checkpoints of each shard, if this store joins several for operators. The default implementation
+    /// returns none, which means that the store has no shards.
     ///
-    /// An [`Inbox`] then lists, resets, releases, pauses and forgets in each of them. Its statistics find a shard's canaries
-    /// and seal with [`may_have_records`](Self::may_have_records), which should therefore be exact.
+    /// An [`Inbox`] then lists, resets, releases, pauses and forgets in each of them. Its statistics find a shard's
+    /// canaries and seal with [`may_have_records`](Self::may_have_records), which should therefore be exact.
     fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
         Vec::new()
     }
@@ -105,11 +107,11 @@ pub struct CheckpointRows {
     pub rows: BTreeMap<String, String>,
     /// The time by the clock that also dates the records.
     pub now: SystemTime,
-    /// Stays the same for as long as the database cannot have lost a commit: for example, the server's identity and the time
-    /// of its start.
+    /// Stays the same for as long as the database cannot have lost a commit: for example, the server's identity and the
+    /// time of its start.
     ///
-    /// A pool or proxy can hide a failover, so this is the only sign of it. A needless change costs a second look at the
-    /// latest messages. An embedded database that cannot be replaced while it is open uses a constant.
+    /// A pool or proxy can hide a failover, so this is the only sign of it. A needless change costs a second look at
+    /// the latest messages. An embedded database that cannot be replaced while it is open uses a constant.
     pub timeline: String,
     /// The time of a `MemoryInbox`. Tests move it on purpose, so a check does not compare it with the machine's.
     pub(crate) simulated_time: Option<SystemTime>,

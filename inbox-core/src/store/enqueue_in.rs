@@ -49,8 +49,8 @@ pub trait EnqueueIn<T: Send>: InboxStore {
     ///
     /// # Errors
     ///
-    /// Implementations return the same errors as [`Pending::replace`](crate::Pending::replace). The default implementation
-    /// returns [`ErrorKind::Unsupported`].
+    /// Implementations return the same errors as [`Pending::replace`](crate::Pending::replace). The default
+    /// implementation returns [`ErrorKind::Unsupported`].
     async fn replace_in(
         &self,
         tx: &mut T,

@@ -30,19 +30,20 @@ use crate::{Transactions, Upkeep};
 ///    ends without a commit (a rollback, a drop, a lost connection), the claim is undone, and the next claim is `New`.
 /// 4. **Harmless.** After any answer except an error, the caller can continue to use `tx`.
 /// 5. **Exact.** Ids and groups are compared byte for byte. The record contains the delivery's fingerprint and the time
-///    of the claim, by the store's clock and never the consumer's. [`Claim::Duplicate`] reports both, and changes neither.
+///    of the claim, by the store's clock and never the consumer's. [`Claim::Duplicate`] reports both, and changes
+///    neither.
 /// 6. **Commit means stored.** [`Transactions::commit`] returns `Ok` only if the database has stored everything.
 /// 7. **Cancel safe.** The caller can drop any future, and then rolls back `tx`. Outside `tx`, nothing may be left half
 ///    done.
-/// 8. **Fresh.** Each call sees every commit that has returned before it, or before its transaction began. So no read goes to
-///    a replica that lags.
-/// 9. **Real time.** The store's clock shows UTC, within ten minutes of the consumers' clocks, and runs at their speed. A store
-///    with any optional capability keeps its times in milliseconds or finer.
+/// 8. **Fresh.** Each call sees every commit that has returned before it, or before its transaction began. So no read
+///    goes to a replica that lags.
+/// 9. **Real time.** The store's clock shows UTC, within ten minutes of the consumers' clocks, and runs at their speed.
+///    A store with any optional capability keeps its times in milliseconds or finer.
 ///
 /// # Wrapping another store
 ///
-/// **Forward every method of every trait, also those with a default.** A wrapper with only the required methods compiles
-/// and passes the laws, but gets the defaults in place of the inner store's methods. For example:
+/// **Forward every method of every trait, also those with a default.** A wrapper with only the required methods
+/// compiles and passes the laws, but gets the defaults in place of the inner store's methods. For example:
 ///
 /// | without | the result is |
 /// | --- | --- |
@@ -52,8 +53,9 @@ use crate::{Transactions, Upkeep};
 /// | [`pending`](Transactions::pending) | there are no dead letters, leases, ordering keys or outbox |
 /// | [`checkpoints`](Self::checkpoints) | lost commits go unnoticed |
 ///
-/// Put `#[deny(clippy::missing_trait_methods)]` on each implementation. Clippy then names the missing methods, also those
-/// that a later version adds. In the report of `inbox-conformance`, the same laws must apply as for the inner store.
+/// Put `#[deny(clippy::missing_trait_methods)]` on each implementation. Clippy then names the missing methods, also
+/// those that a later version adds. In the report of `inbox-conformance`, the same laws must apply as for the inner
+/// store.
 ///
 /// # Skeleton
 ///
@@ -107,7 +109,8 @@ pub trait InboxStore: Send + Sync + 'static {
     /// Implementations return:
     ///
     /// - [`ErrorKind::Busy`], [`ErrorKind::Conflict`] or [`ErrorKind::Unavailable`] if running the whole transaction
-    ///   again may succeed. A lost race is never `Unavailable`, in any method, because consumers then wait for the server.
+    ///   again may succeed. A lost race is never `Unavailable`, in any method, because consumers then wait for the
+    ///   server.
     /// - [`ErrorKind::Schema`] if the table is missing. The error message must mention [`setup`](crate::Upkeep::setup).
     /// - [`ErrorKind::TransactionEnded`] if `tx` can no longer be used.
     async fn try_claim(&self, tx: &mut Self::Tx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim>;

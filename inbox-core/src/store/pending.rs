@@ -37,22 +37,24 @@ use crate::message::{ConsumerGroup, Key, Lease};
 ///    deleted in between. For example, use the clock in microseconds, or the row's last token plus one if that is
 ///    greater.
 /// 3. **Only the holder.** [`settle`](Self::settle), [`renew`](Self::renew), [`fail`](Self::fail),
-///    [`release`](Self::release) and all other methods with a lease change nothing unless it is the message's current one. An
-///    expired lease stays valid until someone else leases the message, or another one with its ordering key. Each method that
-///    ends a lease invalidates it.
+///    [`release`](Self::release) and all other methods with a lease change nothing unless it is the message's current
+///    one. An expired lease stays valid until someone else leases the message, or another one with its ordering key.
+///    Each method that ends a lease invalidates it.
 /// 4. **The record stays.** [`Upkeep::purge`](crate::Upkeep::purge) and [`Upkeep::forget`](crate::Upkeep::forget) skip
 ///    the records of pending messages. Otherwise, a redelivery would be new, and the message would be processed twice.
 ///    They delete [discarded](PendingState::Discarded) messages with their records.
 /// 5. **The store's clock** decides which messages are due and which leases have expired.
 /// 6. **Immediate commits.** Methods without the parameter `tx` commit their changes before they return.
-/// 7. **Nothing else changes.** A method changes only what its documentation names. Above all, a message keeps its content, its
-///    error, its attempts and its place among those with its ordering key, and a record keeps its fingerprint and its answer.
-///    A due message may get a later due time that has passed too, so that other keys come first.
-/// 8. **One after the other.** Two calls that overlap on a message have the result of one after the other. One of them may
-///    instead change nothing, and say so.
-/// 9. **Nothing is cut.** A store accepts at least payloads of 1 MiB, headers of 100 KB, texts of 20 KB and delays of 50 years.
-///    It may replace or omit NUL in texts, and keep an ordering key in its [stored form](crate::stored_ordering_key). A delay
-///    or a lease counts from its call, and may be rounded up to a second, unless it is zero.
+/// 7. **Nothing else changes.** A method changes only what its documentation names. Above all, a message keeps its
+///    content, its error, its attempts and its place among those with its ordering key, and a record keeps its
+///    fingerprint and its answer. A due message may get a later due time that has passed too, so that other keys come
+///    first.
+/// 8. **One after the other.** Two calls that overlap on a message have the result of one after the other. One of them
+///    may instead change nothing, and say so.
+/// 9. **Nothing is cut.** A store accepts at least payloads of 1 MiB, headers of 100 KB, texts of 20 KB and delays of
+///    50 years. It may replace or omit NUL in texts, and keep an ordering key in its
+///    [stored form](crate::stored_ordering_key). A delay or a lease counts from its call, and may be rounded up to a
+///    second, unless it is zero.
 #[async_trait]
 pub trait Pending: InboxStore {
     /// Takes a message over from the broker: stores it as pending in `tx`, in which the caller has claimed the message.
@@ -62,11 +64,13 @@ pub trait Pending: InboxStore {
     ///
     /// - [`Waiting`](PendingState::Waiting): a consumer processes it.
     /// - [`Running`](PendingState::Running): it may crash its process, so [`take`](Self::take) returns it alone.
-    /// - [`Dead`](PendingState::Dead): nothing. The store ignores `delay`. If it [can block keys](Self::can_block_keys),
-    ///   it keeps [`blocks_key`](PendingMessage::blocks_key), which means nothing in the other states.
+    /// - [`Dead`](PendingState::Dead): nothing. The store ignores `delay`. If it
+    ///   [can block keys](Self::can_block_keys), it keeps [`blocks_key`](PendingMessage::blocks_key), which means
+    ///   nothing in the other states.
     ///
     /// Returns `false` and stores nothing if someone holds an unexpired lease on the message. Replaces a lease that
-    /// has expired or ended. Until the `retry_after` of a [failed](Self::fail) lease has passed, the store may do either.
+    /// has expired or ended. Until the `retry_after` of a [failed](Self::fail) lease has passed, the store may do
+    /// either.
     ///
     /// # Errors
     ///
@@ -79,9 +83,9 @@ pub trait Pending: InboxStore {
     /// A message is due if it is [`Waiting`](PendingState::Waiting) and its delay has passed, or if it is
     /// [`Running`](PendingState::Running) and its lease has expired. A message with an expired lease may have crashed
     /// its process, so it is returned **alone**, and before the others. The returned messages have their previous
-    /// state, so that the caller can distinguish the two cases. Their [`available_at`](PendingMessage::available_at) is the
-    /// end of the new lease. If only a few small messages can be returned, and no other call is at work, it returns them all, up
-    /// to `limit`. The rest would wait for the next poll.
+    /// state, so that the caller can distinguish the two cases. Their [`available_at`](PendingMessage::available_at) is
+    /// the end of the new lease. If only a few small messages can be returned, and no other call is at work, it returns
+    /// them all, up to `limit`. The rest would wait for the next poll.
     ///
     /// Of the messages with the same ordering key, only the one that was parked first can be returned. Discarded
     /// messages do not block their key, and dead letters only after [`block`](Self::block).
@@ -99,8 +103,8 @@ pub trait Pending: InboxStore {
     /// Implementations look for a record **after** they write the lease, in a statement that sees concurrent commits.
     /// If there is a record, they remove the lease.
     ///
-    /// After [`fail`](Self::fail) or [`release`](Self::release), the message stays [`Leased`](PendingState::Leased), so that it
-    /// keeps its attempts. It can be acquired again when it is due.
+    /// After [`fail`](Self::fail) or [`release`](Self::release), the message stays [`Leased`](PendingState::Leased), so
+    /// that it keeps its attempts. It can be acquired again when it is due.
     ///
     /// # Errors
     ///
@@ -122,11 +126,11 @@ pub trait Pending: InboxStore {
     /// Implementations return the same errors as [`InboxStore::try_claim`].
     async fn settle(&self, tx: &mut Self::Tx, key: &Key, token: i64) -> Result<Option<PendingState>>;
 
-    /// Renews a lease, which then expires after `lease` from now. Returns whether the lease is still valid. A store need not
-    /// shorten a lease.
+    /// Renews a lease, which then expires after `lease` from now. Returns whether the lease is still valid. A store
+    /// need not shorten a lease.
     ///
-    /// Does not wait for other transactions, or for a pool whose connections they use. A lease stays valid while an open
-    /// transaction has [settled](Self::settle) its message.
+    /// Does not wait for other transactions, or for a pool whose connections they use. A lease stays valid while an
+    /// open transaction has [settled](Self::settle) its message.
     ///
     /// # Errors
     ///
@@ -152,8 +156,8 @@ pub trait Pending: InboxStore {
     async fn release(&self, key: &Key, token: i64) -> Result<bool>;
 
     /// Returns which of the ordering `keys` have waiting or running messages, or a dead letter that
-    /// [blocks](Self::block) them. Later messages with these keys must wait, so the caller [parks](Self::park) them in `tx`.
-    /// The messages that `tx` has parked count too.
+    /// [blocks](Self::block) them. Later messages with these keys must wait, so the caller [parks](Self::park) them in
+    /// `tx`. The messages that `tx` has parked count too.
     ///
     /// # Errors
     ///
@@ -225,19 +229,19 @@ pub trait Pending: InboxStore {
 
     /// Like [`take`](Self::take), but within the limits of a [`Take`]. These rules specify both methods:
     ///
-    /// 1. **One holder per key.** A key is *free* if none of its messages has an unexpired lease or is being settled. Only
-    ///    messages of free keys are returned, and the key's other leases become invalid.
-    /// 2. **Nothing overtakes.** Of each key, the result has its first message and those that follow without a gap, in the
-    ///    order in which they were parked. All are due.
+    /// 1. **One holder per key.** A key is *free* if none of its messages has an unexpired lease or is being settled.
+    ///    Only messages of free keys are returned, and the key's other leases become invalid.
+    /// 2. **Nothing overtakes.** Of each key, the result has its first message and those that follow without a gap, in
+    ///    the order in which they were parked. All are due.
     /// 3. **Nothing waits needlessly.** If the first message of a free key is due, the result is not empty, however the
-    ///    transactions that enqueued, took or settled the key's messages have overlapped. A message without a key counts as
-    ///    a key of its own. The store may pass over a message that another call has locked.
-    /// 4. **Interrupted messages** come first and alone, if [`Take::isolates_interrupted`]. Otherwise, a store may treat them
-    ///    as waiting, and should.
+    ///    transactions that enqueued, took or settled the key's messages have overlapped. A message without a key
+    ///    counts as a key of its own. The store may pass over a message that another call has locked.
+    /// 4. **Interrupted messages** come first and alone, if [`Take::isolates_interrupted`]. Otherwise, a store may
+    ///    treat them as waiting, and should.
     ///
-    /// Recommended: choose the first messages of as many keys as fit, in the order in which they became due, and fill what
-    /// is left with their followers. So a busy key holds no other up. The cost should not depend on the number of pending
-    /// messages. [`MemoryInbox`](crate::MemoryInbox) is the reference.
+    /// Recommended: choose the first messages of as many keys as fit, in the order in which they became due, and fill
+    /// what is left with their followers. So a busy key holds no other up. The cost should not depend on the number of
+    /// pending messages. [`MemoryInbox`](crate::MemoryInbox) is the reference.
     ///
     /// # Errors
     ///
@@ -246,8 +250,8 @@ pub trait Pending: InboxStore {
         self.take(group, take.limit, take.lease).await
     }
 
-    /// [Settles](Self::settle) distinct messages. Returns one answer per lease, in the same order. Only the ids and tokens
-    /// of the leases matter.
+    /// [Settles](Self::settle) distinct messages. Returns one answer per lease, in the same order. Only the ids and
+    /// tokens of the leases matter.
     ///
     /// # Errors
     ///
@@ -294,8 +298,8 @@ pub trait Pending: InboxStore {
         Ok(released)
     }
 
-    /// Like [`release_batch`](Self::release_batch), but the messages are due after `delay`, and `reason` is stored as their
-    /// error. Returns one answer per lease, in the same order.
+    /// Like [`release_batch`](Self::release_batch), but the messages are due after `delay`, and `reason` is stored as
+    /// their error. Returns one answer per lease, in the same order.
     ///
     /// The default implementation [fails](Self::fail) each message, so its attempt counts.
     ///
@@ -317,14 +321,16 @@ pub trait Pending: InboxStore {
         Ok(postponed)
     }
 
-    /// Makes at most `limit` messages due now that were [postponed](Self::postpone_batch) or [parked](Self::park) with exactly
-    /// the error `reason`. Returns the times at which they would have been due. A consumer calls this when a rate limit has room.
+    /// Makes at most `limit` messages due now that were [postponed](Self::postpone_batch) or [parked](Self::park) with
+    /// exactly the error `reason`. Returns the times at which they would have been due. A consumer calls this when a
+    /// rate limit has room.
     ///
-    /// It chooses among the waiting messages that are not due yet, and not before `from`, and should begin with the earliest. It
-    /// may pass over those that are locked, or that wait for another with their ordering key. Nothing else about them changes.
+    /// It chooses among the waiting messages that are not due yet, and not before `from`, and should begin with the
+    /// earliest. It may pass over those that are locked, or that wait for another with their ordering key. Nothing else
+    /// about them changes.
     ///
-    /// The default implementation [scans](Self::scan_pending) the group, and [retries](Self::change_batch) the messages that have
-    /// no attempts to lose. Stores should use their index of due times.
+    /// The default implementation [scans](Self::scan_pending) the group, and [retries](Self::change_batch) the messages
+    /// that have no attempts to lose. Stores should use their index of due times.
     ///
     /// # Errors
     ///
@@ -344,8 +350,8 @@ pub trait Pending: InboxStore {
         false
     }
 
-    /// Like [`fail`](Self::fail) without a retry, but the dead letter keeps its place among the messages with its ordering
-    /// key, and holds the later ones back until it is retried or discarded.
+    /// Like [`fail`](Self::fail) without a retry, but the dead letter keeps its place among the messages with its
+    /// ordering key, and holds the later ones back until it is retried or discarded.
     ///
     /// Without a key, and in every other way, it is an ordinary dead letter.
     /// It is read with [`blocks_key`](PendingMessage::blocks_key), and counts in
@@ -367,16 +373,17 @@ pub trait Pending: InboxStore {
         false
     }
 
-    /// Deletes a pending message in `tx`, and stores `new` in its place if there is one. Returns the previous message, as `tx`
-    /// sees it. It may leave out the payload. Timers, schedules and cancels are made of this.
+    /// Deletes a pending message in `tx`, and stores `new` in its place if there is one. Returns the previous message,
+    /// as `tx` sees it. It may leave out the payload. Timers, schedules and cancels are made of this.
     ///
     /// 1. **Calls take turns**, also if there is no message yet. Each sees what the one before it has committed, or its
-    ///    transaction fails. So do a call and an open [`settle`](Self::settle). Only a call that changes nothing, because it has
-    ///    found nothing to delete, may miss the message of an overlapping transaction.
-    /// 2. **The lease of the previous message is lost** when `tx` commits. The next message with its ordering key can run.
+    ///    transaction fails. So do a call and an open [`settle`](Self::settle). Only a call that changes nothing,
+    ///    because it has found nothing to delete, may miss the message of an overlapping transaction.
+    /// 2. **The lease of the previous message is lost** when `tx` commits. The next message with its ordering key can
+    ///    run.
     /// 3. **Records stay as they are.** `new` has none, and no ordering key. It is waiting, and has no attempts.
-    /// 4. A [`Leased`](PendingState::Leased) message belongs to its broker. It stays, and counts as none. So does a message that
-    ///    `tx` has settled.
+    /// 4. A [`Leased`](PendingState::Leased) message belongs to its broker. It stays, and counts as none. So does a
+    ///    message that `tx` has settled.
     ///
     /// Handlers call this method between their own statements, like [`enqueue`](crate::Transactions::enqueue).
     ///
@@ -396,8 +403,8 @@ pub trait Pending: InboxStore {
 
     /// Calls `wake` soon after another process has committed a due message for `group`, until the future is dropped.
     ///
-    /// A call is only a hint, because consumers poll anyway. The store may leave calls out, or make needless ones. It makes
-    /// one when it has begun to listen, for the messages before that.
+    /// A call is only a hint, because consumers poll anyway. The store may leave calls out, or make needless ones. It
+    /// makes one when it has begun to listen, for the messages before that.
     ///
     /// Returns `Ok` if the store cannot listen, as the default implementation does.
     ///
@@ -422,12 +429,14 @@ pub trait Pending: InboxStore {
         defaults::pending::scan_pending(self, group, page).await
     }
 
-    /// Calls `visit` once for each message of a group that was created at `since` or later, in any order, and without headers
-    /// and payloads. Statistics use this. Implement it only if that is faster than the order of a [scan](Self::scan_pending).
+    /// Calls `visit` once for each message of a group that was created at `since` or later, in any order, and without
+    /// headers and payloads. Statistics use this. Implement it only if that is faster than the order of a
+    /// [scan](Self::scan_pending).
     ///
     /// # Errors
     ///
-    /// Returns driver errors. The default implementation returns [`ErrorKind::Unsupported`], and the caller scans instead.
+    /// Returns driver errors. The default implementation returns [`ErrorKind::Unsupported`], and the caller scans
+    /// instead.
     async fn visit_pending(
         &self,
         group: &ConsumerGroup,
@@ -444,8 +453,8 @@ pub trait Pending: InboxStore {
     /// Changes those of some distinct messages that still [match](Revision::matches) their revision. Returns for each
     /// whether it was changed. Keeps their tokens, and does not wait for messages that consumers are processing.
     ///
-    /// Of two overlapping calls that could each change a message, at least one does. So a call must not skip a message because
-    /// another one has locked it, unless that one is going to change it.
+    /// Of two overlapping calls that could each change a message, at least one does. So a call must not skip a message
+    /// because another one has locked it, unless that one is going to change it.
     ///
     /// The caller passes only states that the change [starts from](PendingChange::starts_from). The default
     /// implementation compares and changes each message in two steps. Stores should do both in one.
@@ -463,8 +472,8 @@ pub trait Pending: InboxStore {
         defaults::pending::change_batch(self, group, change, messages).await
     }
 
-    /// Replaces the headers and the payload of a message, increases its token and [retries](Self::retry) it, in one step.
-    /// Its record, and its position among the messages with its ordering key, stay.
+    /// Replaces the headers and the payload of a message, increases its token and [retries](Self::retry) it, in one
+    /// step. Its record, and its position among the messages with its ordering key, stay.
     ///
     /// Returns `false` and changes nothing unless the stored message has the state and the token of `repaired`. The
     /// caller passes only waiting, dead and discarded messages.
@@ -501,8 +510,8 @@ pub struct Take {
     pub per_key: u32,
     /// The duration of the leases.
     pub lease: Duration,
-    /// The store should add no message once the payloads of those before it have this many bytes. So the first is always
-    /// returned, if this is not 0.
+    /// The store should add no message once the payloads of those before it have this many bytes. So the first is
+    /// always returned, if this is not 0.
     pub bytes: usize,
     /// Whether a message with an expired lease is returned alone, because it may have crashed its process.
     pub isolates_interrupted: bool,
@@ -527,7 +536,8 @@ impl Take {
         self
     }
 
-    /// Says whether a message with an expired lease is returned alone. A relay runs no handler, so it needs no isolation.
+    /// Says whether a message with an expired lease is returned alone. A relay runs no handler, so it needs no
+    /// isolation.
     #[must_use]
     pub const fn isolates_interrupted(mut self, is_isolated: bool) -> Self {
         self.isolates_interrupted = is_isolated;

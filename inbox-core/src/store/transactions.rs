@@ -29,8 +29,8 @@ pub trait Transactions: InboxStore {
 
     /// Begins a transaction and, if the database can do both in one round trip, claims a message in it.
     ///
-    /// Returns `true` if the claim is [`Claim::New`]. Otherwise, returns a transaction without a claim, and `false`. The
-    /// inbox then calls [`try_claim`](InboxStore::try_claim) to find out why.
+    /// Returns `true` if the claim is [`Claim::New`]. Otherwise, returns a transaction without a claim, and `false`.
+    /// The inbox then calls [`try_claim`](InboxStore::try_claim) to find out why.
     ///
     /// The default implementation calls [`begin`](Self::begin) and returns `false`.
     ///
@@ -42,12 +42,14 @@ pub trait Transactions: InboxStore {
         Ok((self.begin().await?, false))
     }
 
-    /// Like [`begin`](Self::begin), or [`begin_with_claim`](Self::begin_with_claim) if there is a `claim`. But the server may
-    /// roll the transaction back when it has waited for the next request for `idle_limit`. That frees the locks of a client
-    /// that is frozen or cut off. The library begins its own transactions, and those of handlers, in this way.
+    /// Like [`begin`](Self::begin), or [`begin_with_claim`](Self::begin_with_claim) if there is a `claim`. But the
+    /// server may roll the transaction back when it has waited for the next request for `idle_limit`. That frees the
+    /// locks of a client that is frozen or cut off. The library begins its own transactions, and those of handlers, in
+    /// this way.
     ///
-    /// The time in which the server works on a statement or a commit does not count. A stricter setting of the server stays. A
-    /// store that sets the limit must also implement [`keep_open`](Self::keep_open). The default implementation sets none.
+    /// The time in which the server works on a statement or a commit does not count. A stricter setting of the server
+    /// stays. A store that sets the limit must also implement [`keep_open`](Self::keep_open). The default
+    /// implementation sets none.
     ///
     /// # Errors
     ///
@@ -64,8 +66,9 @@ pub trait Transactions: InboxStore {
         }
     }
 
-    /// Sends a request that changes nothing, so that the [idle limit](Self::begin_limited) of `tx` begins again. A consumer
-    /// calls this between the handlers of a slow batch. Must be cancel safe. The default implementation does nothing.
+    /// Sends a request that changes nothing, so that the [idle limit](Self::begin_limited) of `tx` begins again. A
+    /// consumer calls this between the handlers of a slow batch. Must be cancel safe. The default implementation does
+    /// nothing.
     ///
     /// # Errors
     ///
@@ -77,8 +80,8 @@ pub trait Transactions: InboxStore {
 
     /// Commits the transaction. If this method returns `Ok`, the message is acknowledged, so everything must be stored.
     ///
-    /// If the future is dropped or the connection breaks, the transaction must be either committed or rolled back as a whole.
-    /// So never commit a large one in pieces. Later calls replace a broken connection.
+    /// If the future is dropped or the connection breaks, the transaction must be either committed or rolled back as a
+    /// whole. So never commit a large one in pieces. Later calls replace a broken connection.
     ///
     /// # Errors
     ///
@@ -86,8 +89,8 @@ pub trait Transactions: InboxStore {
     ///
     /// - [`ErrorKind::TransactionEnded`] if a statement in the transaction failed, or if the handler ended the
     ///   transaction with its own `COMMIT` or `ROLLBACK`. Say what is stored with [`Error::with_early_end`].
-    /// - [`ErrorKind::Handler`] if the handler's changes violate a deferred constraint of the application's own tables, or
-    ///   if it has left an enqueue [unfinished](UnfinishedEnqueues).
+    /// - [`ErrorKind::Handler`] if the handler's changes violate a deferred constraint of the application's own tables,
+    ///   or if it has left an enqueue [unfinished](UnfinishedEnqueues).
     /// - [`ErrorKind::OutcomeUnknown`] if the commit may have succeeded, for example if the connection broke after the
     ///   commit was sent.
     /// - [`ErrorKind::Unavailable`] if the connection broke before that, and [`ErrorKind::Conflict`] after a lost race.
@@ -132,8 +135,8 @@ pub trait Transactions: InboxStore {
     /// Notes that these messages are processed, although a handler has [committed](crate::EarlyEnd::Committed) their
     /// transaction. Only the caller knows whose handlers had succeeded.
     ///
-    /// Until then, a store may report them as [unfinished](crate::Processed::is_unfinished), or keep those with a lease as
-    /// dead letters. The default implementation does nothing.
+    /// Until then, a store may report them as [unfinished](crate::Processed::is_unfinished), or keep those with a lease
+    /// as dead letters. The default implementation does nothing.
     ///
     /// # Errors
     ///
@@ -175,8 +178,8 @@ pub trait Transactions: InboxStore {
         None
     }
 
-    /// Returns whether one cause of an error says that the database has no space left. A consumer then counts no attempt, even
-    /// if the inbox's own tables can still be written.
+    /// Returns whether one cause of an error says that the database has no space left. A consumer then counts no
+    /// attempt, even if the inbox's own tables can still be written.
     ///
     /// The default implementation recognizes [`std::io::ErrorKind::StorageFull`].
     fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
@@ -184,11 +187,12 @@ pub trait Transactions: InboxStore {
         kind == Some(std::io::ErrorKind::StorageFull)
     }
 
-    /// Returns whether one cause of a handler's error says that the connection of `tx` is *stale*: a migration has outdated
-    /// a statement that it has prepared. If so, the store must not use that connection again.
+    /// Returns whether one cause of a handler's error says that the connection of `tx` is *stale*: a migration has
+    /// outdated a statement that it has prepared. If so, the store must not use that connection again.
     ///
-    /// The inbox calls this before it rolls back. It then runs the transaction again without using an attempt, as often as the
-    /// [pool has connections](Self::pool_size), or once if that is unknown. The default implementation returns `false`.
+    /// The inbox calls this before it rolls back. It then runs the transaction again without using an attempt, as often
+    /// as the [pool has connections](Self::pool_size), or once if that is unknown. The default implementation returns
+    /// `false`.
     fn close_if_stale(&self, tx: &mut Self::Tx, cause: &(dyn StdError + 'static)) -> bool {
         let _ = (tx, cause);
         false
@@ -222,7 +226,8 @@ pub trait Transactions: InboxStore {
     }
 
     /// Returns whether a busy consumer should call [`begin`](Self::begin) while its previous transaction still commits,
-    /// which hides the round trips. Return `true` only if `begin` takes no lock and no snapshot. The default is `false`.
+    /// which hides the round trips. Return `true` only if `begin` takes no lock and no snapshot. The default is
+    /// `false`.
     fn can_begin_early(&self) -> bool {
         false
     }
@@ -241,9 +246,9 @@ pub trait Transactions: InboxStore {
 
     /// Returns how many messages fit into one transaction, if the database limits its size. The default is `None`.
     ///
-    /// Leave room to claim, park, settle and replace each of them, and for a few writes of its handler. Batches, timers and
-    /// schedules then use no more, and a [take](Pending::take) need not return more. Methods without a parameter `tx` must still
-    /// accept any number of messages, and may commit them in parts.
+    /// Leave room to claim, park, settle and replace each of them, and for a few writes of its handler. Batches, timers
+    /// and schedules then use no more, and a [take](Pending::take) need not return more. Methods without a parameter
+    /// `tx` must still accept any number of messages, and may commit them in parts.
     ///
     /// A transaction that is too large must fail with [`ErrorKind::InvalidInput`], at its commit or earlier.
     fn largest_batch(&self) -> Option<NonZeroUsize> {
@@ -270,7 +275,8 @@ pub trait Transactions: InboxStore {
     /// [`delivery`](PendingMessage::delivery), and answer a duplicate with [`Enqueued::duplicate_of`].
     ///
     /// A caller may ignore an error, or drop the future, and then commit. That commit should fail, or store no record
-    /// without its message. The default implementation needs [`unfinished_enqueues`](Self::unfinished_enqueues) for this.
+    /// without its message. The default implementation needs [`unfinished_enqueues`](Self::unfinished_enqueues) for
+    /// this.
     ///
     /// # Errors
     ///
@@ -280,11 +286,12 @@ pub trait Transactions: InboxStore {
         defaults::enqueue::claim_and_park(self, tx, message, delay).await
     }
 
-    /// Returns where the inbox notes that an enqueue in `tx` was cancelled, and where the default [`enqueue`](Self::enqueue)
-    /// notes that `tx` may have a record without its message. [`commit`](Self::commit) must then
-    /// [check](UnfinishedEnqueues::check) it.
+    /// Returns where the inbox notes that an enqueue in `tx` was cancelled, and where the default
+    /// [`enqueue`](Self::enqueue) notes that `tx` may have a record without its message. [`commit`](Self::commit) must
+    /// then [check](UnfinishedEnqueues::check) it.
     ///
-    /// The default implementation returns `None`. Such an enqueue then only logs a warning, and a commit can lose its message.
+    /// The default implementation returns `None`. Such an enqueue then only logs a warning, and a commit can lose its
+    /// message.
     fn unfinished_enqueues<'t>(&self, tx: &'t mut Self::Tx) -> Option<&'t mut UnfinishedEnqueues> {
         let _ = tx;
         None
@@ -292,8 +299,9 @@ pub trait Transactions: InboxStore {
 
     /// [Enqueues](Self::enqueue) distinct messages of one group, each with its delay. Returns one answer per message.
     ///
-    /// Messages with the same ordering key get their positions in this order. A store should lock the ids in ascending order,
-    /// so that overlapping batches cannot deadlock. A batch can be empty, or larger than one statement of the database.
+    /// Messages with the same ordering key get their positions in this order. A store should lock the ids in ascending
+    /// order, so that overlapping batches cannot deadlock. A batch can be empty, or larger than one statement of the
+    /// database.
     ///
     /// The default implementation enqueues one message at a time.
     ///

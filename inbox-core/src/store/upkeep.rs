@@ -17,8 +17,8 @@ use crate::message::{ConsumerGroup, Key, MessageId};
 #[async_trait]
 pub trait Upkeep: InboxStore {
     /// Creates the store's table if it does not exist, and migrates data of an older [`SchemaVersion`]. Applications
-    /// call this at every start, even from several processes at once. An interrupted migration continues at the next call.
-    /// All stored data stays.
+    /// call this at every start, even from several processes at once. An interrupted migration continues at the next
+    /// call. All stored data stays.
     ///
     /// # Errors
     ///
@@ -26,7 +26,8 @@ pub trait Upkeep: InboxStore {
     /// an incompatible table exists. The message of a `Denied` error contains the SQL to run as a privileged user.
     async fn setup(&self) -> Result<()>;
 
-    /// Like [`setup`](Self::setup), but calls `progress` during a migration. The default implementation reports nothing.
+    /// Like [`setup`](Self::setup), but calls `progress` during a migration. The default implementation reports
+    /// nothing.
     ///
     /// # Errors
     ///
@@ -107,7 +108,8 @@ pub trait Upkeep: InboxStore {
     /// or both together. Also deletes leases that ended that long ago.
     ///
     /// A step should cost the same however many records it has to keep. So if the caller
-    /// [follows cursors](Purge::follows_cursors), a store may look at a limited number, and say where the next step continues.
+    /// [follows cursors](Purge::follows_cursors), a store may look at a limited number, and say where the next step
+    /// continues.
     ///
     /// # Errors
     ///
@@ -146,8 +148,8 @@ pub trait Upkeep: InboxStore {
         ))
     }
 
-    /// Returns only [`RecordAges::newest`]. A consumer waits for it at its start, so override this method if the oldest record
-    /// takes longer to find. The default implementation calls [`record_ages`](Self::record_ages).
+    /// Returns only [`RecordAges::newest`]. A consumer waits for it at its start, so override this method if the oldest
+    /// record takes longer to find. The default implementation calls [`record_ages`](Self::record_ages).
     ///
     /// # Errors
     ///

@@ -18,11 +18,11 @@ pub(super) struct Propagation {
 
 static CHOSEN: OnceLock<Propagation> = OnceLock::new();
 
-/// Continues traces across messages with your own version of OpenTelemetry. Call it once, when your program starts. It takes
-/// the place of the feature `opentelemetry`, which works with only one version.
+/// Continues traces across messages with your own version of OpenTelemetry. Call it once, when your program starts. It
+/// takes the place of the feature `opentelemetry`, which works with only one version.
 ///
-/// - `adopt` gets the new [span of a message](crate::Message::span), and the message's headers `traceparent` and `tracestate`.
-///   It makes the producer's span the parent.
+/// - `adopt` gets the new [span of a message](crate::Message::span), and the message's headers `traceparent` and
+///   `tracestate`. It makes the producer's span the parent.
 /// - `inject` gets the current span when you send or enqueue a message, and writes these headers. Others are ignored.
 ///
 #[cfg_attr(feature = "opentelemetry", doc = "```")]

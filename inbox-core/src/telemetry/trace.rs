@@ -12,8 +12,9 @@ impl Message {
     /// A span for everything that is logged about this run of the message.
     ///
     /// Its fields are `message_id` (as the producer wrote it), `group`, `subject`, `attempt`, `origin` and
-    /// `traceparent`. With [`propagate_traces`](crate::propagate_traces) or the feature `opentelemetry`, the producer's span
-    /// is its parent. A CloudEvent without the header `traceparent` continues the trace of its attribute with that name.
+    /// `traceparent`. With [`propagate_traces`](crate::propagate_traces) or the feature `opentelemetry`, the producer's
+    /// span is its parent. A CloudEvent without the header `traceparent` continues the trace of its attribute with that
+    /// name.
     pub fn span(&self, group: &ConsumerGroup) -> Span {
         let span = tracing::info_span!(
             "message",
@@ -54,7 +55,8 @@ impl Message {
     }
 }
 
-/// Returns the trace of a message. The header wins, because it names the latest sender, whereas a CloudEvent's attribute names the first.
+/// Returns the trace of a message. The header wins, because it names the latest sender, whereas a CloudEvent's
+/// attribute names the first.
 fn trace_of(message: &Message) -> Fields {
     if text(&message.headers, TRACEPARENT).is_none() {
         if let Some(event) = CloudEvent::with_attribute(message, TRACEPARENT) {
@@ -69,7 +71,8 @@ fn fields(read: impl Fn(&str) -> Option<String>) -> Fields {
     [TRACEPARENT, TRACESTATE].into_iter().filter_map(field).collect()
 }
 
-/// Adds only the two headers of a trace. Any others would change the message's fingerprint from one attempt to the next.
+/// Adds only the two headers of a trace. Any others would change the message's fingerprint from one attempt to the
+/// next.
 fn add(headers: &mut Headers, fields: &Fields) {
     for name in [TRACEPARENT, TRACESTATE] {
         // A broker would reject the whole message because of a malformed header.

@@ -58,7 +58,8 @@ impl TimerChange {
             return Err(Error::invalid("request", &timer.name, why));
         }
         // A run after a restore sees other data, so receivers must not take its follow-ups for copies.
-        let (id, key) = (format!("{}@{}", timer.name, Uuid::new_v4()), timer.name.clone());
+        let id = format!("{}@{}", timer.name, Uuid::new_v4());
+        let key = timer.name.clone();
         let Timer { name, message, at, .. } = timer.id(id).ordering_key(key).with_message(Ok)?;
         let slot = Slot::of_request(group, message.message.id)?;
         let message = Box::new(message);

@@ -10,8 +10,8 @@ tokio::task_local! {
 
 /// The messages that the handlers of one transaction have tried to cancel.
 ///
-/// A transaction settles its whole batch first. So the store no longer finds a message of that batch, although its handler has
-/// yet to run.
+/// A transaction settles its whole batch first. So the store no longer finds a message of that batch, although its
+/// handler has yet to run.
 #[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct Cancels(Arc<Mutex<Vec<Key>>>);

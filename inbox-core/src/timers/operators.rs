@@ -79,7 +79,8 @@ impl TimerInfo {
 
     /// Returns what a row without its headers tells.
     fn as_listed(row: PendingMessage) -> Self {
-        let (name, is_schedule) = (row.message.original_id, row.message.origin == SCHEDULE);
+        let name = row.message.original_id;
+        let is_schedule = row.message.origin == SCHEDULE;
         Self {
             subject: if is_schedule { name.clone() } else { row.message.subject },
             name,
@@ -109,19 +110,20 @@ impl ScheduleRuns {
 
 /// # For operators: timers and schedules
 impl<S: Pending> Inbox<S> {
-    /// Returns the group's schedules and then its timers, each with the next one first, and at most `limit` in all. To find
-    /// them, it reads the names and times of all timers, or of the `look_at` that were set first. One that fires or is removed
-    /// during the call may still be listed, with fewer details. Cancel safe.
+    /// Returns the group's schedules and then its timers, each with the next one first, and at most `limit` in all. To
+    /// find them, it reads the names and times of all timers, or of the `look_at` that were set first. One that fires
+    /// or is removed during the call may still be listed, with fewer details. Cancel safe.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Pending::list_pending`], and [`ErrorKind::Store`] if a newer version has written a timer.
+    /// Returns the errors of [`Pending::list_pending`], and [`ErrorKind::Store`] if a newer version has written a
+    /// timer.
     pub async fn timers(&self, limit: usize, look_at: usize) -> Result<Vec<TimerInfo>> {
         Ok(self.search_timers("", 0..limit, look_at).await?.timers)
     }
 
-    /// Like [`timers`](Self::timers), for those whose name contains `text`, in upper or lower case. It counts them, and returns
-    /// those at some `places` of the list.
+    /// Like [`timers`](Self::timers), for those whose name contains `text`, in upper or lower case. It counts them, and
+    /// returns those at some `places` of the list.
     ///
     /// # Errors
     ///
@@ -136,7 +138,9 @@ impl<S: Pending> Inbox<S> {
         let is_found = |row: &PendingMessage| {
             row.message.origin != FIRED && row.message.original_id.to_lowercase().contains(&text)
         };
-        let (mut first, mut last, mut seen) = (Vec::new(), None, 0);
+        let mut first = Vec::new();
+        let mut last = None;
+        let mut seen = 0;
         while seen < look_at && !result.is_complete {
             let size = u32::try_from(look_at - seen).map_or(PAGE, |left| left.min(PAGE));
             let mut page = self.store.list_pending(&group, None, last.as_ref(), size).await?;
@@ -157,14 +161,15 @@ impl<S: Pending> Inbox<S> {
         for row in first.into_iter().skip(places.start) {
             let whole = self.store.find_pending(&row.key()).await?;
             let current = whole.as_ref().map(TimerInfo::of).transpose()?.flatten();
-            // List a timer even if it has fired since. Otherwise, the page would be short, as if there were no further timers.
+            // List a timer even if it has fired since. Otherwise, the page would be short, as if there were no further
+            // timers.
             result.timers.push(current.unwrap_or_else(|| TimerInfo::as_listed(row)));
         }
         Ok(result)
     }
 
-    /// Returns how the runs of some schedules fare, in the order of their `names`. It reads at most about `look_at` of the group's
-    /// pending messages in each state. Cancel safe.
+    /// Returns how the runs of some schedules fare, in the order of their `names`. It reads at most about `look_at` of
+    /// the group's pending messages in each state. Cancel safe.
     ///
     /// # Errors
     ///
@@ -173,7 +178,8 @@ impl<S: Pending> Inbox<S> {
         let keys: Vec<String> = names.iter().map(|name| Slot::runs_key(name)).collect();
         let mut found = vec![Vec::new(); names.len()];
         for state in [PendingState::Dead, PendingState::Running, PendingState::Waiting] {
-            let (mut last, mut seen) = (None, 0);
+            let mut last = None;
+            let mut seen = 0;
             while !names.is_empty() && seen < look_at {
                 let page = ScanPage::new(Some(state), last.as_ref(), PAGE);
                 let page = self.store.scan_pending(self.group(), page).await?;
@@ -193,8 +199,8 @@ impl<S: Pending> Inbox<S> {
         Ok(found.iter().map(|runs| ScheduleRuns::of(runs)).collect())
     }
 
-    /// Returns a timer as the application has set it, but [at its time](Timer::at), unless it has fired or an operator has
-    /// cancelled it. To move it to another shard, set it there and cancel it here. Cancel safe.
+    /// Returns a timer as the application has set it, but [at its time](Timer::at), unless it has fired or an operator
+    /// has cancelled it. To move it to another shard, set it there and cancel it here. Cancel safe.
     ///
     /// # Errors
     ///
@@ -215,7 +221,8 @@ impl<S: Pending> Inbox<S> {
         Ok(Some(Timer::stored(name, *message, at)))
     }
 
-    /// Returns the schedule with this name, or else the timer, or else the [requested run](Self::request_run). Cancel safe.
+    /// Returns the schedule with this name, or else the timer, or else the [requested run](Self::request_run). Cancel
+    /// safe.
     ///
     /// # Errors
     ///
@@ -224,10 +231,12 @@ impl<S: Pending> Inbox<S> {
         Ok(self.find_slot(name).await?.map(|(info, _)| info))
     }
 
-    /// Asks the group's consumers to run or cancel the schedule or timer that [`find_timer`](Self::find_timer) finds. One of
-    /// them does that within a few seconds. Returns what was found. If you drop the future, the request is stored or not.
+    /// Asks the group's consumers to run or cancel the schedule or timer that [`find_timer`](Self::find_timer) finds.
+    /// One of them does that within a few seconds. Returns what was found. If you drop the future, the request is
+    /// stored or not.
     ///
-    /// A later request replaces one that is not carried out yet, and so does the application if it sets the timer again.
+    /// A later request replaces one that is not carried out yet, and so does the application if it sets the timer
+    /// again.
     ///
     /// # Errors
     ///

@@ -15,12 +15,12 @@ use crate::store::{EnqueueIn, InboxStore};
 
 /// # For applications: timers
 impl<S: InboxStore> Inbox<S> {
-    /// Sets a timer of this inbox's group, or moves it if its name is set already. If `tx` commits, a consumer of the group
-    /// processes the timer's message once it is due.
+    /// Sets a timer of this inbox's group, or moves it if its name is set already. If `tx` commits, a consumer of the
+    /// group processes the timer's message once it is due.
     ///
-    /// `tx` is a handler's transaction, or one that you began with your database driver. On SQLite, set timers in your own
-    /// transactions with `SqliteTable`. The earlier setting is [cancelled](Self::cancel_timer). Of two transactions that set one
-    /// name at the same time, the later commit wins, or one of them fails with a retryable error.
+    /// `tx` is a handler's transaction, or one that you began with your database driver. On SQLite, set timers in your
+    /// own transactions with `SqliteTable`. The earlier setting is [cancelled](Self::cancel_timer). Of two transactions
+    /// that set one name at the same time, the later commit wins, or one of them fails with a retryable error.
     ///
     /// ```
     /// use std::time::Duration;
@@ -54,19 +54,21 @@ impl<S: InboxStore> Inbox<S> {
         Ok(())
     }
 
-    /// Asks for one more run of a job, such as `reindex-17`. If `tx` commits, a run of that name starts afterwards, and sees the
-    /// commit.
+    /// Asks for one more run of a job, such as `reindex-17`. If `tx` commits, a run of that name starts afterwards, and
+    /// sees the commit.
     ///
-    /// A run that waits for its first attempt serves this request too. After one that is running or has failed, one more follows.
-    /// Runs have the name as their ordering key, so they never commit side by side. A run gets the payload and headers of only one of
-    /// its requests, so let these say what to work on, and read the latest state from your database.
+    /// A run that waits for its first attempt serves this request too. After one that is running or has failed, one
+    /// more follows. Runs have the name as their ordering key, so they never commit side by side. A run gets the
+    /// payload and headers of only one of its requests, so let these say what to work on, and read the latest state
+    /// from your database.
     ///
     /// A [delay](Timer::after) gathers more requests into one run, and an earlier run serves them too. Unlike with
-    /// [`set_timer`](Self::set_timer), a later request does not put that run off. Requests take no lock that another one waits for,
-    /// and cannot be cancelled. The names of jobs are separate from those of timers.
+    /// [`set_timer`](Self::set_timer), a later request does not put that run off. Requests take no lock that another
+    /// one waits for, and cannot be cancelled. The names of jobs are separate from those of timers.
     ///
-    /// **Give each subject, and each [time](Timer::at), a name of its own.** A name has one next run, which is that of its earliest
-    /// request. A consumer drops requests for another subject or a later time, and logs a warning for each.
+    /// **Give each subject, and each [time](Timer::at), a name of its own.** A name has one next run, which is that of
+    /// its earliest request. A consumer drops requests for another subject or a later time, and logs a warning for
+    /// each.
     ///
     /// ```
     /// use inbox_core::{Inbox, MemoryInbox, Timer, Transactions};
@@ -82,8 +84,8 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if `job` has an [id](Timer::id) or an [ordering key](Timer::ordering_key). Otherwise, it
-    /// has the same errors as [`set_timer`](Self::set_timer), and is as cancel safe.
+    /// Returns [`ErrorKind::InvalidInput`] if `job` has an [id](Timer::id) or an [ordering key](Timer::ordering_key).
+    /// Otherwise, it has the same errors as [`set_timer`](Self::set_timer), and is as cancel safe.
     pub async fn request_run<T: Send>(&self, tx: &mut T, job: Timer) -> Result<()>
     where
         S: EnqueueIn<T>,
@@ -96,9 +98,9 @@ impl<S: InboxStore> Inbox<S> {
 
     /// Cancels a [timer](Self::set_timer) if `tx` commits. Nothing of it is left.
     ///
-    /// This also works after the timer has fired, until its message is processed: while that waits for a worker or a retry, or
-    /// is a dead letter. If its handler's transaction is open, this waits for it, or one of the two fails with a retryable
-    /// error.
+    /// This also works after the timer has fired, until its message is processed: while that waits for a worker or a
+    /// retry, or is a dead letter. If its handler's transaction is open, this waits for it, or one of the two fails
+    /// with a retryable error.
     ///
     /// # Errors
     ///
@@ -111,8 +113,8 @@ impl<S: InboxStore> Inbox<S> {
         self.change_timer(tx, &TimerChange::cancel(&self.group, name)?).await
     }
 
-    /// Like [`cancel_timer`](Self::cancel_timer), for a message that was [enqueued](Self::enqueue), with or without a delay. Its
-    /// record stays, so its id cannot be enqueued again.
+    /// Like [`cancel_timer`](Self::cancel_timer), for a message that was [enqueued](Self::enqueue), with or without a
+    /// delay. Its record stays, so its id cannot be enqueued again.
     ///
     /// # Errors
     ///

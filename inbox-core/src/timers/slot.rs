@@ -70,7 +70,8 @@ pub enum Content {
 pub struct Recurrence {
     /// The description of its times, in the version that has written the slot.
     pub rule: String,
-    /// The first time of that version that is neither enqueued nor skipped. `None` in a slot that 0.1.4 has just created.
+    /// The first time of that version that is neither enqueued nor skipped. `None` in a slot that 0.1.4 has just
+    /// created.
     pub next: Option<SystemTime>,
     /// All its versions, during a deployment that changes the times. Otherwise none.
     pub versions: Vec<Version>,
@@ -225,8 +226,8 @@ impl Slot {
         key(group, "Inbox-Job", name)
     }
 
-    /// Like [`of_timer`](Self::of_timer), for one request. Its slot is that of a timer whose message has this id, and version 0.1.4
-    /// fires it as such.
+    /// Like [`of_timer`](Self::of_timer), for one request. Its slot is that of a timer whose message has this id, and
+    /// version 0.1.4 fires it as such.
     ///
     /// # Errors
     ///
@@ -248,13 +249,18 @@ impl Slot {
     /// Returns the slot as the store keeps it.
     pub fn into_row(self, key: &Key) -> PendingMessage {
         let mut row = Message::new(key.id(), []);
-        (row.original_id, row.origin) = (self.name, self.content.kind().into());
+        row.original_id = self.name;
+        row.origin = self.content.kind().into();
         row.published_at = self.content.time().map(whole);
         row.token = to_ticks(SystemTime::now(), Duration::from_micros(1));
         let details = match self.content {
             Content::Timer { message, .. } => {
-                let (delay, ordering_key, message) = (message.delay, message.ordering_key, message.message);
-                (row.subject, row.headers, row.payload) = (message.subject, message.headers, message.payload);
+                let delay = message.delay;
+                let ordering_key = message.ordering_key;
+                let message = message.message;
+                row.subject = message.subject;
+                row.headers = message.headers;
+                row.payload = message.payload;
                 Details::Timer {
                     id: message.original_id,
                     ordering_key,
@@ -296,7 +302,8 @@ impl Slot {
                 delay_millis,
             } => {
                 let mut message = NewMessage::new(id, row.payload.clone())?.subject(&row.subject);
-                (message.delay, message.ordering_key) = (Duration::from_millis(delay_millis), ordering_key);
+                message.delay = Duration::from_millis(delay_millis);
+                message.ordering_key = ordering_key;
                 message.message.headers = row.headers.clone();
                 message.message.headers.remove(HEADER);
                 Content::Timer {
@@ -339,8 +346,8 @@ impl Message {
     /// The reserved header that holds the [due time](Self::due_at), as in RFC 3339.
     pub const DUE_HEADER: &'static str = "Inbox-Due";
 
-    /// Returns the time that this message stands for, if it is from a [`Timer`](crate::Timer) or a schedule. It is the same
-    /// in each attempt, however late that is.
+    /// Returns the time that this message stands for, if it is from a [`Timer`](crate::Timer) or a schedule. It is the
+    /// same in each attempt, however late that is.
     pub fn due_at(&self) -> Option<SystemTime> {
         humantime::parse_rfc3339(self.headers.get(Self::DUE_HEADER)?).ok()
     }

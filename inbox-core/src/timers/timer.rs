@@ -12,7 +12,8 @@ use crate::store::types::{NewMessage, PendingMessage, PendingState};
 
 const LONGEST_NAME: usize = 255;
 
-/// A message for later, with a name by which it can be moved or cancelled. See [`Inbox::set_timer`](crate::Inbox::set_timer).
+/// A message for later, with a name by which it can be moved or cancelled. See
+/// [`Inbox::set_timer`](crate::Inbox::set_timer).
 ///
 /// ```
 /// use std::time::Duration;
@@ -38,7 +39,8 @@ impl Timer {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if `name` is blank, has more than 255 bytes, or contains a control character.
+    /// Returns [`ErrorKind::InvalidInput`] if `name` is blank, has more than 255 bytes, or contains a control
+    /// character.
     pub fn new(name: impl Into<String>, payload: impl Into<Vec<u8>>) -> Result<Self> {
         let name = name.into();
         check_timer_name(&name)?;
@@ -63,7 +65,8 @@ impl Timer {
 
     /// Makes the timer due this long after it is set, by the store's clock. The limit is 100 years.
     pub const fn after(mut self, delay: Duration) -> Self {
-        (self.message.delay, self.at) = (delay, None);
+        self.message.delay = delay;
+        self.at = None;
         self
     }
 
@@ -73,10 +76,12 @@ impl Timer {
         self
     }
 
-    /// Sets the id of the message, which is read as by [`MessageId::new`]. **Each setting of a name needs its own id**, which
-    /// must be the same if your transaction runs again. A timer whose id was used before becomes a dead letter when it is due.
+    /// Sets the id of the message, which is read as by [`MessageId::new`]. **Each setting of a name needs its own id**,
+    /// which must be the same if your transaction runs again. A timer whose id was used before becomes a dead letter
+    /// when it is due.
     ///
-    /// In a consumer's handler for one message, you can leave it out. The id then derives from the name and that message.
+    /// In a consumer's handler for one message, you can leave it out. The id then derives from the name and that
+    /// message.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
         self
@@ -94,8 +99,8 @@ impl Timer {
         self
     }
 
-    /// Sets the [ordering key](NewMessage::ordering_key()). The message gets its place among the others with this key when it
-    /// is due, so nothing waits for it until then.
+    /// Sets the [ordering key](NewMessage::ordering_key()). The message gets its place among the others with this key
+    /// when it is due, so nothing waits for it until then.
     pub fn ordering_key(mut self, key: impl Into<String>) -> Self {
         self.message = self.message.ordering_key(key);
         self
@@ -130,14 +135,16 @@ impl Timer {
     #[doc(hidden)]
     pub fn with_message(mut self, change: impl FnOnce(NewMessage) -> Result<NewMessage>) -> Result<Self> {
         let id = self.id.take().map_or_else(|| derived_id(&self.name), Ok)?;
-        (self.message.message.id, self.message.message.original_id) = (MessageId::new(&id)?, id);
+        self.message.message.id = MessageId::new(&id)?;
+        self.message.message.original_id = id;
         self.message = change(self.message)?;
         self.id = Some(self.message.message.original_id.clone());
         Ok(self)
     }
 }
 
-/// Derives a timer's id from the message of the running handler. The text is part of the stored format. A random id would repeat the message's follow-ups after a restore.
+/// Derives a timer's id from the message of the running handler. The text is part of the stored format. A random id
+/// would repeat the message's follow-ups after a restore.
 fn derived_id(name: &str) -> Result<String> {
     let Some((group, cause)) = handled_message() else {
         warn_of_batch(name);
@@ -150,7 +157,8 @@ fn derived_id(name: &str) -> Result<String> {
     Ok(format!("{name}@{group}/{cause}"))
 }
 
-/// Warns once if a handler for batches sets a timer without an id. The consumer halves a batch until its handler succeeds, so nobody would see the error.
+/// Warns once if a handler for batches sets a timer without an id. The consumer halves a batch until its handler
+/// succeeds, so nobody would see the error.
 fn warn_of_batch(timer: &str) {
     static ONCE: Once = Once::new();
     if let Some(group) = handled_batch() {
@@ -178,17 +186,17 @@ pub fn check_timer_name(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// The result of [`Inbox::cancel_timer`](crate::Inbox::cancel_timer) and [`Inbox::cancel`](crate::Inbox::cancel). It holds once
-/// your transaction has committed.
+/// The result of [`Inbox::cancel_timer`](crate::Inbox::cancel_timer) and [`Inbox::cancel`](crate::Inbox::cancel). It
+/// holds once your transaction has committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Cancellation {
     /// The message never runs, and no consumer or relay has had it.
     Cancelled,
-    /// The effects of its handler never commit. But a consumer or relay has had the message, so its step or its publication
-    /// may have happened, or may be happening now.
+    /// The effects of its handler never commit. But a consumer or relay has had the message, so its step or its
+    /// publication may have happened, or may be happening now.
     Interrupted,
-    /// There is nothing to cancel: the message is processed, was cancelled before, or never existed. This is also the answer
-    /// for a message that your own transaction processes.
+    /// There is nothing to cancel: the message is processed, was cancelled before, or never existed. This is also the
+    /// answer for a message that your own transaction processes.
     NotFound,
 }
 

@@ -24,13 +24,13 @@ const TIME_FOR_SPEED: Duration = Duration::from_millis(500);
 /// # For health checks: the store
 impl<S: Upkeep> Inbox<S> {
     /// Checks that messages can be claimed, and that the database's settings do not break [the exactly-once
-    /// guarantee](crate#the-guarantee). Returns within two seconds, which usually suffices for a server 50 ms away if two
-    /// connections are free. [`Upkeep::check`] has no such limit. For a readiness probe, use [`probe`](Self::probe), which
-    /// ignores settings.
+    /// guarantee](crate#the-guarantee). Returns within two seconds, which usually suffices for a server 50 ms away if
+    /// two connections are free. [`Upkeep::check`] has no such limit. For a readiness probe, use
+    /// [`probe`](Self::probe), which ignores settings.
     ///
-    /// If the store keeps [checkpoints](crate::Checkpoints), this also compares its clock with this machine's. A difference of
-    /// more than ten minutes is a fault, and one of more than a minute a warning. So is another speed, which is measured for a
-    /// tenth of a second if time is left.
+    /// If the store keeps [checkpoints](crate::Checkpoints), this also compares its clock with this machine's. A
+    /// difference of more than ten minutes is a fault, and one of more than a minute a warning. So is another speed,
+    /// which is measured for a tenth of a second if time is left.
     ///
     /// # Errors
     ///
@@ -82,8 +82,8 @@ impl<S: Upkeep> Inbox<S> {
 
 /// # For health checks: the consumers
 impl<S: InboxStore> Inbox<S> {
-    /// Adds what the group's consumers have noted in the store to the result of a check. [`check`](Self::check) does this
-    /// for its own group. Cancel safe.
+    /// Adds what the group's consumers have noted in the store to the result of a check. [`check`](Self::check) does
+    /// this for its own group. Cancel safe.
     ///
     /// # Errors
     ///

@@ -64,7 +64,8 @@ pub(super) struct ClockReading<'s> {
 
 impl<'s> ClockReading<'s> {
     pub(super) async fn of(shard: &'s dyn Checkpoints, group: &ConsumerGroup, prefix: &str) -> Result<Self> {
-        let (asked, before) = (Instant::now(), SystemTime::now());
+        let asked = Instant::now();
+        let before = SystemTime::now();
         let rows = shard.read_checkpoints(group, prefix).await?;
         let ahead = rows.now.duration_since(SystemTime::now()).ok();
         let behind = before.duration_since(rows.now).ok();
@@ -100,7 +101,8 @@ impl<'s> ClockReading<'s> {
         }
     }
 
-    /// Returns whether the clock's speed is wrong in three measurements in a row. One is not enough, because somebody may just have set the clock.
+    /// Returns whether the clock's speed is wrong in three measurements in a row. One is not enough, because somebody
+    /// may just have set the clock.
     async fn has_wrong_speed(mut self, group: &ConsumerGroup) -> bool {
         for _ in 0..3 {
             tokio::time::sleep(READING_INTERVAL.saturating_sub(self.answered.elapsed())).await;

@@ -9,8 +9,8 @@ use crate::store::internal::begin_own;
 /// # For health checks: readiness
 impl<S: Transactions> Inbox<S> {
     /// Checks that messages can be processed now: claims a message that does not exist, and rolls back. This fails, for
-    /// example, if the database is unavailable or read-only. Unlike [`check`](Self::check), it ignores unsafe settings, and has
-    /// no time limit. Cancel safe.
+    /// example, if the database is unavailable or read-only. Unlike [`check`](Self::check), it ignores unsafe settings,
+    /// and has no time limit. Cancel safe.
     ///
     /// # Errors
     ///

@@ -33,8 +33,8 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Upkeep::forget`] and [`Checkpoints`](crate::Checkpoints). Repeat the call after an error, or
-    /// if you have dropped its future.
+    /// Returns the errors of [`Upkeep::forget`] and [`Checkpoints`](crate::Checkpoints). Repeat the call after an
+    /// error, or if you have dropped its future.
     pub async fn forget(&self, id: MessageId) -> Result<bool> {
         // Delete the record first, because consumers remove the mark of a message that still has one.
         let is_deleted = self.store.forget(&self.key(id)).await?;

@@ -55,7 +55,8 @@ impl Clients {
     pub(crate) fn run(self, first: BaseConsumer<Member>, monitor: &Weak<FaultMonitor>) -> Result<()> {
         self.state.block_while_unused();
         let topics = self.subscription.for_client(self.settings.protocol);
-        let (mut next, mut stalls) = (Some(first), ClientStalls::default());
+        let mut next = Some(first);
+        let mut stalls = ClientStalls::default();
         while let Some(client) = next {
             let poller = Poller::new(client, Weak::clone(monitor), self.settings.commit_interval);
             next = match poller.run(&topics, &mut stalls) {

@@ -29,7 +29,8 @@ use crate::settings::subscription::Subscription;
 /// How long a fetch waits for the first message.
 const FETCH_WAIT: Duration = Duration::from_millis(250);
 
-/// How long a fetch waits until Kafka has accepted or refused the consumer. An empty answer would claim that Kafka works.
+/// How long a fetch waits until Kafka has accepted or refused the consumer. An empty answer would claim that Kafka
+/// works.
 const FIRST_FETCH_WAIT: Duration = Duration::from_secs(10);
 
 /// Used instead of longer delays, because `Duration::MAX` cannot be added to the current time.
@@ -45,8 +46,8 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// partitions can be reached. A client is replaced if it has a fatal error, or no longer reads a partition. The broker
 /// itself stops only if another process has taken its `group.instance.id`, or if continuing would skip messages.
 ///
-/// It has a [log](Broker::log), so the consumer keeps [checkpoints](inbox_consumer::Consumer::checkpoints). They need no
-/// further permission.
+/// It has a [log](Broker::log), so the consumer keeps [checkpoints](inbox_consumer::Consumer::checkpoints). They need
+/// no further permission.
 ///
 /// Fetching is cancel safe, and dropping the broker does not block.
 pub struct Kafka {
@@ -61,7 +62,8 @@ pub struct Kafka {
 
 impl Kafka {
     /// Creates a broker for `topics`. A name that begins with `^` is a regular expression, which need not match
-    /// to the end of a name, and leaves out Kafka's internal topics. It reads message ids from the header [`id`](ID_HEADER).
+    /// to the end of a name, and leaves out Kafka's internal topics. It reads message ids from the header
+    /// [`id`](ID_HEADER).
     ///
     /// `config` needs `bootstrap.servers` and `group.id`. Other settings, such as those for TLS and SASL, are passed to
     /// the client. This function does not wait for Kafka: the broker joins its group at the first fetch.
@@ -104,7 +106,8 @@ impl Kafka {
             tokens,
             state: Arc::default(),
         };
-        let (member, monitor) = (clients.member()?, Arc::new(clients.monitor()?));
+        let member = clients.member()?;
+        let monitor = Arc::new(clients.monitor()?);
         let group = config.get("group.id").unwrap_or_default();
         let (ended, outcome) = watch::channel(None);
         // Create the broker first, so that its drop ends one thread if the other cannot start.
@@ -116,7 +119,8 @@ impl Kafka {
             reader: Arc::new(clients.reader()),
             outcome,
         };
-        // The polling thread gets only a weak reference, so that closing does not wait for the end of the monitor's client.
+        // The polling thread gets only a weak reference, so that closing does not wait for the end of the monitor's
+        // client.
         let weak_monitor = Arc::downgrade(&monitor);
         spawn("inbox-kafka", move || {
             ended.send_replace(Some(clients.run(member, &weak_monitor)));
@@ -288,7 +292,8 @@ impl fmt::Debug for Kafka {
 }
 
 fn ack(assignment: &mut Assignment, delivery: &Committed<Receipt>) -> Result<()> {
-    let (receipt, database) = (delivery.receipt(), assignment.database);
+    let receipt = delivery.receipt();
+    let database = assignment.database;
     let Some(partition) = assignment.during(receipt.tenure) else {
         let text = "Kafka has revoked the partition; its next owner will skip the message as a duplicate";
         return Err(Error::new(ErrorKind::Unavailable, text));

@@ -63,7 +63,8 @@ impl Tokens {
         })?;
         let function = Arc::new(function);
         Ok(Self(Some(Arc::new(move || {
-            let (function, (answer, answered)) = (Arc::clone(&function), mpsc::channel());
+            let function = Arc::clone(&function);
+            let (answer, answered) = mpsc::channel();
             runtime.spawn(async move {
                 if let Ok(token) = timeout(TIME_LIMIT, function()).await {
                     answer.send(token).ok();

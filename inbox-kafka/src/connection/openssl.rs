@@ -1,6 +1,7 @@
 //! Keeps OpenSSL usable until the process has ended.
 
-/// Initializes OpenSSL so that it does not free its state when the process exits. Does nothing without the feature `tls`.
+/// Initializes OpenSSL so that it does not free its state when the process exits. Does nothing without the feature
+/// `tls`.
 ///
 /// Otherwise, a client that is still leaving its group can crash the exiting process, even if it does not use TLS.
 ///

@@ -88,7 +88,8 @@ impl Assignment {
         self.partitions.entry(tenure).or_insert(new);
     }
 
-    /// Forgets a partition and its messages. Returns what remains to be committed. Then call [`finish_revocation`](Self::finish_revocation).
+    /// Forgets a partition and its messages. Returns what remains to be committed. Then call
+    /// [`finish_revocation`](Self::finish_revocation).
     pub(crate) fn revoke(&mut self, topic: &str, number: i32) -> Option<(PartitionName, Commit)> {
         let tenure = self.tenures.get_mut(topic)?.remove(&number)?;
         let (name, partition) = self.partitions.remove(&tenure)?;

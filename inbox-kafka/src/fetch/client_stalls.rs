@@ -1,8 +1,8 @@
 //! [`ClientStalls`]: notices that the client no longer reads one of its partitions. It does no I/O.
 //!
-//! The client gives a partition up for good if its request for the group's offset fails in certain ways, such as a crash
-//! of the coordinator while the assignment changes. It stays in the group, and Kafka accepts its commits. So the only sign
-//! is that messages wait at Kafka while the client has none.
+//! The client gives a partition up for good if its request for the group's offset fails in certain ways, such as a
+//! crash of the coordinator while the assignment changes. It stays in the group, and Kafka accepts its commits. So the
+//! only sign is that messages wait at Kafka while the client has none.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,7 +21,8 @@ pub(crate) struct ClientStalls {
     looked_at: Option<Instant>,
     /// The offset at which each partition waits, and for how many looks it has done so.
     waiting: BTreeMap<PartitionName, (i64, u32)>,
-    /// The offset and the number of looks at each partition's last stall. A slow network or a compacted end can look like one, so each repetition takes twice as long.
+    /// The offset and the number of looks at each partition's last stall. A slow network or a compacted end can look
+    /// like one, so each repetition takes twice as long.
     earlier: BTreeMap<PartitionName, (i64, u32)>,
 }
 
@@ -40,7 +41,8 @@ impl ClientStalls {
             let looks = looks_at(&self.waiting, &name, offset) + 1;
             (name, (offset, looks))
         });
-        (self.looked_at, self.waiting) = (Some(now), counted.collect());
+        self.looked_at = Some(now);
+        self.waiting = counted.collect();
         let (stalled, _) = self.waiting.iter().find(|(name, (offset, looks))| {
             *looks >= LOOKS_UNTIL_STALL.max(looks_at(&self.earlier, name, *offset).saturating_mul(2))
         })?;

@@ -50,7 +50,9 @@ impl FaultMonitor {
     /// Runs until the broker has stopped.
     pub(crate) fn run(&self) {
         self.state.block_while_unused();
-        let (mut ended_at, mut inspected, mut has_failed) = (None::<Instant>, OwnedPartitions::new(), false);
+        let mut ended_at = None::<Instant>;
+        let mut inspected = OwnedPartitions::new();
+        let mut has_failed = false;
         let mut group_stalls = GroupStalls::new(self.max_poll_interval);
         while self.state.phase() == Phase::Running {
             // Gets OAuth tokens. The consumer's client reports the same errors as this one.
@@ -76,7 +78,8 @@ impl FaultMonitor {
                 Err(Failure::Symptom(_)) if is_well => {}
                 Err(failure) => self.state.fail(failure),
             }
-            (ended_at, inspected) = (Some(Instant::now()), owned);
+            ended_at = Some(Instant::now());
+            inspected = owned;
         }
     }
 

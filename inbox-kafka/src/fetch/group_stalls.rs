@@ -1,7 +1,7 @@
 //! [`GroupStalls`]: notices partitions of the subscription on which no member works.
 //!
-//! A coordinator can leave a partition without an owner, or with one that does nothing. The other members get no error, and
-//! cannot take it. So they watch the group's offsets, and report what they see.
+//! A coordinator can leave a partition without an owner, or with one that does nothing. The other members get no error,
+//! and cannot take it. So they watch the group's offsets, and report what they see.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -41,8 +41,8 @@ impl GroupStalls {
         }
     }
 
-    /// Warns of stalled partitions. Returns an outage if this member has no partitions, and all in which messages wait are
-    /// stalled. Otherwise, one blocked member would make all others report an outage.
+    /// Warns of stalled partitions. Returns an outage if this member has no partitions, and all in which messages wait
+    /// are stalled. Otherwise, one blocked member would make all others report an outage.
     pub(crate) fn check(
         &mut self,
         client: &BaseConsumer<Member>,

@@ -1,8 +1,8 @@
 //! [`Health`]: whether the consumer works, and why not.
 //!
 //! The client reports many errors only once, and never reports their end. So each error begins an outage, which lasts
-//! until three things hold: the [monitor](crate::fetch::fault_monitor) has found nothing wrong, Kafka has accepted a commit, and
-//! no error has come for a while.
+//! until three things hold: the [monitor](crate::fetch::fault_monitor) has found nothing wrong, Kafka has accepted a
+//! commit, and no error has come for a while.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,12 @@ use inbox_core::{Error, ErrorKind};
 
 use crate::error::Failure;
 
-/// An outage ends only after this time without an error. The client repeats a refused request sooner, so a lasting error shows again.
+/// An outage ends only after this time without an error. The client repeats a refused request sooner, so a lasting
+/// error shows again.
 const ERROR_FREE_TIME: Duration = Duration::from_secs(3);
 
-/// That time for a member without partitions, which has nothing to commit, and may still wait for the answer to its join.
+/// That time for a member without partitions, which has nothing to commit, and may still wait for the answer to its
+/// join.
 const ERROR_FREE_TIME_WITHOUT_PARTITIONS: Duration = Duration::from_secs(30);
 
 /// How long a refusal must last before it can stop a starting consumer. The client also reports a connection that
@@ -125,7 +127,9 @@ impl Health {
     /// Call this when Kafka has accepted a commit of all partitions.
     pub(crate) fn prove(&mut self, now: Instant, has_partitions: bool) {
         if self.awaits_proof(now, has_partitions) {
-            (self.state, self.in_doubt_since, self.has_worked) = (State::Working, None, true);
+            self.state = State::Working;
+            self.in_doubt_since = None;
+            self.has_worked = true;
         }
     }
 

@@ -1,8 +1,10 @@
-//! [`Intake`]: moves messages from the client to their partitions, so that one partition's lag does not hold up the others.
+//! [`Intake`]: moves messages from the client to their partitions, so that one partition's lag does not hold up the
+//! others.
 //!
-//! The client keeps what it has fetched from all partitions in one queue. A fast consumer soon gets through that queue, so
-//! the intake just waits whenever the buffer is full. A slow one would need minutes. So then the intake continues to read,
-//! and pauses each partition that has its share of the buffer, which removes that partition's messages from the queue.
+//! The client keeps what it has fetched from all partitions in one queue. A fast consumer soon gets through that queue,
+//! so the intake just waits whenever the buffer is full. A slow one would need minutes. So then the intake continues to
+//! read, and pauses each partition that has its share of the buffer, which removes that partition's messages from the
+//! queue.
 //!
 //! A queue for each partition would need no pauses, but its memory would grow with the number of partitions.
 
@@ -24,7 +26,8 @@ use crate::message::received::{Blocks, Received};
 /// How long the thread waits for Kafka before it looks for other work.
 const IDLE_WAIT: Duration = Duration::from_millis(50);
 
-/// How long it waits while messages are buffered. That is shorter, because a fetch can make room or call for a commit at any time.
+/// How long it waits while messages are buffered. That is shorter, because a fetch can make room or call for a commit
+/// at any time.
 pub(crate) const BUSY_WAIT: Duration = Duration::from_millis(10);
 
 /// A consumer is slow if it needs longer than this for half of the buffer. That half then also lasts until a resumed
@@ -41,7 +44,8 @@ const CHUNK: usize = 500;
 pub(crate) struct Intake {
     /// When the buffer became full, unless it has run low since.
     filled_at: Option<Instant>,
-    /// The paused partitions, the oldest pause first. Includes revoked partitions, because the client keeps them paused when they come back.
+    /// The paused partitions, the oldest pause first. Includes revoked partitions, because the client keeps them paused
+    /// when they come back.
     paused: VecDeque<(String, i32)>,
     resumed_at: Instant,
     blocks: Blocks,
@@ -62,7 +66,9 @@ struct Run {
 
 impl Run {
     fn begin(state: &ConsumerState, first: &BorrowedMessage<'_>) -> Self {
-        let (topic, number, mut assignment) = (first.topic(), first.partition(), state.assignment.lock());
+        let topic = first.topic();
+        let number = first.partition();
+        let mut assignment = state.assignment.lock();
         let buffered = assignment
             .named(topic, number)
             .map_or(0, |partition| partition.buffered_bytes());
@@ -117,7 +123,8 @@ impl Intake {
         let is_busy = assignment.partitions().any(Partition::has_fresh);
         drop(assignment);
 
-        let (mut run, wait) = (None, if is_busy { BUSY_WAIT } else { IDLE_WAIT });
+        let mut run = None;
+        let wait = if is_busy { BUSY_WAIT } else { IDLE_WAIT };
         let result = self.poll(client, &mut run, room, wait);
         if let Some(run) = run {
             run.end(state);
@@ -140,7 +147,8 @@ impl Intake {
         mut room: usize,
         mut wait: Duration,
     ) -> KafkaResult<()> {
-        let (state, is_slow) = (&client.context().state, self.filled_at.is_some());
+        let state = &client.context().state;
+        let is_slow = self.filled_at.is_some();
         for _ in 0..CHUNK {
             let Some(message) = client.poll(mem::take(&mut wait)).transpose()? else {
                 self.has_drained = true;
@@ -177,7 +185,8 @@ impl Intake {
         let due = if assignment.has_run_out() {
             Some(0..self.paused.len())
         } else if self.resumed_at.elapsed() >= RESUME_INTERVAL {
-            let (is_low, half_share) = (assignment.is_running_low(), assignment.share() / 2);
+            let is_low = assignment.is_running_low();
+            let half_share = assignment.share() / 2;
             let next = self.paused.iter().position(|(topic, number)| {
                 let partition = assignment.named(topic, *number);
                 is_low || partition.is_none_or(|partition| partition.buffered_bytes() <= half_share)

@@ -20,8 +20,8 @@ use crate::connection::oauth::Tokens;
 pub(crate) struct Member {
     pub(crate) state: Arc<ConsumerState>,
     tokens: Tokens,
-    /// Topics whose partitions stay paused, and are not part of the assignment. A pattern cannot exclude them, because with
-    /// the new group protocol, the server matches it.
+    /// Topics whose partitions stay paused, and are not part of the assignment. A pattern cannot exclude them, because
+    /// with the new group protocol, the server matches it.
     left_out: Vec<&'static str>,
     /// The explanation of the error that the current poll returns, which itself has only a code.
     pub(crate) reason: Mutex<Option<String>>,

@@ -195,8 +195,8 @@ impl Poller {
         results.into_iter().collect()
     }
 
-    /// Asks whether new gaps are deleted messages, which the next commit must not pass as acknowledged. It asks once per gap,
-    /// so that a partition without a leader does not hold up the others.
+    /// Asks whether new gaps are deleted messages, which the next commit must not pass as acknowledged. It asks once
+    /// per gap, so that a partition without a leader does not hold up the others.
     fn explain_gaps(&mut self) {
         let gaps = self
             .state

@@ -31,7 +31,8 @@ pub(crate) struct Found {
     pub(crate) log_end: u64,
 }
 
-/// Has partitions only during a read. It discards what it has fetched when it loses them, so no read sees an earlier log.
+/// Has partitions only during a read. It discards what it has fetched when it loses them, so no read sees an earlier
+/// log.
 pub(super) struct Client {
     client: BaseConsumer<Member>,
     /// Set if a read has failed. For example, the client ignores a leader whose epoch is lower than in a deleted topic.
@@ -112,10 +113,13 @@ impl Client {
         };
         let mut all: Vec<_> = queries.iter().zip(starts.iter().zip(ends)).map(nothing).collect();
 
-        let (mut open, mut partitions) = (BTreeMap::new(), TopicPartitionList::new());
+        let mut open = BTreeMap::new();
+        let mut partitions = TopicPartitionList::new();
         for ((query, found), log_start) in queries.iter().zip(&mut all).zip(starts) {
-            let (PartitionName { topic, number, .. }, limit) = (&query.partition, query.limit);
-            let (first, until) = (query.offsets.start.max(log_start), query.offsets.end.min(found.log_end));
+            let PartitionName { topic, number, .. } = &query.partition;
+            let limit = query.limit;
+            let first = query.offsets.start.max(log_start);
+            let until = query.offsets.end.min(found.log_end);
             if first < until {
                 partitions.add_partition_offset(
                     topic,
@@ -151,7 +155,9 @@ impl Client {
     }
 
     fn collect(&self, mut open: BTreeMap<i32, Open<'_>>, timeout: Duration) -> KafkaResult<()> {
-        let (mut bytes, mut deadline, mut blocks) = (0, Instant::now() + timeout, Blocks::default());
+        let mut bytes = 0;
+        let mut deadline = Instant::now() + timeout;
+        let mut blocks = Blocks::default();
         while !open.is_empty() {
             let silent = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
             let wait = deadline.checked_duration_since(Instant::now()).ok_or(silent)?;

@@ -1,8 +1,8 @@
 //! [`Reader`]: reads ranges of a partition, without any effect on the group.
 //!
-//! It has a thread and a client of its own, which never joins the group and never commits. The thread starts with the first
-//! read, and has a client only while there are reads. Those that wait are done together, because a rebalance asks for
-//! hundreds of partitions at once.
+//! It has a thread and a client of its own, which never joins the group and never commits. The thread starts with the
+//! first read, and has a client only while there are reads. Those that wait are done together, because a rebalance asks
+//! for hundreds of partitions at once.
 
 use std::collections::{HashSet, VecDeque};
 use std::iter;
@@ -62,7 +62,8 @@ impl Reader {
         if let Some(running) = &*thread {
             return Ok(running.clone());
         }
-        let (login, (sender, requests)) = (self.login.clone(), mpsc::channel());
+        let login = self.login.clone();
+        let (sender, requests) = mpsc::channel();
         spawn("inbox-reader", move || login.serve(&requests)).map_err(unavailable)?;
         Ok(thread.insert(sender).clone())
     }
@@ -76,7 +77,8 @@ struct Login {
 
 impl Login {
     fn serve(&self, requests: &Receiver<Request>) {
-        let (mut client, mut waiting) = (None, VecDeque::new());
+        let mut client = None;
+        let mut waiting = VecDeque::new();
         while let Some(oldest) = waiting.pop_front().or_else(|| next_request(requests, &mut client)) {
             waiting.extend(requests.try_iter());
             let batch = take_batch(oldest, &mut waiting);
@@ -124,9 +126,11 @@ impl Login {
     }
 }
 
-/// Takes the oldest request for each partition of one topic. The client does not name the topic of a partition that has ended.
+/// Takes the oldest request for each partition of one topic. The client does not name the topic of a partition that has
+/// ended.
 fn take_batch(oldest: Request, waiting: &mut VecDeque<Request>) -> Vec<Request> {
-    let (topic, mut numbers) = (oldest.0.partition.topic.clone(), HashSet::new());
+    let topic = oldest.0.partition.topic.clone();
+    let mut numbers = HashSet::new();
     let all = iter::once(oldest).chain(waiting.drain(..));
     let (batch, later): (Vec<_>, _) = (all.filter(|(_, answer)| !answer.is_closed()))
         .partition(|(query, _)| query.partition.topic == topic && numbers.insert(query.partition.number));

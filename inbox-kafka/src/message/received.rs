@@ -22,8 +22,8 @@ const KEPT_BYTES: usize = 1 << 20;
 
 /// The memory for received messages.
 ///
-/// One thread writes them, another reads them, and a third frees them. With an allocation each, all three would mostly wait for
-/// the processor's cache.
+/// One thread writes them, another reads them, and a third frees them. With an allocation each, all three would mostly
+/// wait for the processor's cache.
 #[derive(Default)]
 pub(crate) struct Blocks {
     /// The message that is being written.
@@ -142,7 +142,8 @@ impl Received {
 
 /// Joins the parts with slashes, in a fraction of the time that `format!` takes.
 fn origin(topic: &str, numbers: [u64; 2]) -> String {
-    let (mut origin, mut digits) = (String::with_capacity(topic.len() + 24), itoa::Buffer::new());
+    let mut origin = String::with_capacity(topic.len() + 24);
+    let mut digits = itoa::Buffer::new();
     origin.push_str(topic);
     for number in numbers {
         origin.push('/');

@@ -91,7 +91,8 @@ impl KafkaPublisher {
 
     fn start(config: &ClientConfig, tokens: Tokens) -> Result<Self> {
         init_openssl();
-        let (config, context) = (settings::for_producer(config)?, PublisherContext::new(tokens));
+        let config = settings::for_producer(config)?;
+        let context = PublisherContext::new(tokens);
         let producer = config
             .create_with_context(context.clone())
             .map_err(error::of_settings)?;
@@ -124,7 +125,8 @@ impl KafkaPublisher {
                 config.set("batch.num.messages", "1").set("enable.idempotence", "false");
                 config.remove("enable.gapless.guarantee");
                 let unbatched = Arc::new(UnbatchedProducer(Some(self.another_producer(&config)?)));
-                (*latest, *seen) = (Arc::downgrade(&unbatched), HashSet::new());
+                *latest = Arc::downgrade(&unbatched);
+                *seen = HashSet::new();
                 unbatched
             }
         };

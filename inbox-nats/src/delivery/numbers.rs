@@ -53,8 +53,8 @@ impl DeliveryNumbers {
         self.last = delivery;
     }
 
-    /// Returns the position from which only this client has had deliveries, up to the number [`last`](Self::last). That is
-    /// known only for a while after its first.
+    /// Returns the position from which only this client has had deliveries, up to the number [`last`](Self::last). That
+    /// is known only for a while after its first.
     pub(crate) fn alone_from(&self) -> Option<u64> {
         match self.opening {
             Opening::Alone { from, began } if began.elapsed() < OPENING => Some(from),

@@ -1,8 +1,8 @@
 //! [`Sequencer`]: holds messages back while earlier deliveries are lost. It does no I/O.
 //!
 //! JetStream redelivers a lost message only after `ack_wait`, and delivers later ones meanwhile. But it numbers its
-//! deliveries. So after a gap in these numbers, and at the start, the sequencer holds messages back until this client has
-//! every message that the server counts as unacknowledged. Then it releases them in the order of the stream.
+//! deliveries. So after a gap in these numbers, and at the start, the sequencer holds messages back until this client
+//! has every message that the server counts as unacknowledged. Then it releases them in the order of the stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -323,8 +323,8 @@ impl Puller {
             .is_ok_and(|info| info.num_waiting == 0 && info.delivered.consumer_sequence == seen)
     }
 
-    /// Returns whether a silent request on this connection may only have expired. [`has_expired`](Self::has_expired) cannot
-    /// prove that if other processes share the consumer, because their requests and deliveries count too.
+    /// Returns whether a silent request on this connection may only have expired. [`has_expired`](Self::has_expired)
+    /// cannot prove that if other processes share the consumer, because their requests and deliveries count too.
     async fn may_have_expired(&self, connection: Option<Connection<'_>>) -> bool {
         if let Some(connection) = connection {
             return connection.is_open();
@@ -337,7 +337,8 @@ impl Puller {
 
     /// Looks for signs of an [unreadable](Unreadable) message.
     fn note_silence(&self, info: &Info) {
-        let (floor, made) = (info.ack_floor.stream_sequence, info.delivered.consumer_sequence);
+        let floor = info.ack_floor.stream_sequence;
+        let made = info.delivered.consumer_sequence;
         let mut unreadable = self.unreadable.lock();
         let is_repeated = match *unreadable {
             Unreadable::NoSign => false,

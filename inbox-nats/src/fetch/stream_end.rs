@@ -1,7 +1,8 @@
 //! [`EndCheck`]: notices a durable consumer that is beyond the end of its stream.
 //!
-//! After a power cut, nats-server 2.9 keeps a consumer's position even if the stream has lost its last messages. It never delivers
-//! the new messages up to there. To checkpoints, that looks like deleted messages, because only the stream's state has its true end.
+//! After a power cut, nats-server 2.9 keeps a consumer's position even if the stream has lost its last messages. It
+//! never delivers the new messages up to there. To checkpoints, that looks like deleted messages, because only the
+//! stream's state has its true end.
 
 use async_nats::jetstream::Context;
 use async_nats::jetstream::consumer::PullConsumer;
@@ -27,7 +28,8 @@ impl EndCheck {
         *self.checked_on.lock() = None;
     }
 
-    /// Notes that a request for messages has worked. The check runs in a task, because a user without its permission gets no answer.
+    /// Notes that a request for messages has worked. The check runs in a task, because a user without its permission
+    /// gets no answer.
     pub(crate) fn note_success(&self, connection: u64, context: &Context, consumer: &PullConsumer) {
         if self.checked_on.lock().replace(connection) != Some(connection) {
             tokio::spawn(keep_trying(context.clone(), consumer.clone()).in_current_span());
@@ -47,7 +49,8 @@ async fn keep_trying(context: Context, consumer: PullConsumer) {
 
 /// Returns `None` if the server has not answered.
 async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
-    // Ask for the consumer before the stream. Both advance, so the other order could find a healthy consumer beyond the end.
+    // Ask for the consumer before the stream. Both advance, so the other order could find a healthy consumer beyond the
+    // end.
     let info = timeout(API_TIMEOUT, consumer.get_info()).await.ok()?.ok()?;
     // A consumer may have been told to begin at a future position.
     if info.delivered.consumer_sequence == 0 {

@@ -64,7 +64,8 @@ impl Api<'_> {
 
     /// Fails with [`ErrorKind::Denied`] if this user may not get messages. The server shows that only by its silence.
     pub(super) async fn require_permission(self) -> Result<()> {
-        let (subject, beyond_the_end) = (self.subject_of_gets(), json!({"seq": i64::MAX}));
+        let subject = self.subject_of_gets();
+        let beyond_the_end = json!({"seq": i64::MAX});
         // Earlier tries stay open, so that a slow answer counts.
         let mut open = FuturesUnordered::new();
         for tries in 1.. {
@@ -91,7 +92,8 @@ impl Api<'_> {
         Ok(())
     }
 
-    /// Returns the subject on which the leader answers. The direct get would not do, because a replica that lacks the message may answer it.
+    /// Returns the subject on which the leader answers. The direct get would not do, because a replica that lacks the
+    /// message may answer it.
     fn subject_of_gets(self) -> String {
         format!("STREAM.MSG.GET.{}", self.consumer.stream_name)
     }

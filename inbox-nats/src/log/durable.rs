@@ -81,8 +81,8 @@ impl Durable {
         }
     }
 
-    /// Returns where the consumer was told to begin, as a request for a message, which can also name a time. `None` if the server cannot move the
-    /// consumer.
+    /// Returns where the consumer was told to begin, as a request for a message, which can also name a time. `None` if
+    /// the server cannot move the consumer.
     pub(super) fn start_before_resets(&self) -> Option<Value> {
         let by_time = || Some(json!({"start_time": self.config()["opt_start_time"].as_str()?}));
         let by_position = self.start().map(|start| json!({"seq": start}));
@@ -106,7 +106,8 @@ impl Durable {
         Filter(subjects)
     }
 
-    /// Returns whether the consumer's leader has answered. Other servers of a cluster answer with an old or empty state.
+    /// Returns whether the consumer's leader has answered. Other servers of a cluster answer with an old or empty
+    /// state.
     pub(super) fn is_from_leader(&self, is_in_cluster: bool) -> bool {
         match self.info.get("cluster") {
             Some(cluster) => cluster["leader"].as_str().is_some_and(|leader| !leader.is_empty()),

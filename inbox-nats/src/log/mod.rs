@@ -34,7 +34,8 @@ pub(crate) struct StreamLog {
     received: Arc<Received>,
     /// The last look that was reported. Shards take turns, so that looks are compared in their order.
     last: Mutex<Option<Look>>,
-    /// Whether the settings or permissions allow no checkpoints. It stays set, because the floor may have passed unfinished messages meanwhile.
+    /// Whether the settings or permissions allow no checkpoints. It stays set, because the floor may have passed
+    /// unfinished messages meanwhile.
     is_off: AtomicBool,
     is_closed: AtomicBool,
     hint: Once,
@@ -148,8 +149,8 @@ impl StreamLog {
 
     /// Returns the position from which only this client has had deliveries, if that is known.
     ///
-    /// A client that gets its context with its first message cannot look before that. This lets its first checkpoint begin
-    /// with that message all the same.
+    /// A client that gets its context with its first message cannot look before that. This lets its first checkpoint
+    /// begin with that message all the same.
     async fn alone_from(&self, durable: &Durable) -> Option<u64> {
         const PAUSE: Duration = Duration::from_millis(5);
         // The last deliveries may be on their way.
@@ -172,8 +173,10 @@ impl StreamLog {
             None => (created.into(), durable.start()),
         };
         let mut progress = LogProgress::new(Arc::clone(&self.partition), tenure, durable.floor());
-        (progress.delivered_until, progress.shared_until) = (durable.delivered_until(), durable.delivered_until());
-        (progress.since, progress.filter) = (since, durable.filter().describe());
+        progress.delivered_until = durable.delivered_until();
+        progress.shared_until = durable.delivered_until();
+        progress.since = since;
+        progress.filter = durable.filter().describe();
         if reset.is_none() {
             progress.first_delivery = durable.first_delivery(self.received.deliveries.lock().very_first);
         }

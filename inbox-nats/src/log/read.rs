@@ -24,8 +24,8 @@ const OPEN_BYTES: usize = 24 << 20;
 
 const OPEN_REQUESTS: usize = 32;
 
-/// After so many messages of other subjects in a row, the server searches for the next that the filter selects. It does not
-/// say what is deleted on the way, but the stream then seems to keep its messages.
+/// After so many messages of other subjects in a row, the server searches for the next that the filter selects. It does
+/// not say what is deleted on the way, but the stream then seems to keep its messages.
 const SEARCH_AFTER_UNSELECTED: u32 = 16;
 
 pub(super) async fn read(
@@ -48,7 +48,9 @@ pub(super) async fn read(
             .map(move |at| api.message_at(at))
             .buffered(open)
     };
-    let (mut answers, mut bytes, mut unselected) = (ask_from(excerpt.end), 0, 0);
+    let mut answers = ask_from(excerpt.end);
+    let mut bytes = 0;
+    let mut unselected = 0;
     for _ in 0..MOST_REQUESTS {
         let Some(stored) = answers.next().await.transpose()? else {
             break;
@@ -68,17 +70,19 @@ pub(super) async fn read(
         if unselected == SEARCH_AFTER_UNSELECTED {
             let patterns: Vec<&str> = filter.patterns().collect();
             excerpt.end = next_of(api, &patterns, excerpt.end..positions.end).await?;
-            (answers, unselected) = (ask_from(excerpt.end), 0);
+            answers = ask_from(excerpt.end);
+            unselected = 0;
         }
     }
     Ok(excerpt)
 }
 
-/// Returns the position after the last message that the filter selects. It searches by halves, because the stream's state
-/// needs another permission, and ignores the filter.
+/// Returns the position after the last message that the filter selects. It searches by halves, because the stream's
+/// state needs another permission, and ignores the filter.
 pub(super) async fn end(api: Api<'_>, filter: &Filter) -> Result<u64> {
     let patterns: Vec<&str> = filter.patterns().collect();
-    let (mut low, mut high) = (1_u64, u64::MAX);
+    let mut low = 1_u64;
+    let mut high = u64::MAX;
     while low < high {
         // Doubles until it has passed the end.
         let from = low.midpoint(high).min(low.saturating_mul(2));

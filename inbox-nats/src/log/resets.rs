@@ -4,8 +4,8 @@
 //! afterwards. If neither has checkpoints, the only trace is that the gap has more messages than there were deliveries.
 //! The consumer counts them before it processes any again.
 //!
-//! A server that passes messages without delivering them has the same effect. nats-server 2.9.10 does that after a filter
-//! has gained a wildcard.
+//! A server that passes messages without delivering them has the same effect. nats-server 2.9.10 does that after a
+//! filter has gained a wildcard.
 
 use inbox_core::Result;
 use serde_json::{Value, json};
@@ -56,7 +56,8 @@ async fn since(api: Api<'_>, before: &Look, now: &Durable, own: DeliveryNumbers)
         // The numbers also go back if the server loses its last state. Unless the floor has risen, that is harmless.
         now.can_be_reset() && now.floor() > earlier.floor()
     } else {
-        let (from, end) = (earlier.delivered_until(), now.delivered_until());
+        let from = earlier.delivered_until();
+        let end = now.delivered_until();
         let has_jumped = now.deliveries() == earlier.deliveries() && from < end && now.filter() == earlier.filter();
         has_jumped && selects_any(api, now, json!({"seq": from}), end).await?
     };

@@ -56,7 +56,8 @@ const REJECTIONS: [ErrorCode; 10] = [
 /// the other side of a leaf node.
 ///
 /// **By default, a full stream drops its oldest messages and confirms new ones.** The publisher logs a warning for each
-/// such setting. It logs an error if a stream's sequence goes back, as after a power cut without `sync_interval: always`.
+/// such setting. It logs an error if a stream's sequence goes back, as after a power cut without
+/// `sync_interval: always`.
 ///
 /// Ids must be unique in the whole stream, because it drops a message that has the id of a recent one. To recognize its
 /// own copies, the publisher repeats the subject in the header `Inbox-Subject`.
@@ -159,7 +160,8 @@ impl JetStreamPublisher {
     async fn lacks_stream(&self, subject: &str) -> bool {
         let confirmations = || self.state().confirmations.load(Ordering::Relaxed);
         let client = self.context.client();
-        let (before, connection) = (confirmations(), Connection::of(&client));
+        let before = confirmations();
+        let connection = Connection::of(&client);
         let found = timeout(API_TIMEOUT, self.context.stream_by_subject(subject)).await;
         let needs_another = |error: &GetStreamByNameError| {
             let mut causes = std::iter::successors(error.source(), |&cause| cause.source());

@@ -7,7 +7,8 @@ use async_nats::jetstream::publish::PublishAck;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The shortest time between two errors of one stream. Two streams with the same name and domain would cause one in each batch.
+/// The shortest time between two errors of one stream. Two streams with the same name and domain would cause one in
+/// each batch.
 const ERROR_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The highest position that each stream has confirmed, by its domain and name.
@@ -22,8 +23,8 @@ struct Highest {
 }
 
 impl ConfirmedPositions {
-    /// Notes that a message was stored, which was sent at this time or later. A duplicate has the position of its first copy, so it
-    /// must not be noted.
+    /// Notes that a message was stored, which was sent at this time or later. A duplicate has the position of its first
+    /// copy, so it must not be noted.
     pub(crate) fn note(&self, ack: PublishAck, sent_at: Instant) {
         let now = Instant::now();
         let mut streams = self.0.lock();

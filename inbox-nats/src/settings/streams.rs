@@ -17,7 +17,8 @@ use crate::settings;
 /// The time between two looks at a stream.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time between two looks if none has succeeded yet. It is long, because the server logs each request that the user may not send.
+/// The time between two looks if none has succeeded yet. It is long, because the server logs each request that the user
+/// may not send.
 const DENIED_INTERVAL: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, Clone, Default)]
@@ -36,7 +37,8 @@ impl Streams {
     /// Notes that a stream is in use, and looks at it in a task if that is due. The user may lack the permission, and
     /// then gets no answer. Returns the task of the first look.
     pub(crate) fn note(&self, context: &Context, name: &str, domain: &str) -> Option<JoinHandle<()>> {
-        let (now, mut streams) = (Instant::now(), self.0.lock());
+        let now = Instant::now();
+        let mut streams = self.0.lock();
         let is_first = match streams.get_mut(name) {
             Some(stream) if now < stream.next_look => return None,
             Some(stream) => {
@@ -96,7 +98,8 @@ impl Streams {
 }
 
 pub(crate) async fn describe(context: &Context, name: &str) -> Option<Value> {
-    let (subject, request) = (format!("STREAM.INFO.{name}"), json!({}));
+    let subject = format!("STREAM.INFO.{name}");
+    let request = json!({});
     let info: Value = timeout(API_TIMEOUT, context.request(subject, &request))
         .await
         .ok()?

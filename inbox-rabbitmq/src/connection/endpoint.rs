@@ -112,7 +112,8 @@ impl Endpoint {
         }
         // The client's own recovery stays off, so a delivery tag means one message for the life of its channel.
         let properties = ConnectionProperties::default().with_connection_name(name.into());
-        let (tls, observed) = (self.tls.clone().unwrap_or_default(), Arc::default());
+        let tls = self.tls.clone().unwrap_or_default();
+        let observed = Arc::default();
         match timeout(
             CONNECT_TIMEOUT,
             wire::connect(node.clone(), properties, tls, Arc::clone(&observed)),

@@ -55,7 +55,8 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
 
 /// Copies the message. The receipt keeps the original, because a nack repeats it from memory.
 fn content(receipt: &Receipt) -> Message {
-    let (delivery, unreadable) = (&receipt.delivery, receipt.unreadable.as_deref());
+    let delivery = &receipt.delivery;
+    let unreadable = receipt.unreadable.as_deref();
     let [exchange, key] = match unreadable.and_then(|unreadable| unreadable.route.as_ref()) {
         Some(route) => route.each_ref().map(String::as_str),
         None => [delivery.exchange.as_str(), delivery.routing_key.as_str()],

@@ -85,8 +85,8 @@ impl Deliveries {
         self.channel.status().connected()
     }
 
-    /// **Every** delivery of the channel must pass through here, in order, before a fetch returns it. Otherwise, the ack
-    /// of a later one covers it.
+    /// **Every** delivery of the channel must pass through here, in order, before a fetch returns it. Otherwise, the
+    /// ack of a later one covers it.
     pub(crate) fn open<'a>(&self, receipts: impl Iterator<Item = &'a Receipt>) {
         let mut tags = self.tags.lock();
         // A repeated delivery was opened before, and may be acknowledged by now.

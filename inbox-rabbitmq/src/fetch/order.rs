@@ -31,9 +31,9 @@ const NORMAL_PRIORITY: u8 = 4;
 
 /// Finds the deliveries of a subscription at which the order may have broken.
 ///
-/// A quorum queue puts returned messages behind those that were returned before. So a consumer whose prefetch takes only
-/// some of these, and that returns them again, moves them to the back. The counts show that: as long as the order holds,
-/// no message was delivered more often than one before it.
+/// A quorum queue puts returned messages behind those that were returned before. So a consumer whose prefetch takes
+/// only some of these, and that returns them again, moves them to the back. The counts show that: as long as the order
+/// holds, no message was delivered more often than one before it.
 ///
 /// A queue with priorities shows nothing. But it keeps the order within one priority, so between two messages that have
 /// changed places, the priority of the deliveries changes.
@@ -90,7 +90,8 @@ impl Overtaking {
 
     /// Call this for each delivery from the server, in order.
     pub(crate) fn is_out_of_order(&mut self, delivery: &Delivery) -> bool {
-        let (was_moved_back, changes_priority) = (self.was_moved_back(delivery), self.changes_priority(delivery));
+        let was_moved_back = self.was_moved_back(delivery);
+        let changes_priority = self.changes_priority(delivery);
         was_moved_back || changes_priority
     }
 
@@ -129,8 +130,8 @@ pub(crate) enum Turn {
     Unused,
 }
 
-/// Finds out who may subscribe now. If another connection has the lock, the server logs that and closes the channel. So it
-/// asks for the lock of a queue with a consumer only if `doubts` that this consumer has it.
+/// Finds out who may subscribe now. If another connection has the lock, the server logs that and closes the channel. So
+/// it asks for the lock of a queue with a consumer only if `doubts` that this consumer has it.
 ///
 /// Fails if the consumer does not have the lock. That may be another application, so subscribing could break the order.
 pub(crate) async fn take_turn(channel: &Channel, queue: &Queue, doubts: bool) -> Result<Turn> {

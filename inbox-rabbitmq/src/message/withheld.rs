@@ -1,4 +1,5 @@
-//! Decodes the parts of a delivery that the [filter](crate::connection::wire) has kept from the client, as far as possible.
+//! Decodes the parts of a delivery that the [filter](crate::connection::wire) has kept from the client, as far as
+//! possible.
 
 use std::fmt::{self, Write};
 
@@ -141,8 +142,11 @@ fn decode(bytes: &[u8]) -> Option<BasicProperties> {
 /// Returns the readable properties, and the others as headers.
 fn salvage(bytes: &[u8]) -> Option<(BasicProperties, Headers)> {
     let (&flags, mut rest) = bytes.split_first_chunk()?;
-    let (flags, mut others) = (u16::from_be_bytes(flags), Headers::default());
-    let (mut readable_flags, mut readable, mut table) = (0_u16, Vec::new(), FieldTable::default());
+    let flags = u16::from_be_bytes(flags);
+    let mut others = Headers::default();
+    let mut readable_flags = 0_u16;
+    let mut readable = Vec::new();
+    let mut table = FieldTable::default();
     for (field, flag) in present(flags) {
         let before = rest;
         match field {

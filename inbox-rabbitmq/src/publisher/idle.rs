@@ -1,4 +1,5 @@
-//! [`IdleChannels`]: keeps channels for their next use. A burst with many subjects opens hundreds, which should not stay.
+//! [`IdleChannels`]: keeps channels for their next use. A burst with many subjects opens hundreds, which should not
+//! stay.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -30,22 +30,23 @@ const SUSPECT_FOR: Duration = Duration::from_mins(10);
 /// 255 bytes is sent as its UUID. The [headers for properties](crate#messages) set these, except for the id, the user
 /// and the timestamp. Without `Amqp-Content-Type`, the header `Content-Type` also sets the property `content_type`.
 ///
-/// A message that no queue is bound for, or that is too large, becomes a dead letter. If the exchange or a permission is
-/// missing, or a queue is full and rejects messages, they wait in the outbox.
+/// A message that no queue is bound for, or that is too large, becomes a dead letter. If the exchange or a permission
+/// is missing, or a queue is full and rejects messages, they wait in the outbox.
 ///
 /// A queue that does not answer delays only its own subjects. Each call has a channel to itself, and a subject that has
 /// got no answer for 14 seconds uses a second connection for the next ten minutes.
 ///
 /// **A cluster of RabbitMQ 3.10 or earlier skips a classic queue whose node is down.** It confirms a message that has
-/// reached another queue, and otherwise says that no queue is bound. So with these versions, the publisher logs a warning,
-/// and a message without a queue waits in the outbox, unless you call [`single_node`](Self::single_node).
+/// reached another queue, and otherwise says that no queue is bound. So with these versions, the publisher logs a
+/// warning, and a message without a queue waits in the outbox, unless you call [`single_node`](Self::single_node).
 #[derive(Debug)]
 pub struct RabbitMqPublisher {
     endpoint: Endpoint,
     exchange: String,
     is_single_node: bool,
     main: LazyConnection,
-    /// The connection for the `suspects`. It tries one node after the other, while the main connection continues to work.
+    /// The connection for the `suspects`. It tries one node after the other, while the main connection continues to
+    /// work.
     side: LazyConnection,
     /// The subjects that have got no answer, with the last time of that.
     suspects: Mutex<HashMap<String, Instant>>,
@@ -87,7 +88,8 @@ impl RabbitMqPublisher {
     }
 
     fn suspect(&self, messages: &[&Message]) {
-        let (mut suspects, now) = (self.suspects.lock(), Instant::now());
+        let mut suspects = self.suspects.lock();
+        let now = Instant::now();
         suspects.retain(|_, time| now.duration_since(*time) < SUSPECT_FOR);
         suspects.extend(messages.iter().map(|message| (message.subject.clone(), now)));
     }

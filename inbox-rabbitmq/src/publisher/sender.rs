@@ -22,8 +22,8 @@ const HEADER_OVERHEAD: usize = 11;
 /// The bytes of a frame that are left for the id, and for headers that the server adds.
 const FRAME_RESERVE: usize = 1_024;
 
-/// The most unconfirmed messages of a channel. If a queue does not answer, its channel stops reading, and with more than
-/// this waiting for it, the server may stop reading the whole connection.
+/// The most unconfirmed messages of a channel. If a queue does not answer, its channel stops reading, and with more
+/// than this waiting for it, the server may stop reading the whole connection.
 const MOST_UNCONFIRMED: usize = 200;
 
 #[derive(Debug)]
@@ -33,7 +33,8 @@ pub(super) struct Sender {
     routes: Routes,
     /// Channels without unconfirmed messages. Each batch has one to itself, so it sees only its own returns and errors.
     idle: IdleChannels<Channel>,
-    /// One permit for each channel in use. They are half of the connection's limit, because dropped channels take time to close.
+    /// One permit for each channel in use. They are half of the connection's limit, because dropped channels take time
+    /// to close.
     permits: Semaphore,
     /// How many batches the server has answered.
     answers: AtomicU64,

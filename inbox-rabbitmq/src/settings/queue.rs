@@ -12,7 +12,8 @@ use super::losses::warn_of_arguments;
 use crate::connection::endpoint::Endpoint;
 use crate::error::{PRECONDITION_FAILED, cannot, reply_code, short, within_time};
 
-/// The delivery limit of a quorum queue. It is not -1 for "unlimited": RabbitMQ 3 takes that for 0, and RabbitMQ 4 then requeues messages out of order.
+/// The delivery limit of a quorum queue. It is not -1 for "unlimited": RabbitMQ 3 takes that for 0, and RabbitMQ 4 then
+/// requeues messages out of order.
 const DELIVERY_LIMIT: i32 = 1_000_000;
 
 /// The queue to consume from. The consumer declares it, with its bindings, each time that it connects.
@@ -23,7 +24,8 @@ pub struct Queue {
     /// Whether someone else declares it.
     pub(crate) is_existing: bool,
     arguments: BTreeMap<String, AMQPValue>,
-    /// Logs the warnings only once, because an application may declare the queue again and again, to count its messages.
+    /// Logs the warnings only once, because an application may declare the queue again and again, to count its
+    /// messages.
     warnings: Arc<Once>,
     /// Pairs of an exchange and a routing key.
     bindings: Vec<(String, String)>,
@@ -146,7 +148,8 @@ impl Queue {
         })?;
         for (exchange, key) in &self.bindings {
             let action = format!("bind the queue {name} to the exchange {exchange}");
-            let (exchange, key) = (short("the exchange", exchange)?, short("the routing key", key)?);
+            let exchange = short("the exchange", exchange)?;
+            let key = short("the routing key", key)?;
             let bind = channel.queue_bind(
                 name.clone(),
                 exchange,

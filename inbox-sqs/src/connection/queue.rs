@@ -24,10 +24,12 @@ pub(crate) const BATCH: usize = 10;
 /// The most receives at a time. Each needs a connection.
 pub(crate) const PARALLEL_RECEIVES: usize = 32;
 
-/// The most requests of another kind at a time. Deletes come in bursts, and the consumer stops fetching if they fall behind.
+/// The most requests of another kind at a time. Deletes come in bursts, and the consumer stops fetching if they fall
+/// behind.
 const PARALLEL: usize = 2 * PARALLEL_RECEIVES;
 
-/// For this long, an answer shows that SQS can be reached. It is above the longest poll, so an idle consumer sends no pings.
+/// For this long, an answer shows that SQS can be reached. It is above the longest poll, so an idle consumer sends no
+/// pings.
 const PING_AFTER_SILENCE: Duration = Duration::from_secs(25);
 
 /// The URL of a queue.
@@ -172,7 +174,8 @@ impl Queue {
 
     /// Sends a request only if no other one has worked lately, because each costs money.
     ///
-    /// Fails while deletes do, because the queue then makes no progress. It repeats one itself, since no other may come.
+    /// Fails while deletes do, because the queue then makes no progress. It repeats one itself, since no other may
+    /// come.
     pub(crate) async fn ping(&self) -> Result<()> {
         let undeleted = self.undeleted.lock().clone();
         if let Some(handle) = undeleted {

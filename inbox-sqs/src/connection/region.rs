@@ -1,7 +1,7 @@
 //! Refuses a queue or topic in another region than the client's.
 //!
-//! The SDK sends each request to its client's region, whatever the URL or ARN in it says. SQS then uses the queue of that name
-//! there.
+//! The SDK sends each request to its client's region, whatever the URL or ARN in it says. SQS then uses the queue of
+//! that name there.
 
 use aws_sdk_sqs::config::Region;
 use inbox_core::Result;

@@ -7,7 +7,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::{Cause, Failure};
 
-/// The silence after which a request is sent again. It is shorter than the five seconds after which the consumer takes silence for an outage.
+/// The silence after which a request is sent again. It is shorter than the five seconds after which the consumer takes
+/// silence for an outage.
 const RESEND_AFTER: Duration = Duration::from_secs(3);
 
 /// The pauses before the further tries of an entry.
@@ -16,7 +17,8 @@ const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis
 /// One result per entry of a batch, unless its request has failed as a whole.
 pub(crate) type BatchResult = Result<Vec<Result<(), Failure>>, Failure>;
 
-/// Sends a second request if the first seems lost. That one goes on, because it may only be slow. So both can take effect.
+/// Sends a second request if the first seems lost. That one goes on, because it may only be slow. So both can take
+/// effect.
 ///
 /// Returns the first answer that has worked, or else the first answer.
 pub(crate) async fn if_silent<F: Future>(

@@ -105,7 +105,8 @@ fn read(message: &mut Message, attributes: Vec<(String, Vec<u8>)>, bodies: Bodie
              delivery, and give producers that do not use the topic another queue",
         ));
     };
-    (message.payload, message.headers) = (envelope.body.into(), envelope.headers);
+    message.payload = envelope.body.into();
+    message.headers = envelope.headers;
     decode(message, envelope.attributes)
 }
 

@@ -1,5 +1,5 @@
-//! The message groups and deduplication ids of FIFO queues and topics. Other processes rely on these texts, so they must
-//! not change.
+//! The message groups and deduplication ids of FIFO queues and topics. Other processes rely on these texts, so they
+//! must not change.
 
 use inbox_core::Message;
 use sha2::{Digest, Sha256};
@@ -39,8 +39,8 @@ pub(crate) fn set_key(message: &mut Message, group: &str) {
     }
 }
 
-/// AWS confirms and drops a message that repeats this text within five minutes. So it covers more than the id: only a copy
-/// is dropped, and the receiver decides about the rest.
+/// AWS confirms and drops a message that repeats this text within five minutes. So it covers more than the id: only a
+/// copy is dropped, and the receiver decides about the rest.
 pub(crate) fn deduplication_id(message: &Message) -> String {
     let fields = [
         message.original_id.as_bytes(),

@@ -13,11 +13,12 @@ pub const ID_HEADER: &str = "Message-Id";
 
 /// The header in which the consumer shows the id that SQS gave a message.
 ///
-/// As a [source of ids](crate::Sqs::ids), it detects redeliveries, but **not a message that is sent twice**. A producer's
-/// retry, a second delivery by SNS and a redrive from a dead-letter queue each get a new one.
+/// As a [source of ids](crate::Sqs::ids), it detects redeliveries, but **not a message that is sent twice**. A
+/// producer's retry, a second delivery by SNS and a redrive from a dead-letter queue each get a new one.
 pub const SQS_ID_HEADER: &str = "Sqs-Message-Id";
 
-/// The header in which the consumer shows the id that SNS gave a message, if it [unwraps](crate::Sqs::unwrap_sns) envelopes.
+/// The header in which the consumer shows the id that SNS gave a message, if it [unwraps](crate::Sqs::unwrap_sns)
+/// envelopes.
 ///
 /// As a [source of ids](crate::Sqs::ids), it also detects a second delivery by SNS, but **not a producer's retry**.
 pub const SNS_ID_HEADER: &str = "Sns-Message-Id";
@@ -99,11 +100,12 @@ impl Encoded {
 
     /// Gives the type `Binary` to texts that SNS would drop or refuse.
     ///
-    /// A filter policy of SNS reads each text as the inside of a JSON string. If one is invalid there, it drops the message, which
-    /// SNS has confirmed by then. It ignores binary attributes, and [`decode`] gets the same bytes from both types.
+    /// A filter policy of SNS reads each text as the inside of a JSON string. If one is invalid there, it drops the
+    /// message, which SNS has confirmed by then. It ignores binary attributes, and [`decode`] gets the same bytes from
+    /// both types.
     ///
-    /// SNS refuses a text that needs surrogates in UTF-16, as most emoji do. Such a subject still stays text: policies select
-    /// it, and a dead letter is better than a message that they drop.
+    /// SNS refuses a text that needs surrogates in UTF-16, as most emoji do. Such a subject still stays text: policies
+    /// select it, and a dead letter is better than a message that they drop.
     pub(crate) fn for_topic(mut self) -> Self {
         let is_unsafe = |character| matches!(character, '"' | '\\' | ..' ');
         let needs_surrogates = |character: char| character.len_utf16() > 1;
@@ -153,7 +155,8 @@ fn add_headers(attributes: &mut Vec<(String, Value)>, headers: &Headers) {
     }
 }
 
-/// Restores a message whose payload is still the body, from its attributes. After an error, it has all that was readable.
+/// Restores a message whose payload is still the body, from its attributes. After an error, it has all that was
+/// readable.
 pub(crate) fn decode(message: &mut Message, mut attributes: Vec<(String, Vec<u8>)>) -> Result<()> {
     // AWS keeps no order, and each delivery should look the same.
     attributes.sort_unstable();

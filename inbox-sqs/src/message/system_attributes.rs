@@ -15,7 +15,8 @@ static HEADERS: [(Name, &str); 5] = [
     (Name::AwsTraceHeader, TRACE_HEADER),
 ];
 
-/// Whether they become headers. The application must ask for that, because it may derive its stored ids from all headers.
+/// Whether they become headers. The application must ask for that, because it may derive its stored ids from all
+/// headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SystemAttributes {
     Hidden,

@@ -100,7 +100,9 @@ async fn publish_to<D: Destination>(
     deadline: Instant,
 ) -> Vec<(usize, Result<()>)> {
     let is_fifo = is_fifo(destination.name());
-    let (mut results, mut positions, mut entries) = (Vec::new(), Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut positions = Vec::new();
+    let mut entries = Vec::new();
     for (position, message) in messages {
         let content = D::encode(message);
         if content.size() > LARGEST_MESSAGE {
@@ -173,7 +175,8 @@ async fn request<D: Destination>(
 fn refused<D: Destination>(destination: &D, batch: &[Entry], failure: Failure) -> Vec<Result<()>> {
     let error = match (batch, failure.cause) {
         ([entry], Cause::Content) => rejection(destination, entry, failure),
-        // The encoding meets all rules but the size. So with a small message, suspect the topic's ARN, which can be repaired.
+        // The encoding meets all rules but the size. So with a small message, suspect the topic's ARN, which can be
+        // repaired.
         ([entry], Cause::Parameter) if entry.content.size() > LARGEST_BATCH => rejection(destination, entry, failure),
         _ => outage(destination, failure),
     };

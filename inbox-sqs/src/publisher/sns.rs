@@ -24,15 +24,16 @@ use crate::message::format::{Encoded, Value};
 /// `Inbox-Subject`. A subscribed queue needs raw message delivery, or its consumer needs
 /// [`unwrap_sns`](crate::Sqs::unwrap_sns).
 ///
-/// An attribute with a quote, a backslash, a tab or a line break has the type `Binary`, so no filter policy can select it. As a
-/// `String`, it would make any such policy drop the message. An id, key or header with a character above U+FFFF, such as an emoji,
-/// is `Binary` too, because SNS would refuse it. A subject with one stays a `String`, so its message becomes a dead letter.
+/// An attribute with a quote, a backslash, a tab or a line break has the type `Binary`, so no filter policy can select
+/// it. As a `String`, it would make any such policy drop the message. An id, key or header with a character above
+/// U+FFFF, such as an emoji, is `Binary` too, because SNS would refuse it. A subject with one stays a `String`, so its
+/// message becomes a dead letter.
 ///
-/// **SNS confirms a message even if no queue gets it**, for example without a subscription, or if the queue's policy refuses
-/// the topic. So subscribe before the first message, and give each subscription a dead-letter queue.
+/// **SNS confirms a message even if no queue gets it**, for example without a subscription, or if the queue's policy
+/// refuses the topic. So subscribe before the first message, and give each subscription a dead-letter queue.
 ///
-/// A message is rejected for good if it is larger than the topic allows, which is 256 KiB by default. If the topic or the
-/// permission is missing, it waits in the outbox.
+/// A message is rejected for good if it is larger than the topic allows, which is 256 KiB by default. If the topic or
+/// the permission is missing, it waits in the outbox.
 #[derive(Clone)]
 pub struct SnsPublisher(Routes<Topic>);
 
@@ -53,7 +54,8 @@ impl SnsPublisher {
         Ok(Self(Routes::new(Topic::new(client, topic_arn.into())?)))
     }
 
-    /// Sends the messages with exactly this subject to another topic instead. A later call for the subject replaces this one.
+    /// Sends the messages with exactly this subject to another topic instead. A later call for the subject replaces
+    /// this one.
     ///
     /// # Errors
     ///
@@ -64,7 +66,8 @@ impl SnsPublisher {
         Ok(self)
     }
 
-    /// Like [`SqsPublisher::fair_by_header`](crate::SqsPublisher::fair_by_header). A standard topic passes the group on to its queues.
+    /// Like [`SqsPublisher::fair_by_header`](crate::SqsPublisher::fair_by_header). A standard topic passes the group on
+    /// to its queues.
     #[must_use]
     pub fn fair_by_header(mut self, name: impl Into<String>) -> Self {
         self.0.tenant_header = Some(name.into());

@@ -46,7 +46,8 @@ impl SqsPublisher {
         Ok(Self(Routes::new(Queue { client, url })))
     }
 
-    /// Sends the messages with exactly this subject to another queue instead. A later call for the subject replaces this one.
+    /// Sends the messages with exactly this subject to another queue instead. A later call for the subject replaces
+    /// this one.
     ///
     /// # Errors
     ///
@@ -58,10 +59,11 @@ impl SqsPublisher {
         Ok(self)
     }
 
-    /// In a standard queue, makes the value of this header the message group, or its hash if AWS would refuse it. SQS then shares
-    /// its deliveries fairly among the groups, such as tenants, but keeps no order.
+    /// In a standard queue, makes the value of this header the message group, or its hash if AWS would refuse it. SQS
+    /// then shares its deliveries fairly among the groups, such as tenants, but keeps no order.
     ///
-    /// The name is case-sensitive, and a message without the header gets no group. In a FIFO queue, the group stays the key.
+    /// The name is case-sensitive, and a message without the header gets no group. In a FIFO queue, the group stays the
+    /// key.
     #[must_use]
     pub fn fair_by_header(mut self, name: impl Into<String>) -> Self {
         self.0.tenant_header = Some(name.into());

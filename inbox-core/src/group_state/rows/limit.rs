@@ -77,7 +77,8 @@ impl Rows<LimitRow> {
 }
 
 impl LimitRow {
-    /// Returns the id of a limit. `scope` says what is limited, in the same words in all processes, and must not be blank.
+    /// Returns the id of a limit. `scope` says what is limited, in the same words in all processes, and must not be
+    /// blank.
     pub fn id(scope: &str) -> Result<String> {
         Ok(MessageId::from_parts([scope])?.to_string())
     }

@@ -1,5 +1,5 @@
-//! [`GroupState`]: the rows in a group's table of checkpoints that are no checkpoints. Their names and texts are part of the
-//! stored format.
+//! [`GroupState`]: the rows in a group's table of checkpoints that are no checkpoints. Their names and texts are part
+//! of the stored format.
 //!
 //! | row | holds | if it is missing | if it is damaged | without the table |
 //! | --- | --- | --- | --- | --- |

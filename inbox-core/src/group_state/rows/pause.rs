@@ -52,7 +52,8 @@ impl GroupState<'_> {
             let found = self.pause(pause).await?;
             let since = to_ticks(found.since().unwrap_or(found.now()), SECOND);
             let text = format!(r#"{{"since":{since},"id":"{}"}}"#, MessageId::random());
-            // A wrapper that does not forward `per_shard` has a row for each paused shard, and pauses all with any write.
+            // A wrapper that does not forward `per_shard` has a row for each paused shard, and pauses all with any
+            // write.
             let name = match found.read.rows.keys().next() {
                 Some(name) => name.as_str(),
                 None if is_paused => pause.name(),

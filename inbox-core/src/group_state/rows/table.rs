@@ -21,8 +21,8 @@ pub const INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(60);
 
 /// Reads and changes the state of a group in one shard.
 ///
-/// Its methods are cancel safe, and return the errors of [`Checkpoints`], or [`ErrorKind::Unsupported`] if the store has none. Those
-/// that write return `false` if the row has changed since it was read.
+/// Its methods are cancel safe, and return the errors of [`Checkpoints`], or [`ErrorKind::Unsupported`] if the store
+/// has none. Those that write return `false` if the row has changed since it was read.
 #[derive(Clone, Copy)]
 #[allow(missing_debug_implementations, reason = "stores need not implement it")]
 pub struct GroupState<'s> {

@@ -46,7 +46,8 @@ impl<'g> Attempts<'g> {
 
     /// Notes that the outcome of all earlier commits is known.
     pub(crate) fn succeeded(&mut self) {
-        (self.last, self.unknown) = (None, None);
+        self.last = None;
+        self.unknown = None;
     }
 
     /// Pauses before the next attempt. Returns `failure` if there is no next attempt.

@@ -16,7 +16,8 @@ use crate::telemetry::meter;
 /// # Processing a batch
 impl<S: Transactions> Inbox<S> {
     /// Processes several messages in one transaction: claims all of them at once, runs `handler` once with the new
-    /// ones, and commits once. More than the store's [largest batch](Transactions::largest_batch) are processed in parts.
+    /// ones, and commits once. More than the store's [largest batch](Transactions::largest_batch) are processed in
+    /// parts.
     ///
     /// `delivery_of` returns the id of a message, as a [`MessageId`](crate::MessageId), a [`Delivery`], or a `Result`
     /// with one of them. If it returns an error, that error is the message's outcome.

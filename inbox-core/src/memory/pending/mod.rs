@@ -75,7 +75,8 @@ impl State {
 
     /// Leases a message to a new holder. Returns it with its previous state.
     fn lease(&mut self, key: &Key, duration: Duration) -> Option<PendingMessage> {
-        let (token, ends) = (self.next_token(), later(self.now(), duration));
+        let token = self.next_token();
+        let ends = later(self.now(), duration);
         let message = &mut self.pending.get_mut(key)?.message;
         message.message.token = token;
         message.message.attempt += 1;
@@ -94,7 +95,8 @@ impl State {
         token: i64,
         change: impl FnOnce(&mut PendingMessage, SystemTime),
     ) -> Result<bool, TxNumber> {
-        let (next, now) = (self.next_token(), self.now());
+        let next = self.next_token();
+        let now = self.now();
         let Some(row) = self.leased(key, token)? else {
             return Ok(false);
         };
@@ -258,7 +260,8 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
     async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
         let change = |message: &mut PendingMessage, _| {
             error.clone_into(&mut message.error);
-            (message.state, message.available_at) = (PendingState::Dead, None);
+            message.state = PendingState::Dead;
+            message.available_at = None;
             message.blocks_key = message.ordering_key.is_some();
         };
         self.wait_for(NO_TX, |state| state.end(key, token, change)).await

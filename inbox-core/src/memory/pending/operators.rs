@@ -50,7 +50,8 @@ impl State {
             return Err(holder);
         }
         let pending = &mut row.message;
-        (pending.state, pending.blocks_key) = (change.result(), false);
+        pending.state = change.result();
+        pending.blocks_key = false;
         pending.available_at = (change != PendingChange::Restore).then_some(now);
         if change == PendingChange::Retry {
             pending.message.attempt = 0;
@@ -93,6 +94,7 @@ pub(super) async fn repair<W: Send + 'static>(store: &MemoryInbox<W>, repaired: 
 
 pub(super) fn without_content(pending: &PendingMessage) -> PendingMessage {
     let mut pending = pending.clone();
-    (pending.message.headers, pending.message.payload) = (Headers::new(), Vec::new());
+    pending.message.headers = Headers::new();
+    pending.message.payload = Vec::new();
     pending
 }

@@ -66,7 +66,8 @@ pub(crate) async fn bring_forward(
         return Ok(Vec::new());
     };
     let now = checkpoints.read_checkpoints(group, CLOCK).await?.now;
-    let (mut chosen, mut times) = (Vec::new(), Vec::new());
+    let mut chosen = Vec::new();
+    let mut times = Vec::new();
     let mut last = None;
     while chosen.len() < limit as usize {
         let page = ScanPage::new(Some(PendingState::Waiting), last.as_ref(), PAGE);

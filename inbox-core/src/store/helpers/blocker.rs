@@ -1,9 +1,10 @@
-//! [`Blocker`]: how a table whose queues have only waiting and running messages keeps a dead letter that blocks its key.
+//! [`Blocker`]: how a table whose queues have only waiting and running messages keeps a dead letter that blocks its
+//! key.
 
 use crate::store::types::{PendingMessage, PendingState};
 
-/// The row of a dead letter that [blocks its key](crate::Pending::block), in a table that version 0.1.2 also uses. The row is
-/// never due, and its state keeps it in its key's queue. A new store does not need this type.
+/// The row of a dead letter that [blocks its key](crate::Pending::block), in a table that version 0.1.2 also uses. The
+/// row is never due, and its state keeps it in its key's queue. A new store does not need this type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Blocker {
@@ -23,8 +24,9 @@ impl Blocker {
         })
     }
 
-    /// Returns `Waiting`, or `Running` if `error` says that the message [may have effects](PendingMessage::may_have_effects).
-    /// The tools of version 0.1.2 retry a waiting message without asking, but never a running one.
+    /// Returns `Waiting`, or `Running` if `error` says that the message
+    /// [may have effects](PendingMessage::may_have_effects). The tools of version 0.1.2 retry a waiting message without
+    /// asking, but never a running one.
     pub fn state_for(error: &str) -> PendingState {
         if PendingMessage::tells_of_effects(error) {
             PendingState::Running

@@ -5,8 +5,8 @@ use crate::message::Key;
 use crate::store::Pending;
 use crate::store::types::{PendingChange, PendingState, Revision};
 
-/// Changes one message through [`Pending::change_batch`], in whichever state it is. Returns `false` if there is no message
-/// in a state that the change [starts from](PendingChange::starts_from).
+/// Changes one message through [`Pending::change_batch`], in whichever state it is. Returns `false` if there is no
+/// message in a state that the change [starts from](PendingChange::starts_from).
 ///
 /// A store that overrides `change_batch` can build [`Pending::retry`] and [`Pending::discard`] on this function.
 ///

@@ -27,7 +27,8 @@ pub async fn try_tables<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<()> {
 ///
 /// Returns the same errors.
 pub async fn write_test_message<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<Key> {
-    let (id, group) = (MessageId::random(), ConsumerGroup::new("inbox check")?);
+    let id = MessageId::random();
+    let group = ConsumerGroup::new("inbox check")?;
     let first = store.try_claim(tx, &group, id.into()).await?;
     let second = store.try_claim(tx, &group, id.into()).await?;
     if !first.is_new() || second.is_new() {

@@ -1,4 +1,5 @@
-//! [`Erased`]: a store whose transactions have no type, so that the consumer and the conformance suite are compiled once.
+//! [`Erased`]: a store whose transactions have no type, so that the consumer and the conformance suite are compiled
+//! once.
 
 #![allow(missing_debug_implementations, reason = "stores need not implement it")]
 #![deny(
@@ -23,7 +24,8 @@ use crate::store::types::{
 };
 use crate::store::{Acquired, Checkpoints, InboxStore, Pending, Take, Transactions, Upkeep};
 
-/// Forwards each method to the store `S`, but has [`AnyTx`] as its transaction. So all such stores fit one trait object.
+/// Forwards each method to the store `S`, but has [`AnyTx`] as its transaction. So all such stores fit one trait
+/// object.
 pub struct Erased<S>(pub Arc<S>);
 
 /// Any store with transactions. An inbox needs a sized store, so it cannot have the trait object itself.
@@ -34,8 +36,8 @@ pub struct AnyUpkeep(pub(crate) Box<dyn Upkeep<Tx = AnyTx>>);
 
 /// Implements a trait for [`Erased`] and for the `$wrapper`s, by calling the same method of their store.
 ///
-/// The first list has the async methods. `Erased` passes `tx.get` on as `tx.get()`, and applies a function after `=>` to the
-/// result. The items of the second block are the same for all types.
+/// The first list has the async methods. `Erased` passes `tx.get` on as `tx.get()`, and applies a function after `=>`
+/// to the result. The items of the second block are the same for all types.
 macro_rules! forward {
     (impl $trait:ident for Erased<S: $bound:ident> $(, $wrapper:ident)*; |$this:ident| $inner:expr; $methods:tt $items:tt) => {
         forward!(@erased $trait, $bound, $this, $inner, $methods $items);

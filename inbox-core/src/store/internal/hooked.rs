@@ -1,4 +1,5 @@
-//! [`Hooked`], the one wrapper for everything that only surrounds a store's calls, such as time limits and injected faults.
+//! [`Hooked`], the one wrapper for everything that only surrounds a store's calls, such as time limits and injected
+//! faults.
 
 #![deny(
     clippy::missing_trait_methods,
@@ -99,7 +100,8 @@ macro_rules! forward {
             $($items)*
 
             $(async fn $name(&self, $($argument: $argument_type),*) -> Result<$result> {
-                let ($this, call) = (self, Call { name: stringify!($name), kind: CallKind::$kind });
+                let $this = self;
+                let call = Call { name: stringify!($name), kind: CallKind::$kind };
                 self.run(call, $inner.$name($($argument),*)).await
             })*
         }

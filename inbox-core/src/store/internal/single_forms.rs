@@ -5,9 +5,9 @@ use crate::message::{Key, Lease};
 
 /// Completes an implementation of [`Pending`](crate::Pending), whose transactions have the type in the first argument.
 ///
-/// The block must have `park_batch`, `take_batch`, `settle_batch`, `renew_batch`, `change_batch`, `block` and `replace`.
-/// The store also needs this method, which ends leases without counting their attempts. Without a `reason`, the messages
-/// keep their errors.
+/// The block must have `park_batch`, `take_batch`, `settle_batch`, `renew_batch`, `change_batch`, `block` and
+/// `replace`. The store also needs this method, which ends leases without counting their attempts. Without a `reason`,
+/// the messages keep their errors.
 ///
 /// ```text
 /// async fn give_back(&self, group: &ConsumerGroup, leases: &[Lease], reason: Option<&str>, delay: Duration)

@@ -91,8 +91,8 @@ impl NewMessage {
         self
     }
 
-    /// Makes the message due this long after it is enqueued, by the store's clock. Later messages with the same ordering
-    /// key wait for it. To move it later, use a [`Timer`](crate::Timer) instead.
+    /// Makes the message due this long after it is enqueued, by the store's clock. Later messages with the same
+    /// ordering key wait for it. To move it later, use a [`Timer`](crate::Timer) instead.
     pub const fn delay(mut self, delay: Duration) -> Self {
         self.delay = delay;
         self
@@ -111,7 +111,8 @@ impl NewMessage {
 
     /// Returns the message as a store keeps it for `group`, and its delay.
     pub fn into_pending(mut self, group: ConsumerGroup) -> (PendingMessage, Duration) {
-        (self.message.attempt, self.message.token) = (0, 0);
+        self.message.attempt = 0;
+        self.message.token = 0;
         let mut pending = PendingMessage::new(group, self.message, PendingState::Waiting);
         pending.ordering_key = self.ordering_key;
         (pending, self.delay)
@@ -174,8 +175,8 @@ impl Enqueued {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::PayloadMismatch`] if the record is that of a message with other content. The transaction must
-    /// still be usable after this error.
+    /// Returns [`ErrorKind::PayloadMismatch`] if the record is that of a message with other content. The transaction
+    /// must still be usable after this error.
     pub fn duplicate_of(message: &PendingMessage, record: Processed) -> Result<Self> {
         match (record.fingerprint, message.content) {
             (Some(stored), Some(given)) if stored.contradicts(given) => Err(Error::new(

@@ -67,8 +67,8 @@ pub struct Revision {
     pub id: MessageId,
     /// The state that it must still have.
     pub state: PendingState,
-    /// The token that it must still have, which proves that it has not run since. `None` for a message that was waiting,
-    /// because its attempts go on while the operator decides.
+    /// The token that it must still have, which proves that it has not run since. `None` for a message that was
+    /// waiting, because its attempts go on while the operator decides.
     pub token: Option<i64>,
 }
 
@@ -99,8 +99,8 @@ pub struct ScanPage<'a> {
     pub after: Option<&'a Scanned>,
     /// The number of messages.
     pub limit: u32,
-    /// Messages whose stored headers and payload have fewer bytes should be returned whole. Others must not, so that the
-    /// size of a page is limited.
+    /// Messages whose stored headers and payload have fewer bytes should be returned whole. Others must not, so that
+    /// the size of a page is limited.
     pub whole_below: u32,
 }
 

@@ -57,8 +57,9 @@ impl PendingMessage {
         }
     }
 
-    /// Returns whether the message is *scheduled*: it waits, has never failed, and is not due yet by this machine's clock.
-    /// A reminder that was enqueued with a [delay](crate::NewMessage::delay()) is an example. A retry would run it early.
+    /// Returns whether the message is *scheduled*: it waits, has never failed, and is not due yet by this machine's
+    /// clock. A reminder that was enqueued with a [delay](crate::NewMessage::delay()) is an example. A retry would run
+    /// it early.
     pub fn is_scheduled(&self) -> bool {
         self.state == PendingState::Waiting
             && self.error.is_empty()
@@ -80,8 +81,8 @@ pub enum PendingState {
     Running,
     /// A dead letter: nobody retries it automatically.
     Dead,
-    /// An operator discarded the message. Consumers do not process it, and redeliveries are duplicates. It can be retried
-    /// until a purge deletes it together with its record.
+    /// An operator discarded the message. Consumers do not process it, and redeliveries are duplicates. It can be
+    /// retried until a purge deletes it together with its record.
     Discarded,
     /// A consumer has a lease on a message that the broker still has.
     Leased,

@@ -23,8 +23,8 @@ pub struct Purge {
     /// Delete records that are older than this, by the store's clock. A record's age counts from
     /// [`Record::processed_at`], or from when the message was [discarded](PendingState::Discarded).
     ///
-    /// **Keep records for longer than a message can arrive again.** If its record is deleted, the next delivery is processed
-    /// again. [Checkpoints](crate::Checkpoint) cover replays of a log, but not a producer's second copy.
+    /// **Keep records for longer than a message can arrive again.** If its record is deleted, the next delivery is
+    /// processed again. [Checkpoints](crate::Checkpoint) cover replays of a log, but not a producer's second copy.
     pub older_than: Duration,
     /// Delete only this group's records. If this is `None`, [`Inbox::purge_with`](crate::Inbox::purge_with) deletes the
     /// records of the inbox's own group, and [`Upkeep::purge`] those of all groups.
@@ -34,8 +34,8 @@ pub struct Purge {
     pub step: NonZeroU32,
     /// The [cursor](Purged::cursor) that the previous step returned, or `None` in the first step.
     pub cursor: Option<PurgeCursor>,
-    /// Whether the caller passes cursors on, as [`Inbox`](crate::Inbox) does. Otherwise, a step must look until it has found
-    /// records to delete, or the caller would repeat it for ever.
+    /// Whether the caller passes cursors on, as [`Inbox`](crate::Inbox) does. Otherwise, a step must look until it has
+    /// found records to delete, or the caller would repeat it for ever.
     pub follows_cursors: bool,
     pub(crate) everything: bool,
     is_step_chosen: bool,

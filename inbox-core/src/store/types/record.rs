@@ -81,8 +81,8 @@ impl RecordCounts {
 
     /// Continues [`per_minute`](Self::per_minute) with the average, for stores that count only the newest records.
     pub fn continue_average(&mut self) {
-        // The last two minutes are incomplete, because the count ends within a minute of the clock, and that overlaps with
-        // two of these minutes.
+        // The last two minutes are incomplete, because the count ends within a minute of the clock, and that overlaps
+        // with two of these minutes.
         let last = self.per_minute.iter().rposition(|count| *count > 0).unwrap_or(0);
         let complete = last.saturating_sub(1).max(1);
         let average = self.per_minute[..complete].iter().sum::<u64>() / complete as u64;

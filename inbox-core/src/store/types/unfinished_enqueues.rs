@@ -2,8 +2,8 @@
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// Counts the enqueues of a transaction that were cancelled, or that failed between the record and its message. A commit
-/// would lose such a message, and could make it a duplicate forever.
+/// Counts the enqueues of a transaction that were cancelled, or that failed between the record and its message. A
+/// commit would lose such a message, and could make it a duplicate forever.
 ///
 /// Keep one in your [`Tx`](crate::InboxStore::Tx), return it from
 /// [`Transactions::unfinished_enqueues`](crate::Transactions::unfinished_enqueues), and call [`check`](Self::check) in

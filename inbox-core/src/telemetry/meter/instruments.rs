@@ -1,4 +1,5 @@
-//! Counters, gauges and histograms for each enabled version of the crate `metrics`. Each version has its own global recorder.
+//! Counters, gauges and histograms for each enabled version of the crate `metrics`. Each version has its own global
+//! recorder.
 
 /// Defines a type that passes its methods on to the type of the same name in each version.
 macro_rules! instrument {

@@ -43,15 +43,17 @@ impl<S: Upkeep> Inbox<S> {
     /// ```
     ///
     /// Every process can do this, because several purges can run at the same time. Each pause has a random length, from
-    /// half of `interval` to all of it, so that processes do not purge together. A purge begins by using the database for a
-    /// tenth of the time. It works harder the longer it is behind, and without pauses after half of `interval`. While it
-    /// is more than `interval` behind and still loses ground, it adds steps that run at once, up to four, each on a connection
-    /// of its own, and ends those that only repeat another. It logs errors, and tries again after the next pause.
+    /// half of `interval` to all of it, so that processes do not purge together. A purge begins by using the database
+    /// for a tenth of the time. It works harder the longer it is behind, and without pauses after half of `interval`.
+    /// While it is more than `interval` behind and still loses ground, it adds steps that run at once, up to four, each
+    /// on a connection of its own, and ends those that only repeat another. It logs errors, and tries again after the
+    /// next pause.
     ///
-    /// While it works without pauses, steps of the [default size](Purge::step) grow to at most 16,000 records, for as long as they
-    /// take less than a tenth of a second.
+    /// While it works without pauses, steps of the [default size](Purge::step) grow to at most 16,000 records, for as
+    /// long as they take less than a tenth of a second.
     ///
-    /// If the store's clock is more than ten minutes ahead of this machine's, a purge warns, and keeps records that much longer.
+    /// If the store's clock is more than ten minutes ahead of this machine's, a purge warns, and keeps records that
+    /// much longer.
     ///
     /// A store whose records expire, such as Redis, then keeps them at least as long as `purge` does.
     ///
@@ -65,9 +67,9 @@ impl<S: Upkeep> Inbox<S> {
 
 /// Like [`Inbox::purge_every`], but the first purge begins when `idle` is known, so that short jobs purge too.
 ///
-/// `idle` is the [age](Upkeep::record_ages) of the group's newest record **before this process has claimed anything**. A
-/// broker may still redeliver what was processed just before a long pause. So purges count back from that record for as
-/// long as the retention, but for at least one minute and at most ten. With `None`, the first purge waits that long.
+/// `idle` is the [age](Upkeep::record_ages) of the group's newest record **before this process has claimed anything**.
+/// A broker may still redeliver what was processed just before a long pause. So purges count back from that record for
+/// as long as the retention, but for at least one minute and at most ten. With `None`, the first purge waits that long.
 ///
 /// # Errors
 ///
@@ -126,7 +128,8 @@ impl ClockGuard {
     }
 }
 
-/// Runs its steps in one or more *lanes*: copies of the purge, each with its own cursor, whose steps run at the same time.
+/// Runs its steps in one or more *lanes*: copies of the purge, each with its own cursor, whose steps run at the same
+/// time.
 struct BackgroundPurge {
     inbox: Inbox<AnyUpkeep>,
     purge: Purge,
@@ -185,7 +188,8 @@ impl BackgroundPurge {
             warning: Once::new(),
         });
         let began = Instant::now();
-        let (mut measured, mut oldest) = (began, None);
+        let mut measured = began;
+        let mut oldest = None;
         loop {
             let started = Instant::now();
             for lane in &mut lanes {
@@ -211,7 +215,8 @@ impl BackgroundPurge {
             if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
                 let before = std::mem::replace(&mut oldest, self.measure().await.filter(|_| ease <= 0.0));
                 if oldest.is_some_and(|age| age <= self.purge.older_than.saturating_add(self.interval)) {
-                    // Go back to one lane. Each further one costs a connection, and records get this old between two purges anyway.
+                    // Go back to one lane. Each further one costs a connection, and records get this old between two
+                    // purges anyway.
                     lanes.truncate(1);
                 } else if before.is_some() && oldest > before && lanes.len() < MOST_LANES {
                     lanes.push(last);
@@ -226,7 +231,8 @@ impl BackgroundPurge {
         let start = self.start.as_ref().filter(|start| start.at.elapsed() < start.grace);
         let least = start.map_or(Duration::ZERO, |start| start.idle.saturating_add(start.at.elapsed()));
         let step = |mut lane: Purge| {
-            let (inbox, interval) = (self.inbox.clone(), self.interval);
+            let inbox = self.inbox.clone();
+            let interval = self.interval;
             let clock = Arc::clone(clock);
             let delay =
                 move |tables: &[CheckpointTable<'_>]| least.max(delay_of(tables)).saturating_add(clock.lead(tables));
@@ -236,7 +242,8 @@ impl BackgroundPurge {
             }
         };
         let mut steps: JoinSet<Result<_>> = lanes.into_iter().map(step).collect();
-        let (mut unfinished, mut removed) = (Vec::new(), 0);
+        let mut unfinished = Vec::new();
+        let mut removed = 0;
         while let Some(ended) = steps.join_next().await {
             let failed = |cause| Error::new(ErrorKind::Store, "a step of the purge has failed").with_source(cause);
             let (lane, purged) = ended.map_err(failed)??;
@@ -258,7 +265,8 @@ impl BackgroundPurge {
     }
 }
 
-/// Returns whether all lanes have read the same page, as in a store that reads without locks. Further lanes then only multiply the cost.
+/// Returns whether all lanes have read the same page, as in a store that reads without locks. Further lanes then only
+/// multiply the cost.
 fn have_shared_a_page(lanes: &[Purge], removed: u64) -> bool {
     let Some(first) = lanes.first() else { return false };
     let are_level = first.cursor.is_some() && lanes.iter().all(|lane| lane.cursor == first.cursor);

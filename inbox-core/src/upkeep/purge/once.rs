@@ -17,8 +17,9 @@ impl<S: Upkeep> Inbox<S> {
     /// Deletes this group's records that are older than `older_than`, and returns the number of deleted records. To do
     /// this regularly, use [`purge_every`](Self::purge_every).
     ///
-    /// See [`Purge::older_than`](field@Purge::older_than) for how long to keep records. The records are deleted in small
-    /// steps, so consumers can claim messages at the same time. If you drop the future, finished steps are not undone.
+    /// See [`Purge::older_than`](field@Purge::older_than) for how long to keep records. The records are deleted in
+    /// small steps, so consumers can claim messages at the same time. If you drop the future, finished steps are not
+    /// undone.
     ///
     /// After a consumer has crashed, the age counts back from then. See [`purge_delay`](Self::purge_delay).
     ///
@@ -75,11 +76,11 @@ impl<S: Upkeep> Inbox<S> {
 
     /// Returns how much longer than asked a purge keeps the group's records now. Cancel safe.
     ///
-    /// A consumer checks the messages after an [open](crate::Checkpoint::is_open) checkpoint by their records, and also the
-    /// [unsurveyed](crate::Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint, until it is
-    /// released: by [you](Self::release_checkpoints), or by a purge after it has not advanced for three retentions while the
-    /// group was at work. Without unsurveyed positions, this is a few seconds while consumers run, and
-    /// zero after they have stopped cleanly.
+    /// A consumer checks the messages after an [open](crate::Checkpoint::is_open) checkpoint by their records, and also
+    /// the [unsurveyed](crate::Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint,
+    /// until it is released: by [you](Self::release_checkpoints), or by a purge after it has not advanced for three
+    /// retentions while the group was at work. Without unsurveyed positions, this is a few seconds while consumers run,
+    /// and zero after they have stopped cleanly.
     ///
     /// # Errors
     ///
@@ -89,7 +90,8 @@ impl<S: Upkeep> Inbox<S> {
         Ok(delay_of(&tables(&shards, &self.group).await?))
     }
 
-    /// Runs one step, which keeps records longer than `purge` says by the `delay` for its checkpoints, and moves its cursor.
+    /// Runs one step, which keeps records longer than `purge` says by the `delay` for its checkpoints, and moves its
+    /// cursor.
     pub(super) async fn purge_step(
         &self,
         purge: &mut Purge,

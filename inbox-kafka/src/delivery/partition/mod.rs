@@ -106,7 +106,8 @@ impl Partition {
         // Forget a start of the log that is after this message, because the topic was then created again.
         self.log_start.take_if(|start| *start > offset);
         self.arrivals += 1;
-        let (arrival, slot) = (self.arrivals, self.unfinished.vacant_key());
+        let arrival = self.arrivals;
+        let slot = self.unfinished.vacant_key();
         let position = Position { offset, arrival, slot };
         self.buffered_bytes += received.memory();
         self.unfinished.insert(Unfinished {

@@ -15,10 +15,11 @@ pub(crate) struct Progress {
     /// `None` until Kafka has an offset. Nothing is delivered before that.
     stretch: Option<Stretch>,
     delivered_until: i64,
-    /// The offsets after messages that Kafka has deleted unread. Nobody has acknowledged those, so a new stretch begins when
-    /// a commit passes them.
+    /// The offsets after messages that Kafka has deleted unread. Nobody has acknowledged those, so a new stretch begins
+    /// when a commit passes them.
     breaks: BTreeSet<i64>,
-    /// Only an acknowledgement replaces it. So an owner that has no name yet, or gets no message, passes on what it has found.
+    /// Only an acknowledgement replaces it. So an owner that has no name yet, or gets no message, passes on what it has
+    /// found.
     signature: Option<Signature>,
     /// The offset after the acknowledgements of all owners, confirmed or not.
     acked_until: i64,
@@ -37,7 +38,8 @@ struct Stretch {
 impl Progress {
     pub(super) fn inherit(&mut self, found: Commit) {
         self.begin(found.since, found.offset);
-        (self.signature, self.acked_until) = (found.signature, found.offset);
+        self.signature = found.signature;
+        self.acked_until = found.offset;
     }
 
     fn begin(&mut self, since: i64, offset: i64) {

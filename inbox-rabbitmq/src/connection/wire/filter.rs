@@ -129,7 +129,8 @@ impl Filter {
         let _consumer = take_short(&mut rest)?;
         let (&[tag @ .., _is_redelivered], mut route) = rest.split_first_chunk::<9>()?;
         let before_route = &arguments[..arguments.len() - route.len()];
-        let (exchange, key) = (take_short(&mut route)?, take_short(&mut route)?);
+        let exchange = take_short(&mut route)?;
+        let key = take_short(&mut route)?;
         let tag = *self.delivery.insert(DeliveryTag::from_be_bytes(tag));
         if str::from_utf8(exchange).is_ok() && str::from_utf8(key).is_ok() {
             return None;
