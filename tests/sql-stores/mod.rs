@@ -202,17 +202,10 @@ async fn commit_without_a_reply_is_unknown_and_then_repeated_safely() {
 async fn dropped_futures_leave_nothing_half_done() {
     let database = Database::new(3).await;
     let inbox = database.inbox().await;
-    // On a busy machine, none of the others may finish.
-    assert_eq!(process(&inbox, "in time").await.unwrap(), Outcome::Processed(()));
-    for number in 0..300_u64 {
-        let moment = Duration::from_micros(number.wrapping_mul(2_654_435_761) % 4_000);
-        let name = format!("m{number}");
-        if number % 2 == 0 {
-            let _ = tokio::time::timeout(moment, process(&inbox, &name)).await;
-        } else {
-            let batch = ids(&name, 2);
-            let outcomes = inbox.process_batch(
-                &batch,
+    let process_all = async |batch: &[Delivery]| {
+        inbox
+            .process_batch(
+                batch,
                 |delivery| *delivery,
                 async |tx, new| {
                     for delivery in new {
@@ -220,8 +213,20 @@ async fn dropped_futures_leave_nothing_half_done() {
                     }
                     Ok::<_, sqlx::Error>(())
                 },
-            );
-            let _ = tokio::time::timeout(moment, outcomes).await;
+            )
+            .await
+    };
+    let mut all = Vec::new();
+    for number in 0..300_u64 {
+        let moment = Duration::from_micros(number.wrapping_mul(2_654_435_761) % 4_000);
+        let name = format!("m{number}");
+        if number % 2 == 0 {
+            all.push(id(&name).into());
+            let _ = tokio::time::timeout(moment, process(&inbox, &name)).await;
+        } else {
+            let batch = ids(&format!("{name}-"), 2);
+            all.extend(&batch);
+            let _ = tokio::time::timeout(moment, process_all(&batch)).await;
         }
         // A single statement is committed immediately, unless its connection is still inside a transaction.
         database.run("INSERT INTO effects VALUES ('alone')").await;
@@ -236,7 +241,14 @@ async fn dropped_futures_leave_nothing_half_done() {
     .await;
     let (records, effects) = observer.counts().await;
     assert_eq!(records, effects);
-    assert!(records > 0);
+    assert!(records < 450, "no future was dropped before its commit");
+
+    // A record without its effect would skip a redelivery, and an effect without its record would be repeated.
+    for outcome in process_all(&all).await {
+        assert!(outcome.unwrap().may_acknowledge());
+    }
+    assert_eq!(observer.counts().await, (450, 450));
+    assert_eq!(observer.number("SELECT count(DISTINCT id) FROM effects").await, 450);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

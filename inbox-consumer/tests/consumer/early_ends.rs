@@ -1,5 +1,6 @@
 //! Tests with handlers that end their transaction.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use inbox_core::{BoxError, EarlyEnd, ErrorKind, Inbox, Message, MessageId, Pending, PendingState};
@@ -32,15 +33,18 @@ async fn early_commit_affects_only_messages_whose_effects_are_uncertain() {
 
 #[tokio::test(start_paused = true)]
 async fn no_message_runs_twice_or_disappears_after_an_early_end() {
-    for (end, dead) in [
-        (EarlyEnd::Committed, ["ends", "huge"]),
-        (EarlyEnd::PartlyRolledBack, ["first", "ends"]),
+    // After the commit, `huge` has a record. The store cannot take it over, so it becomes a dead letter without a run.
+    for (end, ran, dead) in [
+        (EarlyEnd::Committed, "first ends last", ["ends", "huge"]),
+        (EarlyEnd::PartlyRolledBack, "first ends huge last", ["first", "ends"]),
     ] {
         let mut store = Store::new();
         store.early_end = Some(end);
         let setup = Setup::with(store);
         setup.publish(["first", "ends", "huge", "last"]);
+        let runs = Mutex::new(Vec::new());
         let counts = setup.consumer().batch(4).run(async |tx: &mut Tx, message: &Message| {
+            runs.lock().unwrap().push(message.original_id.clone());
             match (&*message.payload, end) {
                 (b"ends", EarlyEnd::Committed) => setup.store().commit_in_handler(tx).await,
                 (b"ends", _) => setup.store().roll_back_in_handler(tx).await,
@@ -49,6 +53,7 @@ async fn no_message_runs_twice_or_disappears_after_an_early_end() {
             Err("and then fails")
         });
         let counts = counts.await.unwrap();
+        assert_eq!(runs.lock().unwrap().join(" "), ran, "{end:?}");
         assert_eq!((counts.processed, counts.failed), (2, 2));
         for id in dead {
             assert!(setup.find(id).await.unwrap().may_have_effects(), "{id}");
