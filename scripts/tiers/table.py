@@ -233,6 +233,8 @@ PARTS: dict[str, list[Row]] = {
         Command(QUICK, "python3 scripts/tiers/complete.py"),
         Command(QUICK, "scripts/import-cycles inbox-consumer/src inbox-conformance/src"),
         Command(QUICK, f"scripts/import-cycles --top-level {STORE_SOURCES}"),
+        Command(QUICK, "scripts/import-cycles --top-level inbox-core/src inbox-kafka/src inbox-nats/src"),
+        Command(QUICK, "scripts/import-cycles --top-level inbox-rabbitmq/src inbox-sqs/src"),
         Command(EARLY, "scripts/lint-scripts", needs="pip"),
         Command(EARLY, "scripts/check-release commits version packaging dependencies"),
     ],
