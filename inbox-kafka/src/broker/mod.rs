@@ -125,6 +125,7 @@ impl Kafka {
         spawn("inbox-kafka", move || {
             ended.send_replace(Some(clients.run(member, &weak_monitor)));
         })?;
+        // The fault monitor's thread keeps the name that operators know.
         spawn("inbox-inspector", move || monitor.run())?;
         Ok(broker)
     }

@@ -1,4 +1,4 @@
-//! Finds the settings with which JetStream drops or changes messages. It does no I/O.
+//! Finds the settings with which JetStream drops or changes messages. Only [`streams`] asks the server.
 
 pub(crate) mod streams;
 

@@ -1,6 +1,6 @@
 //! [`Inbox::process`]: begins a transaction, claims the message, runs the handler, and commits.
 //!
-//! Read [`Inbox::attempt`] at the end of this file, which has these steps. The functions above it only repeat it.
+//! Read [`Inbox::attempt`] first, which has these steps. The functions above it call it again after a temporary failure.
 
 use super::attempts::Attempts;
 use super::failure::Failure;
@@ -131,6 +131,7 @@ impl<S: Transactions> Inbox<S> {
             }
             Ok(Claim::InFlight(in_flight)) => {
                 let _ = deadline.wait(self.roll_back(tx)).await;
+                // This is `Outcome::InFlight`, unless the delivery has lost its lease and the message is processed by now.
                 Ok(self.in_flight(delivery, in_flight, deadline).await)
             }
             Err(error) => Err(self.abort(tx, Failure::of_the_claim(error), deadline).await),
