@@ -50,6 +50,7 @@ use crate::{Transactions, Upkeep};
 /// | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) | Redis ignores the consumer's retention, so records can expire early, and effects repeat |
 /// | [`check`](Upkeep::check), [`ready`](Transactions::ready) | unsafe settings of the server count as healthy |
 /// | [`classify`](Transactions::classify) | a handler's deadlock counts as its failure, and is not retried as a conflict |
+/// | [`close_if_stale`](Transactions::close_if_stale) | after a migration on PostgreSQL, good messages can become dead letters |
 /// | [`pending`](Transactions::pending) | there are no dead letters, leases, ordering keys or outbox |
 /// | [`checkpoints`](Self::checkpoints) | lost commits go unnoticed |
 ///

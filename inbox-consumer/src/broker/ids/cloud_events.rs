@@ -59,6 +59,7 @@ fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String), NoId> {
     // Released versions have recorded this id. As a dead letter with another one, a redelivery could run a second time.
     if Uuid::try_parse_ascii(id).is_ok_and(|uuid| uuid.is_nil()) {
         tracing::warn!(
+            message_id = &*String::from_utf8_lossy(id),
             source = ?String::from_utf8_lossy(source),
             "the id of this CloudEvent is the nil UUID, so it counts as a duplicate of the first such event of its \
              source, or becomes a dead letter; let the producer set a unique id"

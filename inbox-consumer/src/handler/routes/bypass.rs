@@ -16,6 +16,8 @@ use crate::handler::plan::GroupName;
 #[derive(Default)]
 pub(super) struct BypassWarning {
     has_warned: AtomicBool,
+    /// After that, only an enqueued message can show a loss.
+    has_seen_settings: AtomicBool,
 }
 
 /// What routes have for all of them together.
@@ -35,15 +37,16 @@ impl BypassWarning {
         name: &GroupName,
         message: &Message,
     ) {
-        if self.has_warned.load(Relaxed) {
+        let mut would_wait = looks_enqueued(message);
+        if self.has_warned.load(Relaxed) || (self.has_seen_settings.load(Relaxed) && !would_wait) {
             return;
         }
         let Some(group) = for_consumers::handled_group() else {
             return;
         };
         name.set(&group);
+        self.has_seen_settings.store(true, Relaxed);
         let candidate = Candidate::new(message);
-        let mut would_wait = looks_enqueued(message);
         let mut lost = Vec::new();
         for route in routes {
             lost.extend(losses_of(route));
