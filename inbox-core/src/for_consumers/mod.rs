@@ -24,9 +24,9 @@ pub use crate::inbox::erase::{erase, erase_upkeep};
 pub use crate::inbox::relatives::Reading;
 pub use crate::inbox::relatives::wakeups::Wakeup;
 use crate::message::{Delivery, Lease};
-#[doc(hidden)]
-pub use crate::pending::id_conflicts::handled_group;
 pub use crate::pending::id_conflicts::{Enqueuing, OnConflict};
+#[doc(hidden)]
+pub use crate::pending::running_handler::handled_group;
 pub use crate::pending::running_handler::handling;
 use crate::store::Transactions;
 #[doc(hidden)]
