@@ -80,31 +80,6 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_of_a_process_that_could_not_compare_its_ids_do_not_run_again() {
-    for (kind, obstacle) in OBSTACLES {
-        let mut world = with_times(kind);
-        world.bill(10).await;
-        world.obstruct(obstacle);
-        world.ids = Ids::Second;
-        world.publish(10);
-        // The deliveries arrive before the consumer has had time to read the log.
-        world.broker.lock().quirks.assigns_at_once = false;
-        let process = world.start();
-        world.drained().await;
-        process.crash().await;
-        world.make_log_readable();
-
-        world.ids = Ids::First;
-        let reports = events(Level::ERROR, "do not rewind", async { _ = world.run().await }).await;
-        assert_eq!(
-            (reports.len(), world.tally()),
-            (1, [0, 20, 0]),
-            "{kind:?}, {obstacle:?}"
-        );
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn loss_of_a_process_that_could_not_compare_its_ids_is_repaired() {
     for (kind, obstacle) in OBSTACLES {
         let mut world = with_times(kind);

@@ -2,7 +2,6 @@
 
 mod log;
 pub(super) mod notes;
-pub(super) mod samples;
 mod seal;
 
 pub(super) use self::log::{has_other_id, recognize};

@@ -1,7 +1,6 @@
 //! What the gate and the keeper of a shard tell each other.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use foldhash::HashMap;
 use inbox_core::operators::Anchor;
@@ -15,7 +14,6 @@ use crate::checkpoints::ledger::{Past, is_spared};
 pub(crate) struct Question {
     pub(crate) anchor: Anchor,
     pub(crate) subject: String,
-    pub(crate) published_at: Option<SystemTime>,
 }
 
 impl Question {

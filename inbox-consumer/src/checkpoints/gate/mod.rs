@@ -245,7 +245,6 @@ impl Queue {
         let question = |(place, job): &(LogPosition, Job)| Question {
             anchor: Anchor::new(place.position, job.message()),
             subject: job.message().subject.clone(),
-            published_at: job.message().published_at,
         };
         // The keeper answers until the consumer has ended.
         let _ = keeper.send((Arc::clone(partition), self.deliveries.iter().map(question).collect()));

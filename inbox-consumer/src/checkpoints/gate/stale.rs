@@ -25,7 +25,7 @@ pub(super) async fn is_finished(
     shards: &Shards,
     round: &Round<'_>,
     partition: &str,
-    Question { anchor, subject, .. }: &Question,
+    Question { anchor, subject }: &Question,
 ) -> Result<bool, Failure> {
     let proves = |row: &Checkpoint| has_finished_anchor(row, &*log.log, *anchor, subject);
     if !round.stored(partition).iter().any(proves) {

@@ -7,7 +7,7 @@ use inbox_core::Result;
 use inbox_core::for_consumers::meter;
 use inbox_core::uuid::Uuid;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OnceCell, mpsc, watch};
 
 use super::rounds::Rounds;
 use super::turns::Turns;
@@ -35,6 +35,8 @@ pub(super) struct Crew<'s> {
     pub(super) rounds: Rounds<'s>,
     pub(super) turns: Turns,
     pub(super) has_warned_of_skips: AtomicBool,
+    /// Whether the first anchor whose message was found for this purpose had another id.
+    pub(super) has_other_ids: OnceCell<bool>,
     is_ready: AtomicBool,
     warning: WhileHeld<()>,
     outage: WhileHeld<Outage>,
@@ -70,6 +72,7 @@ impl<'s> Crew<'s> {
             rounds,
             turns: Turns::new(),
             has_warned_of_skips: AtomicBool::new(false),
+            has_other_ids: OnceCell::new(),
             is_ready: AtomicBool::new(false),
             warning: WhileHeld(Mutex::default()),
             outage: WhileHeld(Mutex::default()),

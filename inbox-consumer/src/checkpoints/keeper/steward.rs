@@ -14,7 +14,6 @@ use super::partition::{Outcome, Partition, Urgency};
 use super::rounds::{After, Care};
 use super::start::{FormerLogs, needs_first_anchor};
 use super::turns::Reading;
-use crate::checkpoints::evidence::samples;
 use crate::checkpoints::gate::{Answers, News, Question, Replay, Waiting, anchors_ahead};
 use crate::checkpoints::ledger::{Kind, Ledger, Past, is_spared};
 use crate::checkpoints::round::Round;
@@ -281,9 +280,6 @@ impl<'s> Steward<'_, 's> {
                     .all(|one| one.past(checkpoint, &*self.log.log) == Past::New)
         };
         if !self.partition.has_heard_other_shards(&stored) || !stored.iter().all(is_new) {
-            return Ok(false);
-        }
-        if !self.partition.has_shown_ids() && !samples::leave(self.crew.site, &self.name, questions).await? {
             return Ok(false);
         }
         let Some(own) = stored.into_iter().find(|one| one.subscription == self.log.subscription) else {

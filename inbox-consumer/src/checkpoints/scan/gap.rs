@@ -10,7 +10,7 @@ use inbox_core::operators::Anchor;
 use tokio::time::Instant;
 
 use crate::broker::Fetched;
-use crate::checkpoints::evidence::{notes, samples};
+use crate::checkpoints::evidence::notes;
 use crate::checkpoints::ledger::{LIVE, Ledger, Look, Reason, Track, is_finished, is_former_of, records_needed_since};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader, Site, anchors};
@@ -102,7 +102,7 @@ impl Gap<'_, '_> {
         let (lost, foreign) = self.without_record(excerpt.messages).await?;
         let verdict = match lost.first() {
             first if was_moved => first.map(|first| (first.receipt, Reason::Moved)),
-            Some(first) => self.excuse(first, &lost).await?.map(|reason| (first.receipt, reason)),
+            Some(first) => self.excuse(first).await?.map(|reason| (first.receipt, reason)),
             None => None,
         };
         if let Some((first, reason)) = verdict {
@@ -151,11 +151,8 @@ impl Gap<'_, '_> {
         Ok((missing.into_iter().map(|one| one.fetched).collect(), foreign))
     }
 
-    /// Returns what other than a loss may explain that the messages from the `first` on have no record.
-    async fn excuse(&mut self, first: &Fetched<u64>, all: &[Fetched<u64>]) -> Result<Option<Reason>, Failure> {
-        if samples::show_other_ids(self.site, &self.ledger.row().partition, all).await? {
-            return Ok(Some(Reason::OtherIds));
-        }
+    /// Returns what other than a loss may explain that a message has no record.
+    async fn excuse(&mut self, first: &Fetched<u64>) -> Result<Option<Reason>, Failure> {
         let (notes, since) = (self.round.notes.clone(), records_needed_since(self.ledger.row()));
         Ok(
             if !notes::records_are_whole(self.site, notes, self.look.now, since).await?

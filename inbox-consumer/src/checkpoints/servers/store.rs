@@ -86,18 +86,6 @@ impl Records {
         with_store_timeout(&self.inbox, self.inbox.store().commit(tx)).await
     }
 
-    /// The same for several pairs of records. Those of one pair are committed together.
-    pub(crate) async fn record_pairs(&self, pairs: &[[Delivery; 2]]) -> Result<()> {
-        for chunk in pairs.chunks((fitting(self.inbox.store(), CHUNK) / 2).max(1)) {
-            let mut sorted = chunk.concat();
-            sorted.sort_by_key(Delivery::id);
-            sorted.dedup_by_key(|one| one.id());
-            let (tx, _) = self.claim(&sorted).await?;
-            with_store_timeout(&self.inbox, self.inbox.store().commit(tx)).await?;
-        }
-        Ok(())
-    }
-
     fn rows(&self) -> Result<&dyn Checkpoints> {
         let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
         self.inbox.store().checkpoints().ok_or_else(unsupported)

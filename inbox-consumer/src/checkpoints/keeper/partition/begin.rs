@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::watch::Watch;
 use super::{LogTurn, Outcome, Partition, Rest, Visit};
-use crate::checkpoints::evidence::{has_other_id, recognize, samples};
+use crate::checkpoints::evidence::{has_other_id, recognize};
 use crate::checkpoints::keeper::start::{FormerLogs, first_anchor, first_checkpoint};
 use crate::checkpoints::keeper::turns::Reading;
 use crate::checkpoints::ledger::{Kind, Ledger, Recognition, Start, Track, needs_log_end};
@@ -34,10 +34,10 @@ impl<'s> Partition<'_, 's> {
             None => first_checkpoint(log, self.crew, round, look, sharding, self.has_had_checkpoint).await?,
         };
         // New deliveries need not wait for the log, which takes long with hundreds of partitions.
-        if visit.is_asked_as_plain_owner(log) && self.show_ids(visit, ledger.row()).await? {
+        if visit.is_asked_as_plain_owner(log) && !self.has_other_ids(ledger.row()).await {
             let start = self.start(visit, ledger.row()).await?;
             let mut quick = ledger.clone();
-            visit.anchor_first_delivery(log, &mut quick).await?;
+            visit.anchor_first_delivery(log, &mut quick).await;
             let track = quick.began(look, start);
             if quick.is_plain(look) && !track.was_released() && !visit.has_replays(log, quick.row()) {
                 return self.open(visit, quick, track, None).await;
@@ -47,20 +47,14 @@ impl<'s> Partition<'_, 's> {
         self.begin_in_log(visit, ledger, recognition).await
     }
 
-    /// Returns whether the next owner can tell the ids of this one, without which it would take its messages for lost.
-    /// A checkpoint without an anchor is about to get one.
-    async fn show_ids(&self, visit: &Visit<'_, 's>, row: &Checkpoint) -> Result<bool, Failure> {
-        let Some(anchor) = row.anchor else { return Ok(true) };
-        let compare = async {
-            let _turn = self.crew.turns.wait(Reading::Anchors).await;
-            has_other_id(self.log, &self.name, anchor).await
-        };
-        if let Ok(Some(has_other_id)) = timeout(TIME_FOR_IDS, compare).await {
-            return Ok(!has_other_id);
-        }
-        // The checkpoint stays until the log is recognized, so each gap with later deliveries has the first one too.
-        let first = visit.questions().get(..1).unwrap_or_default();
-        Ok(samples::leave(self.crew.site, &self.name, first).await?)
+    /// With other ids, no delivery may pass before the checkpoint shows them, or the next owner would take it for lost.
+    /// The first anchor whose message is found answers that for all partitions.
+    async fn has_other_ids(&self, row: &Checkpoint) -> bool {
+        let Some(anchor) = row.anchor else { return false };
+        let ask = || async { has_other_id(self.log, &self.name, anchor).await.ok_or(()) };
+        // The time includes the wait for other partitions, which ask one after another.
+        let answer = timeout(TIME_FOR_IDS, self.crew.has_other_ids.get_or_try_init(ask)).await;
+        matches!(answer, Ok(Ok(true)))
     }
 
     /// Begins a track after the log was asked for the checkpoint's anchors.
@@ -71,6 +65,7 @@ impl<'s> Partition<'_, 's> {
         recognition: Recognition,
     ) -> Result<Outcome, Failure> {
         let (Visit { round, look, .. }, log) = (visit, self.log);
+        let is_same_log = recognition == Recognition::Same;
         let mut former = FormerLogs::of(&log.subscription, round.stored(&self.name));
         let has_followed = former.follow_log(log, round, look, &mut ledger, recognition).await?;
         if !has_followed {
@@ -83,7 +78,10 @@ impl<'s> Partition<'_, 's> {
         let track = ledger.began(look, start);
         if ledger.row().anchor.is_none() && look.progress.floor <= ledger.row().next {
             ledger.anchored(first_anchor(log, ledger.row()).await?.as_slice());
-            visit.anchor_first_delivery(log, &mut ledger).await?;
+            // Otherwise, the round lacks the former log that was just found, and the delivery may be from that one.
+            if is_same_log {
+                visit.anchor_first_delivery(log, &mut ledger).await;
+            }
         }
         let outcome = self.open(visit, ledger, track, Some(Instant::now())).await?;
         if !matches!(outcome, Outcome::Contended(_)) {

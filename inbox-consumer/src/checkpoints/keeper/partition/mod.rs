@@ -116,20 +116,20 @@ impl Visit<'_, '_> {
     }
 
     /// Gives a checkpoint its [first anchor](needs_first_anchor) if deliveries wait, and it has no gap.
-    async fn anchor_first_delivery(&self, log: &Reader, ledger: &mut Ledger) -> Result<(), Failure> {
+    async fn anchor_first_delivery(&self, log: &Reader, ledger: &mut Ledger) {
         let row = ledger.row();
         let is_needed = needs_first_anchor(self.look.kind, row) && self.look.progress.floor <= row.next;
         let Some(first) = self.questions().first().filter(|_| is_needed) else {
-            return Ok(());
+            return;
         };
         // Otherwise, the delivery may be from a former log.
         let anchor = if FormerLogs::of(&log.subscription, self.round.stored(&row.partition)).is_empty() {
             Some(first.anchor)
         } else {
-            log.anchor_at(&row.partition, first.position()).await?
+            // A message that cannot be read must not hold up its partition.
+            log.anchor_at(&row.partition, first.position()).await.ok().flatten()
         };
         ledger.anchored(anchor.as_slice());
-        Ok(())
     }
 
     fn has_replays(&self, log: &Reader, row: &Checkpoint) -> bool {
@@ -190,11 +190,6 @@ impl<'c, 's> Partition<'c, 's> {
         let Crew { site, shards, .. } = self.crew;
         shards.ready(site, stored, &self.name, self.sharding).is_some()
             && (self.watch.is_some() || !shards.must_be_heard())
-    }
-
-    /// Returns whether the checkpoint's anchors are known to have the ids of this process.
-    pub(super) fn has_shown_ids(&self) -> bool {
-        (self.watch.as_ref()).is_some_and(|watch| watch.recognized_at.is_some() && watch.has_had_anchor)
     }
 
     /// Moves the checkpoint on. Call this as soon as the round has returned.
@@ -341,7 +336,7 @@ impl<'c, 's> Partition<'c, 's> {
         ledger.acked(look, &mut watch.track, round.noted_kept_since());
 
         if ledger.row().finished.is_empty() {
-            visit.anchor_first_delivery(self.log, &mut ledger).await?;
+            visit.anchor_first_delivery(self.log, &mut ledger).await;
         }
 
         let mut rest = Some(Rest::AtOnce);
