@@ -192,13 +192,7 @@ impl Puller {
         let connection = self.connection();
         let mut end = self.request(limits, &mut messages).await;
         if messages.is_empty() && matches!(end, End::Silent) && Box::pin(self.may_have_expired(connection)).await {
-            // A request that does not wait cannot expire, so only its silence shows an outage.
-            let at_once = Limits {
-                messages: 1,
-                bytes: 0,
-                wait: Duration::ZERO,
-            };
-            end = Box::pin(self.request(at_once, &mut messages)).await;
+            end = Box::pin(self.confirm_silence(&mut messages)).await;
         }
         if messages.is_empty() && matches!(end, End::Refused(_)) {
             // The next message is too large for the request, or the consumer's limits have changed.
@@ -321,6 +315,31 @@ impl Puller {
         self.info()
             .await
             .is_ok_and(|info| info.num_waiting == 0 && info.delivered.consumer_sequence == seen)
+    }
+
+    /// Sends a request that does not wait, and so cannot expire.
+    async fn confirm_silence(&self, messages: &mut Vec<Fetched<Receipt>>) -> End {
+        // The stream's server may have restarted, although our own connection is open.
+        self.end_check.note_failure();
+        let at_once = Limits {
+            messages: 1,
+            bytes: 0,
+            wait: Duration::ZERO,
+        };
+        match self.request(at_once, messages).await {
+            End::Silent if self.waits_for_acks().await => End::Complete,
+            end => end,
+        }
+    }
+
+    /// Returns whether `max_ack_pending` is reached, so that the server holds back even a request that does not wait.
+    /// Until a request has worked, a missing permission is the likelier cause.
+    async fn waits_for_acks(&self) -> bool {
+        let is_full = |info: Info| {
+            usize::try_from(info.config.max_ack_pending).is_ok_and(|most| most > 0 && info.num_ack_pending >= most)
+        };
+        let has_worked = self.worked_at.lock().is_some();
+        has_worked && self.info().await.is_ok_and(is_full)
     }
 
     /// Returns whether a silent request on this connection may only have expired. [`has_expired`](Self::has_expired)

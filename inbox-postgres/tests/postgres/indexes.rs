@@ -1,7 +1,9 @@
 //! Indexes that are rebuilt, added, changed or dropped.
 
+use std::time::Duration;
+
 use inbox_consumer::Consumer;
-use inbox_core::{ErrorKind, Inbox, Outcome, Severity};
+use inbox_core::{ErrorKind, Inbox, Key, Outcome, Pending, Severity};
 use inbox_test_support::eventually;
 use sqlx::raw_sql;
 
@@ -27,13 +29,16 @@ async fn check_names_damaged_indexes_and_prints_their_repair() {
     let partial = "DROP INDEX inbox_events_due, inbox_events_order, inbox_events_ready, inbox_events_queued, \
                    inbox_events_running";
     let without_collation = "(consumer_group, state, available_at) WHERE NOT is_behind";
-    let invalid = "UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'inbox_events_list'::regclass";
+    let invalidate = |index: &str| {
+        format!("UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'inbox_events_{index}'::regclass")
+    };
     for (damage, expected) in [
         (partial.into(), &["due", "ready", "queued", "running"][..]),
         (replace("ready", without_collation), &["ready"]),
         (replace("queued", by_key), &["queued"]),
         (replace("running", by_key), &["running"]),
-        (invalid.into(), &["list"]),
+        (invalidate("list"), &["list"]),
+        (invalidate("running"), &["running"]),
     ] {
         database.run(&damage).await;
         let health = inbox.check().await.unwrap();
@@ -154,6 +159,22 @@ async fn race_for_an_id_during_a_reindex_is_a_conflict() {
     );
     assert_eq!(database.counts().await, (3, 3));
     assert_eq!(server.log().matches("violates unique constraint").count(), 3);
+}
+
+#[tokio::test]
+async fn unique_violation_of_a_lease_is_a_conflict() {
+    let database = Database::new(2).await;
+    let inbox = database.inbox().await;
+    database
+        .run("CREATE UNIQUE INDEX ON inbox_pending (consumer_group)")
+        .await;
+    let acquire = async |name: &str| {
+        let key = Key::new(inbox.group().clone(), id(name));
+        let acquired = inbox.store().acquire(&key, Duration::from_secs(60)).await;
+        acquired.err().map(|error| error.kind())
+    };
+    assert_eq!(acquire("a").await, None);
+    assert_eq!(acquire("b").await, Some(ErrorKind::Conflict));
 }
 
 #[tokio::test]

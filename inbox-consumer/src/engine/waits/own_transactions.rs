@@ -62,7 +62,7 @@ impl LockTimeouts {
                 job,
                 ?waited,
                 error = error.details(),
-                "transactions keep reaching their lock timeout, and each holds up a worker; trying again"
+                "transactions keep reaching their lock timeout, or that of the pool, and each holds up a worker; trying again"
             );
         }
     }

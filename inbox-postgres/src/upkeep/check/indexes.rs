@@ -19,8 +19,9 @@ pub(super) fn report_indexes(names: &Names, catalog: &mut Row, health: &mut Heal
             names.pending
         ));
     } else if !unusable.is_empty() {
+        let schema: String = catalog.take(catalog_row::SCHEMA_OF_INDEXES)?;
         let listed: Vec<String> = unusable.iter().map(|index| names.index(index.suffix())).collect();
-        let repairs: Vec<String> = unusable.iter().map(|index| index.repair(names)).collect();
+        let repairs: Vec<String> = unusable.iter().map(|index| index.repair(names, &schema)).collect();
         health.warning(
             format!(
                 "indexes of {} are missing or changed, so consumers slow down as it grows: {}",

@@ -48,10 +48,11 @@ impl Index {
         format!("CREATE INDEX IF NOT EXISTS {name} ON {pending}{definition};")
     }
 
-    /// Returns statements on one line that replace whatever index has its name.
-    pub(crate) fn repair(self, names: &Names) -> String {
+    /// Returns statements on one line that replace whatever index has its name in the table's quoted `schema`.
+    /// Without that, they could drop the index of another inbox on the `search_path`.
+    pub(crate) fn repair(self, names: &Names, schema: &str) -> String {
         let create = self.create(names).replace("\n    ", " ");
-        format!("DROP INDEX IF EXISTS {}; {create}", names.other_table(self.suffix()))
+        format!("DROP INDEX IF EXISTS {schema}.{}; {create}", names.index(self.suffix()))
     }
 
     /// Returns a word of its condition. Each server spells the whole in its own way, and `due` had none in early releases.
