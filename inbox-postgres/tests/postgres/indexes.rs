@@ -170,7 +170,7 @@ async fn unique_violation_of_a_lease_is_a_conflict() {
         .await;
     let acquire = async |name: &str| {
         let key = Key::new(inbox.group().clone(), id(name));
-        let acquired = inbox.store().acquire(&key, Duration::from_secs(60)).await;
+        let acquired = inbox.store().acquire(&key, Duration::from_mins(1)).await;
         acquired.err().map(|error| error.kind())
     };
     assert_eq!(acquire("a").await, None);
