@@ -263,7 +263,12 @@ impl<'c, 's> Partition<'c, 's> {
         let is_awaited = (visit.id_change.zip(stored)).is_some_and(|(change, row)| change.awaits(row, crew.process));
         match sharding {
             Some(sharding) if is_unprotected || is_orphaned || is_awaited => self.begin(&visit, sharding).await,
-            _ if progress.is_over || self.displaced.is_some() => Ok(Outcome::Over),
+            _ if progress.is_over => Ok(Outcome::Over),
+            _ if self.displaced.is_some() => {
+                // This process may be the true owner. A closed lane would let another partition use up the prefetch.
+                crew.post.lanes.lock().guard(&self.name);
+                Ok(Outcome::Over)
+            }
             Some(sharding) => self.begin(&visit, sharding).await,
             None => {
                 let others: Vec<_> = round.partitions().cloned().collect();
