@@ -216,6 +216,12 @@ pub trait Connection: Send {
     }
 }
 
+/// The code alone also stands for statements that the server never supports.
+#[allow(dead_code, reason = "not every driver reports routines")]
+fn means_stale_statement(code: &str, routine: Option<&str>) -> bool {
+    code == "0A000" && routine == Some("RevalidateCachedQuery")
+}
+
 /// A transaction that the application began through its driver. The inbox can claim messages in it.
 ///
 /// Never implement this trait for a plain connection. Its claims would be committed before the messages are processed,

@@ -10,8 +10,7 @@ use deadpool_postgres::tokio_postgres::{self, Client, Error, SimpleQueryMessage,
 use deadpool_postgres::{ClientWrapper, Object, PoolError, StatementCache};
 use inbox_core::{BoxError, ErrorKind};
 
-use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value};
-use crate::error::code::means_stale_statement;
+use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, Value, means_stale_statement};
 
 /// A client with an open transaction.
 ///

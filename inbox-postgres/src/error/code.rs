@@ -63,12 +63,6 @@ pub(super) fn kind(code: &str) -> ErrorKind {
     }
 }
 
-/// The code alone also stands for statements that the server never supports.
-#[allow(dead_code, reason = "not every driver reports routines")]
-pub(crate) fn means_stale_statement(code: &str, routine: Option<&str>) -> bool {
-    code == FEATURE_NOT_SUPPORTED && routine == Some("RevalidateCachedQuery")
-}
-
 pub(super) fn is_session_timeout(code: &str) -> bool {
     [IDLE_TRANSACTION_TIMEOUT, TRANSACTION_TIMEOUT, IDLE_SESSION_TIMEOUT].contains(&code)
 }

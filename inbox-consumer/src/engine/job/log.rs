@@ -3,8 +3,22 @@
 //! The message's span has the level `info`, so a log with the level `warn` leaves its fields out. With a higher level, every
 //! message would pay for the span. So these events name the message themselves.
 
+use std::time::Duration;
+
 use inbox_core::ConsumerGroup;
 use tracing::Span;
+
+/// A message gets its first warning when it has waited this much longer than it should.
+pub(crate) const NOTABLE: Duration = Duration::from_secs(10);
+
+/// The time between two warnings of one message. Thousands of messages can wait for the same lock.
+const REPETITION: Duration = Duration::from_secs(120);
+
+/// Returns how many warnings a wait of this length gets.
+pub(crate) fn warnings_within(wait: Duration) -> u64 {
+    let since_first = wait.checked_sub(NOTABLE);
+    since_first.map_or(0, |time| 1 + time.as_secs() / REPETITION.as_secs())
+}
 
 /// Like `tracing::event`, for a job.
 macro_rules! event {

@@ -3,6 +3,7 @@
 pub(crate) mod commits;
 mod leases;
 pub(crate) mod limiter;
+mod lock_timeouts;
 pub(crate) mod reused_ids;
 mod shared_looks;
 mod take_limit;
@@ -16,6 +17,7 @@ use inbox_core::{Error, ErrorKind, Inbox, PendingMessage, Result, Transactions};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use self::lock_timeouts::LockTimeouts;
 use self::reused_ids::ReusedIds;
 use self::shared_looks::SharedLooks;
 use self::take_limit::TakeLimit;
@@ -30,7 +32,6 @@ use crate::engine::parts::leases::Leases;
 use crate::engine::parts::limiter::Limiter;
 use crate::engine::status::LiveStatus;
 use crate::engine::store::AnyInbox;
-use crate::engine::waits::own_transactions::LockTimeouts;
 
 pub(crate) struct Parts {
     pub(crate) options: Options,

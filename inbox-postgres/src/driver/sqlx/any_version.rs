@@ -9,8 +9,7 @@ use super::{
     PgPool, PgRow, PoolConnection, Postgres, SqlxConnection as _, SqlxQuery, SqlxRow as _, SqlxTransaction,
     TypeInfo as _, queue_rollback, raw_sql, trusted,
 };
-use crate::driver::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Value};
-use crate::error::code::means_stale_statement;
+use crate::driver::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Value, means_stale_statement};
 
 const LARGE_QUERY_BYTES: usize = 256 << 10;
 
