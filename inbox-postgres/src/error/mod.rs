@@ -108,7 +108,7 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
     Error::new(kind, message).with_source(error)
 }
 
-/// Converts the error of the insert of a claim or a lease. During a `REINDEX`, the primary key can reject the loser of a race.
+/// Converts the error of a claim's insert. During a `REINDEX`, the primary key can reject the loser of a race.
 pub(crate) fn of_claim<C: Connection>(error: BoxError) -> Error {
     let (_, code, text) = parts::<C>(&error);
     if code != code::UNIQUE_VIOLATION {

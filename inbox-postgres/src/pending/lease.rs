@@ -11,8 +11,7 @@ use super::PendingTable;
 use super::row::{attempt, text};
 use super::sql::signatures::acquired_row;
 use crate::connection::{ticks, time, values};
-use crate::driver::{Connection, Pool, Row};
-use crate::error;
+use crate::driver::{Pool, Row};
 use crate::transaction::PostgresTx;
 
 impl<P: Pool> PendingTable<'_, P> {
@@ -20,8 +19,7 @@ impl<P: Pool> PendingTable<'_, P> {
         let mut tx = self.db.begin_read_committed().await?;
         self.db.remember_session(&mut tx).await?;
         let acquire = self.on_message(&self.sql.messages.acquire, key);
-        let leased = tx.conn().query(acquire.bind(duration_to_micros(lease))).await;
-        let leased = tx.close_if_broken(leased.map_err(error::of_claim::<P::Connection>))?;
+        let leased = tx.rows(acquire.bind(duration_to_micros(lease))).await?;
         // This needs a separate statement, to see records that were committed while the first one waited.
         let find = self.records.by_ids(key.group(), vec![key.id().as_uuid()]);
         if let Some(found) = self.records.find_durable(tx.conn(), find).await?.pop() {

@@ -1,9 +1,7 @@
 //! Indexes that are rebuilt, added, changed or dropped.
 
-use std::time::Duration;
-
 use inbox_consumer::Consumer;
-use inbox_core::{ErrorKind, Inbox, Key, Outcome, Pending, Severity};
+use inbox_core::{ErrorKind, Inbox, Outcome, Severity};
 use inbox_test_support::eventually;
 use sqlx::raw_sql;
 
@@ -159,22 +157,6 @@ async fn race_for_an_id_during_a_reindex_is_a_conflict() {
     );
     assert_eq!(database.counts().await, (3, 3));
     assert_eq!(server.log().matches("violates unique constraint").count(), 3);
-}
-
-#[tokio::test]
-async fn unique_violation_of_a_lease_is_a_conflict() {
-    let database = Database::new(2).await;
-    let inbox = database.inbox().await;
-    database
-        .run("CREATE UNIQUE INDEX ON inbox_pending (consumer_group)")
-        .await;
-    let acquire = async |name: &str| {
-        let key = Key::new(inbox.group().clone(), id(name));
-        let acquired = inbox.store().acquire(&key, Duration::from_mins(1)).await;
-        acquired.err().map(|error| error.kind())
-    };
-    assert_eq!(acquire("a").await, None);
-    assert_eq!(acquire("b").await, Some(ErrorKind::Conflict));
 }
 
 #[tokio::test]
