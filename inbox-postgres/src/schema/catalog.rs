@@ -66,9 +66,18 @@ pub(crate) fn schema_of(table: &str) -> String {
 }
 
 pub(crate) fn has_running_index(names: &Names) -> String {
+    any_running_index(names, "indisvalid")
+}
+
+/// Returns a condition that is true if there is not even an invalid one, which `setup` would leave in place.
+pub(crate) fn lacks_running_index(names: &Names) -> String {
+    format!("NOT {}", any_running_index(names, "true"))
+}
+
+fn any_running_index(names: &Names, condition: &str) -> String {
     format!(
         "EXISTS (SELECT FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid
-                 WHERE indrelid = {} AND indisvalid AND relname = {})",
+                 WHERE indrelid = {} AND {condition} AND relname = {})",
         regclass(&names.pending),
         literal(&format!("{}_running", names.base))
     )

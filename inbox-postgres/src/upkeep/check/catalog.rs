@@ -5,12 +5,12 @@ use inbox_core::{Error, ErrorKind, Result};
 use super::connection_limits::LIMITS;
 use crate::connection::columns;
 use crate::driver::{Pool, Row};
-use crate::schema::catalog::schema_version;
+use crate::schema::catalog::{lacks_running_index, schema_version};
 use crate::schema::regclass;
 use crate::transaction::replicas::lacks_standbys;
 use crate::transaction::{COPY_SESSION, HAS_STANDBYS, PostgresTx};
 use crate::upkeep::Maintenance;
-use crate::upkeep::sql::indexes::{Index, unusable_indexes};
+use crate::upkeep::sql::indexes::unusable_indexes;
 
 columns! { catalog_row {
     SESSION, VERSION, UNLOGGED, WITH_HIDDEN_ROWS, UNINTENDED_WRITERS, MAY_PURGE,
@@ -23,7 +23,6 @@ impl<P: Pool> Maintenance<'_, P> {
     pub(crate) async fn read_catalog(&self, tx: &mut PostgresTx<P>, conditions: &[&str]) -> Result<Row> {
         let sql = self.state;
         let pending = regclass(&self.db.names.pending);
-        let running_index = regclass(&self.db.names.other_table(Index::Running.suffix()));
         let mut columns = vec![
             format!("({COPY_SESSION})"),
             format!("({})", schema_version(&self.db.names)),
@@ -34,10 +33,7 @@ impl<P: Pool> Maintenance<'_, P> {
             whether(&format!("EXISTS ({LIMITS})")),
             whether(&format!("{HAS_STANDBYS} > 0")),
             whether(&lacks_standbys()),
-            whether(&format!(
-                "{} AND {running_index} IS NULL",
-                sql.setup.index_running.is_needed
-            )),
+            whether(&lacks_running_index(&self.db.names)),
             list_of(&unusable_indexes(&self.db.names)),
             format!("(SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = {pending})"),
         ];
