@@ -143,8 +143,8 @@ fn is_not_send() {
 
 #[cfg(mistakes)]
 fn is_not_send_with_its_shape() {
-    let _ = routes().on::<_, [(); 0]>("a", holds_rc); // has type `Rc<String>` which is not `Send`
-    let _ = routes().on_step::<_, [(); 0]>("a", step_holds_rc); // has type `Rc<String>` which is not `Send`
+    let _ = routes().on::<_, [(); 0]>("a", holds_rc); // has type `Rc<
+    let _ = routes().on_step::<_, [(); 0]>("a", step_holds_rc); // has type `Rc<
     let _ = Routes::new(Mutex::new(0)).on::<_, [(); 1]>("a", holds_guard); // MutexGuard
 }
 
