@@ -27,6 +27,12 @@ pub(crate) const WAS_INTERRUPTED: &str = "an attempt was interrupted, perhaps by
 /// The error of a message that the store has taken over because of its many deliveries.
 pub(crate) const IS_SUSPECT: &str = "the broker has delivered it several times, so it may crash its process";
 
+/// The error of a dead letter without an id has this text, since version 0.1.4.
+pub(crate) const NO_LINK_TO_A_COPY: &str = "nothing links this message to a copy";
+
+/// The error of such a message has this text instead if its retry has failed with a late id.
+pub(crate) const HAD_NO_ID: &str = "it was stored without an id. ";
+
 /// The error of a message without an id has this text once a retry has found a record of its late id. Later retries run
 /// it.
 pub(crate) const MAY_BE_A_COPY: &str = "it may be a copy of a message that has a record. ";
@@ -99,6 +105,8 @@ mod tests {
                 IS_SUSPECT,
                 "the broker has delivered it several times, so it may crash its process",
             ),
+            (NO_LINK_TO_A_COPY, "nothing links this message to a copy"),
+            (HAD_NO_ID, "it was stored without an id. "),
             (MAY_BE_A_COPY, "it may be a copy of a message that has a record. "),
             (FOLLOW_UP_ORIGIN, "follow-up of "),
             (&mails.scope(), r#"the route "mails.*""#),

@@ -186,6 +186,31 @@ async fn retry_is_no_copy_of_itself_after_a_switch_to_ordered_ids() {
     assert_eq!(setup.store().effects(), ["17"]);
 }
 
+/// The consumers of two streams can share a group, and each of them takes the stored messages of both.
+#[tokio::test(start_paused = true)]
+async fn retry_with_a_hashed_id_claims_no_id_of_another_source() {
+    let by_payload = IdSource::from_fn(|message: &Message| MessageId::from_bytes(&message.payload));
+    for source in [by_payload, IdSource::position()] {
+        let mut setup = Setup::new();
+        deploy(&mut setup, source);
+        publish(&setup, "17", "order 17");
+        publish(&setup, "18", "order 18");
+        setup.consumer().run(reject).await.unwrap();
+
+        deploy(&mut setup, IdSource::header("Event-Id"));
+        publish(&setup, "17", "payment 17");
+        setup.consumer().run(handle).await.unwrap();
+        retry_all(&setup).await;
+        setup.consumer().run(handle).await.unwrap();
+        publish(&setup, "18", "payment 18");
+        setup.consumer().run(handle).await.unwrap();
+
+        let mut effects = setup.store().effects();
+        effects.sort();
+        assert_eq!(effects, ["order 17", "order 18", "payment 17", "payment 18"]);
+    }
+}
+
 /// The batch commits the record of the redelivery's new id, although that message has not run.
 #[tokio::test(start_paused = true)]
 async fn dead_letter_whose_redelivery_was_batched_with_a_new_message_is_not_lost() {
@@ -203,7 +228,8 @@ async fn dead_letter_whose_redelivery_was_batched_with_a_new_message_is_not_lost
             .unwrap()
             .is_new()
     );
-    let dead = PendingMessage::new(group.clone(), delivery.message, PendingState::Dead);
+    let mut dead = PendingMessage::new(group.clone(), delivery.message, PendingState::Dead);
+    dead.error = delivery.invalid.unwrap().stored_text();
     assert!(store.park(&mut tx, &dead, Duration::ZERO).await.unwrap());
     store.commit(tx).await.unwrap();
     setup.broker.nack(&delivery.receipt, Duration::ZERO).await.unwrap();

@@ -5,12 +5,12 @@
 //! further retry runs it.
 
 use inbox_core::store::internal::{cut_error, cut_text};
-use inbox_core::{Delivery, Error, Message, PendingMessage};
+use inbox_core::{Delivery, Error, PendingMessage};
 
 use crate::broker::Fetched;
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::Comparison;
-use crate::stored_texts::MAY_BE_A_COPY;
+use crate::stored_texts::{HAD_NO_ID, MAY_BE_A_COPY, NO_LINK_TO_A_COPY};
 
 pub(crate) struct LateId {
     /// During a switch to ordered ids, it has two forms.
@@ -44,10 +44,17 @@ impl LateId {
     }
 }
 
-/// Returns whether a broker's message is stored under a hash, without a text from its producer. Its error would show a
-/// missing id only until its next failure or wait. Ids from a function can look the same.
-pub(crate) fn lacks_id(stored: &Message) -> bool {
-    !looks_enqueued(stored) && stored.id.as_uuid().get_version_num() == 5 && stored.original_id == stored.id.to_string()
+/// Returns whether a broker's message was stored because it had no id.
+///
+/// Only its error shows that, because ids from a position or a function are hashes too. Such a message may be from
+/// another stream of the group, and its late id would then be that of an unrelated message, which would be skipped.
+pub(crate) fn lacks_id(taken: &PendingMessage) -> bool {
+    let message = &taken.message;
+    let marks = [NO_LINK_TO_A_COPY, HAD_NO_ID, MAY_BE_A_COPY];
+    marks.into_iter().any(|mark| taken.error.contains(mark))
+        && !looks_enqueued(message)
+        && message.id.as_uuid().get_version_num() == 5
+        && message.original_id == message.id.to_string()
 }
 
 /// Returns whether an operator has retried a message although its dead letter has called it a likely copy.
@@ -55,11 +62,15 @@ pub(crate) fn is_accepted_copy(taken: &PendingMessage) -> bool {
     taken.error.contains(MAY_BE_A_COPY)
 }
 
-/// Returns the next error to store for a message, which must not undo that decision.
-pub(crate) fn next_error(taken: &PendingMessage, error: &Error) -> String {
+/// Returns the next error to store for a message, which must not undo that decision, or hide that it needs its late id.
+pub(crate) fn next_error(taken: &PendingMessage, late_id: Option<&LateId>, error: &Error) -> String {
     let text = error.stored_text();
-    if is_accepted_copy(taken) {
-        return cut_error(&format!("{MAY_BE_A_COPY}{text}")).into_owned();
-    }
-    text
+    let mark = if is_accepted_copy(taken) {
+        MAY_BE_A_COPY
+    } else if late_id.is_some() && !text.contains(MAY_BE_A_COPY) {
+        HAD_NO_ID
+    } else {
+        return text;
+    };
+    cut_error(&format!("{mark}{text}")).into_owned()
 }

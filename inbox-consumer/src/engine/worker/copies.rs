@@ -11,7 +11,7 @@ use crate::engine::parts::{Parts, Shard};
 
 /// Gives a message that was just taken its late id, if it has to claim one.
 pub(crate) fn find_late_id(parts: &Parts, job: &mut Job) {
-    if !lacks_id(job.message()) {
+    if !lacks_id(&job.pending) {
         return;
     }
     if is_accepted_copy(&job.pending) {
