@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, Route, Routes};
-use inbox_core::{BoxError, Inbox, NewMessage, Transactions};
+use inbox_core::{BoxError, Inbox, NewMessage, Pending, Transactions, for_consumers};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
@@ -117,12 +117,32 @@ async fn ten_replicas_need_few_takes_per_message() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wakeup_from_the_store_is_worth_one_take() {
+async fn lost_race_costs_one_take_and_a_few_early_polls() {
     let fleet = Fleet::start(1, HOUR).await;
     fleet.takes();
     fleet.notify().await;
-    sleep(10 * BOUND).await;
+    sleep(200 * MILLISECOND).await;
     assert_eq!(fleet.takes(), 1);
+    sleep(10 * BOUND).await;
+    assert_eq!(fleet.takes(), 2);
+}
+
+/// The winner may not know the message's type, or be a relay without its broker.
+#[tokio::test(start_paused = true)]
+async fn loser_finds_a_message_that_the_winner_returns_without_a_wakeup() {
+    for (delay, found_within) in [(20 * MILLISECOND, BOUND), (2 * BOUND, 4 * BOUND)] {
+        let fleet = Fleet::start(1, HOUR).await;
+        let winner = Inbox::new(fleet.store.clone(), "billing").unwrap();
+        enqueue_elsewhere(&fleet.store, "returned").await;
+        let taken = fleet.store.take(winner.group(), 1, HOUR).await.unwrap();
+        fleet.notify().await;
+
+        let leases = [taken[0].message.lease()];
+        let postponed = for_consumers::postpone(&winner, &leases, "no route matches", delay).await;
+        assert_eq!(postponed.unwrap(), 1);
+        sleep(found_within).await;
+        assert_eq!(fleet.starts(), [0], "{delay:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

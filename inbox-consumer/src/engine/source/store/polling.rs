@@ -63,6 +63,8 @@ pub(super) struct Polling {
     /// The take that the last wake-up from this process has asked for.
     woken_for: Option<Instant>,
     last_wakeup: Option<Instant>,
+    /// When the answer to a notification has last found nothing.
+    last_loss: Option<Instant>,
     /// When a poll has last found messages, and how long after the find before it.
     last_find: Option<(Instant, Duration)>,
     races: Races,
@@ -78,6 +80,7 @@ impl Polling {
             shifted: None,
             woken_for: None,
             last_wakeup: None,
+            last_loss: None,
             last_find: None,
             races: Races::default(),
         }
@@ -125,8 +128,12 @@ impl Polling {
 
     /// Notes the answer to a take.
     pub(super) fn answered(&mut self, cause: Cause, found: Found, now: Instant) {
-        if cause == Cause::Poll && !matches!(found, Found::Nothing | Found::NothingForOtherKeys) {
+        let is_empty = matches!(found, Found::Nothing | Found::NothingForOtherKeys);
+        if cause == Cause::Poll && !is_empty {
             self.last_find = Some((now, self.last_find.map_or(YEAR, |(last, _)| now - last)));
+        }
+        if is_empty && self.races.is_racing() {
+            self.last_loss = Some(now);
         }
         self.shifted.take_if(|time| *time <= now);
         self.next = match (found, self.next) {
@@ -197,10 +204,14 @@ impl Polling {
 
     /// Returns the pause after the store had nothing. It is short after a wake-up from this process, because the commit
     /// may still follow, and while messages keep arriving without any wake-up.
+    ///
+    /// After a lost race, it grows from [`LONGEST_PAUSE`], because the winner may return the message without a wake-up.
+    /// While notifications keep coming, their answers replace these polls.
     fn pause(&self, now: Instant) -> Duration {
         let after_wakeup = self.last_wakeup.map(|wakeup| 3 * (now - wakeup));
         let after_find = self.last_find.map(|(last, gap)| gap.max(now - last) / POLLS_PER_FIND);
-        let shortest = after_wakeup.into_iter().chain(after_find).min();
+        let after_loss = self.last_loss.map(|loss| (3 * (now - loss)).max(LONGEST_PAUSE));
+        let shortest = after_wakeup.into_iter().chain(after_find).chain(after_loss).min();
         shortest.map_or(self.interval, |pause| pause.max(SHORTEST_PAUSE).min(self.interval))
     }
 }
