@@ -34,7 +34,10 @@ const WAIT: Duration = Duration::from_millis(20);
 /// The pause after a round. It doubles with each failure.
 const PAUSE: Duration = Duration::from_millis(40);
 
-/// The pause after a round that follows two pauses' time without any. So rounds remain a [`PAUSE`] apart on average.
+/// The pause after a round for a single enqueue. Its producer may wait for that message before it enqueues the next.
+const SHORT_PAUSE: Duration = Duration::from_millis(20);
+
+/// The pause after a round that follows two pauses' time without any.
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 
 /// The longest time between two looks at an open transaction, or at whether the task is still needed.
@@ -102,10 +105,9 @@ impl Task {
             self.open.retain(|_, since| since.elapsed() < LIFETIME);
             let new = self.receive(first);
             if !self.open.is_empty() {
-                let ends_idle_time = !new.is_empty() && last_round.elapsed() >= 2 * PAUSE;
+                let idle_time = last_round.elapsed();
                 pause = match self.round(&new).await {
-                    Ok(()) if ends_idle_time => FIRST_PAUSE,
-                    Ok(()) => PAUSE,
+                    Ok(()) => pause_after(new.len(), idle_time),
                     Err(error) => {
                         log(&error);
                         (2 * pause.max(PAUSE)).min(LIFETIME / 4)
@@ -199,6 +201,15 @@ impl Task {
     }
 }
 
+/// Returns the pause after a round for this many new enqueues, which has begun `idle_time` after the round before it.
+fn pause_after(new: usize, idle_time: Duration) -> Duration {
+    match new {
+        1.. if idle_time >= 2 * PAUSE => FIRST_PAUSE,
+        1 => SHORT_PAUSE,
+        _ => PAUSE,
+    }
+}
+
 /// Returns a statement with a semicolon for each distinct topic.
 fn notify(topics: impl Iterator<Item = Topic>) -> String {
     let mut statements = String::new();
@@ -214,5 +225,26 @@ fn log(error: &Error) {
         tracing::debug!(%error, "{PROBLEM}");
     } else {
         tracing::warn!(%error, "{PROBLEM}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Counts the rounds of one second, if each of them finds this many new enqueues.
+    fn rounds_per_second(new: usize) -> u32 {
+        let (mut time, mut pause, mut rounds) = (Duration::ZERO, Duration::ZERO, 0);
+        while time < Duration::from_secs(1) {
+            pause = pause_after(new, pause);
+            time += pause;
+            rounds += 1;
+        }
+        rounds
+    }
+
+    #[test]
+    fn chain_of_jobs_gets_more_wakeups_than_a_busy_producer_or_an_open_transaction() {
+        assert_eq!([1, 2, 500, 0].map(rounds_per_second), [50, 25, 25, 25]);
     }
 }
