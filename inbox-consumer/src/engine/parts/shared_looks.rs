@@ -3,7 +3,9 @@
 //! On PostgreSQL, a look costs nearly as much as a message's own transaction, however few ids it has. So one look runs at a
 //! time, and the next has the ids of all workers that have come meanwhile.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_core::{MessageId, Result};
@@ -14,8 +16,11 @@ use tokio::time::timeout;
 /// A worker with more ids would lose more by waiting than it saves.
 const MOST_SHARED_IDS: usize = 16;
 
-/// A look waits this long for the previous one, whose connection may be silent.
+/// A look keeps its turn for this long, because its connection may be silent, or refused by the server.
 const PATIENCE: Duration = Duration::from_millis(50);
+
+/// After this time, a worker no longer waits for the query of another, and sends its own.
+const LONGEST_SHARED_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(crate) struct SharedLooks {
@@ -35,7 +40,7 @@ impl SharedLooks {
     pub(crate) async fn find<F>(
         &self,
         mut ids: Vec<MessageId>,
-        query: impl FnOnce(Vec<MessageId>) -> F,
+        query: impl Fn(Vec<MessageId>) -> F,
     ) -> Result<Vec<MessageId>>
     where
         F: Future<Output = Result<Vec<MessageId>>>,
@@ -44,11 +49,28 @@ impl SharedLooks {
             return query(ids).await;
         }
         let look = self.join(&ids);
+        let is_sender = AtomicBool::new(false);
         let run = || async {
-            let _turn = timeout(PATIENCE, self.turn.lock()).await;
-            query(self.close(&look)).await
+            is_sender.store(true, Ordering::Relaxed);
+            let turn = self.turn.lock().await;
+            let mut answer = pin!(query(self.close(&look)));
+            if let Ok(found) = timeout(PATIENCE, &mut answer).await {
+                return found;
+            }
+            drop(turn);
+            answer.await
         };
-        let found = look.found.get_or_init(run).await.clone()?;
+        let found = {
+            let mut shared = pin!(look.found.get_or_init(run));
+            match timeout(LONGEST_SHARED_WAIT, &mut shared).await {
+                Ok(found) => Some(found),
+                Err(_) if is_sender.load(Ordering::Relaxed) => Some(shared.await),
+                Err(_) => None,
+            }
+        };
+        let Some(found) = found.cloned().transpose()? else {
+            return query(ids).await;
+        };
         ids.retain(|id| found.contains(id));
         Ok(ids)
     }
@@ -137,6 +159,43 @@ mod tests {
         let silent = timeout(10 * PATIENCE, store.looks.find(vec![id("a")], |_| pending()));
         let (silent, next) = join!(silent, timeout(2 * PATIENCE, store.has_record("b")));
         assert!(silent.is_err() && next.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_look_delays_only_the_first_of_the_later_ones() {
+        let store = Store::default();
+        let silent = timeout(100 * PATIENCE, store.looks.find(vec![id("a")], |_| pending()));
+        let later = async {
+            store.has_record("b").await.unwrap();
+            timeout(2 * ROUND_TRIP, store.has_record("c")).await
+        };
+        let (silent, later) = join!(silent, later);
+        assert!(silent.is_err() && later.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_look_keeps_only_the_worker_that_has_sent_it() {
+        let store = Store::default();
+        store.records.lock().push(id("c"));
+        let silent = store.looks.find(vec![id("b")], |_| pending());
+        let (_, silent, other) = join!(
+            store.has_record("a"),
+            timeout(10 * LONGEST_SHARED_WAIT, silent),
+            timeout(2 * LONGEST_SHARED_WAIT, store.has_record("c")),
+        );
+        assert!(silent.is_err() && other.unwrap().unwrap());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_query_is_not_sent_again() {
+        let store = Store::default();
+        let slow = |ids| async {
+            let found = store.query(ids).await;
+            sleep(2 * LONGEST_SHARED_WAIT).await;
+            found
+        };
+        assert!(store.looks.find(vec![id("a")], slow).await.unwrap().is_empty());
+        assert_eq!(*store.sizes_of_queries.lock(), [1]);
     }
 
     #[tokio::test(start_paused = true)]
