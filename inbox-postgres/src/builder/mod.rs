@@ -162,7 +162,8 @@ impl<P> Builder<P> {
     /// this off if they reset what a handler has set for the session, such as a tenant's role or `search_path`.
     ///
     /// A commit returns the connection after 16 transactions or 100 ms, if the pool has no free one, and if no message
-    /// is ready. The option acts only with sqlx, and not with strict transactions, synchronous standbys, shards or steps.
+    /// is ready. The option acts only with sqlx, and not with strict transactions, synchronous standbys, shards, steps
+    /// or `compare_payloads`.
     pub const fn chained_transactions(mut self, are_chained: bool) -> Self {
         self.chains_transactions = Some(are_chained);
         self

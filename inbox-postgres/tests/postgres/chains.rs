@@ -241,6 +241,18 @@ async fn consumer_on_a_pool_of_one_never_chains() {
     assert!(!has_seen_chain(&proxy));
 }
 
+/// Behind a pooler, its look could wait for the connection that its own next transaction holds.
+#[tokio::test]
+async fn consumer_that_compares_payloads_never_chains() {
+    let (database, proxy, inbox) = behind_proxy(6).await;
+    let broker = broker(MESSAGES.try_into().unwrap());
+    let consumer = Consumer::new(broker.clone(), inbox).compare_payloads();
+    let consumer = consumer.run(async |tx, message| write_effect(tx, &message.original_id).await);
+    run_during(consumer, finished(&broker, &database)).await;
+    assert_eq!(database.counts().await, (MESSAGES, MESSAGES));
+    assert!(!has_seen_chain(&proxy));
+}
+
 #[tokio::test]
 async fn consumer_chains_beside_an_http_server_on_its_pool() {
     let (database, proxy, inbox) = behind_proxy(4).await;

@@ -20,8 +20,6 @@ use crate::engine::store::{AnyInbox, AnyTx};
 pub(crate) struct NextTransactions {
     /// It has room for any route. It is `None` if each worker must begin its own transaction.
     idle_limit: Option<Duration>,
-    /// An early transaction could take the last connection from a worker that needs one for a look first.
-    may_begin_early: bool,
     is_wanted: AtomicBool,
     /// Whether the store has ever chained a transaction.
     store_chains: AtomicBool,
@@ -32,15 +30,16 @@ pub(crate) struct NextTransactions {
 impl NextTransactions {
     pub(super) fn new(shards: &[&AnyInbox], options: &Options) -> Self {
         // With shards, it is unknown whose transaction is next. With a step, the transaction would wait for it.
+        // A look would need another connection beside it, and a pooler may have none left.
+        let is_used_at_once = options.step == StepMode::None && !options.looks_before_claims();
         let idle_limit = match shards {
-            [only] if options.step == StepMode::None && only.store().can_begin_early() => {
+            [only] if is_used_at_once && only.store().can_begin_early() => {
                 Some(idle_limit(only.store(), options.longest_timeout()))
             }
             _ => None,
         };
         Self {
             idle_limit,
-            may_begin_early: !options.looks_before_claims(),
             is_wanted: AtomicBool::new(false),
             store_chains: AtomicBool::new(false),
             chained: Chained::default(),
@@ -63,7 +62,7 @@ impl NextTransactions {
         let Some(idle_limit) = self.wanted() else {
             return for_consumers::commit(inbox, tx).await;
         };
-        if self.may_begin_early && !self.store_chains.load(Ordering::Relaxed) {
+        if !self.store_chains.load(Ordering::Relaxed) {
             self.early_begin.start();
         }
         if let Some(next) = for_consumers::commit_and_chain(inbox, tx, idle_limit).await? {
@@ -75,7 +74,7 @@ impl NextTransactions {
 
     /// Rolls back a transaction that has found only duplicates, and prepares the next one if one is wanted.
     pub(crate) async fn roll_back(&self, inbox: &AnyInbox, tx: AnyTx) -> Result<()> {
-        if self.may_begin_early && self.wanted().is_some() {
+        if self.wanted().is_some() {
             self.early_begin.start();
         }
         for_consumers::roll_back(inbox, tx).await
