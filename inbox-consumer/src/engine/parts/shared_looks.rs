@@ -50,15 +50,9 @@ impl SharedLooks {
         }
         let look = self.join(&ids);
         let is_sender = AtomicBool::new(false);
-        let run = || async {
+        let run = || {
             is_sender.store(true, Ordering::Relaxed);
-            let turn = self.turn.lock().await;
-            let mut answer = pin!(query(self.close(&look)));
-            if let Ok(found) = timeout(PATIENCE, &mut answer).await {
-                return found;
-            }
-            drop(turn);
-            answer.await
+            self.send(&look, &query)
         };
         let found = {
             let mut shared = pin!(look.found.get_or_init(run));
@@ -73,6 +67,18 @@ impl SharedLooks {
         };
         ids.retain(|id| found.contains(id));
         Ok(ids)
+    }
+
+    /// Runs the query when it is the look's turn.
+    async fn send<F: Future>(&self, look: &Arc<Look>, query: impl Fn(Vec<MessageId>) -> F) -> F::Output {
+        let turn = self.turn.lock().await;
+        let ids = self.close(look);
+        let mut answer = pin!(query(ids));
+        if let Ok(found) = timeout(PATIENCE, &mut answer).await {
+            return found;
+        }
+        drop(turn);
+        answer.await
     }
 
     fn join(&self, ids: &[MessageId]) -> Arc<Look> {
