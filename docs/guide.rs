@@ -114,6 +114,30 @@ mod tests {
         );
     }
 
+    /// Returns the numbers in the text, such as `48,400` and `0.94`.
+    fn figures(text: &str) -> BTreeSet<&str> {
+        let runs = text.split(|c: char| !c.is_ascii_digit() && c != ',' && c != '.');
+        let numbers = runs.map(|run| run.trim_matches([',', '.']));
+        numbers.filter(|number| !number.is_empty()).collect()
+    }
+
+    fn section<'a>(page: &'a str, heading: &str) -> &'a str {
+        let (_, rest) = page.split_once(&format!("\n## {heading}\n")).unwrap();
+        rest.split("\n## ").next().unwrap()
+    }
+
+    #[test]
+    fn figures_of_the_readme_are_those_of_the_performance_page() {
+        let readme = read("../../README.md");
+        let repeated = figures(section(&readme, "Cost"));
+        let performance = read("performance.md");
+        let measured = figures(section(&performance, "From a broker to PostgreSQL"));
+
+        assert!(repeated.len() >= 3, "{repeated:?}");
+        let outdated: Vec<_> = repeated.difference(&measured).collect();
+        assert!(outdated.is_empty(), "only the README has {outdated:?}");
+    }
+
     #[test]
     fn each_page_with_rust_code_is_compiled() {
         let mut with_code = pages();
