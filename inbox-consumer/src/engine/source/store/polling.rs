@@ -134,6 +134,7 @@ impl Polling {
         }
         if is_empty && self.races.is_racing() {
             self.last_loss = Some(now);
+            self.shifted = None;
         }
         self.shifted.take_if(|time| *time <= now);
         self.next = match (found, self.next) {
@@ -197,7 +198,7 @@ impl Polling {
         self.races.expect_own_commit(now + self.interval);
     }
 
-    /// Notes a wake-up from the store. It follows a commit, so one take is enough.
+    /// Notes a wake-up from the store. It follows a commit, so one take shows the message, unless another replica has it.
     pub(super) fn notify(&mut self, now: Instant) {
         self.races.notify(now);
     }
