@@ -169,21 +169,44 @@ async fn accepted_copy_records_its_late_id() {
 
 #[tokio::test(start_paused = true)]
 async fn retry_is_no_copy_of_itself_after_a_switch_to_ordered_ids() {
-    let mut setup = Setup::new();
-    deploy(&mut setup, IdSource::from_fn(|_: &Message| MessageId::new("17")));
-    publish(&setup, "17", "17");
-    setup.consumer().run(reject).await.unwrap();
+    let ordered = IdSource::position().ordered().switching_at(10);
+    let setup = dead_letters_before(ordered.into(), &[("17", "17")]).await;
     assert_eq!(setup.pending().await.dead, 1);
-    deploy(
-        &mut setup,
-        IdSource::header("Event-Id").ordered().switching_at(10).into(),
-    );
     retry_all(&setup).await;
     // Ordered ids need a store with checkpoints.
     let inbox = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
     let consumer = Consumer::new(setup.broker.clone(), inbox).until(tokio::time::sleep(Duration::from_secs(5)));
     consumer.run(handle).await.unwrap();
     assert_eq!(setup.store().effects(), ["17"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_is_found_after_a_retry_has_failed_without_the_fallback() {
+    let mut setup = dead_letters_before(IdSource::header("Message-Id"), &[("order-17", "17"); 2]).await;
+    retry_all(&setup).await;
+    setup.consumer().run(reject).await.unwrap();
+
+    deploy(&mut setup, fallback());
+    retry_all(&setup).await;
+    setup.consumer().run(handle).await.unwrap();
+    assert_eq!(setup.store().effects(), ["17"]);
+    assert!(dead_letters(&setup).await[0].error.contains("may be a copy"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_is_found_although_its_key_was_unreadable_too() {
+    let mut setup = Setup::new();
+    deploy(&mut setup, IdSource::header("Message-Id"));
+    publish(&setup, "order-17", "17");
+    publish(&setup, "order-17", "17");
+    let no_key = |_: &Message| -> String { panic!("test failure") };
+    setup.consumer().in_order_of(no_key).run(handle).await.unwrap();
+
+    deploy(&mut setup, fallback());
+    retry_all(&setup).await;
+    setup.consumer().run(handle).await.unwrap();
+    assert_eq!(setup.store().effects(), ["17"]);
+    assert!(dead_letters(&setup).await[0].error.contains("may be a copy"));
 }
 
 /// The consumers of two streams can share a group, and each of them takes the stored messages of both.

@@ -164,6 +164,7 @@ impl IdSource {
     /// Before you added the fallback, its messages became dead letters with an id from their position. So the consumer also
     /// records that id, and skips a redelivery of such a dead letter. A retry of the dead letter also records the id
     /// from the fallback. If that has a record already, the message may be a copy, and runs only after a further retry.
+    /// "Missing ids" in the guide has the limits of this check.
     ///
     /// ```
     /// use inbox_consumer::IdSource;

@@ -63,11 +63,11 @@ pub(crate) fn is_accepted_copy(taken: &PendingMessage) -> bool {
 }
 
 /// Returns the next error to store for a message, which must not undo that decision, or hide that it needs its late id.
-pub(crate) fn next_error(taken: &PendingMessage, late_id: Option<&LateId>, error: &Error) -> String {
+pub(crate) fn next_error(taken: &PendingMessage, error: &Error) -> String {
     let text = error.stored_text();
     let mark = if is_accepted_copy(taken) {
         MAY_BE_A_COPY
-    } else if late_id.is_some() && !text.contains(MAY_BE_A_COPY) {
+    } else if lacks_id(taken) && !text.contains(MAY_BE_A_COPY) {
         HAD_NO_ID
     } else {
         return text;

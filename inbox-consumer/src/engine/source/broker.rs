@@ -219,7 +219,11 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
         .map(|key| without_panic(|| key.0(&message)))
         .transpose();
     let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);
-    let invalid = key.as_ref().err().or(shard.as_ref().err()).cloned().or(fetched.invalid);
+    let invalid = match (key.as_ref().err().or(shard.as_ref().err()), fetched.invalid) {
+        // The stored error must still show a missing id, or a retry would not look for copies.
+        (Some(error), Some(invalid)) => Some(Error::new(error.kind(), error.details()).with_source(invalid)),
+        (error, invalid) => error.cloned().or(invalid),
+    };
 
     let shard = shard.unwrap_or_default();
     let mut pending = PendingMessage::new(

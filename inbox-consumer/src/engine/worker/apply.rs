@@ -226,7 +226,7 @@ impl<'p> Results<'p> {
     async fn fail(&mut self, mut job: Job, error: &Error, retry_after: Option<Duration>) -> Result<()> {
         let inbox = &self.shard.inbox;
         self.parts.counts.failed(&job, error);
-        job.pending.error = next_error(&job.pending, job.late_id.as_deref(), error);
+        job.pending.error = next_error(&job.pending, error);
         match (inbox.store().pending(), job.origin) {
             (None, _) => {
                 let pause = || job.retry(self.parts.options.retry).pause_after(job.message().attempt);
@@ -257,7 +257,7 @@ impl<'p> Results<'p> {
 
     /// Ends a run that does not count as an attempt.
     async fn postpone(&mut self, mut job: Job, reason: &Error, delay: Duration) -> Result<()> {
-        job.pending.error = next_error(&job.pending, job.late_id.as_deref(), reason);
+        job.pending.error = next_error(&job.pending, reason);
         self.parts.counts.postponed(&job, delay);
         if matches!(job.task, Task::PassOn(_)) {
             self.pass_over(&job, job.pending.error.clone(), delay, Taker::Another);
@@ -305,7 +305,7 @@ impl<'p> Results<'p> {
         self.shard.health.space.warn(&job.pending, &job.span, error);
         let can_be_stored = self.parts.keeps_pending() && !matches!(job.progress, Progress::Parked(_));
         if can_be_stored && !job.has_step_result() {
-            let reason = next_error(&job.pending, job.late_id.as_deref(), error);
+            let reason = next_error(&job.pending, error);
             return self.defer(job, reason, delay).await;
         }
         if job.prefetch == Prefetch::Counted && self.shard.health.space.admit_another(job.message().id) {

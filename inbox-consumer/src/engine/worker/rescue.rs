@@ -10,6 +10,7 @@ use inbox_core::{
 
 use super::early_end::account_for;
 use crate::engine::counts::LiveCounts;
+use crate::engine::job::late_id::next_error;
 use crate::engine::job::{Job, Origin, Parking};
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
@@ -62,7 +63,7 @@ async fn park(shard: &Shard, store: &dyn Pending<Tx = AnyTx>, job: &mut Job, cau
     // As a dead letter, because that can be repeated if the commit has no answer. Another consumer could process a waiting
     // message in between.
     job.pending.state = PendingState::Dead;
-    job.pending.error = cause.stored_text();
+    job.pending.error = next_error(&job.pending, cause);
     let operators_may_see_it = AtomicBool::new(cause.has_traces());
     let park = || async {
         let needs_proof = operators_may_see_it.load(Ordering::Relaxed) && !cause.may_have_effects();
