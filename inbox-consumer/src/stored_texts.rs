@@ -30,7 +30,7 @@ pub(crate) const IS_SUSPECT: &str = "the broker has delivered it several times, 
 /// The error of a dead letter without an id has this text, since version 0.1.4.
 pub(crate) const NO_LINK_TO_A_COPY: &str = "nothing links this message to a copy";
 
-/// The error of such a message has this text instead after a retry has failed.
+/// The error of such a message has this text instead once a retry has stored another error.
 pub(crate) const HAD_NO_ID: &str = "it was stored without an id. ";
 
 /// The error of a message without an id has this text once a retry has found a record of its late id. Later retries run

@@ -3,11 +3,12 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_consumer::{Broker, Consumer, IdSource};
+use inbox_consumer::{Broker, Consumer, IdSource, Route, Routes};
 use inbox_core::{
     BoxError, Error, Headers, Inbox, InboxStore, Message, MessageId, Pending, PendingMessage, PendingState,
     Transactions,
 };
+use tokio::time::sleep;
 
 use crate::store::{Setup, Tx, handle};
 
@@ -57,7 +58,7 @@ async fn reject(tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
 async fn count_steps(setup: &Setup) -> usize {
     let steps = AtomicUsize::new(0);
     let step = async |_: &Message| {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(1)).await;
         Ok::<_, BoxError>(steps.fetch_add(1, Ordering::Relaxed))
     };
     let finish = async |tx: &mut Tx, message: &Message, _: &usize| handle(tx, message).await;
@@ -175,7 +176,7 @@ async fn retry_is_no_copy_of_itself_after_a_switch_to_ordered_ids() {
     retry_all(&setup).await;
     // Ordered ids need a store with checkpoints.
     let inbox = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
-    let consumer = Consumer::new(setup.broker.clone(), inbox).until(tokio::time::sleep(Duration::from_secs(5)));
+    let consumer = Consumer::new(setup.broker.clone(), inbox).until(sleep(Duration::from_secs(5)));
     consumer.run(handle).await.unwrap();
     assert_eq!(setup.store().effects(), ["17"]);
 }
@@ -205,6 +206,66 @@ async fn copy_is_found_although_its_key_was_unreadable_too() {
     deploy(&mut setup, fallback());
     retry_all(&setup).await;
     setup.consumer().run(handle).await.unwrap();
+    assert_eq!(setup.store().effects(), ["17"]);
+    assert!(dead_letters(&setup).await[0].error.contains("may be a copy"));
+}
+
+/// Most of these retries wait in the store, where the reason of the wait replaces their error.
+#[tokio::test(start_paused = true)]
+async fn copies_are_found_behind_a_rate_limit_or_a_cap() {
+    async fn slow(tx: &mut Tx, _: String, (): &(), message: &Message) -> Result<(), BoxError> {
+        sleep(Duration::from_secs(2)).await;
+        handle(tx, message).await
+    }
+    let limits: [fn(Route) -> Route; 2] = [
+        |route| route.rate_limit(1, Duration::from_secs(10)),
+        |route| route.concurrency(1),
+    ];
+    let ids: Vec<String> = (10..20).map(|number| number.to_string()).collect();
+    let twice: Vec<(&str, &str)> = ids.iter().chain(&ids).map(|id| (id.as_str(), id.as_str())).collect();
+    for (limit, batch) in limits.into_iter().flat_map(|limit| [(limit, 1), (limit, 5)]) {
+        let setup = dead_letters_before(fallback(), &twice).await;
+        // Rate limits need a store with checkpoints.
+        let inbox = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
+        for (runs_per_id, dead) in [(1, 10), (2, 0)] {
+            retry_all(&setup).await;
+            let routes = Routes::new(()).on(limit(Route::subject("orders")), slow);
+            let consumer = Consumer::new(setup.broker.clone(), inbox.clone())
+                .batch(batch)
+                .concurrency(4);
+            consumer
+                .until(sleep(Duration::from_secs(300)))
+                .run_parallel(routes)
+                .await
+                .unwrap();
+
+            let effects = setup.store().effects();
+            for id in &ids {
+                assert_eq!(effects.iter().filter(|effect| *effect == id).count(), runs_per_id);
+            }
+            assert_eq!(setup.pending().await.dead, dead);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_is_found_after_its_handler_has_held_back() {
+    async fn refuse_once(tx: &mut Tx, _: String, calls: &AtomicUsize, message: &Message) -> Result<(), BoxError> {
+        if calls.fetch_add(1, Ordering::Relaxed) == 0 {
+            return Err(Error::hold_back(Duration::from_secs(20), "429").into());
+        }
+        handle(tx, message).await
+    }
+    let setup = dead_letters_before(fallback(), &[("order-17", "17"); 2]).await;
+    retry_all(&setup).await;
+    let inbox = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
+    let consumer = Consumer::new(setup.broker.clone(), inbox).rate_limit(100, Duration::from_secs(1));
+    let routes = Routes::new(AtomicUsize::new(0)).on("orders", refuse_once);
+    consumer
+        .until(sleep(Duration::from_secs(60)))
+        .run_parallel(routes)
+        .await
+        .unwrap();
     assert_eq!(setup.store().effects(), ["17"]);
     assert!(dead_letters(&setup).await[0].error.contains("may be a copy"));
 }

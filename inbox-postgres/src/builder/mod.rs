@@ -163,7 +163,7 @@ impl<P> Builder<P> {
     ///
     /// A commit returns the connection after 16 transactions or 100 ms, if the pool has no free one, and if no message
     /// is ready. The option acts only with sqlx, and not with strict transactions, synchronous standbys, shards, steps
-    /// or `compare_payloads`.
+    /// or `compare_payloads` on a broker's consumer.
     pub const fn chained_transactions(mut self, are_chained: bool) -> Self {
         self.chains_transactions = Some(are_chained);
         self

@@ -8,11 +8,11 @@ use inbox_core::for_consumers::{self};
 use inbox_core::{Delay, Error, Lease, Result, Transactions};
 use tokio::time::Instant;
 
-use super::{early_end, rescue};
+use super::{copies, early_end, rescue};
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Again, Decision, Done};
-use crate::engine::job::late_id::{is_accepted_copy, next_error};
+use crate::engine::job::late_id::next_error;
 use crate::engine::job::log::{self, Label};
 use crate::engine::job::{Awaited, BatchLimit, DeliveryNumber, Job, Origin, Parking, Prefetch, Progress, Task};
 use crate::engine::options::{TimeSource, YEAR};
@@ -269,13 +269,9 @@ impl<'p> Results<'p> {
                 if let Some((reason, fallback_delay)) =
                     limits.hold(job.policy.as_deref(), delay, &job.pending.error).await
                 {
-                    // The limit's reason would undo an operator's decision to run a copy.
-                    let (reason, delay) = if is_accepted_copy(&job.pending) {
-                        (job.pending.error.clone(), delay)
-                    } else {
-                        (reason, fallback_delay)
-                    };
-                    return self.defer(job, reason, delay).await;
+                    let wait = Decision::Later(reason, fallback_delay);
+                    let decision = copies::record_before_waiting(self.shard, &job, &[], wait).await;
+                    return Box::pin(self.apply(job, decision)).await;
                 }
             }
             if self.parts.options.time == TimeSource::Store {

@@ -5,9 +5,13 @@ use std::time::Duration;
 use inbox_core::{Claim, Delivery, Result, for_consumers};
 
 use crate::broker::aliases::combine;
+use crate::engine::job::decision::{Again, Decision};
 use crate::engine::job::late_id::{LateId, is_accepted_copy, lacks_id};
 use crate::engine::job::{BatchLimit, Job, Place, Progress, Task};
 use crate::engine::parts::{Parts, Shard};
+
+/// How long a message waits in the store if its late id could not be recorded.
+const PAUSE_AFTER_A_FAILED_CLAIM: Duration = Duration::from_secs(1);
 
 /// Gives a message that was just taken its late id, if it has to claim one.
 pub(crate) fn find_late_id(parts: &Parts, job: &mut Job) {
@@ -46,6 +50,37 @@ async fn has_record(shard: &Shard, late_id: &LateId) -> Result<bool> {
     Ok(claims
         .iter()
         .any(|claim| matches!(claim, Ok(Claim::Duplicate(_)) | Err(_))))
+}
+
+/// Records the late id of a message that is about to wait in the store for a limit or a cap, and stops a likely copy.
+///
+/// The reason of the wait replaces the error that shows the missing id, so a later take would not look for copies.
+pub(super) async fn record_before_waiting(shard: &Shard, job: &Job, admitted: &[Job], decision: Decision) -> Decision {
+    let (Some(late_id), Decision::Defer(..) | Decision::Later(..)) = (&job.late_id, &decision) else {
+        return decision;
+    };
+    // An earlier copy in its batch must get the id, or the order of their key would change.
+    if admitted.iter().any(|earlier| earlier.late_id.is_some()) {
+        return Decision::Again(Again::Unchanged);
+    }
+    match record_if_new(shard, late_id).await {
+        Ok(Ok(Claim::New)) => decision,
+        Ok(Ok(Claim::InFlight(_))) | Err(_) => Decision::Later(job.pending.error.clone(), PAUSE_AFTER_A_FAILED_CLAIM),
+        Ok(Ok(Claim::Duplicate(_)) | Err(_)) if is_accepted_copy(&job.pending) => decision,
+        Ok(Ok(Claim::Duplicate(_)) | Err(_)) => Decision::Dead(late_id.likely_copy(job.has_step_result())),
+    }
+}
+
+/// Claims a late id in a transaction of its own. The inner error is that of the claim, as in [`note_claims`].
+async fn record_if_new(shard: &Shard, late_id: &LateId) -> Result<Result<Claim>> {
+    let (tx, claims) = for_consumers::begin_limited(&shard.inbox, &late_id.deliveries, Duration::ZERO).await?;
+    let claim = claims.into_iter().fold(Ok(Claim::New), combine);
+    if matches!(claim, Ok(Claim::New)) {
+        for_consumers::commit(&shard.inbox, tx).await?;
+    } else {
+        for_consumers::roll_back(&shard.inbox, tx).await?;
+    }
+    Ok(claim)
 }
 
 /// Returns what a batch claims for its late ids.

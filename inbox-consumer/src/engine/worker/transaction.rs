@@ -11,6 +11,7 @@ use super::separation::{dead_letter_error, separate, separate_again};
 use crate::broker::aliases;
 use crate::engine::job::conflicts::is_caused_by_a_rival;
 use crate::engine::job::decision::Ending;
+use crate::engine::job::late_id::next_error;
 use crate::engine::job::{BatchLimit, Job, Origin, Parking, Payloads, Progress, Task};
 use crate::engine::options::Options;
 use crate::engine::parts::Shard;
@@ -79,7 +80,7 @@ pub(super) async fn begin_and_claim(
             Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
             // Its record is unfinished, so this transaction makes it a dead letter.
             Err(error) if error.may_have_effects() => {
-                (job.task, job.pending.error) = (Task::Park(Parking::Dead), error.stored_text());
+                (job.task, job.pending.error) = (Task::Park(Parking::Dead), next_error(&job.pending, &error));
                 Progress::Claimed
             }
             // The other payload may be that of a claim which is about to be undone. A copy of this message could then get the id.
