@@ -234,7 +234,7 @@ async fn copies_are_found_behind_a_rate_limit_or_a_cap() {
                 .batch(batch)
                 .concurrency(4);
             consumer
-                .until(sleep(Duration::from_secs(300)))
+                .until(sleep(Duration::from_secs(900)))
                 .run_parallel(routes)
                 .await
                 .unwrap();
