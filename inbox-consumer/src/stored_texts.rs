@@ -30,6 +30,13 @@ pub(crate) const IS_SUSPECT: &str = "the broker has delivered it several times, 
 /// The error of a dead letter without an id has this text, since version 0.1.4.
 pub(crate) const NO_LINK_TO_A_COPY: &str = "nothing links this message to a copy";
 
+/// Before that version, its error had one of these texts.
+pub(crate) const FORMER_MISSING_IDS: [&str; 3] = [
+    "; configure the producer to set it to a unique id",
+    "the message is not a CloudEvent: it has no header such as ce_id",
+    "cannot derive the id of the message",
+];
+
 /// The error of such a message has this text instead once a retry has stored another error.
 pub(crate) const HAD_NO_ID: &str = "it was stored without an id. ";
 

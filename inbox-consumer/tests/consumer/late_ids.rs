@@ -8,6 +8,7 @@ use inbox_core::{
     BoxError, Error, Headers, Inbox, InboxStore, Message, MessageId, Pending, PendingMessage, PendingState,
     Transactions,
 };
+use inbox_test_support::warnings;
 use tokio::time::sleep;
 
 use crate::store::{Setup, Tx, handle};
@@ -42,6 +43,17 @@ async fn dead_letters(setup: &Setup) -> Vec<PendingMessage> {
     setup.inbox.list_pending(PendingState::Dead, None, 99).await.unwrap()
 }
 
+async fn store_dead_letter(setup: &Setup, message: Message, error: &str) {
+    let (store, group) = (&setup.store().memory, setup.inbox.group());
+    let mut tx = store.begin().await.unwrap();
+    let claim = store.try_claim(&mut tx, group, message.id.into()).await.unwrap();
+    assert!(claim.is_new());
+    let mut dead = PendingMessage::new(group.clone(), message, PendingState::Dead);
+    dead.error = error.into();
+    assert!(store.park(&mut tx, &dead, Duration::ZERO).await.unwrap());
+    store.commit(tx).await.unwrap();
+}
+
 async fn retry_all(setup: &Setup) {
     let operator = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
     for dead in dead_letters(setup).await {
@@ -54,6 +66,11 @@ async fn reject(tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
     Err(Error::poison("test failure").into())
 }
 
+async fn slow(tx: &mut Tx, _: String, (): &(), message: &Message) -> Result<(), BoxError> {
+    sleep(Duration::from_secs(2)).await;
+    handle(tx, message).await
+}
+
 /// Runs a consumer whose steps overlap.
 async fn count_steps(setup: &Setup) -> usize {
     let steps = AtomicUsize::new(0);
@@ -64,6 +81,14 @@ async fn count_steps(setup: &Setup) -> usize {
     let finish = async |tx: &mut Tx, message: &Message, _: &usize| handle(tx, message).await;
     setup.consumer().concurrency(2).prepare(step).run(finish).await.unwrap();
     steps.load(Ordering::Relaxed)
+}
+
+async fn assert_that_a_fallback_finds_the_copy(mut setup: Setup) {
+    deploy(&mut setup, fallback());
+    retry_all(&setup).await;
+    setup.consumer().run(handle).await.unwrap();
+    assert_eq!(setup.store().effects(), ["17"]);
+    assert!(dead_letters(&setup).await[0].error.contains("may be a copy"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -183,15 +208,10 @@ async fn retry_is_no_copy_of_itself_after_a_switch_to_ordered_ids() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_is_found_after_a_retry_has_failed_without_the_fallback() {
-    let mut setup = dead_letters_before(IdSource::header("Message-Id"), &[("order-17", "17"); 2]).await;
+    let setup = dead_letters_before(IdSource::header("Message-Id"), &[("order-17", "17"); 2]).await;
     retry_all(&setup).await;
     setup.consumer().run(reject).await.unwrap();
-
-    deploy(&mut setup, fallback());
-    retry_all(&setup).await;
-    setup.consumer().run(handle).await.unwrap();
-    assert_eq!(setup.store().effects(), ["17"]);
-    assert!(dead_letters(&setup).await[0].error.contains("may be a copy"));
+    assert_that_a_fallback_finds_the_copy(setup).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -202,21 +222,56 @@ async fn copy_is_found_although_its_key_was_unreadable_too() {
     publish(&setup, "order-17", "17");
     let no_key = |_: &Message| -> String { panic!("test failure") };
     setup.consumer().in_order_of(no_key).run(handle).await.unwrap();
+    assert_that_a_fallback_finds_the_copy(setup).await;
+}
 
-    deploy(&mut setup, fallback());
-    retry_all(&setup).await;
-    setup.consumer().run(handle).await.unwrap();
-    assert_eq!(setup.store().effects(), ["17"]);
-    assert!(dead_letters(&setup).await[0].error.contains("may be a copy"));
+#[tokio::test(start_paused = true)]
+async fn copy_is_found_among_the_dead_letters_of_version_0_1_3() {
+    for error in [
+        "the message has no header Message-Id; configure the producer to set it to a unique id",
+        "the message has no property message_id; configure the producer to set it to a unique id",
+        "the message is not a CloudEvent: it has no header such as ce_id, and its payload is not JSON",
+        "cannot derive the id of the message: no field `id`",
+    ] {
+        let setup = Setup::new();
+        for origin in ["message 0", "message 1"] {
+            let mut message = IdSource::unidentified("17");
+            message.headers = Headers::from_iter([("Event-Id", "order-17")]);
+            message.origin = origin.into();
+            let delivery = IdSource::header("Message-Id").identify(message, ());
+            store_dead_letter(&setup, delivery.message, error).await;
+        }
+        assert_that_a_fallback_finds_the_copy(setup).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_copies_run_in_the_order_of_their_key_behind_a_rate_limit() {
+    let ids: Vec<String> = (10..20).map(|number| number.to_string()).collect();
+    for batch in [1, 5] {
+        let mut setup = Setup::new();
+        deploy(&mut setup, IdSource::header("Message-Id"));
+        for id in ids.iter().chain(&ids) {
+            publish(&setup, id, id);
+        }
+        let key = |_: &Message| "customer".to_owned();
+        setup.consumer().in_order_of(key).run(handle).await.unwrap();
+
+        deploy(&mut setup, fallback());
+        retry_all(&setup).await;
+        let inbox = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
+        let consumer = Consumer::new(setup.broker.clone(), inbox).in_order_of(key).batch(batch);
+        let limited = Route::subject("orders").rate_limit(1, Duration::from_secs(10));
+        let routes = Routes::new(()).on(limited, slow);
+        let until_all_have_run = consumer.until(sleep(Duration::from_secs(900)));
+        until_all_have_run.run_parallel(routes).await.unwrap();
+        assert_eq!(setup.store().effects(), ids);
+    }
 }
 
 /// Most of these retries wait in the store, where the reason of the wait replaces their error.
 #[tokio::test(start_paused = true)]
 async fn copies_are_found_behind_a_rate_limit_or_a_cap() {
-    async fn slow(tx: &mut Tx, _: String, (): &(), message: &Message) -> Result<(), BoxError> {
-        sleep(Duration::from_secs(2)).await;
-        handle(tx, message).await
-    }
     let limits: [fn(Route) -> Route; 2] = [
         |route| route.rate_limit(1, Duration::from_secs(10)),
         |route| route.concurrency(1),
@@ -295,6 +350,23 @@ async fn retry_with_a_hashed_id_claims_no_id_of_another_source() {
     }
 }
 
+/// That consumer cannot tell whether its source has replaced the one that found no id.
+#[tokio::test(start_paused = true)]
+async fn warning_names_a_message_whose_id_a_retry_from_another_stream_has_taken() {
+    let setup = dead_letters_before(IdSource::header("Event-Id"), &[("17", "order 17")]).await;
+    retry_all(&setup).await;
+    setup.consumer().run(handle).await.unwrap();
+    publish(&setup, "17", "payment 17");
+    let run = async {
+        setup.consumer().run(handle).await.unwrap();
+    };
+    let warnings = warnings("its effect is missing", Box::pin(run)).await;
+    assert!(
+        matches!(&warnings[..], [one] if one.contains("message 1")),
+        "{warnings:?}"
+    );
+}
+
 /// The batch commits the record of the redelivery's new id, although that message has not run.
 #[tokio::test(start_paused = true)]
 async fn dead_letter_whose_redelivery_was_batched_with_a_new_message_is_not_lost() {
@@ -303,19 +375,7 @@ async fn dead_letter_whose_redelivery_was_batched_with_a_new_message_is_not_lost
     publish(&setup, "order-17", "17");
     // A process has stored the dead letter, and has crashed before its ack.
     let delivery = setup.broker.fetch(1).await.unwrap().remove(0);
-    let (store, group) = (&setup.store().memory, setup.inbox.group());
-    let mut tx = store.begin().await.unwrap();
-    assert!(
-        store
-            .try_claim(&mut tx, group, delivery.message.id.into())
-            .await
-            .unwrap()
-            .is_new()
-    );
-    let mut dead = PendingMessage::new(group.clone(), delivery.message, PendingState::Dead);
-    dead.error = delivery.invalid.unwrap().stored_text();
-    assert!(store.park(&mut tx, &dead, Duration::ZERO).await.unwrap());
-    store.commit(tx).await.unwrap();
+    store_dead_letter(&setup, delivery.message, &delivery.invalid.unwrap().stored_text()).await;
     setup.broker.nack(&delivery.receipt, Duration::ZERO).await.unwrap();
 
     deploy(&mut setup, fallback());

@@ -10,7 +10,7 @@ use inbox_core::{Delivery, Error, PendingMessage};
 use crate::broker::Fetched;
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::Comparison;
-use crate::stored_texts::{HAD_NO_ID, MAY_BE_A_COPY, NO_LINK_TO_A_COPY};
+use crate::stored_texts::{FORMER_MISSING_IDS, HAD_NO_ID, MAY_BE_A_COPY, NO_LINK_TO_A_COPY};
 
 pub(crate) struct LateId {
     /// During a switch to ordered ids, it has two forms.
@@ -38,7 +38,7 @@ impl LateId {
         };
         Error::poison(format!(
             "{MAY_BE_A_COPY}Today's source gives both the id {:?}; discard this one if the effect of that event exists, \
-             and otherwise retry it again, which runs it{step}",
+             and otherwise retry it again, which runs it{step}. If several dead letters are that event, retry only one",
             cut_text(&self.text)
         ))
     }
@@ -50,8 +50,10 @@ impl LateId {
 /// another stream of the group, and its late id would then be that of an unrelated message, which would be skipped.
 pub(crate) fn lacks_id(taken: &PendingMessage) -> bool {
     let message = &taken.message;
-    let marks = [NO_LINK_TO_A_COPY, HAD_NO_ID, MAY_BE_A_COPY];
-    marks.into_iter().any(|mark| taken.error.contains(mark))
+    let mut marks = [NO_LINK_TO_A_COPY, HAD_NO_ID, MAY_BE_A_COPY]
+        .into_iter()
+        .chain(FORMER_MISSING_IDS);
+    marks.any(|mark| taken.error.contains(mark))
         && !looks_enqueued(message)
         && message.id.as_uuid().get_version_num() == 5
         && message.original_id == message.id.to_string()

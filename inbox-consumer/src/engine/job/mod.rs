@@ -100,8 +100,7 @@ pub(crate) enum Prefetch {
 pub(crate) enum Place {
     /// In the process for a short time, and otherwise in the store.
     Any,
-    /// The store would forget the result of its step, that it was interrupted, or that an operator has accepted it as a
-    /// copy.
+    /// The store would forget the result of its step, or that it was interrupted.
     Process,
     /// It has its last attempt under a lease, which a crash would use up.
     Store,

@@ -4,22 +4,39 @@ use std::time::Duration;
 
 use inbox_core::{Claim, Delivery, Result, for_consumers};
 
-use crate::broker::aliases::combine;
 use crate::engine::job::decision::{Again, Decision};
 use crate::engine::job::late_id::{LateId, is_accepted_copy, lacks_id};
-use crate::engine::job::{BatchLimit, Job, Place, Progress, Task};
+use crate::engine::job::{BatchLimit, Job, Progress, Task};
 use crate::engine::parts::{Parts, Shard};
+use crate::engine::store::AnyTx;
 
 /// How long a message waits in the store if its late id could not be recorded.
 const PAUSE_AFTER_A_FAILED_CLAIM: Duration = Duration::from_secs(1);
+
+/// What the claims of a late id have found. If its two forms differ, the later variant counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Found {
+    Nothing,
+    InFlight(Option<Duration>),
+    Record,
+}
+
+impl Found {
+    fn by(claims: impl IntoIterator<Item = Result<Claim>>) -> Self {
+        let of_each_form = claims.into_iter().map(|claim| match claim {
+            Ok(Claim::New) => Self::Nothing,
+            Ok(Claim::InFlight(in_flight)) => Self::InFlight(in_flight.retry_after),
+            // The error of a single claim means a record that has another payload, or is unfinished.
+            Ok(Claim::Duplicate(_)) | Err(_) => Self::Record,
+        });
+        of_each_form.max().unwrap_or(Self::Nothing)
+    }
+}
 
 /// Gives a message that was just taken its late id, if it has to claim one.
 pub(crate) fn find_late_id(parts: &Parts, job: &mut Job) {
     if !lacks_id(&job.pending) {
         return;
-    }
-    if is_accepted_copy(&job.pending) {
-        job.place = Place::Process;
     }
     let source = parts.broker.id_source();
     if let Some(today) = source.and_then(|source| source.identify_again(job.message())) {
@@ -37,19 +54,17 @@ pub(super) async fn fail_before_steps(shard: &Shard, jobs: &mut [Job]) {
             continue;
         };
         // After an error, the claim decides.
-        if has_record(shard, late_id).await.unwrap_or(false) {
+        if matches!(look(shard, late_id).await, Ok(Found::Record)) {
             job.task = Task::Fail(late_id.likely_copy(false));
         }
     }
 }
 
 /// Tries the claims that follow the step, so that the record of a pending message counts too.
-async fn has_record(shard: &Shard, late_id: &LateId) -> Result<bool> {
-    let (tx, claims) = for_consumers::begin_limited(&shard.inbox, &late_id.deliveries, Duration::ZERO).await?;
+async fn look(shard: &Shard, late_id: &LateId) -> Result<Found> {
+    let (tx, found) = claim(shard, late_id).await?;
     for_consumers::roll_back(&shard.inbox, tx).await?;
-    Ok(claims
-        .iter()
-        .any(|claim| matches!(claim, Ok(Claim::Duplicate(_)) | Err(_))))
+    Ok(found)
 }
 
 /// Records the late id of a message that is about to wait in the store for a limit or a cap, and stops a likely copy.
@@ -64,23 +79,27 @@ pub(super) async fn record_before_waiting(shard: &Shard, job: &Job, admitted: &[
         return Decision::Again(Again::Unchanged);
     }
     match record_if_new(shard, late_id).await {
-        Ok(Ok(Claim::New)) => decision,
-        Ok(Ok(Claim::InFlight(_))) | Err(_) => Decision::Later(job.pending.error.clone(), PAUSE_AFTER_A_FAILED_CLAIM),
-        Ok(Ok(Claim::Duplicate(_)) | Err(_)) if is_accepted_copy(&job.pending) => decision,
-        Ok(Ok(Claim::Duplicate(_)) | Err(_)) => Decision::Dead(late_id.likely_copy(job.has_step_result())),
+        Ok(Found::Nothing) => decision,
+        Ok(Found::InFlight(_)) | Err(_) => Decision::Later(job.pending.error.clone(), PAUSE_AFTER_A_FAILED_CLAIM),
+        Ok(Found::Record) if is_accepted_copy(&job.pending) => decision,
+        Ok(Found::Record) => Decision::Dead(late_id.likely_copy(job.has_step_result())),
     }
 }
 
-/// Claims a late id in a transaction of its own. The inner error is that of the claim, as in [`note_claims`].
-async fn record_if_new(shard: &Shard, late_id: &LateId) -> Result<Result<Claim>> {
-    let (tx, claims) = for_consumers::begin_limited(&shard.inbox, &late_id.deliveries, Duration::ZERO).await?;
-    let claim = claims.into_iter().fold(Ok(Claim::New), combine);
-    if matches!(claim, Ok(Claim::New)) {
+async fn record_if_new(shard: &Shard, late_id: &LateId) -> Result<Found> {
+    let (tx, found) = claim(shard, late_id).await?;
+    if found == Found::Nothing {
         for_consumers::commit(&shard.inbox, tx).await?;
     } else {
         for_consumers::roll_back(&shard.inbox, tx).await?;
     }
-    Ok(claim)
+    Ok(found)
+}
+
+/// Claims a late id in a transaction of its own.
+async fn claim(shard: &Shard, late_id: &LateId) -> Result<(AnyTx, Found)> {
+    let (tx, claims) = for_consumers::begin_limited(&shard.inbox, &late_id.deliveries, Duration::ZERO).await?;
+    Ok((tx, Found::by(claims)))
 }
 
 /// Returns what a batch claims for its late ids.
@@ -94,23 +113,17 @@ pub(super) fn note_claims(jobs: &mut [Job], mut claims: impl Iterator<Item = Res
     let is_alone = jobs.len() == 1;
     for job in jobs {
         let Some(late_id) = &job.late_id else { continue };
-        let claim = claims
-            .by_ref()
-            .take(late_id.deliveries.len())
-            .fold(Ok(Claim::New), combine);
+        let found = Found::by(claims.by_ref().take(late_id.deliveries.len()));
         if !matches!(job.progress, Progress::Claimed) {
             continue;
         }
-        job.progress = match claim {
-            Ok(Claim::New) => Progress::Claimed,
-            Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
-            // The error of a single claim means a record that has another payload, or is unfinished.
-            Ok(Claim::Duplicate(_)) | Err(_) if is_accepted_copy(&job.pending) => Progress::Claimed,
-            Ok(Claim::Duplicate(_)) | Err(_) if is_alone => {
-                Progress::Mismatch(late_id.likely_copy(job.has_step_result()))
-            }
+        job.progress = match found {
+            Found::Nothing => Progress::Claimed,
+            Found::InFlight(retry_after) => Progress::InFlight(retry_after),
+            Found::Record if is_accepted_copy(&job.pending) => Progress::Claimed,
+            Found::Record if is_alone => Progress::Mismatch(late_id.likely_copy(job.has_step_result())),
             // The record may be one of this transaction, which is about to be undone.
-            Ok(Claim::Duplicate(_)) | Err(_) => {
+            Found::Record => {
                 job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
                 Progress::Untouched
             }
