@@ -31,8 +31,11 @@ pub(crate) const IS_SUSPECT: &str = "the broker has delivered it several times, 
 pub(crate) const NO_LINK_TO_A_COPY: &str = "nothing links this message to a copy";
 
 /// Before that version, its error had one of these texts.
-pub(crate) const FORMER_MISSING_IDS: [&str; 3] = [
+pub(crate) const FORMER_MISSING_IDS: [&str; 6] = [
     "; configure the producer to set it to a unique id",
+    "; configure the producer to set only one",
+    "; change the producer to set an id, or create one from fields",
+    "the message has no timestamp, so its position may repeat",
     "the message is not a CloudEvent: it has no header such as ce_id",
     "cannot derive the id of the message",
 ];

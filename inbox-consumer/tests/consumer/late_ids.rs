@@ -232,6 +232,9 @@ async fn copy_is_found_among_the_dead_letters_of_version_0_1_3() {
         "the message has no property message_id; configure the producer to set it to a unique id",
         "the message is not a CloudEvent: it has no header such as ce_id, and its payload is not JSON",
         "cannot derive the id of the message: no field `id`",
+        "the message has several headers Message-Id with different values; configure the producer to set only one",
+        "missing message id: the UUID is nil; change the producer to set an id, or create one from fields that identify the message",
+        "the message has no timestamp, so its position may repeat; read the id from a header",
     ] {
         let setup = Setup::new();
         for origin in ["message 0", "message 1"] {
