@@ -7,6 +7,7 @@ use inbox_test_support::eventually;
 
 use super::{Backup, DELETED, ENTRIES_READ, HANDED_OVER, KEY, message, next, old_snapshot};
 use crate::database::Store;
+use crate::database::sqlx::Executor;
 
 /// Each survey reads this view once.
 const SESSIONS: &str = "pg_stat_activity";
@@ -15,7 +16,7 @@ const LOCKS: &str = "pg_locks";
 impl Backup {
     /// Begins with one connection that counts its reads of the server's views, and has a role without special privileges.
     async fn watched() -> Self {
-        let backup = Self::begin(1).await;
+        let mut backup = Self::begin(1).await;
         let schema = &backup.database.schema;
         for view in [SESSIONS, LOCKS] {
             let create = format!(
@@ -24,13 +25,21 @@ impl Backup {
             );
             backup.database.run(&create).await;
         }
-        let switch = format!(
+        let grant = format!(
             "CREATE ROLE application; GRANT ALL ON SCHEMA {schema} TO application;
              GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO application;
-             GRANT ALL ON ALL SEQUENCES IN SCHEMA {schema} TO application;
-             SET ROLE application; SET search_path = {schema}, pg_catalog"
+             GRANT ALL ON ALL SEQUENCES IN SCHEMA {schema} TO application"
         );
-        backup.database.run(&switch).await;
+        backup.database.run(&grant).await;
+
+        // For each connection, because the store closes one whose search from the start has timed out.
+        let switch = format!("SET ROLE application; SET search_path = {schema}, pg_catalog");
+        let options = backup.database.pool.options().clone().after_connect(move |conn, _| {
+            let switch = sqlx::raw_sql(sqlx::AssertSqlSafe(switch.clone()));
+            Box::pin(async move { conn.execute(switch).await.map(drop) })
+        });
+        backup.database.pool = options.connect_with(backup.database.options()).await.unwrap();
+        backup.inbox = backup.newcomer();
         backup
     }
 
