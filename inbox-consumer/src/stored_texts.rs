@@ -31,14 +31,16 @@ pub(crate) const IS_SUSPECT: &str = "the broker has delivered it several times, 
 pub(crate) const NO_LINK_TO_A_COPY: &str = "nothing links this message to a copy";
 
 /// Before that version, its error had one of these texts.
-pub(crate) const FORMER_MISSING_IDS: [&str; 6] = [
+pub(crate) const FORMER_MISSING_IDS: [&str; 5] = [
     "; configure the producer to set it to a unique id",
     "; configure the producer to set only one",
-    "; change the producer to set an id, or create one from fields",
     "the message has no timestamp, so its position may repeat",
     "the message is not a CloudEvent: it has no header such as ce_id",
     "cannot derive the id of the message",
 ];
+
+/// Or it had this text, if its id was blank. That proves nothing, because a handler's error can have it too.
+pub(crate) const FORMER_BLANK_ID: &str = "; change the producer to set an id, or create one from fields";
 
 /// The error of such a message has this text instead once a retry has stored another error.
 pub(crate) const HAD_NO_ID: &str = "it was stored without an id. ";

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_consumer::{Broker, Consumer, IdSource, Route, Routes};
+use inbox_consumer::{Broker, Consumer, IdSource, MemoryBroker, Route, Routes};
 use inbox_core::{
     BoxError, Error, Headers, Inbox, InboxStore, Message, MessageId, Pending, PendingMessage, PendingState,
     Transactions,
@@ -11,7 +11,7 @@ use inbox_core::{
 use inbox_test_support::warnings;
 use tokio::time::sleep;
 
-use crate::store::{Setup, Tx, handle};
+use crate::store::{Setup, Store, Tx, handle};
 
 fn fallback() -> IdSource {
     IdSource::header("Message-Id").or(IdSource::header("Event-Id"))
@@ -52,6 +52,25 @@ async fn store_dead_letter(setup: &Setup, message: Message, error: &str) {
     dead.error = error.into();
     assert!(store.park(&mut tx, &dead, Duration::ZERO).await.unwrap());
     store.commit(tx).await.unwrap();
+}
+
+async fn two_dead_letters_with(error: &str) -> Setup {
+    let setup = Setup::new();
+    for origin in ["message 0", "message 1"] {
+        let mut message = IdSource::unidentified("17");
+        message.headers = Headers::from_iter([("Event-Id", "order-17")]);
+        message.origin = origin.into();
+        let delivery = IdSource::header("Message-Id").identify(message, ());
+        store_dead_letter(&setup, delivery.message, error).await;
+    }
+    setup
+}
+
+async fn warnings_of(consumer: Consumer<MemoryBroker, Store>, words: &str) -> Vec<String> {
+    let run = async {
+        consumer.run(handle).await.unwrap();
+    };
+    warnings(words, Box::pin(run)).await
 }
 
 async fn retry_all(setup: &Setup) {
@@ -233,19 +252,45 @@ async fn copy_is_found_among_the_dead_letters_of_version_0_1_3() {
         "the message is not a CloudEvent: it has no header such as ce_id, and its payload is not JSON",
         "cannot derive the id of the message: no field `id`",
         "the message has several headers Message-Id with different values; configure the producer to set only one",
-        "missing message id: the UUID is nil; change the producer to set an id, or create one from fields that identify the message",
         "the message has no timestamp, so its position may repeat; read the id from a header",
     ] {
-        let setup = Setup::new();
-        for origin in ["message 0", "message 1"] {
-            let mut message = IdSource::unidentified("17");
-            message.headers = Headers::from_iter([("Event-Id", "order-17")]);
-            message.origin = origin.into();
-            let delivery = IdSource::header("Message-Id").identify(message, ());
-            store_dead_letter(&setup, delivery.message, error).await;
-        }
-        assert_that_a_fallback_finds_the_copy(setup).await;
+        assert_that_a_fallback_finds_the_copy(two_dead_letters_with(error).await).await;
     }
+}
+
+/// A handler can have returned this error, so the messages may have ids by position, and be from another stream.
+#[tokio::test(start_paused = true)]
+async fn former_error_of_a_blank_id_only_warns() {
+    let error = "missing message id: the UUID is nil; change the producer to set an id, or create one from fields that identify the message";
+    let mut setup = two_dead_letters_with(error).await;
+    deploy(&mut setup, fallback());
+    retry_all(&setup).await;
+    assert_eq!(
+        warnings_of(setup.consumer(), "cannot look for its copies").await.len(),
+        2
+    );
+    assert_eq!(setup.store().effects(), ["17", "17"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn warning_names_a_retry_only_if_it_has_no_late_id() {
+    for (source, expected) in [(IdSource::header("Message-Id"), 1), (fallback(), 0)] {
+        let setup = dead_letters_before(source, &[("order-17", "17")]).await;
+        retry_all(&setup).await;
+        assert_eq!(warnings_of(setup.consumer(), "this retry").await.len(), expected);
+        assert_eq!(setup.store().effects(), ["17"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn warning_names_a_late_id_whose_record_gets_no_fingerprint() {
+    let setup = dead_letters_before(fallback(), &[("order-17", "17")]).await;
+    retry_all(&setup).await;
+    let warnings = warnings_of(setup.consumer().ignore_payloads(), "inbox forget").await;
+    assert!(
+        matches!(&warnings[..], [one] if one.contains("order-17")),
+        "{warnings:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -360,10 +405,7 @@ async fn warning_names_a_message_whose_id_a_retry_from_another_stream_has_taken(
     retry_all(&setup).await;
     setup.consumer().run(handle).await.unwrap();
     publish(&setup, "17", "payment 17");
-    let run = async {
-        setup.consumer().run(handle).await.unwrap();
-    };
-    let warnings = warnings("its effect is missing", Box::pin(run)).await;
+    let warnings = warnings_of(setup.consumer(), "its effect is missing").await;
     assert!(
         matches!(&warnings[..], [one] if one.contains("message 1")),
         "{warnings:?}"

@@ -5,12 +5,12 @@
 //! further retry runs it.
 
 use inbox_core::store::internal::{cut_error, cut_text};
-use inbox_core::{Delivery, Error, PendingMessage};
+use inbox_core::{Delivery, Error, Message, PendingMessage};
 
 use crate::broker::Fetched;
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::Comparison;
-use crate::stored_texts::{FORMER_MISSING_IDS, HAD_NO_ID, MAY_BE_A_COPY, NO_LINK_TO_A_COPY};
+use crate::stored_texts::{FORMER_BLANK_ID, FORMER_MISSING_IDS, HAD_NO_ID, MAY_BE_A_COPY, NO_LINK_TO_A_COPY};
 
 pub(crate) struct LateId {
     /// During a switch to ordered ids, it has two forms.
@@ -49,12 +49,20 @@ impl LateId {
 /// Only its error shows that, because ids from a position or a function are hashes too. Such a message may be from
 /// another stream of the group, and its late id would then be that of an unrelated message, which would be skipped.
 pub(crate) fn lacks_id(taken: &PendingMessage) -> bool {
-    let message = &taken.message;
     let mut marks = [NO_LINK_TO_A_COPY, HAD_NO_ID, MAY_BE_A_COPY]
         .into_iter()
         .chain(FORMER_MISSING_IDS);
-    marks.any(|mark| taken.error.contains(mark))
-        && !looks_enqueued(message)
+    marks.any(|mark| taken.error.contains(mark)) && has_hashed_id(&taken.message)
+}
+
+/// This is a guess, so it may only cause a warning.
+pub(crate) fn may_have_had_a_blank_id(taken: &PendingMessage) -> bool {
+    taken.error.contains(FORMER_BLANK_ID) && has_hashed_id(&taken.message)
+}
+
+/// Returns whether a message is from a broker, and its id a hash without a text.
+fn has_hashed_id(message: &Message) -> bool {
+    !looks_enqueued(message)
         && message.id.as_uuid().get_version_num() == 5
         && message.original_id == message.id.to_string()
 }

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use inbox_core::store::internal::cut_text;
 use inbox_core::{Claim, Delivery, Result, for_consumers};
 
 use crate::engine::job::decision::{Again, Decision};
-use crate::engine::job::late_id::{LateId, is_accepted_copy, lacks_id};
-use crate::engine::job::{BatchLimit, Job, Progress, Task};
+use crate::engine::job::late_id::{LateId, is_accepted_copy, lacks_id, may_have_had_a_blank_id};
+use crate::engine::job::{BatchLimit, Job, Progress, Task, log};
+use crate::engine::options::Comparison;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::AnyTx;
 
@@ -33,16 +35,41 @@ impl Found {
     }
 }
 
-/// Gives a message that was just taken its late id, if it has to claim one.
+/// Gives a message that was just taken its late id, if it has to claim one. Warns where that leaves a risk.
 pub(crate) fn find_late_id(parts: &Parts, job: &mut Job) {
     if !lacks_id(&job.pending) {
+        if may_have_had_a_blank_id(&job.pending) {
+            warn_of_unchecked_copies(job);
+        }
         return;
     }
     let source = parts.broker.id_source();
-    if let Some(today) = source.and_then(|source| source.identify_again(job.message())) {
-        let comparison = parts.shards[job.shard].reused_ids.comparison(&today.message);
-        job.late_id = Some(Box::new(LateId::of(today, comparison)));
+    let Some(today) = source.and_then(|source| source.identify_again(job.message())) else {
+        warn_of_unchecked_copies(job);
+        return;
+    };
+    let comparison = parts.shards[job.shard].reused_ids.comparison(&today.message);
+    // With a fingerprint, the message that really has this id is reported when it comes.
+    if comparison == Comparison::Off {
+        log::warn!(
+            job,
+            late_id = &*cut_text(&today.message.original_id),
+            origin = job.message().origin,
+            "this retry had no id, and claims the one that this consumer's source finds. If it is from a stream with \
+             another source of ids, a later message with that id can be skipped. Only if that one's effect is missing, run \
+             `inbox forget` for the `late_id`, and have it sent again"
+        );
     }
+    job.late_id = Some(Box::new(LateId::of(today, comparison)));
+}
+
+fn warn_of_unchecked_copies(job: &Job) {
+    log::warn!(
+        job,
+        origin = job.message().origin,
+        "this retry seems to have had no id, and the consumer cannot look for its copies. If one has run or will run, the \
+         effect is repeated; see \"Missing ids\" in the guide"
+    );
 }
 
 /// Keeps likely copies from their steps, which come before the claims.
