@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox::for_consumers::state::{GroupState, LimitRow, is_refusal};
 use inbox::for_consumers::timers::{FIRED, Slot};
-use inbox::stored_texts::{CONSUMER_SCOPE, WAITS};
+use inbox::stored_texts::{CONSUMER_SCOPE, waits_for_a_limit};
 use inbox::{ConsumerGroup, Health, Inbox, PendingFilter, PendingMessage, PendingState, Result, to_ticks};
 
 use crate::session::{Session, Store};
@@ -26,7 +26,7 @@ impl Work {
     /// Returns `None` if the row waits for something else than a consumer.
     fn due_time(self, row: &PendingMessage) -> Option<SystemTime> {
         match self {
-            Self::Messages if row.error.starts_with(WAITS) => None,
+            Self::Messages if waits_for_a_limit(&row.error) => None,
             Self::Messages => row.available_at,
             Self::Timers if row.message.origin == FIRED => None,
             // A timer with a fixed time has that as its time of publication.

@@ -24,7 +24,7 @@ use crate::engine::options::{Options, StepMode, TimeSource};
 use crate::engine::parts::limiter::Limiter;
 use crate::engine::store::AnyInbox;
 use crate::group::home::Home;
-use crate::stored_texts::{CONSUMER_SCOPE, FORMER_REASON, WAITS, WAITS_FOR_ITS_TURN};
+use crate::stored_texts::{CONSUMER_SCOPE, FORMER_REASON, WAITS_FOR_ITS_TURN};
 
 pub(crate) struct Limits {
     home: Arc<Home>,
@@ -145,14 +145,14 @@ fn until(time: Instant) -> Duration {
 }
 
 fn waited(limit: &Limit, job: &Job) -> Waited {
-    let reason = job.pending.error.as_str();
+    let error = job.stored_error();
     let has_waited = match job.place {
         Place::Any => job.has_awaited_its_turn(),
         Place::Process => true,
         // Otherwise, it would move between the backlogs of its cap and its limits.
-        Place::Store => reason.starts_with(WAITS),
+        Place::Store => error.wait_reason().is_some(),
     };
-    if reason == limit.reason || reason == FORMER_REASON {
+    if error.waits_for(&limit.reason) || error.waits_for(FORMER_REASON) {
         Waited::InTheBacklog
     } else if has_waited {
         Waited::Here

@@ -3,7 +3,7 @@
 use inbox_core::reading::outline_of_headers;
 use inbox_core::{Error, ErrorKind, Headers, Result};
 
-use crate::stored_texts::NO_LINK_TO_A_COPY;
+use crate::stored_texts::StoredError;
 
 /// Why a source has no id for a message.
 pub(super) enum NoId {
@@ -29,7 +29,7 @@ impl NoId {
             )),
             Self::Malformed(error) => error,
         };
-        let warning = format!("{NO_LINK_TO_A_COPY}, so retry it only if no copy has run or will run");
+        let warning = StoredError::missing_id_advice();
         match std::error::Error::source(&error) {
             None => Error::new(error.kind(), format!("{error}; {warning}")),
             Some(_) => Error::new(error.kind(), warning).with_source(error),

@@ -4,13 +4,13 @@
 //! also commits the claims of a redelivery that it skips. So a likely copy stays a dead letter, and an operator's
 //! further retry runs it.
 
-use inbox_core::store::internal::{cut_error, cut_text};
+use inbox_core::store::internal::cut_text;
 use inbox_core::{Delivery, Error, Message, PendingMessage};
 
 use crate::broker::Fetched;
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::Comparison;
-use crate::stored_texts::{FORMER_BLANK_ID, FORMER_MISSING_IDS, HAD_NO_ID, MAY_BE_A_COPY, NO_LINK_TO_A_COPY};
+use crate::stored_texts::{IdMarker, StoredError};
 
 pub(crate) struct LateId {
     /// During a switch to ordered ids, it has two forms.
@@ -36,11 +36,12 @@ impl LateId {
         } else {
             ""
         };
-        Error::poison(format!(
-            "{MAY_BE_A_COPY}Today's source gives both the id {:?}; discard this one if the effect of that event exists, \
+        let advice = format!(
+            "Today's source gives both the id {:?}; discard this one if the effect of that event exists, \
              and otherwise retry it again, which runs it{step}. If several dead letters are that event, retry only one",
             cut_text(&self.text)
-        ))
+        );
+        Error::poison(StoredError::marked(IdMarker::LikelyDuplicate, &advice))
     }
 }
 
@@ -49,15 +50,12 @@ impl LateId {
 /// Only its error shows that, because ids from a position or a function are hashes too. Such a message may be from
 /// another stream of the group, and its late id would then be that of an unrelated message, which would be skipped.
 pub(crate) fn lacks_id(taken: &PendingMessage) -> bool {
-    let mut marks = [NO_LINK_TO_A_COPY, HAD_NO_ID, MAY_BE_A_COPY]
-        .into_iter()
-        .chain(FORMER_MISSING_IDS);
-    marks.any(|mark| taken.error.contains(mark)) && has_hashed_id(&taken.message)
+    StoredError::new(&taken.error).id_marker().is_some() && has_hashed_id(&taken.message)
 }
 
 /// This is a guess, so it may only cause a warning.
 pub(crate) fn may_have_had_a_blank_id(taken: &PendingMessage) -> bool {
-    taken.error.contains(FORMER_BLANK_ID) && has_hashed_id(&taken.message)
+    StoredError::new(&taken.error).suggests_blank_id() && has_hashed_id(&taken.message)
 }
 
 /// Returns whether a message is from a broker, and its id a hash without a text.
@@ -69,18 +67,17 @@ fn has_hashed_id(message: &Message) -> bool {
 
 /// Returns whether an operator has retried a message although its dead letter has called it a likely copy.
 pub(crate) fn is_accepted_copy(taken: &PendingMessage) -> bool {
-    taken.error.contains(MAY_BE_A_COPY)
+    StoredError::new(&taken.error).id_marker() == Some(IdMarker::LikelyDuplicate)
 }
 
 /// Returns the next error to store for a message, which must not undo that decision, or hide that it needs its late id.
 pub(crate) fn next_error(taken: &PendingMessage, error: &Error) -> String {
     let text = error.stored_text();
-    let mark = if is_accepted_copy(taken) {
-        MAY_BE_A_COPY
-    } else if lacks_id(taken) && !text.contains(MAY_BE_A_COPY) {
-        HAD_NO_ID
+    if is_accepted_copy(taken) {
+        StoredError::marked(IdMarker::LikelyDuplicate, &text)
+    } else if lacks_id(taken) && StoredError::new(&text).id_marker() != Some(IdMarker::LikelyDuplicate) {
+        StoredError::marked(IdMarker::Missing, &text)
     } else {
-        return text;
-    };
-    cut_error(&format!("{mark}{text}")).into_owned()
+        text
+    }
 }

@@ -20,7 +20,7 @@ use crate::engine::job::late_id::LateId;
 use crate::engine::options::Comparison;
 use crate::engine::options::policy::Policy;
 use crate::engine::outage::Outage;
-use crate::stored_texts::WAITS_FOR_ITS_TURN;
+use crate::stored_texts::{StoredError, WAITS_FOR_ITS_TURN};
 
 /// A message that the consumer works on.
 ///
@@ -258,6 +258,10 @@ impl JobState {
         &self.pending.message
     }
 
+    pub(crate) fn stored_error(&self) -> StoredError<'_> {
+        StoredError::new(&self.pending.error)
+    }
+
     pub(crate) fn key(&self) -> Option<&str> {
         self.pending.ordering_key.as_deref()
     }
@@ -294,7 +298,7 @@ impl JobState {
 
     /// Returns whether a rate limit has let it wait for a run that it had planned for it.
     pub(crate) fn has_awaited_its_turn(&self) -> bool {
-        self.awaits == Some(Awaited::Turn) || self.pending.error == WAITS_FOR_ITS_TURN
+        self.awaits == Some(Awaited::Turn) || self.stored_error().waits_for(WAITS_FOR_ITS_TURN)
     }
 
     /// Returns whether it keeps trying in vain, and so has to leave half of the time to the others.

@@ -77,7 +77,7 @@ impl Caps {
         let Some(cap) = job.cap() else { return };
         let route = &mut self.routes[cap];
         route.can_wait = job.waits_in() != Place::Store;
-        if job.pending.error == route.reason {
+        if job.stored_error().waits_for(&route.reason) {
             route.has_backlog = true;
             route.expect_fewer(1);
         }
@@ -179,7 +179,7 @@ impl CapState {
 
     /// Returns the number of waiters at which this job goes to the backlog instead. A new one does not overtake the backlog.
     fn most_waiters_for(&self, job: &Job) -> usize {
-        if job.pending.error == self.reason || job.has_awaited_its_turn() {
+        if job.stored_error().waits_for(&self.reason) || job.has_awaited_its_turn() {
             MOST_WAITERS
         } else if self.has_backlog {
             0

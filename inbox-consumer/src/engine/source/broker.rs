@@ -21,7 +21,7 @@ use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Scheduler, Source};
 use crate::engine::source::sharding::{check_switch, shard_of};
 use crate::panics::without_panic;
-use crate::stored_texts::IS_SUSPECT;
+use crate::stored_texts::StoredError;
 
 /// A message with more deliveries than this may have crashed its process each time.
 const TRUSTED_DELIVERIES: u32 = 2;
@@ -243,7 +243,7 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
         Some(error) => job.task = Task::Fail(Error::poison(error)),
         None if is_suspect && parts.keeps_pending() => {
             job.task = Task::Park(Parking::Suspect);
-            job.pending.error = IS_SUSPECT.into();
+            job.pending.error = StoredError::suspect();
         }
         None if is_suspect => job.isolate(),
         None if options.is_leased() => job.task = Task::Park(Parking::Unattempted),

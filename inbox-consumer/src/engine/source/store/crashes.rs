@@ -9,7 +9,7 @@
 
 use inbox_core::{PendingMessage, PendingState};
 
-use crate::stored_texts::{IS_SUSPECT, WAS_INTERRUPTED};
+use crate::stored_texts::StoredError;
 
 /// The first attempt that can follow two interruptions.
 const THIRD: u32 = 3;
@@ -29,7 +29,8 @@ pub(super) enum Verdict {
 /// `attempts` is the limit of the message's route.
 pub(super) fn judge(pending: &PendingMessage, attempts: u32, is_leased: bool) -> Verdict {
     let attempt = pending.message.attempt;
-    let is_noted = pending.error.starts_with(WAS_INTERRUPTED);
+    let error = StoredError::new(&pending.error);
+    let is_noted = error.was_interrupted();
     if is_leased && attempt > attempts {
         return Verdict::Dead;
     }
@@ -38,7 +39,7 @@ pub(super) fn judge(pending: &PendingMessage, attempts: u32, is_leased: bool) ->
     }
 
     // Older versions park a suspect without an error.
-    let is_suspect = pending.error == IS_SUSPECT || attempt == 1;
+    let is_suspect = error.is_suspect() || attempt == 1;
     let has_only_crashed = pending.error.is_empty();
     let last_attempt = if is_leased {
         attempts
@@ -79,7 +80,7 @@ mod tests {
         while verdicts.last() != Some(&Dead) {
             verdicts.push(judge(&pending, attempts, is_leased));
             if verdicts.last() == Some(&Note) {
-                pending.error = WAS_INTERRUPTED.into();
+                pending.error = StoredError::new("").with_interruption();
                 pending.state = PendingState::Waiting;
             } else {
                 pending.message.attempt += 1;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use inbox_core::for_consumers::timers::Slot;
-use inbox_core::store::internal::cut_error;
 use inbox_core::{Error, ErrorKind, PendingMessage};
 
 use super::crashes::{Verdict, judge};
@@ -13,7 +12,6 @@ use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::source::sharding::shard_of;
 use crate::engine::worker::{Postponed, Taker, copies};
-use crate::stored_texts::WAS_INTERRUPTED;
 
 pub(super) struct Intake<'p> {
     parts: &'p Parts,
@@ -72,13 +70,13 @@ impl<'p> Intake<'p> {
                 };
                 return Arrival::Noted(Postponed {
                     lease: job.message().lease(),
-                    reason: cut_error(&format!("{WAS_INTERRUPTED}{}", job.pending.error)).into_owned(),
+                    reason: job.stored_error().with_interruption(),
                     delay,
                     taker: Taker::Any,
                 });
             }
             Verdict::Dead => {
-                let earlier = job.pending.error.trim_start_matches(WAS_INTERRUPTED);
+                let earlier = job.stored_error().without_interruption();
                 let text = format!("the last attempt did not finish; the process may have crashed. {earlier}");
                 job.task = Task::Fail(Error::new(ErrorKind::Handler, text));
             }

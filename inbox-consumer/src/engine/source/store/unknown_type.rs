@@ -16,9 +16,7 @@ use crate::broker::publisher::looks_enqueued;
 use crate::engine::job::{Job, Task, log};
 use crate::engine::options::{Options, Sources};
 use crate::engine::outage::LogInterval;
-use crate::stored_texts::{
-    CONSUMER_SCOPE, IS_SUSPECT, WAITS_FOR_ITS_TURN, WAITS_FOR_ITS_TYPE, WAS_INTERRUPTED, limit_reason,
-};
+use crate::stored_texts::StoredError;
 
 const PATIENCE: Duration = Duration::from_secs(60 * 60);
 
@@ -52,13 +50,13 @@ impl UnknownTypes {
     pub(super) fn task(&mut self, options: &Options, job: &Job) -> Option<Task> {
         let (describe, message) = (options.unknown_type.as_ref()?, job.message());
         if !is_enqueued(options, message) {
-            if options.ignores_unknown && has_earlier_error(job) && describe.0(message).is_some() {
+            if options.ignores_unknown && !job.stored_error().is_routine() && describe.0(message).is_some() {
                 warn_of_ignoring(job);
             }
             return None;
         }
         let problem = format!("{NO_ROUTE} with {}", cut_text(&describe.0(message)?));
-        let waited = waited(&job.pending.error).unwrap_or_default();
+        let waited = job.stored_error().time_without_route().unwrap_or_default();
         if waited >= options.patience.of(PATIENCE) {
             let text = format!("{problem}; add one and retry it, or ignore its type with `Routes::ignore`");
             return Some(Task::Fail(Error::poison(text)));
@@ -78,7 +76,7 @@ impl UnknownTypes {
         // Without jitter, it would always be due just before this consumer's next poll.
         let pause = RetryPolicy::never().with_pauses(pause, pause).pause_after(1);
         let problem = if self.may_name(&problem) { &problem } else { NO_ROUTE };
-        let reason = format!("{problem}{WAITS_FOR_ITS_TYPE}{}", (waited + pause).as_secs());
+        let reason = StoredError::without_route(problem, waited + pause);
         Some(Task::PassOn(Error::postpone(pause, reason)))
     }
 
@@ -104,12 +102,6 @@ impl UnknownTypes {
     }
 }
 
-/// The reasons for which a message without a route can also be in the store do not count.
-fn has_earlier_error(job: &Job) -> bool {
-    let error = job.pending.error.trim_start_matches(WAS_INTERRUPTED);
-    !matches!(error, "" | IS_SUSPECT | WAITS_FOR_ITS_TURN) && error != limit_reason(CONSUMER_SCOPE)
-}
-
 fn warn_of_ignoring(job: &Job) {
     let message = job.message();
     tracing::warn!(
@@ -121,11 +113,6 @@ fn warn_of_ignoring(job: &Job) {
         "ignoring a stored message with an earlier error, because no route matches it; `ignore_unknown` lets it count \
          as processed. If you need its effect, deploy its route, run `inbox forget` for it, and publish it again"
     );
-}
-
-fn waited(error: &str) -> Option<Duration> {
-    let (_, seconds) = error.rsplit_once(WAITS_FOR_ITS_TYPE)?;
-    seconds.parse().ok().map(Duration::from_secs)
 }
 
 pub(super) fn is_enqueued(options: &Options, message: &Message) -> bool {

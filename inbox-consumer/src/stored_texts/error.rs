@@ -1,0 +1,198 @@
+//! [`StoredError`]: parses and formats the state that the consumer keeps in a pending message's error text.
+
+use std::time::Duration;
+
+use inbox_core::store::internal::cut_error;
+
+use super::names::{CONSUMER_SCOPE, limit_reason};
+
+/// The prefix of every wait reason of a rate limit or a concurrency limit.
+pub const WAITS: &str = "it waits ";
+
+/// The wait reason that version 0.1.4 stores for every route's rate limit.
+pub(crate) const FORMER_REASON: &str = "it waits for the rate limit of its route";
+
+/// The wait reason of a message for which a rate limit has already scheduled a run.
+pub(crate) const WAITS_FOR_ITS_TURN: &str = "it waits for its turn under a rate limit";
+
+/// Followed by a number. The message's age cannot replace that number, because the age includes the message's delay and
+/// the time before an operator retried it.
+const WAITS_FOR_ITS_TYPE: &str = "; it waits for a consumer that knows its type. Seconds so far: ";
+
+const WAS_INTERRUPTED: &str = "an attempt was interrupted, perhaps by a crash. ";
+const IS_SUSPECT: &str = "the broker has delivered it several times, so it may crash its process";
+
+/// Part of the first error of a message without an id, since version 0.1.4.
+const NO_LINK_TO_A_COPY: &str = "nothing links this message to a copy";
+
+/// What versions before 0.1.4 stored for a missing id.
+const FORMER_MISSING_IDS: [&str; 5] = [
+    "; configure the producer to set it to a unique id",
+    "; configure the producer to set only one",
+    "the message has no timestamp, so its position may repeat",
+    "the message is not a CloudEvent: it has no header such as ce_id",
+    "cannot derive the id of the message",
+];
+
+/// What versions before 0.1.4 stored for a blank id.
+const FORMER_BLANK_ID: &str = "; change the producer to set an id, or create one from fields";
+
+/// Marks a message that arrived without an id. Each later error of that message must carry the marker on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IdMarker {
+    /// A retry must claim the id that the current id source derives.
+    Missing,
+    /// A retry found a record of that id. If an operator retries the message again, it runs anyway.
+    LikelyDuplicate,
+}
+
+impl IdMarker {
+    const fn text(self) -> &'static str {
+        match self {
+            Self::Missing => "it was stored without an id. ",
+            Self::LikelyDuplicate => "it may be a copy of a message that has a record. ",
+        }
+    }
+}
+
+/// A view of a pending message's error text, which has the form `[interruption marker][id marker]detail`.
+///
+/// The detail is a failure or a wait reason. A failure can wrap an earlier error, so an id marker counts wherever it appears.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StoredError<'a>(&'a str);
+
+/// Parsing.
+impl<'a> StoredError<'a> {
+    pub(crate) const fn new(text: &'a str) -> Self {
+        Self(text)
+    }
+
+    /// Returns whether an attempt was interrupted since the message last failed.
+    pub(crate) fn was_interrupted(self) -> bool {
+        self.0.starts_with(WAS_INTERRUPTED)
+    }
+
+    pub(crate) fn without_interruption(self) -> &'a str {
+        self.0.trim_start_matches(WAS_INTERRUPTED)
+    }
+
+    /// Returns whether the message was parked because of its high delivery count.
+    pub(crate) fn is_suspect(self) -> bool {
+        self.0 == IS_SUSPECT
+    }
+
+    pub(crate) fn id_marker(self) -> Option<IdMarker> {
+        if self.0.contains(IdMarker::LikelyDuplicate.text()) {
+            return Some(IdMarker::LikelyDuplicate);
+        }
+        let mut texts = [NO_LINK_TO_A_COPY, IdMarker::Missing.text()]
+            .into_iter()
+            .chain(FORMER_MISSING_IDS);
+        texts.any(|text| self.0.contains(text)).then_some(IdMarker::Missing)
+    }
+
+    /// Returns whether this looks like the blank-id error of a version before 0.1.4. A handler's error can match too.
+    pub(crate) fn suggests_blank_id(self) -> bool {
+        self.0.contains(FORMER_BLANK_ID)
+    }
+
+    /// Returns the wait reason, if the message waits for a rate limit or a concurrency limit.
+    pub(crate) fn wait_reason(self) -> Option<&'a str> {
+        self.0.starts_with(WAITS).then_some(self.0)
+    }
+
+    pub(crate) fn waits_for(self, reason: &str) -> bool {
+        self.wait_reason() == Some(reason)
+    }
+
+    /// Returns how long the message has waited for a consumer that knows its type.
+    pub(crate) fn time_without_route(self) -> Option<Duration> {
+        let (_, seconds) = self.0.rsplit_once(WAITS_FOR_ITS_TYPE)?;
+        seconds.parse().ok().map(Duration::from_secs)
+    }
+
+    /// Returns whether the consumer could have stored this text for a message that never failed and never had a route.
+    pub(crate) fn is_routine(self) -> bool {
+        let text = self.without_interruption();
+        matches!(text, "" | IS_SUSPECT | WAITS_FOR_ITS_TURN) || text == limit_reason(CONSUMER_SCOPE)
+    }
+}
+
+/// Formatting.
+impl StoredError<'_> {
+    pub(crate) fn with_interruption(self) -> String {
+        cut_error(&format!("{WAS_INTERRUPTED}{}", self.0)).into_owned()
+    }
+
+    pub(crate) fn suspect() -> String {
+        IS_SUSPECT.into()
+    }
+
+    /// Returns the advice in the first error of a message without an id. It parses as [`IdMarker::Missing`].
+    pub(crate) fn missing_id_advice() -> String {
+        format!("{NO_LINK_TO_A_COPY}, so retry it only if no copy has run or will run")
+    }
+
+    pub(crate) fn marked(marker: IdMarker, detail: &str) -> String {
+        cut_error(&format!("{}{detail}", marker.text())).into_owned()
+    }
+
+    pub(crate) fn without_route(problem: &str, waited: Duration) -> String {
+        format!("{problem}{WAITS_FOR_ITS_TYPE}{}", waited.as_secs())
+    }
+}
+
+/// Returns whether a pending message with this error waits for a rate limit or a concurrency limit.
+#[must_use]
+pub fn waits_for_a_limit(error: &str) -> bool {
+    StoredError::new(error).wait_reason().is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn texts_are_those_of_the_released_versions() {
+        for (text, released) in [
+            (FORMER_REASON, "it waits for the rate limit of its route"),
+            (WAITS_FOR_ITS_TURN, "it waits for its turn under a rate limit"),
+            (
+                &StoredError::without_route("no route", Duration::from_secs(7)),
+                "no route; it waits for a consumer that knows its type. Seconds so far: 7",
+            ),
+            (
+                &StoredError::new("500").with_interruption(),
+                "an attempt was interrupted, perhaps by a crash. 500",
+            ),
+            (
+                &StoredError::suspect(),
+                "the broker has delivered it several times, so it may crash its process",
+            ),
+            (
+                &StoredError::missing_id_advice(),
+                "nothing links this message to a copy, so retry it only if no copy has run or will run",
+            ),
+            (
+                &StoredError::marked(IdMarker::Missing, "500"),
+                "it was stored without an id. 500",
+            ),
+            (
+                &StoredError::marked(IdMarker::LikelyDuplicate, "500"),
+                "it may be a copy of a message that has a record. 500",
+            ),
+        ] {
+            assert_eq!(text, released);
+        }
+    }
+
+    #[test]
+    fn markers_survive_each_other_and_truncation() {
+        for marker in [IdMarker::Missing, IdMarker::LikelyDuplicate] {
+            let marked = StoredError::marked(marker, &"long ".repeat(10_000));
+            let interrupted = StoredError::new(&marked).with_interruption();
+            assert!(StoredError::new(&interrupted).was_interrupted());
+            assert_eq!(StoredError::new(&interrupted).id_marker(), Some(marker));
+        }
+    }
+}
