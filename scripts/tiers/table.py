@@ -23,7 +23,7 @@ SLOW_CONSUMERS = (
     "|^leases::other_consumers_|^metrics::(lateness|skipped_runs)_|^order::(order_is_kept|dead_letter_does_not)_"
     "|^ordered_ids::rolling_|^outbox::(outage_longer|first_copies)_|^own_faults::.*(full_disk|too_large)"
     "|^requests::request_for_a_later_|^route_policies::(cap_keeps|full_route)_|^status::each_role_"
-    "|^timers::cancel_removes_|^failing_messages_do_not|^rate_limits::three_"
+    "|^timers::cancel_removes_|^failing_messages_do_not|^rate_limits::three_|^late_id_limits::five_thousand_"
 )
 # These start servers of their own, fill large tables, or wait for time limits.
 LONGER_POSTGRES = (

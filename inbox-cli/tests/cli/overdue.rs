@@ -90,6 +90,10 @@ fn message_behind_a_key_or_a_limit_is_not_overdue() {
         with_key("b", dead("blocker", "no amount")),
         with_key("b", waiting("behind-blocker", "")),
         waiting("limited", r#"it waits for the rate limit of the route "mails""#),
+        waiting(
+            "marked",
+            "it was stored without an id. it waits for the rate limit of the consumer",
+        ),
         dead("discarded", "no amount"),
     ];
     store.park("billing", messages);

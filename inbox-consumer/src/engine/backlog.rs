@@ -7,9 +7,12 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::{Result, Transactions};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, with_store_timeout};
+use crate::stored_texts::{IdMarker, StoredError};
 
 /// The pause after a search that has found too little grows between these limits, because it has passed over all other messages
 /// that are due later. For the same reason, it is so many times as long as that search.
@@ -22,7 +25,8 @@ const PAUSE_PER_IDLE_SEARCH: u32 = 50;
 
 pub(crate) struct Backlog<'a> {
     shard: &'a AnyInbox,
-    reason: &'a str,
+    reason: String,
+    kind: Kind,
     /// Where the search continues, so that it does not pass over the same messages again.
     from: Option<SystemTime>,
     /// The end of the last search that has found too little, and the shortest pause after it.
@@ -31,16 +35,36 @@ pub(crate) struct Backlog<'a> {
     longest_backoff: Duration,
 }
 
+enum Kind {
+    Unmarked,
+    /// The messages have an [`IdMarker`] in front of their wait reason. Most applications never have any, and an empty search
+    /// is expensive. So searches stop once the backoff reaches its maximum, and resume when [`Shard::marked_waits`] changes.
+    Marked(watch::Receiver<()>),
+}
+
 impl<'a> Backlog<'a> {
-    pub(crate) const fn new(shard: &'a AnyInbox, reason: &'a str) -> Self {
+    /// Returns the backlog of the messages whose error is exactly `reason`.
+    pub(crate) fn new(shard: &'a Shard, reason: &str) -> Self {
         Self {
-            shard,
-            reason,
+            shard: &shard.inbox,
+            reason: reason.into(),
+            kind: Kind::Unmarked,
             from: None,
             exhausted: None,
             backoff: SHORTEST_PAUSE,
             longest_backoff: LONGEST_PAUSE,
         }
+    }
+
+    /// Returns a further backlog for each id marker, because stores search for an exact error.
+    ///
+    /// Each is searched at least once, to find the messages that an earlier process left behind.
+    pub(crate) fn marked(shard: &'a Shard, reason: &str) -> [Self; 2] {
+        IdMarker::ALL.map(|marker| Self {
+            kind: Kind::Marked(shard.marked_waits.subscribe()),
+            backoff: LONGEST_PAUSE,
+            ..Self::new(shard, &StoredError::marked(marker, reason))
+        })
     }
 
     /// Lets it be searched at this interval, also while it is empty.
@@ -49,15 +73,24 @@ impl<'a> Backlog<'a> {
         self
     }
 
-    /// Notes that the backlog has probably got more messages.
-    pub(crate) fn expect_more(&mut self) {
-        self.backoff = SHORTEST_PAUSE;
+    /// Resets the backoff if the backlog has probably grown. `has_waiting` says whether any message waits for its limit.
+    pub(crate) fn update_backoff(&mut self, has_waiting: bool) {
+        let has_grown = match &mut self.kind {
+            Kind::Unmarked => has_waiting,
+            Kind::Marked(waits) => waits.borrow_and_update().has_changed(),
+        };
+        if has_grown {
+            self.backoff = SHORTEST_PAUSE;
+        }
     }
 
     /// Returns whether it is too soon for another search.
     pub(crate) fn backs_off(&self, now: Instant) -> bool {
-        self.exhausted
-            .is_some_and(|(end, pause)| now < end + pause.max(self.backoff).min(LONGEST_PAUSE))
+        let Some((end, pause)) = self.exhausted else {
+            return false;
+        };
+        let has_stopped = matches!(self.kind, Kind::Marked(_)) && self.backoff == LONGEST_PAUSE;
+        has_stopped || now < end + pause.max(self.backoff).min(LONGEST_PAUSE)
     }
 
     /// Makes up to so many messages due, unless the backlog backs off. Returns their number.
@@ -97,7 +130,7 @@ impl<'a> Backlog<'a> {
         let from = self.from.unwrap_or(SystemTime::UNIX_EPOCH);
         let times = with_store_timeout(
             self.shard,
-            store.bring_forward(self.shard.group(), self.reason, from, limit),
+            store.bring_forward(self.shard.group(), &self.reason, from, limit),
         )
         .await?;
         let found = u32::try_from(times.len()).unwrap_or(limit).min(limit);

@@ -17,8 +17,7 @@ use super::row::SIGN_OF_LIFE;
 use crate::engine::backlog::Backlog;
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::TimeSource;
-use crate::engine::parts::Parts;
-use crate::engine::store::AnyInbox;
+use crate::engine::parts::{Parts, Shard};
 use crate::group::home::Home;
 use crate::stored_texts::{FORMER_REASON, limit_reason};
 
@@ -67,10 +66,10 @@ async fn run(parts: Arc<Parts>, home: Arc<Home>, limits: Option<Arc<Limits>>) {
     let (home, is_working) = (&*home, &is_working);
     let refilling: Vec<_> = declared
         .iter()
-        .map(|limit| keep_refilling(home, limit, is_working))
+        .map(|limit| keep_refilling(&parts.shards, limit, is_working))
         .collect();
     let sweeping: Vec<_> = (0..home.shards.len())
-        .map(|shard| keep_sweeping(home, shard, &declared, &is_available))
+        .map(|shard| keep_sweeping(&parts.shards, shard, &declared, &is_available))
         .collect();
     join(
         keep_following(home, &declared, is_working),
@@ -117,19 +116,18 @@ async fn keep_following(home: &Home, limits: &[&Limit], is_working: &(impl Fn(us
 }
 
 /// Makes a page of messages due whenever the limit has room for them.
-async fn keep_refilling(home: &Home, limit: &Limit, is_working: &(impl Fn(usize) -> bool + Sync)) {
+async fn keep_refilling(shards: &[Shard], limit: &Limit, is_working: &(impl Fn(usize) -> bool + Sync)) {
     let mut backlogs = Vec::new();
-    for (position, shard) in home.shards.iter().enumerate() {
+    for (position, shard) in shards.iter().enumerate() {
         backlogs.extend([&limit.reason, FORMER_REASON].map(|reason| (position, Backlog::new(shard, reason))));
+        backlogs.extend(Backlog::marked(shard, &limit.reason).map(|backlog| (position, backlog)));
     }
     loop {
         sleep(SHORTEST_TICK.max(limit.supply() / 2)).await;
         let Some(room) = limit.room().await else { continue };
         let mut left = room.messages;
         for (position, backlog) in &mut backlogs {
-            if room.has_seen_backlog {
-                backlog.expect_more();
-            }
+            backlog.update_backoff(room.has_seen_backlog);
             if left > 0 && is_working(*position) {
                 left -= backlog.make_due(left).await;
             }
@@ -143,12 +141,12 @@ async fn keep_refilling(home: &Home, limit: &Limit, is_working: &(impl Fn(usize)
 /// Frees the messages of limits that a deployment has removed. Every consumer does this, because none may have a limit anymore.
 /// It goes on in a pause, as do the signs of life of the limits that remain.
 async fn keep_sweeping(
-    home: &Home,
+    shards: &[Shard],
     position: usize,
     declared: &[&Limit],
     is_available: &(impl Fn(usize) -> bool + Sync),
 ) {
-    let inbox = &home.shards[position];
+    let inbox = &shards[position].inbox;
     let mut before = BTreeMap::new();
     loop {
         sleep(SILENCE).await;
@@ -169,23 +167,27 @@ async fn keep_sweeping(
         for (id, state) in &before {
             let is_gone = earlier.get(id) == Some(state) && declared.iter().all(|limit| limit.row.id != *id);
             // A hold stays, in case the limit comes back.
-            if is_gone && free(&home.shards, state).await.is_ok() && state.hold(read.now()).is_none() {
+            if is_gone && free(shards, state).await.is_ok() && state.hold(read.now()).is_none() {
                 let _ = GroupState::of(inbox).set_limit(&read, id, None).await;
             }
         }
     }
 }
 
-async fn free(shards: &[AnyInbox], row: &LimitRow) -> Result<()> {
+async fn free(shards: &[Shard], row: &LimitRow) -> Result<()> {
     let reason = if row.scope.is_empty() {
         FORMER_REASON.into()
     } else {
         limit_reason(&row.scope)
     };
     for shard in shards {
-        let mut backlog = Backlog::new(shard, &reason);
-        while backlog.search(PAGE).await? == PAGE {
-            sleep(SHORTEST_TICK).await;
+        for mut backlog in [Backlog::new(shard, &reason)]
+            .into_iter()
+            .chain(Backlog::marked(shard, &reason))
+        {
+            while backlog.search(PAGE).await? == PAGE {
+                sleep(SHORTEST_TICK).await;
+            }
         }
     }
     Ok(())

@@ -47,6 +47,8 @@ pub(crate) enum IdMarker {
 }
 
 impl IdMarker {
+    pub(crate) const ALL: [Self; 2] = [Self::Missing, Self::LikelyDuplicate];
+
     const fn text(self) -> &'static str {
         match self {
             Self::Missing => "it was stored without an id. ",
@@ -98,7 +100,11 @@ impl<'a> StoredError<'a> {
 
     /// Returns the wait reason, if the message waits for a rate limit or a concurrency limit.
     pub(crate) fn wait_reason(self) -> Option<&'a str> {
-        self.0.starts_with(WAITS).then_some(self.0)
+        let unmarked = IdMarker::ALL
+            .iter()
+            .find_map(|marker| self.0.strip_prefix(marker.text()));
+        let detail = unmarked.unwrap_or(self.0);
+        detail.starts_with(WAITS).then_some(detail)
     }
 
     pub(crate) fn waits_for(self, reason: &str) -> bool {
@@ -188,7 +194,7 @@ mod tests {
 
     #[test]
     fn markers_survive_each_other_and_truncation() {
-        for marker in [IdMarker::Missing, IdMarker::LikelyDuplicate] {
+        for marker in IdMarker::ALL {
             let marked = StoredError::marked(marker, &"long ".repeat(10_000));
             let interrupted = StoredError::new(&marked).with_interruption();
             assert!(StoredError::new(&interrupted).was_interrupted());

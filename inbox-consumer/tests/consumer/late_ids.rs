@@ -258,6 +258,13 @@ async fn copy_is_found_among_the_dead_letters_of_version_0_1_3() {
     }
 }
 
+/// Version 0.1.8 passes this test too, so it can dequeue these rows during a rolling deployment.
+#[tokio::test(start_paused = true)]
+async fn duplicate_is_found_if_the_marker_precedes_a_wait_reason() {
+    let error = r#"it was stored without an id. it waits for the rate limit of the route "orders""#;
+    assert_that_a_fallback_finds_the_copy(two_dead_letters_with(error).await).await;
+}
+
 /// A handler can have returned this error, so the messages may have ids by position, and be from another stream.
 #[tokio::test(start_paused = true)]
 async fn former_error_of_a_blank_id_only_warns() {
@@ -317,7 +324,7 @@ async fn first_copies_run_in_the_order_of_their_key_behind_a_rate_limit() {
     }
 }
 
-/// Most of these retries wait in the store, where the reason of the wait replaces their error.
+/// Most of these retries wait in the store, and must keep their missing-id marker there.
 #[tokio::test(start_paused = true)]
 async fn copies_are_found_behind_a_rate_limit_or_a_cap() {
     let limits: [fn(Route) -> Route; 2] = [

@@ -29,6 +29,7 @@ mod head_start;
 mod idle_caps;
 mod ids;
 mod kills;
+mod late_id_limits;
 mod late_ids;
 mod leases;
 mod locks;

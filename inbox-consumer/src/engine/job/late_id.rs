@@ -70,14 +70,20 @@ pub(crate) fn is_accepted_copy(taken: &PendingMessage) -> bool {
     StoredError::new(&taken.error).id_marker() == Some(IdMarker::LikelyDuplicate)
 }
 
-/// Returns the next error to store for a message, which must not undo that decision, or hide that it needs its late id.
+/// Returns the marker that the message's next error or wait reason must keep.
+pub(crate) fn marker_to_keep(taken: &PendingMessage) -> Option<IdMarker> {
+    if is_accepted_copy(taken) {
+        Some(IdMarker::LikelyDuplicate)
+    } else {
+        lacks_id(taken).then_some(IdMarker::Missing)
+    }
+}
+
+/// Returns the text to store for `error`, with the message's id marker if it has one.
 pub(crate) fn next_error(taken: &PendingMessage, error: &Error) -> String {
     let text = error.stored_text();
-    if is_accepted_copy(taken) {
-        StoredError::marked(IdMarker::LikelyDuplicate, &text)
-    } else if lacks_id(taken) && StoredError::new(&text).id_marker() != Some(IdMarker::LikelyDuplicate) {
-        StoredError::marked(IdMarker::Missing, &text)
-    } else {
-        text
+    match (marker_to_keep(taken), StoredError::new(&text).id_marker()) {
+        (None, _) | (Some(IdMarker::Missing), Some(IdMarker::LikelyDuplicate)) => text,
+        (Some(marker), _) => StoredError::marked(marker, &text),
     }
 }

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use inbox_core::ConsumerGroup;
+use tokio::time::Instant;
 use tracing::Span;
 
 /// A message gets its first warning when it has waited this much longer than it should.
@@ -18,6 +19,32 @@ const REPETITION: Duration = Duration::from_secs(120);
 pub(crate) fn warnings_within(wait: Duration) -> u64 {
     let since_first = wait.checked_sub(NOTABLE);
     since_first.map_or(0, |time| 1 + time.as_secs() / REPETITION.as_secs())
+}
+
+const WARNINGS_PER_INTERVAL: u32 = 60;
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A rate limit for warnings. It allows many per interval, because each names a message that an operator may have to check.
+pub(crate) struct RecentWarnings {
+    since: Instant,
+    count: u32,
+}
+
+impl RecentWarnings {
+    pub(crate) fn none() -> Self {
+        Self {
+            since: Instant::now(),
+            count: 0,
+        }
+    }
+
+    pub(crate) fn allow_another(&mut self) -> bool {
+        if self.since.elapsed() >= WARNING_INTERVAL {
+            *self = Self::none();
+        }
+        self.count = self.count.saturating_add(1);
+        self.count <= WARNINGS_PER_INTERVAL
+    }
 }
 
 /// Like `tracing::event`, for a job.

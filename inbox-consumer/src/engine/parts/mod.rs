@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use inbox_core::store::internal::{AnyUpkeep, fitting};
 use inbox_core::{Error, ErrorKind, Inbox, PendingMessage, Result, Transactions};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::lock_timeouts::LockTimeouts;
@@ -61,6 +61,8 @@ pub(crate) struct Shard {
     pub(crate) take_limit: TakeLimit,
     /// Notified when a take has found no interrupted message that it could return.
     pub(crate) no_expired_lease: Notify,
+    /// Changes whenever this process lets a message with an id marker wait for a limit.
+    pub(crate) marked_waits: watch::Sender<()>,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) reused_ids: Arc<ReusedIds>,
@@ -142,6 +144,7 @@ impl Parts {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             take_limit: TakeLimit::new(&options),
             no_expired_lease: Notify::new(),
+            marked_waits: watch::channel(()).0,
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
             reused_ids: Arc::new(ReusedIds::new(options.comparison, inbox.store().pending().is_some())),

@@ -2,23 +2,18 @@
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Error, Message, MessageId};
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
+use crate::engine::job::log::RecentWarnings;
 use crate::engine::job::{Job, Origin, Payloads, Progress};
 use crate::engine::options::Comparison;
 
 /// What Java, JavaScript and Python make of a missing id when they convert it to text.
 const PLACEHOLDERS: [&str; 3] = ["null", "undefined", "None"];
-
-/// More than one, because only its warning tells an operator which message was skipped.
-const WARNINGS_PER_INTERVAL: u32 = 60;
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Each shard has its own, because their tables can differ.
 pub(crate) struct ReusedIds {
@@ -102,26 +97,4 @@ fn has_placeholder_id(message: &Message) -> bool {
     // Only a CloudEvent gets this far with the nil UUID.
     let is_nil = Uuid::try_parse(text).is_ok_and(|uuid| uuid.is_nil());
     is_nil || PLACEHOLDERS.contains(&text) || IDS.contains(&Some(message.id))
-}
-
-struct RecentWarnings {
-    since: Instant,
-    count: u32,
-}
-
-impl RecentWarnings {
-    fn none() -> Self {
-        Self {
-            since: Instant::now(),
-            count: 0,
-        }
-    }
-
-    fn allow_another(&mut self) -> bool {
-        if self.since.elapsed() >= WARNING_INTERVAL {
-            *self = Self::none();
-        }
-        self.count = self.count.saturating_add(1);
-        self.count <= WARNINGS_PER_INTERVAL
-    }
 }

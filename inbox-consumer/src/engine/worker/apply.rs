@@ -8,11 +8,11 @@ use inbox_core::for_consumers::{self};
 use inbox_core::{Delay, Error, Lease, Result, Transactions};
 use tokio::time::Instant;
 
-use super::{copies, early_end, rescue};
+use super::{early_end, rescue};
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Again, Decision, Done};
-use crate::engine::job::late_id::next_error;
+use crate::engine::job::late_id::{marker_to_keep, next_error};
 use crate::engine::job::log::{self, Label};
 use crate::engine::job::{Awaited, BatchLimit, DeliveryNumber, Job, Origin, Parking, Prefetch, Progress, Task};
 use crate::engine::options::{TimeSource, YEAR};
@@ -20,6 +20,7 @@ use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::{Finished, KeyPosition, Reservation};
 use crate::engine::store::with_store_timeout;
 use crate::engine::waits::own_transactions;
+use crate::stored_texts::StoredError;
 
 /// What a worker returns to the consumer's loop.
 pub(crate) struct Worked {
@@ -127,9 +128,11 @@ impl<'p> Results<'p> {
             }
             Decision::Postpone(error, delay) => Box::pin(self.postpone(job, &error, delay.min(YEAR))).await?,
             Decision::Defer(reason, delay) if job.origin == Origin::Store => {
+                let reason = self.wait_reason(&job, reason);
                 self.pass_over(&job, reason, delay, Taker::Any);
             }
             Decision::Defer(reason, delay) | Decision::Later(reason, delay) => {
+                let reason = self.wait_reason(&job, reason);
                 Box::pin(self.defer(job, reason, delay)).await?;
             }
             Decision::AwaitSpace { error, delay, took } => Box::pin(self.await_space(job, &error, delay, took)).await?,
@@ -269,9 +272,8 @@ impl<'p> Results<'p> {
                 if let Some((reason, fallback_delay)) =
                     limits.hold(job.policy.as_deref(), delay, &job.pending.error).await
                 {
-                    let wait = Decision::Later(reason, fallback_delay);
-                    let decision = copies::record_before_waiting(self.shard, &job, &[], wait).await;
-                    return Box::pin(self.apply(job, decision)).await;
+                    let reason = self.wait_reason(&job, reason);
+                    return self.defer(job, reason, fallback_delay).await;
                 }
             }
             if self.parts.options.time == TimeSource::Store {
@@ -283,6 +285,16 @@ impl<'p> Results<'p> {
         }
         let reason = job.pending.error.clone();
         self.defer(job, reason, delay).await
+    }
+
+    /// Returns the text to store for a message that waits for a limit. It replaces the message's error, so it must keep the id
+    /// marker. In that case, this also resumes the searches for marked messages.
+    fn wait_reason(&self, job: &Job, reason: String) -> String {
+        let Some(marker) = marker_to_keep(&job.pending) else {
+            return reason;
+        };
+        self.shard.marked_waits.send_replace(());
+        StoredError::marked(marker, &reason)
     }
 
     /// Leaves it to the consumer's loop to postpone a message from the store.

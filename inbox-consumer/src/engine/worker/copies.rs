@@ -5,15 +5,11 @@ use std::time::Duration;
 use inbox_core::store::internal::cut_text;
 use inbox_core::{Claim, Delivery, Result, for_consumers};
 
-use crate::engine::job::decision::{Again, Decision};
 use crate::engine::job::late_id::{LateId, is_accepted_copy, lacks_id, may_have_had_a_blank_id};
+use crate::engine::job::log::RecentWarnings;
 use crate::engine::job::{BatchLimit, Job, Progress, Task, log};
 use crate::engine::options::Comparison;
 use crate::engine::parts::{Parts, Shard};
-use crate::engine::store::AnyTx;
-
-/// How long a message waits in the store if its late id could not be recorded.
-const PAUSE_AFTER_A_FAILED_CLAIM: Duration = Duration::from_secs(1);
 
 /// What the claims of a late id have found. If its two forms differ, the later variant counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,21 +32,21 @@ impl Found {
 }
 
 /// Gives a message that was just taken its late id, if it has to claim one. Warns where that leaves a risk.
-pub(crate) fn find_late_id(parts: &Parts, job: &mut Job) {
+pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut RecentWarnings) {
     if !lacks_id(&job.pending) {
         if may_have_had_a_blank_id(&job.pending) {
-            warn_of_unchecked_copies(job);
+            warn_of_unchecked_copies(job, warnings);
         }
         return;
     }
     let source = parts.broker.id_source();
     let Some(today) = source.and_then(|source| source.identify_again(job.message())) else {
-        warn_of_unchecked_copies(job);
+        warn_of_unchecked_copies(job, warnings);
         return;
     };
     let comparison = parts.shards[job.shard].reused_ids.comparison(&today.message);
     // With a fingerprint, the message that really has this id is reported when it comes.
-    if comparison == Comparison::Off {
+    if comparison == Comparison::Off && warnings.allow_another() {
         log::warn!(
             job,
             late_id = &*cut_text(&today.message.original_id),
@@ -63,7 +59,10 @@ pub(crate) fn find_late_id(parts: &Parts, job: &mut Job) {
     job.late_id = Some(Box::new(LateId::of(today, comparison)));
 }
 
-fn warn_of_unchecked_copies(job: &Job) {
+fn warn_of_unchecked_copies(job: &Job, warnings: &mut RecentWarnings) {
+    if !warnings.allow_another() {
+        return;
+    }
     log::warn!(
         job,
         origin = job.message().origin,
@@ -89,44 +88,9 @@ pub(super) async fn fail_before_steps(shard: &Shard, jobs: &mut [Job]) {
 
 /// Tries the claims that follow the step, so that the record of a pending message counts too.
 async fn look(shard: &Shard, late_id: &LateId) -> Result<Found> {
-    let (tx, found) = claim(shard, late_id).await?;
-    for_consumers::roll_back(&shard.inbox, tx).await?;
-    Ok(found)
-}
-
-/// Records the late id of a message that is about to wait in the store for a limit or a cap, and stops a likely copy.
-///
-/// The reason of the wait replaces the error that shows the missing id, so a later take would not look for copies.
-pub(super) async fn record_before_waiting(shard: &Shard, job: &Job, admitted: &[Job], decision: Decision) -> Decision {
-    let (Some(late_id), Decision::Defer(..) | Decision::Later(..)) = (&job.late_id, &decision) else {
-        return decision;
-    };
-    // An earlier copy in its batch must get the id, or the order of their key would change.
-    if admitted.iter().any(|earlier| earlier.late_id.is_some()) {
-        return Decision::Again(Again::Unchanged);
-    }
-    match record_if_new(shard, late_id).await {
-        Ok(Found::Nothing) => decision,
-        Ok(Found::InFlight(_)) | Err(_) => Decision::Later(job.pending.error.clone(), PAUSE_AFTER_A_FAILED_CLAIM),
-        Ok(Found::Record) if is_accepted_copy(&job.pending) => decision,
-        Ok(Found::Record) => Decision::Dead(late_id.likely_copy(job.has_step_result())),
-    }
-}
-
-async fn record_if_new(shard: &Shard, late_id: &LateId) -> Result<Found> {
-    let (tx, found) = claim(shard, late_id).await?;
-    if found == Found::Nothing {
-        for_consumers::commit(&shard.inbox, tx).await?;
-    } else {
-        for_consumers::roll_back(&shard.inbox, tx).await?;
-    }
-    Ok(found)
-}
-
-/// Claims a late id in a transaction of its own.
-async fn claim(shard: &Shard, late_id: &LateId) -> Result<(AnyTx, Found)> {
     let (tx, claims) = for_consumers::begin_limited(&shard.inbox, &late_id.deliveries, Duration::ZERO).await?;
-    Ok((tx, Found::by(claims)))
+    for_consumers::roll_back(&shard.inbox, tx).await?;
+    Ok(Found::by(claims))
 }
 
 /// Returns what a batch claims for its late ids.

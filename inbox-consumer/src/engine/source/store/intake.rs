@@ -7,6 +7,7 @@ use inbox_core::{Error, ErrorKind, PendingMessage};
 
 use super::crashes::{Verdict, judge};
 use super::unknown_type::UnknownTypes;
+use crate::engine::job::log::RecentWarnings;
 use crate::engine::job::{Job, JobState, Origin, Place, Task};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
@@ -16,6 +17,7 @@ use crate::engine::worker::{Postponed, Taker, copies};
 pub(super) struct Intake<'p> {
     parts: &'p Parts,
     unknown_types: UnknownTypes,
+    late_id_warnings: RecentWarnings,
 }
 
 pub(super) enum Arrival {
@@ -29,6 +31,7 @@ impl<'p> Intake<'p> {
         Self {
             parts,
             unknown_types: UnknownTypes::default(),
+            late_id_warnings: RecentWarnings::none(),
         }
     }
 
@@ -37,7 +40,7 @@ impl<'p> Intake<'p> {
         pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_run(&pending);
         let mut job = JobState::new(pending, Origin::Store, options.store_batch());
         job.shard = shard;
-        copies::find_late_id(self.parts, &mut job);
+        copies::find_late_id(self.parts, &mut job, &mut self.late_id_warnings);
         job.policy = options.policy_of(job.message());
         if let Err(error) = self.check_shard(&job) {
             job.task = Task::Fail(error);

@@ -21,10 +21,14 @@ impl<'p> Refill<'p> {
         let interval = parts.options.poll_interval.saturating_mul(POLLS_PER_SEARCH);
         let mut refills = Vec::new();
         for (position, cap) in parts.options.policies.caps.iter().enumerate() {
-            let backlog = |shard: &'p Shard| (shard, Backlog::new(&shard.inbox, &cap.reason).polled(interval));
+            let mut backlogs = Vec::new();
+            for shard in &parts.shards {
+                backlogs.push((shard, Backlog::new(shard, &cap.reason).polled(interval)));
+                backlogs.extend(Backlog::marked(shard, &cap.reason).map(|backlog| (shard, backlog)));
+            }
             refills.push(Self {
                 cap: position,
-                backlogs: parts.shards.iter().map(backlog).collect(),
+                backlogs,
             });
         }
         refills
@@ -34,9 +38,7 @@ impl<'p> Refill<'p> {
     pub(super) fn is_wanted(&mut self, room: &Room, now: Instant) -> bool {
         let mut can_search = false;
         for (shard, backlog) in &mut self.backlogs {
-            if room.has_backlog {
-                backlog.expect_more();
-            }
+            backlog.update_backoff(room.has_backlog);
             can_search |= shard.health.is_available() && !backlog.backs_off(now);
         }
         can_search && room.messages > 0
