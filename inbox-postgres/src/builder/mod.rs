@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use inbox_core::store::internal::IDLE_MARGIN;
 use inbox_core::{Error, ErrorKind, Result, WaitPolicy};
+use parking_lot::Mutex;
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
 
@@ -255,6 +256,7 @@ impl<P> Builder<P> {
                 pending: PendingTableState::new(&db.names, &db.spares, self.has_wakeups),
                 checkpoints: CheckpointsState::new(&db.names),
                 upkeep: UpkeepState::new(&db.names, self.partitions, self.has_functions),
+                churn: Mutex::default(),
             }),
             db,
             longest_wait: self.longest_wait,

@@ -2,6 +2,7 @@
 
 mod any_pool;
 mod borrowed;
+mod churn;
 mod spares;
 mod table_size;
 
@@ -11,6 +12,7 @@ use inbox_core::{Error, ErrorKind, Result, from_ticks, to_ticks};
 
 pub(crate) use self::any_pool::AnyPool;
 pub(crate) use self::borrowed::{Borrowed, SingleQuery};
+pub(crate) use self::churn::ChurnWarning;
 pub(crate) use self::spares::{Registry, Spares};
 pub(crate) use self::table_size::TableSize;
 use crate::driver::{Column, Connection, Query, Row};

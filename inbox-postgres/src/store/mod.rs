@@ -14,11 +14,13 @@ use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
 
 use crate::checkpoints::{CheckpointTable, CheckpointsState};
 use crate::claim::Records;
+use crate::connection::ChurnWarning;
 use crate::driver::Pool;
 use crate::pending::{PendingTable, PendingTableState};
 use crate::transaction::Database;
@@ -75,6 +77,7 @@ pub(crate) struct Parts {
     pub(crate) pending: PendingTableState,
     pub(crate) checkpoints: CheckpointsState,
     pub(crate) upkeep: UpkeepState,
+    pub(crate) churn: Mutex<ChurnWarning>,
 }
 
 // Only caches change here, and no answer depends on them. So the auto traits of a store depend only on those of its pool.

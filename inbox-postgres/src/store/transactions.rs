@@ -66,7 +66,11 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     }
 
     fn close_if_stale(&self, tx: &mut PostgresTx<P>, cause: &(dyn StdError + 'static)) -> bool {
-        tx.close_if_stale(cause)
+        let is_stale = tx.close_if_stale(cause);
+        if is_stale {
+            self.parts.churn.lock().record_closure(self.pool_size());
+        }
+        is_stale
     }
 
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {

@@ -6,11 +6,12 @@ use std::time::Duration;
 use inbox_consumer::Consumer;
 use inbox_core::{BoxError, Error, ErrorKind, Inbox, Outcome, PendingState, RetryPolicy, Transactions};
 use inbox_postgres::{PostgresInbox, PostgresTx, sqlx};
-use inbox_test_servers::PgBouncer;
-use sqlx::{Acquire, raw_sql};
+use inbox_test_servers::{PgBouncer, unique_name};
+use inbox_test_support::{Logs, eventually};
+use sqlx::{Acquire, AssertSqlSafe, raw_sql};
 
-use crate::consumer::{broker, finished, run_during};
-use crate::database::{Database, id};
+use crate::consumer::{broker, dead_letters, finished, run_during};
+use crate::database::{Database, id, write_effect};
 use crate::support::driver::{Driver, Sqlx, for_each_driver};
 
 const TABLES: &str =
@@ -20,6 +21,8 @@ const STATEMENTS: [&str; 3] = [
     "SELECT name FROM products",
     "SELECT * FROM prices",
 ];
+
+const CHURN_WARNING: &str = "stale prepared statements closed";
 
 /// No connection can run this.
 const ALWAYS_STALE: &str =
@@ -137,6 +140,7 @@ fn increment(count: &Cell<usize>) {
 }
 
 async fn migration_uses_no_attempt_and_repeats_no_step<D: Prepares>() {
+    let (logs, _guard) = Logs::warnings();
     // The lone message can meet every connection.
     for (messages, batch) in [(1, 1), (20, 1), (20, 5)] {
         let (database, inbox) = start::<D>(4).await;
@@ -161,6 +165,7 @@ async fn migration_uses_no_attempt_and_repeats_no_step<D: Prepares>() {
         );
         assert_eq!(steps.get(), messages);
         assert!((1..=4).contains(&failures.get()), "{failures:?}");
+        assert_eq!(logs.count(CHURN_WARNING), 0);
     }
 }
 
@@ -307,4 +312,84 @@ async fn stale_statement_of_the_store_is_no_fault_of_the_schema() {
     let error = inbox.probe().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     inbox.probe().await.unwrap();
+}
+
+/// Reconnecting must continue past the threshold of the churn warning.
+#[tokio::test]
+async fn five_migrations_within_a_minute_use_no_attempt_with_a_pool_of_two() {
+    let (database, inbox) = start::<Sqlx>(2).await;
+    let (broker, failures) = (broker(0), Cell::new(0));
+    let consumer = Consumer::new(broker.clone(), inbox.clone()).attempts(1);
+    let consumer = consumer.run(async |tx, message| {
+        write_effect(tx, &message.original_id).await?;
+        read(tx).await.inspect_err(|_| increment(&failures))
+    });
+    run_during(consumer, async {
+        for round in 0..5 {
+            prepare_on_all_connections(inbox.store()).await;
+            database.run(&migration(round)).await;
+            failures.set(0);
+            eventually("both connections are replaced", async || {
+                broker.publish("orders", &unique_name(), "");
+                finished(&broker, &database).await;
+                assert!(dead_letters(&inbox).await.is_empty(), "migration {round}");
+                failures.get() == 2
+            })
+            .await;
+        }
+    })
+    .await;
+    let (records, effects) = database.counts().await;
+    assert_eq!(records, effects);
+}
+
+/// Creates two tenant schemas, and migrates only the first.
+async fn partly_migrated_tenants() -> [Database; 2] {
+    let tenants = [Database::new(1).await, Database::new(1).await];
+    for tenant in &tenants {
+        tenant.run(TABLES).await;
+    }
+    tenants[0].run(&migration(0)).await;
+    tenants
+}
+
+/// Consumes 40 messages that switch between the tenants. Returns how many handler runs failed.
+async fn consume_for_tenants(database: &Database, tenants: &[Database; 2], sql: fn(&str) -> String) -> usize {
+    let (inbox, broker, failures) = (database.inbox().await, broker(0), Cell::new(0));
+    // Switch every second message, so that alternating connections do not each stick to one tenant.
+    for number in 0..40 {
+        broker.publish(&tenants[number / 2 % 2].schema, &unique_name(), "");
+    }
+    let consumer = Consumer::new(broker.clone(), inbox.clone()).attempts(1);
+    let consumer = consumer.run(async |tx, message| {
+        let tenant = tenants.iter().find(|tenant| tenant.schema == message.subject).unwrap();
+        raw_sql(AssertSqlSafe(tenant.switch_sql())).execute(&mut **tx).await?;
+        let result = sqlx::query(AssertSqlSafe(sql(&tenant.schema))).execute(&mut **tx).await;
+        result.map(drop).inspect_err(|_| increment(&failures))
+    });
+    run_during(consumer, finished(&broker, database)).await;
+    assert!(dead_letters(&inbox).await.is_empty());
+    failures.get()
+}
+
+#[tokio::test]
+async fn connection_churn_warns_until_all_tenants_are_migrated() {
+    let (logs, _guard) = Logs::warnings();
+    let (database, tenants) = (Database::new(2).await, partly_migrated_tenants().await);
+    let unqualified = |_: &str| "SELECT * FROM customers".to_owned();
+    assert!(consume_for_tenants(&database, &tenants, unqualified).await > 5);
+    assert_eq!(logs.count_lines(&[CHURN_WARNING, "more than 4 ", "search_path"]), 1);
+
+    tenants[1].run(&migration(0)).await;
+    assert!(consume_for_tenants(&database, &tenants, unqualified).await <= 2);
+    assert_eq!(logs.count(CHURN_WARNING), 1);
+}
+
+#[tokio::test]
+async fn qualified_table_names_prevent_connection_churn() {
+    let (logs, _guard) = Logs::warnings();
+    let (database, tenants) = (Database::new(2).await, partly_migrated_tenants().await);
+    let qualified = |schema: &str| format!("SELECT * FROM {schema}.customers, {schema}.products");
+    assert_eq!(consume_for_tenants(&database, &tenants, qualified).await, 0);
+    assert_eq!(logs.count(CHURN_WARNING), 0);
 }

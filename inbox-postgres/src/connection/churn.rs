@@ -1,0 +1,63 @@
+//! Warns when stale prepared statements close more connections than a migration explains.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The period over which closures are counted, and the minimum interval between warnings.
+const WINDOW: Duration = Duration::from_mins(1);
+
+/// The pool size to assume if the driver does not report one.
+const DEFAULT_POOL_SIZE: usize = 10;
+
+/// Tracks the connections that a store closed because of stale statements.
+#[derive(Default)]
+pub(crate) struct ChurnWarning {
+    /// The latest closures, oldest first.
+    closures: VecDeque<Instant>,
+    warned_at: Option<Instant>,
+}
+
+impl ChurnWarning {
+    pub(crate) fn record_closure(&mut self, pool_size: Option<usize>) {
+        // A migration closes each connection at most once, so this allows for two migrations.
+        let threshold = pool_size.unwrap_or(DEFAULT_POOL_SIZE).saturating_mul(2);
+        self.closures.push_back(Instant::now());
+        if self.closures.len() <= threshold {
+            return;
+        }
+        let is_recent = |time: Instant| time.elapsed() < WINDOW;
+        let oldest = self.closures.pop_front();
+        if oldest.is_some_and(is_recent) && !self.warned_at.is_some_and(is_recent) {
+            self.warned_at = Some(Instant::now());
+            tracing::warn!(
+                "stale prepared statements closed more than {threshold} connections within a minute. Unless several \
+                 migrations just ran, a handler probably switches `search_path` between schemas whose tables differ. \
+                 Migrate the remaining schemas, or qualify the table names in the handler's SQL with their schema"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use inbox_test_support::Logs;
+
+    use super::{ChurnWarning, WINDOW};
+
+    #[tokio::test(start_paused = true)]
+    async fn warns_once_in_each_minute_that_exceeds_the_threshold() {
+        for (pool_size, threshold) in [(Some(2), 4), (None, 20)] {
+            let (logs, _guard) = Logs::warnings();
+            let mut churn = ChurnWarning::default();
+            for (closures, total_warnings) in [(threshold, 0), (threshold, 0), (threshold + 1, 1), (100, 2), (1, 2)] {
+                for _ in 0..closures {
+                    churn.record_closure(pool_size);
+                }
+                assert_eq!(logs.count("stale prepared statements"), total_warnings);
+                tokio::time::advance(WINDOW).await;
+            }
+        }
+    }
+}
