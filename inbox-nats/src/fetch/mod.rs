@@ -3,4 +3,5 @@
 pub(crate) mod order;
 pub(crate) mod pull;
 mod replies;
+mod stall;
 mod stream_end;

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::replies::Replies;
+use super::stall::StallWarning;
 use super::stream_end::EndCheck;
 use crate::connection::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK, is_cut_off};
 use crate::delivery::convert::convert;
@@ -43,6 +44,7 @@ pub(crate) struct Puller {
     reconnector: Reconnector,
     streams: Streams,
     end_check: EndCheck,
+    stall: Mutex<StallWarning>,
     /// The warnings about the consumer's settings that were logged.
     warnings: Mutex<HashSet<&'static str>>,
     /// Kept only after a request that the server has ended, so that no message can arrive unnoticed.
@@ -131,6 +133,7 @@ impl Puller {
             reconnector: Reconnector::default(),
             streams: Streams::default(),
             end_check: EndCheck::default(),
+            stall: Mutex::default(),
             warnings: Mutex::default(),
             replies: Mutex::new(None),
             limits,
@@ -286,6 +289,7 @@ impl Puller {
                 () = async { sleep(limits.wait + REPLY).await } => return End::Silent,
                 true = async { Box::pin(self.has_expired(limits.wait, messages.last())).await } => return End::Complete,
             };
+            self.stall.lock().reset();
             match next {
                 Ok(Some(message)) => {
                     let fetched = convert(message, &self.ids, &self.client);
@@ -333,13 +337,19 @@ impl Puller {
     }
 
     /// Returns whether `max_ack_pending` is reached, so that the server holds back even a request that does not wait.
-    /// Until a request has worked, a missing permission is the likelier cause.
+    /// Until a request has worked, a missing permission is the likelier cause. Warns if the window stays full without acks.
     async fn waits_for_acks(&self) -> bool {
-        let is_full = |info: Info| {
+        let is_full = |info: &Info| {
             usize::try_from(info.config.max_ack_pending).is_ok_and(|most| most > 0 && info.num_ack_pending >= most)
         };
-        let has_worked = self.worked_at.lock().is_some();
-        has_worked && self.info().await.is_ok_and(is_full)
+        if self.worked_at.lock().is_none() {
+            return false;
+        }
+        let Some(info) = self.info().await.ok().filter(is_full) else {
+            return false;
+        };
+        self.stall.lock().record_silence(&info);
+        true
     }
 
     /// Returns whether a silent request on this connection may only have expired. [`has_expired`](Self::has_expired)

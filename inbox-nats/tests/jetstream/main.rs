@@ -6,6 +6,7 @@ mod checkpoints;
 mod conformance;
 #[path = "../../../tests/log-brokers/first_day.rs"]
 mod first_day;
+mod full_window;
 mod histories;
 mod leaf_nodes;
 mod limits;

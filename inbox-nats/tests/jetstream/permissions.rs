@@ -156,7 +156,7 @@ impl Row {
     }
 }
 
-async fn connect(nats: &Nats, user: &str) -> Context {
+pub(crate) async fn connect(nats: &Nats, user: &str) -> Context {
     let options = ConnectOptions::with_user_and_password(user.into(), "secret".into());
     let mut context = jetstream::new(options.connect(nats.url()).await.unwrap());
     if user != "admin" {
