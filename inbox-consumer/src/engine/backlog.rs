@@ -23,6 +23,9 @@ const PAUSE_PER_SEARCH: u32 = 20;
 /// A backlog that is [polled](Backlog::polled) still pauses for so many times as long as a search, once it stays empty.
 const PAUSE_PER_IDLE_SEARCH: u32 = 50;
 
+/// The backoff of an empty marked backlog grows to this multiple of a search's duration, even beyond [`LONGEST_PAUSE`].
+const PAUSE_PER_MARKED_SEARCH: u32 = 200;
+
 pub(crate) struct Backlog<'a> {
     shard: &'a AnyInbox,
     reason: String,
@@ -38,7 +41,7 @@ pub(crate) struct Backlog<'a> {
 enum Kind {
     Unmarked,
     /// The messages have an [`IdMarker`] in front of their wait reason. Most applications never have any, and an empty search
-    /// is expensive. So searches stop once the backoff reaches its maximum, and resume when [`Shard::marked_waits`] changes.
+    /// is expensive. So searches are rare unless [`Shard::marked_waits`] changes.
     Marked(watch::Receiver<()>),
 }
 
@@ -57,8 +60,6 @@ impl<'a> Backlog<'a> {
     }
 
     /// Returns a further backlog for each id marker, because stores search for an exact error.
-    ///
-    /// Each is searched at least once, to find the messages that an earlier process left behind.
     pub(crate) fn marked(shard: &'a Shard, reason: &str) -> [Self; 2] {
         IdMarker::ALL.map(|marker| Self {
             kind: Kind::Marked(shard.marked_waits.subscribe()),
@@ -86,11 +87,8 @@ impl<'a> Backlog<'a> {
 
     /// Returns whether it is too soon for another search.
     pub(crate) fn backs_off(&self, now: Instant) -> bool {
-        let Some((end, pause)) = self.exhausted else {
-            return false;
-        };
-        let has_stopped = matches!(self.kind, Kind::Marked(_)) && self.backoff == LONGEST_PAUSE;
-        has_stopped || now < end + pause.max(self.backoff).min(LONGEST_PAUSE)
+        self.exhausted
+            .is_some_and(|(end, pause)| now < end + pause.min(LONGEST_PAUSE).max(self.backoff))
     }
 
     /// Makes up to so many messages due, unless the backlog backs off. Returns their number.
@@ -105,8 +103,14 @@ impl<'a> Backlog<'a> {
         });
         self.exhausted = (found < wanted).then(|| (Instant::now(), began.elapsed() * PAUSE_PER_SEARCH));
         self.backoff = if found == 0 {
-            let longest = self.longest_backoff.max(began.elapsed() * PAUSE_PER_IDLE_SEARCH);
-            (2 * self.backoff).min(longest).min(LONGEST_PAUSE)
+            let longest = match self.kind {
+                Kind::Unmarked => self
+                    .longest_backoff
+                    .max(began.elapsed() * PAUSE_PER_IDLE_SEARCH)
+                    .min(LONGEST_PAUSE),
+                Kind::Marked(_) => LONGEST_PAUSE.max(began.elapsed() * PAUSE_PER_MARKED_SEARCH),
+            };
+            (2 * self.backoff).min(longest)
         } else {
             SHORTEST_PAUSE
         };

@@ -232,6 +232,24 @@ async fn duplicates_that_an_operator_retries_use_the_limit_of_a_long_idle_instan
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn idle_instance_finds_the_retries_that_a_stopped_instance_left_waiting() {
+    let limit = Limit::Concurrency(1);
+    let service = Service::with_retries(0..40).await.with_fallback();
+    *service.handler.error.lock() = Some(Error::poison("test failure"));
+    let scenario = async {
+        sleep(5 * MINUTE).await;
+        *service.handler.error.lock() = None;
+        service.retry_all().await;
+        service.run(limit, sleep(HANDLER_TIME)).await;
+        let waiting = service.list(PendingState::Waiting).await;
+        assert!(waiting.iter().filter(|row| row.error.contains("it waits")).count() > 30);
+        sleep(35 * SECOND).await;
+    };
+    service.run(limit, Box::pin(scenario)).await;
+    service.assert_each_ran_once(40);
+}
+
 /// Runs the retries beside as many new messages, which arrive at 80% of the limit. Returns the number of store requests.
 async fn drain_beside_other_traffic(limit: Limit, retries: usize) -> usize {
     let service = Service::with_retries(0..retries).await.with_fallback();

@@ -37,8 +37,9 @@ impl LateId {
             ""
         };
         let advice = format!(
-            "Today's source gives both the id {:?}; discard this one if the effect of that event exists, \
-             and otherwise retry it again, which runs it{step}. If several dead letters are that event, retry only one",
+            "Today's source gives both the id {:?}; discard this one if the effect of that event exists \
+             or a message with that id is pending, and otherwise retry it again, which runs it{step}. If several dead \
+             letters are that event, retry only one",
             cut_text(&self.text)
         );
         Error::poison(StoredError::marked(IdMarker::LikelyDuplicate, &advice))

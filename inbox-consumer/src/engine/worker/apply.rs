@@ -288,7 +288,7 @@ impl<'p> Results<'p> {
     }
 
     /// Returns the text to store for a message that waits for a limit. It replaces the message's error, so it must keep the id
-    /// marker. In that case, this also resumes the searches for marked messages.
+    /// marker. In that case, this also resets the backoff of the searches for marked messages.
     fn wait_reason(&self, job: &Job, reason: String) -> String {
         let Some(marker) = marker_to_keep(&job.pending) else {
             return reason;
