@@ -38,6 +38,11 @@ async fn answers_of_6deadf7_are_replayed_only_for_the_same_requests() {
     assert_replays(include_str!("../fixtures/6deadf7.sql")).await;
 }
 
+#[tokio::test]
+async fn answers_of_d99447e_are_replayed_only_for_the_same_requests() {
+    assert_replays(include_str!("../fixtures/d99447e.sql")).await;
+}
+
 async fn assert_replays(dump: &'static str) {
     let store = SqliteInbox::builder().on_connect(|connection| connection.execute_batch(dump));
     let inbox = Inbox::new(store.open(":memory:").await.unwrap(), "api").unwrap();

@@ -71,6 +71,7 @@ async fn check_accepts_the_indexes_of_each_release_after_setup() {
         include_str!("../fixtures/83baed9.sql"),
         include_str!("../fixtures/45e2041.sql"),
         include_str!("../fixtures/6deadf7.sql"),
+        include_str!("../fixtures/d99447e.sql"),
     ];
     let partition = "ALTER TABLE inbox_events RENAME TO part; \
         CREATE TABLE inbox_events (LIKE part INCLUDING ALL) PARTITION BY HASH (event_id); \

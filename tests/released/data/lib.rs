@@ -5,6 +5,7 @@
 mod check;
 mod check_checkpoints;
 mod check_fingerprints;
+mod check_missing_ids;
 mod check_notes;
 mod check_states;
 mod check_timers;
@@ -12,6 +13,7 @@ mod fingerprints;
 mod groups;
 mod log;
 mod messages;
+mod missing_ids;
 mod notes;
 mod states;
 mod timers;
@@ -34,6 +36,7 @@ macro_rules! tests {
         $crate::tests!($loader, of_83baed9, "83baed9": data, checkpoints, timers, states);
         $crate::tests!($loader, of_45e2041, "45e2041": data, checkpoints, timers, states, notes);
         $crate::tests!($loader, of_6deadf7, "6deadf7": data, checkpoints, timers, states, notes, fingerprints);
+        $crate::tests!($loader, of_d99447e, "d99447e": data, checkpoints, timers, states, notes, fingerprints, missing_ids);
     };
     ($loader:ident, $module:ident, $commit:literal: $($test:ident),+) => {
         mod $module {$(
@@ -108,4 +111,10 @@ pub async fn notes<L: Loader>(commit: &str) {
 pub async fn fingerprints<L: Loader>(commit: &str) {
     let mut loader = L::default();
     check_fingerprints::open_whole_and_identify_copies(open(&mut loader, commit).await).await;
+}
+
+/// Tests that events stored without an id run exactly once after a fallback id source is deployed.
+pub async fn missing_ids<L: Loader>(commit: &str) {
+    let mut loader = L::default();
+    check_missing_ids::each_event_runs_once(open(&mut loader, commit).await).await;
 }
