@@ -232,6 +232,19 @@ fn released_metrics_stay() {
         inbox_postponed_total{GROUP}
         # TYPE inbox_lost_leases_total counter
         inbox_lost_leases_total{GROUP}
+        # TYPE inbox_out_of_order_total counter
+        inbox_out_of_order_total{GROUP}
+        # TYPE inbox_not_stored_total counter
+        inbox_not_stored_total{GROUP}
+        # TYPE inbox_id_conflicts_total counter
+        inbox_id_conflicts_total{GROUP}
+        # TYPE inbox_differing_duplicates_total counter
+        inbox_differing_duplicates_total{GROUP}
+        # TYPE inbox_outages gauge
+        inbox_outages{GROUP,inbox_server="store"}
+        inbox_outages{GROUP,inbox_server="broker"}
+        # TYPE inbox_relays gauge
+        inbox_relays{messaging_consumer_group_name="billing-outbox"}
         # TYPE inbox_purged_records_total counter
         inbox_purged_records_total{GROUP}
         # TYPE inbox_oldest_record_age_seconds gauge
