@@ -16,7 +16,15 @@ Figure = TypeVar("Figure")
 
 
 def is_wanted(title: str) -> bool:
-    return os.environ.get("ONLY", "") in title
+    return any(part in title for part in os.environ.get("ONLY", "").split("|"))
+
+
+@dataclass
+class CpuTime:
+    """One round's CPU time per message, in microseconds."""
+
+    client: float
+    database: float
 
 
 @dataclass
@@ -25,6 +33,7 @@ class Contender(Generic[Figure]):
     measure: Callable[[], list[Figure]]
     peak_mebibytes: Callable[[], float] | None = None
     figures: list[Figure] = field(default_factory=list)
+    cpu_times: list[CpuTime] = field(default_factory=list)
 
 
 @dataclass
@@ -44,6 +53,12 @@ class Comparison:
         for baseline in baselines:
             ratios = (median(one.figures) / median(baseline.figures) for one in ours)
             print(self.line(baseline) + "".join(f"{ratio:22.2f}" for ratio in ratios))
+        if with_cpu := [one for one in ours + baselines if one.cpu_times]:
+            print(f"  {'median CPU per message (µs)':30}{'client':>10}{'database':>10}")
+            for one in with_cpu:
+                client = median(cpu.client for cpu in one.cpu_times)
+                database = median(cpu.database for cpu in one.cpu_times)
+                print(f"  {one.name:30}{client:10,.1f}{database:10,.1f}")
 
     def line(self, contender: Contender) -> str:
         figures, digits = contender.figures, 2 if self.unit == "ms" else 0

@@ -5,8 +5,8 @@ import os
 import subprocess
 from contextlib import ExitStack
 
-from comparison import BATCH, Comparison, Contender, is_wanted
-from processes import Command, call, peak_mebibytes, start, wait_for
+from comparison import BATCH, Comparison, Contender, CpuTime, is_wanted
+from processes import Command, call, cpu_seconds, peak_mebibytes, start, wait_for
 from programs import java
 from servers import Postgres, start_kafka
 
@@ -29,10 +29,14 @@ def cases(stack: ExitStack, ours: str) -> list[Comparison]:
         process = start(stack, *command, env=postgres.env(database), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         wait_for(process, "ready")
         peaks: list[float] = []
+        cpu_times: list[CpuTime] = []
 
         def measure() -> list[float]:
+            client_before, database_before = cpu_seconds(process), postgres.processor_seconds()
             print(f"group-{next(groups)}", file=process.stdin, flush=True)
             rate = float(wait_for(process, "rate"))
+            used = cpu_seconds(process) - client_before, postgres.processor_seconds() - database_before
+            cpu_times.append(CpuTime(*(seconds * 1e6 / sizes[topic] for seconds in used)))
             if topic == "keys":
                 assert postgres.sql(database, OUT_OF_ORDER) == "0", f"{name} has not kept the order"
             records = "processed" if is_java else "inbox_events, inbox_pending, inbox_checkpoints"
@@ -42,7 +46,8 @@ def cases(stack: ExitStack, ours: str) -> list[Comparison]:
 
         for _ in range(2 if topic == "batch" and is_java else 1):
             measure()
-        return Contender(name, measure, lambda: max(peaks))
+        cpu_times.clear()
+        return Contender(name, measure, lambda: max(peaks), cpu_times=cpu_times)
 
     drivers: dict[str, Command] = {f"ours, {driver}": [ours, driver] for driver in ("sqlx", "tokio-postgres")}
     batch_peers = {"Spring Kafka": java("spring", "Spring"), "kafka-clients": java("spring", "Plain")}

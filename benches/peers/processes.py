@@ -1,5 +1,6 @@
 """Runs other programs."""
 
+import os
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -28,6 +29,12 @@ def wait_for(process: subprocess.Popen[str], word: str) -> str:
         if line.startswith(word):
             return line.split()[-1]
     sys.exit(f"{process.args} has failed")
+
+
+def cpu_seconds(process: subprocess.Popen[str]) -> float:
+    """Returns the user and system time of all threads, including those that have exited."""
+    fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
+    return sum(map(int, fields[11:13])) / os.sysconf("SC_CLK_TCK")
 
 
 def peak_mebibytes(process: subprocess.Popen[str]) -> float:
