@@ -1,4 +1,4 @@
-"""The comparison of fleets: replicas of a service that is mostly idle."""
+"""The comparison of fleets: instances of a service that is mostly idle."""
 
 import os
 import subprocess
@@ -7,8 +7,9 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import median, quantiles
 
@@ -17,7 +18,7 @@ from processes import Command, start
 from programs import RIVER_GO
 from servers import Postgres
 
-REPLICAS = [int(count) for count in os.environ.get("REPLICAS", "1,10,30").split(",")]
+INSTANCES = [int(count) for count in os.environ.get("INSTANCES", "1,10,30").split(",")]
 
 # All in seconds. During the warm-up, pools grow and statements are prepared.
 DURATION = float(os.environ.get("DURATION", 7))
@@ -25,18 +26,22 @@ WARM_UP = 5
 MEAN_PAUSE = 0.17
 PATIENCE = 60
 
-MESSAGES_PER_REPLICA = int((WARM_UP + DURATION) / MEAN_PAUSE) + 2
+MESSAGES_PER_PRODUCER = int((WARM_UP + DURATION) / MEAN_PAUSE) + 2
 
 # A producer's pauses follow from the last two digits of its numbers, so these must differ between producers.
 RANGE_OF_NUMBERS = 100_013
 
+# From this CPU utilization on, latency mostly measures the wait for a core.
+SATURATION = 0.9
+
 
 @dataclass
 class Round:
-    """The server's processor time per message, and the delay of each message, in milliseconds."""
+    """Database CPU time per message and each message's latency, in milliseconds, and the machine's CPU utilization."""
 
-    cost: float
-    delays: list[float]
+    cpu_time: float
+    latencies: list[float]
+    utilization: float
 
 
 class Fleet:
@@ -72,70 +77,106 @@ class Fleet:
             time.sleep(0.01)
 
 
-def measure(postgres: Postgres, replicas: int, producer: Command, worker: Command | None) -> list[Round]:
-    total = replicas * MESSAGES_PER_REPLICA
+def idle_seconds() -> float:
+    """Returns the mean time that a core has spent idle or waiting for I/O. Time stolen by the host is not idle."""
+    idle, iowait = Path("/proc/stat").read_text().split()[4:6]
+    return (int(idle) + int(iowait)) / os.sysconf("SC_CLK_TCK") / os.cpu_count()
+
+
+def measure(
+    postgres: Postgres,
+    instances: int,
+    producer: Command,
+    worker: Command | None = None,
+    producers_per_instance: int = 1,
+) -> list[Round]:
+    """Without a separate `worker`, the `producer` command must also consume."""
+    total = instances * producers_per_instance * MESSAGES_PER_PRODUCER
     with postgres.temporary() as env, ExitStack() as stack:
         fleet = Fleet(stack, env)
         producers = []
-        for replica in range(replicas):
+        for instance in range(instances):
             if worker:
                 fleet.add([*worker, total])
-            first = replica * RANGE_OF_NUMBERS
-            producers.append(fleet.add([*producer, first + MESSAGES_PER_REPLICA, first]))
+            first = instance * RANGE_OF_NUMBERS
+            producers.append(fleet.add([*producer, first + MESSAGES_PER_PRODUCER, first]))
         for process in producers:
             process.stdin.close()
-            time.sleep(MEAN_PAUSE / replicas)
+            time.sleep(MEAN_PAUSE / instances)
 
         time.sleep(WARM_UP)
-        began, before = time.time(), postgres.processor_seconds()
+        began, idle_before, cpu_before = time.time(), idle_seconds(), postgres.processor_seconds()
         time.sleep(DURATION)
-        ended, after = time.time(), postgres.processor_seconds()
+        ended, idle_after, cpu_after = time.time(), idle_seconds(), postgres.processor_seconds()
 
         sent, started = fleet.times("sent", total), fleet.times("started", total)
         assert sent.keys() == started.keys(), producer
-        if worker:
+        if "produce-and-relay" not in producer:
             effects = f"SELECT count(*) = {total} AND count(DISTINCT n) = {total} FROM effects"
             fleet.wait_until("each message has one effect", lambda: postgres.sql_in(env, effects) == "t")
-    delays = [(started[n] - sent[n]) * 1e3 for n in sent if began <= sent[n] < ended]
-    return [Round((after - before) * 1e3 / len(delays), delays)]
+    latencies = [(started[n] - sent[n]) * 1e3 for n in sent if began <= sent[n] < ended]
+    utilization = 1 - (idle_after - idle_before) / (ended - began)
+    return [Round((cpu_after - cpu_before) * 1e3 / len(latencies), latencies, utilization)]
 
 
 def summary(rounds: list[Round]) -> list[float]:
-    """Returns the median cost, and the median and the 99th percentile of all delays."""
-    delays = [delay for one in rounds for delay in one.delays]
-    return [median(one.cost for one in rounds), median(delays), quantiles(delays, n=100, method="inclusive")[-1]]
+    """Returns the median CPU time, and the median and p99 of all latencies."""
+    latencies = [latency for one in rounds for latency in one.latencies]
+    p99 = quantiles(latencies, n=100, method="inclusive")[-1]
+    return [median(one.cpu_time for one in rounds), median(latencies), p99]
 
 
+@dataclass
 class FleetComparison(Comparison):
+    # The ratios to print, as pairs of contenders. By default, each of ours is divided by each baseline.
+    pairs: list[tuple[Contender[Round], Contender[Round]]] = field(default_factory=list)
+
     def report(self) -> None:
-        (river,) = self.baselines
-        headings = ["server's time", "median delay", "99th percentile", "time / River's", "median / River's"]
-        print(f"\n{self.title} ({self.unit})")
-        print(f"  {'':22}" + "".join(f"{heading:>18}" for heading in headings))
-        for one in [river, *self.ours]:
-            if one.figures and river.figures:
-                figures, baseline = summary(one.figures), summary(river.figures)
-                ratios = [figures[0] / baseline[0], figures[1] / baseline[1]]
-                print(f"  {one.name:22}" + "".join(f"{figure:18.2f}" for figure in figures + ratios))
+        print(f"\n{self.title} (ms per message)")
+        print(f"  {'':40}{'database CPU':>14}{'median':>14}{'p99':>14}{'utilization':>14}")
+        for one in self.baselines + self.ours:
+            if one.figures:
+                utilizations = [result.utilization for result in one.figures]
+                saturated = sum(utilization >= SATURATION for utilization in utilizations)
+                mark = f"  saturated in {saturated} of {len(utilizations)} rounds" if saturated else ""
+                print(f"{row(one.name, summary(one.figures))}{median(utilizations):14.0%}{mark}")
+        for one, baseline in self.pairs or product(self.ours, self.baselines):
+            if one.figures and baseline.figures:
+                ratios = [a / b for a, b in zip(summary(one.figures), summary(baseline.figures), strict=True)]
+                print(row(f"{one.name} / {baseline.name}", ratios))
 
 
-def compare(postgres: Postgres, ours: str, replicas: int) -> Comparison:
-    def queue(name: str, *program: str | Path) -> Contender[Round]:
-        return Contender(name, partial(measure, postgres, replicas, [*program, "produce"], [*program, "work"]))
+def row(name: str, figures: list[float]) -> str:
+    return f"  {name:40}" + "".join(f"{figure:14.2f}" for figure in figures)
 
-    relay = [ours, "fleet", "default", "produce-and-relay"]
-    own = [
-        queue("ours, defaults", ours, "fleet", "default"),
-        queue("ours, ordering keys", ours, "fleet", "keys"),
-        queue("ours, unprepared", ours, "fleet", "unprepared"),
-        Contender("ours, relay", partial(measure, postgres, replicas, relay, None)),
+
+def compare(postgres: Postgres, ours: str, instances: int) -> Comparison:
+    def combined(name: str, *command: str | Path) -> Contender[Round]:
+        return Contender(name, partial(measure, postgres, instances, list(command)))
+
+    def separate(name: str, *program: str | Path) -> Contender[Round]:
+        return Contender(name, partial(measure, postgres, instances, [*program, "produce"], [*program, "work"]))
+
+    river = combined("River", RIVER_GO, "default", "produce-and-work")
+    jobs = combined("ours, defaults", ours, "fleet", "default", "produce-and-work")
+    relay = combined("ours, relay", ours, "fleet", "default", "produce-and-relay")
+    pairs = [
+        (jobs, river),
+        (combined("ours, ordering keys", ours, "fleet", "keys", "produce-and-work"), river),
+        (combined("ours, unprepared", ours, "fleet", "unprepared", "produce-and-work"), river),
+        (relay, river),
+        (separate("ours, separate", ours, "fleet", "default"), separate("River, separate", RIVER_GO, "default")),
     ]
-    wanted = [one for one in own if is_wanted(one.name)]
-    river = queue("River, defaults", RIVER_GO, "default")
-    return FleetComparison(f"a fleet of {replicas}", wanted, [river], "ms per message")
+    if earlier := os.environ.get("EARLIER"):
+        pairs.append((jobs, combined("earlier, defaults", earlier, "fleet", "default", "produce-and-work")))
+        pairs.append((relay, combined("earlier, relay", earlier, "fleet", "default", "produce-and-relay")))
+    pairs = [(one, baseline) for one, baseline in pairs if is_wanted(one.name)]
+    own = {one.name: one for one, _ in pairs}
+    baselines = {baseline.name: baseline for _, baseline in pairs}
+    return FleetComparison(f"a fleet of {instances}", list(own.values()), list(baselines.values()), pairs=pairs)
 
 
 def cases(stack: ExitStack, ours: str) -> list[Comparison]:
     postgres = Postgres(stack, "-c max_connections=1000")
-    comparisons = [compare(postgres, ours, replicas) for replicas in REPLICAS]
+    comparisons = [compare(postgres, ours, instances) for instances in INSTANCES]
     return [comparison for comparison in comparisons if comparison.ours]

@@ -5,9 +5,11 @@
 //! The database is in `DATABASE_URL`.
 //!
 //! With `proxy PORT`, it is the proxy for all contenders. With `fleet VARIANT`, it is a process of a fleet.
+//! With `chain STORE N`, it runs N chains of jobs.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
+mod chain;
 mod consume;
 mod driver;
 mod enqueue;
@@ -16,6 +18,7 @@ mod fleet;
 mod kafka;
 mod lasting;
 mod measure;
+mod mixed;
 
 use std::time::Duration;
 
@@ -49,6 +52,7 @@ async fn main() -> Result {
         ["sqlx-unchained", command @ ..] if !is_cargo => run(own_pool, command).await,
         ["tokio-postgres", command @ ..] if !is_cargo => run(deadpool_postgres::Pool::open, command).await,
         ["fleet", variant, command @ ..] if !is_cargo => fleet::run(variant, command).await,
+        ["chain", store, chains] if !is_cargo => chain::run(store, chains.parse()?).await,
         ["proxy", port] if !is_cargo => {
             println!("port {}", latency::before(port.parse()?));
             std::future::pending().await

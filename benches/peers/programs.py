@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import sys
 import tempfile
 from pathlib import Path
 
@@ -26,6 +27,10 @@ def ours(*more_features: str) -> str:
     options = ["--no-run", "--message-format=json-render-diagnostics", f"--features={features}"]
     messages = map(json.loads, call("cargo", "bench", "--bench=peers", *options, cwd=ROOT).splitlines())
     return next(message["executable"] for message in messages if message.get("executable"))
+
+
+def earlier() -> str:
+    return os.environ.get("EARLIER") or sys.exit("set EARLIER to a release build of another commit's `peers`")
 
 
 def node() -> str | Path:

@@ -2,13 +2,12 @@
 
 import os
 import subprocess
-import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 
 from comparison import BATCH, Comparison, Contender, Measure, is_wanted
 from processes import Command, call, start, wait_for
-from programs import AWA, RIVER_GO, RIVER_RUST, pg_boss
+from programs import AWA, RIVER_GO, RIVER_RUST, earlier, pg_boss
 from servers import EMPTY, Postgres
 
 TOTAL = int(os.environ.get("N", 40_000))
@@ -161,15 +160,15 @@ def distant_cases(stack: ExitStack, ours: str) -> list[Comparison]:
 
 def drain_cases(stack: ExitStack, ours: str) -> list[Comparison]:
     queue = Queue(stack, Postgres(stack))
-    earlier = os.environ.get("EARLIER") or sys.exit("set EARLIER to a release build of another commit's `peers`")
+    earlier_build = earlier()
 
     def against_earlier(title: str, measure: Callable[[Command], Measure]) -> Comparison:
         this = Contender("this commit", measure([ours, "sqlx"]))
-        other = Contender("the earlier one", measure([earlier, "sqlx"]))
+        other = Contender("the earlier one", measure([earlier_build, "sqlx"]))
         return Comparison(title, [this], [other])
 
     def work(command: str, count: int, *more: int) -> Callable[[Command], Measure]:
-        return lambda program: queue.work(program, [earlier, "sqlx"], command, count, *more)
+        return lambda program: queue.work(program, [earlier_build, "sqlx"], command, count, *more)
 
     comparisons = [
         against_earlier("work, 1 per transaction, 16 at once", work("single", TOTAL * 3 // 20)),
