@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, Route, Routes};
-use inbox_core::{BoxError, Inbox, NewMessage, Pending, Transactions, for_consumers};
+use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Pending, Transactions, for_consumers};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
@@ -81,6 +81,14 @@ impl Fleet {
         notify(&self.store).await;
     }
 
+    /// Sends notifications without messages for 300 ms.
+    async fn lose_races(&self) {
+        for _ in 0..15 {
+            self.notify().await;
+            sleep(19 * MILLISECOND).await;
+        }
+    }
+
     async fn send(&self, id: &str) {
         enqueue_elsewhere(&self.store, id).await;
         self.notify().await;
@@ -114,6 +122,22 @@ async fn ten_replicas_need_few_takes_per_message() {
     fleet.send_steadily("second").await;
     let takes = fleet.takes();
     assert!(takes <= 300, "{takes} takes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn ten_instances_that_enqueue_their_own_work_need_few_takes_per_message() {
+    let (fleet, _) = Fleet::with_winner().await;
+    fleet.takes();
+    for (number, instance) in (0..100).zip(fleet.replicas.iter().cycle()) {
+        let tx = begin_and_enqueue(&instance.inbox, message("own", number)).await;
+        fleet.store.commit(tx).await.unwrap();
+        fleet.notify().await;
+        sleep(19 * MILLISECOND).await;
+    }
+    assert_eq!(fleet.starts().len(), 100);
+    // Without the backoff, each notification alone would cost ten takes.
+    let takes = fleet.takes();
+    assert!(takes <= 700, "{takes} takes");
 }
 
 #[tokio::test(start_paused = true)]
@@ -193,11 +217,7 @@ async fn loser_keeps_looking_for_its_own_message_whatever_wakeup_comes_next() {
     for next in ["none", "from the store", "from the process"] {
         let fleet = Fleet::with_loser(HOUR).await;
         let inbox = &fleet.replicas[0].inbox;
-        let mut tx = fleet.store.begin().await.unwrap();
-        inbox
-            .enqueue(&mut tx, NewMessage::new("own", "").unwrap())
-            .await
-            .unwrap();
+        let tx = begin_and_enqueue(inbox, message("own", 1)).await;
         match next {
             "from the store" => fleet.notify().await,
             "from the process" => inbox.wake_consumers(),
@@ -211,21 +231,46 @@ async fn loser_keeps_looking_for_its_own_message_whatever_wakeup_comes_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn loser_answers_the_wakeup_for_its_own_commit_at_once() {
+async fn loser_takes_its_own_message_within_the_bound_after_a_driver_commit() {
     let fleet = Fleet::with_loser(HOUR).await;
-    let inbox = &fleet.replicas[0].inbox;
-    let mut tx = fleet.store.begin().await.unwrap();
-    inbox
-        .enqueue(&mut tx, NewMessage::new("own", "").unwrap())
-        .await
-        .unwrap();
-    for _ in 0..15 {
-        fleet.notify().await;
-        sleep(19 * MILLISECOND).await;
-    }
+    let tx = begin_and_enqueue(&fleet.replicas[0].inbox, message("own", 1)).await;
+    fleet.lose_races().await;
     fleet.store.commit(tx).await.unwrap();
     fleet.notify().await;
+    sleep(249 * MILLISECOND).await;
     assert_eq!(fleet.starts(), [0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn loser_takes_its_own_message_immediately_after_a_library_commit() {
+    let fleet = Fleet::with_loser(HOUR).await;
+    let inbox = &fleet.replicas[0].inbox;
+    let processed = inbox.process(MessageId::new("request").unwrap(), async |tx| {
+        let enqueued = inbox.enqueue(tx, message("own", 1)).await;
+        fleet.lose_races().await;
+        enqueued
+    });
+    assert!(processed.await.unwrap().may_acknowledge());
+    sleep(MILLISECOND).await;
+    assert_eq!(fleet.starts(), [0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wake_consumers_bypasses_the_backoff() {
+    let fleet = Fleet::with_loser(HOUR).await;
+    let inbox = &fleet.replicas[0].inbox;
+    let tx = begin_and_enqueue(inbox, message("own", 1)).await;
+    fleet.lose_races().await;
+    fleet.store.commit(tx).await.unwrap();
+    inbox.wake_consumers();
+    sleep(MILLISECOND).await;
+    assert_eq!(fleet.starts(), [0]);
+}
+
+async fn begin_and_enqueue(inbox: &Inbox<Store>, message: NewMessage) -> Tx {
+    let mut tx = inbox.store().begin().await.unwrap();
+    inbox.enqueue(&mut tx, message).await.unwrap();
+    tx
 }
 
 async fn notify(store: &Store) {
@@ -251,7 +296,7 @@ fn message(subject: &str, number: u32) -> NewMessage {
     NewMessage::new(number.to_string(), "").unwrap().subject(subject)
 }
 
-async fn start_with_routes() -> Inbox<Store> {
+async fn start_with_routes(poll_interval: Duration) -> Inbox<Store> {
     async fn slow(_: &mut Tx, _: String) -> Result<(), BoxError> {
         sleep(10 * BOUND).await;
         Ok(())
@@ -260,7 +305,7 @@ async fn start_with_routes() -> Inbox<Store> {
     let routes = Routes::new(())
         .on(Route::subject("capped").concurrency(1), slow)
         .on("free", slow);
-    let consumer = Consumer::from_store(inbox.clone()).poll_interval(HOUR);
+    let consumer = Consumer::from_store(inbox.clone()).poll_interval(poll_interval);
     tokio::spawn(consumer.concurrency(4).run_parallel(routes));
     sleep(BOUND).await;
     inbox
@@ -281,9 +326,48 @@ async fn assert_gives_way_only_to_rivals(inbox: &Inbox<Store>, subject: &str, lo
 async fn winner_that_cannot_run_messages_gives_way_unless_it_is_alone() {
     for subject in ["capped", "unknown"] {
         for lost_races in [0, 2] {
-            let inbox = start_with_routes().await;
+            let inbox = start_with_routes(HOUR).await;
             assert_gives_way_only_to_rivals(&inbox, subject, lost_races).await;
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_notifications_for_its_own_messages_do_not_make_a_single_instance_give_way() {
+    let poll_interval = Duration::from_secs(10);
+    for subject in ["capped", "unknown"] {
+        let inbox = start_with_routes(poll_interval).await;
+        // An early poll takes each message, so the takes after the notifications are empty.
+        for number in [10, 11] {
+            let tx = begin_and_enqueue(&inbox, message("free", number)).await;
+            inbox.store().commit(tx).await.unwrap();
+        }
+        for _ in 0..2 {
+            sleep(20 * MILLISECOND).await;
+            notify(inbox.store()).await;
+        }
+        sleep(2 * poll_interval).await;
+        assert_gives_way_only_to_rivals(&inbox, subject, 0).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn instance_that_cannot_run_one_message_does_not_delay_its_own_messages_for_other_routes() {
+    for subject in ["capped", "unknown"] {
+        let inbox = start_with_routes(HOUR).await;
+        let store = inbox.store();
+        for _ in 0..2 {
+            notify(store).await;
+            sleep(BOUND).await;
+        }
+        let tx = begin_and_enqueue(&inbox, message("free", 1)).await;
+        sleep(60 * MILLISECOND).await;
+        assert!(is_taken_at_once(&inbox, message(subject, 2)).await, "{subject}");
+
+        store.commit(tx).await.unwrap();
+        store.takes.lock().unwrap().clear();
+        notify(store).await;
+        assert_eq!(store.takes.lock().unwrap().first(), Some(&1), "{subject}");
     }
 }
 
@@ -299,7 +383,7 @@ async fn relay_without_its_broker_gives_way_unless_it_is_alone() {
 
 #[tokio::test(start_paused = true)]
 async fn messages_behind_a_running_key_do_not_delay_other_keys() {
-    let inbox = start_with_routes().await;
+    let inbox = start_with_routes(HOUR).await;
     for number in 0..20 {
         let is_taken = is_taken_at_once(&inbox, message("free", number).ordering_key("busy")).await;
         assert_eq!(is_taken, number == 0);

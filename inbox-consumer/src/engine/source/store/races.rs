@@ -87,11 +87,15 @@ impl Races {
     }
 
     pub(super) fn found_nothing(&mut self) {
-        let Some(began) = self.racing_since.filter(|began| !self.expects_own_commit(*began)) else {
+        let Some(began) = self.racing_since else {
             return;
         };
         self.pause = (2 * self.pause).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
         self.paused_until = Some(began + self.pause);
+        // An early poll may have taken our own message before its notification arrived, which is no sign of a rival.
+        if self.expects_own_commit(began) {
+            return;
+        }
         if self.loss_shows_rival {
             self.rivals_until = Some(began + MEMORY_OF_RIVALS);
         }
@@ -106,12 +110,13 @@ impl Races {
         }
     }
 
-    /// Answers each notification at once until this time.
+    /// Stops giving way to other instances until this time, so that a saturated route or an unknown message type does
+    /// not delay locally enqueued messages for other routes.
+    ///
+    /// The backoff after empty takes still applies. Otherwise, if all instances enqueue, each notification would cost
+    /// one take per instance.
     pub(super) const fn expect_own_commit(&mut self, until: Instant) {
         self.own_commit_until = Some(until);
-        self.racing_since = None;
-        self.pause = Duration::ZERO;
-        self.paused_until = None;
     }
 
     fn expects_own_commit(&self, time: Instant) -> bool {
