@@ -45,3 +45,20 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: scripts/program cargo-deny >>"$GITHUB_PATH"
       - run: cargo deny --locked check advisories
+
+  simulation:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    container: rust:1.95-bookworm
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - name: Simulate 20,000 new seeds
+        env:
+          INBOX_TEST_SEEDS: "20000"
+          INBOX_TEST_FAILURES: "20"
+        # Each run gets its own range of seeds, and rerunning a job repeats that range.
+        run: |
+          export INBOX_TEST_SEED=$((GITHUB_RUN_ID * INBOX_TEST_SEEDS))
+          echo "To reproduce at $GITHUB_SHA: INBOX_TEST_SEED=$INBOX_TEST_SEED INBOX_TEST_SEEDS=$INBOX_TEST_SEEDS scripts/simulate"
+          scripts/simulate
