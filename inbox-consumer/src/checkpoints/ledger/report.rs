@@ -14,7 +14,8 @@ impl Report {
     pub(crate) const fn may_be_a_loss(self) -> bool {
         matches!(
             self,
-            Self::Unchecked(_) | Self::Change(Change::MovedForward { .. } | Change::OtherDatabase { .. })
+            Self::Unchecked(_)
+                | Self::Change(Change::MovedForward { .. } | Change::OtherDatabase { .. } | Change::Unprocessed { .. })
         )
     }
 }
@@ -32,6 +33,10 @@ pub(crate) enum Change {
     MovedForward {
         position: u64,
         positions: u64,
+    },
+    /// The subscription has passed messages that no database has processed, starting at this position.
+    Unprocessed {
+        position: u64,
     },
     /// Consumers of another database have acknowledged messages, at this position or later.
     OtherDatabase {

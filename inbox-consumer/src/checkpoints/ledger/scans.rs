@@ -93,8 +93,9 @@ impl Ledger {
         })
     }
 
-    /// A survey has looked at more positions. The database has lost nothing from `watched_from` on.
-    pub(crate) fn surveyed(&mut self, found: &Findings, watched_from: u64, now: SystemTime) {
+    /// A survey has looked at more positions. The database has lost nothing from `watched_from` on, and no other
+    /// database has received the `exclusive` positions.
+    pub(crate) fn surveyed(&mut self, found: &Findings, watched_from: u64, exclusive: Range<u64>, now: SystemTime) {
         self.event("surveyed", |this| {
             let row = &mut this.row;
             row.left_out.extend(found.left_out.iter());
@@ -106,10 +107,16 @@ impl Ledger {
             }
             row.trim_unsurveyed();
             this.add_anchors(&found.anchors);
-            let is_foreign = |(position, fate): &(u64, Fate)| {
-                watched_from <= *position && matches!(fate, Fate::Unknown | Fate::Missing)
-            };
-            if let Some((position, _)) = found.fates.iter().copied().find(is_foreign) {
+            // After the log has lost anchors, a survey revisits positions that this database acked. Their records may
+            // be purged by now, or a truncation may have put new messages there.
+            let revisited = exclusive.start..exclusive.end.min(this.row.evidence.unrecognized_until);
+            let (own, foreign): (Vec<_>, Vec<_>) = (found.fates.iter().copied())
+                .filter(|(position, fate)| watched_from <= *position && matches!(fate, Fate::Unknown | Fate::Missing))
+                .partition(|(position, _)| revisited.contains(position));
+            if let Some(&(position, _)) = own.iter().find(|(_, fate)| *fate == Fate::Missing) {
+                this.reports.push(Report::Change(Change::Unprocessed { position }));
+            }
+            if let Some(&(position, _)) = foreign.first() {
                 if !this.is_shared_with_another_database() {
                     this.reports.push(Report::Change(Change::OtherDatabase { position }));
                 }

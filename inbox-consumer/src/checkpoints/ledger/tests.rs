@@ -134,7 +134,7 @@ fn first_survey_reports_missing_records_unless_a_purge_explains_them() {
             fates,
             ..Findings::default()
         };
-        ledger.surveyed(&findings, 10, SystemTime::UNIX_EPOCH);
+        ledger.surveyed(&findings, 10, 0..0, SystemTime::UNIX_EPOCH);
         let reported = ledger.take_reports().into_iter().map(|report| match report {
             Report::Unchecked(one) if one.reason == Reason::NoCheckpoint => (one.position, one.positions),
             other => panic!("{other:?}"),

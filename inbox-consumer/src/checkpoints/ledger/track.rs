@@ -216,6 +216,25 @@ impl Track {
         self.began_at.max(look.others_until())..look.progress.floor
     }
 
+    /// Returns positions below the floor that were provably not delivered to a consumer of another database.
+    pub(crate) fn exclusive_positions(&self, look: &Look<'_>, row: &Checkpoint) -> Range<u64> {
+        let Some(first_number) = self.first.kind.last_number() else {
+            return self.own_acks(look);
+        };
+        let mut numbers = row.evidence.numbers.clone();
+        numbers.merge(&self.unwritten.numbers);
+        let start = if numbers.contains_all(1..first_number + 1) {
+            0
+        } else {
+            self.first.delivered_until
+        };
+        let is_complete = |mark: &&Mark| {
+            mark.numbers_since(&self.first)
+                .is_some_and(|all| numbers.contains_all(all))
+        };
+        start..self.marks.iter().rfind(is_complete).unwrap_or(&self.first).floor
+    }
+
     /// Returns the positions that have had no other deliveries than those with these numbers, and are acknowledged.
     pub(super) fn acks_among(&self, numbers: &Numbers, has_filter: bool) -> Ranges {
         let mut acks = Ranges::default();

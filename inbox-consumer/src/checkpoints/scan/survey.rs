@@ -64,6 +64,16 @@ impl Survey {
         !self.found.finished.is_empty()
     }
 
+    /// Returns whether the `current` checkpoint has lost coverage that this survey relied on, as when another process
+    /// finds anchors deleted. The survey did not look up the records at those positions, so it must read them again.
+    pub(crate) fn is_stale(&self, current: &Checkpoint) -> bool {
+        let mut uncovered = self.checkpoint.finished.clone();
+        uncovered.remove([0..self.found.positions.start, self.left.start..u64::MAX]);
+        uncovered.remove(current.finished.iter());
+        let mut filters = self.checkpoint.former.iter().zip(&current.former);
+        !uncovered.is_empty() || filters.any(|(old, new)| new.recognized_until < old.recognized_until)
+    }
+
     /// Does one small piece of work. Cancel safe.
     pub(crate) async fn step(
         &mut self,

@@ -171,6 +171,11 @@ impl Site {
                  leaves out those of these positions that have no record. If the database was restored, their effects may be \
                  missing; then rewind the subscription to this position. {AFTER_A_REWIND}"
             ),
+            Change::Unprocessed { position } => tracing::warn!(
+                %group, partition, position,
+                "the subscription has passed messages that have no record; the log may have been truncated and its \
+                 positions reused. To process them, rewind the subscription to this position. {AFTER_A_REWIND}"
+            ),
             Change::OtherDatabase { position } => tracing::warn!(
                 %group, partition, position,
                 "a consumer of another database has acknowledged messages of this subscription; the checkpoint leaves them \

@@ -330,9 +330,11 @@ impl<'c, 's> Partition<'c, 's> {
         }
         let recognized = ledger.row().clone();
 
+        watch.survey.take_if(|survey| survey.is_stale(&recognized));
         let nothing = Findings::default();
         let findings = watch.survey.as_mut().map_or(&nothing, Survey::findings);
-        ledger.surveyed(findings, watched_from, look.now);
+        let exclusive = watch.track.exclusive_positions(look, &recognized);
+        ledger.surveyed(findings, watched_from, exclusive, look.now);
         let mut commits = if findings.finished.is_empty() {
             round.commits
         } else {
