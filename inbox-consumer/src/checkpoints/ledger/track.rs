@@ -132,6 +132,11 @@ impl Track {
         self.timeline != look.timeline
     }
 
+    /// Returns whether this process may have committed since its last checkpoint, and no later owner has written `row`.
+    pub(crate) fn has_commits_after(&self, look: &Look<'_>, row: &Checkpoint) -> bool {
+        self.next < look.passed_until && (self.tenure == row.tenure || row.written_at <= self.began)
+    }
+
     /// Returns whether another owner of the partition has begun since. Only one of the two still is its owner.
     pub(crate) fn is_displaced(&self, look: &Look<'_>, row: &Checkpoint) -> bool {
         let is_later = self.timeline == look.timeline && self.began < row.written_at;

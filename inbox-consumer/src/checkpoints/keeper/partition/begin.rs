@@ -114,7 +114,7 @@ impl<'s> Partition<'_, 's> {
             return Ok(Outcome::Contended(None));
         }
         self.has_had_checkpoint = true;
-        self.has_failed_over = false;
+        self.failed_over_track = None;
         self.found_open = None;
         self.watch = Some(Watch {
             track,

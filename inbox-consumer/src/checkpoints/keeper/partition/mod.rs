@@ -21,7 +21,7 @@ use super::turns::Reading;
 use crate::broker::LogProgress;
 use crate::checkpoints::evidence::Ticket;
 use crate::checkpoints::gate::Question;
-use crate::checkpoints::ledger::{Findings, Former, IdChange, Kind, Ledger, Look, Past, Recognition, Report};
+use crate::checkpoints::ledger::{Findings, Former, IdChange, Kind, Ledger, Look, Past, Recognition, Report, Track};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::scan::{GapCheck, Survey};
 use crate::checkpoints::servers::{Failure, Reader};
@@ -67,8 +67,8 @@ pub(super) struct Partition<'c, 's> {
     /// The end of the gap that it has taken over, and when.
     yielded_gap: Option<(u64, Instant)>,
     has_had_checkpoint: bool,
-    /// Whether that has ended the last track, and no other has begun since.
-    has_failed_over: bool,
+    /// The last track, if a failover ended it and no other track has begun since.
+    failed_over_track: Option<Track>,
     /// The time of a former owner's open checkpoint, until a track has taken that over.
     found_open: Option<SystemTime>,
     /// The possible losses since the last write. After a failed write, the same are found again.
@@ -169,7 +169,7 @@ impl<'c, 's> Partition<'c, 's> {
             displaced: None,
             yielded_gap: None,
             has_had_checkpoint: false,
-            has_failed_over: false,
+            failed_over_track: None,
             found_open: None,
             reported: Vec::new(),
         }
@@ -242,8 +242,8 @@ impl<'c, 's> Partition<'c, 's> {
                 return self.carry_on(&visit, row).await;
             }
             (_, Some(watch)) if watch.track.has_other_timeline(&visit.look) => {
+                self.failed_over_track = self.watch.take().map(|watch| watch.track);
                 self.look_away();
-                self.has_failed_over = true;
             }
             _ => self.look_away(),
         }
@@ -255,8 +255,7 @@ impl<'c, 's> Partition<'c, 's> {
         let is_still = |(last, since): &(LogProgress, Instant)| last == progress && since.elapsed() < DISPLACEMENT;
         let has_work = !visit.questions().is_empty() || stored.is_some_and(|row| row.next < progress.floor);
         self.displaced = self.displaced.take().filter(|one| is_still(one) && !has_work);
-        // Its last commits may be in a database whose checkpoint keeps no purge waiting.
-        let is_unprotected = self.has_failed_over && stored.is_none_or(|row| !row.is_open && row.next < progress.floor);
+        let is_unprotected = self.has_unprotected_commits(stored, &visit.look);
         // A short run must also close what a crash has left open, unless the next owner has written it.
         let is_orphaned = stored.is_some_and(|row| self.found_open == Some(row.written_at));
         // The others rule reruns out for as long as they do not know the ids of this process.
@@ -276,6 +275,15 @@ impl<'c, 's> Partition<'c, 's> {
                 Ok(Outcome::Behind)
             }
         }
+    }
+
+    /// Returns whether the checkpoint needs an update after a failover, even if this process is giving up the partition.
+    /// Its last commits may be on the new primary, whose older checkpoint may neither delay purges nor show its ids.
+    fn has_unprotected_commits(&self, stored: Option<&Checkpoint>, look: &Look<'_>) -> bool {
+        let Some(track) = &self.failed_over_track else {
+            return false;
+        };
+        stored.is_none_or(|row| row.next < look.progress.floor && (!row.is_open || track.has_commits_after(look, row)))
     }
 
     /// During a gap, neither of two members fetches, so neither learns who the owner is. Each would interrupt the other's repair.

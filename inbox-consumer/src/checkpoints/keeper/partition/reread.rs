@@ -58,6 +58,11 @@ impl<'s> Partition<'_, 's> {
             );
             return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
         }
+        // The gap is about to get records under this process's ids, or already has some after a failover. Without an
+        // anchor, a process with another id source would treat those messages as lost.
+        if ledger.row().anchor.is_none() {
+            ledger.anchored(lost.seen.first().copied().as_slice());
+        }
         if look.progress.is_over {
             tracing::warn!(%group, %partition, since, "the database has lost commits; the next consumer processes them again");
             return Ok(Some(Rest::Later));
