@@ -78,6 +78,11 @@ impl<'s> Round<'s> {
         self.stored.get(partition).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns the checkpoints of each partition, including partitions that other clients read.
+    pub(super) fn stored_by_partition(&self) -> impl Iterator<Item = &[Checkpoint]> {
+        self.stored.values().map(Vec::as_slice)
+    }
+
     /// Returns the partitions that this client reads.
     pub(super) fn partitions(&self) -> impl Iterator<Item = &Arc<str>> {
         let current = self.progress.values().filter(|progress| !progress.is_over);

@@ -35,7 +35,7 @@ pub(super) use self::anchors::{Recognition, thin};
 pub(super) use self::hidden_gap::{is_spared, needs_log_end, records_needed_since};
 pub(super) use self::look::{Kind, Look};
 pub(super) use self::origin::{Absence, Former, is_former_of};
-pub(super) use self::other_ids::{IdChange, OtherIds};
+pub(super) use self::other_ids::{IdChange, OtherIds, mixed_ids_until};
 pub(super) use self::past::{Past, anchors_of, doubtful_until, end_of, has_finished_anchor, is_finished};
 pub(super) use self::report::{Change, Reason, Report, Unchecked};
 pub(super) use self::row::Ledger;

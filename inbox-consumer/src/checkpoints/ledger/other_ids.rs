@@ -17,11 +17,14 @@ use super::row::{Ledger, rule_out_reruns};
 /// For this long after a change, reports name it as the likely cause of missing records.
 const LIKELY_FOR: Duration = Duration::from_secs(60);
 
+/// A running process notices a changed checkpoint within this time: one round, plus its requests.
+const NOTICED_WITHIN: Duration = Duration::from_millis(1_500);
+
 /// The last time that a process has found other ids in a partition's checkpoint. The copy that it has shelved shows
 /// that.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IdChange {
-    noticed_at: SystemTime,
+    pub(crate) noticed_at: SystemTime,
     delivered_until: u64,
     /// The log was replaced later, so today's positions are those of other messages.
     is_of_former_log: bool,
@@ -55,6 +58,18 @@ impl IdChange {
             unchecked.reason = Reason::OtherIds;
         }
     }
+}
+
+/// Returns the time until which a process with other ids may have received messages that the checkpoint does not show.
+///
+/// If the checkpoint was open when the ids changed, that process may have finished messages beyond the floor. If it is
+/// still running, it also accepts deliveries until its next round, even after losing and regaining the partition.
+pub(crate) fn mixed_ids_until(subscription: &str, stored: &[Checkpoint]) -> Option<SystemTime> {
+    stored
+        .iter()
+        .filter(|row| is_former_of(subscription, row) && has_former_ids(row) && row.is_open)
+        .map(|row| row.written_at + NOTICED_WITHIN)
+        .max()
 }
 
 /// What a process with other ids than a checkpoint's finds in the log.

@@ -7,17 +7,22 @@ use std::ops::Range;
 use std::time::Duration;
 
 use inbox_core::operators::Anchor;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::broker::Fetched;
-use crate::checkpoints::evidence::notes;
-use crate::checkpoints::ledger::{LIVE, Ledger, Look, Reason, Track, is_finished, is_former_of, records_needed_since};
+use crate::checkpoints::evidence::{has_other_id, notes};
+use crate::checkpoints::ledger::{
+    IdChange, Kind, LIVE, Ledger, Look, Reason, Track, is_finished, is_former_of, mixed_ids_until, records_needed_since,
+};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader, Site, anchors};
 use crate::checkpoints::shards::{Placed, Shards};
 
 /// A broker that has just started again can be read within this time.
 const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Limits how long an unreadable partition can delay the repair of another partition.
+const ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the earlier steps of a track have found.
 #[derive(Default)]
@@ -113,6 +118,14 @@ impl Gap<'_, '_> {
         } else if was_moved {
             // Messages of other shards may be left out too, and only a survey looks at their records.
             self.ledger.gap_left(excerpt.end, None);
+        } else if let Some(last) = lost.iter().rfind(|one| self.overlaps_id_change(one)) {
+            // Later messages can still be repaired.
+            let first = if self.shards.lack_a_version() {
+                start
+            } else {
+                lost[0].receipt
+            };
+            self.ledger.gap_left(last.receipt + 1, Some((first, Reason::OtherIds)));
         } else {
             let (row, misses) = (self.ledger.row(), !lost.is_empty());
             let hearing = &self.round.hearing;
@@ -163,10 +176,47 @@ impl Gap<'_, '_> {
                 Some(Reason::UnknownLog)
             } else if self.ledger.is_shared_with_another_database() {
                 Some(Reason::OtherDatabase)
+            } else if self.other_partitions_show_id_change(first).await {
+                Some(Reason::OtherIds)
             } else {
                 self.was_moved_after(first.receipt).await?.then_some(Reason::Moved)
             },
         )
+    }
+
+    /// Returns whether the message may have gone to a process that had not yet noticed a change of the id source.
+    fn overlaps_id_change(&self, fetched: &Fetched<u64>) -> bool {
+        // A shared subscription reports all clients' deliveries, so `reread_from` already excludes those messages.
+        if self.look.kind != Kind::Owned {
+            return false;
+        }
+        let row = self.ledger.row();
+        let delivered_after = (fetched.message.published_at).map_or(row.complete_at, |time| time.max(row.complete_at));
+        mixed_ids_until(&row.subscription, self.round.stored(&row.partition)).is_some_and(|end| delivered_after < end)
+    }
+
+    /// A checkpoint without an anchor cannot show a change of the id source, so this checks the other partitions.
+    async fn other_partitions_show_id_change(&self, first: &Fetched<u64>) -> bool {
+        let row = self.ledger.row();
+        if row.anchor.is_some() {
+            return false;
+        }
+        let published_at = first.message.published_at.unwrap_or(row.complete_at);
+        let partitions = || self.round.stored_by_partition();
+        let has_noticed_change = partitions()
+            .filter_map(|stored| IdChange::last(&row.subscription, stored))
+            .any(|change| published_at < change.noticed_at);
+        if has_noticed_change {
+            return true;
+        }
+        // The other partitions may not have compared their anchors yet.
+        let newest = partitions()
+            .flatten()
+            .filter(|other| other.subscription == row.subscription && other.partition != row.partition)
+            .filter_map(|other| Some((other, other.anchor?)))
+            .max_by_key(|(other, _)| other.written_at);
+        let Some((other, anchor)) = newest else { return false };
+        timeout(ID_CHECK_TIMEOUT, has_other_id(self.log, &other.partition, anchor)).await == Ok(Some(true))
     }
 
     /// A replayed message can have been a duplicate by a record that the next purge has deleted.
