@@ -17,6 +17,9 @@ use crate::truth::{Deleter, Done, Facts, Loss, Service, Step};
 /// Without a retention, a consumer notices a purge within this time.
 pub const NOTICE: Duration = Duration::from_secs(65);
 
+/// The time between two checkpoint updates, including their requests.
+const ROUND: Duration = Duration::from_millis(1_200);
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Excuse {
     Operator,
@@ -179,6 +182,17 @@ impl<'f> Case<'f> {
         }
     }
 
+    /// Returns whether a commit reached a new primary before its process could notice the failover, and a crash or a
+    /// rolling deployment also began in that window. The checkpoint then does not show which ids the commit used.
+    fn was_in_unnoticed_failover(self, committed_at: Instant) -> bool {
+        use Action::*;
+        self.steps_since(self.start(), &[FailOver]).any(|failover| {
+            let window = failover.at..failover.at + ROUND;
+            let mut interruptions = self.steps_since(failover.at, &[Crash, RollOutIds, RollBackIds]);
+            window.contains(&committed_at) && interruptions.any(|step| window.contains(&step.at))
+        })
+    }
+
     fn is_owned(self) -> bool {
         self.facts.setting.kind == Kind::Owned
     }
@@ -307,8 +321,8 @@ pub fn for_repeat(
     ])
 }
 
-/// The consumer has read a message again that was done.
-pub fn for_rerun(facts: &Facts, service: Service, entry: Entry, done: &Done) -> Option<Excuse> {
+/// The consumer has read a message again that was done, and has run it under this `id`.
+pub fn for_rerun(facts: &Facts, service: Service, entry: Entry, id: MessageId, done: &Done) -> Option<Excuse> {
     let case = Case { facts, entry };
     // After a reset, nothing tells the acks of a log that returns from those of the one before it.
     let is_unknown =
@@ -321,9 +335,15 @@ pub fn for_rerun(facts: &Facts, service: Service, entry: Entry, done: &Done) -> 
         .retention
         .map_or(RETENTION / 10, |retention| retention / 2);
     let is_late = case.first_copy().published_at + allowance < entry.published_at;
+    // The message really was lost when the repair parked it. A later delivery under another id just ran first.
+    let was_overtaken = facts.losses.contains_key(&(service, entry.id()))
+        && done.first_id == id
+        && done.effects.iter().all(|effect| effect.id != id && !effect.is_reread);
+    let has_hidden_ids = done.first_id != id && case.was_in_unnoticed_failover(done.at);
     first([
         (case.was_forgotten() || is_unknown, Excuse::Operator),
         (has_lost_repeat || is_late, Excuse::SecondCopy),
+        (was_overtaken || has_hidden_ids, Excuse::OtherIds),
     ])
 }
 
@@ -477,7 +497,7 @@ fn has_purged(case: Case<'_>, loss: Loss, is_unknown: bool) -> bool {
     let was_closed = (facts.lone_starts.iter()).any(|at| (loss.own_backup_at..loss.at).contains(at));
     let mut latency = case.latency(since);
     if was_closed && case.happened_since(loss.at, &[Action::FailOver]) {
-        latency = latency.max(SECOND + SECOND / 5);
+        latency = latency.max(ROUND);
     }
     let is_harmful = |at: &Instant| {
         let is_later = loss.at <= *at;

@@ -63,6 +63,8 @@ pub struct Done {
     pub effects: Vec<Effect>,
     /// The ids under which it was claimed.
     pub ids: BTreeSet<MessageId>,
+    /// The id of its first record.
+    pub first_id: MessageId,
     /// Since when consumers with checkpoints have had time to cover it by its record.
     pub settled_at: Option<Instant>,
     pub deleted: Option<(Instant, Deleter)>,
@@ -215,6 +217,8 @@ pub struct Facts {
     pub lone_starts: Vec<Instant>,
     /// The entries that have run although their message was done.
     pub lost_repeats: BTreeSet<(Service, usize)>,
+    /// Ids whose record a restore has lost, while the message kept its record under another id.
+    lost_second_records: BTreeSet<(Service, MessageId)>,
     pub alarms: Vec<Alarm>,
     /// The lost entries of which the consumers need not have said anything.
     unreportable: BTreeSet<usize>,
@@ -242,6 +246,7 @@ impl Truth {
             purges: Vec::new(),
             lone_starts: Vec::new(),
             lost_repeats: BTreeSet::new(),
+            lost_second_records: BTreeSet::new(),
             alarms: Vec::new(),
             unreportable: BTreeSet::new(),
             runs: Vec::new(),
@@ -333,6 +338,14 @@ impl Facts {
                 known_partitions: backup.known_partitions,
             };
             self.losses.insert((place.0, *id), loss);
+        }
+        for (id, kept) in &backup.done {
+            let lost = now
+                .done
+                .get(id)
+                .into_iter()
+                .flat_map(|done| done.ids.difference(&kept.ids));
+            self.lost_second_records.extend(lost.map(|id| (place.0, *id)));
         }
         // A later restore also undoes what the consumers have learned of an earlier one.
         for loss in self
@@ -490,6 +503,7 @@ impl Facts {
                 has_checkpoints,
                 effects: Vec::new(),
                 ids: BTreeSet::new(),
+                first_id: claimed_id,
                 settled_at: None,
                 deleted: None,
                 before: None,
@@ -524,8 +538,15 @@ impl Facts {
                 .done(service, entry.id())
                 .all(|done| done.deleted.is_some() || done.has_checkpoints);
         let was_lost = self.losses.contains_key(&(service, entry.id()));
+        // The broker delivered the message under both ids, and this run replaces the one that a restore lost.
+        // `lost_repeats` misses that case if either delivery was still pending, and so had no effect yet.
+        let replaces_lost_record = self.lost_second_records.remove(&(service, effect.id));
         let (excuse, law) = match &earlier {
-            Some(earlier) if effect.is_reread => (excuses::for_rerun(self, service, entry, earlier), "a false rerun"),
+            _ if effect.is_reread && replaces_lost_record => (Some(Excuse::OtherIds), "a false rerun"),
+            Some(earlier) if effect.is_reread => (
+                excuses::for_rerun(self, service, entry, effect.id, earlier),
+                "a false rerun",
+            ),
             Some(earlier) => (
                 excuses::for_repeat(self, service, entry, effect.id, earlier, has_checkpoints),
                 "a replay was not skipped",
