@@ -1,6 +1,7 @@
 //! A deterministic simulation of consumers, relays, brokers and databases. `../README.md` explains it.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod evidence;
 mod scripts;
 mod timers;
 

@@ -17,7 +17,7 @@ use inbox_simulation::actions::Action::{
     ChangeIds, Crash, FailOver, Publish, Replay, Rest, RollBackIds, RollOutIds, Start, StartGreen, Stop, SwapVolume,
 };
 
-const PLAIN: Setting = Setting {
+pub(crate) const PLAIN: Setting = Setting {
     kind: Kind::Owned,
     partitions: 1,
     shards: 1,
@@ -35,7 +35,7 @@ fn seeds_or(count: u64) -> Range<u64> {
 }
 
 /// Runs a script and the end of each history, which purges and replays everything.
-fn check(setting: Setting, seeds: u64, script: impl AsyncFn(&mut World) + Copy) -> Tally {
+pub(crate) fn check(setting: Setting, seeds: u64, script: impl AsyncFn(&mut World) + Copy) -> Tally {
     let mut tally = Tally::default();
     for seed in seeds_or(seeds) {
         let verdict = simulate(seed, async {
@@ -145,7 +145,7 @@ fn clean_change_of_ids_raises_no_alarm_and_its_rollback_brings_the_coverage_back
     }
 }
 
-async fn checkpoints(world: &World) -> Vec<Checkpoint> {
+pub(crate) async fn checkpoints(world: &World) -> Vec<Checkpoint> {
     let inbox = Inbox::new(world.blue[0].clone(), GROUP).unwrap();
     inbox.checkpoints().await.unwrap()
 }
