@@ -119,7 +119,7 @@ fn partition_without_an_anchor_learns_of_other_ids_from_another_partition() {
             let replica = world.blue[0].backup();
             process(world, 0, 5).await;
             fail_over_and_commit(world, replica).await;
-            world.crash_all().await;
+            world.act(Crash).await;
             world.act(ChangeIds).await;
             if other_notices_first {
                 world.cluster.lock().unreadable.insert(0);

@@ -183,13 +183,18 @@ impl<'f> Case<'f> {
     }
 
     /// Returns whether a commit reached a new primary before its process could notice the failover, and a crash or a
-    /// rolling deployment also began in that window. The checkpoint then does not show which ids the commit used.
-    fn was_in_unnoticed_failover(self, committed_at: Instant) -> bool {
+    /// rolling deployment also began in that window. The checkpoint then does not show which ids the commit used,
+    /// unless it has an anchor from an earlier commit with those ids.
+    fn was_in_unnoticed_failover(self, service: Service, done: &Done) -> bool {
         use Action::*;
         self.steps_since(self.start(), &[FailOver]).any(|failover| {
             let window = failover.at..failover.at + ROUND;
             let mut interruptions = self.steps_since(failover.at, &[Crash, RollOutIds, RollBackIds]);
-            window.contains(&committed_at) && interruptions.any(|step| window.contains(&step.at))
+            let has_original_id = done.first_id == self.entry.id();
+            let has_anchor = self
+                .facts
+                .kept_only_one_id_source(service, failover.at, has_original_id);
+            !has_anchor && window.contains(&done.at) && interruptions.any(|step| window.contains(&step.at))
         })
     }
 
@@ -339,7 +344,8 @@ pub fn for_rerun(facts: &Facts, service: Service, entry: Entry, id: MessageId, d
     let was_overtaken = facts.losses.contains_key(&(service, entry.id()))
         && done.first_id == id
         && done.effects.iter().all(|effect| effect.id != id && !effect.is_reread);
-    let has_hidden_ids = done.first_id != id && case.was_in_unnoticed_failover(done.at);
+    let is_first_with_its_id = done.first_id != id && done.effects.iter().all(|effect| effect.id != id);
+    let has_hidden_ids = is_first_with_its_id && case.was_in_unnoticed_failover(service, done);
     first([
         (case.was_forgotten() || is_unknown, Excuse::Operator),
         (has_lost_repeat || is_late, Excuse::SecondCopy),

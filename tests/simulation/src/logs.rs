@@ -59,7 +59,7 @@ impl Subscriber for Logs {
             Some(first) if says("has moved the subscription forward") => {
                 (Kind::Passed, number("positions").map(|count| first + count))
             }
-            Some(_) if says("of another database") => (Kind::Passed, Some(u64::MAX)),
+            Some(_) if says("of another database") || says("has passed messages") => (Kind::Passed, Some(u64::MAX)),
             Some(_) if says("their effects are repeated") => (Kind::InDoubt, number("until")),
             _ if says("older than the retention") => (Kind::OldMessage, None),
             _ => return,

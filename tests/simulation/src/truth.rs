@@ -458,6 +458,15 @@ impl Facts {
         databases.filter_map(move |(_, contents)| contents.done.get(&id))
     }
 
+    /// Returns whether the database has commits from before `time`, and all of them used the original id source, or all
+    /// used the other source, as `is_original` says.
+    pub fn kept_only_one_id_source(&self, service: Service, time: Instant, is_original: bool) -> bool {
+        let databases = self.databases.iter().filter(|(place, _)| place.0 == service);
+        let messages = databases.flat_map(|(_, contents)| &contents.done);
+        let mut earlier = messages.filter(|(_, done)| done.at < time).peekable();
+        earlier.peek().is_some() && earlier.all(|(original, done)| (done.first_id == *original) == is_original)
+    }
+
     pub fn is_done(&self, service: Service, entry: Entry) -> bool {
         self.done(service, entry.id()).next().is_some()
     }
@@ -542,7 +551,8 @@ impl Facts {
         // `lost_repeats` misses that case if either delivery was still pending, and so had no effect yet.
         let replaces_lost_record = self.lost_second_records.remove(&(service, effect.id));
         let (excuse, law) = match &earlier {
-            _ if effect.is_reread && replaces_lost_record => (Some(Excuse::OtherIds), "a false rerun"),
+            None if effect.is_reread && replaces_lost_record && !was_lost => return,
+            Some(_) if effect.is_reread && replaces_lost_record => (Some(Excuse::OtherIds), "a false rerun"),
             Some(earlier) if effect.is_reread => (
                 excuses::for_rerun(self, service, entry, effect.id, earlier),
                 "a false rerun",

@@ -113,7 +113,7 @@ impl Ledger {
             let (own, foreign): (Vec<_>, Vec<_>) = (found.fates.iter().copied())
                 .filter(|(position, fate)| watched_from <= *position && matches!(fate, Fate::Unknown | Fate::Missing))
                 .partition(|(position, _)| revisited.contains(position));
-            if let Some(&(position, _)) = own.iter().find(|(_, fate)| *fate == Fate::Missing) {
+            if let Some(&(position, _)) = own.first() {
                 this.reports.push(Report::Change(Change::Unprocessed { position }));
             }
             if let Some(&(position, _)) = foreign.first() {

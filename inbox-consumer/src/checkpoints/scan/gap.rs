@@ -4,7 +4,7 @@
 //! nothing else explains that.
 
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::operators::Anchor;
 use tokio::time::{Instant, timeout};
@@ -184,6 +184,15 @@ impl Gap<'_, '_> {
         )
     }
 
+    /// Returns the earliest time at which a message in the gap can have been delivered. Producers can backdate messages.
+    fn earliest_delivery(&self, fetched: &Fetched<u64>) -> SystemTime {
+        let complete_at = self.ledger.row().complete_at;
+        fetched
+            .message
+            .published_at
+            .map_or(complete_at, |time| time.max(complete_at))
+    }
+
     /// Returns whether the message may have gone to a process that had not yet noticed a change of the id source.
     fn overlaps_id_change(&self, fetched: &Fetched<u64>) -> bool {
         // A shared subscription reports all clients' deliveries, so `reread_from` already excludes those messages.
@@ -191,8 +200,8 @@ impl Gap<'_, '_> {
             return false;
         }
         let row = self.ledger.row();
-        let delivered_after = (fetched.message.published_at).map_or(row.complete_at, |time| time.max(row.complete_at));
-        mixed_ids_until(&row.subscription, self.round.stored(&row.partition)).is_some_and(|end| delivered_after < end)
+        mixed_ids_until(&row.subscription, self.round.stored(&row.partition))
+            .is_some_and(|end| self.earliest_delivery(fetched) < end)
     }
 
     /// A checkpoint without an anchor cannot show a change of the id source, so this checks the other partitions.
@@ -201,22 +210,28 @@ impl Gap<'_, '_> {
         if row.anchor.is_some() {
             return false;
         }
-        let published_at = first.message.published_at.unwrap_or(row.complete_at);
         let partitions = || self.round.stored_by_partition();
         let has_noticed_change = partitions()
             .filter_map(|stored| IdChange::last(&row.subscription, stored))
-            .any(|change| published_at < change.noticed_at);
+            .any(|change| self.earliest_delivery(first) < change.noticed_at);
         if has_noticed_change {
             return true;
         }
         // The other partitions may not have compared their anchors yet.
-        let newest = partitions()
+        let others: Vec<_> = partitions()
             .flatten()
             .filter(|other| other.subscription == row.subscription && other.partition != row.partition)
-            .filter_map(|other| Some((other, other.anchor?)))
-            .max_by_key(|(other, _)| other.written_at);
-        let Some((other, anchor)) = newest else { return false };
-        timeout(ID_CHECK_TIMEOUT, has_other_id(self.log, &other.partition, anchor)).await == Ok(Some(true))
+            .filter_map(|other| Some((&other.partition, other.anchor?)))
+            .collect();
+        let any_has_other_id = async {
+            for (partition, anchor) in others {
+                if has_other_id(self.log, partition, anchor).await == Some(true) {
+                    return true;
+                }
+            }
+            false
+        };
+        timeout(ID_CHECK_TIMEOUT, any_has_other_id).await == Ok(true)
     }
 
     /// A replayed message can have been a duplicate by a record that the next purge has deleted.

@@ -173,8 +173,9 @@ impl Site {
             ),
             Change::Unprocessed { position } => tracing::warn!(
                 %group, partition, position,
-                "the subscription has passed messages that have no record; the log may have been truncated and its \
-                 positions reused. To process them, rewind the subscription to this position. {AFTER_A_REWIND}"
+                "the subscription has passed messages that have no record. Either their records were purged, or the log \
+                 was truncated and its positions reused. Only if their effects are missing, rewind the subscription to \
+                 this position. {AFTER_A_REWIND}"
             ),
             Change::OtherDatabase { position } => tracing::warn!(
                 %group, partition, position,

@@ -21,11 +21,17 @@ use super::turns::Reading;
 use crate::broker::LogProgress;
 use crate::checkpoints::evidence::Ticket;
 use crate::checkpoints::gate::Question;
-use crate::checkpoints::ledger::{Findings, Former, IdChange, Kind, Ledger, Look, Past, Recognition, Report, Track};
+use crate::checkpoints::ledger::{
+    Change, Findings, Former, IdChange, Kind, Ledger, Look, Past, Recognition, Report, Track,
+};
 use crate::checkpoints::round::Round;
 use crate::checkpoints::scan::{GapCheck, Survey};
 use crate::checkpoints::servers::{Failure, Reader};
 use crate::engine::acks::sightings::Sighting;
+use crate::engine::outage::LogInterval;
+
+/// A long survey can find messages without a record in every round. Its first warning has the lowest position.
+const UNPROCESSED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A member that was expelled from its group learns of that within this time.
 const DISPLACEMENT: Duration = Duration::from_secs(60);
@@ -73,6 +79,7 @@ pub(super) struct Partition<'c, 's> {
     found_open: Option<SystemTime>,
     /// The possible losses since the last write. After a failed write, the same are found again.
     reported: Vec<Report>,
+    unprocessed_warnings: LogInterval,
 }
 
 /// When the rest of a gap is checked.
@@ -158,7 +165,7 @@ impl<'c> LogTurn<'c> {
 }
 
 impl<'c, 's> Partition<'c, 's> {
-    pub(super) const fn new(crew: &'c Crew<'s>, log: &'s Reader, name: Arc<str>) -> Self {
+    pub(super) fn new(crew: &'c Crew<'s>, log: &'s Reader, name: Arc<str>) -> Self {
         Self {
             crew,
             log,
@@ -172,6 +179,7 @@ impl<'c, 's> Partition<'c, 's> {
             failed_over_track: None,
             found_open: None,
             reported: Vec::new(),
+            unprocessed_warnings: LogInterval::default(),
         }
     }
 
@@ -404,7 +412,9 @@ impl<'c, 's> Partition<'c, 's> {
             if let Some(change) = visit.id_change {
                 change.explain(&mut loss);
             }
-            if !self.reported.contains(&loss) {
+            let is_suppressed = matches!(loss, Report::Change(Change::Unprocessed { .. }))
+                && !self.unprocessed_warnings.allows(UNPROCESSED_WARNING_INTERVAL);
+            if !is_suppressed && !self.reported.contains(&loss) {
                 self.reported.push(loss);
                 site.report(loss, ledger.row());
             }
