@@ -199,6 +199,9 @@ fn commit_between_a_failover_and_a_crash_is_repeated_under_other_ids_with_a_warn
         process(world, 0, 5).await;
         fail_over_and_commit(world, replica).await;
         world.act(Crash).await;
+        // The rerun is parked first, and the checker must still judge it by the original commit.
+        world.setting.handlers = Handlers::Failing;
+        world.pass(REST).await;
         world.act(ChangeIds).await;
         assert_eq!(warnings("under another source of ids", world.settle()).await.len(), 1);
     });

@@ -194,7 +194,7 @@ impl<'f> Case<'f> {
             let has_anchor = self
                 .facts
                 .kept_only_one_id_source(service, failover.at, has_original_id);
-            !has_anchor && window.contains(&done.at) && interruptions.any(|step| window.contains(&step.at))
+            !has_anchor && window.contains(&done.first_at) && interruptions.any(|step| window.contains(&step.at))
         })
     }
 

@@ -63,8 +63,9 @@ pub struct Done {
     pub effects: Vec<Effect>,
     /// The ids under which it was claimed.
     pub ids: BTreeSet<MessageId>,
-    /// The id of its first record.
+    /// The id and commit time of its first record.
     pub first_id: MessageId,
+    pub first_at: Instant,
     /// Since when consumers with checkpoints have had time to cover it by its record.
     pub settled_at: Option<Instant>,
     pub deleted: Option<(Instant, Deleter)>,
@@ -463,7 +464,7 @@ impl Facts {
     pub fn kept_only_one_id_source(&self, service: Service, time: Instant, is_original: bool) -> bool {
         let databases = self.databases.iter().filter(|(place, _)| place.0 == service);
         let messages = databases.flat_map(|(_, contents)| &contents.done);
-        let mut earlier = messages.filter(|(_, done)| done.at < time).peekable();
+        let mut earlier = messages.filter(|(_, done)| done.first_at < time).peekable();
         earlier.peek().is_some() && earlier.all(|(original, done)| (done.first_id == *original) == is_original)
     }
 
@@ -513,6 +514,7 @@ impl Facts {
                 effects: Vec::new(),
                 ids: BTreeSet::new(),
                 first_id: claimed_id,
+                first_at: now,
                 settled_at: None,
                 deleted: None,
                 before: None,
