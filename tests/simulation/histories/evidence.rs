@@ -3,16 +3,18 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use inbox_consumer::Checkpointing;
 use inbox_core::Checkpoint;
 use inbox_simulation::actions::Action::{
-    ChangeIds, Compact, Crash, Cut, FailOver, Purge, Replay, Rest, Start, StartGreen,
+    ChangeIds, Compact, Crash, Cut, FailOver, Purge, Replay, Rest, RollOutIds, Start, StartGreen,
 };
 use inbox_simulation::broker::Entry;
 use inbox_simulation::database::Backup;
 use inbox_simulation::setting::{Handlers, Kind, REST, RETENTION, SECOND, Setting};
-use inbox_simulation::truth::Service;
+use inbox_simulation::truth::{IdChange, Service};
 use inbox_simulation::world::World;
 use inbox_test_support::warnings;
+use tokio::time::Instant;
 
 use crate::scripts::{PLAIN, check, checkpoints};
 
@@ -144,6 +146,31 @@ fn earlier_change_of_ids_does_not_prevent_a_repair_without_an_anchor() {
         lose_messages(world).await;
     });
     assert!(tally.repaired > 0 && tally.excused_losses() == 0, "{tally:?}");
+}
+
+/// The replica's checkpoint predates the running process, so the new version does not know that it has to wait for it.
+#[test]
+fn rollout_just_after_a_failover_does_not_repeat_what_the_old_version_commits() {
+    check(SHARED, 8, async |world| {
+        process(world, 0, 5).await;
+        world.stop_all().await;
+        let replica = world.blue[0].backup();
+        process(world, 0, 5).await;
+        fail_over_and_commit(world, replica).await;
+        world.ids = world.ids.other();
+        world.truth.lock().acted(RollOutIds, Vec::new(), "");
+        world.truth.lock().id_change = IdChange::UnderWay;
+        // The second new process starts while the first one is still updating the checkpoint.
+        for messages in [world.random.below(30), 60] {
+            world.start(Service::Blue, Checkpointing::On);
+            for _ in 0..messages {
+                publish(world, 0, 1);
+                world.pass(SECOND / 200).await;
+            }
+        }
+        world.stop_all().await;
+        world.truth.lock().id_change = IdChange::EndedAt(Instant::now());
+    });
 }
 
 /// Loses new messages of partition 0 in a restore.

@@ -9,10 +9,11 @@ use std::time::{Duration, SystemTime};
 use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
 
-use super::look::Look;
+use super::look::{Kind, Look};
 use super::origin::{explained_until, has_former_ids, is_former_of};
 use super::report::{Change, Reason, Report};
 use super::row::{Ledger, rule_out_reruns};
+use super::track::LIVE;
 
 /// For this long after a change, reports name it as the likely cause of missing records.
 const LIKELY_FOR: Duration = Duration::from_secs(60);
@@ -62,12 +63,16 @@ impl IdChange {
 
 /// Returns the time until which a process with other ids may have received messages that the checkpoint does not show.
 ///
-/// If the checkpoint was open when the ids changed, that process may have finished messages beyond the floor. If it is
-/// still running, it also accepts deliveries until its next round, even after losing and regaining the partition.
-pub(crate) fn mixed_ids_until(subscription: &str, stored: &[Checkpoint]) -> Option<SystemTime> {
+/// That process accepts deliveries until its next round. After a failover, the checkpoint may not list it as running, so
+/// every recent change counts, until the process has had time to update the checkpoint itself.
+///
+/// An older change counts only for an owned partition whose checkpoint was open, because the former owner may have
+/// finished messages beyond the floor. On a shared subscription, `reread_from` already excludes such messages.
+pub(crate) fn mixed_ids_until(look: &Look<'_>, subscription: &str, stored: &[Checkpoint]) -> Option<SystemTime> {
     stored
         .iter()
-        .filter(|row| is_former_of(subscription, row) && has_former_ids(row) && row.is_open)
+        .filter(|row| is_former_of(subscription, row) && has_former_ids(row))
+        .filter(|row| look.now < row.written_at + LIVE || (look.kind == Kind::Owned && row.is_open))
         .map(|row| row.written_at + NOTICED_WITHIN)
         .max()
 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use crate::broker::Fetched;
 use crate::checkpoints::evidence::{has_other_id, notes};
 use crate::checkpoints::ledger::{
-    IdChange, Kind, LIVE, Ledger, Look, Reason, Track, is_finished, is_former_of, mixed_ids_until, records_needed_since,
+    IdChange, LIVE, Ledger, Look, Reason, Track, is_finished, is_former_of, mixed_ids_until, records_needed_since,
 };
 use crate::checkpoints::round::Round;
 use crate::checkpoints::servers::{Failure, Reader, Site, anchors};
@@ -195,12 +195,8 @@ impl Gap<'_, '_> {
 
     /// Returns whether the message may have gone to a process that had not yet noticed a change of the id source.
     fn overlaps_id_change(&self, fetched: &Fetched<u64>) -> bool {
-        // A shared subscription reports all clients' deliveries, so `reread_from` already excludes those messages.
-        if self.look.kind != Kind::Owned {
-            return false;
-        }
         let row = self.ledger.row();
-        mixed_ids_until(&row.subscription, self.round.stored(&row.partition))
+        mixed_ids_until(self.look, &row.subscription, self.round.stored(&row.partition))
             .is_some_and(|end| self.earliest_delivery(fetched) < end)
     }
 
