@@ -8,7 +8,7 @@ use std::time::Duration;
 use inbox_consumer::{Consumer, IdSource, MemoryBroker, Route, Routes};
 use inbox_core::store::internal::{Call, Hook, Hooked};
 use inbox_core::{
-    BoxError, Error, Headers, Inbox, MemoryInbox, MemoryTx, MessageId, PendingMessage, PendingState, Result,
+    BoxError, Error, Headers, Inbox, MemoryInbox, MemoryTx, MessageId, Outcome, PendingMessage, PendingState, Result,
 };
 use inbox_test_support::warnings;
 use parking_lot::Mutex;
@@ -184,6 +184,26 @@ async fn retry_that_waited_before_the_fallback_was_deployed_records_its_id() {
         service.run(limit, sleep(MINUTE)).await;
         service.assert_each_ran_once(40);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn duplicate_is_found_before_it_waits_while_the_original_record_still_exists() {
+    let service = Service::with_retries(0..40).await.with_fallback();
+    let originals = (0..40).map(|event| MessageId::new(event.to_string()).unwrap());
+    for id in originals.clone() {
+        let outcome = service.inbox.process(id, async |_| Ok::<_, Error>(())).await.unwrap();
+        assert!(matches!(outcome, Outcome::Processed(())));
+    }
+    let scenario = async {
+        sleep(10 * SECOND).await;
+        for id in originals {
+            assert!(service.inbox.forget(id).await.unwrap());
+        }
+        sleep(60 * MINUTE).await;
+    };
+    service.run(Limit::PerMinute(1), Box::pin(scenario)).await;
+    assert!(service.effects().is_empty());
+    assert_eq!(service.list(PendingState::Dead).await.len(), 40);
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,6 +7,7 @@ use inbox_core::for_consumers::{self};
 use inbox_core::{InboxStore, Result, Transactions};
 use tokio::time::Instant;
 
+use super::copies;
 use crate::engine::job::decision::{Again, Decision};
 use crate::engine::job::{Job, Origin, Task};
 use crate::engine::parts::Shard;
@@ -35,6 +36,7 @@ pub(super) async fn admit(limits: Option<&dyn Limiter>, shard: &Shard, jobs: &mu
             _ => None,
         };
         if let Some(decision) = decision {
+            let decision = copies::fail_before_waiting(shard, &job, decision).await;
             waiting_keys.extend(job.key().map(str::to_owned));
             waiting.push((job, decision));
         } else {

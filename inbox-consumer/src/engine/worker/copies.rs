@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox_core::store::internal::cut_text;
 use inbox_core::{Claim, Delivery, Result, for_consumers};
 
+use crate::engine::job::decision::Decision;
 use crate::engine::job::late_id::{LateId, is_accepted_copy, lacks_id, may_have_had_a_blank_id};
 use crate::engine::job::log::RecentWarnings;
 use crate::engine::job::{BatchLimit, Job, Progress, Task, log};
@@ -84,6 +85,18 @@ pub(super) async fn fail_before_steps(shard: &Shard, jobs: &mut [Job]) {
             job.task = Task::Fail(late_id.likely_copy(false));
         }
     }
+}
+
+/// Dead-letters a likely duplicate instead of letting it wait for a limit. The original's record could be purged during the
+/// wait, and the duplicate would then run.
+pub(super) async fn fail_before_waiting(shard: &Shard, job: &Job, decision: Decision) -> Decision {
+    let (Some(late_id), Decision::Defer(..) | Decision::Later(..)) = (&job.late_id, &decision) else {
+        return decision;
+    };
+    if !is_accepted_copy(&job.pending) && matches!(look(shard, late_id).await, Ok(Found::Record)) {
+        return Decision::Dead(late_id.likely_copy(job.has_step_result()));
+    }
+    decision
 }
 
 /// Tries the claims that follow the step, so that the record of a pending message counts too.
