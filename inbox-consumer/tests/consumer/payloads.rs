@@ -1,8 +1,10 @@
 //! Payloads as producers really send them. Each is read correctly, or its error names the cause.
 
-use inbox_consumer::{Json, Routes};
+use inbox_consumer::{Json, Route, Routes};
 use inbox_core::{BoxError, Headers, Message};
+use inbox_test_support::Logs;
 use serde::Deserialize;
+use tracing::Level;
 
 use crate::store::{Setup, Tx};
 
@@ -125,6 +127,49 @@ async fn error_says_what_the_payload_is() {
         }
     }
     assert!(unexplained.is_empty(), "{unexplained:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn decode_error_keeps_values_out_of_the_log() {
+    let (logs, _collecting) = Logs::collect(&[("", Level::TRACE)]);
+    let quoted = |text: &str| serde_json::to_string(text).unwrap();
+    let string = "invalid type: string, expected u64";
+    for (value, cause) in [
+        (quoted(r#"{"name": "secret", "card": "4111111111111111"}"#), string),
+        (quoted(r#"a", expected secret"#), string),
+        (quoted(r#"\", expected u64 at line 1 column 2: secret\"#), string),
+        (quoted("`secret`\n\u{202e}secret"), string),
+        ("-4111111111111111".into(), "invalid value: integer, expected u64"),
+        ("4111111111.5".into(), "invalid type: floating point, expected u64"),
+        ("true".into(), "invalid type: boolean, expected u64"),
+        (r#"{"name": "secret"}"#.into(), "invalid type: map, expected u64"),
+    ] {
+        let payload = changed("9007199254740993", &value);
+        let error = outcome(Routes::new(()).on("orders", order), &[], &payload).await;
+        let expected = format!("the field `number` of its JSON is invalid: {cause} at line 1 column ");
+        assert!(error.unwrap_err().contains(&expected), "{value}");
+
+        let logged = logs.take_text();
+        assert!(logged.contains(&expected), "{logged}");
+        assert!(!logged.contains("secret") && !logged.contains("4111111111"), "{logged}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn payload_that_is_only_a_value_stays_out_of_the_log() {
+    let (logs, _collecting) = Logs::collect(&[("", Level::TRACE)]);
+    for routes in [
+        Routes::new(()).on("orders", order),
+        Routes::new(()).on(Route::cloud_event("paid"), order),
+    ] {
+        let error = outcome(routes, &[], br#""specversion secret""#).await.unwrap_err();
+        assert!(!error.contains("secret"), "{error}");
+    }
+    let logged = logs.take_text();
+    assert!(
+        logged.contains("invalid type: string") && !logged.contains("secret"),
+        "{logged}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

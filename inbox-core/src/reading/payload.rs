@@ -43,14 +43,48 @@ pub fn json_problem(payload: &[u8], error: &serde_json::Error, field: Option<&st
     if let Some(problem) = other_format(payload).or_else(|| other_text(payload).map(Into::into)) {
         return problem;
     }
+    let cause = without_value(&error.to_string());
     let problem = match field {
-        Some(field) => format!("the field `{field}` of its JSON is invalid: {error}"),
-        None => format!("its JSON is invalid: {error}"),
+        Some(field) => format!("the field `{field}` of its JSON is invalid: {cause}"),
+        None => format!("its JSON is invalid: {cause}"),
     };
     match slip(payload, error) {
         Some(slip) => format!("{problem}; {slip}"),
         None => problem,
     }
+}
+
+/// Removes the value from serde's "invalid type" and "invalid value" errors, because decode errors are logged. serde
+/// exposes these errors only as text, such as `invalid type: string "secret", expected u64 at line 1 column 8`.
+fn without_value(error: &str) -> String {
+    for prefix in ["invalid type: ", "invalid value: "] {
+        for kind in ["string", "integer", "floating point", "boolean", "character"] {
+            if let Some(rest) = error.strip_prefix(&format!("{prefix}{kind} ")).and_then(after_value) {
+                return format!("{prefix}{kind}{rest}");
+            }
+        }
+    }
+    error.into()
+}
+
+/// Skips the value at the start of `text`. serde escapes strings and puts them in quotes. Other values are in backticks.
+fn after_value(text: &str) -> Option<&str> {
+    let mut chars = text.chars();
+    match chars.next()? {
+        '"' => {
+            while let Some(next) = chars.next() {
+                match next {
+                    '\\' => _ = chars.next(),
+                    '"' => break,
+                    _ => {}
+                }
+            }
+        }
+        // The value's first character can itself be a backtick.
+        '`' => _ = chars.by_ref().skip(1).find(|next| *next == '`'),
+        _ => return None,
+    }
+    Some(chars.as_str())
 }
 
 /// Recognizes text that producers send in place of JSON.
