@@ -59,7 +59,8 @@ impl Names {
     }
 }
 
-fn sibling(table: &str, suffix: &str) -> String {
+/// Returns the unquoted name of a table or function that belongs to the records in `table`.
+pub(crate) fn sibling(table: &str, suffix: &str) -> String {
     format!("{}_{suffix}", table.strip_suffix("_events").unwrap_or(table))
 }
 

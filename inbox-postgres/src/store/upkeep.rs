@@ -41,7 +41,9 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
     }
 
     /// Tries a claim and rolls it back. Also reports settings with which PostgreSQL or a failover can lose committed
-    /// data, missing privileges, row security that can hide rows, and a sequence that is behind its table.
+    /// data, missing privileges, row security that can hide rows, and a sequence that is behind its table. Warns about
+    /// writable foreign tables and about Citus setups in which effects can repeat. These warnings leave
+    /// [`Health::is_healthy`] true.
     async fn check(&self) -> Result<Health> {
         self.upkeep().check(self).await
     }

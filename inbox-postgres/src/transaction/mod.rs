@@ -96,7 +96,8 @@ impl<P: Pool> PostgresTx<P> {
         self.is_used.load(Ordering::Relaxed)
     }
 
-    /// Undoes all statements, also a failed one. Only for a caller that has found the transaction [unused](Self::is_used).
+    /// Undoes all statements, also a failed one. The transaction must have written nothing, for example because it was
+    /// [unused](Self::is_used).
     pub(crate) async fn start_over(&mut self) -> Result<()> {
         self.run("ROLLBACK TO SAVEPOINT inbox").await
     }

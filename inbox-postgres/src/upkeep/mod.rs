@@ -30,6 +30,7 @@ pub(crate) struct UpkeepState {
     first_minutes: FirstMinutes,
     row_security_warning: Once,
     has_seen_connection_limits: AtomicBool,
+    has_checked_citus: AtomicBool,
 }
 
 impl UpkeepState {
@@ -44,6 +45,7 @@ impl UpkeepState {
             first_minutes: FirstMinutes::default(),
             row_security_warning: Once::new(),
             has_seen_connection_limits: AtomicBool::new(false),
+            has_checked_citus: AtomicBool::new(false),
         }
     }
 

@@ -1,5 +1,5 @@
 //! Runs the conformance suite: on sqlx with default settings, without waiting at SERIALIZABLE, through PgBouncer, with
-//! partitions, and with strict transactions, and on the other drivers with default settings.
+//! partitions, with strict transactions, and with the triggers for Citus, and on the other drivers with default settings.
 
 use inbox_core::WaitPolicy;
 use inbox_test_servers::postgres_url;
@@ -67,6 +67,21 @@ mod with_strict_transactions {
             postgres_url(),
             Setting {
                 is_strict: true,
+                ..Setting::default()
+            }
+        )
+        .await
+    );
+}
+
+mod with_two_phase_triggers {
+    use super::*;
+
+    inbox_conformance::laws!(
+        Schema::<PgPool>::on(
+            postgres_url(),
+            Setting {
+                has_two_phase_triggers: true,
                 ..Setting::default()
             }
         )

@@ -58,6 +58,17 @@ impl Database {
         database
     }
 
+    /// Like [`new`](Self::new), but in a new database, for changes that other tests must not see. Also returns its URL.
+    pub(crate) async fn isolated(connections: u32) -> (Self, String) {
+        let operator = Self::new(1).await;
+        let name = &operator.schema;
+        operator
+            .run(&format!("CREATE DATABASE {name} TEMPLATE template0"))
+            .await;
+        let url = format!("{}/{name}", postgres_url().rsplit_once('/').unwrap().0);
+        (Self::on(&url, connections).await, url)
+    }
+
     /// Creates the inbox's tables, and a role with the privileges that the guide lists. The role has the schema's name.
     /// Returns its URL on the shared server.
     pub(crate) async fn application(&self) -> String {

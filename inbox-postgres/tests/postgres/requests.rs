@@ -69,7 +69,7 @@ async fn inbox_on<P: Pool>(pool: P, database: &Database) -> Inbox<PostgresInbox<
 }
 
 /// Returns the requests with statements since the last call, without those of the pool.
-fn statements(proxy: &Proxy) -> Vec<String> {
+pub(crate) fn statements(proxy: &Proxy) -> Vec<String> {
     let requests = proxy
         .requests()
         .into_iter()

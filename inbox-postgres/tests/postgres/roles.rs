@@ -58,13 +58,7 @@ async fn commit_in_a_batch_repeats_no_effect_after_a_change_of_role() {
 
 #[tokio::test]
 async fn commit_in_a_batch_repeats_no_effect_if_sessions_may_not_be_ended() {
-    let operator = Database::new(1).await;
-    let name = &operator.schema;
-    operator
-        .run(&format!("CREATE DATABASE {name} TEMPLATE template0"))
-        .await;
-    let url = format!("{}/{name}", postgres_url().rsplit_once('/').unwrap().0);
-    let database = Database::on(&url, 1).await;
+    let (database, url) = Database::isolated(1).await;
     database.application().await;
     database
         .run("REVOKE EXECUTE ON FUNCTION pg_terminate_backend FROM PUBLIC")

@@ -2,7 +2,9 @@
 
 use inbox_core::{Error, ErrorKind, Result};
 
+use super::citus::HAS_CITUS;
 use super::connection_limits::LIMITS;
+use super::foreign_tables::HAS_FOREIGN_TABLES;
 use crate::connection::columns;
 use crate::driver::{Pool, Row};
 use crate::schema::catalog::{lacks_running_index, schema_version};
@@ -15,6 +17,7 @@ use crate::upkeep::sql::indexes::unusable_indexes;
 columns! { catalog_row {
     SESSION, VERSION, UNLOGGED, WITH_HIDDEN_ROWS, UNINTENDED_WRITERS, MAY_PURGE,
     HAS_CONNECTION_LIMITS, HAS_STANDBYS, LACKS_STANDBYS, LACKS_RUNNING_INDEX, UNUSABLE_INDEXES, SCHEMA_OF_INDEXES,
+    HAS_CITUS, HAS_FOREIGN_TABLES,
 } }
 
 impl<P: Pool> Maintenance<'_, P> {
@@ -36,6 +39,8 @@ impl<P: Pool> Maintenance<'_, P> {
             whether(&lacks_running_index(&self.db.names)),
             list_of(&unusable_indexes(&self.db.names)),
             format!("(SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = {pending})"),
+            whether(HAS_CITUS),
+            whether(HAS_FOREIGN_TABLES),
         ];
         columns.extend(conditions.iter().copied().map(whether));
         let query = self.db.query(format!("SELECT {}", columns.join(", ")));

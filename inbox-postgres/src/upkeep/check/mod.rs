@@ -2,14 +2,20 @@
 
 mod access;
 mod catalog;
+mod citus;
 mod connection_limits;
+mod foreign_tables;
 mod indexes;
 mod language;
+mod probe;
+mod two_phase;
 
 use inbox_core::store::internal::{Consequence, answered, require_rolled_back, unless_provided, write_test_message};
 use inbox_core::{Error, ErrorKind, Health, Key, Pending, Result, SchemaVersion, Severity, Transactions};
 
 use self::catalog::{catalog_row, take_list};
+use self::citus::HAS_CITUS;
+use self::foreign_tables::check_foreign_tables;
 use self::indexes::report_indexes;
 use super::Maintenance;
 use crate::connection::columns;
@@ -92,12 +98,12 @@ fn rules() -> [Rule; 8] {
     ]
 }
 
-columns! { ready_row { IS_READ_ONLY, HAS_STANDBYS } }
+columns! { ready_row { IS_READ_ONLY, HAS_STANDBYS, HAS_CITUS } }
 
 impl<P: Pool> Maintenance<'_, P> {
     pub(crate) async fn ready(&self) -> Result<()> {
         let mut tx = self.db.begin_read_committed().await?;
-        let state = format!("SELECT current_setting('transaction_read_only'), {HAS_STANDBYS}");
+        let state = format!("SELECT current_setting('transaction_read_only'), {HAS_STANDBYS}, ({HAS_CITUS})::text");
         let mut state = tx.row(self.db.query(state)).await?;
         if state.take::<String>(ready_row::IS_READ_ONLY)? == "on" {
             let message = "the database is read-only; connect to the primary";
@@ -105,6 +111,9 @@ impl<P: Pool> Maintenance<'_, P> {
         }
         self.db.require_current_version(&mut tx).await?;
         self.messages.remember_tables(&mut tx).await?;
+        if state.take(ready_row::HAS_CITUS)? {
+            self.warn_of_citus(&mut tx).await?;
+        }
         let has_standbys = state.take::<i64>(ready_row::HAS_STANDBYS)? != 0;
         self.try_privileges(&mut tx, has_standbys).await?;
         self.warn_of_row_security(&mut tx).await?;
@@ -147,6 +156,13 @@ impl<P: Pool> Maintenance<'_, P> {
         health: &mut Health,
     ) -> Result<Option<Key>> {
         let mut catalog = self.check_settings(tx, health).await?;
+        // Before the version check: on a Citus worker, its advice to call `setup` would create a second inbox.
+        if catalog.take(catalog_row::HAS_CITUS)? {
+            self.check_citus(tx, health).await?;
+        }
+        if catalog.take(catalog_row::HAS_FOREIGN_TABLES)? {
+            check_foreign_tables(tx, health).await?;
+        }
         if catalog.take(catalog_row::HAS_CONNECTION_LIMITS)? {
             self.check_connection_limits(tx, health).await?;
         }

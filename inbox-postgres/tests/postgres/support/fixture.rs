@@ -6,13 +6,14 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use inbox_conformance::{Fixture, Law};
-use inbox_core::{BoxError, Error, ErrorKind, Result, Transactions, WaitPolicy, async_trait};
+use inbox_core::{BoxError, Error, ErrorKind, Result, Transactions, Upkeep, WaitPolicy, async_trait};
 use inbox_postgres::{PostgresInbox, PostgresTx, sqlx};
 use inbox_test_servers::{PgBouncer, unique_name, with_address};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, PgPool, Row, raw_sql};
 
 use super::driver::Driver;
+use super::two_phase::recipe_without_citus;
 
 #[derive(Default)]
 pub(crate) struct Setting {
@@ -21,6 +22,8 @@ pub(crate) struct Setting {
     pub(crate) pooler: bool,
     pub(crate) is_strict: bool,
     pub(crate) partitions: Option<u16>,
+    /// Whether an administrator owns the inbox's tables, and has added the triggers for Citus.
+    pub(crate) has_two_phase_triggers: bool,
 }
 
 /// Returns the URL with which `role` logs in. Its password is its name.
@@ -42,6 +45,18 @@ pub(crate) struct Schema<D> {
 
 fn failed(error: impl Into<BoxError>) -> Error {
     Error::new(ErrorKind::Store, "the fixture's statement failed").with_source(error)
+}
+
+/// `name` is both the schema and the application's role.
+async fn set_up_with_triggers(url: &str, name: &str) {
+    let options = [format!("search_path={name},pg_catalog")];
+    let administrator = <PgPool as Driver>::connect(url, &options, 1).await.unwrap();
+    PostgresInbox::new(administrator.clone()).setup().await.unwrap();
+    let sql = format!(
+        "GRANT SELECT, INSERT, UPDATE, DELETE ON inbox_events, inbox_pending, inbox_checkpoints TO {name}; {}",
+        recipe_without_citus(name, name)
+    );
+    raw_sql(AssertSqlSafe(sql)).execute(&administrator).await.unwrap();
 }
 
 impl<D: Driver> Schema<D> {
@@ -70,6 +85,9 @@ impl<D: Driver> Schema<D> {
                  AS 'SELECT pg_catalog.now() + ahead FROM {name}.clock'"
         );
         raw_sql(AssertSqlSafe(sql)).execute(&plain).await.unwrap();
+        if setting.has_two_phase_triggers {
+            set_up_with_triggers(&url, &name).await;
+        }
         let pooler = setting
             .pooler
             .then(|| PgBouncer::as_role(&name, &host, port, 20, Some(&search)));

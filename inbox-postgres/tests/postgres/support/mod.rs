@@ -2,3 +2,4 @@
 
 pub(crate) mod driver;
 pub(crate) mod fixture;
+pub(crate) mod two_phase;

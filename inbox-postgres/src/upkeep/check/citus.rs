@@ -1,0 +1,59 @@
+//! Warns about Citus setups in which effects can repeat or transactions fail.
+
+use std::sync::atomic::Ordering;
+
+use inbox_core::{Health, Result};
+
+use super::probe::probe;
+use super::two_phase::check_triggers;
+use crate::driver::Pool;
+use crate::transaction::PostgresTx;
+use crate::upkeep::Maintenance;
+
+/// Cannot fail, so callers add it to a query that they send anyway.
+pub(super) const HAS_CITUS: &str = "to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL";
+
+/// `citus_is_coordinator` is also false on a single server on which no nodes are registered yet.
+const IS_WORKER: &str = "\
+SELECT 'worker'::text
+WHERE NOT pg_catalog.citus_is_coordinator() AND EXISTS (SELECT FROM pg_catalog.pg_dist_node)";
+
+const PROPAGATES_SET: &str =
+    "SELECT 'local'::text WHERE current_setting('citus.propagate_set_commands', true) = 'local'";
+
+impl<P: Pool> Maintenance<'_, P> {
+    /// Call this only if Citus is installed, and before `tx` writes anything.
+    pub(super) async fn check_citus(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
+        if probe(tx, "the Citus node's role", IS_WORKER).await?.is_empty() {
+            check_triggers(&self.db.names, tx, health).await?;
+        } else {
+            // Triggers would not help here, and their SQL must not run on a worker.
+            health.warning(
+                "the connection goes to a Citus worker: each node has separate inbox tables, so a message can be \
+                 processed once per node",
+                "connect only to the coordinator, and do not run `setup` on a worker",
+            );
+        }
+        if !probe(tx, "the Citus settings", PROPAGATES_SET).await?.is_empty() {
+            health.warning(
+                "citus.propagate_set_commands is local, which breaks chained and strict transactions",
+                "set citus.propagate_set_commands = 'none' for this role",
+            );
+        }
+        Ok(())
+    }
+
+    /// Logs the findings of [`check_citus`](Self::check_citus). Only a store's first call sends queries, because
+    /// readiness probes also come here.
+    pub(super) async fn warn_of_citus(&self, tx: &mut PostgresTx<P>) -> Result<()> {
+        if self.state.has_checked_citus.swap(true, Ordering::Relaxed) {
+            return Ok(());
+        }
+        let mut health = Health::new();
+        let checked = self.check_citus(tx, &mut health).await;
+        for finding in health.findings() {
+            tracing::warn!("{}; {}", finding.problem, finding.remedy);
+        }
+        checked
+    }
+}
