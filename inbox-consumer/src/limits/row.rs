@@ -135,6 +135,10 @@ impl Row {
     async fn write(&self, inbox: &AnyInbox, read: &Rows<LimitRow>, mut state: LimitRow) -> Result<bool> {
         state.scope.clone_from(&self.scope);
         state.declared_at = micros(read.now());
+        // The reason can contain personal data, and operators can neither see nor delete it after the hold has expired.
+        if state.hold(read.now()).is_none() {
+            state.held_for.clear();
+        }
         GroupState::of(inbox).set_limit(read, &self.id, Some(&state)).await
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Route, Routes};
+use inbox_core::for_consumers::state::GroupState;
 use inbox_core::store::internal::{Call, Hook, Hooked};
 use inbox_core::{BoxError, Error, ErrorKind, Headers, Inbox, MemoryInbox, Message, Result};
 use inbox_test_support::warnings;
@@ -224,6 +225,30 @@ async fn operator_sees_a_long_hold_and_ends_it() {
             group.processes.iter().for_each(JoinHandle::abort);
         });
         assert_eq!(logged.await.len(), 3);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reason_is_deleted_when_its_hold_ends() {
+    for is_ended_by_operator in [false, true] {
+        let group = Group::start(Scope::Route, 10);
+        let reason = async || {
+            let limits = GroupState::of(&group.inbox).limits().await.unwrap();
+            limits.all().pop_first().unwrap().1.held_for
+        };
+        group.broker.publish("limited", "refused", "refused");
+        sleep(15 * SECOND).await;
+        assert!(reason().await.contains("429"));
+        if is_ended_by_operator {
+            group.processes.iter().for_each(JoinHandle::abort);
+            let hold = group.inbox.holds().await.unwrap().remove(0);
+            assert!(group.inbox.end_hold(&hold.id).await.unwrap());
+        } else {
+            // The reason must go even if no message runs after the hold.
+            assert!(group.inbox.discard("refused".parse().unwrap()).await.unwrap());
+            sleep(20 * SECOND).await;
+        }
+        assert_eq!(reason().await, "");
     }
 }
 

@@ -67,8 +67,8 @@ impl<S: InboxStore> Inbox<S> {
         Ok(holds)
     }
 
-    /// Ends a [hold](Self::holds). Within a few seconds, its messages run at the limit's rate again, and a handler can
-    /// ask for another hold. Returns `false` if there is no hold with this id. Cancel safe.
+    /// Ends a [hold](Self::holds) and deletes its reason. Within a few seconds, its messages run at the limit's rate
+    /// again, and a handler can ask for another hold. Returns `false` if there is no hold with this id. Cancel safe.
     ///
     /// # Errors
     ///
@@ -94,6 +94,7 @@ async fn end_hold(state: GroupState<'_>, id: &str) -> Result<bool> {
             return Ok(false);
         }
         row.held_until = 0;
+        row.held_for.clear();
         if state.set_limit(&read, id, Some(&row)).await? {
             return Ok(true);
         }

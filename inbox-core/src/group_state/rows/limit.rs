@@ -21,7 +21,7 @@ pub struct LimitRow {
     pub runs: u32,
     /// The end of the last hold.
     pub held_until: i64,
-    /// Why a handler has asked for that hold.
+    /// Why a handler has asked for that hold. It can contain personal data, so it is cleared once the hold has ended.
     pub held_for: String,
     /// What is limited, such as `the consumer`.
     pub scope: String,
