@@ -128,7 +128,11 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// request's extensions. Each caller then has its own keys.
     ///
     /// Without this, all callers share their keys. Somebody who guesses another caller's key and request then gets that
-    /// caller's response.
+    /// caller's response. So the layer warns once if a request has an `Authorization` or `Cookie` header, unless the
+    /// key is a webhook's event id.
+    ///
+    /// **Adding this to a running service changes the id of every request.** A retry of an earlier request then looks
+    /// new, and runs the handler again.
     ///
     /// If `caller` returns `None`, the request gets a response with the status 401, and the layer logs an error: the
     /// layer that authenticates must run first, so add it to the router after this one. If you allow anonymous callers,

@@ -108,6 +108,7 @@ mod response;
 mod running;
 mod service;
 mod shared;
+mod shared_keys;
 mod tx;
 mod uri;
 

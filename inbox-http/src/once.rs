@@ -11,11 +11,11 @@ use crate::handler::{Handler, Stop};
 use crate::identity::Identity;
 use crate::layer::IdempotencyLayer;
 use crate::movable::MovableStore;
-use crate::problem;
 use crate::reply::{Reply, Undone};
 use crate::request::Repeatable;
 use crate::running::{Run, Stage, Work};
 use crate::tx::Slot;
+use crate::{problem, shared_keys};
 
 /// Marks a request that has passed an [`IdempotencyLayer`].
 #[derive(Clone)]
@@ -31,6 +31,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         if request.extensions_mut().insert(Layered).is_some() {
             return Err(problem::two_layers().into());
         }
+        shared_keys::warn_once(request.headers(), &self.options, self.inbox.group());
         let request = Arc::new(Repeatable::read(request, handler, &self.options).await?);
         let (start, mut pause) = (Instant::now(), Duration::from_millis(10));
         loop {

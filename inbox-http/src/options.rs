@@ -1,6 +1,6 @@
 //! [`Options`], the settings of a layer.
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -32,6 +32,8 @@ pub(crate) struct Options {
     pub(crate) max_request_body: usize,
     pub(crate) passes_large_bodies: bool,
     pub(crate) running: Arc<Running>,
+    /// Shared by clones, because axum clones the layer for each route.
+    pub(crate) missing_caller_warning: Arc<Once>,
 }
 
 #[derive(Clone)]
@@ -59,6 +61,7 @@ impl Default for Options {
             max_request_body: 1 << 20,
             passes_large_bodies: false,
             running: Arc::default(),
+            missing_caller_warning: Arc::new(Once::new()),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use axum::Extension;
-use axum::http::{Method, Request};
+use axum::http::{HeaderName, Method, Request};
 use axum::routing::post;
 use inbox_core::{Error, Inbox, Lease, Pending};
 use inbox_http::{Failure, IdempotencyLayer};
@@ -13,7 +13,7 @@ use inbox_test_support::Logs;
 use sqlx::PgPool;
 use tracing::Level;
 
-use crate::{Tx, app, inbox, request, send};
+use crate::{Tx, app, inbox, request, send, with_header};
 
 const LEVELS: &[(&str, Level)] = &[("", Level::INFO)];
 
@@ -116,4 +116,49 @@ async fn changed_event_is_logged() {
     send(&app, event("attempt 1")).await;
     assert!(send(&app, event("attempt 2")).await.is_replayed());
     assert_contains(&log, &["WARN", "/orders", "compare_bodies"]);
+}
+
+const NO_CALLER: &str = "the layer has no caller";
+
+#[tokio::test]
+async fn credentials_without_a_caller_warn_once() {
+    let (log, _collecting) = Logs::collect(LEVELS);
+    let layer = || IdempotencyLayer::new(inbox());
+    for (layer, header) in [
+        (layer(), "authorization"),
+        (layer(), "cookie"),
+        (layer().key_header(HeaderName::from_static("x-request-id")), "cookie"),
+        (layer().key(|_| Some("a".into())), "authorization"),
+    ] {
+        let routes = [app(layer.clone(), post("created")), app(layer, post("created"))];
+        let request = || with_header(request("a", ""), "x-request-id", "a");
+        send(&routes[0], request()).await;
+        assert_eq!(log.count(NO_CALLER), 0);
+        for app in &routes {
+            assert!(send(app, with_header(request(), header, "secret")).await.is_replayed());
+        }
+        assert_eq!(log.count(NO_CALLER), 1, "{header}");
+        let text = log.take_text();
+        assert!(text.contains("/orders") && !text.contains("secret"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn webhooks_and_layers_with_a_caller_do_not_warn_about_credentials() {
+    let (log, _collecting) = Logs::collect(LEVELS);
+    let layer = || IdempotencyLayer::new(inbox());
+    for (layer, key_header) in [
+        (layer().caller(|_| Some("ann".into())), "idempotency-key"),
+        (layer().key(|_| Some("event-1".into())), "x-signature"),
+        (
+            layer().key_header(HeaderName::from_static("x-github-delivery")),
+            "x-github-delivery",
+        ),
+    ] {
+        let request = Request::post("/orders")
+            .header(key_header, "a")
+            .header("authorization", "secret");
+        let reply = send(&app(layer, post("received")), request.body("".into()).unwrap()).await;
+        assert_eq!((reply.status, log.count(NO_CALLER)), (200, 0), "{key_header}");
+    }
 }

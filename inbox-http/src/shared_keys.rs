@@ -1,0 +1,32 @@
+//! Warns if authenticated users share their idempotency keys, and so can get each other's responses.
+
+use axum::http::HeaderMap;
+use axum::http::header::{AUTHORIZATION, COOKIE};
+use inbox_core::ConsumerGroup;
+
+use crate::key;
+use crate::options::{KeySource, Options};
+
+/// Words in the names of headers that carry a webhook's event id, such as `X-GitHub-Delivery` and `Webhook-Id`.
+const WEBHOOK_WORDS: [&str; 3] = ["delivery", "event", "webhook"];
+
+pub(crate) fn warn_once(headers: &HeaderMap, options: &Options, group: &ConsumerGroup) {
+    let has_credentials = || headers.contains_key(AUTHORIZATION) || headers.contains_key(COOKIE);
+    if options.caller.is_none() && has_credentials() && !is_webhook(headers, options) {
+        options.missing_caller_warning.call_once(|| {
+            tracing::warn!(
+                %group,
+                "a request has credentials, but the layer has no caller, so users can get each other's responses; \
+                 call `IdempotencyLayer::caller`. Retries of requests from before that change will look new"
+            );
+        });
+    }
+}
+
+/// A webhook's credentials identify its provider, so there are no users to tell apart.
+fn is_webhook(headers: &HeaderMap, options: &Options) -> bool {
+    match &options.key {
+        KeySource::Header(name) => WEBHOOK_WORDS.iter().any(|word| name.as_str().contains(word)),
+        KeySource::Function(_) => !key::is_of_client(headers, options),
+    }
+}
