@@ -15,8 +15,17 @@ use crate::text::echo_path;
 /// The path that means standard error.
 pub(crate) const STDERR: &str = "-";
 
-/// Opens the log. Until the result is dropped, its lines name the user who runs this program.
-pub(crate) fn open(path: &Path) -> Result<EnteredSpan> {
+/// Who makes the changes.
+#[derive(Clone, Copy)]
+pub(crate) enum Actor {
+    /// The user who runs this program.
+    OsUser,
+    /// Anyone who can open the web UI. Its shared password identifies nobody.
+    WebUi,
+}
+
+/// Opens the log. Until the result is dropped, its lines name the actor.
+pub(crate) fn open(path: &Path, actor: Actor) -> Result<EnteredSpan> {
     let writer = if path == Path::new(STDERR) {
         BoxMakeWriter::new(std::io::stderr)
     } else {
@@ -35,8 +44,15 @@ pub(crate) fn open(path: &Path) -> Result<EnteredSpan> {
         .with(is_change)
         .with(lines.with_writer(writer))
         .init();
-    let user = ["SUDO_USER", "USER", "USERNAME"]
+    let span = match actor {
+        Actor::OsUser => tracing::info_span!("inbox", user = os_user()),
+        Actor::WebUi => tracing::info_span!("inbox", via = "web UI"),
+    };
+    Ok(span.entered())
+}
+
+fn os_user() -> Option<String> {
+    ["SUDO_USER", "USER", "USERNAME"]
         .into_iter()
-        .find_map(|name| env::var(name).ok());
-    Ok(tracing::info_span!("inbox", user).entered())
+        .find_map(|name| env::var(name).ok())
 }

@@ -32,6 +32,7 @@ use inbox::store::internal::Hooked;
 use inbox::{Inbox, Pending, Transactions, Upkeep};
 
 use crate::args::{Command, Options, TIMEOUT};
+use crate::change_log::Actor;
 use crate::commands::{checkpoints, forget, holds, pause, pending, setup, show, stats, timers, ui, upkeep};
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, note, print};
@@ -115,10 +116,13 @@ async fn with_log(
     work: impl AsyncFnOnce(&Suggester) -> Result<()>,
 ) -> Result<()> {
     let suggest = Suggester::new(&options.global, file);
-    // Other commands print what they change.
-    let usual_log = matches!(options.command, Command::Ui(_)).then(|| change_log::STDERR.into());
+    let (actor, usual_log) = match options.command {
+        Command::Ui(_) => (Actor::WebUi, Some(change_log::STDERR.into())),
+        // Other commands print what they change.
+        _ => (Actor::OsUser, None),
+    };
     let log = options.global.log().or(usual_log);
-    let log = log.as_deref().map(change_log::open).transpose();
+    let log = log.map(|path| change_log::open(&path, actor)).transpose();
     let _log = log.map_err(|failure| failure_of(&options.command, failure))?;
     let result = work(&suggest).await;
     result.map_err(|Failure { code, message }| Failure::new(code, suggest.complete(&message)))

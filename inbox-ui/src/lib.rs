@@ -3,15 +3,19 @@
 //! pause a group.
 //!
 //! The page shows payloads and headers, and can change messages. **[`router`] does not check who opens it**, so mount it
-//! behind your service's authentication:
+//! behind your service's authentication. Each change is logged as an `info` event with a `change` field. To record who
+//! made it, run the request in a span that names the user. Bulk changes keep that span in the background.
 //!
 //! ```
 //! use axum::{Router, extract::Request, http::StatusCode, middleware, middleware::Next, response::Response};
 //! use inbox_core::{Inbox, MemoryInbox};
-//! # fn is_operator(_: &Request) -> bool { false }
+//! use tracing::Instrument;
+//! # fn find_operator(_: &Request) -> Option<String> { None }
 //!
 //! async fn only_operators(request: Request, next: Next) -> Result<Response, StatusCode> {
-//!     if is_operator(&request) { Ok(next.run(request).await) } else { Err(StatusCode::FORBIDDEN) }
+//!     let user = find_operator(&request).ok_or(StatusCode::FORBIDDEN)?;
+//!     // At a lower level, a log filter could disable the span but keep the events.
+//!     Ok(next.run(request).instrument(tracing::error_span!("operator", user)).await)
 //! }
 //!
 //! # fn main() -> inbox_core::Result<()> {
@@ -81,7 +85,7 @@ pub fn router<S: Upkeep + Pending>(inbox: Inbox<S>) -> Router {
 ///
 /// If `password` is given, browsers ask for it, and any user name works. Without a password, the page is only available
 /// on this computer. The connection is not encrypted, so use a reverse proxy with TLS, or an SSH tunnel, in networks
-/// that you do not trust.
+/// that you do not trust. A shared password identifies nobody, so the log does not say who made a change.
 ///
 /// # Errors
 ///

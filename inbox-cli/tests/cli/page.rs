@@ -16,6 +16,7 @@ pub(crate) struct Page {
 impl Page {
     pub(crate) fn serve(store: &Store, options: &[&str]) -> Self {
         let mut command = store.inbox(["ui", "--listen", "127.0.0.1:0"].iter().chain(options));
+        command.env("SUDO_USER", "starter");
         let mut page = Self {
             process: command.stdout(Stdio::piped()).spawn().unwrap(),
             address: String::new(),

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod access;
+mod audit;
 mod browser;
 mod bulk;
 mod changes;
