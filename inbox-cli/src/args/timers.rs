@@ -8,6 +8,13 @@ message, which `inbox pending list` shows until it is processed.
 
 JSON: group, name, subject, next, schedule (null for a timer), request (run, cancel or null), error";
 
+const EXPORT: &str = "\
+Prints all timers and requested runs that have not fired, whatever --limit is. Schedules have no
+payload, so they are left out.
+
+JSON: group, name, message_id, subject, ordering_key, headers, payload, request, error.
+Bytes that are not UTF-8 become {\"base64\": TEXT}.";
+
 const PAUSE: &str = "\
 Name the group with --group. Its consumers fire no more timers and enqueue no more runs, but process
 all other messages. The pause outlasts restarts, until `inbox timers resume`.
@@ -43,6 +50,9 @@ pub(crate) enum TimerCommand {
         /// The name that the application gave it
         name: String,
     },
+    /// Print timers with their headers and payloads as lines of JSON
+    #[command(after_help = EXPORT)]
+    Export,
     /// Fire a timer now, or give a schedule an additional run
     Run {
         /// The name that the application gave it

@@ -2,9 +2,10 @@
 
 use std::time::SystemTime;
 
-use inbox::Inbox;
+use inbox::for_consumers::timers::{Content, Slot};
 use inbox::operators::{TimerInfo, TimerRequest};
 use inbox::store::internal::cut_error;
+use inbox::{Inbox, PendingFilter};
 use serde_json::{Value, json};
 
 use super::pause::{chosen, describe};
@@ -17,6 +18,7 @@ pub(crate) async fn run<S: Store>(session: &Session<S>, options: &Timers) -> Res
     match &options.command {
         None => list(session, options.limit).await,
         Some(TimerCommand::Show { name }) => show(session, &find(session, name).await?),
+        Some(TimerCommand::Export) => export(session).await,
         Some(TimerCommand::Run { name }) => request(session, name, TimerRequest::Run).await,
         Some(TimerCommand::Cancel { name }) => request(session, name, TimerRequest::Cancel).await,
         Some(TimerCommand::Pause) => pause(session).await,
@@ -48,6 +50,31 @@ async fn list<S: Store>(session: &Session<S>, limit: usize) -> Result<()> {
         timers.extend(found.into_iter().take(limit).map(|timer| (inbox.clone(), timer)));
     }
     show(session, &timers)
+}
+
+async fn export<S: Store>(session: &Session<S>) -> Result<()> {
+    for inbox in session.inboxes().await? {
+        // A group whose name is too long for the suffix cannot have timers.
+        let Ok(slots) = Slot::group(inbox.group()) else {
+            continue;
+        };
+        let mut scan = inbox.for_group(slots)?.export(&PendingFilter::new());
+        while let Some(row) = scan.next().await? {
+            let Slot { name, content, request } = Slot::read(&row)?;
+            let Content::Timer { message, .. } = content else {
+                continue;
+            };
+            // Encode bytes exactly as `inbox pending export` does.
+            let (pending, _) = message.into_pending(inbox.group().clone());
+            let message: Value = serde_json::from_str(&pending.to_json())?;
+            let mut timer = json!({"name": name, "request": request, "error": row.error});
+            for field in ["group", "message_id", "subject", "ordering_key", "headers", "payload"] {
+                timer[field] = message[field].clone();
+            }
+            print_json(&timer)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the timers and schedules with this name, which are at least one.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use inbox::Timer;
+use serde_json::json;
 
 use crate::on_each_store;
 use crate::store::Store;
@@ -51,6 +52,21 @@ fn timers_are_listed_run_and_cancelled_by_name(store: &Store) {
     );
     assert_eq!(field("show soon", "request"), "cancel");
     assert_eq!(field("show both", "request"), "- run");
+}
+
+#[test]
+fn export_shows_whole_timers() {
+    let store = Store::sqlite();
+    let timer = Timer::new("remind", [0xff]).unwrap().id("remind-1").subject("overdue");
+    store.set_timers("billing", vec![timer.ordering_key("ann").header("Tenant", "shop")]);
+    store.set_timers("shipping", vec![Timer::new("other", "").unwrap().id("other-1")]);
+    store.shell("timers cancel remind").success();
+    let expected = json!({
+        "group": "billing", "name": "remind", "message_id": "remind-1", "subject": "overdue", "ordering_key": "ann",
+        "headers": [["Tenant", "shop"]], "payload": {"base64": "/w=="}, "request": "cancel", "error": "",
+    });
+    assert_eq!(store.shell("timers export --group billing").json(), [expected]);
+    assert_eq!(store.shell("timers --limit 0 export").json().len(), 2);
 }
 
 #[test]
