@@ -212,6 +212,21 @@ async fn simulated_catalog_accepts_the_guides_recipe_and_repairs_broken_triggers
     citus.consume(&inbox).await;
 }
 
+#[tokio::test]
+async fn simulated_catalog_gets_triggers_that_work_with_a_publication_for_all_tables() {
+    for is_from_the_guide in [true, false] {
+        let citus = Simulated::new().await;
+        let (database, inbox) = (&citus.database, citus.inbox::<Sqlx>().await);
+        database.run("CREATE PUBLICATION everything FOR ALL TABLES").await;
+        if is_from_the_guide {
+            database.run(&recipe(&database.schema, &database.schema)).await;
+        } else {
+            repair(&inbox, database).await;
+        }
+        citus.assert_warns(&inbox, &[]).await;
+    }
+}
+
 fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }

@@ -55,7 +55,8 @@ pub(super) async fn check_triggers<P: Pool>(names: &Names, tx: &mut PostgresTx<P
 fn create_helper(helper: &str, row: &mut Row) -> Result<Vec<String>> {
     let mut statements = Vec::new();
     if !row.take::<bool>(broken_row::HAS_HELPER)? {
-        statements.push(format!("CREATE TABLE IF NOT EXISTS {helper} (unused int);"));
+        // Without a primary key, a publication for all tables would make PostgreSQL reject the triggers' DELETE.
+        statements.push(format!("CREATE TABLE IF NOT EXISTS {helper} (unused int PRIMARY KEY);"));
         statements.push(format!(
             "SELECT citus_add_local_table_to_metadata({});",
             literal(helper)
