@@ -38,7 +38,8 @@ impl Endpoint {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid.
+    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid, or is a list of URLs separated by `,` or `;`. Add
+    /// further nodes with [`or`](Self::or).
     pub fn new(url: &str) -> Result<Self> {
         Ok(Self {
             nodes: vec![parse(url)?],
@@ -51,7 +52,7 @@ impl Endpoint {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid.
+    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid, or is a list of URLs.
     pub fn or(mut self, url: &str) -> Result<Self> {
         self.nodes.push(parse(url)?);
         Ok(self)
@@ -140,6 +141,12 @@ impl fmt::Debug for Endpoint {
 }
 
 fn parse(url: &str) -> Result<AMQPUri> {
+    // The other URLs would become part of the virtual host, which `Debug` and errors show, along with their passwords.
+    if is_list(url) {
+        let text = "the URL of RabbitMQ is a list of URLs; pass the first to `Endpoint::new`, and each other to \
+                    `Endpoint::or`";
+        return Err(Error::new(ErrorKind::InvalidInput, text));
+    }
     let mut node: AMQPUri = url.parse().map_err(|cause: String| {
         let text = "the URL of RabbitMQ is invalid; write it as amqp://user:password@host:5672/vhost";
         Error::new(ErrorKind::InvalidInput, text).with_source(cause)
@@ -150,6 +157,13 @@ fn parse(url: &str) -> Result<AMQPUri> {
         node.vhost = "/".into();
     }
     Ok(node)
+}
+
+/// A separator alone does not make a list, because passwords and virtual hosts can contain `,` and `;`.
+fn is_list(url: &str) -> bool {
+    let url = url.to_ascii_lowercase();
+    let mut after_separators = url.split([',', ';']).skip(1).map(str::trim_start);
+    after_separators.any(|rest| rest.starts_with("amqp://") || rest.starts_with("amqps://"))
 }
 
 /// A connection that closes when it is dropped. The client would keep it open for its channels and consumers.
@@ -181,5 +195,38 @@ impl Drop for Link {
     fn drop(&mut self) {
         // The first poll passes the request to the client's own task.
         self.close().now_or_never();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_of_urls_is_rejected_without_quoting_it() {
+        for first in [
+            "amqp://u:secret@a",
+            "amqp://u:secret@a:5672/",
+            "amqps://a/shop?heartbeat=5",
+        ] {
+            for separator in [",", ";", ", ", ";\n"] {
+                for second in ["amqp://u:secret@b/shop", "amqps://u:secret@b", "AMQP://u:secret@b"] {
+                    let list = [first, separator, second].concat();
+                    for result in [Endpoint::new(&list), Endpoint::new("amqp://c").unwrap().or(&list)] {
+                        let error = result.unwrap_err();
+                        assert_eq!(error.kind(), ErrorKind::InvalidInput);
+                        let shown = format!("{error} {error:?}");
+                        assert!(shown.contains("`Endpoint::or`") && !shown.contains("secret"), "{shown}");
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn separators_in_a_password_or_virtual_host_are_accepted() {
+        let node = parse("amqp://u:a,amqp;b@host/x;amqps,y").unwrap();
+        assert_eq!(node.authority.userinfo.password, "a,amqp;b");
+        assert_eq!(node.vhost, "x;amqps,y");
     }
 }
