@@ -22,7 +22,8 @@ use crate::upkeep::retention::MAX_RETENTION;
 
 impl RedisInbox {
     /// Connects to a URL of the form `redis://[user:password@]host[:port][/database]`. For TLS, use `rediss` and the
-    /// feature `tls`. For Sentinel, Redis Cluster and the parameter `replicas`, use [`Builder::connect_to`].
+    /// `tls` feature. For Sentinel and Redis Cluster, use [`Builder::connect_to`]. Only that method reads the URL
+    /// parameters `replicas`, `ssl_ca_certs`, `ssl_certfile` and `ssl_keyfile`; this one ignores them.
     ///
     /// # Errors
     ///

@@ -3,15 +3,12 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod application;
-mod certificates;
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
-
-use inbox_test_servers::{Kafka, MongoDb, MySql, Nats, Postgres, RabbitMq, Redis, Stop, free_port};
+use inbox_test_servers::{
+    Certificates, Kafka, MongoDb, MySql, Nats, Postgres, RabbitMq, Redis, RedisWithTls, free_port,
+};
 
 use application::{Application, guide};
-use certificates::Certificates;
 
 const RUSTLS_WITH_RING: &str = "rustls = { version = '0.23', default-features = false, features = ['ring'] }";
 
@@ -50,6 +47,19 @@ fn redis() {
 }
 
 #[test]
+fn redis_uses_client_certificates_only_with_a_tls_feature() {
+    let certificates = Certificates::new();
+    let servers = RedisWithTls::sentinel(&certificates);
+    let build = |name, feature, further_dependency| {
+        let dependencies = guide("stores/redis.md", "redis-tls").replace("redis-tls", feature) + further_dependency;
+        Application::build(name, "redis_servers.rs", &dependencies)
+    };
+    let url = servers.url().to_owned() + "?ssl_ca_certs=ca.pem&ssl_certfile=client.pem&ssl_keyfile=client.key";
+    build("redis-servers", "redis-tls-no-provider", RUSTLS_WITH_RING).works_only_with(&url, &certificates);
+    build("redis-without-tls", "redis", "").fails(&url, &certificates, "feature");
+}
+
+#[test]
 fn redis_keeps_the_provider_of_the_application() {
     works_on_redis("own-provider", "own_provider.rs", RUSTLS_WITH_RING);
 }
@@ -79,27 +89,11 @@ fn two_providers_do_not_confuse_redis() {
     works_on_redis("two-providers", "redis.rs", DEFAULT_RUSTLS);
 }
 
-fn postgres_that_demands_tls(certificates: &Certificates) -> Postgres {
-    let mut server = Postgres::start();
-    server.stop(Stop::Fast);
-    let data = server.socket_folder().join("data");
-    // It looks for these names, and refuses a key that others can read.
-    for file in ["server.crt", "server.key"].map(|name| data.join(name)) {
-        fs::copy(certificates.path("both.pem"), &file).unwrap();
-        fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
-        chown(&file, Some(data.metadata().unwrap().uid()), None).unwrap();
-    }
-    fs::write(data.join("postgresql.auto.conf"), "ssl = on\n").unwrap();
-    fs::write(data.join("pg_hba.conf"), "hostssl all all 127.0.0.1/32 trust\n").unwrap();
-    server.start_again();
-    server
-}
-
 #[test]
 fn postgres() {
     let application = Application::build("postgres", "postgres.rs", &guide("stores/postgres.md", "postgres"));
     let certificates = Certificates::new();
-    let server = postgres_that_demands_tls(&certificates);
+    let server = Postgres::start_with_tls(&certificates);
     let url = server.url() + "?sslmode=verify-full&sslrootcert=ca.pem";
     application.works_only_with(&url, &certificates);
 }
@@ -110,7 +104,7 @@ fn postgres_names_the_missing_feature_of_sqlx() {
     let dependencies = guide("stores/postgres.md", "postgres").replace(&format!(", {FEATURE:?}"), "");
     let application = Application::build("postgres-without-tls", "postgres.rs", &dependencies);
     let certificates = Certificates::new();
-    let server = postgres_that_demands_tls(&certificates);
+    let server = Postgres::start_with_tls(&certificates);
     for options in ["", "?sslmode=require"] {
         application.fails(&(server.url() + options), &certificates, FEATURE);
     }
@@ -120,8 +114,7 @@ fn postgres_names_the_missing_feature_of_sqlx() {
 fn mysql() {
     let application = Application::build("mysql", "mysql.rs", &guide("stores/mysql.md", "mysql"));
     let certificates = Certificates::new();
-    let both = certificates.path("both.pem");
-    let server = MySql::start_with(&format!("ssl-cert = {both}\nssl-key = {both}"));
+    let server = MySql::start_with_tls(&certificates);
     let url = server.url() + "?ssl-mode=verify_identity&ssl-ca=ca.pem";
     application.works_only_with(&url, &certificates);
 }

@@ -10,14 +10,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::cluster_routing::Slot;
-use redis::sentinel::{Sentinel, SentinelNodeConnectionInfo};
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError, RedisResult,
-    ServerErrorKind, TlsMode, Value as Reply, cmd, from_redis_value_ref,
+    ServerErrorKind, Value as Reply, cmd, from_redis_value_ref,
 };
 use tokio::time::timeout;
 
 use super::credentials::Credentials;
+use super::sentinel;
 use super::servers::{Servers, Topology};
 use crate::error::timed_out;
 use crate::schema::is_among;
@@ -95,13 +95,9 @@ impl Locator {
     }
 
     async fn ask_sentinels(&self, name: &str, login: &RedisConnectionInfo) -> RedisResult<ConnectionInfo> {
-        let mut settings = SentinelNodeConnectionInfo::default().set_redis_connection_info(login.clone());
-        if let ConnectionAddr::TcpTls { insecure, .. } = self.servers.addresses[0].addr() {
-            settings = settings.set_tls_mode(if *insecure { TlsMode::Insecure } else { TlsMode::Secure });
-        }
-        let mut sentinels = Sentinel::build(self.next_turn())?;
+        let mut sentinels = sentinel::client(&self.servers, &self.next_turn(), name, login)?;
         loop {
-            match sentinels.async_master_for(name, Some(&settings)).await {
+            match sentinels.async_get_client().await {
                 // The driver waits only half a second for an answer. The caller has the real time limit.
                 Err(error) if error.is_timeout() => {}
                 primary => return Ok(primary?.get_connection_info().clone()),

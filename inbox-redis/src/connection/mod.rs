@@ -1,11 +1,14 @@
 //! [`Connection`], on which one task talks to the primary.
 
+#[cfg(feature = "tls-no-provider")]
+mod certificates;
 mod credentials;
 mod database;
 mod eviction;
 mod locator;
 mod pool;
 mod scan;
+mod sentinel;
 mod servers;
 mod socket;
 mod turns;

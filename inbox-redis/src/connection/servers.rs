@@ -4,9 +4,11 @@ use std::fmt;
 use std::str::FromStr;
 
 use inbox_core::{Error, ErrorKind, Result};
-use redis::{ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
+use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
 use url::{Url, form_urlencoded};
 
+#[cfg(feature = "tls-no-provider")]
+use super::certificates;
 use crate::error;
 
 /// Says where Redis runs: on one server, behind sentinels, or in a cluster. Parse it from a URL:
@@ -25,6 +27,12 @@ use crate::error;
 /// | `replicas=N` | [wait](crate::Builder::wait_for) up to 2 seconds until this many replicas have a commit |
 /// | `sentinel_user`, `sentinel_password` | the credentials for the sentinels; those before `@` are for the primary |
 /// | `protocol=resp3` | use version 3 of the protocol |
+/// | `ssl_ca_certs=FILE` | trust the CAs in this PEM file instead of the system's |
+/// | `ssl_certfile=FILE` | present the client certificate in this PEM file |
+/// | `ssl_keyfile=FILE` | the certificate's unencrypted private key, unless `ssl_certfile` contains it |
+///
+/// The `ssl_` parameters require `rediss` or `valkeys`, and apply to every connection, including those to sentinels and
+/// to discovered cluster nodes. The files are read once, when the URL is parsed.
 ///
 /// ```
 /// let servers: inbox_redis::Servers = "redis+sentinel://:secret@a,b:26380/main?replicas=1".parse()?;
@@ -39,6 +47,9 @@ pub struct Servers {
     pub(crate) addresses: Vec<ConnectionInfo>,
     pub(crate) topology: Topology,
     pub(crate) replicas: u32,
+    /// For the primary that the sentinels name. `addresses` already include these certificates.
+    #[cfg(feature = "tls-no-provider")]
+    pub(crate) certificates: Option<redis::TlsCertificates>,
 }
 
 #[derive(Clone)]
@@ -58,14 +69,57 @@ impl Servers {
             addresses: vec![connection_info(address)?],
             topology: Topology::Single,
             replicas: 0,
+            #[cfg(feature = "tls-no-provider")]
+            certificates: None,
         })
+    }
+
+    /// Adds the certificates that the URL's parameters name.
+    fn with_certificates(self, parts: &Parts<'_>) -> Result<Self> {
+        let file = |name| parts.parameter(name).filter(|path| !path.is_empty());
+        let (ca, certificate, key) = (file("ssl_ca_certs"), file("ssl_certfile"), file("ssl_keyfile"));
+        if key.is_some() && certificate.is_none() {
+            return Err(invalid("`ssl_keyfile` needs `ssl_certfile`"));
+        }
+        if ca.is_none() && certificate.is_none() {
+            return Ok(self);
+        }
+        if !matches!(self.addresses[0].addr(), ConnectionAddr::TcpTls { .. }) {
+            return Err(invalid(
+                "`ssl_ca_certs` and `ssl_certfile` need TLS; start the URL with `rediss`",
+            ));
+        }
+        #[cfg(feature = "tls-no-provider")]
+        {
+            let loaded = certificates::load(
+                &self.addresses[0],
+                ca.as_deref(),
+                certificate.as_deref(),
+                key.as_deref(),
+            )?;
+            let addresses = self
+                .addresses
+                .into_iter()
+                .map(|address| certificates::apply(&loaded, address));
+            Ok(Self {
+                addresses: addresses.collect::<Result<_>>()?,
+                certificates: Some(loaded),
+                ..self
+            })
+        }
+        // The application has enabled TLS in its own dependency on the driver.
+        #[cfg(not(feature = "tls-no-provider"))]
+        Err(invalid(
+            "`ssl_ca_certs` and `ssl_certfile` need the `redis-tls` feature (in inbox-redis: `tls`)",
+        ))
     }
 }
 
 impl FromStr for Servers {
     type Err = Error;
 
-    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid.
+    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid, or if a certificate or key file cannot be loaded. The
+    /// error then names the file.
     fn from_str(url: &str) -> Result<Self> {
         let parts = Parts::split(url).ok_or_else(|| invalid("it does not start with `redis://`"))?;
         let (addresses, topology) = match parts.topology {
@@ -78,11 +132,14 @@ impl FromStr for Servers {
         };
         let replicas = parts.parameter("replicas").map_or(Ok(0), |count| count.parse());
         let replicas = replicas.map_err(|_| invalid("`replicas` must be a number"))?;
-        Ok(Self {
+        let servers = Self {
             addresses,
             topology,
             replicas,
-        })
+            #[cfg(feature = "tls-no-provider")]
+            certificates: None,
+        };
+        servers.with_certificates(&parts)
     }
 }
 

@@ -171,3 +171,33 @@ async fn invalid_urls_and_options_are_errors() {
         assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");
     }
 }
+
+#[tokio::test]
+async fn sentinel_and_primary_each_get_their_own_credentials() {
+    let (primary, sentinel) = (Redis::start(&[]), Redis::start(&["--sentinel"]));
+    sentinel.run(&format!("SENTINEL MONITOR main 127.0.0.1 {} 1", primary.port()));
+    let is_monitored = async || sentinel.run("SENTINEL MASTER main").contains("\nflags\nmaster\n");
+    crate::WAIT.eventually("the primary", is_monitored).await;
+    assert_eq!(primary.run("ACL SETUSER billing on >first ~* &* +@all"), "OK");
+    assert_eq!(sentinel.run("ACL SETUSER watcher on >second &* +@all"), "OK");
+    let connect = async |password: &str, sentinel_password: &str| {
+        let url = format!(
+            "redis+sentinel://billing:{password}@127.0.0.1:{}/main/3?sentinel_user=watcher&\
+             sentinel_password={sentinel_password}&protocol=resp3",
+            sentinel.port()
+        );
+        let patient = RedisInbox::builder().timeout(Duration::from_secs(120));
+        patient.connect_to(&url.parse().unwrap()).await
+    };
+
+    let _store = connect("first", "second").await.unwrap();
+    let clients = primary.run("CLIENT LIST");
+    let is_ours = |client: &str| {
+        [" db=3 ", " user=billing ", " resp=3"]
+            .iter()
+            .all(|field| client.contains(field))
+    };
+    assert!(clients.lines().any(is_ours), "{clients}");
+    assert_eq!(connect("wrong", "second").await.unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(connect("first", "wrong").await.unwrap_err().kind(), ErrorKind::Denied);
+}

@@ -21,6 +21,8 @@ mod released;
 mod replicas;
 mod schema;
 mod shards;
+#[cfg(feature = "tls")]
+mod tls;
 mod upkeep;
 
 use inbox_core::{BoxError, Inbox, MessageId, Outcome, Result};

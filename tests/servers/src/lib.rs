@@ -47,6 +47,7 @@ mod redis_sentinel;
 mod server;
 mod shell;
 mod skip;
+mod tls;
 mod wire;
 
 pub use aws::{ElasticMq, Moto, aws_environment};
@@ -80,6 +81,7 @@ pub use redis_sentinel::RedisSentinel;
 pub use server::Server;
 pub use shell::free_port;
 pub use skip::{Unavailable, skip};
+pub use tls::{Certificates, RedisWithTls};
 
 /// Returns a unique name of letters, digits and underscores, at most 40 bytes long.
 pub fn unique_name() -> String {

@@ -1,0 +1,44 @@
+//! Configures the driver's Sentinel client.
+
+use redis::sentinel::{SentinelClient, SentinelClientBuilder, SentinelServerType};
+use redis::{ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisResult, TlsMode};
+
+use super::servers::Servers;
+
+/// Returns a client that asks `sentinels` for the primary `name`, and then checks the primary's role with `login`.
+///
+/// The builder is the driver's only way to use certificates for that check.
+pub(super) fn client(
+    servers: &Servers,
+    sentinels: &[ConnectionInfo],
+    name: &str,
+    login: &RedisConnectionInfo,
+) -> RedisResult<SentinelClient> {
+    let addresses = sentinels.iter().map(|sentinel| sentinel.addr().clone());
+    let mut builder = SentinelClientBuilder::new(addresses, name, SentinelServerType::Master)?
+        .set_client_to_redis_db(login.db())
+        .set_client_to_redis_protocol(login.protocol());
+    if let Some(user) = login.username() {
+        builder = builder.set_client_to_redis_username(user);
+    }
+    if let Some(password) = login.password() {
+        builder = builder.set_client_to_redis_password(password);
+    }
+
+    // All sentinels have the same credentials and TLS settings.
+    let sentinel = &servers.addresses[0];
+    if let Some(user) = sentinel.redis_settings().username() {
+        builder = builder.set_client_to_sentinel_username(user);
+    }
+    if let Some(password) = sentinel.redis_settings().password() {
+        builder = builder.set_client_to_sentinel_password(password);
+    }
+    if let ConnectionAddr::TcpTls { insecure, .. } = sentinel.addr() {
+        builder = builder.set_client_to_redis_tls_mode(if *insecure { TlsMode::Insecure } else { TlsMode::Secure });
+    }
+    #[cfg(feature = "tls-no-provider")]
+    if let Some(certificates) = &servers.certificates {
+        builder = builder.set_client_to_redis_certificates(certificates.clone());
+    }
+    builder.build()
+}
