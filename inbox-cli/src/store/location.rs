@@ -10,6 +10,7 @@ use sqlx::mysql::MySqlConnectOptions;
 use sqlx::postgres::PgConnectOptions;
 use url::Url;
 
+use super::tls::{TlsReport, configure_mysql, configure_postgres, translate_redis};
 use crate::failure::{Failure, Result};
 use crate::text::echo;
 
@@ -27,7 +28,7 @@ pub(crate) enum Location {
 }
 
 impl Location {
-    pub(crate) fn parse(url: Option<&str>) -> Result<Self> {
+    pub(crate) fn parse(url: Option<&str>) -> Result<(Self, TlsReport)> {
         let url = url.unwrap_or_default().trim();
         if url.is_empty() {
             return Err(Failure::usage(format!(
@@ -39,26 +40,35 @@ impl Location {
         }
         let (scheme, rest) = url.trim_start_matches("jdbc:").split_once(':').unwrap_or_default();
         let scheme = scheme.to_ascii_lowercase();
+        let untranslated = |location| (location, TlsReport::default());
         // After a plus comes a way to find the servers, or a driver, as in `postgresql+asyncpg`.
         match scheme.split('+').next().unwrap_or_default() {
             // With a driver, the URL is from SQLAlchemy, where only a fourth slash makes the path absolute.
-            "sqlite" if scheme.contains('+') => sqlite_path(rest.strip_prefix("///").unwrap_or(rest)).map(Self::Sqlite),
-            "sqlite" | "sqlite3" => sqlite_path(rest).map(Self::Sqlite),
+            "sqlite" if scheme.contains('+') => {
+                let path = sqlite_path(rest.strip_prefix("///").unwrap_or(rest))?;
+                Ok(untranslated(Self::Sqlite(path)))
+            }
+            "sqlite" | "sqlite3" => Ok(untranslated(Self::Sqlite(sqlite_path(rest)?))),
             "postgres" | "postgresql" => {
-                let options = PgConnectOptions::from_url(&sql_url("postgres", rest)?).map_err(invalid)?;
-                Ok(Self::Postgres(Box::new(options.application_name("inbox"))))
+                let is_jdbc = url.starts_with("jdbc:");
+                let url = sql_url("postgres", rest)?;
+                let options = PgConnectOptions::from_url(&url).map_err(invalid)?;
+                let (options, tls) = configure_postgres(options, url.query().unwrap_or_default(), is_jdbc);
+                Ok((Self::Postgres(Box::new(options.application_name("inbox"))), tls))
             }
             "mysql" | "mariadb" => {
-                let options = MySqlConnectOptions::from_url(&sql_url("mysql", rest)?).map_err(invalid)?;
-                Ok(Self::MySql(Box::new(options)))
+                let url = sql_url("mysql", rest)?;
+                let options = MySqlConnectOptions::from_url(&url).map_err(invalid)?;
+                let (options, tls) = configure_mysql(options, url.query().unwrap_or_default(), &scheme);
+                Ok((Self::MySql(Box::new(options)), tls))
             }
             "redis" | "rediss" | "valkey" | "valkeys" => {
                 check_password(rest)?;
-                Ok(Self::Redis(Box::new(
-                    format!("{scheme}:{rest}").parse().map_err(invalid)?,
-                )))
+                let (url, tls) = translate_redis(&scheme, rest);
+                Ok((Self::Redis(Box::new(redis_servers(&url)?)), tls))
             }
-            "mongodb" => Ok(Self::MongoDb(format!("{scheme}:{rest}"))),
+            // MongoDB's driver rejects parameters that it does not know.
+            "mongodb" => Ok(untranslated(Self::MongoDb(format!("{scheme}:{rest}")))),
             _ => Err(invalid("this kind of store is unknown")),
         }
     }
@@ -81,6 +91,15 @@ fn sqlite_path(rest: &str) -> Result<PathBuf> {
         _ => return Ok(path.into()),
     };
     Err(Failure::usage(problem))
+}
+
+fn redis_servers(url: &str) -> Result<Servers> {
+    url.parse()
+        .map_err(|error: inbox::Error| match error.downcast_ref::<std::io::Error>() {
+            // The URL is valid, but a certificate file is not.
+            Some(_) => Failure::usage(echo(&error.to_string())),
+            None => invalid(error),
+        })
 }
 
 fn sql_url(scheme: &str, rest: &str) -> Result<Url> {
@@ -139,7 +158,7 @@ mod tests {
 
     /// Returns where a URL leads, or why it is refused.
     fn read(url: &str) -> String {
-        match Location::parse(Some(url)) {
+        match Location::parse(Some(url)).map(|(location, _)| location) {
             Ok(Location::Postgres(options)) => format!("{}:{}", options.get_host(), options.get_port()),
             Ok(Location::MySql(options)) => format!("{}:{}", options.get_host(), options.get_port()),
             Ok(Location::Redis(servers)) => servers.to_string(),

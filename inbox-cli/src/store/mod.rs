@@ -2,6 +2,7 @@
 
 mod location;
 mod run;
+mod tls;
 
 use std::fmt::Display;
 use std::path::Path;
@@ -21,6 +22,7 @@ use sqlx::postgres::{PgConnectOptions, PgConnection, PgPool, PgPoolOptions};
 
 pub(crate) use self::location::Location;
 pub(crate) use self::run::run_on_included;
+use self::tls::TlsReport;
 use crate::failure::{Failure, Result, code};
 use crate::text::{echo, echo_path};
 
@@ -48,10 +50,16 @@ impl Patience {
         }
     }
 
-    async fn connect<T>(self, what: &str, address: &str, connect: impl Future<Output = T>) -> Result<T> {
+    async fn connect<T>(
+        self,
+        what: &str,
+        address: &str,
+        remedy: Option<&str>,
+        connect: impl Future<Output = T>,
+    ) -> Result<T> {
         let limit = self.connect;
         let connected = tokio::time::timeout(limit, connect).await;
-        connected.map_err(|_| unreachable(what, address, &format!("no answer within {limit:?}")))
+        connected.map_err(|_| unreachable(what, address, &format!("no answer within {limit:?}"), remedy))
     }
 }
 
@@ -72,6 +80,7 @@ impl Location {
 
 pub(crate) async fn open_postgres(
     options: PgConnectOptions,
+    tls: &TlsReport,
     table: Option<&str>,
     has_functions: bool,
     patience: Patience,
@@ -80,7 +89,7 @@ pub(crate) async fn open_postgres(
         Some(socket) => socket.display().to_string(),
         None => format!("{}:{}", options.get_host(), options.get_port()),
     };
-    answers::<PgConnection>("PostgreSQL", &address, &options, patience).await?;
+    answers::<PgConnection>("PostgreSQL", &address, &options, tls, patience).await?;
     let pool = PgPoolOptions::new()
         .max_connections(4)
         .acquire_timeout(patience.request);
@@ -89,14 +98,20 @@ pub(crate) async fn open_postgres(
 
 /// Waits until the server answers. The pool would only report that no connection was available in time, and a pooler
 /// may accept a connection although the server does not answer.
-async fn answers<C: Connection>(what: &str, address: &str, options: &C::Options, patience: Patience) -> Result<()> {
+async fn answers<C: Connection>(
+    what: &str,
+    address: &str,
+    options: &C::Options,
+    tls: &TlsReport,
+    patience: Patience,
+) -> Result<()> {
     let connect = async {
         let mut connection = C::connect_with(options).await?;
         connection.ping().await?;
         connection.close().await
     };
-    let answered = patience.connect(what, address, connect).await?;
-    answered.map_err(|error| unreachable(what, address, &error))
+    let answered = patience.connect(what, address, None, connect).await?;
+    answered.map_err(|error| unreachable(what, address, &error, tls.remedy_for(&error).as_deref()))
 }
 
 fn postgres_table(pool: PgPool, table: Option<&str>, has_functions: bool) -> inbox::Result<PostgresInbox> {
@@ -113,6 +128,7 @@ fn postgres_table(pool: PgPool, table: Option<&str>, has_functions: bool) -> inb
 
 pub(crate) async fn open_mysql(
     options: MySqlConnectOptions,
+    tls: &TlsReport,
     table: Option<&str>,
     patience: Patience,
 ) -> Result<MySqlInbox> {
@@ -120,7 +136,7 @@ pub(crate) async fn open_mysql(
         Some(socket) => socket.display().to_string(),
         None => format!("{}:{}", options.get_host(), options.get_port()),
     };
-    answers::<MySqlConnection>("MySQL", &address, &options, patience).await?;
+    answers::<MySqlConnection>("MySQL", &address, &options, tls, patience).await?;
     let pool = MySqlPoolOptions::new()
         .max_connections(4)
         .acquire_timeout(patience.request);
@@ -162,7 +178,12 @@ pub(crate) async fn open_sqlite(
 }
 
 /// Opens all shards of an inbox on Redis. Most have one.
-pub(crate) async fn open_redis(servers: Box<Servers>, prefix: Option<&str>, patience: Patience) -> Result<Shards> {
+pub(crate) async fn open_redis(
+    servers: Box<Servers>,
+    tls: &TlsReport,
+    prefix: Option<&str>,
+    patience: Patience,
+) -> Result<Shards> {
     /// Redis keeps the records of discarded messages and of `inbox exec` for this long. The application's own retention
     /// is unknown, and a record that is deleted too early would let a message run twice.
     const RETENTION: Duration = Duration::from_hours(365 * 24);
@@ -171,13 +192,18 @@ pub(crate) async fn open_redis(servers: Box<Servers>, prefix: Option<&str>, pati
     if let Some(prefix) = prefix {
         store = store.prefix(prefix);
     }
+    // A port without TLS may not answer the handshake at all, so a timeout can also be a TLS problem.
+    let remedy = tls.remedy();
     // Without `--timeout`, finding the shards can take several requests, each with its own limit.
     let shards = match store.find_shards(&servers) {
         find if patience.request == Patience::USUAL => find.await,
-        find => patience.connect("Redis", &address, find).await?,
+        find => patience.connect("Redis", &address, remedy, find).await?,
     };
     shards.map_err(|error: Error| match error.downcast_ref::<redis::RedisError>() {
-        Some(cause) if error.kind() != ErrorKind::InvalidInput => unreachable("Redis", &address, cause),
+        Some(cause) if error.kind() != ErrorKind::InvalidInput => {
+            let may_be_tls = cause.is_io_error() && !cause.is_connection_refusal();
+            unreachable("Redis", &address, cause, remedy.filter(|_| may_be_tls))
+        }
         _ => error.into(),
     })
 }
@@ -192,7 +218,9 @@ pub(crate) async fn open_mongodb(url: &str, collection: Option<&str>, patience: 
             .get_or_insert(patience.connect * 9 / 10);
         MongoInbox::connect_with(options).await
     };
-    let store = patience.connect("MongoDB", "the hosts in the URL", connect).await??;
+    let store = patience
+        .connect("MongoDB", "the hosts in the URL", None, connect)
+        .await??;
     Ok(mongodb_collection(store.database().clone(), collection, patience)?)
 }
 
@@ -210,10 +238,11 @@ fn mongodb_collection(database: Database, collection: Option<&str>, patience: Pa
     store.collection(collection.unwrap_or("inbox_events")).build()
 }
 
-fn unreachable(what: &str, address: &str, cause: &dyn Display) -> Failure {
+fn unreachable(what: &str, address: &str, cause: &dyn Display, remedy: Option<&str>) -> Failure {
+    let remedy = remedy.unwrap_or("check the URL, and that the server is running");
     let (address, cause) = (echo(address), echo(&cause.to_string()));
     Failure::new(
         code::FAILED,
-        format!("could not connect to {what} at {address}: {cause}; check the URL, and that the server is running"),
+        format!("could not connect to {what} at {address}: {cause}; {remedy}"),
     )
 }

@@ -2,27 +2,31 @@
 
 use serde_json::json;
 
+use super::tls::TlsReport;
 use super::{Location, Patience, open_mongodb, open_mysql, open_postgres, open_redis, open_sqlite};
 use crate::args::{Command, Options};
 use crate::failure::{Failure, Result};
-use crate::session::{print, print_json};
+use crate::session::{note, print, print_json};
 use crate::suggest::Suggester;
 use crate::{failure_of, run_on, with_log};
 
 pub(crate) async fn run_on_included(options: &Options) -> Result<()> {
     let location = options.global.store().and_then(|url| Location::parse(url.as_deref()));
-    let location = location.map_err(|failure| failure_of(&options.command, failure))?;
+    let (location, tls) = location.map_err(|failure| failure_of(&options.command, failure))?;
+    for warning in &tls.warnings {
+        note(&format!("warning: {warning}"));
+    }
     let file = match &location {
         Location::Sqlite(path) => Some(path.clone()),
         _ => None,
     };
     with_log(options, file.as_deref(), async |suggest| {
-        run_at(location, options, suggest).await
+        run_at(location, &tls, options, suggest).await
     })
     .await
 }
 
-async fn run_at(location: Location, options: &Options, suggest: &Suggester) -> Result<()> {
+async fn run_at(location: Location, tls: &TlsReport, options: &Options, suggest: &Suggester) -> Result<()> {
     let failed = |failure| failure_of(&options.command, failure);
     let table = options.global.table().map_err(failed)?;
     let (table, patience) = (table.as_deref(), Patience::new(options.global.timeout));
@@ -42,11 +46,11 @@ async fn run_at(location: Location, options: &Options, suggest: &Suggester) -> R
             }
         }
         (_, Location::Postgres(url)) => {
-            let store = open_postgres(*url, table, has_functions, patience).await;
+            let store = open_postgres(*url, tls, table, has_functions, patience).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
         (_, Location::MySql(url)) => {
-            let store = open_mysql(*url, table, patience).await;
+            let store = open_mysql(*url, tls, table, patience).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
         (command, Location::Sqlite(path)) => {
@@ -54,7 +58,7 @@ async fn run_at(location: Location, options: &Options, suggest: &Suggester) -> R
             run_on(store.map_err(failed)?, options, suggest).await
         }
         (_, Location::Redis(url)) => {
-            let store = open_redis(url, table, patience).await;
+            let store = open_redis(url, tls, table, patience).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
         (_, Location::MongoDb(url)) => {

@@ -1,0 +1,350 @@
+//! The TLS parameters of the MySQL and MariaDB drivers for Java, Python, Node.js and Go.
+
+use serde::Deserialize;
+use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
+
+use super::TlsReport;
+use super::mode::{Demand, Mode, shortfall};
+use super::parameters::{Parameter, Parameters, flag, fold};
+
+const OUR_SPELLING: &str = "`ssl-mode=verify_identity`, with `ssl-ca=FILE` for a private CA";
+
+const REMEDY: &str = "check that the server offers TLS with a certificate for this host name; name a private CA with \
+                      `ssl-ca=FILE` and a client certificate with `ssl-cert=FILE&ssl-key=FILE`, or choose a weaker \
+                      `ssl-mode`";
+
+/// Completes `options`, which sqlx has read from the URL with this query. `scheme` is the URL's original scheme, such
+/// as `mysql+pymysql`.
+pub(crate) fn configure_mysql(
+    mut options: MySqlConnectOptions,
+    query: &str,
+    scheme: &str,
+) -> (MySqlConnectOptions, TlsReport) {
+    let mut parameters = Parameters::new(query);
+    let has_own_mode = parameters.take_own(&["sslmode", "ssl-mode"]).is_some();
+    parameters.take_own(&["tls-sni-servername"]);
+    let own_files = Files::take_own(&mut parameters);
+    let files = Files::take_translated(&mut parameters);
+
+    let explicit = take_mode(&mut parameters);
+    let implied = [
+        take_jdbc_flags(&mut parameters, scheme),
+        take_python_flags(&mut parameters, &files, scheme),
+        take_prisma(&mut parameters),
+        take_node(&mut parameters),
+        take_go(&mut parameters),
+    ];
+    let mut demands: Vec<Demand> = implied.into_iter().flatten().collect();
+    // In every tool, an explicit mode overrides the flags.
+    let strictest = demands.iter().map(|demand| demand.mode).max();
+    let mode = explicit.as_ref().map(|demand| demand.mode).or(strictest);
+    let mode = mode.filter(|_| !has_own_mode);
+    demands.extend(explicit);
+    let mut actual = from_driver(options.get_ssl_mode());
+    if let Some(mode) = mode.filter(|mode| *mode > actual) {
+        options = options.ssl_mode(to_driver(mode));
+        actual = mode;
+    }
+
+    let is_off = actual == Mode::Off || mode == Some(Mode::Off);
+    let files = if is_off { own_files } else { own_files.or(files) };
+    if !is_off {
+        demands.extend(files.ca.iter().map(|ca| Demand::of_ca_file(ca, mode.is_some())));
+        // For Prisma, `sslcert` is the CA and turns TLS on. A client certificate would come with a key.
+        let lone_certificate = files.certificate.iter().filter(|_| files.key.is_none());
+        demands.extend(lone_certificate.map(|file| Demand::of_ca_file(file, false)));
+    }
+    let mut warnings = Vec::from_iter(shortfall(&demands, actual, OUR_SPELLING));
+    warnings.extend(parameters.into_warnings(OUR_SPELLING));
+    let options = files.apply(options);
+    let files = [files.certificate, files.key, files.ca].into_iter().flatten();
+    let report = TlsReport {
+        warnings,
+        files: files.map(|file| file.value).collect(),
+        remedy: (actual > Mode::Off).then_some(REMEDY),
+    };
+    (options, report)
+}
+
+/// The parameters that name PEM files.
+struct Files {
+    ca: Option<Parameter>,
+    certificate: Option<Parameter>,
+    key: Option<Parameter>,
+}
+
+impl Files {
+    fn take_own(parameters: &mut Parameters) -> Self {
+        Self {
+            ca: parameters.take_own(&["sslca", "ssl-ca"]),
+            certificate: parameters.take_own(&["sslcert", "ssl-cert"]),
+            key: parameters.take_own(&["sslkey", "ssl-key"]),
+        }
+    }
+
+    fn take_translated(parameters: &mut Parameters) -> Self {
+        // MariaDB Connector/J also accepts a resource of the application, or the certificate itself.
+        let is_path = |value: &str| !value.starts_with("classpath:") && !value.contains("-----BEGIN");
+        let mut take = |name| {
+            let (file, ()) = parameters.take(name, |value| is_path(value).then_some(()))?;
+            Some(file).filter(|file| !file.value.is_empty())
+        };
+        let ca = take("ssl_ca").or_else(|| take("serverSslCert"));
+        let certificate = take("ssl_cert");
+        // The Python drivers look for the key in the certificate's file by default.
+        let key = certificate
+            .as_ref()
+            .map(|file| take("ssl_key").unwrap_or_else(|| file.clone()));
+        Self { ca, certificate, key }
+    }
+
+    fn or(self, other: Self) -> Self {
+        Self {
+            ca: self.ca.or(other.ca),
+            certificate: self.certificate.or(other.certificate),
+            key: self.key.or(other.key),
+        }
+    }
+
+    fn apply(&self, mut options: MySqlConnectOptions) -> MySqlConnectOptions {
+        if let Some(ca) = &self.ca {
+            options = options.ssl_ca(&ca.value);
+        }
+        if let Some(certificate) = &self.certificate {
+            options = options.ssl_client_cert(&certificate.value);
+        }
+        if let Some(key) = &self.key {
+            options = options.ssl_client_key(&key.value);
+        }
+        options
+    }
+}
+
+/// `sslMode` of both JDBC drivers, and `ssl_mode` of mysqlclient.
+fn take_mode(parameters: &mut Parameters) -> Option<Demand> {
+    let (parameter, mode) = parameters.take("sslMode", |value| match &*fold(value) {
+        "disabled" | "disable" | "false" | "0" => Some(Mode::Off),
+        "preferred" => Some(Mode::Prefer),
+        "required" | "trust" => Some(Mode::Require),
+        "verifyca" => Some(Mode::VerifyCa),
+        "verifyidentity" | "verifyfull" | "true" | "1" => Some(Mode::VerifyFull),
+        _ => None,
+    })?;
+    Some(Demand::new(&parameter, mode))
+}
+
+/// The flags that preceded `sslMode` in MySQL Connector/J.
+fn take_jdbc_flags(parameters: &mut Parameters, scheme: &str) -> Option<Demand> {
+    let flags = ["useSSL", "requireSSL", "verifyServerCertificate"];
+    match flags.map(|name| parameters.take_flag(name)) {
+        [Some((uses, false)), _, _] => Some(Demand::new(&uses, Mode::Off)),
+        [_, _, Some((verifies, true))] => Some(Demand::new(&verifies, Mode::VerifyCa)),
+        [_, Some((requires, true)), _] => Some(Demand::new(&requires, Mode::Require)),
+        // MariaDB Connector/J reads this flag as a demand for full verification.
+        [Some((uses, true)), _, _] if scheme == "mariadb" => {
+            Some(Demand::new(&uses, Mode::Prefer).expecting(Mode::VerifyFull))
+        }
+        [Some((uses, true)), _, _] => Some(Demand::new(&uses, Mode::Prefer)),
+        _ => None,
+    }
+}
+
+/// The flags of the Python drivers, and what their file parameters imply.
+fn take_python_flags(parameters: &mut Parameters, files: &Files, scheme: &str) -> Option<Demand> {
+    let flags = [
+        "ssl_disabled",
+        "ssl_verify_cert",
+        "ssl_verify_identity",
+        "ssl_check_hostname",
+    ];
+    let [disabled, verifies, identity, hostname] = flags.map(|name| parameters.take_flag(name));
+    let is_pymysql = scheme.ends_with("+pymysql");
+    // `serverSslCert` does not turn TLS on.
+    let ca = files.ca.as_ref().filter(|ca| fold(&ca.name) == "sslca");
+    Some(match (disabled, verifies, identity.or(hostname), ca) {
+        (Some((disabled, true)), ..) => Demand::new(&disabled, Mode::Off),
+        (_, _, Some((identity, true)), _) => Demand::new(&identity, Mode::VerifyFull),
+        (_, Some((verifies, true)), ..) => Demand::new(&verifies, Mode::VerifyCa),
+        // Connector/Python verifies only if a flag says so.
+        _ if scheme.ends_with("+mysqlconnector") => return None,
+        (_, Some((_, false)), _, Some(ca)) => Demand::new(ca, Mode::Require),
+        // With PyMySQL, SQLAlchemy checks the host name by default. The C client library checks only the CA.
+        (_, _, None, Some(ca)) if is_pymysql => Demand::new(ca, Mode::VerifyFull),
+        (.., Some(ca)) => Demand::new(ca, Mode::VerifyCa),
+        _ if is_pymysql => Demand::new(files.certificate.as_ref()?, Mode::Require),
+        _ => return None,
+    })
+}
+
+fn take_prisma(parameters: &mut Parameters) -> Option<Demand> {
+    let (parameter, mode) = parameters.take("sslaccept", |value| match value {
+        "strict" => Some(Mode::VerifyFull),
+        "accept_invalid_certs" => Some(Mode::Require),
+        _ => None,
+    })?;
+    Some(Demand::new(&parameter, mode))
+}
+
+/// `ssl` of the Node.js drivers, which is a JSON object or a flag.
+fn take_node(parameters: &mut Parameters) -> Option<Demand> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Ssl {
+        reject_unauthorized: Option<bool>,
+        verify_identity: Option<bool>,
+        #[serde(flatten)]
+        others: serde_json::Map<String, serde_json::Value>,
+    }
+
+    if let Some((parameter, is_on)) = parameters.take_flag("ssl") {
+        // Some tools verify the server for `ssl=true`, and others only encrypt.
+        let on = Demand::new(&parameter, Mode::Require).expecting(Mode::VerifyFull);
+        return Some(if is_on { on } else { Demand::new(&parameter, Mode::Off) });
+    }
+    let (parameter, ssl) = parameters.take("ssl", |value| serde_json::from_str::<Ssl>(value).ok())?;
+    if !ssl.others.is_empty() {
+        parameters.note_partly_ignored(&parameter);
+    }
+    Some(match (ssl.reject_unauthorized, ssl.verify_identity) {
+        (Some(false), _) => Demand::new(&parameter, Mode::Require),
+        (_, Some(true)) => Demand::new(&parameter, Mode::VerifyFull),
+        (_, Some(false)) => Demand::new(&parameter, Mode::VerifyCa),
+        // mysql2 checks the host name only with `verifyIdentity`, but other Node.js drivers always do.
+        (_, None) => Demand::new(&parameter, Mode::VerifyCa).expecting(Mode::VerifyFull),
+    })
+}
+
+fn take_go(parameters: &mut Parameters) -> Option<Demand> {
+    let (parameter, mode) = parameters.take("tls", |value| match value {
+        "preferred" => Some(Mode::Prefer),
+        "skip-verify" => Some(Mode::Require),
+        _ => flag(value).map(|is_on| if is_on { Mode::VerifyFull } else { Mode::Off }),
+    })?;
+    Some(Demand::new(&parameter, mode))
+}
+
+const fn from_driver(mode: MySqlSslMode) -> Mode {
+    match mode {
+        MySqlSslMode::Disabled => Mode::Off,
+        MySqlSslMode::Preferred => Mode::Prefer,
+        MySqlSslMode::Required => Mode::Require,
+        MySqlSslMode::VerifyCa => Mode::VerifyCa,
+        MySqlSslMode::VerifyIdentity => Mode::VerifyFull,
+    }
+}
+
+const fn to_driver(mode: Mode) -> MySqlSslMode {
+    match mode {
+        Mode::Off => MySqlSslMode::Disabled,
+        Mode::Prefer => MySqlSslMode::Preferred,
+        Mode::Require => MySqlSslMode::Required,
+        Mode::VerifyCa => MySqlSslMode::VerifyCa,
+        Mode::VerifyFull => MySqlSslMode::VerifyIdentity,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Mode::{Off, Prefer, Require, VerifyCa, VerifyFull};
+    use super::*;
+
+    /// `url` is `SCHEME?QUERY`.
+    fn configure(url: &str) -> (Mode, TlsReport) {
+        let (scheme, query) = url.split_once('?').unwrap();
+        let options = format!("mysql://db/shop?{query}").parse().unwrap();
+        let (options, report) = configure_mysql(options, query, scheme);
+        (from_driver(options.get_ssl_mode()), report)
+    }
+
+    #[test]
+    fn parameters_set_the_mode_or_cause_a_warning() {
+        for (url, expected, warns_about) in [
+            ("?charset=utf8", Prefer, None),
+            ("?sslMode=DISABLED&useSSL=false", Prefer, None),
+            ("?sslMode=REQUIRED", Require, None),
+            ("?sslMode=trust", Require, None),
+            ("?ssl_mode=VERIFY_CA", VerifyCa, None),
+            ("?sslMode=verify-full&serverSslCert=a", VerifyFull, None),
+            (
+                "?sslMode=verify-full&serverSslCert=classpath:a",
+                VerifyFull,
+                Some("serverSslCert"),
+            ),
+            (
+                "?sslMode=REQUIRED&trustCertificateKeyStoreUrl=a",
+                Require,
+                Some("trustCertificateKeyStoreUrl"),
+            ),
+            ("?sslMode=always", Prefer, Some("sslMode")),
+            ("?sslMode=PREFERRED&requireSSL=true", Prefer, Some("requireSSL")),
+            ("?ssl-mode=required&sslMode=VERIFY_IDENTITY", Require, Some("sslMode")),
+            ("?ssl-mode=verify_identity&sslMode=DISABLED", VerifyFull, None),
+            ("?ssl-mode=disabled&ssl-ca=a", Off, None),
+            ("?ssl-mode=verify_ca&ssl-ca=a&tls-sni-servername=b", VerifyCa, None),
+            ("?ssl-ca=a", Prefer, Some("ssl-ca")),
+            ("?useSSL=true", Prefer, None),
+            ("mariadb?useSSL=true", Prefer, Some("useSSL")),
+            (
+                "?useSSL=true&requireSSL=true&verifyServerCertificate=false",
+                Require,
+                None,
+            ),
+            ("?useSSL=true&verifyServerCertificate=true", VerifyCa, None),
+            (
+                "?useSSL=false&requireSSL=true&verifyServerCertificate=true",
+                Prefer,
+                None,
+            ),
+            ("?ssl_ca=a&ssl_verify_identity=True", VerifyFull, None),
+            ("?ssl_verify_cert=true", VerifyCa, None),
+            ("?ssl_ca=a&ssl_disabled=true", Prefer, None),
+            ("?ssl_ca=a&ssl_mode=REQUIRED", Require, Some("ssl_ca")),
+            ("?ssl_ca=a&ssl_verify_cert=false", Require, Some("ssl_ca")),
+            ("mysql+mysqldb?ssl_ca=a", VerifyCa, Some("ssl_ca")),
+            ("mysql+mysqlconnector?ssl_ca=a", Prefer, Some("ssl_ca")),
+            ("mysql+pymysql?ssl_ca=a", VerifyFull, None),
+            (
+                "mysql+pymysql?ssl_ca=a&ssl_check_hostname=false",
+                VerifyCa,
+                Some("ssl_ca"),
+            ),
+            ("mysql+pymysql?ssl_cert=a&ssl_key=b", Require, None),
+            ("mysql+pymysql?ssl_ca=", Prefer, None),
+            ("?sslaccept=strict", VerifyFull, None),
+            ("?sslaccept=accept_invalid_certs", Require, None),
+            ("?sslcert=a", Prefer, Some("sslcert")),
+            ("?ssl=false", Prefer, None),
+            ("?ssl=true", Require, Some("ssl")),
+            ("?ssl=Amazon RDS", Prefer, Some("ssl")),
+            (r#"?ssl={"rejectUnauthorized":false}"#, Require, None),
+            (r#"?ssl={"rejectUnauthorized":true}"#, VerifyCa, Some("ssl")),
+            (r#"?ssl={"verifyIdentity":true}"#, VerifyFull, None),
+            (
+                r#"?ssl={"verifyIdentity":true,"minVersion":"TLSv1.3"}"#,
+                VerifyFull,
+                Some("ssl"),
+            ),
+            ("?tls=true", VerifyFull, None),
+            ("?tls=skip-verify", Require, None),
+            ("?tlsVersions=TLSv1.3", Prefer, Some("tlsVersions")),
+        ] {
+            let (mode, report) = configure(url);
+            assert_eq!(mode, expected, "{url}");
+            let names: Vec<_> = report
+                .warnings
+                .iter()
+                .filter_map(|text| text.split('`').nth(1))
+                .collect();
+            assert_eq!(names, warns_about.as_slice(), "{url}");
+        }
+    }
+
+    #[test]
+    fn own_files_win_and_disabled_tls_needs_none() {
+        assert_eq!(
+            configure("?ssl-ca=own&ssl_ca=other&ssl_cert=both").1.files,
+            ["both", "both", "own"]
+        );
+        assert!(configure("?ssl_mode=DISABLED&ssl_ca=a&ssl_cert=b").1.files.is_empty());
+    }
+}

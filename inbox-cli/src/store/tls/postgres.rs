@@ -1,0 +1,166 @@
+//! The TLS parameters of asyncpg, pgJDBC, node-postgres and libpq.
+
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+
+use super::TlsReport;
+use super::mode::{Demand, Mode, shortfall};
+use super::parameters::{Parameters, flag, fold};
+
+const OUR_SPELLING: &str = "`sslmode=verify-full`, with `sslrootcert=FILE` for a private CA";
+
+const REMEDY: &str = "check that the server offers TLS with a certificate for this host name; name a private CA with \
+                      `sslrootcert=FILE` and a client certificate with `sslcert=FILE&sslkey=FILE`, or choose a weaker \
+                      `sslmode`";
+
+/// Completes `options`, which sqlx has read from the environment and from the URL with this query.
+pub(crate) fn configure_postgres(
+    mut options: PgConnectOptions,
+    query: &str,
+    is_jdbc: bool,
+) -> (PgConnectOptions, TlsReport) {
+    let mut parameters = Parameters::new(query);
+    let has_own_mode = parameters.take_own(&["sslmode", "ssl-mode"]).is_some();
+    let ca = parameters.take_own(&["sslrootcert", "ssl-root-cert", "ssl-ca"]);
+    let certificate = parameters.take_own(&["sslcert", "ssl-cert"]);
+    let key = parameters.take_own(&["sslkey", "ssl-key"]);
+
+    // The other tools do not use TLS on a Unix socket, and the server refuses it there.
+    let is_socket = options.get_socket().is_some() || options.get_host().starts_with('/');
+    let demand = take_ssl(&mut parameters, is_jdbc).filter(|_| !is_socket);
+    let mut actual = from_driver(options.get_ssl_mode());
+    let mode = demand.as_ref().map(|demand| demand.mode).filter(|_| !has_own_mode);
+    if let Some(mode) = mode.filter(|mode| *mode > actual) {
+        options = options.ssl_mode(to_driver(mode));
+        actual = mode;
+    }
+
+    let mut demands = Vec::from_iter(demand);
+    let is_off = is_socket || actual == Mode::Off || mode == Some(Mode::Off);
+    demands.extend(
+        ca.iter()
+            .filter(|_| !is_off)
+            .map(|ca| Demand::of_ca_file(ca, mode.is_some())),
+    );
+    let mut warnings = Vec::from_iter(shortfall(&demands, actual, OUR_SPELLING));
+    warnings.extend(parameters.into_warnings(OUR_SPELLING));
+    let report = TlsReport {
+        warnings,
+        files: [certificate, key, ca]
+            .into_iter()
+            .flatten()
+            .map(|file| file.value)
+            .collect(),
+        remedy: (actual > Mode::Off).then_some(REMEDY),
+    };
+    (options, report)
+}
+
+fn take_ssl(parameters: &mut Parameters, is_jdbc: bool) -> Option<Demand> {
+    let (ssl, mode) = parameters.take("ssl", |value| match &*fold(value) {
+        // asyncpg has the modes of libpq, and node-postgres adds `no-verify`. For `allow`, sqlx never uses TLS.
+        "disable" | "allow" => Some(Mode::Off),
+        "prefer" => Some(Mode::Prefer),
+        "require" | "noverify" => Some(Mode::Require),
+        "verifyca" => Some(Mode::VerifyCa),
+        "verifyfull" => Some(Mode::VerifyFull),
+        // For pgJDBC, `ssl` without a value means `ssl=true`.
+        "" if is_jdbc => Some(Mode::VerifyFull),
+        _ => flag(value).map(|is_on| if is_on { Mode::VerifyFull } else { Mode::Off }),
+    })?;
+    if is_jdbc && mode == Mode::VerifyFull {
+        let is_lenient = |class: &str| (class == "org.postgresql.ssl.NonValidatingFactory").then_some(());
+        if parameters.take("sslfactory", is_lenient).is_some() {
+            return Some(Demand::new(&ssl, Mode::Require));
+        }
+    }
+    // node-postgres verifies the server for `ssl=true`, but libpq reads the same URL as `sslmode=require`.
+    if !is_jdbc && ssl.value == "true" {
+        return Some(Demand::new(&ssl, Mode::Require).expecting(Mode::VerifyFull));
+    }
+    Some(Demand::new(&ssl, mode))
+}
+
+const fn from_driver(mode: PgSslMode) -> Mode {
+    match mode {
+        PgSslMode::Disable | PgSslMode::Allow => Mode::Off,
+        PgSslMode::Prefer => Mode::Prefer,
+        PgSslMode::Require => Mode::Require,
+        PgSslMode::VerifyCa => Mode::VerifyCa,
+        PgSslMode::VerifyFull => Mode::VerifyFull,
+    }
+}
+
+const fn to_driver(mode: Mode) -> PgSslMode {
+    match mode {
+        Mode::Off => PgSslMode::Disable,
+        Mode::Prefer => PgSslMode::Prefer,
+        Mode::Require => PgSslMode::Require,
+        Mode::VerifyCa => PgSslMode::VerifyCa,
+        Mode::VerifyFull => PgSslMode::VerifyFull,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_set_the_mode_or_cause_a_warning() {
+        use Mode::{Off, Prefer, Require, VerifyCa, VerifyFull};
+        // The second column is the mode that sqlx has found in the URL or in PGSSLMODE.
+        for (url, before, after, warns_about) in [
+            ("?application_name=a", Prefer, Prefer, None),
+            ("?ssl=false", Prefer, Prefer, None),
+            ("?ssl=disable&sslrootcert=a", Prefer, Prefer, None),
+            ("?sslmode=disable&sslrootcert=a", Off, Off, None),
+            ("?ssl=require", Prefer, Require, None),
+            ("?ssl=require", Off, Require, None),
+            ("?ssl=require", VerifyFull, VerifyFull, None),
+            ("?ssl=false", Require, Require, None),
+            ("?ssl=no-verify", Prefer, Require, None),
+            ("?ssl=verify-ca", Prefer, VerifyCa, None),
+            ("?ssl=verify-ca&sslrootcert=a", Prefer, VerifyCa, Some("sslrootcert")),
+            ("?ssl=verify-full&sslrootcert=a", Prefer, VerifyFull, None),
+            ("?ssl=1", Prefer, VerifyFull, None),
+            ("?ssl=true", Prefer, Require, Some("ssl")),
+            ("?ssl=true", VerifyFull, VerifyFull, None),
+            ("jdbc?ssl=true", Prefer, VerifyFull, None),
+            ("jdbc?ssl", Prefer, VerifyFull, None),
+            (
+                "jdbc?ssl=true&sslfactory=org.postgresql.ssl.NonValidatingFactory",
+                Prefer,
+                Require,
+                None,
+            ),
+            ("jdbc?ssl=true&sslfactory=Own", Prefer, VerifyFull, Some("sslfactory")),
+            ("jdbc?ssl=true&sslmode=require", Require, Require, Some("ssl")),
+            ("?sslmode=disable&ssl=require", Off, Off, Some("ssl")),
+            ("?sslmode=require&sslrootcert=a", Require, Require, Some("sslrootcert")),
+            ("?sslrootcert=a", Prefer, Prefer, Some("sslrootcert")),
+            ("?sslmode=verify-ca&sslrootcert=a", VerifyCa, VerifyCa, None),
+            ("?sslmode=require&sslaccept=strict", Require, Require, Some("sslaccept")),
+            ("?sslMode=require", Prefer, Prefer, Some("sslMode")),
+            ("?ssl=always", Prefer, Prefer, Some("ssl")),
+            ("?ssl=require&ssl=false", Prefer, Prefer, Some("ssl")),
+        ] {
+            let (tool, query) = url.split_once('?').unwrap();
+            let options = PgConnectOptions::new().host("db").ssl_mode(to_driver(before));
+            let (options, report) = configure_postgres(options, query, tool == "jdbc");
+            assert_eq!(from_driver(options.get_ssl_mode()), after, "{url}");
+            let names: Vec<_> = report
+                .warnings
+                .iter()
+                .filter_map(|text| text.split('`').nth(1))
+                .collect();
+            assert_eq!(names, warns_about.as_slice(), "{url}");
+        }
+    }
+
+    #[test]
+    fn unix_socket_needs_no_tls() {
+        let options = PgConnectOptions::new().socket("/run/db").ssl_mode(PgSslMode::Prefer);
+        let (options, report) = configure_postgres(options, "ssl=require", false);
+        assert_eq!(from_driver(options.get_ssl_mode()), Mode::Prefer);
+        assert!(report.warnings.is_empty());
+    }
+}

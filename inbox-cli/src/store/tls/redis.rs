@@ -1,0 +1,83 @@
+//! The TLS parameters of redis-py and other Redis clients.
+
+use super::TlsReport;
+use super::parameters::{Parameters, flag, fold};
+
+/// The store reads these itself.
+const FILES: [&str; 3] = ["ssl_ca_certs", "ssl_certfile", "ssl_keyfile"];
+
+const OUR_SPELLING: &str = "`rediss://`, which always verifies the server, with `ssl_ca_certs=FILE` for a private CA";
+
+const REMEDY: &str = "check that this port offers TLS with a certificate for this host name; name a private CA with \
+                      `ssl_ca_certs=FILE` and a client certificate with `ssl_certfile=FILE&ssl_keyfile=FILE`";
+
+/// Returns the URL `SCHEME:REST` as the store expects it.
+pub(crate) fn translate_redis(scheme: &str, rest: &str) -> (String, TlsReport) {
+    let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let mut parameters = Parameters::new(query.split('#').next().unwrap_or_default());
+    parameters.take_own(&FILES);
+    let (protocol, topology) = scheme.split_at(scheme.find('+').unwrap_or(scheme.len()));
+    let flags = match topology {
+        "+unix" => [None, None],
+        _ => ["ssl", "tls"].map(|name| parameters.take_flag(name).map(|(_, is_on)| is_on)),
+    };
+
+    let has_tls_scheme = matches!(protocol, "rediss" | "valkeys");
+    let uses_tls = has_tls_scheme || flags.contains(&Some(true));
+    let url = if uses_tls && !has_tls_scheme {
+        format!("{protocol}s{topology}:{rest}")
+    } else if !uses_tls && flags.contains(&Some(false)) {
+        // The store rejects certificates without TLS, but this URL has turned TLS off on purpose.
+        let is_file = |pair: &&str| FILES.contains(&pair.split('=').next().unwrap_or_default());
+        let others: Vec<&str> = query.split('&').filter(|pair| !is_file(pair)).collect();
+        format!("{scheme}:{address}?{}", others.join("&"))
+    } else {
+        format!("{scheme}:{rest}")
+    };
+    if uses_tls {
+        // The store always does what these ask for.
+        let is_required = |value: &str| matches!(&*fold(value), "required" | "certrequired");
+        parameters.take("ssl_cert_reqs", |value| is_required(value).then_some(()));
+        parameters.take("ssl_check_hostname", |value| flag(value).filter(|is_on| *is_on));
+    }
+    let report = TlsReport {
+        warnings: parameters.into_warnings(OUR_SPELLING).collect(),
+        files: Vec::new(),
+        remedy: uses_tls.then_some(REMEDY),
+    };
+    (url, report)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_set_the_scheme_or_cause_a_warning() {
+        for (url, expected_scheme, warns_about) in [
+            ("redis://a?replicas=1", "redis", None),
+            ("redis://a?ssl=false", "redis", None),
+            ("redis://a?ssl=True&ssl_ca_certs=b", "rediss", None),
+            ("valkey+cluster://a,b?tls=true", "valkeys+cluster", None),
+            ("rediss://a?ssl=false", "rediss", None),
+            (
+                "rediss://a?ssl_cert_reqs=required&ssl_check_hostname=true",
+                "rediss",
+                None,
+            ),
+            ("rediss://a?ssl_cert_reqs=none", "rediss", Some("ssl_cert_reqs")),
+            ("redis://a?ssl_cert_reqs=required", "redis", Some("ssl_cert_reqs")),
+            ("redis+unix:///socket?ssl=true", "redis+unix", Some("ssl")),
+        ] {
+            let (scheme, rest) = url.split_once(':').unwrap();
+            let (translated, report) = translate_redis(scheme, rest);
+            assert_eq!(translated, format!("{expected_scheme}:{rest}"));
+            let names: Vec<_> = report
+                .warnings
+                .iter()
+                .filter_map(|text| text.split('`').nth(1))
+                .collect();
+            assert_eq!(names, warns_about.as_slice(), "{url}");
+        }
+    }
+}
