@@ -121,6 +121,7 @@ PARTS: dict[str, list[Row]] = {
     "redis": [
         Tests(ALL, "inbox-redis", "redis", SLOW_REDIS, needs="redis"),
         Tests(CI, "inbox-redis", "redis", "^released::", needs="redis", threads=5),
+        Tests(CI, "inbox-redis", "redis", "^tls::", needs="redis openssl"),
         Tests(QUICK, "inbox-redis", "redis", needs="redis"),
     ],
     "service": [
@@ -183,6 +184,8 @@ PARTS: dict[str, list[Row]] = {
     ],
     "cli": [
         Tests(CI, "inbox-cli", "lib", needs_everything=True),
+        Tests(ALL, "inbox-cli", "cli", "^erasure::(?!on_sqlite)", needs=f"{STORES} mongodb", needs_everything=True),
+        Tests(ALL, "inbox-cli", "cli", "^tls::certificates::", needs=f"{STORES} openssl", needs_everything=True),
         Tests(CI, "inbox-cli", "cli", needs=STORES, needs_everything=True),
     ],
     "tls": [

@@ -2,9 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+mod audit;
 mod bulk;
 mod checkpoints;
 mod commands;
+mod erasure;
 mod errors;
 mod exec;
 mod frozen;
@@ -21,6 +23,7 @@ mod store;
 mod suggestions;
 mod terminal;
 mod timers;
+mod tls;
 mod upgrade;
 
 /// Makes each function a test that runs on a store of each kind. The stores take turns with waiting, so they run at the
