@@ -7,15 +7,15 @@
 //! | [`shards`] | What do the consumer's other databases say? |
 //! | [`scan`] | Which messages of a range have records? |
 //! | [`gate`] | May this delivery pass? |
-//! | [`keeper`] | It asks all of these, in one task per database, and writes the checkpoints. |
+//! | [`checkpointer`] | It asks all of these, in one task per database, and writes the checkpoints. |
 //!
 //! Each uses only those above it. In doubt, nothing is skipped and nothing is read again, and the log says so.
 
+mod checkpointer;
 mod evidence;
 mod gate;
-mod keeper;
 mod ledger;
-mod round;
+mod poll;
 mod scan;
 mod servers;
 mod shards;
@@ -25,9 +25,9 @@ use std::sync::Arc;
 use inbox_core::Result;
 use tokio::sync::{mpsc, watch};
 
+use self::checkpointer::{Checkpointer, GateHandle};
 use self::gate::ReplayGate;
-use self::keeper::{Keeper, Post};
-use self::servers::Site;
+use self::servers::ShardContext;
 use self::shards::Shards;
 use crate::engine::extension::Background;
 use crate::engine::options::Checkpointing;
@@ -40,31 +40,35 @@ use crate::engine::source::standby::Role;
 pub(crate) fn start(parts: &Parts, role: &watch::Receiver<Result<Role>>, background: &mut Background) -> Box<dyn Gate> {
     let is_on = parts.options.checkpointing != Checkpointing::Off;
     let log = is_on.then(|| parts.broker.log()).flatten();
-    let site = |shard| Arc::new(Site::new(parts, shard, log.clone()));
-    let sites: Vec<_> = (0..parts.shards.len()).map(site).collect();
-    let shards = Arc::new(Shards::new(sites.clone(), &parts.options));
-    let (news, received) = mpsc::unbounded_channel();
-    let mut gate = ReplayGate::new(received);
-    for site in sites {
-        if !site.has_keeper() {
-            gate.add_open_shard();
+    let new_context = |index| Arc::new(ShardContext::new(parts, index, log.clone()));
+    let contexts: Vec<_> = (0..parts.shards.len()).map(new_context).collect();
+    let shards = Arc::new(Shards::new(contexts.clone(), &parts.options));
+    let (events, event_rx) = mpsc::unbounded_channel();
+    let mut gate = ReplayGate::new(event_rx);
+    for shard in contexts {
+        if !shard.has_checkpointer() {
+            gate.add_ungated_shard();
             continue;
         }
-        let (lanes, questions) = gate.add_shard(log.clone());
-        let started = parts.shards[site.shard].started();
-        let closing = background.broker_closed.clone();
-        let (news, role) = (news.clone(), role.clone());
-        let keeper = Keeper {
-            site,
+        let (partitions, checks) = gate.add_shard(log.clone());
+        let started = parts.shards[shard.index].started();
+        let shutdown = background.broker_closed.clone();
+        let (events, role) = (events.clone(), role.clone());
+        let checkpointer = Checkpointer {
+            shard,
             shards: Arc::clone(&shards),
-            post: Post { lanes, news, role },
-            questions,
+            gate: GateHandle {
+                partitions,
+                events,
+                role,
+            },
+            checks,
             sightings: parts.acks.observe(),
-            patience: parts.options.shutdown_timeout / 10,
+            close_timeout: parts.options.shutdown_timeout / 10,
         };
         background.spawn_last(Box::pin(async move {
-            if closing.run_until_cancelled(started).await.is_some() {
-                keeper.run(closing).await;
+            if shutdown.run_until_cancelled(started).await.is_some() {
+                checkpointer.run(shutdown).await;
             }
         }));
     }

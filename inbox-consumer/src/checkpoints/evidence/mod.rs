@@ -4,5 +4,5 @@ mod log;
 pub(super) mod notes;
 mod seal;
 
-pub(super) use self::log::{has_other_id, recognize};
-pub(super) use self::seal::{Seal, Ticket, newest_time};
+pub(super) use self::log::{has_other_id, verify_anchors};
+pub(super) use self::seal::{CommitTicket, Seal, required_seal_time};

@@ -13,125 +13,126 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use crate::checkpoints::ledger::Ledger;
-use crate::checkpoints::servers::{Failure, Site};
+use crate::checkpoints::servers::{Failure, ShardContext};
 use crate::engine::options::Checkpointing;
 
 /// The precision of a seal's time.
-const TICK: Duration = Duration::from_millis(1);
+const PRECISION: Duration = Duration::from_millis(1);
 
 /// A purge deletes records that are closer together than this in any order.
-const PURGE_DISORDER: Duration = Duration::from_secs(120);
+const PURGE_ORDER_TOLERANCE: Duration = Duration::from_secs(120);
 
 /// Ages of records are not more exact than this.
-const ROUNDING: Duration = Duration::from_secs(1);
+const AGE_PRECISION: Duration = Duration::from_secs(1);
 
 /// How long to wait for the end of a purge that is under way.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PURGE_WAIT: Duration = Duration::from_secs(1);
 
 /// How often a step is tried beside consumers that change the seal too.
-const ATTEMPTS: usize = 20;
+const MAX_ATTEMPTS: usize = 20;
 
 /// What a keeper knows of the seal. Its partitions share one change of it.
 #[derive(Default)]
 pub(crate) struct Seal {
-    state: Mutex<State>,
-    changes_begun: AtomicU64,
+    state: Mutex<SealState>,
+    updates_started: AtomicU64,
 }
 
 #[derive(Default, Clone, Copy)]
-enum State {
+enum SealState {
     #[default]
     Unknown,
     /// It had this time.
     Seen(SystemTime),
     /// It was given this time after the commits with this ticket.
-    Given(SystemTime, Ticket),
+    Written(SystemTime, CommitTicket),
 }
 
 /// Stands for all commits that the keeper knew of at one moment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Ticket(u64);
+pub(crate) struct CommitTicket(u64);
 
 impl Seal {
-    pub(crate) fn ticket(&self) -> Ticket {
-        Ticket(self.changes_begun.load(Ordering::SeqCst))
+    pub(crate) fn ticket(&self) -> CommitTicket {
+        CommitTicket(self.updates_started.load(Ordering::SeqCst))
     }
 
     /// Returns a time that the seal was given after some commits. It is not before `now`, and after the time that the
-    /// checkpoints have `named`. Cancel safe.
-    pub(crate) async fn after(
+    /// checkpoints have `required`. Cancel safe.
+    pub(crate) async fn advance(
         &self,
-        commits: Ticket,
-        site: &Site,
+        commit_ticket: CommitTicket,
+        shard: &ShardContext,
         now: SystemTime,
-        mut named: Option<SystemTime>,
+        mut required: Option<SystemTime>,
     ) -> Result<SystemTime, Failure> {
-        let (key, state) = (key(site), &mut *self.state.lock().await);
-        for _ in 0..ATTEMPTS {
+        let (key, state) = (seal_key(shard), &mut *self.state.lock().await);
+        for _ in 0..MAX_ATTEMPTS {
             match *state {
-                State::Given(time, ticket) if commits <= ticket => return Ok(time),
-                State::Given(seen, _) | State::Seen(seen) => {
+                SealState::Written(time, ticket) if commit_ticket <= ticket => return Ok(time),
+                SealState::Written(seen, _) | SealState::Seen(seen) => {
                     // A seal that is older than a checkpoint keeps its time until that is explained.
-                    let expected = named.map_or(seen, |named| named.max(seen));
-                    let new = from_ticks(to_ticks(now.max(expected + TICK), TICK), TICK).unwrap_or(expected);
-                    let ticket = Ticket(self.changes_begun.fetch_add(1, Ordering::SeqCst));
-                    if let Some(time) = site.store.redate_record(&key, expected, new).await? {
-                        *state = State::Given(time, ticket);
+                    let expected = required.map_or(seen, |required| required.max(seen));
+                    let new =
+                        from_ticks(to_ticks(now.max(expected + PRECISION), PRECISION), PRECISION).unwrap_or(expected);
+                    let ticket = CommitTicket(self.updates_started.fetch_add(1, Ordering::SeqCst));
+                    if let Some(time) = shard.store.redate_record(&key, expected, new).await? {
+                        *state = SealState::Written(time, ticket);
                         return Ok(time);
                     }
                 }
-                State::Unknown => {}
+                SealState::Unknown => {}
             }
-            named = newest_time(&state.verified_table(site).await?.checkpoints()?);
-            if matches!(state, State::Unknown) {
-                site.store.record(key.id()).await?;
+            required = required_seal_time(&state.verified_table(shard).await?.checkpoints()?);
+            if matches!(state, SealState::Unknown) {
+                shard.store.insert_marker(key.id()).await?;
             }
         }
-        Err(keeps_changing().into())
+        Err(contention_error().into())
     }
 
     /// Reads the checkpoints, and first empties those that are newer than the records. Cancel safe.
-    pub(crate) async fn verified_table<'s>(&self, site: &'s Site) -> Result<CheckpointTable<'s>, Failure> {
-        self.state.lock().await.verified_table(site).await
+    pub(crate) async fn verified_table<'s>(&self, shard: &'s ShardContext) -> Result<CheckpointTable<'s>, Failure> {
+        self.state.lock().await.verified_table(shard).await
     }
 }
 
-impl State {
-    async fn verified_table<'s>(&mut self, site: &'s Site) -> Result<CheckpointTable<'s>, Failure> {
+impl SealState {
+    async fn verified_table<'s>(&mut self, shard: &'s ShardContext) -> Result<CheckpointTable<'s>, Failure> {
         let mut has_reported = false;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             // In this order, because a consumer that finds a restore empties the checkpoints before it changes the seal.
-            let time = look(site).await?;
-            let mut table = site.table().await?;
+            let time = read_seal_time(shard).await?;
+            let mut table = shard.table().await?;
             let mut newer = table.checkpoints()?;
             newer.retain(|checkpoint| sealed_at(checkpoint) > time);
-            let Some(newest) = newest_time(&newer) else {
+            let Some(newest) = required_seal_time(&newer) else {
                 *self = time.map_or(Self::Unknown, Self::Seen);
                 return Ok(table);
             };
-            let is_restored = time.is_some() || has_older_record(site, newest).await?;
+            let is_restored = time.is_some() || has_older_record(shard, newest).await?;
             // Another consumer may have written both the seal and a checkpoint in between.
-            if look(site).await? != time {
+            if read_seal_time(shard).await? != time {
                 continue;
             }
             if !is_restored {
-                replace(site, newest).await?;
+                recreate_seal(shard, newest).await?;
                 continue;
             }
             if !std::mem::replace(&mut has_reported, true) {
-                report_restore(site, newest)?;
+                report_restore(shard, newest)?;
             }
             for mut ledger in newer.into_iter().map(Ledger::new) {
-                ledger.disowned(table.now());
+                ledger.discard_coverage(table.now());
                 table.write(ledger.row()).await?;
             }
         }
-        Err(keeps_changing().into())
+        Err(contention_error().into())
     }
 }
 
-fn key(site: &Site) -> Key {
-    Key::new(site.store.group().clone(), CheckpointTable::seal_id())
+fn seal_key(shard: &ShardContext) -> Key {
+    Key::new(shard.store.group().clone(), CheckpointTable::seal_id())
 }
 
 /// Returns the time that a checkpoint needs the seal to have at least.
@@ -145,14 +146,14 @@ fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
 }
 
 /// Returns the time that the seal must have at least.
-pub(crate) fn newest_time(checkpoints: &[Checkpoint]) -> Option<SystemTime> {
+pub(crate) fn required_seal_time(checkpoints: &[Checkpoint]) -> Option<SystemTime> {
     checkpoints.iter().filter_map(sealed_at).max()
 }
 
 /// Returns the time of the seal, or `None` if there is no seal.
-async fn look(site: &Site) -> Result<Option<SystemTime>> {
-    for _ in 0..ATTEMPTS {
-        match site.store.peek(CheckpointTable::seal_id()).await {
+async fn read_seal_time(shard: &ShardContext) -> Result<Option<SystemTime>> {
+    for _ in 0..MAX_ATTEMPTS {
+        match shard.store.peek(CheckpointTable::seal_id()).await {
             Ok(Claim::New) => return Ok(None),
             Ok(Claim::Duplicate(Processed { at: Some(time), .. })) => return Ok(Some(time)),
             Ok(Claim::Duplicate(_)) => {
@@ -161,55 +162,59 @@ async fn look(site: &Site) -> Result<Option<SystemTime>> {
             }
             Err(error) if error.kind() != ErrorKind::Conflict => return Err(error),
             // Another consumer is writing it.
-            Ok(_) | Err(_) => sleep(10 * TICK).await,
+            Ok(_) | Err(_) => sleep(10 * PRECISION).await,
         }
     }
-    Err(keeps_changing())
+    Err(contention_error())
 }
 
 /// Returns whether there is a record that a purge would have deleted before a seal with this time. Then the seal is missing
 /// because the backup is from before the first checkpoint.
-async fn has_older_record(site: &Site, sealed_at: SystemTime) -> Result<bool> {
-    let age = site.table().await?.now().duration_since(sealed_at).unwrap_or_default();
+async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result<bool> {
+    let age = shard.table().await?.now().duration_since(sealed_at).unwrap_or_default();
     // Where records expire, older ones can be from a time with a longer expiry.
-    if site.expiry.is_some_and(|expiry| age >= expiry) {
+    if shard.expiry.is_some_and(|expiry| age >= expiry) {
         return Ok(false);
     }
-    let is_spared = site.retention.is_some_and(|retention| age < retention);
-    let margin = if is_spared { ROUNDING } else { PURGE_DISORDER };
-    let is_there = async || Ok::<_, Error>(site.store.age_of_oldest().await? > Some(age + margin));
-    if !is_there().await? {
+    let is_within_retention = shard.retention.is_some_and(|retention| age < retention);
+    let margin = if is_within_retention {
+        AGE_PRECISION
+    } else {
+        PURGE_ORDER_TOLERANCE
+    };
+    let older_record_exists = async || Ok::<_, Error>(shard.store.oldest_record_age().await? > Some(age + margin));
+    if !older_record_exists().await? {
         return Ok(false);
     }
     // Otherwise, a purge may still be under way.
-    if !is_spared {
-        sleep(PATIENCE).await;
-        return is_there().await;
+    if !is_within_retention {
+        sleep(PURGE_WAIT).await;
+        return older_record_exists().await;
     }
     Ok(true)
 }
 
 /// Writes the seal again after it has disappeared with all older records.
-async fn replace(site: &Site, newest: SystemTime) -> Result<()> {
-    let key = key(site);
+async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
+    let key = seal_key(shard);
     tracing::warn!(
         group = %key.group(), newest = %humantime::format_rfc3339_seconds(newest),
         "the group's records are gone, up to its newest. After a purge or an expiry, all is well. If they were restored \
          from a backup without the checkpoints, effects are missing and a replay would skip them: run `inbox checkpoints \
          reset` for this group, and rewind it to the oldest message that was unprocessed at the time of the backup"
     );
-    site.store.record(key.id()).await?;
+    shard.store.insert_marker(key.id()).await?;
     // The clock may have gone back, which must not look like a restore.
-    if let Some(time) = look(site).await?.filter(|time| *time < newest) {
-        site.store.redate_record(&key, time, newest).await?;
+    if let Some(time) = read_seal_time(shard).await?.filter(|time| *time < newest) {
+        shard.store.redate_record(&key, time, newest).await?;
     }
     Ok(())
 }
 
 /// Before the checkpoints are emptied, because a crash in between must not hide the restore.
-fn report_restore(site: &Site, newest: SystemTime) -> Result<(), Failure> {
-    let (group, newest) = (site.store.group(), humantime::format_rfc3339_seconds(newest));
-    if site.mode == Checkpointing::StopAtLoss {
+fn report_restore(shard: &ShardContext, newest: SystemTime) -> Result<(), Failure> {
+    let (group, newest) = (shard.store.group(), humantime::format_rfc3339_seconds(newest));
+    if shard.mode == Checkpointing::StopAtLoss {
         let text = format!(
             "the database was restored without the checkpoints of the group {group}, and has lost commits up to {newest}; \
              run `inbox checkpoints reset`, and rewind the group to the oldest message that was unprocessed at the time of \
@@ -218,7 +223,7 @@ fn report_restore(site: &Site, newest: SystemTime) -> Result<(), Failure> {
         );
         return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
     }
-    site.counts.unchecked(group, 1);
+    shard.counts.unchecked(group, 1);
     tracing::error!(
         %group, %newest,
         "the records are older than the checkpoints, so the database was restored without its checkpoints, or \
@@ -228,6 +233,6 @@ fn report_restore(site: &Site, newest: SystemTime) -> Result<(), Failure> {
     Ok(())
 }
 
-fn keeps_changing() -> Error {
+fn contention_error() -> Error {
     Error::new(ErrorKind::Conflict, "the checkpoints or their seal keep changing")
 }

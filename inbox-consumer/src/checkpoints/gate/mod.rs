@@ -3,7 +3,7 @@
 //! It then waits until the keeper has looked at the log and the database **after** its arrival. Only later deliveries of the
 //! same partition wait with it.
 
-mod lanes;
+mod partition_gates;
 mod replay;
 mod stale;
 
@@ -16,9 +16,9 @@ use inbox_core::operators::Anchor;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-pub(crate) use self::lanes::News;
-pub(super) use self::lanes::{Answers, Lanes, Question, Questions};
-pub(super) use self::replay::{Replay, Waiting};
+pub(crate) use self::partition_gates::CheckpointerEvent;
+pub(super) use self::partition_gates::{PartitionGates, ReplayCheck, ReplayCheckBatch, ReplayDecisions};
+pub(super) use self::replay::{HeldDeliveries, ReplayTracker};
 pub(super) use self::stale::anchors_ahead;
 use crate::broker::{Log, LogPosition};
 use crate::engine::job::Job;
@@ -26,19 +26,19 @@ use crate::engine::scheduler::Load;
 use crate::engine::source::gate::{Gate, GateEvent};
 
 /// The most messages in one fetch of a replay. Each fetch costs a look at the log and the database.
-const REPLAY_FETCH: usize = 5_000;
+const MAX_REPLAY_FETCH: usize = 5_000;
 
 pub(crate) struct ReplayGate {
     /// `None` for a shard without a keeper.
     shards: Vec<Option<ShardGate>>,
-    news: mpsc::UnboundedReceiver<(usize, News)>,
+    events: mpsc::UnboundedReceiver<(usize, CheckpointerEvent)>,
     /// The deliveries in all queues.
     held: Load,
 }
 
 struct ShardGate {
-    lanes: Arc<Mutex<Lanes>>,
-    questions: mpsc::UnboundedSender<Questions>,
+    partitions: Arc<Mutex<PartitionGates>>,
+    checks: mpsc::UnboundedSender<ReplayCheckBatch>,
     is_ready: bool,
     /// Only for the partitions that have waiting deliveries.
     queues: BTreeMap<Arc<str>, Queue>,
@@ -48,20 +48,20 @@ struct ShardGate {
 
 struct Queue {
     /// The keeper was asked about so many of the first deliveries.
-    asked: usize,
+    submitted: usize,
     deliveries: VecDeque<(LogPosition, Job)>,
 }
 
 impl ReplayGate {
-    pub(super) fn new(news: mpsc::UnboundedReceiver<(usize, News)>) -> Self {
+    pub(super) fn new(events: mpsc::UnboundedReceiver<(usize, CheckpointerEvent)>) -> Self {
         Self {
             shards: Vec::new(),
-            news,
+            events,
             held: Load::default(),
         }
     }
 
-    pub(super) fn add_open_shard(&mut self) {
+    pub(super) fn add_ungated_shard(&mut self) {
         self.shards.push(None);
     }
 
@@ -69,32 +69,32 @@ impl ReplayGate {
     pub(super) fn add_shard(
         &mut self,
         log: Option<Arc<dyn Log>>,
-    ) -> (Arc<Mutex<Lanes>>, mpsc::UnboundedReceiver<Questions>) {
-        let lanes = Arc::new(Mutex::new(Lanes::new(log)));
-        let (questions, received) = mpsc::unbounded_channel();
+    ) -> (Arc<Mutex<PartitionGates>>, mpsc::UnboundedReceiver<ReplayCheckBatch>) {
+        let partitions = Arc::new(Mutex::new(PartitionGates::new(log)));
+        let (checks, check_rx) = mpsc::unbounded_channel();
         self.shards.push(Some(ShardGate {
-            lanes: Arc::clone(&lanes),
-            questions,
+            partitions: Arc::clone(&partitions),
+            checks,
             is_ready: false,
             queues: BTreeMap::new(),
             replays: BTreeMap::new(),
         }));
-        (lanes, received)
+        (partitions, check_rx)
     }
 
-    fn receive(&mut self, shard: usize, news: News) -> Result<GateEvent> {
-        match news {
-            News::Ready => {
+    fn receive(&mut self, shard: usize, event: CheckpointerEvent) -> Result<GateEvent> {
+        match event {
+            CheckpointerEvent::Ready => {
                 self.set_ready(shard);
                 Ok(GateEvent::Ready)
             }
-            News::Answers(partition, answers) => {
+            CheckpointerEvent::Decisions(partition, decisions) => {
                 let mut passed = Vec::new();
-                let skipped = self.answer(shard, partition, &answers, &mut passed);
+                let skipped = self.apply_decisions(shard, partition, &decisions, &mut passed);
                 Ok(GateEvent::Released { passed, skipped })
             }
-            News::Lost(messages) => Ok(GateEvent::Lost(messages)),
-            News::Stop(error) => Err(error),
+            CheckpointerEvent::LostMessages(messages) => Ok(GateEvent::Lost(messages)),
+            CheckpointerEvent::Fatal(error) => Err(error),
         }
     }
 
@@ -111,9 +111,9 @@ impl ReplayGate {
             .any(|shard| shard.queues.contains_key(partition))
     }
 
-    fn pass_or_hold(&mut self, position: LogPosition, job: Job, passed: &mut Vec<Job>) {
+    fn admit_or_hold(&mut self, position: LogPosition, job: Job, passed: &mut Vec<Job>) {
         match &mut self.shards[job.shard] {
-            Some(shard) if !shard.try_pass(&position, &job) => {
+            Some(shard) if !shard.try_admit(&position, &job) => {
                 self.held += Load::of(&job);
                 shard.hold(position, job);
             }
@@ -121,39 +121,54 @@ impl ReplayGate {
         }
     }
 
-    fn ask(&mut self) {
+    fn submit_checks(&mut self) {
         for shard in self.shards.iter_mut().flatten() {
-            shard.queues.values_mut().for_each(|queue| queue.ask(&shard.questions));
+            shard
+                .queues
+                .values_mut()
+                .for_each(|queue| queue.submit_checks(&shard.checks));
         }
     }
 
     /// Adds the deliveries that a shard has answered to `passed`, except those that are skipped, which it returns.
-    fn answer(&mut self, shard: usize, partition: Arc<str>, answers: &Answers, passed: &mut Vec<Job>) -> Vec<Job> {
+    fn apply_decisions(
+        &mut self,
+        shard: usize,
+        partition: Arc<str>,
+        decisions: &ReplayDecisions,
+        passed: &mut Vec<Job>,
+    ) -> Vec<Job> {
         let mut skipped = Vec::new();
         let Some(shard) = &mut self.shards[shard] else {
             return skipped;
         };
-        let Some(Queue { asked, mut deliveries }) = shard.queues.remove(&partition) else {
+        let Some(Queue {
+            submitted,
+            mut deliveries,
+        }) = shard.queues.remove(&partition)
+        else {
             return skipped;
         };
         self.held -= deliveries.iter().map(|(_, job)| Load::of(job)).sum();
-        for (place, (position, job)) in deliveries.drain(..asked).enumerate() {
+        for (index, (position, job)) in deliveries.drain(..submitted).enumerate() {
             // A skip counts too. After a failover, its ack must not cover the message in a database that has lost it.
-            shard.lanes.lock().note_passed(&partition, position.position);
-            if answers.skipped.get(skipped.len()) == Some(&place) {
+            shard.partitions.lock().record_admitted(&partition, position.position);
+            if decisions.skipped.get(skipped.len()) == Some(&index) {
                 skipped.push(job);
             } else {
                 passed.push(job);
             }
         }
-        let following = usize::try_from(answers.following).unwrap_or(usize::MAX);
-        let following = following.saturating_sub(deliveries.len()).min(2 * REPLAY_FETCH);
-        shard.replays.insert(partition, following);
-        shard.replays.retain(|_, following| *following > 0);
+        let expected_skips = usize::try_from(decisions.expected_skips).unwrap_or(usize::MAX);
+        let expected_skips = expected_skips
+            .saturating_sub(deliveries.len())
+            .min(2 * MAX_REPLAY_FETCH);
+        shard.replays.insert(partition, expected_skips);
+        shard.replays.retain(|_, expected_skips| *expected_skips > 0);
         for (position, job) in deliveries {
-            self.pass_or_hold(position, job, passed);
+            self.admit_or_hold(position, job, passed);
         }
-        self.ask();
+        self.submit_checks();
         skipped
     }
 }
@@ -164,13 +179,16 @@ impl Gate for ReplayGate {
     }
 
     fn wants_sightings(&self) -> bool {
-        self.shards.iter().flatten().any(|shard| shard.lanes.lock().is_on())
+        self.shards
+            .iter()
+            .flatten()
+            .any(|shard| shard.partitions.lock().is_on())
     }
 
     /// Up to a limit, the waiting deliveries leave the prefetch to the partitions that go on.
     fn load(&self) -> Load {
-        let goes_on = |shard: &ShardGate| shard.lanes.lock().has_open(|name| !self.is_waiting(name));
-        if (1..REPLAY_FETCH).contains(&self.held.messages) && self.shards.iter().flatten().any(goes_on) {
+        let has_open_partition = |shard: &ShardGate| shard.partitions.lock().has_open(|name| !self.is_waiting(name));
+        if (1..MAX_REPLAY_FETCH).contains(&self.held.messages) && self.shards.iter().flatten().any(has_open_partition) {
             return Load {
                 messages: 0,
                 ..self.held
@@ -181,7 +199,7 @@ impl Gate for ReplayGate {
 
     /// That fetch can run while the keeper looks at the one before.
     fn room_for_replay(&self) -> usize {
-        if self.held.messages > REPLAY_FETCH {
+        if self.held.messages > MAX_REPLAY_FETCH {
             return 0;
         }
         let expected = self
@@ -189,7 +207,7 @@ impl Gate for ReplayGate {
             .iter()
             .flatten()
             .map(|shard| shard.replays.values().sum::<usize>());
-        expected.max().unwrap_or(0).min(REPLAY_FETCH)
+        expected.max().unwrap_or(0).min(MAX_REPLAY_FETCH)
     }
 
     fn admit(&mut self, deliveries: Vec<(Option<LogPosition>, Job)>) -> Vec<Job> {
@@ -202,26 +220,26 @@ impl Gate for ReplayGate {
             for shard in self.shards.iter_mut().flatten() {
                 shard.count_replayed(&position);
             }
-            self.pass_or_hold(position, job, &mut passed);
+            self.admit_or_hold(position, job, &mut passed);
         }
-        self.ask();
+        self.submit_checks();
         passed
     }
 
     fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<GateEvent>>> {
-        let news = ready!(self.news.poll_recv(context));
-        Poll::Ready(news.map(|(shard, news)| self.receive(shard, news)))
+        let event = ready!(self.events.poll_recv(context));
+        Poll::Ready(event.map(|(shard, event)| self.receive(shard, event)))
     }
 }
 
 impl ShardGate {
-    fn try_pass(&self, position: &LogPosition, job: &Job) -> bool {
-        !self.queues.contains_key(&position.partition) && self.lanes.lock().try_pass(position, job.message())
+    fn try_admit(&self, position: &LogPosition, job: &Job) -> bool {
+        !self.queues.contains_key(&position.partition) && self.partitions.lock().try_admit(position, job.message())
     }
 
     fn hold(&mut self, position: LogPosition, job: Job) {
         let queue = self.queues.entry(Arc::clone(&position.partition)).or_insert(Queue {
-            asked: 0,
+            submitted: 0,
             deliveries: VecDeque::new(),
         });
         queue.deliveries.push_back((position, job));
@@ -229,7 +247,7 @@ impl ShardGate {
 
     fn count_replayed(&mut self, LogPosition { partition, .. }: &LogPosition) {
         match self.replays.get_mut(partition) {
-            Some(following @ 2..) => *following -= 1,
+            Some(expected_skips @ 2..) => *expected_skips -= 1,
             Some(_) => drop(self.replays.remove(partition)),
             None => {}
         }
@@ -238,16 +256,16 @@ impl ShardGate {
 
 impl Queue {
     /// Asks the keeper about all deliveries, unless an answer is still to come.
-    fn ask(&mut self, keeper: &mpsc::UnboundedSender<Questions>) {
-        let Some((LogPosition { partition, .. }, _)) = self.deliveries.front().filter(|_| self.asked == 0) else {
+    fn submit_checks(&mut self, sender: &mpsc::UnboundedSender<ReplayCheckBatch>) {
+        let Some((LogPosition { partition, .. }, _)) = self.deliveries.front().filter(|_| self.submitted == 0) else {
             return;
         };
-        let question = |(place, job): &(LogPosition, Job)| Question {
-            anchor: Anchor::new(place.position, job.message()),
+        let check = |(position, job): &(LogPosition, Job)| ReplayCheck {
+            anchor: Anchor::new(position.position, job.message()),
             subject: job.message().subject.clone(),
         };
         // The keeper answers until the consumer has ended.
-        let _ = keeper.send((Arc::clone(partition), self.deliveries.iter().map(question).collect()));
-        self.asked = self.deliveries.len();
+        let _ = sender.send((Arc::clone(partition), self.deliveries.iter().map(check).collect()));
+        self.submitted = self.deliveries.len();
     }
 }

@@ -4,10 +4,10 @@
 use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
 
-use super::lanes::Question;
+use super::partition_gates::ReplayCheck;
 use crate::checkpoints::ledger::{anchors_of, has_finished_anchor};
-use crate::checkpoints::round::Round;
-use crate::checkpoints::servers::{Failure, Reader};
+use crate::checkpoints::poll::ShardPoll;
+use crate::checkpoints::servers::{Failure, LogReader};
 use crate::checkpoints::shards::Shards;
 
 /// Returns the anchors of the `stored` checkpoints whose deliveries need a question, although they may be new to `current`.
@@ -21,22 +21,22 @@ pub(crate) fn anchors_ahead(stored: &[Checkpoint], current: &Checkpoint) -> Vec<
 
 /// Returns whether a delivery is stale, and known to be finished. Cancel safe.
 pub(super) async fn is_finished(
-    log: &Reader,
+    log: &LogReader,
     shards: &Shards,
-    round: &Round<'_>,
+    poll: &ShardPoll<'_>,
     partition: &str,
-    Question { anchor, subject }: &Question,
+    ReplayCheck { anchor, subject }: &ReplayCheck,
 ) -> Result<bool, Failure> {
-    let proves = |row: &Checkpoint| has_finished_anchor(row, &*log.log, *anchor, subject);
-    if !round.stored(partition).iter().any(proves) {
+    let proves_finished = |row: &Checkpoint| has_finished_anchor(row, &*log.inner, *anchor, subject);
+    if !poll.stored(partition).iter().any(proves_finished) {
         return Ok(false);
     }
     // A checkpoint can have anchors of two logs, so a single one must not skip a message of today's.
     if log.anchor_at(partition, anchor.position).await? == Some(*anchor) {
         return Ok(false);
     }
-    if round.forgotten().await?.contains(&anchor.id()) {
+    if poll.forgotten().await?.contains(&anchor.id()) {
         return Ok(false);
     }
-    shards.confirm_by_any_checkpoint(partition, proves).await
+    shards.confirm_by_any_checkpoint(partition, proves_finished).await
 }

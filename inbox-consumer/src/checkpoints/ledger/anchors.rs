@@ -8,30 +8,30 @@ use std::mem;
 use inbox_core::Checkpoint;
 use inbox_core::operators::{Anchor, Ranges};
 
-use super::look::Look;
-use super::past::end_of;
-use super::report::{Change, Report};
+use super::observation::PartitionObservation;
+use super::replay_status::end_of;
+use super::report::{Report, Warning};
 use super::row::Ledger;
 
 /// So many of the newest anchors are kept whatever their distances, for a compaction that deletes the last messages.
-const NEWEST: usize = 4;
+const RECENT_ANCHORS: usize = 4;
 
 /// What the log has at the positions of a checkpoint's anchors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Recognition {
+pub(crate) enum LogMatch {
     /// The newest anchor, or the checkpoint has none.
     Same,
     /// The broker has deleted the messages of the newer anchors.
-    Deleted {
+    AnchorsDeleted {
         /// The newest that it still has.
         confirmed: Option<Anchor>,
         /// Whether it has any message that the group has finished.
-        has_older: bool,
+        has_older_messages: bool,
     },
     /// It is empty, although the subscription has passed the anchors. That may also be a server without its files.
     Empty,
     /// It has other messages there, or ends before them.
-    Other {
+    Diverged {
         confirmed: Option<Anchor>,
         log_end: u64,
         /// The newest message that differs from its anchor only in its id. See [`other_ids`](super::other_ids).
@@ -39,142 +39,160 @@ pub(crate) enum Recognition {
     },
 }
 
-impl Recognition {
+impl LogMatch {
     /// Returns the position from which the log may differ from that of the checkpoint.
-    pub(crate) fn until(self, checkpoint: &Checkpoint) -> u64 {
-        after(self.confirmed(checkpoint))
+    pub(crate) fn recognized_until(self, checkpoint: &Checkpoint) -> u64 {
+        position_after(self.confirmed_anchor(checkpoint))
     }
 
     /// Returns the newest anchor of the checkpoint that the log still has.
-    pub(crate) const fn confirmed(self, checkpoint: &Checkpoint) -> Option<Anchor> {
+    pub(crate) const fn confirmed_anchor(self, checkpoint: &Checkpoint) -> Option<Anchor> {
         match self {
             Self::Same => checkpoint.anchor,
             Self::Empty => None,
-            Self::Deleted { confirmed, .. } | Self::Other { confirmed, .. } => confirmed,
+            Self::AnchorsDeleted { confirmed, .. } | Self::Diverged { confirmed, .. } => confirmed,
         }
     }
 }
 
-fn after(anchor: Option<Anchor>) -> u64 {
+fn position_after(anchor: Option<Anchor>) -> u64 {
     anchor.map_or(0, |anchor| anchor.position + 1)
 }
 
 /// Sorts anchors, and keeps the newest, and the oldest and newest of those at each fourfold distance from them.
-pub(crate) fn thin(anchors: &mut Vec<Anchor>) {
+pub(crate) fn thin_anchors(anchors: &mut Vec<Anchor>) {
     anchors.sort_by_key(|anchor| anchor.position);
     anchors.dedup_by_key(|anchor| anchor.position);
     let all = mem::take(anchors);
-    let end = after(all.last().copied());
-    let band = |anchor: &Anchor| (end - anchor.position).ilog(4);
-    let (older, recent) = all.split_at(all.len().saturating_sub(NEWEST));
-    for same in older.chunk_by(|a, b| band(a) == band(b)) {
-        anchors.extend(same.first().into_iter().chain(same[1..].last()));
+    let end = position_after(all.last().copied());
+    let bucket = |anchor: &Anchor| (end - anchor.position).ilog(4);
+    let (older, recent) = all.split_at(all.len().saturating_sub(RECENT_ANCHORS));
+    for group in older.chunk_by(|a, b| bucket(a) == bucket(b)) {
+        anchors.extend(group.first().into_iter().chain(group[1..].last()));
     }
     anchors.extend(recent);
 }
 
 impl Ledger {
     /// The anchors were looked up in the log.
-    pub(crate) fn recognized(&mut self, look: &Look<'_>, recognition: Recognition) {
-        self.event("recognized", |this| match recognition {
-            Recognition::Same => this.row.checked_anchor = this.row.anchor,
-            Recognition::Deleted { confirmed, has_older } => this.lose_anchors(look, confirmed, has_older),
-            Recognition::Empty => this.lose_anchors(look, None, false),
-            Recognition::Other { confirmed, log_end, .. } => {
-                this.replace_log(look, confirmed, log_end);
-                this.reports.push(Report::Change(Change::OtherLog));
+    pub(crate) fn on_anchors_verified(&mut self, observation: &PartitionObservation<'_>, log_match: LogMatch) {
+        self.event("recognized", |this| match log_match {
+            LogMatch::Same => this.row.checked_anchor = this.row.anchor,
+            LogMatch::AnchorsDeleted {
+                confirmed,
+                has_older_messages,
+            } => this.drop_deleted_anchors(observation, confirmed, has_older_messages),
+            LogMatch::Empty => this.drop_deleted_anchors(observation, None, false),
+            LogMatch::Diverged { confirmed, log_end, .. } => {
+                this.restart_in_new_log(observation, confirmed, log_end);
+                this.reports.push(Report::Warning(Warning::LogReplaced));
             }
         });
     }
 
     /// These messages were seen in the log, which had the checkpoint's anchors afterwards.
-    pub(crate) fn anchored(&mut self, seen: &[Anchor]) {
+    pub(crate) fn on_anchors_seen(&mut self, seen: &[Anchor]) {
         self.event("anchored", |this| this.add_anchors(seen));
     }
 
     /// The log has no message just before the floor, so it may end earlier, and get other messages there.
-    pub(crate) fn floor_not_found(&mut self, look: &Look<'_>) {
+    pub(crate) fn on_floor_not_found(&mut self, observation: &PartitionObservation<'_>) {
         self.event("floor not found", |this| {
-            let (row, floor) = (&mut this.row, look.progress.floor);
+            let (row, floor) = (&mut this.row, observation.progress.floor);
             row.add_unsurveyed(row.next.max(row.evidence.unrecognized_until)..floor, row.complete_at);
             row.evidence.unrecognized_until = row.evidence.unrecognized_until.max(floor);
         });
     }
 
     /// Only the positions up to an anchor are known to be those of today's log.
-    pub(crate) fn narrowed_to(&mut self, confirmed: Option<Anchor>) {
-        self.event("narrowed", |this| drop(this.forget_after(confirmed)));
+    pub(crate) fn truncate_to_anchor(&mut self, confirmed: Option<Anchor>) {
+        self.event("narrowed", |this| drop(this.uncover_after(confirmed)));
     }
 
     pub(super) fn add_anchors(&mut self, seen: &[Anchor]) {
         let row = &mut self.row;
         let all = &mut row.evidence.earlier_anchors;
         all.extend(row.anchor.iter().chain(seen));
-        thin(all);
+        thin_anchors(all);
         row.anchor = all.pop();
         row.checked_anchor = row.checked_anchor.or(row.anchor);
     }
 
-    fn lose_anchors(&mut self, look: &Look<'_>, confirmed: Option<Anchor>, has_older: bool) {
-        let (floor, delivered_until) = (look.progress.floor, look.progress.delivered_until);
-        let unsurveyed = self.row.unsurveyed.iter().map(|left| left.positions.start);
-        self.row.accountable_from = unsurveyed.fold(self.row.next, u64::min).max(self.row.accountable_from);
-        let forgotten = self.forget_after(confirmed);
-        let first = forgotten.iter().next().map(|first| first.start);
+    fn drop_deleted_anchors(
+        &mut self,
+        observation: &PartitionObservation<'_>,
+        confirmed: Option<Anchor>,
+        has_older_messages: bool,
+    ) {
+        let (floor, delivered_until) = (observation.progress.floor, observation.progress.delivered_until);
+        let unsurveyed_from = self.row.unsurveyed.iter().map(|unsurveyed| unsurveyed.positions.start);
+        self.row.accountable_from = unsurveyed_from
+            .fold(self.row.next, u64::min)
+            .max(self.row.accountable_from);
+        let uncovered = self.uncover_after(confirmed);
+        let first = uncovered.iter().next().map(|first| first.start);
         // A work queue deletes each message at its ack, so there is nothing to survey.
-        let start = if has_older {
+        let start = if has_older_messages {
             first.unwrap_or(u64::MAX).min(self.row.next)
         } else {
             floor
         };
         self.row
-            .add_unsurveyed(start..end_of(&forgotten).max(delivered_until), self.row.complete_at);
+            .add_unsurveyed(start..end_of(&uncovered).max(delivered_until), self.row.complete_at);
         self.row.passed.end = self.row.passed.end.max(floor);
         self.row.evidence.unrecognized_until = delivered_until;
-        if has_older && first.is_some() {
-            self.reports.push(Report::Change(Change::NoAnchor));
+        if has_older_messages && first.is_some() {
+            self.reports.push(Report::Warning(Warning::AnchorsDeleted));
         }
     }
 
     /// Begins again where the subscription is. Nothing is known of its acks in this log.
-    pub(super) fn replace_log(&mut self, look: &Look<'_>, confirmed: Option<Anchor>, log_end: u64) {
-        let (cut, frontier) = (after(confirmed), look.frontier());
+    pub(super) fn restart_in_new_log(
+        &mut self,
+        observation: &PartitionObservation<'_>,
+        confirmed: Option<Anchor>,
+        log_end: u64,
+    ) {
+        let (cut, exclusive_from) = (position_after(confirmed), observation.exclusive_from());
         let unsurveyed = self.row.unsurveyed.take();
-        self.forget_after(confirmed);
-        self.forget_acks();
+        self.uncover_after(confirmed);
+        self.clear_ack_evidence();
         let row = &mut self.row;
         row.left_out.truncate(cut);
         row.evidence.unrecognized_until = 0;
         row.accountable_from = row.accountable_from.min(cut);
-        row.passed.end = row.passed.end.max(look.progress.floor);
-        if let Some(left) = unsurveyed {
-            row.add_unsurveyed(left.positions.start..left.positions.end.min(cut), left.since);
+        row.passed.end = row.passed.end.max(observation.progress.floor);
+        if let Some(unsurveyed) = unsurveyed {
+            row.add_unsurveyed(
+                unsurveyed.positions.start..unsurveyed.positions.end.min(cut),
+                unsurveyed.since,
+            );
         }
-        row.add_unsurveyed(row.next.min(cut)..log_end.max(frontier), row.complete_at);
-        let mut unexplained = row.next.min(cut).max(look.progress.since.unwrap_or(0));
+        row.add_unsurveyed(row.next.min(cut)..log_end.max(exclusive_from), row.complete_at);
+        let mut unexplained = row.next.min(cut).max(observation.progress.since.unwrap_or(0));
         // The log may still have the messages that were under suspicion before.
-        if let Some(earlier) = &row.evidence.unexplained {
-            unexplained = unexplained.min(earlier.positions.start);
+        if let Some(previous) = &row.evidence.unexplained {
+            unexplained = unexplained.min(previous.positions.start);
         }
         // Other processes may still commit the messages from the floor on, and a restore may lose those.
-        row.next = look.progress.floor;
-        row.reread_from = frontier;
-        row.since = look.progress.since;
-        row.reached = row.reached.max(frontier);
-        row.tenure.clone_from(&look.progress.tenure);
+        row.next = observation.progress.floor;
+        row.reread_from = exclusive_from;
+        row.since = observation.progress.since;
+        row.reached = row.reached.max(exclusive_from);
+        row.tenure.clone_from(&observation.progress.tenure);
         row.renew_generation();
-        self.leave_unexplained(unexplained..frontier, false);
-        self.doubt_only_below(log_end.max(look.asked_until));
+        self.set_unexplained(unexplained..exclusive_from, false);
+        self.limit_doubt_to(log_end.max(observation.held_until));
     }
 
     /// Returns the positions that were finished. They stay in doubt, because the log may still have their messages.
-    pub(super) fn forget_after(&mut self, confirmed: Option<Anchor>) -> Ranges {
-        let (row, cut) = (&mut self.row, after(confirmed));
-        let mut forgotten = row.finished.clone();
-        forgotten.remove(Some(0..cut));
+    pub(super) fn uncover_after(&mut self, confirmed: Option<Anchor>) -> Ranges {
+        let (row, cut) = (&mut self.row, position_after(confirmed));
+        let mut uncovered = row.finished.clone();
+        uncovered.remove(Some(0..cut));
         row.finished.truncate(cut);
-        if let Some(first) = forgotten.iter().next() {
-            row.passed = row.passed.start.min(first.start)..row.passed.end.max(end_of(&forgotten));
+        if let Some(first) = uncovered.iter().next() {
+            row.passed = row.passed.start.min(first.start)..row.passed.end.max(end_of(&uncovered));
         }
         for former in row.former.iter_mut().filter(|former| cut < former.recognized_until) {
             former.recognized_until = cut;
@@ -183,11 +201,11 @@ impl Ledger {
         row.evidence.earlier_anchors.retain(|anchor| anchor.position + 1 < cut);
         row.anchor = confirmed;
         row.checked_anchor = confirmed;
-        forgotten
+        uncovered
     }
 
     /// No message that the group may have processed is at or above this position.
-    pub(super) fn doubt_only_below(&mut self, end: u64) {
+    pub(super) fn limit_doubt_to(&mut self, end: u64) {
         let row = &mut self.row;
         row.passed = row.passed.start.min(end)..row.passed.end.min(end);
         for former in &mut row.former {

@@ -5,7 +5,7 @@
 //! | [`origin`] | a first checkpoint; a former log returns |
 //! | [`anchors`] | the log is recognized, in whole or in part, or is another one |
 //! | [`other_ids`] | the source of ids has changed |
-//! | [`subscription`] | a [`Track`] begins; the floor moves on |
+//! | [`subscription`] | a [`ObservationWindow`] begins; the floor moves on |
 //! | [`scans`] | a gap or older positions were compared with the records |
 //! | [`sharding`] | other shards agree, or have left messages out |
 //! | [`row`] | the rest. After each event, it checks the [invariants](inbox_core::Checkpoint::broken_invariant) |
@@ -18,10 +18,10 @@
 
 mod anchors;
 mod hidden_gap;
-mod look;
+mod observation;
 mod origin;
 mod other_ids;
-mod past;
+mod replay_status;
 mod report;
 mod row;
 mod scans;
@@ -29,17 +29,19 @@ mod sharding;
 mod subscription;
 #[cfg(test)]
 mod tests;
-mod track;
+mod window;
 
-pub(super) use self::anchors::{Recognition, thin};
-pub(super) use self::hidden_gap::{is_spared, needs_log_end, records_needed_since};
-pub(super) use self::look::{Kind, Look};
-pub(super) use self::origin::{Absence, Former, is_former_of};
+pub(super) use self::anchors::{LogMatch, thin_anchors};
+pub(super) use self::hidden_gap::{is_purge_protected, needs_log_end, records_needed_since};
+pub(super) use self::observation::{PartitionKind, PartitionObservation};
+pub(super) use self::origin::{AbsenceReason, ArchiveReason, is_archive_of};
 pub(super) use self::other_ids::{IdChange, OtherIds, mixed_ids_until};
-pub(super) use self::past::{Past, anchors_of, doubtful_until, end_of, has_finished_anchor, is_finished};
-pub(super) use self::report::{Change, Reason, Report, Unchecked};
+pub(super) use self::replay_status::{
+    ReplayStatus, anchors_of, end_of, has_finished_anchor, in_doubt_until, is_finished,
+};
+pub(super) use self::report::{Reason, Report, Unchecked, Warning};
 pub(super) use self::row::Ledger;
-pub(super) use self::scans::{Fate, Findings};
-pub(super) use self::sharding::Terms;
-pub(super) use self::subscription::Start;
-pub(super) use self::track::{LIVE, PAUSE, Track};
+pub(super) use self::scans::{RecordStatus, SurveyFindings};
+pub(super) use self::sharding::AgreedState;
+pub(super) use self::subscription::WindowStart;
+pub(super) use self::window::{LIVENESS_INTERVAL, MIN_BROKER_DOWNTIME, ObservationWindow};

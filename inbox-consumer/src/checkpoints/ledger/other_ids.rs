@@ -9,17 +9,17 @@ use std::time::{Duration, SystemTime};
 use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
 
-use super::look::{Kind, Look};
-use super::origin::{explained_until, has_former_ids, is_former_of};
-use super::report::{Change, Reason, Report};
+use super::observation::{PartitionKind, PartitionObservation};
+use super::origin::{explained_until, is_archive_of, is_id_change_archive};
+use super::report::{Reason, Report, Warning};
 use super::row::{Ledger, rule_out_reruns};
-use super::track::LIVE;
+use super::window::LIVENESS_INTERVAL;
 
 /// For this long after a change, reports name it as the likely cause of missing records.
-const LIKELY_FOR: Duration = Duration::from_secs(60);
+const LIKELY_CAUSE_PERIOD: Duration = Duration::from_secs(60);
 
 /// A running process notices a changed checkpoint within this time: one round, plus its requests.
-const NOTICED_WITHIN: Duration = Duration::from_millis(1_500);
+const MAX_DETECTION_DELAY: Duration = Duration::from_millis(1_500);
 
 /// The last time that a process has found other ids in a partition's checkpoint. The copy that it has shelved shows
 /// that.
@@ -28,33 +28,35 @@ pub(crate) struct IdChange {
     pub(crate) noticed_at: SystemTime,
     delivered_until: u64,
     /// The log was replaced later, so today's positions are those of other messages.
-    is_of_former_log: bool,
+    is_from_former_log: bool,
 }
 
 impl IdChange {
-    pub(crate) fn last(subscription: &str, stored: &[Checkpoint]) -> Option<Self> {
-        let shelved = stored.iter().filter(|row| is_former_of(subscription, row));
-        let changes = shelved.clone().filter(|row| has_former_ids(row));
-        let last_shelved_at = shelved.map(|row| row.written_at).max()?;
+    pub(crate) fn latest(subscription: &str, stored: &[Checkpoint]) -> Option<Self> {
+        let archives = stored.iter().filter(|row| is_archive_of(subscription, row));
+        let changes = archives.clone().filter(|row| is_id_change_archive(row));
+        let last_archived_at = archives.map(|row| row.written_at).max()?;
         changes.max_by_key(|row| row.written_at).map(|row| Self {
             noticed_at: row.written_at,
             delivered_until: row.reached,
-            is_of_former_log: row.written_at < last_shelved_at,
+            is_from_former_log: row.written_at < last_archived_at,
         })
     }
 
     /// Returns whether a process shares the partition, and has not written the checkpoint since. It may have the other
     /// ids.
-    pub(crate) fn awaits(self, row: &Checkpoint, process: u64) -> bool {
-        (row.evidence.sharers.get(&process)).is_some_and(|time| *time < self.noticed_at)
+    pub(crate) fn is_waiting_for(self, row: &Checkpoint, process_id: u64) -> bool {
+        (row.evidence.sharers.get(&process_id)).is_some_and(|time| *time < self.noticed_at)
     }
 
     /// Makes this change the reason of a report, if it is the likely one.
-    pub(crate) fn explain(self, report: &mut Report) {
+    pub(crate) fn set_report_reason(self, report: &mut Report) {
         let Report::Unchecked(unchecked) = report else { return };
-        let is_of_that_time =
-            unchecked.position < self.delivered_until || unchecked.since < self.noticed_at + LIKELY_FOR;
-        if is_of_that_time && !self.is_of_former_log && matches!(unchecked.reason, Reason::Moved | Reason::NoCheckpoint)
+        let is_near_change =
+            unchecked.position < self.delivered_until || unchecked.since < self.noticed_at + LIKELY_CAUSE_PERIOD;
+        if is_near_change
+            && !self.is_from_former_log
+            && matches!(unchecked.reason, Reason::Moved | Reason::NoCheckpoint)
         {
             unchecked.reason = Reason::OtherIds;
         }
@@ -68,12 +70,19 @@ impl IdChange {
 ///
 /// An older change counts only for an owned partition whose checkpoint was open, because the former owner may have
 /// finished messages beyond the floor. On a shared subscription, `reread_from` already excludes such messages.
-pub(crate) fn mixed_ids_until(look: &Look<'_>, subscription: &str, stored: &[Checkpoint]) -> Option<SystemTime> {
+pub(crate) fn mixed_ids_until(
+    observation: &PartitionObservation<'_>,
+    subscription: &str,
+    stored: &[Checkpoint],
+) -> Option<SystemTime> {
     stored
         .iter()
-        .filter(|row| is_former_of(subscription, row) && has_former_ids(row))
-        .filter(|row| look.now < row.written_at + LIVE || (look.kind == Kind::Owned && row.is_open))
-        .map(|row| row.written_at + NOTICED_WITHIN)
+        .filter(|row| is_archive_of(subscription, row) && is_id_change_archive(row))
+        .filter(|row| {
+            observation.now < row.written_at + LIVENESS_INTERVAL
+                || (observation.kind == PartitionKind::Owned && row.is_open)
+        })
+        .map(|row| row.written_at + MAX_DETECTION_DELAY)
         .max()
 }
 
@@ -83,7 +92,7 @@ pub(crate) struct OtherIds<'c> {
     /// The message of one of the checkpoint's anchors, with this process's id.
     pub(crate) anchor: Anchor,
     /// A shelved checkpoint of which the log confirms more, as after a rollback.
-    pub(crate) former: Option<&'c Checkpoint>,
+    pub(crate) archive: Option<&'c Checkpoint>,
     /// The newest anchor that the log confirms, of that checkpoint if there is one.
     pub(crate) confirmed: Option<Anchor>,
     pub(crate) log_end: u64,
@@ -92,39 +101,39 @@ pub(crate) struct OtherIds<'c> {
 impl Ledger {
     /// The checkpoint is from a process with other ids. It begins again where the subscription is, so that no gap
     /// remains.
-    pub(crate) fn ids_changed(&mut self, look: &Look<'_>, found: OtherIds<'_>) {
+    pub(crate) fn on_ids_changed(&mut self, observation: &PartitionObservation<'_>, found: OtherIds<'_>) {
         self.event("ids changed", |this| {
             let explained_until = explained_until(&this.row).min(found.anchor.position + 1);
-            if let Some(former) = found.former {
-                let replaced = this.continue_with(former);
+            if let Some(archive) = found.archive {
+                let replaced = this.resume_from_archive(archive);
                 this.row.passed.end = this.row.passed.end.max(replaced.passed.end);
                 this.row.evidence.sharers = replaced.evidence.sharers;
             }
-            this.replace_log(look, found.confirmed, found.log_end);
-            this.leave_unexplained(explained_until..look.frontier(), false);
+            this.restart_in_new_log(observation, found.confirmed, found.log_end);
+            this.set_unexplained(explained_until..observation.exclusive_from(), false);
             // By this anchor, the processes with the other ids notice the change too.
             this.add_anchors(&[found.anchor]);
-            this.join_sharers_again(look);
-            this.reports.push(Report::Change(Change::OtherIds));
+            this.rejoin_sharers(observation);
+            this.reports.push(Report::Warning(Warning::IdsChanged));
         });
     }
 
     /// This process has the checkpoint's ids. One with other ids goes on acknowledging until its next round, or its
     /// crash.
-    pub(crate) fn ids_confirmed(&mut self, look: &Look<'_>, change: IdChange) {
+    pub(crate) fn on_ids_confirmed(&mut self, observation: &PartitionObservation<'_>, change: IdChange) {
         self.event("ids confirmed", |this| {
-            if change.awaits(&this.row, look.process) {
-                this.join_sharers_again(look);
+            if change.is_waiting_for(&this.row, observation.process_id) {
+                this.rejoin_sharers(observation);
             }
             let mut sharers = this.row.evidence.sharers.keys();
-            if sharers.any(|process| change.awaits(&this.row, *process)) {
-                rule_out_reruns(&mut this.row, look);
+            if sharers.any(|process_id| change.is_waiting_for(&this.row, *process_id)) {
+                rule_out_reruns(&mut this.row, observation);
             }
         });
     }
 
-    /// The event `acked` then adds this process with the current time.
-    fn join_sharers_again(&mut self, look: &Look<'_>) {
-        self.row.evidence.sharers.remove(&look.process);
+    /// The event `follow_acks` then adds this process with the current time.
+    fn rejoin_sharers(&mut self, observation: &PartitionObservation<'_>) {
+        self.row.evidence.sharers.remove(&observation.process_id);
     }
 }

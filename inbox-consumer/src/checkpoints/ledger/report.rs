@@ -4,31 +4,33 @@ use std::time::SystemTime;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Report {
-    Change(Change),
+    Warning(Warning),
     Unchecked(Unchecked),
 }
 
 impl Report {
     /// Such a report is logged before its checkpoint is written, because a crash in between must not hide it. The others are
     /// logged afterwards, and so only once.
-    pub(crate) const fn may_be_a_loss(self) -> bool {
+    pub(crate) const fn is_possible_loss(self) -> bool {
         matches!(
             self,
             Self::Unchecked(_)
-                | Self::Change(Change::MovedForward { .. } | Change::OtherDatabase { .. } | Change::Unprocessed { .. })
+                | Self::Warning(
+                    Warning::MovedForward { .. } | Warning::OtherDatabase { .. } | Warning::Unprocessed { .. }
+                )
         )
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Change {
-    OtherLog,
-    OtherIds,
-    FormerLog,
-    NoAnchor,
-    OtherFilter,
+pub(crate) enum Warning {
+    LogReplaced,
+    IdsChanged,
+    FormerLogReturned,
+    AnchorsDeleted,
+    FilterChanged,
     /// The shards have changed, and there is a gap from before that.
-    OtherShards,
+    ShardsChanged,
     /// The subscription has passed so many positions without a consumer that keeps checkpoints.
     MovedForward {
         position: u64,

@@ -8,7 +8,7 @@ use inbox_core::Checkpoint;
 use inbox_core::for_consumers::{Numbers, Unexplained};
 use inbox_core::operators::Ranges;
 
-use super::look::Look;
+use super::observation::PartitionObservation;
 use super::report::{Reason, Report, Unchecked};
 
 #[derive(Debug, Clone)]
@@ -39,9 +39,9 @@ impl Ledger {
     }
 
     /// Each event goes through this. A row that another program has damaged is not the event's fault.
-    pub(super) fn event<T>(&mut self, name: &str, change: impl FnOnce(&mut Self) -> T) -> T {
+    pub(super) fn event<T>(&mut self, name: &str, apply: impl FnOnce(&mut Self) -> T) -> T {
         let is_checked = cfg!(debug_assertions) && self.row.broken_invariant().is_none();
-        let result = change(self);
+        let result = apply(self);
         if is_checked {
             assert_eq!(self.row.broken_invariant(), None, "after `{name}`: {:?}", self.row);
         }
@@ -49,27 +49,27 @@ impl Ledger {
     }
 
     /// The commits that it covers are older than the group's seal with this time.
-    pub(crate) fn sealed(&mut self, time: SystemTime) {
+    pub(crate) fn set_sealed_at(&mut self, time: SystemTime) {
         self.event("sealed", |this| this.row.sealed_at = Some(time));
     }
 
     /// It is about to be written.
-    pub(crate) fn stamped(&mut self, now: SystemTime) {
+    pub(crate) fn set_written_at(&mut self, now: SystemTime) {
         self.event("stamped", |this| this.row.written_at = now);
     }
 
     /// The records may lack what it covers, so only a survey can cover that again.
-    pub(crate) fn disowned(&mut self, now: SystemTime) {
+    pub(crate) fn discard_coverage(&mut self, now: SystemTime) {
         self.event("disowned", |this| {
-            this.forget_after(None);
-            this.forget_acks();
+            this.uncover_after(None);
+            this.clear_ack_evidence();
             this.row.cover_nothing(now);
             this.row.renew_generation();
         });
     }
 
     /// Its consumer cannot continue it, so purges must not wait.
-    pub(crate) fn abandoned(&mut self) {
+    pub(crate) fn abandon(&mut self) {
         self.event("abandoned", |this| {
             this.row.is_open = false;
             this.row.unsurveyed = None;
@@ -77,7 +77,7 @@ impl Ledger {
     }
 
     /// Deliveries pass although the log cannot be asked. Purges must spare their records until the broker has their acks.
-    pub(crate) fn passed_unseen(&mut self, positions: impl Iterator<Item = u64>, now: SystemTime) {
+    pub(crate) fn on_admitted_without_log(&mut self, positions: impl Iterator<Item = u64>, now: SystemTime) {
         self.event("passed unseen", |this| {
             for position in positions {
                 this.row.add_unsurveyed(position..position + 1, now);
@@ -87,7 +87,7 @@ impl Ledger {
     }
 
     /// A replay in doubt was reported, so the rest of it may pass. This is only for the gate's copy.
-    pub(crate) fn doubt_reported(&mut self) {
+    pub(crate) fn clear_reported_doubt(&mut self) {
         self.event("doubt reported", |this| {
             let row = &mut this.row;
             row.passed = row.passed.start.min(row.next)..row.next;
@@ -98,13 +98,13 @@ impl Ledger {
     }
 
     /// Returns whether it relies on commits that an earlier state has not relied on. Those need a new seal.
-    pub(crate) fn has_more_commits_than(&self, earlier: &Checkpoint) -> bool {
-        let (new, old) = (&self.row.evidence, &earlier.evidence);
-        self.row.finished != earlier.finished || new.acked != old.acked || new.numbers.last() > old.numbers.last()
+    pub(crate) fn has_more_commits_than(&self, previous: &Checkpoint) -> bool {
+        let (new, old) = (&self.row.evidence, &previous.evidence);
+        self.row.finished != previous.finished || new.acked != old.acked || new.numbers.last() > old.numbers.last()
     }
 
     /// Drops what consumers have told each other of their deliveries.
-    pub(super) fn forget_acks(&mut self) {
+    pub(super) fn clear_ack_evidence(&mut self) {
         self.row.evidence.acked = Ranges::default();
         self.row.evidence.numbers = Numbers::default();
     }
@@ -114,12 +114,12 @@ impl Ledger {
     }
 
     /// The acks below this position are accounted for.
-    pub(super) const fn move_on_to(&mut self, next: u64) {
+    pub(super) const fn advance_to(&mut self, next: u64) {
         self.row.next = next;
         self.row.rereads = 0;
     }
 
-    pub(super) fn leave_unexplained(&mut self, positions: Range<u64>, may_be_purged: bool) {
+    pub(super) fn set_unexplained(&mut self, positions: Range<u64>, may_be_purged: bool) {
         self.row.evidence.unexplained = (!positions.is_empty()).then_some(Unexplained {
             positions,
             is_missing: false,
@@ -138,7 +138,7 @@ impl Ledger {
 }
 
 /// No message that another process may have had so far is processed again.
-pub(super) fn rule_out_reruns(row: &mut Checkpoint, look: &Look<'_>) {
-    row.reread_from = row.reread_from.max(look.frontier());
-    row.reached = row.reached.max(look.frontier());
+pub(super) fn rule_out_reruns(row: &mut Checkpoint, observation: &PartitionObservation<'_>) {
+    row.reread_from = row.reread_from.max(observation.exclusive_from());
+    row.reached = row.reached.max(observation.exclusive_from());
 }

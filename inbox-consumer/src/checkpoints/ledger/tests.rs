@@ -11,7 +11,7 @@ use super::*;
 use crate::broker::LogProgress;
 use crate::engine::acks::sightings::Sighting;
 
-const START: Start = Start {
+const START: WindowStart = WindowStart {
     log_end: Some(1_000),
     kept_since: Some(SystemTime::UNIX_EPOCH),
     passed_elsewhere: 0,
@@ -32,29 +32,35 @@ fn shared(floor: u64) -> LogProgress {
     progress
 }
 
-fn look(progress: &LogProgress) -> Look<'_> {
-    Look {
+fn observation(progress: &LogProgress) -> PartitionObservation<'_> {
+    PartitionObservation {
         now: SystemTime::UNIX_EPOCH,
-        ended_at: Instant::now(),
-        silences: 0,
-        process: 1,
+        polled_at: Instant::now(),
+        broker_timeouts: 0,
+        process_id: 1,
         timeline: "first",
-        passed_until: 0,
-        asked_until: 0,
-        kind: Kind::of(progress),
+        admitted_until: 0,
+        held_until: 0,
+        kind: PartitionKind::of(progress),
         progress,
     }
 }
 
-fn begin(floor: u64) -> (Ledger, Track) {
+fn begin(floor: u64) -> (Ledger, ObservationWindow) {
     let progress = shared(floor);
-    let mut ledger = Ledger::first("billing", &look(&progress), Sharding::default(), Absence::Unknown, &[]);
-    let track = ledger.began(&look(&progress), START);
-    (ledger, track)
+    let mut ledger = Ledger::initial(
+        "billing",
+        &observation(&progress),
+        Sharding::default(),
+        AbsenceReason::Unknown,
+        &[],
+    );
+    let window = ledger.start_window(&observation(&progress), START);
+    (ledger, window)
 }
 
 /// The floor moves on, and this process has acknowledged its `own` positions.
-fn ack(ledger: &mut Ledger, track: &mut Track, floor: u64, own: Range<u64>) {
+fn ack(ledger: &mut Ledger, window: &mut ObservationWindow, floor: u64, own: Range<u64>) {
     let sighting = |position| Sighting {
         partition: "orders".into(),
         anchor: anchor(position),
@@ -64,9 +70,9 @@ fn ack(ledger: &mut Ledger, track: &mut Track, floor: u64, own: Range<u64>) {
         is_acked: true,
     };
     let progress = shared(floor);
-    track.observe(&look(&progress), ledger.row(), own.map(sighting).collect());
-    ledger.acked(&look(&progress), track, START.kept_since);
-    track.written(ledger.row());
+    window.observe(&observation(&progress), ledger.row(), own.map(sighting).collect());
+    ledger.follow_acks(&observation(&progress), window, START.kept_since);
+    window.on_written(ledger.row());
 }
 
 fn finished(ledger: &Ledger) -> Vec<(u64, u64)> {
@@ -89,54 +95,59 @@ fn floor_counts_once_the_processes_have_pooled_all_numbers() {
 
 #[test]
 fn acks_of_a_stranger_stay_unsurveyed_and_later_ones_count_again() {
-    let (mut ledger, mut track) = begin(0);
-    ack(&mut ledger, &mut track, 20, 0..19);
-    ack(&mut ledger, &mut track, 30, 20..30);
+    let (mut ledger, mut window) = begin(0);
+    ack(&mut ledger, &mut window, 20, 0..19);
+    ack(&mut ledger, &mut window, 30, 20..30);
     let unsurveyed = ledger.row().unsurveyed.as_ref().unwrap().positions.start;
     assert_eq!((finished(&ledger), unsurveyed), (vec![(20, 30)], 0));
 }
 
 #[test]
 fn another_log_keeps_the_coverage_up_to_the_anchor_that_it_confirms() {
-    let (mut ledger, mut track) = begin(0);
-    ack(&mut ledger, &mut track, 100, 0..100);
+    let (mut ledger, mut window) = begin(0);
+    ack(&mut ledger, &mut window, 100, 0..100);
     let (confirmed, log_end) = (Some(anchor(96)), 98);
-    ledger.recognized(
-        &look(&shared(100)),
-        Recognition::Other {
+    ledger.on_anchors_verified(
+        &observation(&shared(100)),
+        LogMatch::Diverged {
             confirmed,
             log_end,
             with_other_id: None,
         },
     );
     assert_eq!((finished(&ledger), ledger.row().anchor), (vec![(0, 97)], confirmed));
-    assert_eq!(ledger.take_reports(), [Report::Change(Change::OtherLog)]);
+    assert_eq!(ledger.take_reports(), [Report::Warning(Warning::LogReplaced)]);
 }
 
 #[test]
 fn first_survey_reports_missing_records_unless_a_purge_explains_them() {
-    use Fate::{Expired, Explained, Missing, Unknown};
-    for (fates, expected) in [
+    use RecordStatus::{AccountedFor, Expired, MaybePurged, Missing};
+    for (statuses, expected) in [
         (vec![(0, Expired), (9, Expired)], None),
-        (vec![(0, Unknown), (4, Unknown), (5, Explained), (9, Explained)], None),
         (
-            vec![(0, Explained), (4, Explained), (5, Unknown), (9, Unknown)],
+            vec![(0, MaybePurged), (4, MaybePurged), (5, AccountedFor), (9, AccountedFor)],
+            None,
+        ),
+        (
+            vec![(0, AccountedFor), (4, AccountedFor), (5, MaybePurged), (9, MaybePurged)],
             Some((5, 5)),
         ),
         (
-            vec![(0, Explained), (2, Missing), (3, Explained), (9, Explained)],
+            vec![(0, AccountedFor), (2, Missing), (3, AccountedFor), (9, AccountedFor)],
             Some((2, 8)),
         ),
     ] {
         let (mut ledger, _) = begin(10);
-        let findings = Findings {
+        let findings = SurveyFindings {
             positions: 0..10,
-            fates,
-            ..Findings::default()
+            statuses,
+            ..SurveyFindings::default()
         };
-        ledger.surveyed(&findings, 10, 0..0, SystemTime::UNIX_EPOCH);
+        ledger.on_surveyed(&findings, 10, 0..0, SystemTime::UNIX_EPOCH);
         let reported = ledger.take_reports().into_iter().map(|report| match report {
-            Report::Unchecked(one) if one.reason == Reason::NoCheckpoint => (one.position, one.positions),
+            Report::Unchecked(unchecked) if unchecked.reason == Reason::NoCheckpoint => {
+                (unchecked.position, unchecked.positions)
+            }
             other => panic!("{other:?}"),
         });
         assert!(reported.eq(expected), "{findings:?}");
@@ -147,13 +158,13 @@ fn first_survey_reports_missing_records_unless_a_purge_explains_them() {
 fn a_million_anchors_are_thinned_to_a_few_at_all_distances() {
     let mut anchors = Vec::new();
     for batch in 0..1_000 {
-        anchors.extend((0..20).map(|place| anchor(batch * 1_000 + 980 + place)));
-        thin(&mut anchors);
+        anchors.extend((0..20).map(|index| anchor(batch * 1_000 + 980 + index)));
+        thin_anchors(&mut anchors);
     }
-    let distances: Vec<u64> = anchors.iter().rev().map(|one| 999_999 - one.position).collect();
+    let distances: Vec<u64> = anchors.iter().rev().map(|anchor| 999_999 - anchor.position).collect();
     assert!(distances.len() <= 24 && distances[..4] == [0, 1, 2, 3], "{distances:?}");
     assert!(
-        distances[4..].windows(2).all(|two| two[1] < 16 * two[0].max(1_000)),
+        distances[4..].windows(2).all(|pair| pair[1] < 16 * pair[0].max(1_000)),
         "{distances:?}"
     );
     assert_eq!(anchors[0], anchor(980));
@@ -172,13 +183,13 @@ fn invariants_name_what_is_wrong() {
 
 #[test]
 fn truncation_keeps_earlier_positions_under_suspicion() {
-    let (mut ledger, mut track) = begin(15);
-    ack(&mut ledger, &mut track, 36, 15..36);
-    let cut = Recognition::Other {
+    let (mut ledger, mut window) = begin(15);
+    ack(&mut ledger, &mut window, 36, 15..36);
+    let diverged = LogMatch::Diverged {
         confirmed: Some(anchor(27)),
         log_end: 50,
         with_other_id: None,
     };
-    ledger.recognized(&look(&shared(36)), cut);
+    ledger.on_anchors_verified(&observation(&shared(36)), diverged);
     assert_eq!(ledger.into_row().evidence.unexplained.unwrap().positions, 0..36);
 }

@@ -2,9 +2,9 @@
 
 mod failure;
 mod reader;
-mod site;
+mod shard_context;
 mod store;
 
 pub(super) use self::failure::Failure;
-pub(super) use self::reader::{Reader, anchors};
-pub(super) use self::site::Site;
+pub(super) use self::reader::{LogReader, excerpt_anchors};
+pub(super) use self::shard_context::ShardContext;

@@ -1,4 +1,4 @@
-//! [`Reader`]: the broker's log, with time limits.
+//! [`LogReader`]: the broker's log, with time limits.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,42 +17,42 @@ use crate::engine::outage::ends_run;
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A broker that takes longer to say that it is there counts as absent.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How much of a log is read at a time.
-const CHUNK: FetchLimit = FetchLimit::new(500, 8 << 20);
+const READ_LIMIT: FetchLimit = FetchLimit::new(500, 8 << 20);
 
-pub(crate) struct Reader {
-    pub(crate) log: Arc<dyn Log>,
+pub(crate) struct LogReader {
+    pub(crate) inner: Arc<dyn Log>,
     pub(crate) subscription: String,
-    has_reported: AtomicBool,
-    has_read: AtomicBool,
+    has_seen_progress: AtomicBool,
+    has_read_messages: AtomicBool,
 }
 
-impl Reader {
-    pub(crate) fn new(log: Arc<dyn Log>) -> Self {
+impl LogReader {
+    pub(crate) fn new(inner: Arc<dyn Log>) -> Self {
         Self {
-            subscription: log.subscription(),
-            log,
-            has_reported: AtomicBool::new(false),
-            has_read: AtomicBool::new(false),
+            subscription: inner.subscription(),
+            inner,
+            has_seen_progress: AtomicBool::new(false),
+            has_read_messages: AtomicBool::new(false),
         }
     }
 
     pub(crate) async fn progress(&self) -> Result<Vec<LogProgress>, Failure> {
-        let progress = ask(self.log.progress(), &self.has_reported).await?;
-        self.has_reported.fetch_or(!progress.is_empty(), Ordering::Relaxed);
+        let progress = with_log_timeout(self.inner.progress(), &self.has_seen_progress).await?;
+        self.has_seen_progress.fetch_or(!progress.is_empty(), Ordering::Relaxed);
         Ok(progress)
     }
 
     pub(crate) async fn end(&self, partition: &str) -> Result<u64, Failure> {
-        self.ask_of_messages(self.log.end(partition)).await
+        self.message_request(self.inner.end(partition)).await
     }
 
     /// Stops at the first partition for which the broker does not answer, because each can take long.
     pub(crate) async fn answers_for_all(&self, partitions: BTreeSet<String>) -> bool {
         for partition in &partitions {
-            if timeout(ANSWER_TIME, self.log.answers_for(partition)).await != Ok(true) {
+            if timeout(PING_TIMEOUT, self.inner.answers_for(partition)).await != Ok(true) {
                 return false;
             }
         }
@@ -61,7 +61,7 @@ impl Reader {
 
     /// Returns the message at a position, whatever the filter.
     pub(crate) async fn message_at(&self, partition: &str, position: u64) -> Result<Option<Message>, Failure> {
-        self.ask_of_messages(self.log.message_at(partition, position)).await
+        self.message_request(self.inner.message_at(partition, position)).await
     }
 
     /// Describes the message at a position, whatever the filter.
@@ -72,7 +72,7 @@ impl Reader {
 
     pub(crate) async fn read(&self, partition: &str, positions: Range<u64>) -> Result<Excerpt, Failure> {
         let excerpt = self
-            .ask_of_messages(self.log.read(partition, positions.clone(), CHUNK))
+            .message_request(self.inner.read(partition, positions.clone(), READ_LIMIT))
             .await?;
         if excerpt.end <= positions.start || excerpt.end > positions.end {
             let text = format!(
@@ -84,23 +84,26 @@ impl Reader {
         Ok(excerpt)
     }
 
-    async fn ask_of_messages<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T, Failure> {
-        let answer = ask(request, &self.has_read).await?;
-        self.has_read.store(true, Ordering::Relaxed);
-        Ok(answer)
+    async fn message_request<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T, Failure> {
+        let response = with_log_timeout(request, &self.has_read_messages).await?;
+        self.has_read_messages.store(true, Ordering::Relaxed);
+        Ok(response)
     }
 }
 
-pub(crate) fn anchors(excerpt: &Excerpt) -> Vec<Anchor> {
+pub(crate) fn excerpt_anchors(excerpt: &Excerpt) -> Vec<Anchor> {
     let anchor = |fetched: &Fetched<u64>| Anchor::new(fetched.receipt, &fetched.message);
     excerpt.messages.iter().map(anchor).collect()
 }
 
-async fn ask<T>(request: impl Future<Output = Result<T>>, has_worked: &AtomicBool) -> Result<T, Failure> {
-    let silent = |_| Err(Error::new(ErrorKind::Unavailable, "the broker did not answer"));
-    match timeout(LOG_TIMEOUT, request).await.unwrap_or_else(silent) {
-        Ok(answer) => Ok(answer),
-        Err(error) if ends_run(&error, has_worked.load(Ordering::Relaxed)) => Err(Failure::NoLog(error)),
+async fn with_log_timeout<T>(
+    request: impl Future<Output = Result<T>>,
+    has_succeeded: &AtomicBool,
+) -> Result<T, Failure> {
+    let timed_out = |_| Err(Error::new(ErrorKind::Unavailable, "the broker did not answer"));
+    match timeout(LOG_TIMEOUT, request).await.unwrap_or_else(timed_out) {
+        Ok(response) => Ok(response),
+        Err(error) if ends_run(&error, has_succeeded.load(Ordering::Relaxed)) => Err(Failure::NoLog(error)),
         Err(error) => Err(Failure::Log(error)),
     }
 }

@@ -1,4 +1,4 @@
-//! [`Records`]: the store as checkpoints use it, with time limits.
+//! [`RecordStore`]: the store as checkpoints use it, with time limits.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::{Duration, SystemTime};
@@ -16,17 +16,17 @@ use crate::engine::job::separate_id;
 use crate::engine::store::{AnyInbox, AnyTx, begin_own, may_have_records, with_store_timeout};
 
 /// How many records are looked up at a time.
-const CHUNK: usize = 500;
+const LOOKUP_BATCH_SIZE: usize = 500;
 
 /// The records and checkpoints of one group in one shard.
-pub(crate) struct Records {
+pub(crate) struct RecordStore {
     inbox: AnyInbox,
     /// Only a consumer with a retention has this.
     upkeep: Option<Inbox<AnyUpkeep>>,
     parts: Mutex<CheckpointParts>,
 }
 
-impl Records {
+impl RecordStore {
     pub(crate) fn new(inbox: AnyInbox, upkeep: Option<Inbox<AnyUpkeep>>) -> Self {
         Self {
             inbox,
@@ -47,21 +47,26 @@ impl Records {
     }
 
     /// Returns the deliveries that have no committed record of their own, or an unfinished one.
-    pub(crate) async fn missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>> {
+    pub(crate) async fn find_missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>> {
         let claims = self.look_up(deliveries.iter().map(Delivery::id).collect()).await?;
         let (mut missing, mut reused) = (HashSet::new(), Vec::new());
         for delivery in deliveries {
-            match (claims.get(&delivery.id()).and_then(finished), delivery.fingerprint()) {
+            match (
+                claims.get(&delivery.id()).and_then(finished_record),
+                delivery.fingerprint(),
+            ) {
                 (None, _) => drop(missing.insert(*delivery)),
-                (Some(record), Some(own)) if record.fingerprint.is_some_and(|other| other.contradicts(own)) => {
-                    reused.push((*delivery, separate_id(delivery.id(), own)?));
+                (Some(record), Some(fingerprint))
+                    if record.fingerprint.is_some_and(|stored| stored.contradicts(fingerprint)) =>
+                {
+                    reused.push((*delivery, separate_id(delivery.id(), fingerprint)?));
                 }
                 (Some(_), _) => {}
             }
         }
         // These are dead letters under an id of their own.
         let claims = self.look_up(reused.iter().map(|(_, id)| *id).collect()).await?;
-        reused.retain(|(_, id)| claims.get(id).and_then(finished).is_none());
+        reused.retain(|(_, id)| claims.get(id).and_then(finished_record).is_none());
         missing.extend(reused.into_iter().map(|(delivery, _)| delivery));
         Ok(missing)
     }
@@ -72,7 +77,7 @@ impl Records {
     }
 
     /// Returns the age of the oldest record that a purge could delete, if the store tells that.
-    pub(crate) async fn age_of_oldest(&self) -> Result<Option<Duration>> {
+    pub(crate) async fn oldest_record_age(&self) -> Result<Option<Duration>> {
         let Some(upkeep) = &self.upkeep else { return Ok(None) };
         match with_store_timeout(&self.inbox, upkeep.store().record_ages(self.group())).await {
             Err(error) if error.is_retryable() => Err(error),
@@ -81,12 +86,12 @@ impl Records {
     }
 
     /// Commits a record without any effect, unless it exists.
-    pub(crate) async fn record(&self, id: MessageId) -> Result<()> {
+    pub(crate) async fn insert_marker(&self, id: MessageId) -> Result<()> {
         let (tx, _) = self.claim(&[id.into()]).await?;
         with_store_timeout(&self.inbox, self.inbox.store().commit(tx)).await
     }
 
-    fn rows(&self) -> Result<&dyn Checkpoints> {
+    fn checkpoint_store(&self) -> Result<&dyn Checkpoints> {
         let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
         self.inbox.store().checkpoints().ok_or_else(unsupported)
     }
@@ -95,10 +100,10 @@ impl Records {
     async fn look_up(&self, ids: BTreeSet<MessageId>) -> Result<BTreeMap<MessageId, Claim>> {
         let sorted: Vec<Delivery> = ids.into_iter().map(Delivery::new).collect();
         let mut claims = BTreeMap::new();
-        for chunk in sorted.chunks(fitting(self.inbox.store(), CHUNK)) {
-            let (tx, answers) = self.claim(chunk).await?;
+        for chunk in sorted.chunks(fitting(self.inbox.store(), LOOKUP_BATCH_SIZE)) {
+            let (tx, results) = self.claim(chunk).await?;
             for_consumers::roll_back(&self.inbox, tx).await?;
-            claims.extend(chunk.iter().map(Delivery::id).zip(answers));
+            claims.extend(chunk.iter().map(Delivery::id).zip(results));
         }
         Ok(claims)
     }
@@ -114,17 +119,17 @@ impl Records {
 }
 
 #[async_trait]
-impl Checkpoints for Records {
+impl Checkpoints for RecordStore {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
-        with_store_timeout(&self.inbox, self.rows()?.read_checkpoints(group, prefix)).await
+        with_store_timeout(&self.inbox, self.checkpoint_store()?.read_checkpoints(group, prefix)).await
     }
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
-        with_store_timeout(&self.inbox, self.rows()?.swap_checkpoint(group, swap)).await
+        with_store_timeout(&self.inbox, self.checkpoint_store()?.swap_checkpoint(group, swap)).await
     }
 
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
-        with_store_timeout(&self.inbox, self.rows()?.redate_record(key, expected, new)).await
+        with_store_timeout(&self.inbox, self.checkpoint_store()?.redate_record(key, expected, new)).await
     }
 
     /// Takes any number of ids.
@@ -134,7 +139,7 @@ impl Checkpoints for Records {
 }
 
 /// The dead letter of an unfinished record may be among the lost commits.
-fn finished(claim: &Claim) -> Option<&Processed> {
+fn finished_record(claim: &Claim) -> Option<&Processed> {
     match claim {
         Claim::Duplicate(record) if !record.is_unfinished => Some(record),
         _ => None,

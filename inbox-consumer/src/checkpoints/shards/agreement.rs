@@ -6,16 +6,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use inbox_core::Checkpoint;
 use inbox_core::operators::Ranges;
 
-use crate::checkpoints::ledger::{Ledger, Terms};
+use crate::checkpoints::ledger::{AgreedState, Ledger};
 
 /// A shard's checkpoint, as far as the log still has its anchors.
-pub(super) struct Vote {
+pub(super) struct VerifiedCheckpoint {
     pub(super) checkpoint: Checkpoint,
     /// Each shard has its own clock.
     pub(super) now: SystemTime,
 }
 
-impl Vote {
+impl VerifiedCheckpoint {
     /// Returns the age of the oldest record that its gap or its survey needs.
     fn age(&self) -> Duration {
         let surveyed_since = self.checkpoint.unsurveyed.iter().map(|unsurveyed| unsurveyed.since);
@@ -26,21 +26,28 @@ impl Vote {
 
 pub(super) struct Agreement<'v> {
     /// The checkpoint that has got furthest.
-    leader: &'v Checkpoint,
-    terms: Terms,
+    furthest: &'v Checkpoint,
+    agreed: AgreedState,
     age: Duration,
 }
 
 impl<'v> Agreement<'v> {
     /// Returns `None` without votes. Unless they are complete, the missing shard may have lost anything.
-    pub(super) fn of(votes: &'v [Vote], is_complete: bool, added: Vec<bool>, epoch: u64) -> Option<Self> {
-        let all = || votes.iter().map(|vote| &vote.checkpoint);
+    pub(super) fn of(
+        checkpoints: &'v [VerifiedCheckpoint],
+        is_complete: bool,
+        added: Vec<bool>,
+        epoch: u64,
+    ) -> Option<Self> {
+        let all = || checkpoints.iter().map(|verified| &verified.checkpoint);
         let recognized_until = all().map(Checkpoint::recognized_until).max()?;
         let mut disputed = Ranges::default();
         for (filter, finished) in all().flat_map(finished_by_filter) {
             for other in all() {
                 let mut unconfirmed = finished.clone();
-                for (_, mut confirmed) in finished_by_filter(other).filter(|(its, _)| is_complete && *its == filter) {
+                for (_, mut confirmed) in
+                    finished_by_filter(other).filter(|(other_filter, _)| is_complete && *other_filter == filter)
+                {
                     // After its own anchor, it may speak of messages that a truncation has replaced.
                     confirmed.remove(Some(other.recognized_until()..recognized_until));
                     unconfirmed.remove(confirmed.iter());
@@ -48,20 +55,20 @@ impl<'v> Agreement<'v> {
                 disputed.extend(unconfirmed.iter());
             }
         }
-        let ever_disputed = ever_disputed(votes, &disputed, epoch);
-        let missed = all().filter(|one| all().any(|late| has_missed_dispute(late, one)));
-        let missed = span(missed.map(|one| one.disputed.clone()));
+        let ever_disputed = ever_disputed(checkpoints, &disputed, epoch);
+        let missed = all().filter(|row| all().any(|stale| has_missed_dispute(stale, row)));
+        let missed = span(missed.map(|row| row.disputed.clone()));
         disputed.extend(missed.clone());
 
-        let unsurveyed = all().filter_map(|one| Some(one.unsurveyed.as_ref()?.positions.clone()));
+        let unsurveyed = all().filter_map(|row| Some(row.unsurveyed.as_ref()?.positions.clone()));
         Some(Self {
-            leader: all().max_by_key(|one| one.next)?,
-            age: votes.iter().map(Vote::age).max()?,
-            terms: Terms {
-                next: all().map(|one| one.next).chain(missed.map(|one| one.start)).min()?,
-                passed: span(all().map(|one| one.passed.clone()).chain(disputed.iter())),
+            furthest: all().max_by_key(|row| row.next)?,
+            age: checkpoints.iter().map(VerifiedCheckpoint::age).max()?,
+            agreed: AgreedState {
+                next: all().map(|row| row.next).chain(missed.map(|range| range.start)).min()?,
+                passed: span(all().map(|row| row.passed.clone()).chain(disputed.iter())),
                 unsurveyed: span(unsurveyed.chain(disputed.iter())),
-                is_open: all().any(|one| one.is_open),
+                is_open: all().any(|row| row.is_open),
                 disputed,
                 ever_disputed,
                 added: if is_complete { added } else { Vec::new() },
@@ -70,15 +77,15 @@ impl<'v> Agreement<'v> {
     }
 
     /// Takes a checkpoint back to the agreement.
-    pub(super) fn limit(&self, Vote { checkpoint, now }: &Vote) -> Checkpoint {
+    pub(super) fn apply_to(&self, VerifiedCheckpoint { checkpoint, now }: &VerifiedCheckpoint) -> Checkpoint {
         let mut ledger = Ledger::new(checkpoint.clone());
-        ledger.agreed(&self.terms, self.since(*now));
+        ledger.apply_agreement(&self.agreed, self.since(*now));
         ledger.into_row()
     }
 
     /// Returns the checkpoint of a new shard, which still needs a seal.
     pub(super) fn first_checkpoint(&self, now: SystemTime) -> Ledger {
-        Ledger::for_new_shard(self.leader, &self.terms, self.since(now), now)
+        Ledger::for_new_shard(self.furthest, &self.agreed, self.since(now), now)
     }
 
     fn since(&self, now: SystemTime) -> SystemTime {
@@ -88,21 +95,22 @@ impl<'v> Agreement<'v> {
 }
 
 /// Joins the disputes that the checkpoints remember with the one at the start of `epoch`.
-fn ever_disputed(votes: &[Vote], disputed: &Ranges, epoch: u64) -> (Range<u64>, u64) {
-    let all = || votes.iter().map(|vote| &vote.checkpoint);
-    let new = span(disputed.iter().chain(all().flat_map(|one| one.left_out.iter())));
+fn ever_disputed(checkpoints: &[VerifiedCheckpoint], disputed: &Ranges, epoch: u64) -> (Range<u64>, u64) {
+    let all = || checkpoints.iter().map(|verified| &verified.checkpoint);
+    let new = span(disputed.iter().chain(all().flat_map(|row| row.left_out.iter())));
     let last_epoch = all()
-        .map(|one| one.disputed_epoch)
+        .map(|row| row.disputed_epoch)
         .fold(if new.is_some() { epoch } else { 0 }, u64::max);
     (
-        span(all().map(|one| one.disputed.clone()).chain(new)).unwrap_or_default(),
+        span(all().map(|row| row.disputed.clone()).chain(new)).unwrap_or_default(),
         last_epoch,
     )
 }
 
-/// Returns whether `late` is from before a change that `other` has completed with a dispute.
-fn has_missed_dispute(late: &Checkpoint, other: &Checkpoint) -> bool {
-    late.sharding.epoch.max(late.disputed_epoch) < other.disputed_epoch && other.disputed_epoch <= other.sharding.epoch
+/// Returns whether `stale` is from before a change that `other` has completed with a dispute.
+fn has_missed_dispute(stale: &Checkpoint, other: &Checkpoint) -> bool {
+    stale.sharding.epoch.max(stale.disputed_epoch) < other.disputed_epoch
+        && other.disputed_epoch <= other.sharding.epoch
 }
 
 fn finished_by_filter(checkpoint: &Checkpoint) -> impl Iterator<Item = (&str, Ranges)> {

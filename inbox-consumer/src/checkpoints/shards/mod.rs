@@ -7,11 +7,11 @@
 mod agreement;
 mod all_shards;
 mod other_shards;
-mod placed;
+mod peer_checkpoints;
 mod resharding;
-mod several;
+mod routed_message;
+mod shard_set;
 mod unversioned;
-mod witnesses;
 
 use std::sync::Arc;
 
@@ -22,19 +22,19 @@ use tokio::sync::Mutex;
 
 use self::all_shards::AllShards;
 pub(super) use self::other_shards::OtherShards;
-pub(super) use self::placed::{Placed, Sorted};
+use self::peer_checkpoints::{GapExcerpt, PeerCheckpoints};
 use self::resharding::Resharding;
-use self::several::Several;
-pub(super) use self::unversioned::{Confirmation, disagreement};
-use self::witnesses::{GapExcerpt, Witnesses};
+pub(super) use self::routed_message::{RecordLookup, RoutedMessage};
+use self::shard_set::ShardSet;
+pub(super) use self::unversioned::{Confirmation, disagreement_error};
 use crate::broker::Fetched;
-use crate::checkpoints::ledger::Look;
-use crate::checkpoints::servers::{Failure, Reader, Site};
+use crate::checkpoints::ledger::PartitionObservation;
+use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::engine::options::Options;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Alone,
+enum ShardingMode {
+    Single,
     Versioned,
     /// Messages can move without a change of the sharding.
     Unversioned,
@@ -42,123 +42,131 @@ enum Kind {
 
 /// The keepers of a consumer share this. Each passes its own site.
 pub(super) struct Shards {
-    kind: Kind,
-    several: Arc<Several>,
+    mode: ShardingMode,
+    shard_set: Arc<ShardSet>,
     resharding: Resharding,
 }
 
 impl Shards {
-    pub(super) fn new(sites: Vec<Arc<Site>>, options: &Options) -> Self {
-        let kind = match (sites.len(), options.shard_version) {
-            (1, _) => Kind::Alone,
-            (_, Some(_)) => Kind::Versioned,
-            (_, None) => Kind::Unversioned,
+    pub(super) fn new(contexts: Vec<Arc<ShardContext>>, options: &Options) -> Self {
+        let mode = match (contexts.len(), options.shard_version) {
+            (1, _) => ShardingMode::Single,
+            (_, Some(_)) => ShardingMode::Versioned,
+            (_, None) => ShardingMode::Unversioned,
         };
-        let several = Arc::new(Several::new(sites, options));
+        let shard_set = Arc::new(ShardSet::new(contexts, options));
         Self {
-            kind,
-            resharding: Resharding::new(Arc::clone(&several)),
-            several,
+            mode,
+            resharding: Resharding::new(Arc::clone(&shard_set)),
+            shard_set,
         }
     }
 
-    /// Returns a partition's sharding, unless its `stored` checkpoints have to be [carried over](Self::prepare) first.
-    pub(super) fn ready(
+    /// Returns a partition's sharding, unless its `stored` checkpoints have to be [carried over](Self::migrate_checkpoints) first.
+    pub(super) fn ready_sharding(
         &self,
-        site: &Site,
+        shard: &ShardContext,
         stored: &[Checkpoint],
         partition: &Arc<str>,
-        earlier: Option<Sharding>,
+        previous: Option<Sharding>,
     ) -> Option<Sharding> {
-        if self.kind == Kind::Alone {
+        if self.mode == ShardingMode::Single {
             let last = stored.first().map(|first| first.sharding);
-            let own = earlier.unwrap_or_else(|| self.several.sharding_after(last.unwrap_or_default()));
+            let own = previous.unwrap_or_else(|| self.shard_set.sharding_after(last.unwrap_or_default()));
             // Processes with different shardings must not undo each other's work.
             let is_current =
-                |one: &Checkpoint| one.sharding == own || (earlier.is_some() && own.epoch < one.sharding.epoch);
+                |row: &Checkpoint| row.sharding == own || (previous.is_some() && own.epoch < row.sharding.epoch);
             if stored.iter().all(is_current) {
                 return Some(own);
             }
         }
-        self.resharding.ready(site, stored, partition)
+        self.resharding.ready_sharding(shard, stored, partition)
     }
 
-    /// Makes a partition [ready](Self::ready), and tries the same for the `others`. Cancel safe.
-    pub(super) async fn prepare(
+    /// Makes a partition [ready](Self::ready_sharding), and tries the same for the `others`. Cancel safe.
+    pub(super) async fn migrate_checkpoints(
         &self,
-        site: &Site,
-        log: &Reader,
+        shard: &ShardContext,
+        log: &LogReader,
         partition: &Arc<str>,
         others: &[Arc<str>],
     ) -> Result<(), Failure> {
-        self.resharding.prepare(site, log, partition, others).await
+        self.resharding.migrate_checkpoints(shard, log, partition, others).await
     }
 
     /// Reports it if a shard without a checkpoint for this partition has missed a move. Cancel safe.
-    pub(super) async fn check_absence(&self, site: &Site, partition: &str) -> Result<(), Failure> {
-        self.resharding.check_absence(site, partition).await
+    pub(super) async fn check_missing_checkpoint(&self, shard: &ShardContext, partition: &str) -> Result<(), Failure> {
+        self.resharding.check_missing_checkpoint(shard, partition).await
     }
 
     /// Returns whether a message that the consumer has acknowledged can only have been processed in this database.
-    pub(super) fn have_always_been_one(&self, sharding: Sharding) -> bool {
-        self.kind == Kind::Alone && sharding.epoch == 0
+    pub(super) fn has_never_been_sharded(&self, sharding: Sharding) -> bool {
+        self.mode == ShardingMode::Single && sharding.epoch == 0
     }
 
     /// Returns whether another shard may know of deliveries that this one's checkpoint has not seen.
-    pub(super) fn must_be_heard(&self) -> bool {
-        self.kind == Kind::Unversioned
+    pub(super) fn needs_peer_check(&self) -> bool {
+        self.mode == ShardingMode::Unversioned
     }
 
     /// Returns the name that all shards share, if it can be settled now. A database that is alone keeps its `own`.
-    pub(super) async fn name(&self, own: DatabaseName) -> Result<Option<DatabaseName>, Failure> {
-        match self.kind {
-            Kind::Alone => Ok(Some(own)),
-            Kind::Versioned | Kind::Unversioned => self.several.name(own).await,
+    pub(super) async fn resolve_database_name(&self, own: DatabaseName) -> Result<Option<DatabaseName>, Failure> {
+        match self.mode {
+            ShardingMode::Single => Ok(Some(own)),
+            ShardingMode::Versioned | ShardingMode::Unversioned => self.shard_set.resolve_database_name(own).await,
         }
     }
 
-    pub(super) fn place(&self, site: &Site, messages: Vec<Fetched<u64>>) -> Vec<Placed> {
-        let place = |fetched: Fetched<u64>| Placed {
-            shard: match self.kind {
-                Kind::Alone => 0,
-                Kind::Versioned | Kind::Unversioned => self.several.shard_of(&fetched.message),
+    pub(super) fn route_messages(&self, shard: &ShardContext, messages: Vec<Fetched<u64>>) -> Vec<RoutedMessage> {
+        let route = |fetched: Fetched<u64>| RoutedMessage {
+            shard: match self.mode {
+                ShardingMode::Single => 0,
+                ShardingMode::Versioned | ShardingMode::Unversioned => self.shard_set.shard_of(&fetched.message),
             },
-            delivery: site.delivery(&fetched.message),
+            delivery: shard.delivery(&fetched.message),
             fetched,
         };
-        messages.into_iter().map(place).collect()
+        messages.into_iter().map(route).collect()
     }
 
     /// Looks each message up in its own shard. No worker may have these.
-    pub(super) async fn sort_by_records(&self, messages: Vec<Placed>) -> Result<Sorted> {
-        self.several.sort_by_records(messages).await
+    pub(super) async fn look_up_records(&self, messages: Vec<RoutedMessage>) -> Result<RecordLookup> {
+        self.shard_set.look_up_records(messages).await
     }
 
-    pub(super) fn lack_a_version(&self) -> bool {
-        self.kind == Kind::Unversioned
+    pub(super) fn is_unversioned(&self) -> bool {
+        self.mode == ShardingMode::Unversioned
     }
 
     /// Returns what a survey knows of the other shards, or `None` if there are none.
-    pub(super) fn others(&self) -> Option<OtherShards> {
-        (self.kind != Kind::Alone).then(|| OtherShards::new(Arc::clone(&self.several), self.kind == Kind::Versioned))
+    pub(super) fn other_shards(&self) -> Option<OtherShards> {
+        (self.mode != ShardingMode::Single)
+            .then(|| OtherShards::new(Arc::clone(&self.shard_set), self.mode == ShardingMode::Versioned))
     }
 
     /// Returns what the other shards have to say in one round.
-    pub(super) fn hearing<'s>(&'s self, site: &'s Site) -> Hearing<'s> {
-        Hearing(
-            self.must_be_heard()
-                .then(|| Mutex::new(Witnesses::new(&self.several, site))),
+    pub(super) fn peer_check<'s>(&'s self, shard: &'s ShardContext) -> PeerCheck<'s> {
+        PeerCheck(
+            self.needs_peer_check()
+                .then(|| Mutex::new(PeerCheckpoints::new(&self.shard_set, shard))),
         )
     }
 
     /// Asks whether replayed deliveries of a partition may be skipped. Returns `None` if they have to wait for another keeper.
     /// Cancel safe.
-    pub(super) async fn confirm(&self, log: &Reader, partition: &Arc<str>) -> Result<Option<Confirmation>, Failure> {
-        if !self.must_be_heard() {
+    pub(super) async fn confirm_replay(
+        &self,
+        log: &LogReader,
+        partition: &Arc<str>,
+    ) -> Result<Option<Confirmation>, Failure> {
+        if !self.needs_peer_check() {
             return Ok(Some(Confirmation::NotNeeded));
         }
-        let (votes, shards) = (self.resharding.votes(log, partition).await?, self.several.count());
-        Ok(votes.map(|votes| Confirmation::Votes { votes, shards }))
+        let (checkpoints, shards) = (
+            self.resharding.verified_checkpoints(log, partition).await?,
+            self.shard_set.count(),
+        );
+        Ok(checkpoints.map(|checkpoints| Confirmation::Required { checkpoints, shards }))
     }
 
     /// Returns `false` if the shards have to confirm a skip, and one of them has no checkpoint of the partition that `proves` it.
@@ -168,15 +176,15 @@ impl Shards {
         partition: &str,
         proves: impl Fn(&Checkpoint) -> bool,
     ) -> Result<bool, Failure> {
-        if !self.must_be_heard() {
+        if !self.needs_peer_check() {
             return Ok(true);
         }
-        let mut votes = 0;
-        for (_, table) in &AllShards::read(&self.several).await?.tables {
+        let mut confirmations = 0;
+        for (_, table) in &AllShards::read(&self.shard_set).await?.tables {
             let rows = table.checkpoints()?;
-            votes += usize::from(rows.iter().any(|row| row.partition == partition && proves(row)));
+            confirmations += usize::from(rows.iter().any(|row| row.partition == partition && proves(row)));
         }
-        Ok(votes == self.several.count())
+        Ok(confirmations == self.shard_set.count())
     }
 
     /// Acts as if the version had been raised after the sharding `last`.
@@ -186,13 +194,17 @@ impl Shards {
 }
 
 /// Only [unversioned] shards have anything to say.
-pub(super) struct Hearing<'s>(Option<Mutex<Witnesses<'s>>>);
+pub(super) struct PeerCheck<'s>(Option<Mutex<PeerCheckpoints<'s>>>);
 
-impl Hearing<'_> {
+impl PeerCheck<'_> {
     /// Returns the position below which another shard may have processed a message of this one.
-    pub(super) async fn passed_until(&self, look: &Look<'_>, own: &Checkpoint) -> Result<u64, Failure> {
+    pub(super) async fn passed_until(
+        &self,
+        observation: &PartitionObservation<'_>,
+        own: &Checkpoint,
+    ) -> Result<u64, Failure> {
         match &self.0 {
-            Some(witnesses) => witnesses.lock().await.passed_until(look, own).await,
+            Some(peers) => peers.lock().await.passed_until(observation, own).await,
             None => Ok(0),
         }
     }
@@ -201,15 +213,15 @@ impl Hearing<'_> {
     /// shard has no records for the `lost` ones.
     pub(super) async fn explains_gap(
         &self,
-        log: &Reader,
-        look: &Look<'_>,
+        log: &LogReader,
+        observation: &PartitionObservation<'_>,
         own: &Checkpoint,
-        foreign: Vec<Placed>,
+        foreign: Vec<RoutedMessage>,
         lost: &[Fetched<u64>],
     ) -> Result<bool, Failure> {
-        let Some(witnesses) = &self.0 else { return Ok(true) };
-        let lost = lost.iter().map(|one| one.message.id.into()).collect();
+        let Some(peers) = &self.0 else { return Ok(true) };
+        let lost = lost.iter().map(|fetched| fetched.message.id.into()).collect();
         let excerpt = GapExcerpt { foreign, lost };
-        witnesses.lock().await.explain_gap(log, look, own, excerpt).await
+        peers.lock().await.explains_gap(log, observation, own, excerpt).await
     }
 }

@@ -1,4 +1,4 @@
-//! [`Round`]: one look at the database and the broker, which all partitions of a keeper share.
+//! [`ShardPoll`]: one look at the database and the broker, which all partitions of a keeper share.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -9,26 +9,26 @@ use inbox_core::{Checkpoint, MessageId, Result};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::Instant;
 
-use super::evidence::{Seal, Ticket, newest_time, notes};
-use super::servers::{Failure, Site};
-use super::shards::Hearing;
+use super::evidence::{CommitTicket, Seal, notes, required_seal_time};
+use super::servers::{Failure, ShardContext};
+use super::shards::PeerCheck;
 use crate::broker::LogProgress;
 
-pub(super) struct Round<'s> {
-    site: &'s Site,
+pub(super) struct ShardPoll<'s> {
+    shard: &'s ShardContext,
     seal: &'s Seal,
     /// By the store's clock.
     pub(super) now: SystemTime,
-    pub(super) ended_at: Instant,
+    pub(super) polled_at: Instant,
     /// How often the broker has not answered in time so far.
-    pub(super) silences: u64,
+    pub(super) broker_timeouts: u64,
     pub(super) timeline: String,
     pub(super) notes: GroupNotes,
-    pub(super) name: Option<DatabaseName>,
+    pub(super) database_name: Option<DatabaseName>,
     /// The commits from before this round.
-    pub(super) commits: Ticket,
+    pub(super) commit_ticket: CommitTicket,
     pub(super) progress: BTreeMap<Arc<str>, LogProgress>,
-    pub(super) hearing: Hearing<'s>,
+    pub(super) peer_check: PeerCheck<'s>,
     /// By partition.
     stored: BTreeMap<String, Vec<Checkpoint>>,
     sealed_at: Option<SystemTime>,
@@ -37,35 +37,35 @@ pub(super) struct Round<'s> {
     table: Mutex<CheckpointTable<'s>>,
 }
 
-impl<'s> Round<'s> {
+impl<'s> ShardPoll<'s> {
     /// The `progress` must be later than the `table`. A commit that was acknowledged before it is then in that database, or
     /// the next write fails.
     pub(super) fn new(
-        site: &'s Site,
+        shard: &'s ShardContext,
         seal: &'s Seal,
         table: CheckpointTable<'s>,
         progress: Vec<LogProgress>,
-        silences: u64,
-        hearing: Hearing<'s>,
+        broker_timeouts: u64,
+        peer_check: PeerCheck<'s>,
     ) -> Result<Self> {
-        let (all, mut stored) = (table.checkpoints()?, BTreeMap::<_, Vec<_>>::new());
-        let sealed_at = newest_time(&all);
-        for checkpoint in all {
+        let (checkpoints, mut stored) = (table.checkpoints()?, BTreeMap::<_, Vec<_>>::new());
+        let sealed_at = required_seal_time(&checkpoints);
+        for checkpoint in checkpoints {
             stored.entry(checkpoint.partition.clone()).or_default().push(checkpoint);
         }
         let by_name = |progress: LogProgress| (Arc::clone(&progress.partition), progress);
         Ok(Self {
-            site,
+            shard,
             seal,
             now: table.now(),
-            ended_at: Instant::now(),
-            silences,
+            polled_at: Instant::now(),
+            broker_timeouts,
             timeline: table.timeline().into(),
             notes: table.notes()?,
-            name: table.database_name()?,
-            commits: seal.ticket(),
+            database_name: table.database_name()?,
+            commit_ticket: seal.ticket(),
             progress: progress.into_iter().map(by_name).collect(),
-            hearing,
+            peer_check,
             stored,
             sealed_at,
             kept_since: OnceCell::new(),
@@ -90,17 +90,17 @@ impl<'s> Round<'s> {
     }
 
     /// Returns a time since which no record was deleted, as far as the notes know.
-    pub(super) fn noted_kept_since(&self) -> Option<SystemTime> {
-        notes::kept_since(self.site, &self.notes, self.now)
+    pub(super) fn kept_since_from_notes(&self) -> Option<SystemTime> {
+        notes::kept_since(self.shard, &self.notes, self.now)
     }
 
     /// The same after a look at the canaries. Cancel safe, as are all other methods.
     pub(super) async fn kept_since(&self) -> Result<Option<SystemTime>> {
-        let look = async || {
-            let notes = notes::current(self.site, self.notes.clone(), self.now).await?;
-            Ok(notes::kept_since(self.site, &notes, self.now))
+        let compute = async || {
+            let notes = notes::without_deleted_canaries(self.shard, self.notes.clone(), self.now).await?;
+            Ok(notes::kept_since(self.shard, &notes, self.now))
         };
-        self.kept_since.get_or_try_init(look).await.copied()
+        self.kept_since.get_or_try_init(compute).await.copied()
     }
 
     pub(super) async fn forgotten(&self) -> Result<HashSet<MessageId>> {
@@ -112,8 +112,10 @@ impl<'s> Round<'s> {
     }
 
     /// Returns a time that the seal was given after some commits.
-    pub(super) async fn seal_after(&self, commits: Ticket) -> Result<SystemTime, Failure> {
-        self.seal.after(commits, self.site, self.now, self.sealed_at).await
+    pub(super) async fn advance_seal(&self, commit_ticket: CommitTicket) -> Result<SystemTime, Failure> {
+        self.seal
+            .advance(commit_ticket, self.shard, self.now, self.sealed_at)
+            .await
     }
 
     /// Returns `false` if the row has changed since this round, or the database has another timeline.

@@ -1,4 +1,4 @@
-//! [`Site`]: one database, with all that its keeper needs and that does not change.
+//! [`ShardContext`]: one database, with all that its keeper needs and that does not change.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::{Checkpoint, Checkpoints, Delivery, InboxStore, Message, MessageId, Result, Transactions};
 use tokio::sync::Mutex;
 
-use super::reader::Reader;
-use super::store::Records;
+use super::reader::LogReader;
+use super::store::RecordStore;
 use crate::broker::Log;
-use crate::checkpoints::ledger::{Change, Reason, Report, Unchecked};
+use crate::checkpoints::ledger::{Reason, Report, Unchecked, Warning};
 use crate::engine::counts::LiveCounts;
 use crate::engine::options::{Checkpointing, Comparison};
 use crate::engine::outage::StoreHealth;
@@ -23,12 +23,12 @@ use crate::engine::parts::{Parts, Pause};
 const AFTER_A_REWIND: &str = "After a rewind, take a new backup: if you restore an earlier one, you must rewind again, and \
                               may get no further report";
 
-pub(crate) struct Site {
-    pub(crate) store: Records,
+pub(crate) struct ShardContext {
+    pub(crate) store: RecordStore,
     /// Its position among the consumer's shards.
-    pub(crate) shard: usize,
+    pub(crate) index: usize,
     /// Without a log, the keeper only notes the source.
-    pub(crate) log: Option<Reader>,
+    pub(crate) log: Option<LogReader>,
     pub(crate) source: Option<String>,
     pub(crate) mode: Checkpointing,
     pub(crate) retention: Option<Duration>,
@@ -38,33 +38,33 @@ pub(crate) struct Site {
     pub(crate) pause: Arc<Pause>,
     pub(crate) counts: LiveCounts,
     reused_ids: Arc<ReusedIds>,
-    has_keeper: AtomicBool,
+    has_checkpointer: AtomicBool,
     /// While both versions run, each finds the other one's ids in every round.
     has_warned_of_ids: AtomicBool,
     /// Scans take turns, because a look-up is a claim, and claims of the same messages conflict.
-    turn: Mutex<()>,
+    scan_lock: Mutex<()>,
 }
 
-impl Site {
-    pub(crate) fn new(parts: &Parts, shard: usize, log: Option<Arc<dyn Log>>) -> Self {
-        let (own, options) = (&parts.shards[shard], &parts.options);
-        let (expiry, source) = (own.inbox.store().retention(), parts.broker.source());
-        let is_on = options.checkpointing != Checkpointing::Off && own.inbox.store().checkpoints().is_some();
+impl ShardContext {
+    pub(crate) fn new(parts: &Parts, index: usize, log: Option<Arc<dyn Log>>) -> Self {
+        let (shard, options) = (&parts.shards[index], &parts.options);
+        let (expiry, source) = (shard.inbox.store().retention(), parts.broker.source());
+        let is_on = options.checkpointing != Checkpointing::Off && shard.inbox.store().checkpoints().is_some();
         Self {
-            has_keeper: AtomicBool::new(is_on && (log.is_some() || source.is_some())),
-            store: Records::new(own.inbox.clone(), own.upkeep.clone()),
+            has_checkpointer: AtomicBool::new(is_on && (log.is_some() || source.is_some())),
+            store: RecordStore::new(shard.inbox.clone(), shard.upkeep.clone()),
             has_warned_of_ids: AtomicBool::new(false),
-            shard,
-            log: log.map(Reader::new),
+            index,
+            log: log.map(LogReader::new),
             source,
             mode: options.checkpointing,
             retention: options.retention.or(expiry),
-            expiry: expiry.map(|own| own.max(options.retention.unwrap_or_default())),
-            health: Arc::clone(&own.health),
-            pause: Arc::clone(&own.pause),
+            expiry: expiry.map(|expiry| expiry.max(options.retention.unwrap_or_default())),
+            health: Arc::clone(&shard.health),
+            pause: Arc::clone(&shard.pause),
             counts: parts.counts.clone(),
-            reused_ids: Arc::clone(&own.reused_ids),
-            turn: Mutex::new(()),
+            reused_ids: Arc::clone(&shard.reused_ids),
+            scan_lock: Mutex::new(()),
         }
     }
 
@@ -72,13 +72,13 @@ impl Site {
         self.store.table().await
     }
 
-    pub(crate) fn has_keeper(&self) -> bool {
-        self.has_keeper.load(Ordering::Relaxed)
+    pub(crate) fn has_checkpointer(&self) -> bool {
+        self.has_checkpointer.load(Ordering::Relaxed)
     }
 
     /// Notes that its keeper has ended, so that no other one waits for it.
-    pub(crate) fn give_up(&self) {
-        self.has_keeper.store(false, Ordering::Relaxed);
+    pub(crate) fn mark_checkpointer_stopped(&self) {
+        self.has_checkpointer.store(false, Ordering::Relaxed);
     }
 
     /// Returns what a record must match to show that a message is finished.
@@ -90,19 +90,22 @@ impl Site {
     }
 
     /// Returns the deliveries that have a record. No worker may have these.
-    pub(crate) async fn recorded(&self, mut deliveries: Vec<Delivery>) -> Result<HashSet<Delivery>> {
+    pub(crate) async fn find_recorded(&self, mut deliveries: Vec<Delivery>) -> Result<HashSet<Delivery>> {
         let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
         let possible = self.store.may_have_records(self.store.group(), &ids).await?;
         let possible: HashSet<_> = possible.into_iter().collect();
         deliveries.retain(|delivery| possible.contains(&delivery.id()));
-        let _turn = self.turn.lock().await;
-        let missing = self.store.missing(&deliveries).await?;
-        Ok(deliveries.into_iter().filter(|one| !missing.contains(one)).collect())
+        let _guard = self.scan_lock.lock().await;
+        let missing = self.store.find_missing(&deliveries).await?;
+        Ok(deliveries
+            .into_iter()
+            .filter(|delivery| !missing.contains(delivery))
+            .collect())
     }
 
     pub(crate) fn report(&self, report: Report, checkpoint: &Checkpoint) {
         match report {
-            Report::Change(change) => self.warn_of(change, checkpoint),
+            Report::Warning(warning) => self.log_warning(warning, checkpoint),
             Report::Unchecked(unchecked) => self.report_unchecked(&checkpoint.partition, unchecked),
         }
     }
@@ -130,54 +133,54 @@ impl Site {
         );
     }
 
-    fn warn_of(&self, change: Change, checkpoint: &Checkpoint) {
+    fn log_warning(&self, warning: Warning, checkpoint: &Checkpoint) {
         let (group, partition) = (self.store.group(), &checkpoint.partition);
-        match change {
-            Change::OtherLog => tracing::warn!(
+        match warning {
+            Warning::LogReplaced => tracing::warn!(
                 %group, partition,
                 "the log was created again or truncated, or the ids are read differently; its checkpoint begins again \
                  after the last message that it recognizes, and the former one stays in case its log returns. If later \
                  messages are delivered again after a purge of their records, their effects can be repeated"
             ),
-            Change::OtherIds if self.has_warned_of_ids.swap(true, Ordering::Relaxed) => {}
-            Change::OtherIds => tracing::warn!(
+            Warning::IdsChanged if self.has_warned_of_ids.swap(true, Ordering::Relaxed) => {}
+            Warning::IdsChanged => tracing::warn!(
                 %group, partition,
                 "the source of ids has probably changed, because a message has the position and the time that the \
                  checkpoint knows, but another id; or else the log was replaced. Earlier messages are not read again, and \
                  a rewind would repeat the effects of those that were processed under other ids. Take a new backup when \
                  all consumers have the same source"
             ),
-            Change::FormerLog => {
+            Warning::FormerLogReturned => {
                 tracing::warn!(%group, partition, "a former log has returned; continuing its checkpoint");
             }
-            Change::NoAnchor => tracing::warn!(
+            Warning::AnchorsDeleted => tracing::warn!(
                 %group, partition,
                 "the broker has deleted the messages by which the checkpoint recognizes the log, as in a compaction, or \
                  has lost them; after the last one that remains, it covers only the messages that still have a record"
             ),
-            Change::OtherFilter => tracing::warn!(
+            Warning::FilterChanged => tracing::warn!(
                 %group, partition,
                 "the subscription's filter has changed; messages that the earlier filter has left out are processed only \
                  after a rewind. {AFTER_A_REWIND}"
             ),
-            Change::OtherShards => tracing::warn!(
-                %group, partition, shard = self.shard, position = checkpoint.next,
+            Warning::ShardsChanged => tracing::warn!(
+                %group, partition, shard = self.index, position = checkpoint.next,
                 "messages may have moved before all shards had caught up; if one was restored, its lost messages are \
                  processed only after a rewind to this position. {AFTER_A_REWIND}"
             ),
-            Change::MovedForward { position, positions } => tracing::warn!(
+            Warning::MovedForward { position, positions } => tracing::warn!(
                 %group, partition, position, positions,
                 "an operator, another program or the broker's retention has moved the subscription forward; its checkpoint \
                  leaves out those of these positions that have no record. If the database was restored, their effects may be \
                  missing; then rewind the subscription to this position. {AFTER_A_REWIND}"
             ),
-            Change::Unprocessed { position } => tracing::warn!(
+            Warning::Unprocessed { position } => tracing::warn!(
                 %group, partition, position,
                 "the subscription has passed messages that have no record. Either their records were purged, or the log \
                  was truncated and its positions reused. Only if their effects are missing, rewind the subscription to \
                  this position. {AFTER_A_REWIND}"
             ),
-            Change::OtherDatabase { position } => tracing::warn!(
+            Warning::OtherDatabase { position } => tracing::warn!(
                 %group, partition, position,
                 "a consumer of another database has acknowledged messages of this subscription; the checkpoint leaves them \
                  out, so a replay processes them here. If this database was restored, its own lost messages may be among them; then \

@@ -1,4 +1,4 @@
-//! [`Past`]: what a checkpoint says about one message.
+//! [`ReplayStatus`]: what a checkpoint says about one message.
 
 use inbox_core::Checkpoint;
 use inbox_core::operators::{Anchor, FormerFilter};
@@ -7,7 +7,7 @@ use crate::broker::{Fetched, Log};
 
 /// What a checkpoint says about a message, provided that the log still has its anchor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Past {
+pub(crate) enum ReplayStatus {
     /// If it was processed, it has a record.
     New,
     /// It may have been left out, or it was processed, and its record may be gone.
@@ -15,12 +15,12 @@ pub(crate) enum Past {
     Finished,
 }
 
-impl Past {
+impl ReplayStatus {
     pub(crate) fn of(checkpoint: &Checkpoint, log: &dyn Log, position: u64, subject: &str) -> Self {
         if checkpoint.covers(position) {
             return Self::Finished;
         }
-        let verdict = |former: &FormerFilter| {
+        let status_under = |former: &FormerFilter| {
             former.finished.around(position)?;
             match log.selects(&former.filter, subject) {
                 Some(true) if position < former.recognized_until => Some(Self::Finished),
@@ -28,19 +28,24 @@ impl Past {
                 Some(false) => former.is_complete.then_some(Self::New),
             }
         };
-        let otherwise = if checkpoint.passed.contains(&position) {
+        let default = if checkpoint.passed.contains(&position) {
             Self::InDoubt
         } else {
             Self::New
         };
-        checkpoint.former.iter().filter_map(verdict).max().unwrap_or(otherwise)
+        checkpoint
+            .former
+            .iter()
+            .filter_map(status_under)
+            .max()
+            .unwrap_or(default)
     }
 }
 
 /// Returns whether a message from an excerpt needs no look at its record.
 pub(crate) fn is_finished(checkpoint: &Checkpoint, log: &dyn Log, fetched: &Fetched<u64>) -> bool {
     checkpoint.finished.around(fetched.receipt).is_some()
-        || Past::of(checkpoint, log, fetched.receipt, &fetched.message.subject) == Past::Finished
+        || ReplayStatus::of(checkpoint, log, fetched.receipt, &fetched.message.subject) == ReplayStatus::Finished
 }
 
 /// Returns the anchors of a checkpoint, oldest first.
@@ -60,8 +65,8 @@ pub(crate) fn has_finished_anchor(checkpoint: &Checkpoint, log: &dyn Log, anchor
     checkpoint.covers(anchor.position) && anchors_of(checkpoint).any(|own| own == anchor) && is_selected()
 }
 
-/// Returns the position from which all messages are [new](Past::New) or finished.
-pub(crate) fn doubtful_until(checkpoint: &Checkpoint) -> u64 {
+/// Returns the position from which all messages are [new](ReplayStatus::New) or finished.
+pub(crate) fn in_doubt_until(checkpoint: &Checkpoint) -> u64 {
     let former = checkpoint.former.iter().map(|former| end_of(&former.finished));
     former.fold(checkpoint.passed.end, u64::max)
 }

@@ -1,17 +1,17 @@
-//! [`Placed`]: a message from an excerpt, with its shard.
+//! [`RoutedMessage`]: a message from an excerpt, with its shard.
 
 use inbox_core::Delivery;
 
 use crate::broker::Fetched;
 
-pub(crate) struct Placed {
+pub(crate) struct RoutedMessage {
     pub(crate) fetched: Fetched<u64>,
     /// One that belongs to none is a dead letter in the first.
     pub(crate) shard: usize,
     pub(super) delivery: Delivery,
 }
 
-impl Placed {
+impl RoutedMessage {
     pub(crate) const fn position(&self) -> u64 {
         self.fetched.receipt
     }
@@ -26,7 +26,7 @@ impl Placed {
 }
 
 /// The messages of an excerpt, in their order.
-pub(crate) struct Sorted {
-    pub(crate) recorded: Vec<Placed>,
-    pub(crate) missing: Vec<Placed>,
+pub(crate) struct RecordLookup {
+    pub(crate) recorded: Vec<RoutedMessage>,
+    pub(crate) missing: Vec<RoutedMessage>,
 }

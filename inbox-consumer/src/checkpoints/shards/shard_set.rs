@@ -1,4 +1,4 @@
-//! [`Several`]: the databases of a consumer, and how it divides messages among them.
+//! [`ShardSet`]: the databases of a consumer, and how it divides messages among them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,19 +7,19 @@ use inbox_core::for_consumers::DatabaseName;
 use inbox_core::operators::Sharding;
 use inbox_core::{Delivery, Error, ErrorKind, Message, Result};
 
-use super::placed::{Placed, Sorted};
-use crate::checkpoints::servers::{Failure, Site};
+use super::routed_message::{RecordLookup, RoutedMessage};
+use crate::checkpoints::servers::{Failure, ShardContext};
 use crate::engine::options::{Options, Selector};
 use crate::engine::source::sharding::shard_of;
 
-pub(super) struct Several {
-    all: Vec<Arc<Site>>,
+pub(super) struct ShardSet {
+    all: Vec<Arc<ShardContext>>,
     select: Option<Selector<usize>>,
     version: Option<u32>,
 }
 
-impl Several {
-    pub(super) fn new(all: Vec<Arc<Site>>, options: &Options) -> Self {
+impl ShardSet {
+    pub(super) fn new(all: Vec<Arc<ShardContext>>, options: &Options) -> Self {
         Self {
             all,
             select: options.shard.clone(),
@@ -33,7 +33,7 @@ impl Several {
     }
 
     /// Returns whether the application promises that no message has moved since a sharding.
-    pub(super) fn have_version_of(&self, sharding: Sharding) -> bool {
+    pub(super) fn has_same_version(&self, sharding: Sharding) -> bool {
         self.version == Some(sharding.version)
     }
 
@@ -41,13 +41,13 @@ impl Several {
         self.all.len()
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = &Site> {
-        self.all.iter().map(|site| &**site)
+    pub(super) fn all(&self) -> impl Iterator<Item = &ShardContext> {
+        self.all.iter().map(|shard| &**shard)
     }
 
-    pub(super) fn except(&self, own: &Site) -> impl Iterator<Item = &Site> + use<'_> {
-        let own = own.shard;
-        self.all().filter(move |site| site.shard != own)
+    pub(super) fn except(&self, own: &ShardContext) -> impl Iterator<Item = &ShardContext> + use<'_> {
+        let own = own.index;
+        self.all().filter(move |shard| shard.index != own)
     }
 
     pub(super) fn shard_of(&self, message: &Message) -> usize {
@@ -55,61 +55,67 @@ impl Several {
     }
 
     /// Asks only the shards that the messages belong to. No worker may have these.
-    pub(super) async fn sort_by_records(&self, messages: Vec<Placed>) -> Result<Sorted> {
+    pub(super) async fn look_up_records(&self, messages: Vec<RoutedMessage>) -> Result<RecordLookup> {
         let mut by_shard: BTreeMap<usize, Vec<Delivery>> = BTreeMap::new();
-        for one in &messages {
-            by_shard.entry(one.shard).or_default().extend(one.deliveries());
+        for message in &messages {
+            by_shard.entry(message.shard).or_default().extend(message.deliveries());
         }
         let mut found = BTreeMap::new();
         for (shard, deliveries) in by_shard {
-            found.insert(shard, self.all[shard].recorded(deliveries).await?);
+            found.insert(shard, self.all[shard].find_recorded(deliveries).await?);
         }
-        let is_recorded = |one: &Placed| one.deliveries().any(|delivery| found[&one.shard].contains(&delivery));
+        let is_recorded = |message: &RoutedMessage| {
+            message
+                .deliveries()
+                .any(|delivery| found[&message.shard].contains(&delivery))
+        };
         let (recorded, missing) = messages.into_iter().partition(is_recorded);
-        Ok(Sorted { recorded, missing })
+        Ok(RecordLookup { recorded, missing })
     }
 
     /// Returns the name of the first shard that has one. If none has, the first shard gets it.
-    pub(super) async fn name(&self, new: DatabaseName) -> Result<Option<DatabaseName>, Failure> {
+    pub(super) async fn resolve_database_name(&self, new: DatabaseName) -> Result<Option<DatabaseName>, Failure> {
         let mut first = None;
-        for site in self.all().filter(|site| site.has_keeper()) {
-            let Some(table) = ask(site, async { unless_without_checkpoints(site.table().await) }).await? else {
+        for shard in self.all().filter(|shard| shard.has_checkpointer()) {
+            let Some(table) = shard_request(shard, async { none_if_unsupported(shard.table().await) }).await? else {
                 continue;
             };
             if let Some(name) = table.database_name()? {
                 return Ok(Some(name));
             }
-            first.get_or_insert((site, table));
+            first.get_or_insert((shard, table));
         }
-        let Some((site, mut table)) = first else {
+        let Some((shard, mut table)) = first else {
             return Ok(None);
         };
-        Ok(ask(site, table.write_database_name(&new)).await?.then_some(new))
+        Ok(shard_request(shard, table.write_database_name(&new))
+            .await?
+            .then_some(new))
     }
 }
 
 /// Runs a request to a shard, and makes each failure of its store worth waiting for. Only its own keeper decides to give up.
-pub(super) async fn ask<T, E: Into<Failure>>(
-    site: &Site,
+pub(super) async fn shard_request<T, E: Into<Failure>>(
+    shard: &ShardContext,
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failure> {
     // Its time limit would slow down the rounds of the others.
-    if site.health.is_awaited() {
-        return Err(Failure::Shard(has_failed(site.shard)));
+    if shard.health.is_awaited() {
+        return Err(Failure::Shard(shard_unavailable(shard.index)));
     }
     request.await.map_err(|failure| match failure.into() {
-        Failure::Store(error) => Failure::Shard(has_failed(site.shard).with_source(error)),
+        Failure::Store(error) => Failure::Shard(shard_unavailable(shard.index).with_source(error)),
         failure => failure,
     })
 }
 
-pub(super) fn has_failed(shard: usize) -> Error {
+pub(super) fn shard_unavailable(shard: usize) -> Error {
     let text = format!("the checkpoints need all shards now, but number {shard} has failed");
     Error::new(ErrorKind::Unavailable, text)
 }
 
 /// Returns `None` for a shard whose own keeper gives up, and so skips nothing.
-pub(super) fn unless_without_checkpoints<T>(result: Result<T>) -> Result<Option<T>> {
+pub(super) fn none_if_unsupported<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error)
             if matches!(

@@ -1,0 +1,243 @@
+//! [`Checkpointer`]: the task that keeps the checkpoints of one shard, and answers its gate. It does all I/O for the ledger.
+//!
+//! Each partition has a [`partition_task`] that runs beside the others, so that one which is slow holds up no other.
+
+mod partition;
+mod partition_task;
+mod poller;
+mod read_limiter;
+mod start;
+mod task_context;
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use inbox_core::Error;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use self::partition_task::Mailbox;
+use self::poller::{SealCheck, ShardPoller};
+pub(super) use self::task_context::GateHandle;
+use self::task_context::{FailureGuard, TaskContext};
+use super::evidence::{Seal, notes};
+use super::gate::{CheckpointerEvent, ReplayCheckBatch, ReplayDecisions};
+use super::ledger::Ledger;
+use super::servers::{Failure, ShardContext};
+use super::shards::Shards;
+use crate::engine::acks::sightings::Sightings;
+
+/// The time between two rounds. With hundreds of partitions, it grows, because each may need a write.
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_PER_PARTITION: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often a standby looks whether it has become active.
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) struct Checkpointer {
+    pub(super) shard: Arc<ShardContext>,
+    pub(super) shards: Arc<Shards>,
+    pub(super) gate: GateHandle,
+    pub(super) checks: mpsc::UnboundedReceiver<ReplayCheckBatch>,
+    pub(super) sightings: Arc<Sightings>,
+    /// The last writes are given up if none has ended for this long.
+    pub(super) close_timeout: Duration,
+}
+
+/// The stewards of the partitions that a keeper has heard of.
+struct PartitionTasks<'c, 's> {
+    ctx: &'c TaskContext<'s>,
+    shutdown: &'c CancellationToken,
+    mailboxes: BTreeMap<Arc<str>, Arc<Mailbox>>,
+    /// Each ends with the failure that ends the keeper, or else after its last write.
+    tasks: FuturesUnordered<BoxFuture<'c, Result<(), Failure>>>,
+}
+
+impl Checkpointer {
+    /// Runs rounds until `shutdown`, and then a last one.
+    pub(super) async fn run(mut self, shutdown: CancellationToken) {
+        let (shard, seal) = (&*self.shard, Seal::default());
+        let poller = ShardPoller::new(shard, &self.shards, &seal, self.sightings);
+        let ctx = TaskContext::new(shard, &self.shards, &seal, &self.gate, poller);
+        let mut partition_tasks = PartitionTasks {
+            ctx: &ctx,
+            shutdown: &shutdown,
+            mailboxes: BTreeMap::new(),
+            tasks: FuturesUnordered::new(),
+        };
+        let Err(failure) = partition_tasks.run(&mut self.checks).await else {
+            return partition_tasks.close(self.close_timeout).await;
+        };
+        partition_tasks.tasks.clear();
+        match failure {
+            Failure::Loss(error) => return ctx.send_event(CheckpointerEvent::Fatal(error)),
+            Failure::NoLog(error) => {
+                partition_tasks.abandon_checkpoints().await;
+                partition_tasks.disable_checkpoints(&error);
+            }
+            Failure::Store(error) | Failure::Shard(error) | Failure::Log(error) => {
+                partition_tasks.disable_checkpoints(&error);
+            }
+        }
+        // Nobody takes the sightings any more.
+        drop(partition_tasks);
+        drop(ctx);
+        while let Some(Some((partition, _))) = shutdown.run_until_cancelled(self.checks.recv()).await {
+            let _ = (self.gate.events).send((
+                shard.index,
+                CheckpointerEvent::Decisions(partition, ReplayDecisions::default()),
+            ));
+        }
+    }
+}
+
+impl PartitionTasks<'_, '_> {
+    /// Returns when the consumer closes, or if there can be no checkpoints.
+    async fn run(&mut self, checks: &mut mpsc::UnboundedReceiver<ReplayCheckBatch>) -> Result<(), Failure> {
+        let ctx = self.ctx;
+        let mut next_tick = pin!(tick(ctx, Duration::ZERO, FailureGuard::default()));
+        loop {
+            tokio::select! {
+                biased;
+                () = self.shutdown.cancelled() => return Ok(()),
+                Some((partition, batch)) = checks.recv() => self.mailbox(&partition).submit(batch, ctx.poller.next_seq()),
+                Some(Err(failure)) = self.tasks.next() => return Err(failure),
+                result = &mut next_tick => {
+                    let Tick { partitions, delay, failure_guard } = result?;
+                    for partition in &partitions {
+                        self.mailbox(partition);
+                    }
+                    self.mailboxes.values().for_each(|mailbox| mailbox.notify_poll());
+                    next_tick.set(tick(ctx, delay, failure_guard));
+                }
+            }
+        }
+    }
+
+    fn mailbox(&mut self, partition: &Arc<str>) -> &Mailbox {
+        self.mailboxes.entry(Arc::clone(partition)).or_insert_with(|| {
+            let mailbox = Arc::<Mailbox>::default();
+            let task = partition_task::run(self.ctx, Arc::clone(partition), Arc::clone(&mailbox), self.shutdown);
+            self.tasks.push(Box::pin(task));
+            mailbox
+        })
+    }
+
+    async fn close(mut self, close_timeout: Duration) {
+        let shard = self.ctx.shard;
+        if !self.ctx.poller.has_succeeded() || !shard.health.is_available() {
+            return;
+        }
+        let mut results = Vec::new();
+        while let Ok(Some(result)) = timeout(close_timeout, self.tasks.next()).await {
+            results.push(result);
+        }
+        if self.tasks.is_empty() {
+            let unregister = async { Ok(notes::unregister_source(shard, &mut shard.table().await?).await?) };
+            results.extend(timeout(close_timeout, unregister).await);
+        }
+        if let Some(failure) = results.into_iter().find_map(Result::err) {
+            tracing::debug!(
+                ?failure,
+                "cannot close the checkpoints; the next consumer checks the last messages"
+            );
+        }
+    }
+
+    /// Lets all deliveries pass from now on.
+    fn disable_checkpoints(&self, error: &Error) {
+        let (ctx, shard) = (self.ctx, self.ctx.shard);
+        if let Some(log) = &shard.log {
+            log.inner.work_for(None);
+            tracing::warn!(
+                group = %shard.store.group(),
+                error = format!("{error:#}"),
+                "working without checkpoints until the next start: lost commits go unnoticed, and a replay repeats the \
+                 messages whose records are purged"
+            );
+        }
+        ctx.gate.partitions.lock().turn_off();
+        shard.mark_checkpointer_stopped();
+        ctx.signal_ready();
+        for (partition, _) in self
+            .mailboxes
+            .iter()
+            .filter(|(_, mailbox)| mailbox.has_pending_checks())
+        {
+            ctx.send_event(CheckpointerEvent::Decisions(
+                Arc::clone(partition),
+                ReplayDecisions::default(),
+            ));
+        }
+    }
+
+    /// Keeps purges from waiting for checkpoints that this consumer cannot continue.
+    async fn abandon_checkpoints(&mut self) {
+        let shard = self.ctx.shard;
+        let (Ok(mut table), Some(log)) = (shard.table().await, &shard.log) else {
+            return;
+        };
+        for checkpoint in table.checkpoints().unwrap_or_default() {
+            if checkpoint.subscription == log.subscription && self.mailboxes.contains_key(&*checkpoint.partition) {
+                let mut ledger = Ledger::new(checkpoint);
+                ledger.abandon();
+                let _ = table.write(ledger.row()).await;
+            }
+        }
+    }
+}
+
+/// The result of a regular round.
+struct Tick {
+    partitions: Vec<Arc<str>>,
+    /// The time until the next.
+    delay: Duration,
+    failure_guard: FailureGuard,
+}
+
+async fn tick(ctx: &TaskContext<'_>, delay: Duration, mut failure_guard: FailureGuard) -> Result<Tick, Failure> {
+    sleep(delay).await;
+    let mut partitions = Vec::new();
+    if !ctx.is_active() {
+        ctx.poller.mark_idle().await;
+        let delay = STANDBY_POLL_INTERVAL;
+        return Ok(Tick {
+            partitions,
+            delay,
+            failure_guard,
+        });
+    }
+    match ctx.poller.get_or_poll(ctx.poller.next_seq(), SealCheck::Skip).await {
+        Ok(poll) => {
+            partitions = poll.partitions().cloned().collect();
+            failure_guard = FailureGuard::default();
+        }
+        Err(failure) => ctx.report_failure(failure, false, &mut failure_guard)?,
+    }
+    if partitions.is_empty() {
+        ctx.signal_ready();
+    }
+    let delay = match ctx.shard.log {
+        Some(_) => POLL_INTERVAL_PER_PARTITION.saturating_mul(partitions.len().try_into().unwrap_or(u32::MAX)),
+        None => {
+            return Ok(Tick {
+                partitions,
+                delay: notes::update_interval(None),
+                failure_guard,
+            });
+        }
+    };
+    let delay = delay.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+    Ok(Tick {
+        partitions,
+        delay,
+        failure_guard,
+    })
+}

@@ -1,0 +1,362 @@
+//! The *steward* of a partition: decides when its checkpoint is updated, answers its questions, and surveys in between.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Checkpoint, Error, ErrorKind, Result};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::partition::{PartitionUpdater, UpdateOutcome, Urgency};
+use super::poller::{PollSeq, SealCheck};
+use super::read_limiter::ReadKind;
+use super::start::{ArchivedCheckpoints, needs_first_anchor};
+use super::task_context::{FailureGuard, TaskContext};
+use crate::checkpoints::gate::{
+    CheckpointerEvent, HeldDeliveries, ReplayCheck, ReplayDecisions, ReplayTracker, anchors_ahead,
+};
+use crate::checkpoints::ledger::{Ledger, PartitionKind, ReplayStatus, is_purge_protected};
+use crate::checkpoints::poll::ShardPoll;
+use crate::checkpoints::servers::{Failure, LogReader};
+
+/// How long surveys may run after a round.
+const SURVEY_TIME_SLICE: Duration = Duration::from_millis(500);
+
+/// A survey usually gives way to deliveries and gaps. If it has had no turn for this long, it gets one, or purges would give up.
+const MAX_SURVEY_WAIT: Duration = Duration::from_secs(5);
+
+/// The pause after a survey has failed, because a failure can take long.
+const SURVEY_BACKOFF: Duration = Duration::from_secs(30);
+
+/// A failed write is repeated at once this often, because it may have been the one that makes purges wait.
+const MAX_IMMEDIATE_ATTEMPTS: u32 = 4;
+
+/// Other consumers are not faster this many times in a row. So the database refuses the writes, which is an outage.
+const MAX_WRITE_CONFLICTS: u32 = 60;
+
+/// What the keeper tells a steward.
+#[derive(Default)]
+pub(super) struct Mailbox {
+    /// The gate waits for the answers to these. Only a round after their arrival can give them.
+    pending: Mutex<Option<(Arc<[ReplayCheck]>, PollSeq)>>,
+    checks_arrived: Notify,
+    poll_finished: Notify,
+}
+
+impl Mailbox {
+    pub(super) fn submit(&self, checks: Vec<ReplayCheck>, min_seq: PollSeq) {
+        *self.pending.lock() = Some((checks.into(), min_seq));
+        self.checks_arrived.notify_one();
+    }
+
+    /// Says that there is a new round.
+    pub(super) fn notify_poll(&self) {
+        self.poll_finished.notify_one();
+    }
+
+    pub(super) fn has_pending_checks(&self) -> bool {
+        self.pending.lock().is_some()
+    }
+}
+
+/// When the next update begins.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextUpdate {
+    Immediately,
+    OnNextPoll,
+}
+
+struct PartitionTask<'c, 's> {
+    ctx: &'c TaskContext<'s>,
+    log: &'s LogReader,
+    name: Arc<str>,
+    mailbox: Arc<Mailbox>,
+    updater: PartitionUpdater<'c, 's>,
+    replay: ReplayTracker,
+    /// Earlier rounds may lack its last write.
+    min_poll_seq: PollSeq,
+    /// The number of updates in a row whose write has failed its comparison.
+    write_conflicts: u32,
+    /// Whether another log has had the partition's name, and may return.
+    has_archives: bool,
+    survey_due: Instant,
+    /// When the survey has last had a whole turn, or no work.
+    surveyed_at: Instant,
+    failure_guard: FailureGuard,
+}
+
+/// Keeps a partition's checkpoint until `shutdown`, and then writes it a last time.
+pub(super) fn run<'c>(
+    ctx: &'c TaskContext<'_>,
+    name: Arc<str>,
+    mailbox: Arc<Mailbox>,
+    shutdown: &'c CancellationToken,
+) -> impl Future<Output = Result<(), Failure>> + Send + 'c {
+    let task = ctx.shard.log.as_ref().map(|log| PartitionTask {
+        ctx,
+        log,
+        updater: PartitionUpdater::new(ctx, log, Arc::clone(&name)),
+        name,
+        mailbox,
+        replay: ReplayTracker::default(),
+        min_poll_seq: PollSeq::ANY,
+        write_conflicts: 0,
+        has_archives: false,
+        survey_due: Instant::now(),
+        surveyed_at: Instant::now(),
+        failure_guard: FailureGuard::default(),
+    });
+    async move {
+        let Some(mut task) = task else { return Ok(()) };
+        tokio::select! {
+            biased;
+            () = shutdown.cancelled() => {}
+            Err(failure) = task.run() => return Err(failure),
+        }
+        task.close().await
+    }
+}
+
+impl<'s> PartitionTask<'_, 's> {
+    /// Returns only with a failure that ends the keeper.
+    async fn run(&mut self) -> Result<(), Failure> {
+        let (mailbox, mut next) = (Arc::clone(&self.mailbox), NextUpdate::OnNextPoll);
+        loop {
+            let started_at = Instant::now();
+            next = match self.step(next).await {
+                Ok(next) => next,
+                Err(failure) => self.handle_failure(failure).await?,
+            };
+            self.run_survey_if_starved(started_at.elapsed()).await?;
+            if next == NextUpdate::Immediately {
+                tokio::task::yield_now().await;
+                continue;
+            }
+            if self.ctx.is_active() {
+                self.ctx.signal_ready();
+            }
+            let idle = async {
+                if !mailbox.has_pending_checks() {
+                    self.run_survey().await?;
+                    self.surveyed_at = Instant::now();
+                }
+                mailbox.poll_finished.notified().await;
+                Ok::<_, Failure>(())
+            };
+            tokio::select! {
+                biased;
+                () = mailbox.checks_arrived.notified() => {}
+                result = idle => result?,
+            }
+        }
+    }
+
+    /// Brings the checkpoint up to date, or one step closer to that. Answers the gate if no gap remains.
+    async fn step(&mut self, previous: NextUpdate) -> Result<NextUpdate, Failure> {
+        let (poller, mailbox) = (&self.ctx.poller, Arc::clone(&self.mailbox));
+        let pending = mailbox.pending.lock().clone();
+        let poll = match &pending {
+            Some((_, min_seq)) => {
+                poller
+                    .get_or_poll(self.min_poll_seq.max(*min_seq), SealCheck::Verify)
+                    .await
+            }
+            None if !self.ctx.is_active() => {
+                self.updater.end_window();
+                return Ok(NextUpdate::OnNextPoll);
+            }
+            None if previous == NextUpdate::Immediately => poller.get_or_poll(self.min_poll_seq, SealCheck::Skip).await,
+            None => match poller.cached(self.min_poll_seq, SealCheck::Skip) {
+                Some(poll) => poll,
+                None => return Ok(NextUpdate::OnNextPoll),
+            },
+        };
+        self.min_poll_seq = poller.next_seq();
+        let (poll, checks) = (poll?, pending.as_ref().map(|(checks, _)| &**checks));
+        let urgency = checks.map_or(Urgency::IdleUntil(&mailbox.checks_arrived), Urgency::DeliveriesWaiting);
+        let outcome = self.updater.update(&poll, urgency).await;
+        self.min_poll_seq = poller.next_seq();
+
+        let outcome = outcome?;
+        let is_conflict = matches!(outcome, UpdateOutcome::WriteConflict(_));
+        self.write_conflicts = if is_conflict {
+            self.write_conflicts.saturating_add(1)
+        } else {
+            0
+        };
+        match outcome {
+            UpdateOutcome::MoreWork => return Ok(NextUpdate::Immediately),
+            UpdateOutcome::WriteConflict(_) if self.write_conflicts < MAX_IMMEDIATE_ATTEMPTS => {
+                return Ok(NextUpdate::Immediately);
+            }
+            UpdateOutcome::Ready(checkpoint) | UpdateOutcome::WriteConflict(Some(checkpoint)) => {
+                self.release_deliveries(&poll, *checkpoint, checks).await?;
+            }
+            // The partition has moved to another consumer, and the workers drop its deliveries.
+            UpdateOutcome::Revoked if checks.is_some() => self.send_decisions(ReplayDecisions::default()),
+            UpdateOutcome::Revoked | UpdateOutcome::Yielded | UpdateOutcome::WriteConflict(None) => {}
+        }
+        if self.write_conflicts >= MAX_WRITE_CONFLICTS {
+            let text = "no checkpoint can be written, because the database changes each time; connect to one primary, or set \
+                        `Checkpointing::Off`";
+            return Err(Error::new(ErrorKind::Conflict, text).into());
+        }
+        self.failure_guard = FailureGuard::default();
+        Ok(NextUpdate::OnNextPoll)
+    }
+
+    /// Lets new deliveries pass, and answers the questions, unless they have to wait for a later checkpoint.
+    async fn release_deliveries(
+        &mut self,
+        poll: &ShardPoll<'s>,
+        checkpoint: Checkpoint,
+        checks: Option<&[ReplayCheck]>,
+    ) -> Result<(), Failure> {
+        let (ctx, checkpoint) = (self.ctx, self.replay.without_reported_doubt(checkpoint));
+        let Some(checks) = checks else {
+            self.open_gate(poll, checkpoint);
+            return Ok(());
+        };
+        if !checks
+            .iter()
+            .all(|check| is_purge_protected(&checkpoint, check.position()))
+        {
+            return Ok(());
+        }
+        let held = HeldDeliveries {
+            shard: ctx.shard,
+            log: self.log,
+            shards: ctx.shards,
+            poll,
+            partition: &self.name,
+            checkpoint: &checkpoint,
+            checks,
+            has_warned_of_skips: &ctx.has_warned_of_skips,
+        };
+        if let Some(decisions) = self.replay.decide(held).await? {
+            self.open_gate(poll, checkpoint);
+            self.send_decisions(decisions);
+        }
+        Ok(())
+    }
+
+    fn open_gate(&mut self, poll: &ShardPoll<'s>, checkpoint: Checkpoint) {
+        self.has_archives = !ArchivedCheckpoints::of(&self.log.subscription, poll.stored(&self.name)).is_empty();
+        let kind = poll.progress.get(&self.name).map(PartitionKind::of);
+        let needs_anchor = kind.is_some_and(|kind| needs_first_anchor(kind, &checkpoint));
+        let mut gates = self.ctx.gate.partitions.lock();
+        // The first delivery after an empty log may be from one that has returned.
+        if needs_anchor || (checkpoint.anchor.is_none() && self.has_archives) {
+            gates.require_checks(&self.name);
+        } else {
+            let except = anchors_ahead(poll.stored(&self.name), &checkpoint);
+            gates.open(&self.name, checkpoint, except);
+        }
+    }
+
+    fn send_decisions(&self, decisions: ReplayDecisions) {
+        *self.mailbox.pending.lock() = None;
+        self.ctx
+            .send_event(CheckpointerEvent::Decisions(Arc::clone(&self.name), decisions));
+    }
+
+    async fn handle_failure(&mut self, failure: Failure) -> Result<NextUpdate, Failure> {
+        // The server may come back with one of them.
+        if self.has_archives && matches!(failure, Failure::Log(_)) {
+            self.ctx.gate.partitions.lock().close(&self.name);
+        }
+        let pending = self.mailbox.pending.lock().clone();
+        if let (Failure::Log(_), Some((checks, _))) = (&failure, pending) {
+            if self.try_admit_without_log(&checks).await.unwrap_or(false) {
+                self.send_decisions(ReplayDecisions::default());
+            }
+            self.min_poll_seq = self.ctx.poller.next_seq();
+        }
+        self.ctx
+            .report_failure(failure, self.mailbox.has_pending_checks(), &mut self.failure_guard)?;
+        Ok(NextUpdate::OnNextPoll)
+    }
+
+    /// Returns whether no checkpoint has passed the position of a waiting delivery, whichever log it is from. Then notes them
+    /// as unsurveyed, because their checkpoint may be closed.
+    async fn try_admit_without_log(&self, checks: &[ReplayCheck]) -> Result<bool> {
+        let mut table = self.ctx.shard.table().await?;
+        let mut stored = table.checkpoints()?;
+        stored.retain(|checkpoint| checkpoint.partition == *self.name);
+        let is_new = |checkpoint: &Checkpoint| {
+            // Behind a released one, any message may have lost its record.
+            !checkpoint.is_released
+                && checks
+                    .iter()
+                    .all(|check| check.replay_status(checkpoint, &*self.log.inner) == ReplayStatus::New)
+        };
+        if !self.updater.has_checked_other_shards(&stored) || !stored.iter().all(is_new) {
+            return Ok(false);
+        }
+        let Some(own) = stored.into_iter().find(|row| row.subscription == self.log.subscription) else {
+            return Ok(true);
+        };
+        let mut ledger = Ledger::new(own);
+        ledger.on_admitted_without_log(checks.iter().map(ReplayCheck::position), table.now());
+        table.write(ledger.row()).await
+    }
+
+    /// Gives a starving survey about as much time as the last update `update_duration`, because its requests are as slow.
+    async fn run_survey_if_starved(&mut self, update_duration: Duration) -> Result<(), Failure> {
+        let has_work = self.updater.survey().is_some_and(|survey| survey.has_work());
+        if has_work && self.surveyed_at.elapsed() < MAX_SURVEY_WAIT {
+            return Ok(());
+        }
+        if has_work {
+            timeout(SURVEY_TIME_SLICE + update_duration, self.run_survey())
+                .await
+                .unwrap_or(Ok(()))?;
+        }
+        self.surveyed_at = Instant::now();
+        Ok(())
+    }
+
+    /// Runs the survey for a while, in turns with those of the other partitions. Cancel safe.
+    async fn run_survey(&mut self) -> Result<(), Failure> {
+        let (ctx, deadline) = (self.ctx, Instant::now() + SURVEY_TIME_SLICE);
+        let poll = ctx.poller.cached(PollSeq::ANY, SealCheck::Skip).and_then(Result::ok);
+        let (Some(survey), Some(poll)) = (self.updater.survey(), poll) else {
+            return Ok(());
+        };
+        if Instant::now() < self.survey_due {
+            return Ok(());
+        }
+        let work = async {
+            while survey.has_work() && Instant::now() < deadline {
+                let Ok(_permit) = timeout_at(deadline, ctx.read_limiter.acquire(ReadKind::Survey)).await else {
+                    break;
+                };
+                survey.step(ctx.shard, self.log, ctx.shards, &poll).await?;
+            }
+            Ok(survey.correct_other_shards(ctx.shard).await?)
+        };
+        match work.await {
+            Err(Failure::Store(error) | Failure::Log(error)) => {
+                let (group, partition, error) = (ctx.shard.store.group(), &*self.name, format!("{error:#}"));
+                tracing::warn!(%group, partition, error, "cannot survey older messages, so purges wait; trying again");
+                self.survey_due = Instant::now() + SURVEY_BACKOFF;
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    async fn close(mut self) -> Result<(), Failure> {
+        *self.mailbox.pending.lock() = None;
+        // The broker was closed after the earlier rounds, and an update may have been cancelled in its write.
+        self.min_poll_seq = self.ctx.poller.next_seq();
+        // Otherwise, a short job would never get on with it.
+        let _ = timeout(SURVEY_TIME_SLICE, self.run_survey()).await;
+        while self.step(NextUpdate::Immediately).await? == NextUpdate::Immediately {
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,132 @@
+//! [`TaskContext`]: what the partitions of a keeper share.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use inbox_core::Result;
+use inbox_core::for_consumers::meter;
+use inbox_core::uuid::Uuid;
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, mpsc, watch};
+
+use super::poller::ShardPoller;
+use super::read_limiter::ReadLimiter;
+use crate::checkpoints::evidence::Seal;
+use crate::checkpoints::gate::{CheckpointerEvent, PartitionGates};
+use crate::checkpoints::servers::{Failure, ShardContext};
+use crate::checkpoints::shards::Shards;
+use crate::engine::outage::{Outage, ends_run};
+use crate::engine::source::standby::Role;
+
+/// The keeper's ends of its gate.
+pub(crate) struct GateHandle {
+    pub(crate) partitions: Arc<Mutex<PartitionGates>>,
+    pub(crate) events: mpsc::UnboundedSender<(usize, CheckpointerEvent)>,
+    pub(crate) role: watch::Receiver<Result<Role>>,
+}
+
+pub(super) struct TaskContext<'s> {
+    pub(super) shard: &'s ShardContext,
+    pub(super) shards: &'s Shards,
+    pub(super) seal: &'s Seal,
+    pub(super) gate: &'s GateHandle,
+    /// Random.
+    pub(super) process_id: u64,
+    pub(super) poller: ShardPoller<'s>,
+    pub(super) read_limiter: ReadLimiter,
+    pub(super) has_warned_of_skips: AtomicBool,
+    /// Whether the first anchor whose message was found for this purpose had another id.
+    pub(super) has_other_ids: OnceCell<bool>,
+    is_ready: AtomicBool,
+    warning: SharedGuard<()>,
+    outage: SharedGuard<Outage>,
+}
+
+/// Something that lasts for as long as any partition holds it.
+struct SharedGuard<T>(Mutex<Weak<T>>);
+
+impl<T> SharedGuard<T> {
+    fn get_or_create(&self, create: impl FnOnce() -> T) -> Arc<T> {
+        let mut current = self.0.lock();
+        let guard = current.upgrade().unwrap_or_else(|| Arc::new(create()));
+        *current = Arc::downgrade(&guard);
+        guard
+    }
+}
+
+/// Lasts until a step works again. The first of those that overlap is logged.
+#[derive(Default)]
+pub(super) struct FailureGuard {
+    warning: Option<Arc<()>>,
+    outage: Option<Arc<Outage>>,
+}
+
+impl<'s> TaskContext<'s> {
+    pub(super) fn new(
+        shard: &'s ShardContext,
+        shards: &'s Shards,
+        seal: &'s Seal,
+        gate: &'s GateHandle,
+        poller: ShardPoller<'s>,
+    ) -> Self {
+        Self {
+            shard,
+            shards,
+            seal,
+            gate,
+            process_id: Uuid::new_v4().as_u64_pair().1,
+            poller,
+            read_limiter: ReadLimiter::new(),
+            has_warned_of_skips: AtomicBool::new(false),
+            has_other_ids: OnceCell::new(),
+            is_ready: AtomicBool::new(false),
+            warning: SharedGuard(Mutex::default()),
+            outage: SharedGuard(Mutex::default()),
+        }
+    }
+
+    pub(super) fn send_event(&self, event: CheckpointerEvent) {
+        // The consumer's loop may have ended.
+        let _ = self.gate.events.send((self.shard.index, event));
+    }
+
+    pub(super) fn signal_ready(&self) {
+        if !self.is_ready.swap(true, Ordering::Relaxed) {
+            self.send_event(CheckpointerEvent::Ready);
+        }
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        matches!(*self.gate.role.borrow(), Ok(Role::Active))
+    }
+
+    /// Reports a failure, as an outage if deliveries wait. Returns it if the keeper cannot go on.
+    pub(super) fn report_failure(
+        &self,
+        failure: Failure,
+        has_pending_checks: bool,
+        failure_guard: &mut FailureGuard,
+    ) -> Result<(), Failure> {
+        let (shard, group) = (self.shard, self.shard.store.group());
+        let (error, outage) = match failure {
+            Failure::Store(error) if ends_run(&error, self.poller.has_succeeded()) => return Err(error.into()),
+            Failure::Loss(_) | Failure::NoLog(_) => return Err(failure),
+            Failure::Store(error) | Failure::Shard(error) => {
+                let outage = has_pending_checks.then(|| shard.health.report(&error));
+                (error, outage)
+            }
+            Failure::Log(error) => (
+                error,
+                has_pending_checks.then(|| Outage::only_in(meter::broker_outage(group))),
+            ),
+        };
+        failure_guard.outage = outage.map(|outage| self.outage.get_or_create(|| outage));
+        let warn = || {
+            if shard.log.is_some() {
+                tracing::warn!(%group, error = format!("{error:#}"), "cannot update the checkpoints; trying again");
+            }
+        };
+        failure_guard.warning = Some(self.warning.get_or_create(warn));
+        Ok(())
+    }
+}
