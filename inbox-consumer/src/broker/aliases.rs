@@ -8,13 +8,13 @@ pub(crate) struct Aliases {
     /// Without the [fallback](crate::IdSource::or), it becomes a dead letter with this id.
     pub(crate) position: Option<MessageId>,
     /// If the message is part of the group's [switch](crate::OrderedIds::switching_at) to ordered ids, its id of the other kind.
-    pub(crate) other_form: Option<MessageId>,
+    pub(crate) alternate_id: Option<MessageId>,
 }
 
 impl Aliases {
     pub(crate) const NONE: Self = Self {
         position: None,
-        other_form: None,
+        alternate_id: None,
     };
 
     pub(crate) fn count(self) -> usize {
@@ -23,15 +23,15 @@ impl Aliases {
 
     /// Returns what the other process claims, if it makes the same `delivery` of a valid id.
     pub(crate) fn deliveries(self, delivery: impl FnOnce(MessageId) -> Delivery) -> impl Iterator<Item = Delivery> {
-        let other_form = self.other_form.map(delivery);
-        self.position.map(Delivery::new).into_iter().chain(other_form)
+        let alternate_id = self.alternate_id.map(delivery);
+        self.position.map(Delivery::new).into_iter().chain(alternate_id)
     }
 }
 
 /// Combines the claims of two ids of one message. It is new only if both are.
-pub(crate) fn combine(own: Result<Claim>, alias: Result<Claim>) -> Result<Claim> {
-    match own {
+pub(crate) fn combine(primary: Result<Claim>, alias: Result<Claim>) -> Result<Claim> {
+    match primary {
         Ok(Claim::New) => alias,
-        own => own,
+        primary => primary,
     }
 }

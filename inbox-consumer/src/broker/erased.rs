@@ -15,7 +15,7 @@ use inbox_core::Result;
 use super::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, Log};
 use crate::broker::ids::IdSource;
 
-const ONE_BROKER: &str = "a receipt only returns to the broker that has created it";
+const FOREIGN_RECEIPT: &str = "a receipt only returns to the broker that has created it";
 
 pub(crate) type AnyBroker = dyn Broker<Receipt = AnyReceipt>;
 
@@ -38,12 +38,15 @@ impl<B: Broker> Erased<B> {
     }
 
     fn get(receipt: &AnyReceipt) -> &B::Receipt {
-        receipt.0.downcast_ref().unwrap_or_else(|| unreachable!("{ONE_BROKER}"))
+        receipt
+            .0
+            .downcast_ref()
+            .unwrap_or_else(|| unreachable!("{FOREIGN_RECEIPT}"))
     }
 
     fn take(delivery: Committed<AnyReceipt>) -> Committed<B::Receipt> {
         let AnyReceipt(receipt) = delivery.into_receipt();
-        let receipt = receipt.downcast().unwrap_or_else(|_| unreachable!("{ONE_BROKER}"));
+        let receipt = receipt.downcast().unwrap_or_else(|_| unreachable!("{FOREIGN_RECEIPT}"));
         Committed::new(Arc::unwrap_or_clone(receipt))
     }
 }

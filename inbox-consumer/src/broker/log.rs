@@ -69,8 +69,8 @@ pub trait Log: Send + Sync + 'static {
     ///
     /// See [`Log`].
     async fn message_at(&self, partition: &str, position: u64) -> Result<Option<Message>> {
-        let one = FetchLimit::new(1, usize::MAX);
-        let mut excerpt = self.read(partition, position..position + 1, one).await?;
+        let limit = FetchLimit::new(1, usize::MAX);
+        let mut excerpt = self.read(partition, position..position + 1, limit).await?;
         Ok(excerpt.messages.pop().map(|fetched| fetched.message))
     }
 

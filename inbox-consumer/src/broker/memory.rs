@@ -152,7 +152,7 @@ impl MemoryBroker {
 
     /// Returns when the broker redelivers a message if no consumer acknowledges it from now on.
     fn deadline(&self) -> Instant {
-        after(self.ack_deadline.unwrap_or(Duration::MAX))
+        instant_after(self.ack_deadline.unwrap_or(Duration::MAX))
     }
 
     fn connect(&self) -> Result<MutexGuard<'_, Stream>> {
@@ -262,7 +262,7 @@ impl Broker for MemoryBroker {
     async fn nack(&self, delivery: &usize, delay: Duration) -> Result<()> {
         let mut stream = self.record(*delivery, BrokerEvent::Nacked(delay))?;
         if let Some(message) = stream.unacknowledged.get_mut(delivery) {
-            message.due = after(delay);
+            message.due = instant_after(delay);
             message.holder = None;
         }
         Ok(())
@@ -295,7 +295,7 @@ impl Broker for MemoryBroker {
 }
 
 /// Returns the time after a pause of any length.
-fn after(pause: Duration) -> Instant {
+fn instant_after(delay: Duration) -> Instant {
     const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
-    Instant::now() + pause.min(CENTURY)
+    Instant::now() + delay.min(CENTURY)
 }

@@ -63,10 +63,10 @@ pub(crate) fn start(parts: &Parts, role: &watch::Receiver<Result<Role>>, backgro
                 role,
             },
             checks,
-            sightings: parts.acks.observe(),
+            outcomes: parts.acks.observe(),
             close_timeout: parts.options.shutdown_timeout / 10,
         };
-        background.spawn_last(Box::pin(async move {
+        background.spawn_finalizer(Box::pin(async move {
             if shutdown.run_until_cancelled(started).await.is_some() {
                 checkpointer.run(shutdown).await;
             }

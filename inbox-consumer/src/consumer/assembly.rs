@@ -7,27 +7,27 @@ use inbox_core::Result;
 
 use crate::checkpoints;
 use crate::engine::extension::Extension;
-use crate::engine::options::GroupUse;
+use crate::engine::options::GroupKind;
 use crate::engine::parts::Parts;
 use crate::engine::run::Engine;
 use crate::group::home::Home;
 use crate::group::id_guard::IdGuard;
 use crate::group::keep_records::KeepRecords;
 use crate::group::outbox_mark::{self, OutboxGuard};
-use crate::group::pause::FollowPauses;
-use crate::group::retention::Purges;
-use crate::limits::{LimitTasks, Limits};
+use crate::group::pause::PauseWatcher;
+use crate::group::retention::PurgeTasks;
+use crate::limits::{LimitTasks, RateLimits};
 use crate::timers::TimerTasks;
 use crate::timers::schedule::Schedule;
 
 pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFuture<'static, ()>) -> Result<Engine> {
     let home = Arc::new(Home::new(parts.inboxes()));
-    let limits = Limits::new(&home, &parts.options)?.map(Arc::new);
+    let limits = RateLimits::new(&home, &parts.options)?.map(Arc::new);
     if let Some(limits) = limits.clone() {
-        parts.limits = Some(limits);
+        parts.rate_limiter = Some(limits);
     }
-    if parts.options.group == GroupUse::Handlers {
-        parts.check_taken = outbox_mark::refuse;
+    if parts.options.group == GroupKind::Handlers {
+        parts.check_taken = outbox_mark::reject_outbox_message;
     }
     // They check each shard in this order. The retention must hold before a relay writes its mark, and the idle time from which
     // purges count must be read last.
@@ -40,8 +40,8 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
         Box::new(LimitTasks { home, limits }),
         Box::new(OutboxGuard),
         Box::new(IdGuard::new(&parts)?),
-        Box::new(FollowPauses),
-        Box::new(Purges::new(&parts)),
+        Box::new(PauseWatcher),
+        Box::new(PurgeTasks::new(&parts)),
     ];
     Ok(Engine {
         parts: Arc::new(parts),

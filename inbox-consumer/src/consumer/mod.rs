@@ -478,7 +478,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// [`InvalidInput`](inbox_core::ErrorKind::InvalidInput).
     pub async fn run_parallel(self, handler: impl Handler<S::Tx>) -> Result<ConsumerCounts> {
         let engine = self.start_for(&handler)?;
-        erased::run(engine, erased::single(Arc::new(handler)), Workers::InOwnTasks).await
+        erased::run(engine, erased::single(Arc::new(handler)), Workers::Spawned).await
     }
 
     /// Combines [`run_batches`](Self::run_batches) and [`run_parallel`](Self::run_parallel).
@@ -487,7 +487,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// Returns the same errors as [`run`](Self::run), and is as cancel safe.
     pub async fn run_batches_parallel(self, handler: impl BatchHandler<S::Tx>) -> Result<ConsumerCounts> {
-        erased::run(self.start()?, erased::batches(handler), Workers::InOwnTasks).await
+        erased::run(self.start()?, erased::batches(handler), Workers::Spawned).await
     }
 
     pub(crate) fn start_for(mut self, handler: &impl Handler<S::Tx>) -> Result<Engine> {

@@ -112,7 +112,7 @@ impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
         let engine = consumer.start()?;
         tokio::select! {
             biased;
-            never = application.results.keep_dropping() => match never {},
+            never = application.results.drop_loop() => match never {},
             ended = closures::run(engine, &application) => ended,
         }
     }
@@ -133,7 +133,7 @@ impl<B: Broker, S: Transactions, State: Send + Sync + 'static> Routed<B, S, Stat
     /// Returns the same errors as [`Consumer::run_parallel`].
     pub async fn run(self) -> Result<ConsumerCounts> {
         let engine = self.consumer.start_for(&self.routes)?;
-        erased::run(engine, erased::single(Arc::new(self.routes)), Workers::InTheCallersTask).await
+        erased::run(engine, erased::single(Arc::new(self.routes)), Workers::Inline).await
     }
 }
 

@@ -8,7 +8,7 @@ use inbox_core::store::internal::cut_text;
 use inbox_core::{ConsumerGroup, Error, InFlight, Outcome, Processed};
 
 use crate::engine::job::Job;
-use crate::engine::job::log::{self, Label};
+use crate::engine::job::log::{self, LogContext};
 
 /// The messages that a [`Consumer`](crate::Consumer) has handled so far, by result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -123,10 +123,10 @@ impl LiveCounts {
         );
     }
 
-    pub(crate) fn unconfirmed(&self, label: &Label, error: &Error) {
+    pub(crate) fn unconfirmed(&self, context: &LogContext, error: &Error) {
         self.add(|counts| counts.unconfirmed += 1);
         tracing::warn!(
-            parent: &label.span, group = %label.group, message_id = &*cut_text(&label.message_id), %error,
+            parent: &context.span, group = %context.group, message_id = &*cut_text(&context.message_id), %error,
             "no confirmation from the broker; it may redeliver the message"
         );
     }

@@ -10,7 +10,7 @@ use inbox_core::{Error, Result};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::engine::job::{Job, Place};
+use crate::engine::job::{Job, WaitLocation};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Batch, Scheduler};
@@ -18,13 +18,13 @@ use crate::engine::source::broker::BrokerSource;
 use crate::engine::source::standby::Role;
 use crate::engine::source::store::StoreSource;
 use crate::engine::status::Status;
-use crate::engine::worker::Worked;
+use crate::engine::worker::WorkerOutput;
 
 /// How often the loop looks at conditions that do not wake it, such as the end of an outage.
 const TICK: Duration = Duration::from_millis(100);
 
 /// The work on one batch.
-pub(crate) type Work = BoxFuture<'static, Result<Worked>>;
+pub(crate) type Work = BoxFuture<'static, Result<WorkerOutput>>;
 
 pub(crate) type StartWorker = Box<dyn Fn(Batch) -> Work + Send + Sync>;
 
@@ -41,7 +41,7 @@ pub(crate) struct Dispatcher<'p> {
 impl<'p> Dispatcher<'p> {
     pub(crate) fn new(parts: &'p Parts, role: watch::Receiver<Result<Role>>, broker: BrokerSource<'p>) -> Self {
         let mut scheduler = Scheduler::new(&parts.options);
-        scheduler.caps.has_store = parts.keeps_pending();
+        scheduler.limiter.has_store = parts.supports_pending();
         Self {
             parts,
             role,
@@ -61,14 +61,14 @@ impl<'p> Dispatcher<'p> {
         loop {
             let (now, is_running) = (Instant::now(), !parts.shutdown.is_cancelled());
             if is_running {
-                let wake = self.move_on(now, !workers.is_empty(), |batch| workers.push(start_worker(batch)));
-                if timer.is_elapsed() || wake < timer.deadline() {
-                    timer.as_mut().reset(wake);
+                let next_wake = self.dispatch(now, !workers.is_empty(), |batch| workers.push(start_worker(batch)));
+                if timer.is_elapsed() || next_wake < timer.deadline() {
+                    timer.as_mut().reset(next_wake);
                 }
             } else {
                 parts.status.report(Status::Stopping, false, now);
                 parts.commits.next.set_wanted(false);
-                while let Some(batch) = self.scheduler.next_begun_batch(now) {
+                while let Some(batch) = self.scheduler.next_started_batch(now) {
                     workers.push(start_worker(batch));
                 }
             }
@@ -77,7 +77,7 @@ impl<'p> Dispatcher<'p> {
                 biased;
                 Some(event) = self.broker.next(is_running) => event.and_then(|event| self.broker.receive(event, scheduler)),
                 Some(event) = self.store.next(is_running) => event.map(|event| self.store.receive(event, scheduler)),
-                Some(worked) = workers.next() => worked.map(|worked| self.store.finish(worked, scheduler)),
+                Some(output) = workers.next() => output.map(|output| self.store.finish(output, scheduler)),
                 () = &mut shutdown, if is_running => Ok(()),
                 () = &mut timer, if is_running => Ok(()),
                 Ok(()) = self.role.changed(), if is_running => self.role.borrow().clone().map(drop),
@@ -90,7 +90,7 @@ impl<'p> Dispatcher<'p> {
     }
 
     /// Starts the requests and batches for which there is room. Returns when to do so again at the latest.
-    fn move_on(&mut self, now: Instant, has_workers: bool, mut start: impl FnMut(Batch)) -> Instant {
+    fn dispatch(&mut self, now: Instant, has_workers: bool, mut start: impl FnMut(Batch)) -> Instant {
         let parts = self.parts;
         let activity = self.activity();
         let is_idle = self.scheduler.is_empty() && self.store.is_drained(now);
@@ -99,35 +99,35 @@ impl<'p> Dispatcher<'p> {
         parts.status.report(status, is_idle, now);
         // Keep the workers for the shards that work. With only one, they wait for it.
         if parts.shards.len() > 1 {
-            for (position, shard) in parts.shards.iter().enumerate() {
-                self.scheduler.set_available(position, shard.health.is_available());
+            for (shard_index, shard) in parts.shards.iter().enumerate() {
+                self.scheduler.set_available(shard_index, shard.health.is_available());
             }
         }
 
         let is_active = activity == Status::Working;
-        let next_take = self.store.ask(&mut self.scheduler, is_active, now);
+        let next_take = self.store.start_take(&mut self.scheduler, is_active, now);
         // During a pause, deliveries wait here, because returning them would raise their count and could break their order.
         // Messages from the store go back, where operators can change them.
         let is_paused = activity == Status::Paused;
         self.scheduler.hold_deliveries(is_paused);
         while let Some(batch) = self.scheduler.next_batch(now) {
             // Its step has had its last attempt.
-            let must_finish = |job: &Job| job.place == Place::Store && job.has_step_result();
+            let must_finish = |job: &Job| job.wait_location == WaitLocation::Store && job.has_step_result();
             if is_paused && !batch.jobs.iter().any(must_finish) {
-                self.store.give_back(batch, &mut self.scheduler);
+                self.store.release_batch(batch, &mut self.scheduler);
             } else {
                 start(batch);
             }
         }
         if is_active {
-            self.store.refill(&mut self.scheduler.caps, now);
+            self.store.refill(&mut self.scheduler.limiter, now);
         }
         let has_ready_jobs = self.scheduler.has_ready_jobs();
         parts.commits.next.set_wanted(has_ready_jobs);
         if !has_ready_jobs {
-            parts.acks.hurry();
+            parts.acks.flush_soon();
         }
-        self.broker.ask(&self.scheduler, is_active);
+        self.broker.start_fetch(&self.scheduler, is_active);
         let times = next_take.into_iter().chain(self.scheduler.next_wake());
         times.fold(now + TICK, Instant::min)
     }

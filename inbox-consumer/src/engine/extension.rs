@@ -27,7 +27,7 @@ pub(crate) trait Extension: Send + Sync {
     }
 
     /// Runs when the shard at this position first answers, and before it starts.
-    async fn check_shard(&self, _: &Parts, _position: usize) -> Result<()> {
+    async fn check_shard(&self, _: &Parts, _shard_index: usize) -> Result<()> {
         Ok(())
     }
 }
@@ -44,9 +44,9 @@ pub(crate) struct Background {
     pub(crate) broker_closed: CancellationToken,
     tasks: JoinSet<()>,
     lease_holders: Vec<JoinHandle<()>>,
-    last_tasks: JoinSet<()>,
+    finalizers: JoinSet<()>,
     _cancel_on_drop: [DropGuard; 2],
-    _waking: mpsc::Sender<()>,
+    _runtime_waker: mpsc::Sender<()>,
 }
 
 impl Background {
@@ -60,8 +60,8 @@ impl Background {
             broker_closed: CancellationToken::new(),
             tasks: JoinSet::new(),
             lease_holders: Vec::new(),
-            last_tasks: JoinSet::new(),
-            _waking: keep_waking(),
+            finalizers: JoinSet::new(),
+            _runtime_waker: spawn_runtime_waker(),
         }
     }
 
@@ -85,11 +85,11 @@ impl Background {
     }
 
     /// Runs a task that ends by itself after `broker_closed`. It is dropped with the consumer.
-    pub(crate) fn spawn_last(&mut self, task: Task) {
-        self.last_tasks.spawn(task);
+    pub(crate) fn spawn_finalizer(&mut self, task: Task) {
+        self.finalizers.spawn(task);
     }
 
-    pub(super) fn end_lease_holders(&mut self) -> impl Future<Output = ()> + use<> {
+    pub(super) fn join_lease_holders(&mut self) -> impl Future<Output = ()> + use<> {
         let workers_ended = self.workers_ended.clone();
         let ended = join_all(self.lease_holders.drain(..));
         async move {
@@ -98,15 +98,15 @@ impl Background {
         }
     }
 
-    pub(super) async fn end_last_tasks(&mut self) {
+    pub(super) async fn join_finalizers(&mut self) {
         self.broker_closed.cancel();
-        while self.last_tasks.join_next().await.is_some() {}
+        while self.finalizers.join_next().await.is_some() {}
     }
 }
 
 /// Wakes the runtime regularly until the returned sender is dropped. If a handler blocks the thread that drives the
 /// timers, another thread takes over, but only when something wakes it.
-fn keep_waking() -> mpsc::Sender<()> {
+fn spawn_runtime_waker() -> mpsc::Sender<()> {
     let (sender, stopped) = mpsc::channel();
     let runtime = Handle::current();
     if runtime.runtime_flavor() == RuntimeFlavor::CurrentThread {

@@ -19,7 +19,7 @@ use crate::engine::parts::Parts;
 use crate::engine::source::broker::BrokerSource;
 use crate::engine::source::gate::StartGate;
 use crate::engine::start;
-use crate::engine::status::Running;
+use crate::engine::status::RunningGuard;
 
 /// A consumer that is about to run.
 pub(crate) struct Engine {
@@ -59,7 +59,7 @@ impl Engine {
         let work = async {
             // Fetch nothing until the store answers. Otherwise, each restart during an outage would increase the
             // delivery counts.
-            let start = |position| start::shard(&parts, &extensions, position);
+            let start = |shard_index| start::shard(&parts, &extensions, shard_index);
             let mut starts: FuturesUnordered<_> = (0..parts.shards.len()).map(start).collect();
             starts.next().await.transpose()?;
             let other_shards = async {
@@ -80,23 +80,23 @@ impl Engine {
             parts.acks.flush().await;
             Ok(())
         };
-        let tenth = parts.options.shutdown_timeout / 10;
-        let shutdown_began = OnceLock::new();
-        let time_is_up = async {
+        let tenth_of_timeout = parts.options.shutdown_timeout / 10;
+        let shutdown_started_at = OnceLock::new();
+        let shutdown_deadline = async {
             parts.shutdown.run_until_cancelled(until).await;
             parts.shutdown.cancel();
-            shutdown_began.get_or_init(Instant::now);
-            sleep(9 * tenth).await;
+            shutdown_started_at.get_or_init(Instant::now);
+            sleep(9 * tenth_of_timeout).await;
         };
         tokio::select! {
             biased;
             result = work => result.unwrap_or_else(&stop),
             () = parts.commits.next.run(&parts.shards[0].inbox) => {}
-            () = time_is_up => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
+            () = shutdown_deadline => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
         }
         parts.commits.next.close();
 
-        let spent = shutdown_began.get().map_or(Duration::ZERO, Instant::elapsed);
+        let spent = shutdown_started_at.get().map_or(Duration::ZERO, Instant::elapsed);
         Ok(Stopping {
             time_left: parts.options.shutdown_timeout.saturating_sub(spent),
             error: error.into_inner(),
@@ -115,7 +115,7 @@ pub(crate) struct Stopping {
     time_left: Duration,
     background: Background,
     _reading: Option<Reading>,
-    _running: Running,
+    _running: RunningGuard,
 }
 
 impl Stopping {
@@ -125,22 +125,22 @@ impl Stopping {
     }
 
     async fn return_messages(mut self) -> Result<ConsumerCounts> {
-        let tenth = self.parts.options.shutdown_timeout / 10;
-        let release = self.background.end_lease_holders();
+        let tenth_of_timeout = self.parts.options.shutdown_timeout / 10;
+        let release = self.background.join_lease_holders();
         let close = async {
-            if timeout(tenth, self.parts.acks.close()).await.is_ok() {
+            if timeout(tenth_of_timeout, self.parts.acks.close()).await.is_ok() {
                 // Hundreds of checkpoints may use the time that the handlers have left.
-                self.background.end_last_tasks().await;
+                self.background.join_finalizers().await;
             }
         };
-        let close = timeout(tenth.max(self.time_left), close);
-        let _ = join(close, timeout(tenth, release)).await;
+        let close = timeout(tenth_of_timeout.max(self.time_left), close);
+        let _ = join(close, timeout(tenth_of_timeout, release)).await;
         self.error.map_or_else(|| Ok(self.parts.counts.get()), Err)
     }
 }
 
 /// Spawns `work`. Dropping the returned future cancels it.
-pub(crate) fn in_own_task(work: Work) -> Work {
+pub(crate) fn spawn_abort_on_drop(work: Work) -> Work {
     let mut task = JoinSet::new();
     task.spawn(work);
     Box::pin(async { task.join_all().await.remove(0) })

@@ -14,7 +14,7 @@ use crate::engine::extension::{Background, Extension};
 use crate::engine::options::{Comparison, Options, Sources};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::source::standby::{Election, Role};
-use crate::engine::source::store::keep_listening;
+use crate::engine::source::store::listen_loop;
 use crate::engine::store::{AnyInbox, is_out_of_space, with_store_timeout};
 use crate::engine::waits::{clock_steps, expired_leases};
 
@@ -25,7 +25,7 @@ pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<
         || options.is_leased()
         || options.comparison == Comparison::DeadLetter
         || options.sources == Sources::Store;
-    if needs_pending && !parts.keeps_pending() {
+    if needs_pending && !parts.supports_pending() {
         let message = "enqueued messages, ordering keys, leases and comparing payloads require a store that keeps pending \
                        messages";
         return Err(Error::new(ErrorKind::Unsupported, message));
@@ -57,24 +57,24 @@ pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<
 /// Spawns the tasks of the engine and its extensions.
 pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) -> Result<Background> {
     let mut background = Background::new(parts);
-    background.spawn(Arc::clone(&parts.acks).keep_sending().boxed());
-    background.spawn(Arc::clone(&parts.acks).keep_extending().boxed());
+    background.spawn(Arc::clone(&parts.acks).send_loop().boxed());
+    background.spawn(Arc::clone(&parts.acks).extend_loop().boxed());
     if parts.options.sources != Sources::Store {
-        let pinging = Arc::clone(&parts.broker_health).keep_pinging(Arc::clone(&parts.broker));
+        let pinging = Arc::clone(&parts.broker_health).ping_loop(Arc::clone(&parts.broker));
         background.spawn_until_shutdown(pinging.boxed());
     }
     background.spawn(meter::keep_recording_shards(parts.inboxes()).boxed());
-    for (position, shard) in parts.shards.iter().enumerate() {
-        background.spawn_until_shutdown(expired_leases::keep_watching(Arc::clone(parts), position).boxed());
-        background.spawn_until_shutdown(clock_steps::keep_watching(Arc::clone(parts), position).boxed());
-        let pinging = Arc::clone(&shard.health).keep_pinging(shard.inbox.clone());
+    for (shard_index, shard) in parts.shards.iter().enumerate() {
+        background.spawn_until_shutdown(expired_leases::watch_loop(Arc::clone(parts), shard_index).boxed());
+        background.spawn_until_shutdown(clock_steps::watch_loop(Arc::clone(parts), shard_index).boxed());
+        let pinging = Arc::clone(&shard.health).ping_loop(shard.inbox.clone());
         background.spawn_until_shutdown(shard.started().then(|()| pinging).boxed());
         // With a broker, nearly all messages come from there, so a connection for listening is not worth it.
         if parts.options.sources == Sources::Store {
-            let listening = keep_listening(Arc::clone(parts), position);
+            let listening = listen_loop(Arc::clone(parts), shard_index);
             background.spawn(shard.started().then(|()| listening).boxed());
         }
-        let renewing = Arc::clone(&shard.leases).keep_renewing(background.workers_ended.clone());
+        let renewing = Arc::clone(&shard.leases).renew_loop(background.workers_ended.clone());
         background.spawn_lease_holder(renewing.boxed());
     }
     for extension in extensions {
@@ -84,32 +84,32 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
 }
 
 /// Waits until the store of a shard answers and passes all checks, and makes it available.
-pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], position: usize) -> Result<()> {
-    let shard @ Shard { inbox, health, .. } = &parts.shards[position];
-    health.retry(|| probe_for_start(inbox)).await?;
-    try_claims(shard, &parts.options).await?;
+pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], shard_index: usize) -> Result<()> {
+    let shard @ Shard { inbox, health, .. } = &parts.shards[shard_index];
+    health.retry(|| startup_probe(inbox)).await?;
+    verify_rollback(shard, &parts.options).await?;
     for extension in extensions {
-        extension.check_shard(parts, position).await?;
+        extension.check_shard(parts, shard_index).await?;
     }
     shard.set_started();
     Ok(())
 }
 
 /// Probes the store, but accepts that it is full, because working off its backlog may be what frees the space.
-async fn probe_for_start(inbox: &AnyInbox) -> Result<()> {
-    let refusal = match with_store_timeout(inbox, inbox.probe()).await {
+async fn startup_probe(inbox: &AnyInbox) -> Result<()> {
+    let rejection = match with_store_timeout(inbox, inbox.probe()).await {
         Err(error) if is_out_of_space(inbox, &error) => error,
         probed => return probed,
     };
     // The probe may have failed before it came to the schema version.
     match with_store_timeout(inbox, inbox.store().ready()).await {
         Err(error) if is_out_of_space(inbox, &error) => Ok(()),
-        ready => ready.and(Err(refusal)),
+        ready => ready.and(Err(rejection)),
     }
 }
 
 /// Proves that the store undoes a claim. The same claim shows whether it accepts fingerprints that nobody has asked for.
-async fn try_claims(shard: &Shard, options: &Options) -> Result<()> {
+async fn verify_rollback(shard: &Shard, options: &Options) -> Result<()> {
     let Shard { inbox, health, .. } = shard;
     let plain = || with_store_timeout(inbox, try_rollback(inbox.store(), inbox.group()));
     if options.comparison != Comparison::Warn || options.sources == Sources::Store {
@@ -117,9 +117,9 @@ async fn try_claims(shard: &Shard, options: &Options) -> Result<()> {
     }
     let with_fingerprint = || with_store_timeout(inbox, try_rollback_with_fingerprint(inbox.store(), inbox.group()));
     match health.retry(with_fingerprint).await {
-        Err(refusal) if health.ends_run(&refusal) => {
+        Err(rejection) if health.is_fatal(&rejection) => {
             health.retry(plain).await?;
-            shard.reused_ids.turn_off(inbox.group(), &refusal);
+            shard.reused_ids.disable_fingerprints(inbox.group(), &rejection);
             Ok(())
         }
         result => result,

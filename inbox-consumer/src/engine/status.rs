@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::engine::options::{Options, YEAR};
 
 /// A consumer is stuck if a handler, or its loop, is this much past the handler's time limit.
-const GRACE: Duration = Duration::from_secs(10);
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// What a [`Consumer`](crate::Consumer) or a [`Relay`](crate::Relay) is doing.
 ///
@@ -79,11 +79,11 @@ struct State {
     /// Whether it has no message, and the store had none that is due.
     is_idle: bool,
     /// When the loop has last reported.
-    reported: Option<Instant>,
+    reported_at: Option<Instant>,
     /// When the running calls of the application's code began, oldest first.
     calls: BTreeMap<u64, Instant>,
-    last_call: u64,
-    patience: Duration,
+    last_call_id: u64,
+    stuck_after: Duration,
     shutdown_timeout: Duration,
 }
 
@@ -91,8 +91,8 @@ impl LiveStatus {
     /// Returns the current status.
     pub fn get(&self) -> Status {
         let state = self.0.lock();
-        let mut signs_of_life = state.reported.iter().chain(state.calls.values().next());
-        if signs_of_life.any(|time| time.elapsed() > state.patience) {
+        let mut heartbeats = state.reported_at.iter().chain(state.calls.values().next());
+        if heartbeats.any(|time| time.elapsed() > state.stuck_after) {
             return Status::Stuck;
         }
         state.status
@@ -118,39 +118,39 @@ impl LiveStatus {
     }
 
     /// The status is [`Status::Stopped`] once the result is dropped.
-    pub(crate) fn run(&self, options: &Options) -> Running {
-        self.0.lock().patience = options.longest_timeout().min(YEAR) + GRACE;
+    pub(crate) fn run(&self, options: &Options) -> RunningGuard {
+        self.0.lock().stuck_after = options.max_timeout().min(YEAR) + GRACE_PERIOD;
         self.set_shutdown_timeout(options.shutdown_timeout);
-        Running(self.clone())
+        RunningGuard(self.clone())
     }
 
     /// Takes the report of the consumer's loop, which comes several times per second until the shutdown.
     pub(crate) fn report(&self, status: Status, is_idle: bool, now: Instant) {
         let mut state = self.0.lock();
         (state.status, state.is_idle) = (status, is_idle);
-        state.reported = (!matches!(status, Status::Stopping | Status::Stopped)).then_some(now);
+        state.reported_at = (!matches!(status, Status::Stopping | Status::Stopped)).then_some(now);
     }
 
     /// Notes a call of the application's code, until the result is dropped.
-    pub(crate) fn call(&self) -> Call<'_> {
+    pub(crate) fn track_call(&self) -> CallGuard<'_> {
         let state = &mut *self.0.lock();
-        state.last_call += 1;
-        state.calls.insert(state.last_call, Instant::now());
-        Call(self, state.last_call)
+        state.last_call_id += 1;
+        state.calls.insert(state.last_call_id, Instant::now());
+        CallGuard(self, state.last_call_id)
     }
 }
 
-pub(crate) struct Running(LiveStatus);
+pub(crate) struct RunningGuard(LiveStatus);
 
-impl Drop for Running {
+impl Drop for RunningGuard {
     fn drop(&mut self) {
         self.0.report(Status::Stopped, false, Instant::now());
     }
 }
 
-pub(crate) struct Call<'s>(&'s LiveStatus, u64);
+pub(crate) struct CallGuard<'s>(&'s LiveStatus, u64);
 
-impl Drop for Call<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         self.0.0.lock().calls.remove(&self.1);
     }

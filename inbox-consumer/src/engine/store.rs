@@ -9,7 +9,7 @@ use inbox_core::store::internal::{self, AnyStore};
 use inbox_core::{ConsumerGroup, Error, Inbox, InboxStore, MessageId, Result, Transactions};
 
 /// The most ids that `Checkpoints::may_have_records` takes.
-const IDS_PER_LOOK: usize = 500;
+const MAX_IDS_PER_LOOKUP: usize = 500;
 
 pub(crate) type AnyInbox = Inbox<AnyStore>;
 
@@ -28,7 +28,7 @@ pub(crate) async fn may_have_records(
         return Ok(ids.to_vec());
     };
     let mut found = Vec::new();
-    for chunk in ids.chunks(IDS_PER_LOOK) {
+    for chunk in ids.chunks(MAX_IDS_PER_LOOKUP) {
         found.extend(with_store_timeout(inbox, store.may_have_records(group, chunk)).await?);
     }
     Ok(found)

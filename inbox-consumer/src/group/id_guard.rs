@@ -18,10 +18,10 @@ use tokio::sync::OnceCell;
 
 use crate::broker::ids::OrderedIds;
 use crate::engine::extension::Extension;
-use crate::engine::options::{GroupUse, Sources};
+use crate::engine::options::{GroupKind, Sources};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, is_out_of_space, with_store_timeout};
-use crate::group::past::Past;
+use crate::group::history::GroupHistory;
 use crate::group::retention::Retention;
 
 const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.switched_during(..)` one retention later. If \
@@ -29,7 +29,7 @@ const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.s
                              else 0. If this is a new shard of an ordered group, copy the row `ids` of the checkpoints";
 
 /// How many pending messages are read at once.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 /// Refuses a consumer whose ids do not fit those of its group, and otherwise notes them.
 pub(crate) struct IdGuard {
@@ -56,49 +56,49 @@ impl IdGuard {
             }
             read => read?,
         };
-        let own = ids.order();
-        match (read.get()?.order, own) {
-            (noted, own) if noted == own => return Ok(()),
-            (IdOrder::Ordered { first, end }, _) if own.first() != Some(first) => {
-                return Err(other_ids(inbox, first, end));
+        let configured = ids.order();
+        match (read.get()?.order, configured) {
+            (stored, configured) if stored == configured => return Ok(()),
+            (IdOrder::Ordered { first, end }, _) if configured.first() != Some(first) => {
+                return Err(mismatch_error(inbox, first, end));
             }
             (IdOrder::Ordered { .. }, IdOrder::Switching { .. }) => return Ok(()),
-            (IdOrder::Ordered { first, end: noted }, IdOrder::Ordered { end, .. }) => {
-                if end < noted {
-                    return Err(other_ids(inbox, first, noted));
+            (IdOrder::Ordered { first, end: stored }, IdOrder::Ordered { end, .. }) => {
+                if end < stored {
+                    return Err(mismatch_error(inbox, first, stored));
                 }
                 end_switch(inbox, ids, end).await?;
             }
-            (IdOrder::Unordered, IdOrder::Ordered { .. }) => self.check_that_it_is_new(parts, shard, own).await?,
+            (IdOrder::Unordered, IdOrder::Ordered { .. }) => self.check_group_is_new(parts, shard, configured).await?,
             (IdOrder::Switching { first }, IdOrder::Ordered { end, .. }) => {
-                check_numbers(inbox, first, own)?;
-                check_age_of_switch(inbox, &read, first, Retention::of(&parts.options, shard).as_ref())?;
+                check_numbers(inbox, first, configured)?;
+                check_switch_age(inbox, &read, first, Retention::of(&parts.options, shard).as_ref())?;
                 end_switch(inbox, ids, end).await?;
             }
             _ => tracing::warn!(
-                group = %inbox.group(), first = own.first(),
+                group = %inbox.group(), first = configured.first(),
                 "the group begins its switch to ordered ids; all its processes need this setting before messages reach that \
                  number, or checkpoints begin again, and a restore can repeat follow-ups"
             ),
         }
-        note(inbox, &read, own).await
+        store_order(inbox, &read, configured).await
     }
 
-    async fn check_that_it_is_new(&self, parts: &Parts, shard: &Shard, own: IdOrder) -> Result<()> {
+    async fn check_group_is_new(&self, parts: &Parts, shard: &Shard, configured: IdOrder) -> Result<()> {
         let group = shard.inbox.group();
-        let past = unordered_past(parts, shard).await?;
-        if past == Past::HasRun || *self.has_used_shard.get_or_init(|| finds_used_shard(parts)).await {
-            return Err(refusal(format!(
+        let history = unordered_history(parts, shard).await?;
+        if history == GroupHistory::HasRun || *self.has_used_shard.get_or_init(|| any_shard_has_run(parts)).await {
+            return Err(startup_error(format!(
                 "the group {group} has run with unordered ids, so this consumer would process redelivered messages again; \
                  {HOW_TO_SWITCH}"
             )));
         }
-        if past == Past::Unknown {
+        if history == GroupHistory::Unknown {
             tracing::warn!(
                 %group,
                 "the group uses ordered ids from now on, and cannot tell whether it has records. If it is not new, redelivered \
                  messages are processed again; then add `.switching_at({})` for as long as they can come",
-                own.first().unwrap_or_default()
+                configured.first().unwrap_or_default()
             );
         }
         Ok(())
@@ -108,9 +108,9 @@ impl IdGuard {
 #[async_trait]
 impl Extension for IdGuard {
     /// A check fails with a conflict, and so runs again, if another process has changed the row meanwhile.
-    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
-        let shard @ Shard { inbox, health, .. } = &parts.shards[position];
-        if let GroupUse::Outbox(follow_ups) = parts.options.group {
+    async fn check_shard(&self, parts: &Parts, shard_index: usize) -> Result<()> {
+        let shard @ Shard { inbox, health, .. } = &parts.shards[shard_index];
+        if let GroupKind::Outbox(follow_ups) = parts.options.group {
             return health.retry(|| check_relay(inbox, follow_ups)).await;
         }
         match &self.ids {
@@ -161,18 +161,18 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
         IdOrder::Switching { .. } => {
             tracing::warn!(%group, "this consumer has unordered ids, so the group's switch to ordered ones has to begin again; finish the \
                  pending messages, because a late copy of one with an ordered id would run too");
-            note(inbox, &read, IdOrder::Unordered).await
+            store_order(inbox, &read, IdOrder::Unordered).await
         }
-        IdOrder::Ordered { first, end } => Err(other_ids(inbox, first, end)),
+        IdOrder::Ordered { first, end } => Err(mismatch_error(inbox, first, end)),
     }
 }
 
 /// Warns if the ids of an outbox's follow-ups have changed. A refusal would not help, because consumers create them.
-async fn check_relay(inbox: &AnyInbox, own: IdOrder) -> Result<()> {
+async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
     let group = inbox.group();
     let read = match GroupState::of(inbox).ids().await {
         Err(error) if is_refusal(&error) => {
-            if own != IdOrder::Unordered {
+            if configured != IdOrder::Unordered {
                 tracing::warn!(
                     %group, error = format!("{error:#}"),
                     "cannot check that `ordered_ids_from` has stayed the same; after a change, a restore can repeat follow-ups"
@@ -182,48 +182,50 @@ async fn check_relay(inbox: &AnyInbox, own: IdOrder) -> Result<()> {
         }
         read => read?,
     };
-    let noted = read.get()?.order;
-    if noted == own {
+    let stored = read.get()?.order;
+    if stored == configured {
         return Ok(());
     }
     tracing::warn!(
-        %group, first = own.first(), before = noted.first(),
+        %group, first = configured.first(), before = stored.first(),
         "this outbox has a new setting of `ordered_ids_from`; if it has sent follow-ups that would now get other ids, \
          receivers process them again after a restore. All processes need the same setting before causes reach its number"
     );
-    match note(inbox, &read, own).await {
+    match store_order(inbox, &read, configured).await {
         // It then warns at each start.
         Err(error) if is_refusal(&error) || is_out_of_space(inbox, &error) => Ok(()),
-        noted => noted,
+        result => result,
     }
 }
 
 /// Fails with a conflict if the shard has other than unordered ids by now.
-async fn unordered_past(parts: &Parts, shard: &Shard) -> Result<Past> {
-    let past = Past::of(&shard.inbox, Retention::of(&parts.options, shard).as_ref()).await?;
+async fn unordered_history(parts: &Parts, shard: &Shard) -> Result<GroupHistory> {
+    let history = GroupHistory::load(&shard.inbox, Retention::of(&parts.options, shard).as_ref()).await?;
     // The evidence may be from a process that has started beside this one.
     let read = GroupState::of(&shard.inbox).ids().await?;
     if read.get()?.order != IdOrder::Unordered {
-        return Err(changed());
+        return Err(conflict_error());
     }
-    Ok(past)
+    Ok(history)
 }
 
 /// If an empty shard noted ordered ids before another one refuses them, it would refuse the rollback. A shard that does not
 /// answer now is checked when it does.
-async fn finds_used_shard(parts: &Parts) -> bool {
+async fn any_shard_has_run(parts: &Parts) -> bool {
     if parts.shards.len() == 1 {
         return false;
     }
-    let answers = join_all(parts.shards.iter().map(|shard| unordered_past(parts, shard))).await;
-    answers.iter().any(|past| matches!(past, Ok(Past::HasRun)))
+    let histories = join_all(parts.shards.iter().map(|shard| unordered_history(parts, shard))).await;
+    histories
+        .iter()
+        .any(|history| matches!(history, Ok(GroupHistory::HasRun)))
 }
 
-fn check_numbers(inbox: &AnyInbox, first: u64, own: IdOrder) -> Result<()> {
-    if own.first() == Some(first) && own.records_twice(first) {
+fn check_numbers(inbox: &AnyInbox, first: u64, configured: IdOrder) -> Result<()> {
+    if configured.first() == Some(first) && configured.records_twice(first) {
         return Ok(());
     }
-    Err(refusal(format!(
+    Err(startup_error(format!(
         "the group {} switches to ordered ids at {first}, so this consumer would not recognize its records; use \
          `.switched_during({first}..END)`, where END is a number that messages reach only after this deployment",
         inbox.group()
@@ -231,7 +233,7 @@ fn check_numbers(inbox: &AnyInbox, first: u64, own: IdOrder) -> Result<()> {
 }
 
 /// A message from before the switch has only an unordered record, even if its number is far ahead of the others.
-fn check_age_of_switch(
+fn check_switch_age(
     inbox: &AnyInbox,
     read: &Rows<IdOrderRow>,
     first: u64,
@@ -241,7 +243,7 @@ fn check_age_of_switch(
     let age = read.now().duration_since(since).unwrap_or_default();
     let retention = retention.map(Retention::duration).or(inbox.store().retention());
     match retention {
-        Some(retention) if age < retention => Err(refusal(format!(
+        Some(retention) if age < retention => Err(startup_error(format!(
             "the group {} began its switch to ordered ids at {}, and still needs its earlier records; keep \
              `.switching_at({first})` until {} after that",
             inbox.group(),
@@ -279,10 +281,10 @@ async fn check_pending_messages(inbox: &AnyInbox, ids: &OrderedIds, end: u64) ->
     };
     let mut last = None;
     loop {
-        let mut page = with_store_timeout(inbox, store.list_pending(group, None, last.as_ref(), PAGE)).await?;
+        let mut page = with_store_timeout(inbox, store.list_pending(group, None, last.as_ref(), PAGE_SIZE)).await?;
         for message in page.iter().map(|pending| &pending.message) {
-            if let Some(number) = ids.number_of_unordered(message).filter(|number| *number >= end) {
-                return Err(refusal(format!(
+            if let Some(number) = ids.unordered_id_number(message).filter(|number| *number >= end) {
+                return Err(startup_error(format!(
                     "the pending message {} of the group {group} has an unordered id, so a copy of it would run too; retry \
                      it, or discard and forget it, or end the switch above its number {number}",
                     message.id
@@ -296,28 +298,28 @@ async fn check_pending_messages(inbox: &AnyInbox, ids: &OrderedIds, end: u64) ->
     }
 }
 
-async fn note(inbox: &AnyInbox, read: &Rows<IdOrderRow>, order: IdOrder) -> Result<()> {
+async fn store_order(inbox: &AnyInbox, read: &Rows<IdOrderRow>, order: IdOrder) -> Result<()> {
     let is_written = GroupState::of(inbox).set_ids(read, order).await?;
-    if is_written { Ok(()) } else { Err(changed()) }
+    if is_written { Ok(()) } else { Err(conflict_error()) }
 }
 
-fn other_ids(inbox: &AnyInbox, first: u64, end: u64) -> Error {
+fn mismatch_error(inbox: &AnyInbox, first: u64, end: u64) -> Error {
     let setting = match (first, end) {
         (0, 0) => ".ordered()".to_owned(),
         _ => format!(".ordered().switched_during({first}..{end})"),
     };
-    refusal(format!(
+    startup_error(format!(
         "the group {} has records that this consumer would not recognize; its source of ids must end with `{setting}`, and \
          a broker of your own must implement `Broker::id_source`",
         inbox.group()
     ))
 }
 
-fn refusal(text: String) -> Error {
+fn startup_error(text: String) -> Error {
     Error::new(ErrorKind::InvalidInput, text)
 }
 
-fn changed() -> Error {
+fn conflict_error() -> Error {
     Error::new(
         ErrorKind::Conflict,
         "another process has just noted the group's ids; try again",

@@ -18,17 +18,17 @@ use crate::engine::extension::{Background, Extension};
 use crate::engine::parts::Parts;
 use crate::group::retention::Retention;
 
-const RETRY_PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How long a consumer that ends waits for its call, so that short jobs extend records too.
-const SHUTDOWN_WAIT: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A call of [`Upkeep::keep_records_for`].
-type Call = BoxFuture<'static, Result<()>>;
+type RetentionCall = BoxFuture<'static, Result<()>>;
 
 pub(crate) struct KeepRecords {
     /// For each shard, the call that the start has not waited for.
-    unfinished: Vec<Arc<Mutex<Option<Call>>>>,
+    unfinished: Vec<Arc<Mutex<Option<RetentionCall>>>>,
 }
 
 impl KeepRecords {
@@ -42,14 +42,14 @@ impl KeepRecords {
 #[async_trait]
 impl Extension for KeepRecords {
     fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
-        for (position, unfinished) in self.unfinished.iter().cloned().enumerate() {
-            if !expires_records(parts, position) {
+        for (shard_index, unfinished) in self.unfinished.iter().cloned().enumerate() {
+            if !expires_records(parts, shard_index) {
                 continue;
             }
             let parts = Arc::clone(parts);
             let ended = background.broker_closed.clone();
-            background.spawn_last(Box::pin(async move {
-                let shard = &parts.shards[position];
+            background.spawn_finalizer(Box::pin(async move {
+                let shard = &parts.shards[shard_index];
                 let started = ended.run_until_cancelled(shard.started()).await;
                 let call = started.and_then(|()| unfinished.lock().take());
                 if let Some((call, retention)) = call.zip(Retention::of(&parts.options, shard)) {
@@ -60,50 +60,52 @@ impl Extension for KeepRecords {
         Ok(())
     }
 
-    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
-        let shard = &parts.shards[position];
+    async fn check_shard(&self, parts: &Parts, shard_index: usize) -> Result<()> {
+        let shard = &parts.shards[shard_index];
         let Some(retention) = Retention::of(&parts.options, shard) else {
             return Ok(());
         };
-        if !expires_records(parts, position) {
-            return shard.health.retry(|| keep(&retention)).await;
+        if !expires_records(parts, shard_index) {
+            return shard.health.retry(|| apply_retention(&retention)).await;
         }
-        let keep_twice = || async {
-            let (first, other) = select(keep(&retention), keep(&retention)).await.into_inner();
+        let apply_twice = || async {
+            let (first, other) = select(apply_retention(&retention), apply_retention(&retention))
+                .await
+                .into_inner();
             first.map(|()| other)
         };
-        let other = shard.health.retry(keep_twice).await?;
-        *self.unfinished[position].lock() = Some(other);
+        let other = shard.health.retry(apply_twice).await?;
+        *self.unfinished[shard_index].lock() = Some(other);
         Ok(())
     }
 }
 
-fn expires_records(parts: &Parts, position: usize) -> bool {
-    parts.shards[position].inbox.store().retention().is_some()
+fn expires_records(parts: &Parts, shard_index: usize) -> bool {
+    parts.shards[shard_index].inbox.store().retention().is_some()
 }
 
-fn keep(retention: &Retention<'_>) -> Call {
+fn apply_retention(retention: &Retention<'_>) -> RetentionCall {
     let upkeep = retention.upkeep.clone();
     let duration = retention.duration();
     Box::pin(async move { upkeep.store().keep_records_for(upkeep.group(), duration).await })
 }
 
 /// Waits for a call, and repeats it after temporary errors. After others, the next purge tries again.
-async fn finish(mut call: Call, retention: &Retention<'_>, ended: &CancellationToken) {
+async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &CancellationToken) {
     let group = retention.upkeep.group();
     let extend = async {
         while let Err(error) = (&mut call).await {
             tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
-            if !error.is_retryable() || ended.run_until_cancelled(sleep(RETRY_PAUSE)).await.is_none() {
+            if !error.is_retryable() || ended.run_until_cancelled(sleep(RETRY_DELAY)).await.is_none() {
                 return;
             }
-            call = keep(retention);
+            call = apply_retention(retention);
         }
     };
-    let give_up = async {
+    let shutdown_deadline = async {
         ended.cancelled().await;
-        sleep(SHUTDOWN_WAIT).await;
+        sleep(SHUTDOWN_TIMEOUT).await;
         tracing::warn!(%group, "cannot set the retention of all records before the end; if you have raised it, run for longer");
     };
-    select(Box::pin(extend), Box::pin(give_up)).await;
+    select(Box::pin(extend), Box::pin(shutdown_deadline)).await;
 }

@@ -1,9 +1,9 @@
 //! What all processes of a consumer group have to agree on. `GroupState` in `inbox-core` owns the stored rows.
 
+mod history;
 pub(crate) mod home;
 pub(crate) mod id_guard;
 pub(crate) mod keep_records;
 pub(crate) mod outbox_mark;
-mod past;
 pub(crate) mod pause;
 pub(crate) mod retention;

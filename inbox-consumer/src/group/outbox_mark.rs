@@ -11,7 +11,7 @@ use inbox_core::{
 };
 
 use crate::engine::extension::Extension;
-use crate::engine::options::GroupUse;
+use crate::engine::options::GroupKind;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, begin_own, is_out_of_space, with_store_timeout};
 
@@ -22,23 +22,23 @@ pub(crate) const SUFFIX: &str = "-outbox";
 const HEADER: &str = "Inbox-Outbox";
 
 /// How many of the oldest messages a consumer looks at before it starts.
-const SAMPLE: u32 = 10;
+const SAMPLE_SIZE: u32 = 10;
 
 /// Marks the group of a relay, and refuses a consumer for such a group.
 pub(crate) struct OutboxGuard;
 
 #[async_trait]
 impl Extension for OutboxGuard {
-    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
-        let Shard { inbox, health, .. } = &parts.shards[position];
+    async fn check_shard(&self, parts: &Parts, shard_index: usize) -> Result<()> {
+        let Shard { inbox, health, .. } = &parts.shards[shard_index];
         match parts.options.group {
-            GroupUse::Outbox(_) => health.retry(|| mark_group_unless_full(inbox)).await,
-            GroupUse::Handlers => health.retry(|| refuse_group(inbox)).await,
+            GroupKind::Outbox(_) => health.retry(|| mark_group_unless_full(inbox)).await,
+            GroupKind::Handlers => health.retry(|| reject_outbox_group(inbox)).await,
         }
     }
 }
 
-fn record() -> Result<MessageId> {
+fn marker_id() -> Result<MessageId> {
     MessageId::from_parts([HEADER, "relay"])
 }
 
@@ -63,40 +63,48 @@ async fn mark_group_unless_full(inbox: &AnyInbox) -> Result<()> {
 async fn mark_group(inbox: &AnyInbox) -> Result<()> {
     let mut tx = begin_own(inbox).await?;
     // Not through the inbox, which would count it as a message.
-    match with_store_timeout(inbox, inbox.store().try_claim(&mut tx, inbox.group(), record()?.into())).await? {
+    match with_store_timeout(
+        inbox,
+        inbox.store().try_claim(&mut tx, inbox.group(), marker_id()?.into()),
+    )
+    .await?
+    {
         Claim::New => for_consumers::commit(inbox, tx).await,
         Claim::Duplicate(_) | Claim::InFlight(_) => for_consumers::roll_back(inbox, tx).await,
     }
 }
 
 /// Fails if an outbox has used the inbox's group, and warns if one could.
-async fn refuse_group(inbox: &AnyInbox) -> Result<()> {
+async fn reject_outbox_group(inbox: &AnyInbox) -> Result<()> {
     let group = inbox.group();
     let Some(store) = inbox.store().pending().filter(|_| group.as_str().ends_with(SUFFIX)) else {
         return Ok(());
     };
-    if for_consumers::find_processed(inbox, record()?.into()).await?.is_some() {
-        return Err(taken(group));
+    if for_consumers::find_processed(inbox, marker_id()?.into())
+        .await?
+        .is_some()
+    {
+        return Err(outbox_group_error(group));
     }
-    for listed in with_store_timeout(inbox, store.list_pending(group, None, None, SAMPLE)).await? {
+    for listed in with_store_timeout(inbox, store.list_pending(group, None, None, SAMPLE_SIZE)).await? {
         with_store_timeout(inbox, store.find_pending(&listed.key()))
             .await?
             .iter()
-            .try_for_each(refuse)?;
+            .try_for_each(reject_outbox_message)?;
     }
     tracing::warn!(%group, "this consumer's group has the name of an outbox, whose messages it would take; rename it");
     Ok(())
 }
 
 /// Fails if an outbox has sent the message.
-pub(crate) fn refuse(pending: &PendingMessage) -> Result<()> {
+pub(crate) fn reject_outbox_message(pending: &PendingMessage) -> Result<()> {
     if pending.message.headers.get(HEADER) == Some(pending.group.as_str()) {
-        return Err(taken(&pending.group));
+        return Err(outbox_group_error(&pending.group));
     }
     Ok(())
 }
 
-fn taken(group: &ConsumerGroup) -> Error {
+fn outbox_group_error(group: &ConsumerGroup) -> Error {
     let message = format!(
         "the group {group} belongs to an outbox, and a consumer would take the messages that its relay has to publish; \
          give the consumer another group, or run `Outbox::relay` instead"

@@ -1,4 +1,4 @@
-//! [`FollowPauses`]: follows an operator's [pause](inbox_core::Inbox::pause) of the group.
+//! [`PauseWatcher`]: follows an operator's [pause](inbox_core::Inbox::pause) of the group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,29 +12,29 @@ use tokio::time::sleep;
 use crate::engine::extension::{Background, Extension};
 use crate::engine::parts::{Parts, Shard};
 
-const INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(crate) struct FollowPauses;
+pub(crate) struct PauseWatcher;
 
 #[async_trait]
-impl Extension for FollowPauses {
+impl Extension for PauseWatcher {
     fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
-        for position in 0..parts.shards.len() {
+        for shard_index in 0..parts.shards.len() {
             let parts = Arc::clone(parts);
-            background.spawn(Box::pin(async move { keep_polling(&parts.shards[position]).await }));
+            background.spawn(Box::pin(async move { poll_loop(&parts.shards[shard_index]).await }));
         }
         Ok(())
     }
 
-    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
-        poll(&parts.shards[position]).await;
+    async fn check_shard(&self, parts: &Parts, shard_index: usize) -> Result<()> {
+        poll(&parts.shards[shard_index]).await;
         Ok(())
     }
 }
 
-async fn keep_polling(shard: &Shard) {
+async fn poll_loop(shard: &Shard) {
     shard.started().await;
-    let mut interval = INTERVAL;
+    let mut interval = POLL_INTERVAL;
     loop {
         let _gauge = shard.pause.is_on().then(|| meter::paused(shard.inbox.group()));
         sleep(interval).await;
@@ -48,17 +48,17 @@ async fn poll(
         inbox, health, pause, ..
     }: &Shard,
 ) -> Duration {
-    let is_on = match for_consumers::is_paused(inbox).await {
-        Ok(is_on) => is_on,
-        Err(error) if error.is_retryable() => return INTERVAL,
+    let is_paused = match for_consumers::is_paused(inbox).await {
+        Ok(is_paused) => is_paused,
+        Err(error) if error.is_retryable() => return POLL_INTERVAL,
         Err(_) => return INTERVAL_AFTER_REFUSAL,
     };
-    health.answered();
+    health.record_response();
     let group = inbox.group();
-    match (pause.set(is_on), is_on) {
+    match (pause.set(is_paused), is_paused) {
         (false, true) => tracing::warn!(%group, "an operator has paused the group; `inbox resume` continues it"),
         (true, false) => tracing::info!(%group, "an operator has resumed the group"),
         _ => {}
     }
-    INTERVAL
+    POLL_INTERVAL
 }

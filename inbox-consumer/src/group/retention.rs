@@ -19,15 +19,15 @@ use crate::engine::store::{AnyInbox, with_store_timeout};
 const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// The processes of a group that return from a pause begin within this time of each other.
-const START: Duration = Duration::from_secs(10 * 60);
+const RESTART_WINDOW: Duration = Duration::from_secs(10 * 60);
 
 /// Deletes old records.
-pub(crate) struct Purges {
+pub(crate) struct PurgeTasks {
     /// For how long the group had not worked in each shard at the start, if the store has told that.
     idle: Vec<Arc<OnceLock<Duration>>>,
 }
 
-impl Purges {
+impl PurgeTasks {
     pub(crate) fn new(parts: &Parts) -> Self {
         Self {
             idle: parts.shards.iter().map(|_| Arc::default()).collect(),
@@ -36,7 +36,7 @@ impl Purges {
 }
 
 #[async_trait]
-impl Extension for Purges {
+impl Extension for PurgeTasks {
     fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
         for (shard, idle) in parts.shards.iter().zip(self.idle.clone()) {
             let Some(Retention { duration, upkeep }) = Retention::of(&parts.options, shard) else {
@@ -49,14 +49,14 @@ impl Extension for Purges {
         Ok(())
     }
 
-    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
-        let shard = &parts.shards[position];
+    async fn check_shard(&self, parts: &Parts, shard_index: usize) -> Result<()> {
+        let shard = &parts.shards[shard_index];
         let Some(retention) = Retention::of(&parts.options, shard) else {
             return Ok(());
         };
         let has_log = parts.options.checkpointing != Checkpointing::Off && parts.broker.log().is_some();
-        if let Ok(idle) = with_store_timeout(&shard.inbox, retention.idle(&shard.inbox, has_log)).await {
-            self.idle[position].get_or_init(|| idle);
+        if let Ok(idle) = with_store_timeout(&shard.inbox, retention.idle_time(&shard.inbox, has_log)).await {
+            self.idle[shard_index].get_or_init(|| idle);
         }
         Ok(())
     }
@@ -82,7 +82,7 @@ impl<'s> Retention<'s> {
     }
 
     /// Returns whether the group has a record without a pending message, if the store tells that.
-    pub(crate) async fn finds_processed(&self, inbox: &AnyInbox) -> Result<Option<bool>> {
+    pub(crate) async fn has_processed_messages(&self, inbox: &AnyInbox) -> Result<Option<bool>> {
         match with_store_timeout(inbox, self.upkeep.store().record_ages(inbox.group())).await {
             Err(error) if is_refusal(&error) => Ok(None),
             ages => Ok(Some(!ages?.oldest.is_zero())),
@@ -90,16 +90,16 @@ impl<'s> Retention<'s> {
     }
 
     /// Returns for how long the group has not worked. Purges count back from then until this process has caught up.
-    async fn idle(&self, inbox: &AnyInbox, has_log: bool) -> Result<Duration> {
+    async fn idle_time(&self, inbox: &AnyInbox, has_log: bool) -> Result<Duration> {
         let newest = self.upkeep.store().newest_record_age(inbox.group()).await?;
         let Some(store) = inbox.store().checkpoints().filter(|_| has_log) else {
             return Ok(newest);
         };
         match CheckpointTable::read(store, inbox.group())
             .await
-            .and_then(|table| rest(&table))
+            .and_then(|table| checkpoint_idle_time(&table))
         {
-            Ok(rest) => Ok(newest.max(rest)),
+            Ok(idle) => Ok(newest.max(idle)),
             Err(error) if is_refusal(&error) => Ok(newest),
             Err(error) => Err(error),
         }
@@ -108,16 +108,21 @@ impl<'s> Retention<'s> {
 
 /// Returns for how long a closed checkpoint has waited for a consumer. The newest record does not tell that, because another process
 /// may have just begun. A checkpoint that consumers have left closed while they wrote canaries is not in use.
-fn rest(table: &CheckpointTable<'_>) -> Result<Duration> {
+fn checkpoint_idle_time(table: &CheckpointTable<'_>) -> Result<Duration> {
     let age = |time| table.now().duration_since(time).unwrap_or_default();
     let checkpoints = table.checkpoints()?;
-    let closed = checkpoints.iter().filter(|one| !one.is_open && !one.is_released);
-    let longest = closed.map(|one| age(one.complete_at)).max().unwrap_or_default();
+    let closed = checkpoints
+        .iter()
+        .filter(|checkpoint| !checkpoint.is_open && !checkpoint.is_released);
+    let max_age = closed
+        .map(|checkpoint| age(checkpoint.complete_at))
+        .max()
+        .unwrap_or_default();
     let canaries = table.notes()?.canaries;
     let last_work = canaries
         .iter()
         .map(|canary| age(canary.at))
-        .filter(|age| *age > START)
+        .filter(|age| *age > RESTART_WINDOW)
         .min();
-    Ok(last_work.map_or(longest, |last| longest.min(last)))
+    Ok(last_work.map_or(max_age, |last| max_age.min(last)))
 }

@@ -17,10 +17,10 @@ use crate::engine::run::{Engine, Stopping};
 use crate::engine::scheduler::Batch;
 use crate::engine::store::AnyTx;
 use crate::engine::worker::calls::{Application, Step, StepCall, run_steps};
-use crate::engine::worker::{Worked, process};
+use crate::engine::worker::{WorkerOutput, process};
 
 /// A batch, and where the engine waits for its result.
-type Assignment = (Batch, oneshot::Sender<Result<Worked>>);
+type Assignment = (Batch, oneshot::Sender<Result<WorkerOutput>>);
 
 /// Runs the engine and all its workers in the caller's task.
 pub(crate) async fn run(engine: Engine, application: &impl Application) -> Result<ConsumerCounts> {
@@ -33,8 +33,8 @@ pub(crate) async fn run(engine: Engine, application: &impl Application) -> Resul
             biased;
             stopping = &mut serving => break stopping?,
             Some((batch, result)) = assignments.recv() => workers.push(async move {
-                let worked = process(parts, application, batch).await;
-                drop(result.send(worked));
+                let output = process(parts, application, batch).await;
+                drop(result.send(output));
             }),
             Some(()) = workers.next() => {}
         }
@@ -49,12 +49,12 @@ fn serve(
     BoxFuture<'static, Result<Stopping>>,
     mpsc::UnboundedReceiver<Assignment>,
 ) {
-    let (shell, assignments) = mpsc::unbounded_channel();
+    let (sender, assignments) = mpsc::unbounded_channel();
     let start_worker = move |batch| {
-        let (result, worked) = oneshot::channel();
-        drop(shell.send((batch, result)));
+        let (result, output) = oneshot::channel();
+        drop(sender.send((batch, result)));
         async {
-            worked
+            output
                 .await
                 .unwrap_or_else(|_| unreachable!("the shell outlasts the loop"))
         }

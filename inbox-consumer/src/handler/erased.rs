@@ -11,7 +11,7 @@ use inbox_core::{BoxError, Message, Result, boxed};
 use super::{BatchHandler, Handler};
 use crate::engine::counts::ConsumerCounts;
 use crate::engine::job::Stepped;
-use crate::engine::run::{Engine, in_own_task};
+use crate::engine::run::{Engine, spawn_abort_on_drop};
 use crate::engine::store::AnyTx;
 use crate::engine::worker::calls::{Application, Step, StepCall, run_steps};
 use crate::engine::worker::process;
@@ -33,8 +33,8 @@ pub(crate) trait AnyHandler: Send + Sync {
 /// Where the workers run.
 #[derive(Clone, Copy)]
 pub(crate) enum Workers {
-    InTheCallersTask,
-    InOwnTasks,
+    Inline,
+    Spawned,
 }
 
 pub(crate) fn run(
@@ -48,8 +48,8 @@ pub(crate) fn run(
         let application = SendApplication(Arc::clone(&handler));
         let work = async move { process(&parts, &application, batch).await }.boxed();
         match workers {
-            Workers::InTheCallersTask => work,
-            Workers::InOwnTasks => in_own_task(work),
+            Workers::Inline => work,
+            Workers::Spawned => spawn_abort_on_drop(work),
         }
     };
     engine.run(Box::new(start_worker)).boxed()

@@ -42,7 +42,7 @@ impl GroupName {
 /// The ordering key of a message, as its route sees it.
 #[derive(Clone)]
 pub(crate) enum Order {
-    OfTheConsumer,
+    Inherit,
     None,
     Key(String),
 }
@@ -62,9 +62,9 @@ impl Plan {
         let Some(order) = self.order.filter(|_| self.has_keys || options.ordering_key.is_some()) else {
             return;
         };
-        let usual = options.ordering_key.take();
+        let inherited = options.ordering_key.take();
         let key = move |message: &Message| match order.0(message) {
-            Order::OfTheConsumer => usual.as_ref().and_then(|usual| usual.0(message)),
+            Order::Inherit => inherited.as_ref().and_then(|inherited| inherited.0(message)),
             Order::None => None,
             Order::Key(key) => Some(key),
         };

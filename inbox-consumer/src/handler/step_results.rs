@@ -54,7 +54,7 @@ impl<T> StepResults<T> {
     }
 
     /// Drops each result as soon as its job no longer needs it.
-    pub(crate) async fn keep_dropping(&self) -> Infallible {
+    pub(crate) async fn drop_loop(&self) -> Infallible {
         loop {
             self.unused.has_grown.notified().await;
             self.drop_unused();

@@ -11,34 +11,34 @@ use inbox_core::for_consumers::meter;
 use inbox_core::for_consumers::state::{GroupState, LimitRow};
 use tokio::time::sleep;
 
-use super::Limits;
-use super::limit::{Limit, PAUSE_AFTER_ERROR};
-use super::row::SIGN_OF_LIFE;
+use super::RateLimits;
+use super::bucket::HEARTBEAT_INTERVAL;
+use super::limit::{ERROR_RETRY_DELAY, RateLimit};
 use crate::engine::backlog::Backlog;
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::TimeSource;
 use crate::engine::parts::{Parts, Shard};
 use crate::group::home::Home;
-use crate::stored_texts::{FORMER_REASON, limit_reason};
+use crate::stored_texts::{LEGACY_WAIT_REASON, limit_reason};
 
 /// How soon a process notices that a hold has begun or ended elsewhere.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A longer hold is probably a mistake, such as a time that was taken for a delay.
-const LONG_HOLD: Duration = Duration::from_secs(10 * 60);
+const LONG_HOLD_THRESHOLD: Duration = Duration::from_secs(10 * 60);
 
-const SHORTEST_TICK: Duration = Duration::from_millis(10);
+const MIN_TICK: Duration = Duration::from_millis(10);
 
 /// A limit is gone if its row has stayed the same for this long.
-const SILENCE: Duration = SIGN_OF_LIFE.saturating_mul(3);
+const HEARTBEAT_TIMEOUT: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 
 /// So many messages of a limit that is gone become due at a time.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 /// Every consumer has these tasks, because it may have to clean up after a limit that a deployment has removed.
 pub(crate) struct LimitTasks {
     pub(crate) home: Arc<Home>,
-    pub(crate) limits: Option<Arc<Limits>>,
+    pub(crate) limits: Option<Arc<RateLimits>>,
 }
 
 #[async_trait]
@@ -51,88 +51,90 @@ impl Extension for LimitTasks {
         Ok(())
     }
 
-    async fn check_shard(&self, parts: &Parts, position: usize) -> Result<()> {
+    async fn check_shard(&self, parts: &Parts, shard_index: usize) -> Result<()> {
         match &self.limits {
-            Some(limits) if position == 0 => parts.shards[0].health.retry(|| limits.check()).await,
+            Some(limits) if shard_index == 0 => parts.shards[0].health.retry(|| limits.check()).await,
             _ => Ok(()),
         }
     }
 }
 
-async fn run(parts: Arc<Parts>, home: Arc<Home>, limits: Option<Arc<Limits>>) {
-    let is_available = |position: usize| parts.shards[position].health.is_available();
-    let is_working = |position: usize| is_available(position) && !parts.shards[position].pause.is_on();
-    let declared: Vec<&Limit> = limits.iter().flat_map(|limits| limits.all()).collect();
+async fn run(parts: Arc<Parts>, home: Arc<Home>, limits: Option<Arc<RateLimits>>) {
+    let is_available = |shard_index: usize| parts.shards[shard_index].health.is_available();
+    let is_working = |shard_index: usize| is_available(shard_index) && !parts.shards[shard_index].pause.is_on();
+    let declared: Vec<&RateLimit> = limits.iter().flat_map(|limits| limits.all()).collect();
     let (home, is_working) = (&*home, &is_working);
     let refilling: Vec<_> = declared
         .iter()
-        .map(|limit| keep_refilling(&parts.shards, limit, is_working))
+        .map(|limit| refill_loop(&parts.shards, limit, is_working))
         .collect();
     let sweeping: Vec<_> = (0..home.shards.len())
-        .map(|shard| keep_sweeping(&parts.shards, shard, &declared, &is_available))
+        .map(|shard| sweep_loop(&parts.shards, shard, &declared, &is_available))
         .collect();
     join(
-        keep_following(home, &declared, is_working),
+        sync_loop(home, &declared, is_working),
         join(join_all(refilling), join_all(sweeping)),
     )
     .await;
 }
 
 /// Reads the rows of the limits that this consumer declares.
-async fn keep_following(home: &Home, limits: &[&Limit], is_working: &(impl Fn(usize) -> bool + Sync)) {
+async fn sync_loop(home: &Home, limits: &[&RateLimit], is_working: &(impl Fn(usize) -> bool + Sync)) {
     // The end of the last long hold of each limit.
     let mut reported = vec![None; limits.len()];
     while !limits.is_empty() {
         // Unlike a schedule, a limit goes on while another shard is down. The draws report errors.
         let _ = home.find(is_working).await;
-        let Some(position) = home.known() else {
-            sleep(PAUSE_AFTER_ERROR / 4).await;
+        let Some(shard_index) = home.known() else {
+            sleep(ERROR_RETRY_DELAY / 4).await;
             continue;
         };
-        let inbox = &home.shards[position];
+        let inbox = &home.shards[shard_index];
         if let Ok(read) = GroupState::of(inbox).limits().await {
-            let mut longest = Duration::ZERO;
+            let mut max_hold = Duration::ZERO;
             for (limit, reported) in limits.iter().zip(&mut reported) {
-                limit.follow(limit.row.pause(&read)).await;
-                let _ = limit.row.declare(inbox, &read).await;
-                let state = limit.row.state(&read);
+                limit.sync_next_acquire(limit.bucket.time_until_available(&read)).await;
+                let _ = limit.bucket.heartbeat(inbox, &read).await;
+                let state = limit.bucket.state(&read);
                 let until = state.hold(read.now()).unwrap_or(read.now());
-                let left = until.duration_since(read.now()).unwrap_or_default();
-                longest = longest.max(left);
-                if left > LONG_HOLD && reported.replace(until) != Some(until) {
+                let remaining = until.duration_since(read.now()).unwrap_or_default();
+                max_hold = max_hold.max(remaining);
+                if remaining > LONG_HOLD_THRESHOLD && reported.replace(until) != Some(until) {
                     tracing::warn!(
                         group = %inbox.group(),
-                        scope = limit.row.scope,
+                        scope = limit.bucket.scope,
                         until = %humantime::format_rfc3339_seconds(until),
                         reason = state.held_for,
                         "a handler holds a rate limit back for a long time; `inbox holds` says how to end that"
                     );
                 }
             }
-            meter::hold(inbox.group(), longest);
+            meter::hold(inbox.group(), max_hold);
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(SYNC_INTERVAL).await;
     }
 }
 
 /// Makes a page of messages due whenever the limit has room for them.
-async fn keep_refilling(shards: &[Shard], limit: &Limit, is_working: &(impl Fn(usize) -> bool + Sync)) {
+async fn refill_loop(shards: &[Shard], limit: &RateLimit, is_working: &(impl Fn(usize) -> bool + Sync)) {
     let mut backlogs = Vec::new();
-    for (position, shard) in shards.iter().enumerate() {
-        backlogs.extend([&limit.reason, FORMER_REASON].map(|reason| (position, Backlog::new(shard, reason))));
-        backlogs.extend(Backlog::marked(shard, &limit.reason).map(|backlog| (position, backlog)));
+    for (shard_index, shard) in shards.iter().enumerate() {
+        backlogs.extend([&limit.reason, LEGACY_WAIT_REASON].map(|reason| (shard_index, Backlog::new(shard, reason))));
+        backlogs.extend(Backlog::marked(shard, &limit.reason).map(|backlog| (shard_index, backlog)));
     }
     loop {
-        sleep(SHORTEST_TICK.max(limit.supply() / 2)).await;
-        let Some(room) = limit.room().await else { continue };
-        let mut left = room.messages;
-        for (position, backlog) in &mut backlogs {
-            backlog.update_backoff(room.has_seen_backlog);
-            if left > 0 && is_working(*position) {
-                left -= backlog.make_due(left).await;
+        sleep(MIN_TICK.max(limit.refill_window() / 2)).await;
+        let Some(capacity) = limit.spare_capacity().await else {
+            continue;
+        };
+        let mut remaining = capacity.messages;
+        for (shard_index, backlog) in &mut backlogs {
+            backlog.update_backoff(capacity.has_seen_backlog);
+            if remaining > 0 && is_working(*shard_index) {
+                remaining -= backlog.promote(remaining).await;
             }
         }
-        limit.found_backlog(left == 0).await;
+        limit.set_has_backlog(remaining == 0).await;
         // No shard has to wait until another is empty.
         backlogs.rotate_left(1);
     }
@@ -140,18 +142,18 @@ async fn keep_refilling(shards: &[Shard], limit: &Limit, is_working: &(impl Fn(u
 
 /// Frees the messages of limits that a deployment has removed. Every consumer does this, because none may have a limit anymore.
 /// It goes on in a pause, as do the signs of life of the limits that remain.
-async fn keep_sweeping(
+async fn sweep_loop(
     shards: &[Shard],
-    position: usize,
-    declared: &[&Limit],
+    shard_index: usize,
+    declared: &[&RateLimit],
     is_available: &(impl Fn(usize) -> bool + Sync),
 ) {
-    let inbox = &shards[position].inbox;
+    let inbox = &shards[shard_index].inbox;
     let mut before = BTreeMap::new();
     loop {
-        sleep(SILENCE).await;
+        sleep(HEARTBEAT_TIMEOUT).await;
         let earlier = std::mem::take(&mut before);
-        if !is_available(position) {
+        if !is_available(shard_index) {
             continue;
         }
         let read = match GroupState::of(inbox).limits().await {
@@ -159,24 +161,24 @@ async fn keep_sweeping(
             Err(error) if error.is_retryable() => continue,
             // Without the table or the privilege, each look leaves an error in the server's log.
             Err(_) => {
-                sleep(20 * SILENCE).await;
+                sleep(20 * HEARTBEAT_TIMEOUT).await;
                 continue;
             }
         };
         before = read.all();
         for (id, state) in &before {
-            let is_gone = earlier.get(id) == Some(state) && declared.iter().all(|limit| limit.row.id != *id);
+            let is_removed = earlier.get(id) == Some(state) && declared.iter().all(|limit| limit.bucket.id != *id);
             // A hold stays, in case the limit comes back.
-            if is_gone && free(shards, state).await.is_ok() && state.hold(read.now()).is_none() {
+            if is_removed && release_backlog(shards, state).await.is_ok() && state.hold(read.now()).is_none() {
                 let _ = GroupState::of(inbox).set_limit(&read, id, None).await;
             }
         }
     }
 }
 
-async fn free(shards: &[Shard], row: &LimitRow) -> Result<()> {
+async fn release_backlog(shards: &[Shard], row: &LimitRow) -> Result<()> {
     let reason = if row.scope.is_empty() {
-        FORMER_REASON.into()
+        LEGACY_WAIT_REASON.into()
     } else {
         limit_reason(&row.scope)
     };
@@ -185,8 +187,8 @@ async fn free(shards: &[Shard], row: &LimitRow) -> Result<()> {
             .into_iter()
             .chain(Backlog::marked(shard, &reason))
         {
-            while backlog.search(PAGE).await? == PAGE {
-                sleep(SHORTEST_TICK).await;
+            while backlog.search(PAGE_SIZE).await? == PAGE_SIZE {
+                sleep(MIN_TICK).await;
             }
         }
     }

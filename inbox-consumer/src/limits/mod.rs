@@ -1,11 +1,11 @@
-//! [`Limits`]: the rate limits of a consumer and its routes.
+//! [`RateLimits`]: the rate limits of a consumer and its routes.
 //!
 //! A message under the consumer's limit waits in the process, so that the consumer stops fetching. One under the limit of a
 //! route must let other routes pass: it waits here briefly, and otherwise in the store's [backlog](crate::engine::backlog).
 
 mod background;
+mod bucket;
 mod limit;
-mod row;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,33 +16,38 @@ use inbox_core::{Error, ErrorKind, InboxStore, Result, Transactions};
 use tokio::time::Instant;
 
 pub(crate) use self::background::LimitTasks;
-use self::limit::{LONGEST_FALLBACK_OF_A_HOLD, Limit, Wait, Waited};
-use crate::engine::job::decision::{Again, Decision};
-use crate::engine::job::{Job, Place};
+use self::limit::{MAX_HOLD_FALLBACK, RateLimit, Wait, Waited};
+use crate::engine::job::decision::{Decision, Requeue};
+use crate::engine::job::{Job, WaitLocation};
 use crate::engine::options::policy::Policy;
 use crate::engine::options::{Options, StepMode, TimeSource};
-use crate::engine::parts::limiter::Limiter;
+use crate::engine::parts::rate_limiter::RateLimiter;
 use crate::engine::store::AnyInbox;
 use crate::group::home::Home;
-use crate::stored_texts::{CONSUMER_SCOPE, FORMER_REASON, WAITS_FOR_ITS_TURN};
+use crate::stored_texts::{CONSUMER_SCOPE, LEGACY_WAIT_REASON, WAITS_FOR_RESERVED_RUN};
 
-pub(crate) struct Limits {
+pub(crate) struct RateLimits {
     home: Arc<Home>,
-    of_consumer: Option<Limit>,
-    of_routes: Vec<Limit>,
+    consumer_limit: Option<RateLimit>,
+    route_limits: Vec<RateLimit>,
     has_steps: bool,
 }
 
-impl Limits {
+impl RateLimits {
     /// Returns `None` if nothing is limited.
     pub(crate) fn new(home: &Arc<Home>, options: &Options) -> Result<Option<Self>> {
-        let of_consumer = options
+        let consumer_limit = options
             .rate
-            .map(|rate| Limit::new(CONSUMER_SCOPE.into(), rate))
+            .map(|rate| RateLimit::new(CONSUMER_SCOPE.into(), rate))
             .transpose()?;
-        let of_route = |(scope, rate): &(String, _)| Limit::new(scope.clone(), *rate);
-        let of_routes: Vec<Limit> = options.policies.limits.iter().map(of_route).collect::<Result<_>>()?;
-        if (of_consumer.is_none() && of_routes.is_empty()) || options.time == TimeSource::Manual {
+        let new_limit = |(scope, rate): &(String, _)| RateLimit::new(scope.clone(), *rate);
+        let route_limits: Vec<RateLimit> = options
+            .policies
+            .rate_limits
+            .iter()
+            .map(new_limit)
+            .collect::<Result<_>>()?;
+        if (consumer_limit.is_none() && route_limits.is_empty()) || options.time == TimeSource::Manual {
             return Ok(None);
         }
         if home.shards[0].store().checkpoints().is_none() {
@@ -51,8 +56,8 @@ impl Limits {
         }
         Ok(Some(Self {
             home: Arc::clone(home),
-            of_consumer,
-            of_routes,
+            consumer_limit,
+            route_limits,
             has_steps: options.step != StepMode::None,
         }))
     }
@@ -68,94 +73,94 @@ impl Limits {
         }
     }
 
-    fn all(&self) -> impl Iterator<Item = &Limit> {
-        self.of_routes.iter().chain(&self.of_consumer)
+    fn all(&self) -> impl Iterator<Item = &RateLimit> {
+        self.route_limits.iter().chain(&self.consumer_limit)
     }
 
-    fn of_route(&self, policy: Option<&Policy>) -> Option<&Limit> {
-        self.of_routes.get(policy?.limit?)
+    fn route_limit(&self, policy: Option<&Policy>) -> Option<&RateLimit> {
+        self.route_limits.get(policy?.rate_limit?)
     }
 
     /// Uses up a run of a limit, or says how the message waits so that others can pass.
-    async fn ask_route(&self, limit: &Limit, job: &Job) -> Option<Decision> {
+    async fn check_route_limit(&self, limit: &RateLimit, job: &Job) -> Option<Decision> {
         let wait = match self.home.shards[0].store().pending() {
-            Some(_) => limit.ask(self.inbox(), waited(limit, job)).await?,
-            None => Wait::Here(limit.ask_here(self.inbox()).await?),
+            Some(_) => limit.check(self.inbox(), waited(limit, job)).await?,
+            None => Wait::InProcess(limit.check_in_process(self.inbox()).await?),
         };
         Some(match wait {
-            Wait::Here(turn) if job.waits_in() == Place::Store => {
-                Decision::Later(WAITS_FOR_ITS_TURN.into(), until(turn))
+            Wait::InProcess(run_at) if job.effective_wait_location() == WaitLocation::Store => {
+                Decision::DelayInStore(WAITS_FOR_RESERVED_RUN.into(), time_until(run_at))
             }
-            Wait::Here(turn) => Decision::Again(Again::RateLimited(turn)),
-            Wait::InTheStore(fallback_delay) => Decision::Defer(limit.reason.clone(), fallback_delay),
+            Wait::InProcess(run_at) => Decision::Requeue(Requeue::RateLimited(run_at)),
+            Wait::InStore(fallback_delay) => Decision::Backlog(limit.reason.clone(), fallback_delay),
         })
     }
 
     /// The same for the consumer's limit, which no message can pass.
-    async fn ask_consumer(&self, limit: &Limit, job: &Job) -> Option<Decision> {
-        if job.waits_in() == Place::Store {
-            return self.ask_route(limit, job).await;
+    async fn check_consumer_limit(&self, limit: &RateLimit, job: &Job) -> Option<Decision> {
+        if job.effective_wait_location() == WaitLocation::Store {
+            return self.check_route_limit(limit, job).await;
         }
-        let turn = limit.ask_here(self.inbox()).await?;
-        Some(Decision::Again(Again::After(until(turn))))
+        let run_at = limit.check_in_process(self.inbox()).await?;
+        Some(Decision::Requeue(Requeue::After(time_until(run_at))))
     }
 
     /// Returns the shard that has the rows, once that is known.
     fn inbox(&self) -> Option<&AnyInbox> {
-        self.home.known().map(|position| &self.home.shards[position])
+        self.home.known().map(|shard_index| &self.home.shards[shard_index])
     }
 }
 
 #[async_trait]
-impl Limiter for Limits {
+impl RateLimiter for RateLimits {
     async fn decide(&self, job: &Job) -> Option<Decision> {
-        let has_used_its_run = |policy: &Policy| policy.has_step && job.prepared.is_some();
-        let of_route = self.of_route(job.policy.as_deref().filter(|policy| !has_used_its_run(policy)));
-        if let Some(limit) = of_route {
-            if let Some(decision) = self.ask_route(limit, job).await {
+        let has_consumed_permit = |policy: &Policy| policy.has_step && job.prepared.is_some();
+        let route_limit = self.route_limit(job.policy.as_deref().filter(|policy| !has_consumed_permit(policy)));
+        if let Some(limit) = route_limit {
+            if let Some(decision) = self.check_route_limit(limit, job).await {
                 return Some(decision);
             }
         }
-        let decision = self.ask_consumer(self.of_consumer.as_ref()?, job).await?;
-        if let Some(unused) = of_route {
-            unused.give_back().await;
+        let decision = self.check_consumer_limit(self.consumer_limit.as_ref()?, job).await?;
+        if let Some(unused) = route_limit {
+            unused.refund().await;
         }
         Some(decision)
     }
 
-    async fn give_back(&self, policy: Option<&Policy>) {
-        let of_route = self.of_route(policy.filter(|policy| !policy.has_step));
-        for limit in of_route
+    async fn refund(&self, policy: Option<&Policy>) {
+        let route_limit = self.route_limit(policy.filter(|policy| !policy.has_step));
+        for limit in route_limit
             .into_iter()
-            .chain(self.of_consumer.as_ref().filter(|_| !self.has_steps))
+            .chain(self.consumer_limit.as_ref().filter(|_| !self.has_steps))
         {
-            limit.give_back().await;
+            limit.refund().await;
         }
     }
 
-    async fn hold(&self, policy: Option<&Policy>, delay: Duration, why: &str) -> Option<(String, Duration)> {
-        let limit = self.of_route(policy).or(self.of_consumer.as_ref())?;
-        limit.hold(self.inbox()?, delay, why).await;
-        Some((limit.reason.clone(), delay.min(LONGEST_FALLBACK_OF_A_HOLD)))
+    async fn hold(&self, policy: Option<&Policy>, delay: Duration, reason: &str) -> Option<(String, Duration)> {
+        let limit = self.route_limit(policy).or(self.consumer_limit.as_ref())?;
+        limit.hold(self.inbox()?, delay, reason).await;
+        Some((limit.reason.clone(), delay.min(MAX_HOLD_FALLBACK)))
     }
 }
 
-fn until(time: Instant) -> Duration {
+fn time_until(time: Instant) -> Duration {
     time.saturating_duration_since(Instant::now())
 }
 
-fn waited(limit: &Limit, job: &Job) -> Waited {
+fn waited(limit: &RateLimit, job: &Job) -> Waited {
     let error = job.stored_error();
-    let has_waited = match job.place {
-        Place::Any => job.has_awaited_its_turn(),
-        Place::Process => true,
+    let has_waited = match job.wait_location {
+        WaitLocation::Any => job.has_reserved_run(),
+        WaitLocation::Process => true,
         // Otherwise, it would move between the backlogs of its cap and its limits.
-        Place::Store => error.wait_reason().is_some(),
+        WaitLocation::Store => error.wait_reason().is_some(),
     };
-    if error.waits_for(&limit.reason) || error.waits_for(FORMER_REASON) {
-        Waited::InTheBacklog
+    if error.waits_for(&limit.reason) || error.waits_for(LEGACY_WAIT_REASON) {
+        Waited::InBacklog
     } else if has_waited {
-        Waited::Here
+        Waited::InProcess
     } else {
         Waited::NotYet
     }

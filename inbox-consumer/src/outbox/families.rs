@@ -17,18 +17,18 @@ use tokio::time::Instant;
 const FAILURE_THRESHOLD: usize = 32;
 
 /// A family is forgotten if none of its calls has failed for this long.
-const MEMORY: Duration = Duration::from_secs(30);
+const FAILURE_TTL: Duration = Duration::from_secs(30);
 
 /// At most this many subjects are remembered as healthy.
-const MOST_HEALTHY: usize = 1_024;
+const MAX_HEALTHY: usize = 1_024;
 
 /// What the subjects of a family have in common.
 #[derive(PartialEq, Eq, Hash)]
-enum Name {
+enum FamilyKey {
     /// Such as `orders.17.paid` and `orders.18.paid`.
-    FirstPartAndPattern(String, String),
+    PrefixAndPattern(String, String),
     /// Such as `orders.ann.paid` and `orders.bob.paid`.
-    FirstPart(String),
+    Prefix(String),
     /// Such as `shop17.orders` and `shop18.orders`.
     Pattern(String),
 }
@@ -43,7 +43,7 @@ struct Failures {
 
 #[derive(Default)]
 pub(super) struct Families {
-    failures: HashMap<Name, Failures>,
+    failures: HashMap<FamilyKey, Failures>,
     /// Subjects that have worked while others failed. They belong to no family until they fail.
     healthy: HashSet<String>,
 }
@@ -57,30 +57,30 @@ impl Families {
         let families = families_of(subject);
         families
             .iter()
-            .find_map(|(name, _)| self.failures.get(name)?.reason.clone())
+            .find_map(|(key, _)| self.failures.get(key)?.reason.clone())
     }
 
     fn excludes(&self, subject: &str) -> bool {
         self.failures.is_empty() || self.healthy.contains(subject)
     }
 
-    pub(super) fn worked(&mut self, subject: &str) {
+    pub(super) fn record_success(&mut self, subject: &str) {
         if self.excludes(subject) {
             return;
         }
-        for (name, _) in families_of(subject) {
-            self.failures.remove(&name);
+        for (key, _) in families_of(subject) {
+            self.failures.remove(&key);
         }
-        if self.healthy.len() == MOST_HEALTHY {
+        if self.healthy.len() == MAX_HEALTHY {
             self.healthy.clear();
         }
         self.healthy.insert(subject.into());
     }
 
-    pub(super) fn failed(&mut self, subject: &str, reason: &str, now: Instant) {
+    pub(super) fn record_failure(&mut self, subject: &str, reason: &str, now: Instant) {
         self.healthy.remove(subject);
-        for (name, member) in families_of(subject) {
-            let failures = self.failures.entry(name).or_insert_with(|| Failures {
+        for (key, member) in families_of(subject) {
+            let failures = self.failures.entry(key).or_insert_with(|| Failures {
                 members: HashSet::new(),
                 latest: now,
                 reason: None,
@@ -95,23 +95,23 @@ impl Families {
         }
     }
 
-    pub(super) fn forget_unused(&mut self, now: Instant) {
-        self.failures.retain(|_, failures| now < failures.latest + MEMORY);
+    pub(super) fn evict_expired(&mut self, now: Instant) {
+        self.failures.retain(|_, failures| now < failures.latest + FAILURE_TTL);
         self.failures.shrink_to_fit();
     }
 }
 
 /// Returns each family of a subject, and what it counts as there. All subjects of the first are one member of the others.
-fn families_of(subject: &str) -> [(Name, String); 3] {
-    let first_part = subject.split(['.', '/', ':']).next().unwrap_or_default();
+fn families_of(subject: &str) -> [(FamilyKey, String); 3] {
+    let prefix = subject.split(['.', '/', ':']).next().unwrap_or_default();
     let pattern = pattern_of(subject);
     [
         (
-            Name::FirstPartAndPattern(first_part.into(), pattern.clone()),
+            FamilyKey::PrefixAndPattern(prefix.into(), pattern.clone()),
             subject.into(),
         ),
-        (Name::FirstPart(first_part.into()), pattern.clone()),
-        (Name::Pattern(pattern), first_part.into()),
+        (FamilyKey::Prefix(prefix.into()), pattern.clone()),
+        (FamilyKey::Pattern(pattern), prefix.into()),
     ]
 }
 

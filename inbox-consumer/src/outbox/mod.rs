@@ -6,7 +6,7 @@ mod destinations;
 mod families;
 mod publish;
 mod relay;
-mod sample;
+mod sampler;
 mod settle;
 
 use std::fmt;
@@ -26,7 +26,7 @@ use crate::group::outbox_mark;
 use crate::stored_texts::FOLLOW_UP_ORIGIN;
 
 /// The longest id that all brokers can carry, in bytes. A longer one is sent as its UUID.
-const LONGEST_ID: usize = 255;
+const MAX_ID_BYTES: usize = 255;
 
 /// Sends messages in a transaction of the store. A [`Relay`] publishes them if, and only if, the transaction commits.
 ///
@@ -107,22 +107,27 @@ impl<S: Transactions> Outbox<S> {
     /// receivers recognize the message, even if its payload has another timestamp. **Give each follow-up of one cause its own
     /// name**, such as `invoice` or `item-3`.
     pub fn follow_up_as(&self, cause: &Message, name: &str, payload: impl Into<Vec<u8>>) -> NewMessage {
-        let mut follow_up = self.caused(cause, [format!("name:{name}").into_bytes()], payload.into());
+        let mut follow_up = self.derive_follow_up(cause, [format!("name:{name}").into_bytes()], payload.into());
         follow_up.message.origin = format!("{FOLLOW_UP_ORIGIN}{}", cause.id);
         follow_up
     }
 
-    fn caused<const N: usize>(&self, cause: &Message, labelled: [Vec<u8>; N], payload: Vec<u8>) -> NewMessage {
+    fn derive_follow_up<const N: usize>(
+        &self,
+        cause: &Message,
+        labelled: [Vec<u8>; N],
+        payload: Vec<u8>,
+    ) -> NewMessage {
         // The labels keep each part from being blank.
         let origin = format!("{}/{}", self.inbox.group().as_str(), cause.id).into_bytes();
         let id = MessageId::from_parts([origin].into_iter().chain(labelled));
         let mut message = Message::new(id.unwrap_or_else(|_| unreachable!("no part is blank")), payload);
-        self.order_like(cause.id, &mut message);
+        self.inherit_id_order(cause.id, &mut message);
         message.continue_trace(Some(cause));
         message.into()
     }
 
-    fn order_like(&self, cause: MessageId, message: &mut Message) {
+    fn inherit_id_order(&self, cause: MessageId, message: &mut Message) {
         if let Some(number) = number_of(cause).filter(|number| self.order.applies_to(*number)) {
             message.id = with_number(message.id, number);
             message.original_id = message.id.to_string();
@@ -148,7 +153,9 @@ impl<S: Transactions> Outbox<S> {
             format!("subject:{subject}").into_bytes(),
             [b"payload:", &payload[..]].concat(),
         ];
-        self.caused(cause, labelled, payload).subject(subject).with_derived_id()
+        self.derive_follow_up(cause, labelled, payload)
+            .subject(subject)
+            .with_derived_id()
     }
 
     /// Stores a message in `tx`, which is a transaction of the store, or of your driver for PostgreSQL or MySQL.
@@ -169,7 +176,7 @@ impl<S: Transactions> Outbox<S> {
         S: EnqueueIn<T>,
     {
         let message_id = outgoing.message.id;
-        let sent = self.inbox.enqueue(tx, self.prepared(outgoing)?).await?;
+        let sent = self.inbox.enqueue(tx, self.prepare(outgoing)?).await?;
         if sent == Enqueued::Duplicate {
             tracing::warn!(
                 group = %self.inbox.group(),
@@ -190,7 +197,7 @@ impl<S: Transactions> Outbox<S> {
     where
         S: EnqueueIn<T>,
     {
-        self.inbox.enqueue_checked(tx, self.prepared(outgoing)?).await
+        self.inbox.enqueue_checked(tx, self.prepare(outgoing)?).await
     }
 
     /// Like [`send`](Self::send) for many messages, but in few round trips. Returns one answer per message. Messages with the
@@ -204,10 +211,7 @@ impl<S: Transactions> Outbox<S> {
     where
         S: EnqueueIn<T>,
     {
-        let sent = self
-            .inbox
-            .enqueue_batch(tx, self.all_prepared(outgoing.into())?)
-            .await?;
+        let sent = self.inbox.enqueue_batch(tx, self.prepare_all(outgoing.into())?).await?;
         let messages = sent.iter().filter(|sent| **sent == Enqueued::Duplicate).count();
         if messages > 0 {
             tracing::warn!(
@@ -234,7 +238,7 @@ impl<S: Transactions> Outbox<S> {
         S: EnqueueIn<T>,
     {
         self.inbox
-            .enqueue_batch_checked(tx, self.all_prepared(outgoing.into())?)
+            .enqueue_batch_checked(tx, self.prepare_all(outgoing.into())?)
             .await
     }
 
@@ -252,9 +256,9 @@ impl<S: Transactions> Outbox<S> {
         let cause = timer.cause();
         let timer = timer.with_message(|mut outgoing| {
             if let Some(cause) = cause {
-                self.order_like(cause, &mut outgoing.message);
+                self.inherit_id_order(cause, &mut outgoing.message);
             }
-            self.prepared(outgoing)
+            self.prepare(outgoing)
         })?;
         self.inbox.set_timer(tx, timer).await
     }
@@ -284,19 +288,19 @@ impl<S: Transactions> Outbox<S> {
         self.inbox.cancel(tx, id).await
     }
 
-    fn all_prepared(&self, outgoing: Vec<NewMessage>) -> Result<Vec<NewMessage>> {
-        outgoing.into_iter().map(|message| self.prepared(message)).collect()
+    fn prepare_all(&self, outgoing: Vec<NewMessage>) -> Result<Vec<NewMessage>> {
+        outgoing.into_iter().map(|message| self.prepare(message)).collect()
     }
 
     /// Returns a message as the relay needs it.
-    fn prepared(&self, mut outgoing: NewMessage) -> Result<NewMessage> {
+    fn prepare(&self, mut outgoing: NewMessage) -> Result<NewMessage> {
         let message = &mut outgoing.message;
         if message.subject.trim().is_empty() {
             let text = "cannot send a message without a subject; set its subject, topic or routing key with `subject`";
             return Err(Error::new(ErrorKind::InvalidInput, text));
         }
         // Receivers derive the id from this text. That of a forwarded message may be only a part of its id.
-        if message.original_id.len() > LONGEST_ID || MessageId::new(&message.original_id).ok() != Some(message.id) {
+        if message.original_id.len() > MAX_ID_BYTES || MessageId::new(&message.original_id).ok() != Some(message.id) {
             message.original_id = message.id.to_string();
         }
         if let Some(key) = &outgoing.ordering_key {

@@ -23,17 +23,17 @@ use super::settle::Outcomes;
 use crate::broker::publisher::Publisher;
 use crate::engine::job::Job;
 use crate::engine::parts::Parts;
-use crate::engine::scheduler::{Batch, Finished, KeyPosition, Load};
+use crate::engine::scheduler::{Batch, FinishedBatch, KeyPosition, Load};
 use crate::engine::worker::guard::guarded;
-use crate::engine::worker::{DueTimes, Worked};
+use crate::engine::worker::{DueTimes, WorkerOutput};
 use crate::group::outbox_mark;
 
 /// Calls without a worker can have the messages of this many batches, and this many probes. That limits the memory.
-const LATE_BATCHES: usize = 4;
-const LATE_PROBES: usize = 500;
+const MAX_DETACHED_BATCHES: usize = 4;
+const MAX_DETACHED_PROBES: usize = 500;
 
 /// They can have this many times the bytes of the prefetch.
-const LATE_PREFETCHES: usize = 2;
+const DETACHED_BYTES_FACTOR: usize = 2;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -42,7 +42,7 @@ pub(super) struct Sender {
     publisher: Box<dyn Publisher>,
     destinations: Mutex<Destinations>,
     /// The messages of the calls without a worker.
-    late_load: Mutex<Load>,
+    detached_load: Mutex<Load>,
 }
 
 /// The answer to one call.
@@ -53,24 +53,24 @@ struct Confirmations {
 
 /// What has become of the messages of a batch so far.
 #[derive(Default)]
-struct Sending {
+struct BatchState {
     outcomes: Outcomes,
     /// The calls that the worker does not wait for.
-    late: JoinSet<Confirmations>,
-    late_load: Load,
+    detached: JoinSet<Confirmations>,
+    detached_load: Load,
     /// The first message of each key that has no confirmation. The later ones are not published.
     unsettled: Vec<KeyPosition>,
-    stopped_keys: HashSet<String>,
+    blocked_keys: HashSet<String>,
 }
 
-impl Sending {
-    fn stop_key_of(&mut self, job: &Job) {
-        self.stop_key(KeyPosition::of(job));
+impl BatchState {
+    fn block_key_of(&mut self, job: &Job) {
+        self.block_key(KeyPosition::of(job));
     }
 
-    fn stop_key(&mut self, position: Option<KeyPosition>) {
+    fn block_key(&mut self, position: Option<KeyPosition>) {
         self.unsettled
-            .extend(position.filter(|position| self.stopped_keys.insert(position.key().to_owned())));
+            .extend(position.filter(|position| self.blocked_keys.insert(position.key().to_owned())));
     }
 
     fn receive(&mut self, reply: Confirmations) {
@@ -79,7 +79,7 @@ impl Sending {
                 self.outcomes.confirmed.push(job);
                 continue;
             };
-            self.stop_key_of(&job);
+            self.block_key_of(&job);
             if is_rejection(&error) {
                 self.outcomes.rejected.push((job, error));
             } else {
@@ -96,18 +96,18 @@ impl Sender {
             parts,
             publisher,
             destinations: Mutex::new(Destinations::new(Instant::now())),
-            late_load: Mutex::default(),
+            detached_load: Mutex::default(),
         }
     }
 
     /// Keeps the status up to date while no call ends, in an endless loop.
-    pub(super) async fn keep_reporting(&self) -> Infallible {
+    pub(super) async fn report_loop(&self) -> Infallible {
         loop {
             sleep(REPORT_INTERVAL).await;
             let (mut destinations, now) = (self.destinations.lock(), Instant::now());
-            destinations.forget_unused(now);
+            destinations.evict_expired(now);
             if self.parts.status.is_idle() {
-                destinations.note_idle(now);
+                destinations.record_idle(now);
             }
             destinations.report(&self.parts.broker_health, now);
         }
@@ -115,57 +115,64 @@ impl Sender {
 
     /// Publishes outside any transaction, in rounds with one message per ordering key, so that none can overtake one that
     /// fails. Then settles the batch.
-    pub(super) async fn send(self: Arc<Self>, Batch { jobs, reservation }: Batch) -> Result<Worked> {
-        let (started, mut sending) = (Instant::now(), Sending::default());
+    pub(super) async fn send(self: Arc<Self>, Batch { jobs, reservation }: Batch) -> Result<WorkerOutput> {
+        let (started, mut state) = (Instant::now(), BatchState::default());
         for round in rounds(jobs) {
-            let subjects = self.by_subject(round, &mut sending);
-            self.publish_round(subjects, &mut sending).await;
+            let subjects = self.by_subject(round, &mut state);
+            self.publish_round(subjects, &mut state).await;
         }
-        let mut finished = Finished::new(reservation, started.elapsed());
-        finished.unsettled = sending.unsettled;
-        let mut worked = Worked {
+        let mut finished = FinishedBatch::new(reservation, started.elapsed());
+        finished.unsettled = state.unsettled;
+        let mut output = WorkerOutput {
             postponed: Vec::new(),
             finished,
-            due_times: sending.outcomes.settle(&self.parts, &self.destinations).await?,
-            rest: None,
+            due_times: state.outcomes.settle(&self.parts, &self.destinations).await?,
+            follow_up: None,
         };
-        if !sending.late.is_empty() {
-            let load = sending.late_load;
-            let rest = Arc::clone(&self).settle_late(sending.late);
-            if self.reserve_late(load) {
-                worked.rest = Some(rest.inspect(move |_| *self.late_load.lock() -= load).boxed());
+        if !state.detached.is_empty() {
+            let load = state.detached_load;
+            let follow_up = Arc::clone(&self).settle_detached(state.detached);
+            if self.reserve_detached(load) {
+                output.follow_up = Some(follow_up.inspect(move |_| *self.detached_load.lock() -= load).boxed());
             } else {
-                worked.due_times.due.extend(rest.await?.due);
+                output.due_times.due.extend(follow_up.await?.due);
             }
         }
-        Ok(worked)
+        Ok(output)
     }
 
     /// Returns whether calls with these messages may continue without their worker.
-    fn reserve_late(&self, load: Load) -> bool {
+    fn reserve_detached(&self, load: Load) -> bool {
         let options = &self.parts.options;
-        let most_messages = options.batch.saturating_mul(LATE_BATCHES).saturating_add(LATE_PROBES);
-        let most_bytes = options.prefetch_bytes.saturating_mul(LATE_PREFETCHES);
-        let mut late = self.late_load.lock();
+        let max_messages = options
+            .batch
+            .saturating_mul(MAX_DETACHED_BATCHES)
+            .saturating_add(MAX_DETACHED_PROBES);
+        let max_bytes = options.prefetch_bytes.saturating_mul(DETACHED_BYTES_FACTOR);
+        let mut detached = self.detached_load.lock();
         // A few messages of any size fit, so that a large one does not keep a worker.
-        let has_room = late.messages < LATE_BATCHES || (late.messages < most_messages && late.bytes < most_bytes);
-        if has_room {
-            *late += load;
+        let has_capacity = detached.messages < MAX_DETACHED_BATCHES
+            || (detached.messages < max_messages && detached.bytes < max_bytes);
+        if has_capacity {
+            *detached += load;
         }
-        has_room
+        has_capacity
     }
 
     /// Returns the jobs that may be published, as the broker gets them. Subjects that are known to share a
     /// destination are in one entry.
-    fn by_subject(&self, round: Vec<Job>, sending: &mut Sending) -> BTreeMap<String, Vec<Job>> {
+    fn by_subject(&self, round: Vec<Job>, state: &mut BatchState) -> BTreeMap<String, Vec<Job>> {
         let mut subjects: BTreeMap<String, Vec<Job>> = BTreeMap::new();
         let (now, is_running) = (Instant::now(), !self.parts.shutdown.is_cancelled());
         for mut job in round {
             // After a lost lease, another relay may be publishing the same key.
-            let is_leased = self.parts.shards[0].leases.ends(job.message().lease(), now).is_some();
-            if !is_running || !is_leased || job.key().is_some_and(|key| sending.stopped_keys.contains(key)) {
-                sending.stop_key_of(&job);
-                sending.outcomes.unsent.push(job);
+            let is_leased = self.parts.shards[0]
+                .leases
+                .expires_at(job.message().lease(), now)
+                .is_some();
+            if !is_running || !is_leased || job.key().is_some_and(|key| state.blocked_keys.contains(key)) {
+                state.block_key_of(&job);
+                state.outcomes.unsent.push(job);
                 continue;
             }
             let message = &mut job.pending.message;
@@ -180,44 +187,44 @@ impl Sender {
         subjects
     }
 
-    async fn publish_round(self: &Arc<Self>, subjects: BTreeMap<String, Vec<Job>>, sending: &mut Sending) {
+    async fn publish_round(self: &Arc<Self>, subjects: BTreeMap<String, Vec<Job>>, state: &mut BatchState) {
         let now = Instant::now();
         let mut calls = FuturesUnordered::new();
-        let mut unanswered: BTreeMap<String, (Vec<KeyPosition>, Load)> = BTreeMap::new();
+        let mut in_flight: BTreeMap<String, (Vec<KeyPosition>, Load)> = BTreeMap::new();
         for (subject, mut jobs) in subjects {
             let admission = self.destinations.lock().admit(&subject, jobs.len(), now);
             let Admission::Postpone { reason, probe } = admission else {
                 let positions = jobs.iter().filter_map(KeyPosition::of).collect();
-                unanswered.insert(subject.clone(), (positions, jobs.iter().map(Load::of).sum()));
+                in_flight.insert(subject.clone(), (positions, jobs.iter().map(Load::of).sum()));
                 calls.push(self.call(subject, jobs));
                 continue;
             };
             for job in &jobs {
-                sending.stop_key_of(job);
+                state.block_key_of(job);
             }
             if let Some(probe) = probe {
-                sending.late_load += Load::of(&jobs[probe]);
-                sending.late.spawn(self.call(subject, vec![jobs.remove(probe)]));
+                state.detached_load += Load::of(&jobs[probe]);
+                state.detached.spawn(self.call(subject, vec![jobs.remove(probe)]));
             }
             for job in jobs {
-                sending.outcomes.postpone(job, &reason);
+                state.outcomes.postpone(job, &reason);
             }
         }
 
-        let deadline = now + self.destinations.lock().patience();
+        let deadline = now + self.destinations.lock().wait_timeout();
         while let Ok(Some(reply)) = timeout_at(deadline, calls.next()).await {
-            unanswered.remove(&reply.subject);
-            sending.receive(reply);
+            in_flight.remove(&reply.subject);
+            state.receive(reply);
         }
-        for (subject, (positions, load)) in unanswered {
-            sending.late_load += load;
-            self.destinations.lock().is_slow(&subject, now);
+        for (subject, (positions, load)) in in_flight {
+            state.detached_load += load;
+            self.destinations.lock().record_slow(&subject, now);
             for position in positions {
-                sending.stop_key(Some(position));
+                state.block_key(Some(position));
             }
         }
         for call in calls {
-            sending.late.spawn(call);
+            state.detached.spawn(call);
         }
     }
 
@@ -237,12 +244,12 @@ impl Sender {
                     let reason = first.stored_text().into();
                     this.destinations
                         .lock()
-                        .failed(&subject, reason, started.elapsed(), Instant::now());
+                        .record_failure(&subject, reason, started.elapsed(), Instant::now());
                 }
-                _ => this.destinations.lock().worked(&subject),
+                _ => this.destinations.lock().record_success(&subject),
             }
             if results.iter().any(Result::is_ok) {
-                this.destinations.lock().confirmed_after(started.elapsed());
+                this.destinations.lock().record_latency(started.elapsed());
             }
             let results = jobs.into_iter().zip(results).collect();
             Confirmations { subject, results }
@@ -262,19 +269,19 @@ impl Sender {
     }
 
     /// Settles the messages of late calls as their answers arrive.
-    async fn settle_late(self: Arc<Self>, mut late: JoinSet<Confirmations>) -> Result<DueTimes> {
+    async fn settle_detached(self: Arc<Self>, mut detached: JoinSet<Confirmations>) -> Result<DueTimes> {
         let mut due_times = DueTimes::default();
-        while let Some(first) = late.join_next().await {
-            let mut sending = Sending::default();
+        while let Some(first) = detached.join_next().await {
+            let mut state = BatchState::default();
             // A call catches its panics, and only the end of the runtime cancels it.
             for reply in [first]
                 .into_iter()
-                .chain(std::iter::from_fn(|| late.try_join_next()))
+                .chain(std::iter::from_fn(|| detached.try_join_next()))
                 .flatten()
             {
-                sending.receive(reply);
+                state.receive(reply);
             }
-            let settled = sending.outcomes.settle(&self.parts, &self.destinations).await?;
+            let settled = state.outcomes.settle(&self.parts, &self.destinations).await?;
             due_times.due.extend(settled.due);
             due_times.quiet = settled.quiet;
         }

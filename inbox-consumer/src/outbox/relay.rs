@@ -15,8 +15,8 @@ use crate::broker::none::NoBroker;
 use crate::broker::publisher::Publisher;
 use crate::consumer::Consumer;
 use crate::engine::counts::{ConsumerCounts, LiveCounts};
-use crate::engine::options::{GroupUse, YEAR};
-use crate::engine::run::{Engine, in_own_task};
+use crate::engine::options::{GroupKind, YEAR};
+use crate::engine::run::{Engine, spawn_abort_on_drop};
 use crate::engine::status::LiveStatus;
 
 /// Publishes the messages of an [`Outbox`](crate::Outbox). Create it with [`Outbox::relay`](crate::Outbox::relay).
@@ -41,9 +41,9 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
             .batch(250)
             .concurrency(2)
             .prefetch_bytes(16 << 20);
-        consumer.options.group = GroupUse::Outbox(follow_ups);
+        consumer.options.group = GroupKind::Outbox(follow_ups);
         // No handler runs, so a message is never to blame if the process crashes.
-        consumer.options.blames_crashes = false;
+        consumer.options.counts_crashes = false;
         Self { publisher, consumer }
     }
 
@@ -135,11 +135,11 @@ fn run(engine: Engine, publisher: Box<dyn Publisher>) -> BoxFuture<'static, Resu
         let sender = Arc::new(Sender::new(Arc::clone(&engine.parts), publisher));
         let reporter = Arc::clone(&sender);
         // In tasks, so that the round trips of the next take do not wait while a batch is encoded.
-        let send = move |batch| in_own_task(Box::pin(Arc::clone(&sender).send(batch).in_current_span()));
+        let send = move |batch| spawn_abort_on_drop(Box::pin(Arc::clone(&sender).send(batch).in_current_span()));
         tokio::select! {
             biased;
             ended = engine.run(Box::new(send)) => ended,
-            never = reporter.keep_reporting() => match never {},
+            never = reporter.report_loop() => match never {},
         }
     })
 }

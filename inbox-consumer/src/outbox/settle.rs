@@ -12,14 +12,14 @@ use crate::engine::job::Job;
 use crate::engine::job::decision::{Decision, Done};
 use crate::engine::parts::Parts;
 use crate::engine::source::store;
-use crate::engine::worker::{DueTimes, Results};
+use crate::engine::worker::{DueTimes, ResultCollector};
 
 /// A relay that has published nothing leaves postponed messages to the others for this long, which is enough for one of
 /// their polls. They may be able to reach the broker.
-const QUIET: Duration = Duration::from_millis(750);
+const QUIET_PERIOD: Duration = Duration::from_millis(750);
 
 /// Each reason for postponing costs a request to the store. Further messages get a general one.
-const MOST_REASONS: usize = 4;
+const MAX_REASONS: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Outcomes {
@@ -37,9 +37,9 @@ impl Outcomes {
     pub(super) fn postpone(&mut self, job: Job, reason: &Arc<str>) {
         if let Some((_, jobs)) = self.postponed.iter_mut().find(|(known, _)| known == reason) {
             jobs.push(job);
-        } else if let Some((_, jobs)) = self.postponed.get_mut(MOST_REASONS) {
+        } else if let Some((_, jobs)) = self.postponed.get_mut(MAX_REASONS) {
             jobs.push(job);
-        } else if self.postponed.len() == MOST_REASONS {
+        } else if self.postponed.len() == MAX_REASONS {
             self.postponed
                 .push(("the broker has not stored the message".into(), vec![job]));
         } else {
@@ -50,13 +50,13 @@ impl Outcomes {
     /// Deletes what the broker has confirmed, makes dead letters of what it has rejected, and returns the rest to the store.
     pub(super) async fn settle(self, parts: &Parts, destinations: &Mutex<Destinations>) -> Result<DueTimes> {
         let (shard, mut due_times) = (&parts.shards[0], DueTimes::now());
-        let has_answer = !self.confirmed.is_empty() || !self.rejected.is_empty();
+        let has_response = !self.confirmed.is_empty() || !self.rejected.is_empty();
         destinations.lock().report(&parts.broker_health, Instant::now());
         if let Some(outage) = &self.outage {
             parts.broker_health.warn(outage);
         }
-        if has_answer || !self.postponed.is_empty() {
-            due_times.quiet = Some(if has_answer { Duration::ZERO } else { QUIET });
+        if has_response || !self.postponed.is_empty() {
+            due_times.quiet = Some(if has_response { Duration::ZERO } else { QUIET_PERIOD });
         }
 
         if !self.confirmed.is_empty() {
@@ -66,7 +66,7 @@ impl Outcomes {
                 .retry(|| for_consumers::finish(&shard.inbox, &confirmed))
                 .await?;
         }
-        let mut results = Results::new(parts, shard);
+        let mut results = ResultCollector::new(parts, shard);
         for job in self.confirmed {
             results.apply(job, Decision::Done(Done::Processed)).await?;
         }

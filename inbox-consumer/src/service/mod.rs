@@ -18,7 +18,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 
 pub use self::probes::Probes;
 use self::signals::{Signal, Signals};
-use self::stopping::{Kind, Running, Stops, failure, time_limit};
+use self::stopping::{Kind, Running, StopTokens, failure, total_shutdown_timeout};
 use self::watchdog::Watchdog;
 use crate::broker::Broker;
 use crate::broker::publisher::Publisher;
@@ -78,7 +78,7 @@ struct Part {
 #[must_use = "a service does nothing until it runs"]
 pub struct Service {
     parts: Vec<Part>,
-    stops: Stops,
+    stops: StopTokens,
     probes: Probes,
     until: Option<BoxFuture<'static, ()>>,
     server_timeout: Duration,
@@ -88,7 +88,7 @@ pub struct Service {
 impl Service {
     /// Creates a service without parts.
     pub fn new() -> Self {
-        let stops = Stops::default();
+        let stops = StopTokens::default();
         Self {
             parts: Vec::new(),
             probes: Probes::new(stops.shutdown.clone()),
@@ -127,14 +127,14 @@ impl Service {
 
     /// Adds a relay.
     pub fn relay<P: Publisher, S: Transactions>(mut self, mut relay: Relay<P, S>) -> Self {
-        let stop = self.stop_of_relay(for_consumers::erase(&relay.consumer.inboxes[0]));
+        let stop = self.relay_stop_signal(for_consumers::erase(&relay.consumer.inboxes[0]));
         let name = self.watch("relay", &mut relay.consumer, stop);
         self.add(name, Kind::Relay, |_| relay.run().map(|ended| ended.map(drop)).boxed());
         self
     }
 
     /// Completes in the shutdown, when the outbox is empty or the relay's time is up.
-    fn stop_of_relay(&self, outbox: AnyInbox) -> BoxFuture<'static, ()> {
+    fn relay_stop_signal(&self, outbox: AnyInbox) -> BoxFuture<'static, ()> {
         let if_idle = self.stops.idle_relays.clone();
         let stop = self.stops.relays.clone();
         Box::pin(async move {
@@ -162,7 +162,7 @@ impl Service {
                 }
             }
         };
-        self.add(name_by_caller("server"), Kind::Server, |limit| start(limit).boxed());
+        self.add(name_from_caller("server"), Kind::Server, |limit| start(limit).boxed());
         self
     }
 
@@ -173,7 +173,7 @@ impl Service {
     pub fn task(mut self, task: impl Future<Output = ()> + Send + 'static) -> Self {
         let stop = self.stops.tasks.clone().cancelled_owned();
         let running = select(task.boxed(), stop.boxed()).map(|_| Ok(()));
-        self.add(name_by_caller("task"), Kind::Task, |_| running.boxed());
+        self.add(name_from_caller("task"), Kind::Task, |_| running.boxed());
         self
     }
 
@@ -251,7 +251,7 @@ impl Service {
             service: Arc::downgrade(&alive),
         };
         let mut signals = match self.until {
-            Some(until) => Signals::of(until),
+            Some(until) => Signals::from_future(until),
             None => watchdog.start()?,
         };
         let mut running = Running::default();
@@ -261,7 +261,7 @@ impl Service {
         }
         let signal = tokio::select! {
             signal = signals.next() => Some(signal),
-            () = running.first_end() => None,
+            () = running.wait_for_first_exit() => None,
         };
         tracing::info!("the service is stopping");
 
@@ -275,7 +275,7 @@ impl Service {
             }
         };
         tokio::select! {
-            () = running.stop(&self.stops, drain_time, time_limit(&self.probes, server_timeout)) => {}
+            () = running.stop(&self.stops, drain_time, total_shutdown_timeout(&self.probes, server_timeout)) => {}
             () = second_signal => {
                 running.error.get_or_insert(Error::new(ErrorKind::Handler, "a second signal has cancelled the shutdown"));
             }
@@ -291,8 +291,8 @@ impl Service {
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> String {
         let shutdown = consumer.shutdown.get_mut();
-        let own = mem::replace(shutdown, async {}.boxed());
-        *shutdown = select(own, stop.boxed()).map(drop).boxed();
+        let previous = mem::replace(shutdown, async {}.boxed());
+        *shutdown = select(previous, stop.boxed()).map(drop).boxed();
         let group = consumer.inboxes.first().map(|inbox| inbox.group().as_str());
         let name = format!("{kind} {}", group.unwrap_or_default());
         // In case the shutdown begins before the consumer runs.
@@ -330,7 +330,7 @@ impl fmt::Debug for Service {
 
 /// Servers and tasks have no name of their own.
 #[track_caller]
-fn name_by_caller(kind: &str) -> String {
+fn name_from_caller(kind: &str) -> String {
     let caller = Location::caller();
     format!("{kind} at {}:{}", caller.file(), caller.line())
 }

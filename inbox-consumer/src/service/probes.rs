@@ -38,7 +38,7 @@ impl Probes {
         self.parts.lock().push((name, status));
     }
 
-    pub(super) fn longest_shutdown(&self) -> Duration {
+    pub(super) fn max_shutdown_timeout(&self) -> Duration {
         let parts = self.parts.lock();
         let timeouts = parts.iter().map(|(_, status)| status.shutdown_timeout());
         timeouts.max().unwrap_or_default()
@@ -88,8 +88,9 @@ impl Probes {
 
     /// Returns whether all parts are [alive](Status::is_alive), or have stopped in the shutdown.
     pub fn is_alive(&self) -> bool {
-        let is_fine = |status: Status| status.is_alive() || (status == Status::Stopped && self.shutdown.is_cancelled());
-        self.parts.lock().iter().all(|(_, status)| is_fine(status.get()))
+        let is_healthy =
+            |status: Status| status.is_alive() || (status == Status::Stopped && self.shutdown.is_cancelled());
+        self.parts.lock().iter().all(|(_, status)| is_healthy(status.get()))
     }
 
     /// Returns a handler for HTTP that answers 200 if the service [is ready](Self::is_ready), and otherwise 503. The text has a
@@ -103,10 +104,10 @@ impl Probes {
         self.handler(Self::is_alive)
     }
 
-    fn handler(&self, is_fine: fn(&Self) -> bool) -> impl Fn() -> Ready<(StatusCode, String)> + Clone + use<> {
+    fn handler(&self, is_healthy: fn(&Self) -> bool) -> impl Fn() -> Ready<(StatusCode, String)> + Clone + use<> {
         let probes = self.clone();
         move || {
-            let code = if is_fine(&probes) {
+            let code = if is_healthy(&probes) {
                 StatusCode::OK
             } else {
                 StatusCode::SERVICE_UNAVAILABLE

@@ -22,13 +22,13 @@ impl Signals {
     }
 
     /// Has one request.
-    pub(super) fn of(shutdown: BoxFuture<'static, ()>) -> Self {
+    pub(super) fn from_future(shutdown: BoxFuture<'static, ()>) -> Self {
         Self::new(shutdown.map(|()| Signal::Until).into_stream())
     }
 
     /// From now on, Ctrl-C and SIGTERM no longer end the process by themselves.
     #[cfg(unix)]
-    pub(super) fn of_the_process() -> std::io::Result<Self> {
+    pub(super) fn from_os() -> std::io::Result<Self> {
         use tokio::signal::unix::{SignalKind, signal};
 
         let each = |kind, name: Signal| {
@@ -42,7 +42,7 @@ impl Signals {
 
     /// From now on, Ctrl-C no longer ends the process by itself.
     #[cfg(windows)]
-    pub(super) fn of_the_process() -> std::io::Result<Self> {
+    pub(super) fn from_os() -> std::io::Result<Self> {
         let mut signal = tokio::signal::windows::ctrl_c()?;
         let signals = stream::poll_fn(move |context| signal.poll_recv(context));
         Ok(Self::new(signals.map(|()| Signal::Interrupt)))

@@ -12,11 +12,11 @@ use super::probes::Probes;
 use crate::engine::options::YEAR;
 
 /// How long relays may publish what the last requests and messages have sent. The next process publishes the rest.
-const LAST_MESSAGES: Duration = Duration::from_secs(2);
+const RELAY_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns how long the whole stop may take. Each part has the time that it was given, but these times do not add up.
-pub(super) fn time_limit(probes: &Probes, server_timeout: Duration) -> Duration {
-    probes.longest_shutdown().max(server_timeout).min(YEAR) + LAST_MESSAGES
+pub(super) fn total_shutdown_timeout(probes: &Probes, server_timeout: Duration) -> Duration {
+    probes.max_shutdown_timeout().max(server_timeout).min(YEAR) + RELAY_FLUSH_TIMEOUT
 }
 
 /// The parts stop in this order, so that those which create work end before those which do it.
@@ -30,7 +30,7 @@ pub(super) enum Kind {
 
 /// What the parts wait for.
 #[derive(Default)]
-pub(super) struct Stops {
+pub(super) struct StopTokens {
     /// The shutdown has begun, and consumers stop.
     pub(super) shutdown: CancellationToken,
     pub(super) servers: CancellationToken,
@@ -53,7 +53,7 @@ impl Running {
     }
 
     /// Waits until a part ends by itself. Cancel safe.
-    pub(super) async fn first_end(&mut self) {
+    pub(super) async fn wait_for_first_exit(&mut self) {
         // Consumers and relays end without an error only if their own `until` says so.
         if let Some((part, Kind::Server | Kind::Task)) = self.join_one().await {
             tracing::warn!(
@@ -64,7 +64,7 @@ impl Running {
     }
 
     /// Stops the parts in order. Those that still run after `limit` end when this value is dropped.
-    pub(super) async fn stop(&mut self, stops: &Stops, drain_time: Duration, limit: Duration) {
+    pub(super) async fn stop(&mut self, stops: &StopTokens, drain_time: Duration, limit: Duration) {
         let deadline = Instant::now() + limit;
         let in_order = async {
             stops.shutdown.cancel();
@@ -75,7 +75,7 @@ impl Running {
 
             stops.idle_relays.cancel();
             // They also need time to return the other messages to the store.
-            let publishing = LAST_MESSAGES.min(deadline.saturating_duration_since(Instant::now()) / 2);
+            let publishing = RELAY_FLUSH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
             let _ = timeout(publishing, self.join_all(Kind::Relay)).await;
             stops.relays.cancel();
             self.join_all(Kind::Relay).await;
@@ -96,7 +96,7 @@ impl Running {
 
     /// Cancel safe.
     async fn join_all(&mut self, kind: Kind) {
-        while self.parts.values().any(|(_, own)| *own == kind) {
+        while self.parts.values().any(|(_, part_kind)| *part_kind == kind) {
             self.join_one().await;
         }
     }

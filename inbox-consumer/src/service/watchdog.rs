@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep};
 
 use super::probes::Probes;
 use super::signals::{Signal, Signals};
-use super::stopping::time_limit;
+use super::stopping::total_shutdown_timeout;
 
 /// How long the program has to end by itself, after the deadline or a second signal.
-const GRACE: Duration = Duration::from_secs(1);
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 const TICK: Duration = Duration::from_millis(100);
 
@@ -42,7 +42,7 @@ impl Watchdog {
                     .enable_all()
                     .build()?
                     .block_on(async {
-                        let signals = Signals::of_the_process()?;
+                        let signals = Signals::from_os()?;
                         let _ = report.send(Ok(()));
                         self.watch(signals, &sender).await;
                         Ok(())
@@ -72,7 +72,7 @@ impl Watchdog {
             first_signal.notify_one();
             let second = signals.next().await;
             let _ = service.send(second);
-            sleep(GRACE).await;
+            sleep(GRACE_PERIOD).await;
             tracing::error!("the program has not ended after a second signal; ending the process");
             // As if the signal had ended it.
             exit(if second == Signal::Terminate { 143 } else { 130 })
@@ -84,7 +84,7 @@ impl Watchdog {
                 () = self.probes.shutdown.cancelled() => {}
                 () = service.closed() => return,
             }
-            let deadline = Instant::now() + time_limit(&self.probes, self.server_timeout) + GRACE;
+            let deadline = Instant::now() + total_shutdown_timeout(&self.probes, self.server_timeout) + GRACE_PERIOD;
             while self.service.strong_count() > 0 || self.probes.has_running_handler() {
                 if Instant::now() >= deadline {
                     tracing::error!(

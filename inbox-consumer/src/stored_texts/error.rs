@@ -10,23 +10,23 @@ use super::names::{CONSUMER_SCOPE, limit_reason};
 pub const WAITS: &str = "it waits ";
 
 /// The wait reason that version 0.1.4 stores for every route's rate limit.
-pub(crate) const FORMER_REASON: &str = "it waits for the rate limit of its route";
+pub(crate) const LEGACY_WAIT_REASON: &str = "it waits for the rate limit of its route";
 
 /// The wait reason of a message for which a rate limit has already scheduled a run.
-pub(crate) const WAITS_FOR_ITS_TURN: &str = "it waits for its turn under a rate limit";
+pub(crate) const WAITS_FOR_RESERVED_RUN: &str = "it waits for its turn under a rate limit";
 
 /// Followed by a number. The message's age cannot replace that number, because the age includes the message's delay and
 /// the time before an operator retried it.
-const WAITS_FOR_ITS_TYPE: &str = "; it waits for a consumer that knows its type. Seconds so far: ";
+const UNKNOWN_TYPE_SUFFIX: &str = "; it waits for a consumer that knows its type. Seconds so far: ";
 
 const WAS_INTERRUPTED: &str = "an attempt was interrupted, perhaps by a crash. ";
 const IS_SUSPECT: &str = "the broker has delivered it several times, so it may crash its process";
 
 /// Part of the first error of a message without an id, since version 0.1.4.
-const NO_LINK_TO_A_COPY: &str = "nothing links this message to a copy";
+const MISSING_ID_ERROR: &str = "nothing links this message to a copy";
 
 /// What versions before 0.1.4 stored for a missing id.
-const FORMER_MISSING_IDS: [&str; 5] = [
+const LEGACY_MISSING_ID_ERRORS: [&str; 5] = [
     "; configure the producer to set it to a unique id",
     "; configure the producer to set only one",
     "the message has no timestamp, so its position may repeat",
@@ -35,7 +35,7 @@ const FORMER_MISSING_IDS: [&str; 5] = [
 ];
 
 /// What versions before 0.1.4 stored for a blank id.
-const FORMER_BLANK_ID: &str = "; change the producer to set an id, or create one from fields";
+const LEGACY_BLANK_ID_ERROR: &str = "; change the producer to set an id, or create one from fields";
 
 /// Marks a message that arrived without an id. Each later error of that message must carry the marker on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,15 +87,15 @@ impl<'a> StoredError<'a> {
         if self.0.contains(IdMarker::LikelyDuplicate.text()) {
             return Some(IdMarker::LikelyDuplicate);
         }
-        let mut texts = [NO_LINK_TO_A_COPY, IdMarker::Missing.text()]
+        let mut texts = [MISSING_ID_ERROR, IdMarker::Missing.text()]
             .into_iter()
-            .chain(FORMER_MISSING_IDS);
+            .chain(LEGACY_MISSING_ID_ERRORS);
         texts.any(|text| self.0.contains(text)).then_some(IdMarker::Missing)
     }
 
     /// Returns whether this looks like the blank-id error of a version before 0.1.4. A handler's error can match too.
     pub(crate) fn suggests_blank_id(self) -> bool {
-        self.0.contains(FORMER_BLANK_ID)
+        self.0.contains(LEGACY_BLANK_ID_ERROR)
     }
 
     /// Returns the wait reason, if the message waits for a rate limit or a concurrency limit.
@@ -113,14 +113,14 @@ impl<'a> StoredError<'a> {
 
     /// Returns how long the message has waited for a consumer that knows its type.
     pub(crate) fn time_without_route(self) -> Option<Duration> {
-        let (_, seconds) = self.0.rsplit_once(WAITS_FOR_ITS_TYPE)?;
+        let (_, seconds) = self.0.rsplit_once(UNKNOWN_TYPE_SUFFIX)?;
         seconds.parse().ok().map(Duration::from_secs)
     }
 
     /// Returns whether the consumer could have stored this text for a message that never failed and never had a route.
     pub(crate) fn is_routine(self) -> bool {
         let text = self.without_interruption();
-        matches!(text, "" | IS_SUSPECT | WAITS_FOR_ITS_TURN) || text == limit_reason(CONSUMER_SCOPE)
+        matches!(text, "" | IS_SUSPECT | WAITS_FOR_RESERVED_RUN) || text == limit_reason(CONSUMER_SCOPE)
     }
 }
 
@@ -136,7 +136,7 @@ impl StoredError<'_> {
 
     /// Returns the advice in the first error of a message without an id. It parses as [`IdMarker::Missing`].
     pub(crate) fn missing_id_advice() -> String {
-        format!("{NO_LINK_TO_A_COPY}, so retry it only if no copy has run or will run")
+        format!("{MISSING_ID_ERROR}, so retry it only if no copy has run or will run")
     }
 
     pub(crate) fn marked(marker: IdMarker, detail: &str) -> String {
@@ -144,7 +144,7 @@ impl StoredError<'_> {
     }
 
     pub(crate) fn without_route(problem: &str, waited: Duration) -> String {
-        format!("{problem}{WAITS_FOR_ITS_TYPE}{}", waited.as_secs())
+        format!("{problem}{UNKNOWN_TYPE_SUFFIX}{}", waited.as_secs())
     }
 }
 
@@ -161,8 +161,8 @@ mod tests {
     #[test]
     fn texts_are_those_of_the_released_versions() {
         for (text, released) in [
-            (FORMER_REASON, "it waits for the rate limit of its route"),
-            (WAITS_FOR_ITS_TURN, "it waits for its turn under a rate limit"),
+            (LEGACY_WAIT_REASON, "it waits for the rate limit of its route"),
+            (WAITS_FOR_RESERVED_RUN, "it waits for its turn under a rate limit"),
             (
                 &StoredError::without_route("no route", Duration::from_secs(7)),
                 "no route; it waits for a consumer that knows its type. Seconds so far: 7",

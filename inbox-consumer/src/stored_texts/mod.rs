@@ -8,7 +8,7 @@
 mod error;
 mod names;
 
-pub(crate) use error::{FORMER_REASON, IdMarker, StoredError, WAITS_FOR_ITS_TURN};
+pub(crate) use error::{IdMarker, LEGACY_WAIT_REASON, StoredError, WAITS_FOR_RESERVED_RUN};
 pub use error::{WAITS, waits_for_a_limit};
 pub use names::CONSUMER_SCOPE;
 pub(crate) use names::{FOLLOW_UP_ORIGIN, RouteName, limit_reason, shared_scope};

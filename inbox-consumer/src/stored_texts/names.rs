@@ -36,7 +36,7 @@ impl RouteName {
     }
 
     /// Returns the reason of the messages that wait for the route's cap.
-    pub(crate) fn cap_reason(&self) -> String {
+    pub(crate) fn concurrency_reason(&self) -> String {
         format!("it waits until fewer messages of the route {} are running", self.0)
     }
 }
@@ -80,7 +80,7 @@ mod tests {
                 "it waits for the rate limit of the consumer",
             ),
             (
-                &mails.cap_reason(),
+                &mails.concurrency_reason(),
                 r#"it waits until fewer messages of the route "mails.*" are running"#,
             ),
         ] {

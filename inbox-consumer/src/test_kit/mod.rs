@@ -1,6 +1,6 @@
 //! [`TestKit`]: runs a handler in a test as a real consumer would, but without waiting.
 
-mod hostile;
+mod fault_injector;
 mod timeline;
 
 use std::fmt;
@@ -14,13 +14,13 @@ use inbox_core::{
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use self::hostile::{Hostile, LIMIT, Runs};
+use self::fault_injector::{FaultInjector, MAX_ITERATIONS, RunTracker};
 use self::timeline::{Horizon, Timeline, scan};
 use crate::broker::memory::MemoryBroker;
 use crate::broker::publisher::Publisher;
 use crate::consumer::Consumer;
 use crate::engine::counts::ConsumerCounts;
-use crate::engine::options::{Patience, TimeSource, YEAR};
+use crate::engine::options::{TimeSource, WaitMode, YEAR};
 use crate::engine::status::{LiveStatus, Status};
 use crate::handler::Handler;
 use crate::handler::erased::{self, Workers};
@@ -180,13 +180,13 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
                 "a broker's message has no delay; enqueue it in the inbox, and deliver no message",
             ));
         }
-        let runs = Arc::new(Runs::new(self.is_hostile, &messages));
+        let runs = Arc::new(RunTracker::new(self.is_hostile, &messages));
         let inbox = for_consumers::erase(&self.inbox);
         let outbox = Outbox::new(&self.inbox)?;
         let unsent = for_consumers::erase(outbox.inbox());
         let (mut delivered, mut timeline) = (Delivered::default(), self.timeline.lock().await);
         let (started, schedules) = (timeline.now(), self.schedules()?);
-        let horizon = time.map_or(Horizon::Rest, |time| Horizon::Until(started + time));
+        let horizon = time.map_or(Horizon::UntilIdle, |time| Horizon::Until(started + time));
         let (mut arriving, mut skips) = (&messages[..], 0);
         loop {
             let counts = self.consume(arriving, &runs).await?;
@@ -203,7 +203,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
             } else {
                 skips + 1
             };
-            if skips > LIMIT {
+            if skips > MAX_ITERATIONS {
                 return Err(invalid(
                     "the work does not end after 1,000 delays; a handler keeps postponing or enqueuing messages",
                 ));
@@ -229,7 +229,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     }
 
     /// Runs a consumer until nothing is due.
-    async fn consume(&self, messages: &[NewMessage], runs: &Arc<Runs>) -> Result<ConsumerCounts> {
+    async fn consume(&self, messages: &[NewMessage], runs: &Arc<RunTracker>) -> Result<ConsumerCounts> {
         let broker = MemoryBroker::new();
         for NewMessage {
             message, ordering_key, ..
@@ -244,23 +244,23 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         }
         let mut consumer = (self.configure)(Consumer::new(broker.clone(), self.inbox.clone()));
         consumer = consumer.batch(1).concurrency(1).backoff(Duration::ZERO, Duration::ZERO);
-        consumer.options.longest_retry_delay = Duration::ZERO;
-        (consumer.options.patience, consumer.options.time) = (Patience::None, TimeSource::Manual);
+        consumer.options.max_retry_delay = Duration::ZERO;
+        (consumer.options.wait_mode, consumer.options.time) = (WaitMode::Immediate, TimeSource::Manual);
         let (status, observed) = (consumer.status(), Arc::clone(runs));
-        let is_over = move || observed.never_end() || (broker.unacknowledged() == 0 && status.is_idle());
-        let until = until(consumer.status(), is_over);
+        let is_done = move || observed.exceeds_limit() || (broker.unacknowledged() == 0 && status.is_idle());
+        let until = until(consumer.status(), is_done);
         let run = consumer.until(until).start_for(&*self.handler)?;
         let pause = Arc::clone(&run.parts.shards[0].pause);
-        let hostile = Hostile {
+        let injector = FaultInjector {
             handler: erased::single(Arc::clone(&self.handler)),
             runs: Arc::clone(runs),
             parts: Arc::clone(&run.parts),
         };
-        let counts = erased::run(run, Arc::new(hostile), Workers::InOwnTasks).await?;
+        let counts = erased::run(run, Arc::new(injector), Workers::Spawned).await?;
         if pause.is_on() {
             return Err(invalid("the group is paused; resume it first"));
         }
-        if runs.never_end() {
+        if runs.exceeds_limit() {
             return Err(invalid(
                 "a message has run 1,000 times; let the handler succeed or stop postponing it, or allow fewer attempts",
             ));
@@ -293,8 +293,8 @@ async fn relay<S: Transactions>(outbox: &Outbox<S>) -> Result<Vec<Message>> {
     Ok(std::mem::take(&mut recorder.0.lock()))
 }
 
-async fn until(status: LiveStatus, is_over: impl Fn() -> bool) {
-    while !is_over() && status.get() != Status::Paused {
+async fn until(status: LiveStatus, is_done: impl Fn() -> bool) {
+    while !is_done() && status.get() != Status::Paused {
         sleep(Duration::from_millis(1)).await;
     }
 }

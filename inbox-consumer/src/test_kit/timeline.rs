@@ -9,17 +9,17 @@ use inbox_core::{ConsumerGroup, Key, PendingMessage, PendingState, Result, ScanP
 
 use crate::engine::store::AnyInbox;
 use crate::timers::schedule::Schedule;
-use crate::timers::{Moment, Request, Slots};
+use crate::timers::{EvaluationContext, RunRequest, Slots};
 
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
-const TOGETHER: Duration = Duration::from_millis(500);
+const SAME_TIME_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// How far time may pass.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Horizon {
     /// Until nothing is left. Schedules never end, so they do not run.
-    Rest,
+    UntilIdle,
     Until(Duration),
 }
 
@@ -71,17 +71,17 @@ impl Timeline {
     }
 
     async fn skip_to_next(&mut self, inboxes: &[&AnyInbox], schedules: &[Schedule], horizon: Horizon) -> Result<bool> {
-        let of = |(position, inbox)| Slots::of(inbox, if position == 0 { schedules } else { &[] });
-        let slots: Vec<Option<Slots>> = inboxes.iter().copied().enumerate().map(of).collect();
+        let slots_for = |(index, inbox)| Slots::of(inbox, if index == 0 { schedules } else { &[] });
+        let slots: Vec<Option<Slots>> = inboxes.iter().copied().enumerate().map(slots_for).collect();
         let mut waiting = Vec::new();
         if let Some(slots) = &slots[0] {
             waiting.extend(self.schedules(slots, schedules, horizon).await?);
         }
-        for (position, inbox) in inboxes.iter().enumerate() {
+        for (index, inbox) in inboxes.iter().enumerate() {
             waiting.extend(self.messages(inbox).await?);
-            if let Some(slots) = &slots[position] {
+            if let Some(slots) = &slots[index] {
                 let timers = self.timers(inbox, slots).await?.into_iter();
-                waiting.extend(timers.map(|(due, row)| (due, Waiting::Timer(position, Box::new(row)))));
+                waiting.extend(timers.map(|(due, row)| (due, Waiting::Timer(index, Box::new(row)))));
             }
         }
         let present = self.time();
@@ -104,15 +104,19 @@ impl Timeline {
         for (due, waiting) in waiting {
             match (waiting, inboxes[0].store().pending()) {
                 // Messages that were enqueued together are due together.
-                (Waiting::Message(key), Some(store)) if due < self.now + TOGETHER => drop(store.retry(&key).await?),
-                (Waiting::Timer(position, row), _) if due <= self.now => {
-                    if let Some(slots) = &slots[position] {
+                (Waiting::Message(key), Some(store)) if due < self.now + SAME_TIME_TOLERANCE => {
+                    store.retry(&key).await?;
+                }
+                (Waiting::Timer(index, row), _) if due <= self.now => {
+                    if let Some(slots) = &slots[index] {
                         self.fire(slots, *row).await?;
                     }
                 }
-                (Waiting::Schedule(place), _) if due <= self.now => {
+                (Waiting::Schedule(index), _) if due <= self.now => {
                     if let Some(slots) = &slots[0] {
-                        slots.visit(&schedules[place], self.moment(false), None).await?;
+                        slots
+                            .evaluate(&schedules[index], self.evaluation_context(false), None)
+                            .await?;
                     }
                 }
                 _ => {}
@@ -129,22 +133,22 @@ impl Timeline {
         horizon: Horizon,
     ) -> Result<Vec<(Duration, Waiting)>> {
         let mut waiting = Vec::new();
-        for (place, schedule) in schedules.iter().enumerate() {
-            let due = match slots.visit(schedule, self.moment(true), None).await? {
-                Some(visited) if visited.has_request => self.now,
-                Some(visited) if horizon != Horizon::Rest => {
-                    between(self.start.unwrap_or_else(SystemTime::now), visited.due)
+        for (index, schedule) in schedules.iter().enumerate() {
+            let due = match slots.evaluate(schedule, self.evaluation_context(true), None).await? {
+                Some(evaluation) if evaluation.has_request => self.now,
+                Some(evaluation) if horizon != Horizon::UntilIdle => {
+                    between(self.start.unwrap_or_else(SystemTime::now), evaluation.due)
                 }
                 _ => continue,
             };
-            waiting.push((due, Waiting::Schedule(place)));
+            waiting.push((due, Waiting::Schedule(index)));
         }
         Ok(waiting)
     }
 
     /// A visit during a pause fires nothing.
-    fn moment(&self, is_paused: bool) -> Moment {
-        Moment::new(self.time(), is_paused)
+    fn evaluation_context(&self, is_paused: bool) -> EvaluationContext {
+        EvaluationContext::new(self.time(), is_paused)
     }
 
     fn time(&self) -> SystemTime {
@@ -175,7 +179,7 @@ impl Timeline {
         let Some(store) = inbox.store().pending() else {
             return Ok(timers);
         };
-        self.gather_requests(inbox, slots).await?;
+        self.coalesce_requests(inbox, slots).await?;
         let start = self.start.unwrap_or_else(SystemTime::now);
         for listed in scan(inbox, &slots.group, PendingState::Waiting).await? {
             let Some(row) = store.find_pending(&listed.pending.key()).await? else {
@@ -198,7 +202,7 @@ impl Timeline {
     }
 
     /// Gathers requests as if they had been made on this timeline.
-    async fn gather_requests(&self, inbox: &AnyInbox, slots: &Slots<'_>) -> Result<()> {
+    async fn coalesce_requests(&self, inbox: &AnyInbox, slots: &Slots<'_>) -> Result<()> {
         let Some(store) = inbox.store().pending() else {
             return Ok(());
         };
@@ -207,8 +211,8 @@ impl Timeline {
                 continue;
             };
             row.created_at = self.time();
-            if let Some(request) = Request::of(&row) {
-                slots.gather(&[request], row.created_at).await?;
+            if let Some(request) = RunRequest::of(&row) {
+                slots.coalesce(&[request], row.created_at).await?;
             }
         }
         Ok(())
@@ -241,9 +245,9 @@ pub(super) async fn scan(inbox: &AnyInbox, group: &ConsumerGroup, state: Pending
     };
     loop {
         let page = store
-            .scan_pending(group, ScanPage::new(Some(state), all.last(), PAGE))
+            .scan_pending(group, ScanPage::new(Some(state), all.last(), PAGE_SIZE))
             .await?;
-        let is_last = page.len() < PAGE as usize;
+        let is_last = page.len() < PAGE_SIZE as usize;
         all.extend(page);
         if is_last {
             return Ok(all);

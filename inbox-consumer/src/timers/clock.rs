@@ -7,41 +7,41 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{Acquired, ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
 use tokio::time::Instant;
 
+use super::evaluate::EvaluationContext;
 use super::slots::Slots;
-use super::visit::Moment;
 use crate::engine::store::with_store_timeout;
 
 const LEASE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct StoreClock {
-    refused_at: Option<Instant>,
+    rejected_at: Option<Instant>,
 }
 
 impl StoreClock {
     pub(super) async fn is_paused(&mut self, slots: &Slots<'_>) -> Result<bool> {
-        Ok(self.read(slots).await?.is_some_and(|moment| moment.is_paused))
+        Ok(self.read(slots).await?.is_some_and(|context| context.is_paused))
     }
 
-    pub(super) async fn moment(&mut self, slots: &Slots<'_>) -> Result<Moment> {
+    pub(super) async fn evaluation_context(&mut self, slots: &Slots<'_>) -> Result<EvaluationContext> {
         match self.read(slots).await? {
-            Some(moment) => Ok(moment),
-            None => Ok(Moment::new(time_of_a_lease(slots).await?, false)),
+            Some(context) => Ok(context),
+            None => Ok(EvaluationContext::new(time_from_lease(slots).await?, false)),
         }
     }
 
     /// Returns `None` if the store has no checkpoints. Timers and schedules work without them.
-    async fn read(&mut self, Slots { inbox, .. }: &Slots<'_>) -> Result<Option<Moment>> {
-        let is_refused = self
-            .refused_at
+    async fn read(&mut self, Slots { inbox, .. }: &Slots<'_>) -> Result<Option<EvaluationContext>> {
+        let is_rejected = self
+            .rejected_at
             .is_some_and(|time| time.elapsed() < INTERVAL_AFTER_REFUSAL);
-        if is_refused {
+        if is_rejected {
             return Ok(None);
         }
         match GroupState::of(inbox).pause(Pause::OfTimers).await {
-            Ok(read) => Ok(Some(Moment::new(read.now(), read.since().is_some()))),
+            Ok(read) => Ok(Some(EvaluationContext::new(read.now(), read.since().is_some()))),
             Err(error) if is_refusal(&error) => {
-                self.refused_at = Some(Instant::now());
+                self.rejected_at = Some(Instant::now());
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -50,7 +50,7 @@ impl StoreClock {
 }
 
 /// The end of a new lease also tells the time.
-async fn time_of_a_lease(slots: &Slots<'_>) -> Result<SystemTime> {
+async fn time_from_lease(slots: &Slots<'_>) -> Result<SystemTime> {
     let failed = || {
         Error::new(
             ErrorKind::Conflict,

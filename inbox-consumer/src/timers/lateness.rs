@@ -5,7 +5,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::firing::{FIRST_LOOK, LONGEST_PAUSE};
+use super::firing::{MAX_RECHECK_DELAY, MIN_RECHECK_DELAY};
 
 /// A look at a slot can be this much later than it was planned.
 const MARGIN: Duration = Duration::from_secs(10);
@@ -15,10 +15,10 @@ const MARGIN: Duration = Duration::from_secs(10);
 pub(super) struct Lateness(Mutex<Option<(Duration, Instant)>>);
 
 impl Lateness {
-    pub(super) fn note(&self, lateness: Duration) {
+    pub(super) fn record(&self, lateness: Duration) {
         if lateness > self.current() {
-            let lasts = (lateness / 2).clamp(FIRST_LOOK, LONGEST_PAUSE) + MARGIN;
-            *self.0.lock() = Some((lateness, Instant::now() + lasts));
+            let ttl = (lateness / 2).clamp(MIN_RECHECK_DELAY, MAX_RECHECK_DELAY) + MARGIN;
+            *self.0.lock() = Some((lateness, Instant::now() + ttl));
         }
     }
 

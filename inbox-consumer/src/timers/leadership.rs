@@ -15,7 +15,7 @@ use crate::engine::store::{begin_own, with_store_timeout};
 
 /// If its process crashes, timers wait this long.
 const LEASE: Duration = Duration::from_secs(6);
-const RENEWAL: Duration = Duration::from_secs(2);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Leadership<'a> {
     slots: &'a Slots<'a>,
@@ -38,25 +38,25 @@ impl<'a> Leadership<'a> {
     }
 
     /// Returns whether this process is the leader, for most of a lease from now.
-    pub(super) async fn claim(&mut self) -> Result<bool> {
-        let (Slots { inbox, store, .. }, asked) = (self.slots, Instant::now());
+    pub(super) async fn acquire_or_renew(&mut self) -> Result<bool> {
+        let (Slots { inbox, store, .. }, requested_at) = (self.slots, Instant::now());
         let token = match self.held {
-            Some((_, renewed)) if asked < renewed + RENEWAL => return Ok(true),
+            Some((_, renewed)) if requested_at < renewed + RENEWAL_INTERVAL => return Ok(true),
             Some((token, _)) => with_store_timeout(inbox, store.renew(&self.key, token, LEASE))
                 .await?
                 .then_some(token),
             None => with_store_timeout(inbox, self.candidate.acquire(*store, &self.key, LEASE)).await?,
         };
-        self.held = token.map(|token| (token, asked));
+        self.held = token.map(|token| (token, requested_at));
         Ok(token.is_some())
     }
 
     /// Keeps the leadership during a slow transaction.
-    pub(super) async fn keep(&mut self) -> Infallible {
+    pub(super) async fn renew_loop(&mut self) -> Infallible {
         loop {
-            sleep(RENEWAL / 2).await;
+            sleep(RENEWAL_INTERVAL / 2).await;
             if self.held.is_some() {
-                let _ = self.claim().await;
+                let _ = self.acquire_or_renew().await;
             }
         }
     }

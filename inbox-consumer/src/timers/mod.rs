@@ -1,18 +1,18 @@
 //! Fires timers and schedules. Each waits in a [slot](inbox_core::for_consumers::timers::Slot), and its messages are enqueued in
 //! the transaction that changes the slot. So none can fire twice.
 //!
-//! Timers keep their order, because one consumer or relay, the [leader](leadership), fires them in [rounds](round). Schedules do
-//! not queue behind them, because each process [visits](visit) those that it declares.
+//! Timers keep their order, because one consumer or relay, the [leader](leadership), fires them in [rounds](batch). Schedules do
+//! not queue behind them, because each process [visits](evaluate) those that it declares.
 
+mod batch;
 mod clock;
+mod evaluate;
 mod firing;
 mod lateness;
 mod leadership;
 mod requests;
-mod round;
 pub(crate) mod schedule;
 mod slots;
-mod visit;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -24,39 +24,39 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use self::batch::{PERMANENT_ERROR_DELAY, ScheduleLocation};
 use self::clock::StoreClock;
+pub(crate) use self::evaluate::EvaluationContext;
 use self::firing::since;
 use self::lateness::Lateness;
 use self::leadership::Leadership;
-pub(crate) use self::requests::Request;
-use self::round::{PAUSE_AFTER_REFUSAL, Visits};
+pub(crate) use self::requests::RunRequest;
 use self::schedule::Schedule;
 pub(crate) use self::slots::Slots;
-pub(crate) use self::visit::Moment;
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::TimeSource;
 use crate::engine::parts::Parts;
 use crate::engine::store::with_store_timeout;
-use crate::group::home::{Found, Home, HomeShard};
+use crate::group::home::{Home, HomeLookup, HomeShard};
 
 /// Most groups have no timers, so a consumer asks this rarely until it has seen one.
-const POLL_WITHOUT_TIMERS: Duration = Duration::from_secs(2);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The leader polls for all, so it does so at least this often. The others ask for the leadership as often.
-const LONGEST_POLL: Duration = Duration::from_secs(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A schedule is visited at its times, and this often in between.
-const VISIT_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_EVALUATION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The shortest time between two visits, unless runs are left over. So the runs of a very fast schedule come in batches.
-const SHORTEST_INTERVAL: Duration = Duration::from_millis(20);
+const MIN_EVALUATION_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The pause after a visit has failed. Its jitter separates the processes.
-const VISIT_PAUSE: RetryPolicy =
+const EVALUATION_BACKOFF: RetryPolicy =
     RetryPolicy::never().with_pauses(Duration::from_millis(100), Duration::from_millis(100));
 
 /// A warning says that schedules wait for a shard after this time. Shards also need some to start.
-const PATIENCE_WITH_A_SHARD: Duration = Duration::from_secs(10);
+const SHARD_WARN_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// Fires the group's timers, and the schedules that this consumer declares.
 pub(crate) struct TimerTasks {
@@ -67,13 +67,13 @@ pub(crate) struct TimerTasks {
 impl Extension for TimerTasks {
     fn check_settings(&self, parts: &Parts) -> Result<()> {
         let inbox = &parts.shards[0].inbox;
-        for (position, schedule) in self.schedules.iter().enumerate() {
+        for (index, schedule) in self.schedules.iter().enumerate() {
             Slot::group(inbox.group())?;
             if Slots::of(inbox, &self.schedules).is_none() {
                 let message = "this store has no schedules; ask its author to implement `Pending::replace`";
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
-            if self.schedules[..position]
+            if self.schedules[..index]
                 .iter()
                 .any(|other| other.name() == schedule.name())
             {
@@ -96,17 +96,17 @@ impl Extension for TimerTasks {
             schedules: self.schedules.clone(),
             parts: Arc::clone(parts),
             lateness: Lateness::default(),
-            visit_is_wanted: Notify::new(),
-            visit: Mutex::new(()),
-            silence: parking_lot::Mutex::new(Silence::None),
+            evaluation_requested: Notify::new(),
+            evaluation_lock: Mutex::new(()),
+            unreachable_shard: parking_lot::Mutex::new(UnreachableShard::None),
         });
-        for position in 0..parts.shards.len() {
-            let firing = Arc::clone(&timers).keep_firing(position, background.shutdown.clone());
+        for shard_index in 0..parts.shards.len() {
+            let firing = Arc::clone(&timers).fire_loop(shard_index, background.shutdown.clone());
             background.spawn_lease_holder(Box::pin(firing));
         }
         if !self.schedules.is_empty() {
-            let visiting = timers.keep_visiting(background.shutdown.clone());
-            background.spawn_lease_holder(Box::pin(visiting));
+            let evaluating = timers.run_schedules(background.shutdown.clone());
+            background.spawn_lease_holder(Box::pin(evaluating));
         }
         Ok(())
     }
@@ -118,180 +118,180 @@ struct Timers {
     schedules: Vec<Schedule>,
     parts: Arc<Parts>,
     lateness: Lateness,
-    visit_is_wanted: Notify,
+    evaluation_requested: Notify,
     /// Held while a visit can commit.
-    visit: Mutex<()>,
-    silence: parking_lot::Mutex<Silence>,
+    evaluation_lock: Mutex<()>,
+    unreachable_shard: parking_lot::Mutex<UnreachableShard>,
 }
 
 /// Whether a shard keeps the schedules waiting, because it does not say which one is the home.
 #[derive(Clone, Copy)]
-enum Silence {
+enum UnreachableShard {
     None,
     Since(Instant),
     Reported,
 }
 
 /// What a process knows of the timers of one shard.
-struct Firer<'a> {
+struct ShardTimerState<'a> {
     leadership: Leadership<'a>,
     clock: StoreClock,
     has_timers: bool,
     /// Reports an operator's pause for as long as it is kept.
-    pause: Option<meter::Outage>,
+    paused_gauge: Option<meter::Outage>,
 }
 
 /// What a process knows of a schedule that it declares.
-struct Visitor<'a> {
+struct ScheduleState<'a> {
     schedule: &'a Schedule,
-    next_visit: Instant,
+    next_evaluation: Instant,
     /// By the store's clock, and only if the process could work all the time since then.
-    last_visit: Option<SystemTime>,
+    last_evaluated: Option<SystemTime>,
 }
 
-enum NextVisit {
+enum NextEvaluation {
     After(Duration),
     /// Another shard keeps the schedules now.
-    Elsewhere,
+    HomeMoved,
 }
 
 impl Timers {
     /// Fires the timers of one shard until `stop`. It finishes its round first, or the next process would overtake those timers.
-    async fn keep_firing(self: Arc<Self>, position: usize, stop: CancellationToken) {
-        let (shard, poll_interval) = (&self.parts.shards[position], self.parts.options.poll_interval);
+    async fn fire_loop(self: Arc<Self>, shard_index: usize, stop: CancellationToken) {
+        let (shard, poll_interval) = (&self.parts.shards[shard_index], self.parts.options.poll_interval);
         let Some(slots) = Slots::of(&shard.inbox, &self.schedules) else {
             return;
         };
-        let (Ok(of_slots), Ok(leadership)) = (shard.inbox.for_group(slots.group.clone()), Leadership::new(&slots))
+        let (Ok(slots_inbox), Ok(leadership)) = (shard.inbox.for_group(slots.group.clone()), Leadership::new(&slots))
         else {
             return;
         };
-        let mut was_set = for_consumers::wakeups(&of_slots);
-        let mut firer = Firer {
+        let mut timer_set = for_consumers::wakeups(&slots_inbox);
+        let mut state = ShardTimerState {
             leadership,
             clock: StoreClock::default(),
             has_timers: false,
-            pause: None,
+            paused_gauge: None,
         };
         stop.run_until_cancelled(shard.started()).await;
         while let Some(may_fire) = stop
-            .run_until_cancelled(self.may_fire(position, &slots, &mut firer))
+            .run_until_cancelled(self.may_fire(shard_index, &slots, &mut state))
             .await
         {
-            let pause = match may_fire {
+            let delay = match may_fire {
                 Ok(true) => tokio::select! {
                     biased;
-                    pause = self.fire(position, &slots) => pause,
-                    never = firer.leadership.keep() => match never {},
+                    delay = self.fire(shard_index, &slots) => delay,
+                    never = state.leadership.renew_loop() => match never {},
                 },
-                Ok(false) if firer.has_timers => Ok(LONGEST_POLL),
-                Ok(false) => Ok(poll_interval.max(POLL_WITHOUT_TIMERS)),
+                Ok(false) if state.has_timers => Ok(MAX_POLL_INTERVAL),
+                Ok(false) => Ok(poll_interval.max(IDLE_POLL_INTERVAL)),
                 Err(error) => Err(error),
             };
             meter::lateness(shard.inbox.group(), self.lateness.current());
-            let pause = pause.unwrap_or_else(|error| pause_after(shard.inbox.group(), &error, LONGEST_POLL));
-            if pause.is_zero() {
+            let delay = delay.unwrap_or_else(|error| delay_after_error(shard.inbox.group(), &error, MAX_POLL_INTERVAL));
+            if delay.is_zero() {
                 // A store that never waits would otherwise keep the thread.
                 tokio::task::yield_now().await;
-            } else if firer.has_timers {
-                stop.run_until_cancelled(sleep(pause)).await;
+            } else if state.has_timers {
+                stop.run_until_cancelled(sleep(delay)).await;
             } else {
-                let woken = stop.run_until_cancelled(timeout(pause, was_set.changed())).await;
-                firer.has_timers = matches!(woken, Some(Ok(Ok(()))));
+                let woken = stop.run_until_cancelled(timeout(delay, timer_set.changed())).await;
+                state.has_timers = matches!(woken, Some(Ok(Ok(()))));
             }
         }
-        firer.leadership.resign().await;
+        state.leadership.resign().await;
     }
 
-    async fn may_fire(&self, position: usize, slots: &Slots<'_>, firer: &mut Firer<'_>) -> Result<bool> {
-        let (shard, group) = (&self.parts.shards[position], slots.inbox.group());
+    async fn may_fire(&self, shard_index: usize, slots: &Slots<'_>, state: &mut ShardTimerState<'_>) -> Result<bool> {
+        let (shard, group) = (&self.parts.shards[shard_index], slots.inbox.group());
         if !shard.health.is_available() || shard.pause.is_on() {
             return Ok(false);
         }
-        if !firer.has_timers {
+        if !state.has_timers {
             let first = with_store_timeout(slots.inbox, slots.store.list_pending(&slots.group, None, None, 1)).await?;
-            firer.has_timers = !first.is_empty();
+            state.has_timers = !first.is_empty();
         }
-        if !firer.has_timers || !firer.leadership.claim().await? {
-            firer.pause = None;
+        if !state.has_timers || !state.leadership.acquire_or_renew().await? {
+            state.paused_gauge = None;
             return Ok(false);
         }
-        let is_paused = firer.clock.is_paused(slots).await?;
-        if is_paused && firer.pause.is_none() {
+        let is_paused = state.clock.is_paused(slots).await?;
+        if is_paused && state.paused_gauge.is_none() {
             tracing::warn!(%group, "an operator has paused the timers; `inbox timers resume` continues them");
-            firer.pause = Some(meter::timers_paused(group));
-        } else if !is_paused && firer.pause.take().is_some() {
+            state.paused_gauge = Some(meter::timers_paused(group));
+        } else if !is_paused && state.paused_gauge.take().is_some() {
             tracing::info!(%group, "an operator has resumed the timers");
         }
         Ok(!is_paused)
     }
 
     /// Fires some due timers, and returns the pause until the next round.
-    async fn fire(&self, position: usize, slots: &Slots<'_>) -> Result<Duration> {
+    async fn fire(&self, shard_index: usize, slots: &Slots<'_>) -> Result<Duration> {
         let Parts { options, shards, .. } = &*self.parts;
-        let visits = match self.home.known() {
-            _ if shards.iter().any(|shard| !shard.health.is_available()) => Visits::Nowhere,
-            Some(home) if home != position => Visits::InAnotherShard,
-            Some(_) | None => Visits::Here,
+        let location = match self.home.known() {
+            _ if shards.iter().any(|shard| !shard.health.is_available()) => ScheduleLocation::Unknown,
+            Some(home) if home != shard_index => ScheduleLocation::OtherShard,
+            Some(_) | None => ScheduleLocation::ThisShard,
         };
-        let round = slots.fire_due(visits).await?;
-        self.lateness.note(round.lateness);
-        if round.calls_for_a_visit {
-            self.visit_is_wanted.notify_one();
+        let batch = slots.fire_due(location).await?;
+        self.lateness.record(batch.lateness);
+        if batch.needs_evaluation {
+            self.evaluation_requested.notify_one();
         }
-        Ok(if round.taken > 0 {
+        Ok(if batch.taken > 0 {
             Duration::ZERO
         } else {
-            options.poll_interval.min(LONGEST_POLL)
+            options.poll_interval.min(MAX_POLL_INTERVAL)
         })
     }
 
     /// Visits the schedules that the consumer declares until `stop`. It finishes its visit first, or nobody would report the runs
     /// that this has skipped.
-    async fn keep_visiting(self: Arc<Self>, stop: CancellationToken) {
+    async fn run_schedules(self: Arc<Self>, stop: CancellationToken) {
         let stopped = async {
             stop.cancelled().await;
-            self.visit.lock().await
+            self.evaluation_lock.lock().await
         };
         tokio::select! {
             biased;
             _ = stopped => {}
-            () = self.visit_each_home() => {}
+            () = self.evaluate_loop() => {}
         }
     }
 
-    async fn visit_each_home(&self) {
+    async fn evaluate_loop(&self) {
         let Parts { shards, .. } = &*self.parts;
         let group = shards[0].inbox.group();
         for schedule in &self.schedules {
-            if let Some(reason) = schedule.times().doubt() {
+            if let Some(reason) = schedule.times().ambiguity() {
                 let schedule = schedule.name();
                 tracing::warn!(%group, schedule, reason, "the cron expression may not mean what it seems to");
             }
         }
-        let visitor = |schedule| Visitor {
+        let new_state = |schedule| ScheduleState {
             schedule,
-            next_visit: Instant::now(),
-            last_visit: None,
+            next_evaluation: Instant::now(),
+            last_evaluated: None,
         };
-        let mut visitors: Vec<Visitor<'_>> = self.schedules.iter().map(visitor).collect();
+        let mut states: Vec<ScheduleState<'_>> = self.schedules.iter().map(new_state).collect();
         loop {
-            let position = match self.find_home().await {
-                Ok(Some(home)) => home.position,
+            let shard_index = match self.find_home().await {
+                Ok(Some(home)) => home.shard_index,
                 Ok(None) => {
-                    sleep(VISIT_PAUSE.pause_after(1) * 3).await;
+                    sleep(EVALUATION_BACKOFF.pause_after(1) * 3).await;
                     continue;
                 }
                 Err(error) => {
-                    sleep(pause_after(group, &error, VISIT_PAUSE.pause_after(1) * 3)).await;
+                    sleep(delay_after_error(group, &error, EVALUATION_BACKOFF.pause_after(1) * 3)).await;
                     continue;
                 }
             };
-            shards[position].started().await;
-            let Some(slots) = Slots::of(&shards[position].inbox, &self.schedules) else {
+            shards[shard_index].started().await;
+            let Some(slots) = Slots::of(&shards[shard_index].inbox, &self.schedules) else {
                 return;
             };
-            self.visit_while_home(position, &slots, &mut visitors).await;
+            self.evaluate_while_home(shard_index, &slots, &mut states).await;
         }
     }
 
@@ -300,100 +300,102 @@ impl Timers {
         let Parts { shards, .. } = &*self.parts;
         match self
             .home
-            .find(|position| shards[position].health.is_available())
+            .find(|shard_index| shards[shard_index].health.is_available())
             .await?
         {
-            Found::Home(position) => {
-                *self.silence.lock() = Silence::None;
-                return Ok(Some(position));
+            HomeLookup::Home(home) => {
+                *self.unreachable_shard.lock() = UnreachableShard::None;
+                return Ok(Some(home));
             }
-            Found::NoAnswer(shard) if shards.len() > 1 => self.note_silence_of(shard),
-            Found::NoAnswer(_) | Found::Unsettled => {}
+            HomeLookup::Unreachable(shard) if shards.len() > 1 => self.record_unreachable(shard),
+            HomeLookup::Unreachable(_) | HomeLookup::Unsettled => {}
         }
         Ok(None)
     }
 
-    fn note_silence_of(&self, shard: usize) {
-        let mut silence = self.silence.lock();
-        match *silence {
-            Silence::None => *silence = Silence::Since(Instant::now()),
-            Silence::Since(time) if time.elapsed() >= PATIENCE_WITH_A_SHARD => {
-                *silence = Silence::Reported;
+    fn record_unreachable(&self, shard: usize) {
+        let mut unreachable_shard = self.unreachable_shard.lock();
+        match *unreachable_shard {
+            UnreachableShard::None => *unreachable_shard = UnreachableShard::Since(Instant::now()),
+            UnreachableShard::Since(time) if time.elapsed() >= SHARD_WARN_THRESHOLD => {
+                *unreachable_shard = UnreachableShard::Reported;
                 let group = self.parts.shards[0].inbox.group();
                 tracing::warn!(%group, shard, "schedules wait until all shards answer, so that no run happens in two");
             }
-            Silence::Since(_) | Silence::Reported => {}
+            UnreachableShard::Since(_) | UnreachableShard::Reported => {}
         }
     }
 
     /// Visits the schedules in a shard, until another one keeps them.
-    async fn visit_while_home(&self, position: usize, slots: &Slots<'_>, visitors: &mut [Visitor<'_>]) {
-        let (shard, group) = (&self.parts.shards[position], slots.inbox.group());
+    async fn evaluate_while_home(&self, shard_index: usize, slots: &Slots<'_>, states: &mut [ScheduleState<'_>]) {
+        let (shard, group) = (&self.parts.shards[shard_index], slots.inbox.group());
         let mut clock = StoreClock::default();
-        while let Some(visitor) = visitors.iter_mut().min_by_key(|visitor| visitor.next_visit) {
-            if timeout_at(visitor.next_visit, self.visit_is_wanted.notified())
+        while let Some(state) = states.iter_mut().min_by_key(|state| state.next_evaluation) {
+            if timeout_at(state.next_evaluation, self.evaluation_requested.notified())
                 .await
                 .is_ok()
             {
-                for visitor in &mut *visitors {
-                    visitor.next_visit = Instant::now();
+                for state in &mut *states {
+                    state.next_evaluation = Instant::now();
                 }
                 continue;
             }
-            let pause = if shard.health.is_available() {
-                match self.visit(position, slots, visitor, &mut clock).await {
-                    Ok(NextVisit::After(pause)) => pause,
-                    Ok(NextVisit::Elsewhere) => return,
-                    Err(error) => pause_after(group, &error, VISIT_PAUSE.pause_after(1)),
+            let delay = if shard.health.is_available() {
+                match self.evaluate(shard_index, slots, state, &mut clock).await {
+                    Ok(NextEvaluation::After(delay)) => delay,
+                    Ok(NextEvaluation::HomeMoved) => return,
+                    Err(error) => delay_after_error(group, &error, EVALUATION_BACKOFF.pause_after(1)),
                 }
             } else {
-                visitor.last_visit = None;
-                VISIT_PAUSE.pause_after(1)
+                state.last_evaluated = None;
+                EVALUATION_BACKOFF.pause_after(1)
             };
-            visitor.next_visit = Instant::now() + pause;
+            state.next_evaluation = Instant::now() + delay;
         }
     }
 
-    async fn visit(
+    async fn evaluate(
         &self,
-        position: usize,
+        shard_index: usize,
         slots: &Slots<'_>,
-        visitor: &mut Visitor<'_>,
+        state: &mut ScheduleState<'_>,
         clock: &mut StoreClock,
-    ) -> Result<NextVisit> {
-        let mut moment = clock.moment(slots).await?;
+    ) -> Result<NextEvaluation> {
+        let mut context = clock.evaluation_context(slots).await?;
         let read_at = Instant::now();
         match self.find_home().await? {
-            Some(home) if home.position == position => moment.home_since = home.since,
-            Some(_) => return Ok(NextVisit::Elsewhere),
-            None => return Ok(NextVisit::After(VISIT_PAUSE.pause_after(1) * 3)),
+            Some(home) if home.shard_index == shard_index => context.home_since = home.since,
+            Some(_) => return Ok(NextEvaluation::HomeMoved),
+            None => return Ok(NextEvaluation::After(EVALUATION_BACKOFF.pause_after(1) * 3)),
         }
-        moment.is_paused |= self.parts.shards[position].pause.is_on();
-        if moment.is_paused {
-            visitor.last_visit = None;
+        context.is_paused |= self.parts.shards[shard_index].pause.is_on();
+        if context.is_paused {
+            state.last_evaluated = None;
         }
-        let _visit = self.visit.lock().await;
-        let Some(visited) = slots.visit(visitor.schedule, moment, visitor.last_visit).await? else {
-            return Ok(NextVisit::After(SHORTEST_INTERVAL));
+        let _guard = self.evaluation_lock.lock().await;
+        let Some(evaluation) = slots.evaluate(state.schedule, context, state.last_evaluated).await? else {
+            return Ok(NextEvaluation::After(MIN_EVALUATION_INTERVAL));
         };
-        if moment.is_paused {
-            return Ok(NextVisit::After(LONGEST_POLL * 2));
+        if context.is_paused {
+            return Ok(NextEvaluation::After(MAX_POLL_INTERVAL * 2));
         }
-        visitor.last_visit = Some(moment.now);
-        self.lateness.note(visited.lateness);
-        if visited.due <= moment.now {
-            return Ok(NextVisit::After(Duration::ZERO));
+        state.last_evaluated = Some(context.now);
+        self.lateness.record(evaluation.lateness);
+        if evaluation.due <= context.now {
+            return Ok(NextEvaluation::After(Duration::ZERO));
         }
-        let left = since(moment.now, visited.due).saturating_sub(read_at.elapsed());
-        Ok(NextVisit::After(left.clamp(SHORTEST_INTERVAL, VISIT_INTERVAL)))
+        let remaining = since(context.now, evaluation.due).saturating_sub(read_at.elapsed());
+        Ok(NextEvaluation::After(
+            remaining.clamp(MIN_EVALUATION_INTERVAL, MAX_EVALUATION_INTERVAL),
+        ))
     }
 }
 
-/// Returns the `usual` pause, unless the error does not pass by itself.
-fn pause_after(group: &ConsumerGroup, error: &Error, usual: Duration) -> Duration {
+/// Returns the `default` pause, unless the error does not pass by itself.
+fn delay_after_error(group: &ConsumerGroup, error: &Error, default: Duration) -> Duration {
     if error.is_retryable() {
-        return usual;
+        return default;
     }
     tracing::warn!(%group, error = format!("{error:#}"), "cannot fire timers; trying again later");
-    PAUSE_AFTER_REFUSAL
+    PERMANENT_ERROR_DELAY
 }

@@ -17,8 +17,8 @@ use inbox_core::{Key, NewMessage, PendingMessage, PendingState, Result};
 use super::slots::Slots;
 use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
 
-pub(crate) struct Request {
-    pub(super) seen: PendingMessage,
+pub(crate) struct RunRequest {
+    pub(super) snapshot: PendingMessage,
     run: Run,
 }
 
@@ -31,7 +31,7 @@ struct Run {
 }
 
 /// What the slot of a job holds for new requests.
-enum Next {
+enum NextRun {
     Nothing,
     Timer(Run),
     /// A message that waits for its first attempt.
@@ -43,25 +43,25 @@ enum Next {
 /// What a round changes, besides deleting the requests.
 #[derive(Default)]
 struct Changes<'r> {
-    settings: Vec<Setting>,
-    dropped: Vec<Dropped<'r>>,
+    updates: Vec<TimerUpdate>,
+    dropped: Vec<DroppedRequest<'r>>,
 }
 
-struct Dropped<'r> {
+struct DroppedRequest<'r> {
     name: &'r str,
     run: Run,
     next_subject: String,
 }
 
 /// A new timer for a job.
-struct Setting {
+struct TimerUpdate {
     key: Key,
     /// The slot as it was read. If it has changed since, nothing must happen.
-    seen: Option<PendingMessage>,
+    snapshot: Option<PendingMessage>,
     slot: Slot,
 }
 
-impl Request {
+impl RunRequest {
     /// Returns `None` for any other slot.
     pub(crate) fn of(row: &PendingMessage) -> Option<Self> {
         let Content::Timer { mut message, at } = Slot::read(row).ok()?.content else {
@@ -73,13 +73,13 @@ impl Request {
         }
         let due = whole(at.unwrap_or(row.created_at + message.delay));
         is_request.then(|| Self {
-            seen: row.clone(),
+            snapshot: row.clone(),
             run: Run { message, due },
         })
     }
 
     fn name(&self) -> &str {
-        &self.seen.message.original_id
+        &self.snapshot.message.original_id
     }
 }
 
@@ -101,7 +101,7 @@ impl Run {
 
 impl Slots<'_> {
     /// Gathers requests in one transaction. It does nothing if one of the slots has changed meanwhile.
-    pub(crate) async fn gather(&self, requests: &[Request], now: SystemTime) -> Result<()> {
+    pub(crate) async fn coalesce(&self, requests: &[RunRequest], now: SystemTime) -> Result<()> {
         let mut jobs: BTreeMap<&str, Vec<&Run>> = BTreeMap::new();
         for request in requests {
             jobs.entry(request.name()).or_default().push(&request.run);
@@ -111,13 +111,13 @@ impl Slots<'_> {
             self.plan_job(name, wanted, now, &mut changes).await?;
         }
         let mut tx = begin_own(self.inbox).await?;
-        let written = self.write_gathered(&mut tx, requests, changes.settings).await;
+        let written = self.write_coalesced(&mut tx, requests, changes.updates).await;
         if !matches!(written, Ok(true)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;
             return written.map(drop);
         }
         // Before the commit, because a crash or a lost answer would leave no trace of them.
-        for Dropped {
+        for DroppedRequest {
             name,
             run,
             next_subject,
@@ -142,19 +142,19 @@ impl Slots<'_> {
         changes: &mut Changes<'r>,
     ) -> Result<()> {
         let key = Slot::of_job(self.inbox.group(), name)?;
-        let seen = with_store_timeout(self.inbox, self.store.find_pending(&key)).await?;
+        let snapshot = with_store_timeout(self.inbox, self.store.find_pending(&key)).await?;
         let mut timer = None;
-        match self.next_run(seen.as_ref()).await? {
-            Next::Nothing => {}
-            Next::Timer(run) => timer = Some(run),
-            Next::Waiting { subject } => wanted.retain(|run| !run.is_served_by(&subject, now)),
+        match self.next_run(snapshot.as_ref()).await? {
+            NextRun::Nothing => {}
+            NextRun::Timer(run) => timer = Some(run),
+            NextRun::Waiting { subject } => wanted.retain(|run| !run.is_served_by(&subject, now)),
         }
         let runs = timer.iter().chain(wanted);
         let Some(next) = runs.clone().min_by_key(|run| run.rank()) else {
             return Ok(());
         };
         let dropped = runs.filter(|run| !run.is_served_by(next.subject(), next.due.max(now)));
-        changes.dropped.extend(dropped.map(|run| Dropped {
+        changes.dropped.extend(dropped.map(|run| DroppedRequest {
             name,
             run: run.clone(),
             next_subject: next.subject().into(),
@@ -165,48 +165,53 @@ impl Slots<'_> {
                 at: Some(next.due),
             };
             let slot = Slot::new(name.into(), content);
-            changes.settings.push(Setting { key, seen, slot });
+            changes.updates.push(TimerUpdate { key, snapshot, slot });
         }
         Ok(())
     }
 
-    async fn next_run(&self, row: Option<&PendingMessage>) -> Result<Next> {
+    async fn next_run(&self, row: Option<&PendingMessage>) -> Result<NextRun> {
         // No round takes a slot that somebody has discarded.
         let Some(row) = row.filter(|row| matches!(row.state, PendingState::Waiting | PendingState::Running)) else {
-            return Ok(Next::Nothing);
+            return Ok(NextRun::Nothing);
         };
         let slot = Slot::read(row)?;
         Ok(match (slot.content, slot.request) {
-            (Content::Timer { .. }, Some(TimerRequest::Cancel)) | (Content::Schedule(_), _) => Next::Nothing,
+            (Content::Timer { .. }, Some(TimerRequest::Cancel)) | (Content::Schedule(_), _) => NextRun::Nothing,
             (Content::Timer { message, at }, request) => {
                 // One that an operator has asked to run is due already.
                 let due = at.filter(|_| request.is_none()).unwrap_or(row.created_at);
-                Next::Timer(Run { message, due })
+                NextRun::Timer(Run { message, due })
             }
             (Content::Fired { id, .. }, _) => {
                 match with_store_timeout(self.inbox, self.store.find_pending(&self.inbox.key(id))).await? {
                     // An operator who discards a failed run does not know of requests that came after its failure.
-                    Some(run) if run.state == PendingState::Waiting && run.message.attempt == 0 => Next::Waiting {
+                    Some(run) if run.state == PendingState::Waiting && run.message.attempt == 0 => NextRun::Waiting {
                         subject: run.message.subject,
                     },
-                    _ => Next::Nothing,
+                    _ => NextRun::Nothing,
                 }
             }
         })
     }
 
     /// Returns `false` if a slot has changed.
-    async fn write_gathered(&self, tx: &mut AnyTx, requests: &[Request], settings: Vec<Setting>) -> Result<bool> {
-        for Request { seen, .. } in requests {
-            let previous = self.replace(tx, &seen.key(), None).await?;
-            if !has_same_content(previous.as_ref(), Some(seen)) {
+    async fn write_coalesced(
+        &self,
+        tx: &mut AnyTx,
+        requests: &[RunRequest],
+        updates: Vec<TimerUpdate>,
+    ) -> Result<bool> {
+        for RunRequest { snapshot, .. } in requests {
+            let previous = self.replace(tx, &snapshot.key(), None).await?;
+            if !has_same_content(previous.as_ref(), Some(snapshot)) {
                 return Ok(false);
             }
         }
-        for Setting { key, seen, slot } in settings {
+        for TimerUpdate { key, snapshot, slot } in updates {
             let due = slot.content.due();
             let previous = self.replace(tx, &key, Some((slot, due))).await?;
-            if !has_same_content(previous.as_ref(), seen.as_ref()) {
+            if !has_same_content(previous.as_ref(), snapshot.as_ref()) {
                 return Ok(false);
             }
         }

@@ -10,7 +10,7 @@ use inbox_core::{
     PendingState, Result, Transactions,
 };
 
-use super::firing::{FIRST_LOOK, Firing, pointer};
+use super::firing::{Firing, MIN_RECHECK_DELAY, pointer};
 use crate::engine::store::{AnyInbox, AnyTx, begin_own, with_store_timeout};
 use crate::timers::schedule::Schedule;
 
@@ -25,10 +25,10 @@ pub(crate) struct Slots<'a> {
 
 /// The result of [`Slots::commit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stored {
-    All,
+pub(super) enum CommitResult {
+    Committed,
     /// The slot at this position has changed since it was read.
-    NoneBecauseOf(usize),
+    Conflict(usize),
 }
 
 impl<'a> Slots<'a> {
@@ -46,8 +46,8 @@ impl<'a> Slots<'a> {
     pub(super) async fn plan(&self, row: &PendingMessage, now: SystemTime) -> Result<Option<Firing>> {
         let slot = Slot::read(row)?;
         Ok(match slot.content {
-            Content::Timer { message, at } => Some(Firing::of_timer(row.clone(), slot.request, (*message, at), now)),
-            Content::Fired { id, .. } => Some(Firing::of_pointer(row.clone(), slot, self.state_of(id).await?, now)),
+            Content::Timer { message, at } => Some(Firing::for_timer(row.clone(), slot.request, (*message, at), now)),
+            Content::Fired { id, .. } => Some(Firing::for_pointer(row.clone(), slot, self.state_of(id).await?, now)),
             Content::Schedule(_) => None,
         })
     }
@@ -65,11 +65,11 @@ impl<'a> Slots<'a> {
     }
 
     /// Carries the firings out in one transaction, in this order.
-    pub(super) async fn commit(&self, firings: &[Firing]) -> Result<Stored> {
+    pub(super) async fn commit(&self, firings: &[Firing]) -> Result<CommitResult> {
         let mut tx = begin_own(self.inbox).await?;
         let mut dead_letters = Vec::new();
         let written = self.write(&mut tx, firings, &mut dead_letters).await;
-        if !matches!(written, Ok(Stored::All)) {
+        if !matches!(written, Ok(CommitResult::Committed)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;
             return written;
         }
@@ -82,7 +82,7 @@ impl<'a> Slots<'a> {
         if firings.iter().any(|firing| firing.message.is_some()) {
             self.inbox.wake_consumers();
         }
-        Ok(Stored::All)
+        Ok(CommitResult::Committed)
     }
 
     async fn write(
@@ -90,26 +90,26 @@ impl<'a> Slots<'a> {
         tx: &mut AnyTx,
         firings: &[Firing],
         dead_letters: &mut Vec<PendingMessage>,
-    ) -> Result<Stored> {
-        for (position, Firing { seen, next, .. }) in firings.iter().enumerate() {
-            let previous = self.replace(tx, &seen.key(), next.clone()).await?;
+    ) -> Result<CommitResult> {
+        for (index, Firing { snapshot, next, .. }) in firings.iter().enumerate() {
+            let previous = self.replace(tx, &snapshot.key(), next.clone()).await?;
             let is_same = |row: PendingMessage| {
-                row.message.token == seen.message.token && row.message.headers == seen.message.headers
+                row.message.token == snapshot.message.token && row.message.headers == snapshot.message.headers
             };
             if !previous.is_some_and(is_same) {
-                return Ok(Stored::NoneBecauseOf(position));
+                return Ok(CommitResult::Conflict(index));
             }
         }
         let with_message = firings
             .iter()
-            .filter_map(|firing| Some((&firing.seen, firing.message.clone()?)));
+            .filter_map(|firing| Some((&firing.snapshot, firing.message.clone()?)));
         let (slots, messages): (Vec<_>, Vec<_>) = with_message.unzip();
-        for (slot, (pending, answer)) in slots.into_iter().zip(self.enqueue(tx, messages).await?) {
-            if answer == Enqueued::Duplicate {
-                dead_letters.push(self.give_up(tx, slot, pending).await?);
+        for (slot, (pending, result)) in slots.into_iter().zip(self.enqueue(tx, messages).await?) {
+            if result == Enqueued::Duplicate {
+                dead_letters.push(self.dead_letter(tx, slot, pending).await?);
             }
         }
-        Ok(Stored::All)
+        Ok(CommitResult::Committed)
     }
 
     /// Enqueues messages for the group. Returns each with its answer.
@@ -124,14 +124,19 @@ impl<'a> Slots<'a> {
         let into_pending = |message: NewMessage| message.into_pending(self.inbox.group().clone()).0;
         let messages: Vec<PendingMessage> = messages.into_iter().map(into_pending).collect();
         let batch: Vec<_> = messages.iter().map(|pending| (pending, Duration::ZERO)).collect();
-        let answers = with_store_timeout(self.inbox, self.inbox.store().enqueue_batch(tx, &batch)).await?;
-        let answers: Vec<Enqueued> = answers.into_iter().collect::<Result<_>>()?;
-        Ok(messages.into_iter().zip(answers).collect())
+        let results = with_store_timeout(self.inbox, self.inbox.store().enqueue_batch(tx, &batch)).await?;
+        let results: Vec<Enqueued> = results.into_iter().collect::<Result<_>>()?;
+        Ok(messages.into_iter().zip(results).collect())
     }
 
     /// Keeps the message of a timer whose id is taken, as a dead letter with another id. Only a person can tell whether it is a
     /// copy.
-    async fn give_up(&self, tx: &mut AnyTx, slot: &PendingMessage, mut dead: PendingMessage) -> Result<PendingMessage> {
+    async fn dead_letter(
+        &self,
+        tx: &mut AnyTx,
+        slot: &PendingMessage,
+        mut dead: PendingMessage,
+    ) -> Result<PendingMessage> {
         let (name, message) = (&slot.message.original_id, &mut dead.message);
         message.id = MessageId::from_parts([message.id.to_string(), slot.message.token.to_string()])?;
         let (id, due) = (message.id, message.due_at().unwrap_or(slot.created_at));
@@ -146,7 +151,7 @@ impl<'a> Slots<'a> {
         if !with_store_timeout(self.inbox, park).await? {
             return Err(Error::new(ErrorKind::Conflict, "another consumer is firing the timer"));
         }
-        let pointer = (pointer(name, id, due), Due::After(FIRST_LOOK));
+        let pointer = (pointer(name, id, due), Due::After(MIN_RECHECK_DELAY));
         self.replace(tx, &slot.key(), Some(pointer)).await.map(|_| dead)
     }
 

@@ -4,7 +4,7 @@ use inbox_core::reading::{Envelope, unmarked};
 use inbox_core::uuid::Uuid;
 use inbox_core::{Message, MessageId, Result};
 
-use super::header::{NoId, header, invalid};
+use super::header::{IdError, header, invalid};
 
 /// The headers for `source` and `id` in the bindings for Kafka, NATS and AMQP, which has two spellings.
 const BINDINGS: [[&str; 2]; 4] = [
@@ -15,47 +15,47 @@ const BINDINGS: [[&str; 2]; 4] = [
 ];
 
 /// Returns the message id, and the event's attribute `id`.
-pub(super) fn read(message: &Message) -> Result<(MessageId, String), NoId> {
+pub(super) fn read(message: &Message) -> Result<(MessageId, String), IdError> {
     let headers = &message.headers;
     let is_set = |wanted: &&str| headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted));
     if let Some([source, id]) = BINDINGS.iter().find(|names| names.iter().any(is_set)) {
-        let attribute = |name| header(headers, name).map_err(|why| NoId::Malformed(why.into_error()));
+        let attribute = |name| header(headers, name).map_err(|error| IdError::Malformed(error.into_error()));
         return combine(attribute(source)?, attribute(id)?);
     }
 
-    let not_an_event = |problem: &str| {
+    let not_cloud_event = |problem: &str| {
         invalid(format!(
             "the message is not a CloudEvent: it has no header such as ce_id, and {problem}; configure the producer to \
              send CloudEvents, or read the id from another place"
         ))
     };
     // In other JSON, `id` is often that of an entity, whose later messages would be skipped as duplicates.
-    let envelope = Envelope::parse(&message.payload).map_err(|not| {
-        if not.resembles_event {
-            NoId::Malformed(invalid(format!(
+    let envelope = Envelope::parse(&message.payload).map_err(|error| {
+        if error.resembles_event {
+            IdError::Malformed(invalid(format!(
                 "cannot read the id of this CloudEvent: {}",
-                not.problem
+                error.problem
             )))
         } else {
-            NoId::Absent(not_an_event(&not.problem))
+            IdError::Absent(not_cloud_event(&error.problem))
         }
     })?;
     // Released versions store such an event as a dead letter with another id. If it had its own now, a retry and a redelivery
     // would both run.
     if unmarked(&message.payload) != message.payload {
-        return Err(NoId::Absent(invalid(
+        return Err(IdError::Absent(invalid(
             "cannot read the id of this CloudEvent: its payload begins with a byte order mark; let the producer send UTF-8 \
              without one, or add a fallback with `IdSource::or`".into(),
         )));
     }
     let attribute = |name: &str| {
-        let missing = || NoId::Malformed(not_an_event(&format!("its payload has no text field `{name}`")));
+        let missing = || IdError::Malformed(not_cloud_event(&format!("its payload has no text field `{name}`")));
         envelope.text(name).ok_or_else(missing)
     };
     combine(attribute("source")?.as_bytes(), attribute("id")?.as_bytes())
 }
 
-fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String), NoId> {
+fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String), IdError> {
     // Released versions have recorded this id. As a dead letter with another one, a redelivery could run a second time.
     if Uuid::try_parse_ascii(id).is_ok_and(|uuid| uuid.is_nil()) {
         tracing::warn!(
@@ -66,7 +66,7 @@ fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String), NoId> {
         );
     }
     Ok((
-        MessageId::from_parts([source, id]).map_err(NoId::Malformed)?,
+        MessageId::from_parts([source, id]).map_err(IdError::Malformed)?,
         String::from_utf8_lossy(id).into_owned(),
     ))
 }

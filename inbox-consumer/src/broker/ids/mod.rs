@@ -14,11 +14,11 @@ use inbox_core::for_consumers::ordered::IdOrder;
 use inbox_core::uuid::Uuid;
 use inbox_core::{BoxError, Message, MessageId, Result};
 
-use self::header::{NoId, header, invalid};
+use self::header::{IdError, header, invalid};
 use crate::broker::Fetched;
 use crate::broker::aliases::Aliases;
 use crate::json_field::Field;
-use crate::panics::without_panic;
+use crate::panics::catch_panic;
 
 /// Says where a broker finds the id of a message. A message without a usable id becomes a dead letter that says why.
 ///
@@ -135,9 +135,9 @@ impl IdSource {
         Self(Method::Function(Arc::new(move |message| {
             let id = read(message).map_err(Into::into)?;
             if id.as_uuid().get_version_num() == 8 {
-                warning.call_once(warn_of_unchecked_order);
+                warning.call_once(warn_unchecked_order);
             }
-            Ok(without_text(id))
+            Ok(with_uuid_text(id))
         })))
     }
 
@@ -201,57 +201,57 @@ impl IdSource {
     pub fn identify<R>(&self, message: Message, receipt: R) -> Fetched<R> {
         let mut fetched = Fetched::new(message, receipt);
         let message = &mut fetched.message;
-        let found = self.read(message).unwrap_or_else(|why| {
-            fetched.invalid = Some(why.into_warning(&message.headers));
-            without_text(position(message)).into()
+        let extracted = self.read(message).unwrap_or_else(|error| {
+            fetched.invalid = Some(error.into_dead_letter_error(&message.headers));
+            with_uuid_text(position(message)).into()
         });
         // Without a time, a position may repeat, or differ in each delivery.
         let has_position = message.published_at.is_some() && !message.origin.is_empty();
-        let position = (found.is_fallback && has_position).then(|| position(message));
+        let position = (extracted.is_fallback && has_position).then(|| position(message));
         fetched.aliases = Aliases {
-            position: position.filter(|id| *id != found.id && Some(*id) != found.other_form),
-            other_form: found.other_form,
+            position: position.filter(|id| *id != extracted.id && Some(*id) != extracted.alternate_id),
+            alternate_id: extracted.alternate_id,
         };
-        fetched.is_switching = found.is_switching;
-        message.id = found.id;
-        message.original_id = found.text;
+        fetched.is_switching = extracted.is_switching;
+        message.id = extracted.id;
+        message.original_id = extracted.text;
         fetched
     }
 
-    fn read(&self, message: &Message) -> Result<Found, NoId> {
+    fn read(&self, message: &Message) -> Result<ExtractedId, IdError> {
         match &self.0 {
             Method::Header(name) => {
                 let value = header(&message.headers, name)?;
-                let id = MessageId::from_bytes(value).map_err(NoId::Absent)?;
+                let id = MessageId::from_bytes(value).map_err(IdError::Absent)?;
                 Ok((id, String::from_utf8_lossy(value).into_owned()).into())
             }
-            Method::Field(field) => field::read(field, &message.payload).map(Found::from),
-            Method::CloudEvents => cloud_events::read(message).map(Found::from),
+            Method::Field(field) => field::read(field, &message.payload).map(ExtractedId::from),
+            Method::CloudEvents => cloud_events::read(message).map(ExtractedId::from),
             Method::Position if message.published_at.is_none() => {
                 let text = "the message has no timestamp, so its position may repeat; read the id from a header";
-                Err(NoId::Absent(invalid(text.into())))
+                Err(IdError::Absent(invalid(text.into())))
             }
-            Method::Position => Ok(Found {
-                position_millis: millis(message),
-                ..without_text(position(message)).into()
+            Method::Position => Ok(ExtractedId {
+                position_millis: epoch_millis(message),
+                ..with_uuid_text(position(message)).into()
             }),
             Method::Ordered { ids, .. } => ids.read(message),
             Method::Function(derive) | Method::TextFunction(derive) => {
                 let failed = |error| invalid("cannot derive the id of the message".into()).with_source(error);
-                let derived = without_panic(|| derive(message)).and_then(|derived| derived.map_err(failed));
-                derived.map(Found::from).map_err(NoId::Malformed)
+                let derived = catch_panic(|| derive(message)).and_then(|derived| derived.map_err(failed));
+                derived.map(ExtractedId::from).map_err(IdError::Malformed)
             }
             Method::Either { sources, .. } => {
                 let first = match sources[0].read(message) {
-                    Err(NoId::Absent(error)) => error,
+                    Err(IdError::Absent(error)) => error,
                     read => return read,
                 };
                 match sources[1].read(message) {
-                    Ok(found) => Ok(Found {
+                    Ok(extracted) => Ok(ExtractedId {
                         is_fallback: true,
-                        ..found
+                        ..extracted
                     }),
-                    Err(NoId::Absent(second)) => Err(NoId::Absent(invalid(format!(
+                    Err(IdError::Absent(second)) => Err(IdError::Absent(invalid(format!(
                         "{}; or: {}",
                         first.details(),
                         second.details()
@@ -263,36 +263,36 @@ impl IdSource {
     }
 }
 
-struct Found {
+struct ExtractedId {
     id: MessageId,
     /// As the producer wrote it.
     text: String,
     is_fallback: bool,
     /// The time that is part of an id by position.
     position_millis: Option<u64>,
-    /// See [`Aliases::other_form`].
-    other_form: Option<MessageId>,
+    /// See [`Aliases::alternate_id`].
+    alternate_id: Option<MessageId>,
     is_switching: bool,
 }
 
-impl From<(MessageId, String)> for Found {
+impl From<(MessageId, String)> for ExtractedId {
     fn from((id, text): (MessageId, String)) -> Self {
         Self {
             id,
             text,
             is_fallback: false,
             position_millis: None,
-            other_form: None,
+            alternate_id: None,
             is_switching: false,
         }
     }
 }
 
-fn without_text(id: MessageId) -> (MessageId, String) {
+fn with_uuid_text(id: MessageId) -> (MessageId, String) {
     (id, id.to_string())
 }
 
-fn warn_of_unchecked_order() {
+fn warn_unchecked_order() {
     tracing::warn!(
         "the function of `from_fn` returns a UUIDv8. If it calls `MessageId::ordered`, messages that the group has recorded \
          under unordered ids are processed again; use `from_text_fn(..).ordered()` instead. If the producer has made this id, \
@@ -308,17 +308,17 @@ impl fmt::Debug for IdSource {
 
 /// The id includes the time, because a stream that is created again repeats its positions.
 fn position(message: &Message) -> MessageId {
-    let nanos = since_1970(message).as_nanos().to_string();
+    let nanos = since_epoch(message).as_nanos().to_string();
     let id = MessageId::from_parts([&message.origin, &nanos]).or_else(|_| MessageId::new(&nanos));
     id.unwrap_or_else(|_| unreachable!("a number is not blank"))
 }
 
 /// Returns the message's time in milliseconds since 1970.
-fn millis(message: &Message) -> Option<u64> {
-    u64::try_from(since_1970(message).as_millis()).ok()
+fn epoch_millis(message: &Message) -> Option<u64> {
+    u64::try_from(since_epoch(message).as_millis()).ok()
 }
 
-fn since_1970(message: &Message) -> Duration {
+fn since_epoch(message: &Message) -> Duration {
     let published = message.published_at.unwrap_or(SystemTime::UNIX_EPOCH);
     published.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

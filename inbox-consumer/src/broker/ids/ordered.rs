@@ -12,8 +12,8 @@ use std::sync::{Arc, Once};
 use inbox_core::for_consumers::ordered::{IdOrder, number_in, with_number};
 use inbox_core::{Message, Result};
 
-use super::header::{NoId, invalid};
-use super::{Found, IdSource, Method, OrderedIds, millis};
+use super::header::{IdError, invalid};
+use super::{ExtractedId, IdSource, Method, OrderedIds, epoch_millis};
 
 impl IdSource {
     /// Makes the ids sort by the number that they contain. See [`OrderedIds`] for a group that has run before.
@@ -46,16 +46,16 @@ impl IdSource {
             invalid("the source of ids is ordered in part or twice; call `ordered` once, after the last `or`".into())
         };
         let Method::Ordered { ids, .. } = &self.0 else {
-            return if self.has(is_ordered) {
+            return if self.any_method(is_ordered) {
                 Err(misplaced())
             } else {
                 Ok(None)
             };
         };
-        if ids.source.has(is_ordered) {
+        if ids.source.any_method(is_ordered) {
             return Err(misplaced());
         }
-        if ids.source.has(|method| matches!(method, Method::Function(_))) {
+        if ids.source.any_method(|method| matches!(method, Method::Function(_))) {
             return Err(invalid(
                 "`from_fn` gives no text in which `ordered` could find a number; use `from_text_fn`".into(),
             ));
@@ -64,9 +64,9 @@ impl IdSource {
         Ok(Some(OrderedIds::clone(ids)))
     }
 
-    fn has(&self, is_wanted: fn(&Method) -> bool) -> bool {
+    fn any_method(&self, is_wanted: fn(&Method) -> bool) -> bool {
         match &self.0 {
-            Method::Either { sources, .. } => sources.iter().any(|source| source.has(is_wanted)),
+            Method::Either { sources, .. } => sources.iter().any(|source| source.any_method(is_wanted)),
             method => is_wanted(method),
         }
     }
@@ -104,43 +104,43 @@ impl OrderedIds {
 
     /// Returns the number of a message that a broker has delivered, if the store keeps it under an unordered id. It needs no
     /// headers or payload.
-    pub(crate) fn number_of_unordered(&self, stored: &Message) -> Option<u64> {
+    pub(crate) fn unordered_id_number(&self, stored: &Message) -> Option<u64> {
         let is_hashed = stored.id.as_uuid().get_version_num() == 5;
-        let is_from_a_broker = !stored.origin.is_empty() || stored.published_at.is_some();
-        if !is_hashed || !is_from_a_broker {
+        let is_from_broker = !stored.origin.is_empty() || stored.published_at.is_some();
+        if !is_hashed || !is_from_broker {
             return None;
         }
         let is_position = self.source.is_position() && stored.original_id == stored.id.to_string();
         if is_position {
-            millis(stored)
+            epoch_millis(stored)
         } else {
             number_in(&stored.original_id)
         }
     }
 
-    pub(super) fn read(&self, message: &Message) -> Result<Found, NoId> {
-        self.guard.call_once(warn_of_missing_check);
-        let mut found = self.source.read(message)?;
-        let Some(number) = found.position_millis.or_else(|| number_in(&found.text)) else {
-            return Ok(found);
+    pub(super) fn read(&self, message: &Message) -> Result<ExtractedId, IdError> {
+        self.guard.call_once(warn_missing_check);
+        let mut extracted = self.source.read(message)?;
+        let Some(number) = extracted.position_millis.or_else(|| number_in(&extracted.text)) else {
+            return Ok(extracted);
         };
-        let unordered = found.id;
+        let unordered = extracted.id;
         let records_twice = self.order.records_twice(number);
-        found.is_switching = matches!(self.order, IdOrder::Switching { .. });
+        extracted.is_switching = matches!(self.order, IdOrder::Switching { .. });
         if !self.order.applies_to(number) {
-            found.other_form = records_twice.then(|| with_number(unordered, number));
-            return Ok(found);
+            extracted.alternate_id = records_twice.then(|| with_number(unordered, number));
+            return Ok(extracted);
         }
-        found.id = with_number(unordered, number);
-        found.other_form = records_twice.then_some(unordered);
-        if found.position_millis.is_some() {
-            found.text = found.id.to_string();
+        extracted.id = with_number(unordered, number);
+        extracted.alternate_id = records_twice.then_some(unordered);
+        if extracted.position_millis.is_some() {
+            extracted.text = extracted.id.to_string();
         }
-        Ok(found)
+        Ok(extracted)
     }
 }
 
-fn warn_of_missing_check() {
+fn warn_missing_check() {
     tracing::warn!(
         "nothing has checked that these ordered ids fit the group's records, so messages that were recorded under unordered \
          ids can be processed again; use them in a `Consumer`, with a broker that implements `Broker::id_source`"

@@ -8,20 +8,22 @@ use super::IdSource;
 use crate::broker::Fetched;
 
 /// Stores may round the time of a message down by this much.
-const ROUNDING: Duration = Duration::from_nanos(999_999);
+const TIMESTAMP_ROUNDING: Duration = Duration::from_nanos(999_999);
 
 impl IdSource {
     /// Returns the delivery that a stored message would be today, if that has a usable id, and another one than it had.
-    pub(crate) fn identify_again(&self, stored: &Message) -> Option<Fetched<()>> {
-        let today = self.identify(as_delivered(stored), ());
-        let has_same_id = today.message.id == stored.id || today.aliases.other_form == Some(stored.id);
-        if today.invalid.is_some() || has_same_id {
+    pub(crate) fn reidentify(&self, stored: &Message) -> Option<Fetched<()>> {
+        let current = self.identify(as_delivered(stored), ());
+        let has_same_id = current.message.id == stored.id || current.aliases.alternate_id == Some(stored.id);
+        if current.invalid.is_some() || has_same_id {
             return None;
         }
         let mut unrounded = as_delivered(stored);
-        unrounded.published_at = stored.published_at.and_then(|time| time.checked_add(ROUNDING));
-        let needs_exact_time = self.identify(unrounded, ()).message.id != today.message.id;
-        (!needs_exact_time).then_some(today)
+        unrounded.published_at = stored
+            .published_at
+            .and_then(|time| time.checked_add(TIMESTAMP_ROUNDING));
+        let needs_exact_time = self.identify(unrounded, ()).message.id != current.message.id;
+        (!needs_exact_time).then_some(current)
     }
 }
 

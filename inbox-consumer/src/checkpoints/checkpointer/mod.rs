@@ -31,7 +31,7 @@ use super::gate::{CheckpointerEvent, ReplayCheckBatch, ReplayDecisions};
 use super::ledger::Ledger;
 use super::servers::{Failure, ShardContext};
 use super::shards::Shards;
-use crate::engine::acks::sightings::Sightings;
+use crate::engine::acks::outcomes::DeliveryOutcomes;
 
 /// The time between two rounds. With hundreds of partitions, it grows, because each may need a write.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ pub(super) struct Checkpointer {
     pub(super) shards: Arc<Shards>,
     pub(super) gate: GateHandle,
     pub(super) checks: mpsc::UnboundedReceiver<ReplayCheckBatch>,
-    pub(super) sightings: Arc<Sightings>,
+    pub(super) outcomes: Arc<DeliveryOutcomes>,
     /// The last writes are given up if none has ended for this long.
     pub(super) close_timeout: Duration,
 }
@@ -64,7 +64,7 @@ impl Checkpointer {
     /// Runs rounds until `shutdown`, and then a last one.
     pub(super) async fn run(mut self, shutdown: CancellationToken) {
         let (shard, seal) = (&*self.shard, Seal::default());
-        let poller = ShardPoller::new(shard, &self.shards, &seal, self.sightings);
+        let poller = ShardPoller::new(shard, &self.shards, &seal, self.outcomes);
         let ctx = TaskContext::new(shard, &self.shards, &seal, &self.gate, poller);
         let mut partition_tasks = PartitionTasks {
             ctx: &ctx,

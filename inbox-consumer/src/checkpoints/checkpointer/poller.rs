@@ -14,7 +14,7 @@ use crate::checkpoints::ledger::MIN_BROKER_DOWNTIME;
 use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::checkpoints::shards::Shards;
-use crate::engine::acks::sightings::{Sighting, Sightings};
+use crate::engine::acks::outcomes::{DeliveryOutcome, DeliveryOutcomes};
 
 /// How often the notes are tried beside other consumers. The first canary must be older than the first checkpoint.
 const MAX_NOTES_ATTEMPTS: usize = 5;
@@ -43,7 +43,7 @@ pub(super) struct ShardPoller<'s> {
     shard: &'s ShardContext,
     shards: &'s Shards,
     seal: &'s Seal,
-    sightings: Arc<Sightings>,
+    outcomes: Arc<DeliveryOutcomes>,
     polls_started: AtomicU64,
     has_succeeded: AtomicBool,
     state: tokio::sync::Mutex<PollerState>,
@@ -58,30 +58,35 @@ struct PollerState {
     /// The name that the broker was told.
     database_name: Option<DatabaseName>,
     /// They are older than the round that is under way.
-    sightings: Vec<Sighting>,
+    outcomes: Vec<DeliveryOutcome>,
 }
 
 #[derive(Default)]
 struct LastPoll<'s> {
     poll: Option<(PollSeq, SealCheck, PollResult<'s>)>,
     /// All are older than that round.
-    sightings: BTreeMap<Arc<str>, Sightings>,
+    outcomes: BTreeMap<Arc<str>, DeliveryOutcomes>,
 }
 
 impl<'s> ShardPoller<'s> {
-    pub(super) fn new(shard: &'s ShardContext, shards: &'s Shards, seal: &'s Seal, sightings: Arc<Sightings>) -> Self {
+    pub(super) fn new(
+        shard: &'s ShardContext,
+        shards: &'s Shards,
+        seal: &'s Seal,
+        outcomes: Arc<DeliveryOutcomes>,
+    ) -> Self {
         let state = PollerState {
             notes_due: Instant::now(),
             active_since: None,
             broker_timeouts: 0,
             database_name: None,
-            sightings: Vec::new(),
+            outcomes: Vec::new(),
         };
         Self {
             shard,
             shards,
             seal,
-            sightings,
+            outcomes,
             polls_started: AtomicU64::new(0),
             has_succeeded: AtomicBool::new(false),
             state: tokio::sync::Mutex::new(state),
@@ -106,8 +111,8 @@ impl<'s> ShardPoller<'s> {
     }
 
     /// Takes the sightings of a partition. Call this as soon as a round has returned, so that all are older than that.
-    pub(super) fn sightings(&self, partition: &str) -> Vec<Sighting> {
-        self.last.lock().sightings.remove(partition).unwrap_or_default().take()
+    pub(super) fn outcomes(&self, partition: &str) -> Vec<DeliveryOutcome> {
+        self.last.lock().outcomes.remove(partition).unwrap_or_default().take()
     }
 
     /// Returns the last round if it will do, and otherwise a new one. Cancel safe.
@@ -117,7 +122,7 @@ impl<'s> ShardPoller<'s> {
             return result;
         }
         let seq = PollSeq(self.polls_started.fetch_add(1, Ordering::SeqCst));
-        state.sightings.extend(self.sightings.take());
+        state.outcomes.extend(self.outcomes.take());
         let result = self.run_poll(state, seal_check).await.map(Arc::new);
         let is_active = result.as_ref().is_ok_and(|poll| poll.partitions().next().is_some());
         let since = state.active_since.unwrap_or_else(Instant::now);
@@ -125,13 +130,10 @@ impl<'s> ShardPoller<'s> {
 
         let last = &mut *self.last.lock();
         last.poll = Some((seq, seal_check, result.clone()));
-        for run in state.sightings.chunk_by(|a, b| a.partition == b.partition) {
-            last.sightings
-                .entry(Arc::clone(&run[0].partition))
-                .or_default()
-                .add(run);
+        for run in state.outcomes.chunk_by(|a, b| a.partition == b.partition) {
+            last.outcomes.entry(Arc::clone(&run[0].partition)).or_default().add(run);
         }
-        state.sightings.clear();
+        state.outcomes.clear();
         result
     }
 

@@ -15,7 +15,7 @@ use crate::checkpoints::evidence::Seal;
 use crate::checkpoints::gate::{CheckpointerEvent, PartitionGates};
 use crate::checkpoints::servers::{Failure, ShardContext};
 use crate::checkpoints::shards::Shards;
-use crate::engine::outage::{Outage, ends_run};
+use crate::engine::outage::{Outage, is_fatal};
 use crate::engine::source::standby::Role;
 
 /// The keeper's ends of its gate.
@@ -109,7 +109,7 @@ impl<'s> TaskContext<'s> {
     ) -> Result<(), Failure> {
         let (shard, group) = (self.shard, self.shard.store.group());
         let (error, outage) = match failure {
-            Failure::Store(error) if ends_run(&error, self.poller.has_succeeded()) => return Err(error.into()),
+            Failure::Store(error) if is_fatal(&error, self.poller.has_succeeded()) => return Err(error.into()),
             Failure::Loss(_) | Failure::NoLog(_) => return Err(failure),
             Failure::Store(error) | Failure::Shard(error) => {
                 let outage = has_pending_checks.then(|| shard.health.report(&error));
@@ -117,7 +117,7 @@ impl<'s> TaskContext<'s> {
             }
             Failure::Log(error) => (
                 error,
-                has_pending_checks.then(|| Outage::only_in(meter::broker_outage(group))),
+                has_pending_checks.then(|| Outage::gauge_only(meter::broker_outage(group))),
             ),
         };
         failure_guard.outage = outage.map(|outage| self.outage.get_or_create(|| outage));

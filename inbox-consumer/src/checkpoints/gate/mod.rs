@@ -178,7 +178,7 @@ impl Gate for ReplayGate {
         self.shards[shard].as_ref().is_none_or(|shard| shard.is_ready)
     }
 
-    fn wants_sightings(&self) -> bool {
+    fn tracks_outcomes(&self) -> bool {
         self.shards
             .iter()
             .flatten()
@@ -198,7 +198,7 @@ impl Gate for ReplayGate {
     }
 
     /// That fetch can run while the keeper looks at the one before.
-    fn room_for_replay(&self) -> usize {
+    fn replay_capacity(&self) -> usize {
         if self.held.messages > MAX_REPLAY_FETCH {
             return 0;
         }

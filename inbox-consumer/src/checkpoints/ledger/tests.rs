@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::broker::LogProgress;
-use crate::engine::acks::sightings::Sighting;
+use crate::engine::acks::outcomes::DeliveryOutcome;
 
 const START: WindowStart = WindowStart {
     log_end: Some(1_000),
@@ -61,7 +61,7 @@ fn begin(floor: u64) -> (Ledger, ObservationWindow) {
 
 /// The floor moves on, and this process has acknowledged its `own` positions.
 fn ack(ledger: &mut Ledger, window: &mut ObservationWindow, floor: u64, own: Range<u64>) {
-    let sighting = |position| Sighting {
+    let outcome = |position| DeliveryOutcome {
         partition: "orders".into(),
         anchor: anchor(position),
         number: Some(position + 1),
@@ -70,7 +70,7 @@ fn ack(ledger: &mut Ledger, window: &mut ObservationWindow, floor: u64, own: Ran
         is_acked: true,
     };
     let progress = shared(floor);
-    window.observe(&observation(&progress), ledger.row(), own.map(sighting).collect());
+    window.observe(&observation(&progress), ledger.row(), own.map(outcome).collect());
     ledger.follow_acks(&observation(&progress), window, START.kept_since);
     window.on_written(ledger.row());
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::anchors::thin_anchors;
 use super::observation::{PartitionKind, PartitionObservation};
-use crate::engine::acks::sightings::Sighting;
+use crate::engine::acks::outcomes::DeliveryOutcome;
 
 /// Each running consumer writes what it knows within this time.
 pub(crate) const LIVENESS_INTERVAL: Duration = Duration::from_secs(3);
@@ -160,7 +160,7 @@ impl ObservationWindow {
         &mut self,
         observation: &PartitionObservation<'_>,
         row: &Checkpoint,
-        mut sightings: Vec<Sighting>,
+        mut outcomes: Vec<DeliveryOutcome>,
     ) {
         self.exclusive_from = observation.exclusive_from();
         self.next = row.next;
@@ -175,19 +175,19 @@ impl ObservationWindow {
         }
 
         // Other deliveries may be from the log before this one, or their commits from the database before this one.
-        let is_new = |sighting: &Sighting| {
-            self.start_position <= sighting.anchor.position || self.baseline.kind.last_number() < sighting.number
+        let is_new = |outcome: &DeliveryOutcome| {
+            self.start_position <= outcome.anchor.position || self.baseline.kind.last_number() < outcome.number
         };
-        let is_known = |sighting: &Sighting| {
-            sighting.anchor.position < sample.delivered_until && sighting.number <= sample.kind.last_number()
+        let is_known = |outcome: &DeliveryOutcome| {
+            outcome.anchor.position < sample.delivered_until && outcome.number <= sample.kind.last_number()
         };
-        sightings.retain(|sighting| is_new(sighting) && is_known(sighting));
-        sightings.sort_by_key(|sighting| (sighting.number, sighting.arrived_at));
-        self.unwritten.add_anchors(&sightings);
-        sightings.retain(|sighting| self.baseline.polled_at < sighting.arrived_at);
-        let numbers = sightings.iter().filter_map(|sighting| sighting.number);
+        outcomes.retain(|outcome| is_new(outcome) && is_known(outcome));
+        outcomes.sort_by_key(|outcome| (outcome.number, outcome.arrived_at));
+        self.unwritten.add_anchors(&outcomes);
+        outcomes.retain(|outcome| self.baseline.polled_at < outcome.arrived_at);
+        let numbers = outcomes.iter().filter_map(|outcome| outcome.number);
         self.unwritten.numbers.extend(numbers);
-        self.acked.extend(acked_positions(&sightings, !row.filter.is_empty()));
+        self.acked.extend(acked_positions(&outcomes, !row.filter.is_empty()));
         self.acked.remove(Some(0..row.next));
     }
 
@@ -287,22 +287,22 @@ impl ObservationWindow {
 }
 
 impl UnwrittenEvidence {
-    fn add_anchors(&mut self, sightings: &[Sighting]) {
-        let runs = sightings.chunk_by(|a, b| b.arrived_at < a.arrived_at + MIN_BROKER_DOWNTIME);
+    fn add_anchors(&mut self, outcomes: &[DeliveryOutcome]) {
+        let runs = outcomes.chunk_by(|a, b| b.arrived_at < a.arrived_at + MIN_BROKER_DOWNTIME);
         let highest = runs.filter_map(|run| {
             run.iter()
-                .map(|sighting| sighting.anchor)
+                .map(|outcome| outcome.anchor)
                 .max_by_key(|anchor| anchor.position)
         });
         self.anchors_to_check.extend(highest);
-        self.anchors.extend(sightings.iter().map(|sighting| sighting.anchor));
+        self.anchors.extend(outcomes.iter().map(|outcome| outcome.anchor));
         thin_anchors(&mut self.anchors);
     }
 }
 
 /// Between two first deliveries with consecutive numbers, the filter selects nothing.
-fn acked_positions(sightings: &[Sighting], has_filter: bool) -> Vec<Range<u64>> {
-    let is_contiguous = |a: &Sighting, b: &Sighting| {
+fn acked_positions(outcomes: &[DeliveryOutcome], has_filter: bool) -> Vec<Range<u64>> {
+    let is_contiguous = |a: &DeliveryOutcome, b: &DeliveryOutcome| {
         let are_consecutive =
             a.is_first_delivery && b.is_first_delivery && a.number.is_some_and(|a| Some(a + 1) == b.number);
         let (a_pos, b_pos) = (a.anchor.position, b.anchor.position);
@@ -314,7 +314,7 @@ fn acked_positions(sightings: &[Sighting], has_filter: bool) -> Vec<Range<u64>> 
                     && a_pos < b_pos
                     && b.arrived_at < a.arrived_at + MIN_BROKER_DOWNTIME))
     };
-    let runs = sightings.chunk_by(is_contiguous).filter(|run| run[0].is_acked);
+    let runs = outcomes.chunk_by(is_contiguous).filter(|run| run[0].is_acked);
     runs.map(|run| run[0].anchor.position..run[run.len() - 1].anchor.position + 1)
         .collect()
 }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::failure::Failure;
 use crate::broker::{Excerpt, FetchLimit, Fetched, Log, LogProgress};
-use crate::engine::outage::ends_run;
+use crate::engine::outage::is_fatal;
 
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -103,7 +103,7 @@ async fn with_log_timeout<T>(
     let timed_out = |_| Err(Error::new(ErrorKind::Unavailable, "the broker did not answer"));
     match timeout(LOG_TIMEOUT, request).await.unwrap_or_else(timed_out) {
         Ok(response) => Ok(response),
-        Err(error) if ends_run(&error, has_succeeded.load(Ordering::Relaxed)) => Err(Failure::NoLog(error)),
+        Err(error) if is_fatal(&error, has_succeeded.load(Ordering::Relaxed)) => Err(Failure::NoLog(error)),
         Err(error) => Err(Failure::Log(error)),
     }
 }

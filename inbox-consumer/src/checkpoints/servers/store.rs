@@ -12,7 +12,7 @@ use inbox_core::{
 };
 use parking_lot::Mutex;
 
-use crate::engine::job::separate_id;
+use crate::engine::job::collision_id;
 use crate::engine::store::{AnyInbox, AnyTx, begin_own, may_have_records, with_store_timeout};
 
 /// How many records are looked up at a time.
@@ -59,7 +59,7 @@ impl RecordStore {
                 (Some(record), Some(fingerprint))
                     if record.fingerprint.is_some_and(|stored| stored.contradicts(fingerprint)) =>
                 {
-                    reused.push((*delivery, separate_id(delivery.id(), fingerprint)?));
+                    reused.push((*delivery, collision_id(delivery.id(), fingerprint)?));
                 }
                 (Some(_), _) => {}
             }

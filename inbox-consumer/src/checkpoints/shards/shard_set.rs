@@ -100,7 +100,7 @@ pub(super) async fn shard_request<T, E: Into<Failure>>(
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failure> {
     // Its time limit would slow down the rounds of the others.
-    if shard.health.is_awaited() {
+    if shard.health.has_waiters() {
         return Err(Failure::Shard(shard_unavailable(shard.index)));
     }
     request.await.map_err(|failure| match failure.into() {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use inbox_core::{Delay, Error, ErrorKind, RetryPolicy};
 use tokio::time::Instant;
 
-use crate::engine::job::{Job, Parking, Progress, Task, conflicts};
-use crate::engine::options::Patience;
+use crate::engine::job::{Job, ParkReason, Progress, Task, conflicts};
+use crate::engine::options::WaitMode;
 
 /// How often the store may fail while it works on a message. After that, the message is taken for the cause.
 const MAX_INTERRUPTIONS: u32 = 5;
@@ -15,20 +15,20 @@ const MAX_INTERRUPTIONS: u32 = 5;
 const IN_FLIGHT_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a message waits if the store refuses its transaction.
-const REFUSAL_DELAY: Duration = Duration::from_secs(1);
+const REJECTION_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a message waits for free space. It may fill the disk by itself, so that is also many times as long as it has run.
-const SPACE_DELAY: Duration = Duration::from_secs(5);
-const SPACE_DELAY_PER_RUN: u32 = 10;
-const LONGEST_SPACE_DELAY: Duration = Duration::from_secs(60);
+const MIN_SPACE_DELAY: Duration = Duration::from_secs(5);
+const SPACE_DELAY_FACTOR: u32 = 10;
+const MAX_SPACE_DELAY: Duration = Duration::from_secs(60);
 
 /// How the transaction of a batch ended.
 #[derive(Debug)]
-pub(crate) enum Ending {
+pub(crate) enum TxOutcome {
     /// Its claims are stored, or there was nothing to store.
     Committed,
     /// It was rolled back because of certain messages. Their [`Progress`] says why.
-    Stopped,
+    AbortedByMessage,
     /// It was rolled back, and any of its messages may be the cause.
     Failed(Error),
     /// It conflicted with another transaction, or a handler has waited for one in vain.
@@ -40,34 +40,34 @@ pub(crate) enum Ending {
     /// The store was unavailable. If that happened during the commit, the next claim shows its outcome.
     Outage(Error),
     /// The store refused one of the inbox's own requests, for example for lack of a privilege.
-    Refused(Error),
+    Rejected(Error),
     /// The store has no space for what the transaction writes.
-    Full(Error),
+    OutOfSpace(Error),
 }
 
 /// What a decision depends on, besides the job.
 pub(crate) struct Context {
-    pub(crate) ending: Ending,
+    pub(crate) outcome: TxOutcome,
     /// The number of messages in the batch.
-    pub(crate) size: usize,
+    pub(crate) batch_size: usize,
     /// The number of messages up to the last one whose handler succeeded.
     pub(crate) handled: usize,
     /// The strongest suspicion against any message of the batch.
     pub(crate) suspicion: Option<Suspicion>,
     /// The time that the worker has spent on the batch.
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     /// The part of that since its transaction began.
-    pub(crate) transaction_took: Duration,
+    pub(crate) tx_elapsed: Duration,
     /// Whether other effects have committed shortly before that.
-    pub(crate) others_commit: bool,
+    pub(crate) has_recent_commits: bool,
     pub(crate) retry: RetryPolicy,
-    pub(crate) patience: Patience,
+    pub(crate) wait_mode: WaitMode,
 }
 
 /// How likely it is that a conflict is about a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Suspicion {
-    WasInTheBatch,
+    InBatch,
     HasRun,
     HasFailed,
 }
@@ -77,7 +77,7 @@ impl Suspicion {
         match progress {
             Progress::Failed(_) => Self::HasFailed,
             _ if progress.has_run() => Self::HasRun,
-            _ => Self::WasInTheBatch,
+            _ => Self::InBatch,
         }
     }
 }
@@ -88,27 +88,27 @@ pub(crate) enum Decision {
     /// It has a committed record, so the broker may forget it.
     Done(Done),
     /// It needs another transaction, which is part of the same attempt.
-    Again(Again),
+    Requeue(Requeue),
     /// The attempt failed. The next one is due after this time.
     Retry(Error, Duration),
     /// The handler wants the message after this time, and this was no attempt.
     Postpone(Error, Duration),
     /// It waits in the store for this reason, until there is room, or else for this fallback delay. That is no attempt.
-    Defer(String, Duration),
+    Backlog(String, Duration),
     /// It waits in the store for this reason, and for just this time. That is no attempt.
-    Later(String, Duration),
-    /// It waits for free space in the store, after a transaction that `took` this long. That is no attempt.
+    DelayInStore(String, Duration),
+    /// It waits for free space in the store, after a transaction that `elapsed` this long. That is no attempt.
     AwaitSpace {
         error: Error,
         delay: Duration,
-        took: Duration,
+        elapsed: Duration,
     },
     /// It waits in the store for an earlier message with its ordering key.
-    Queue,
+    QueueBehindKey,
     /// The attempt failed, and the message becomes a dead letter.
     Dead(Error),
     /// Another consumer is processing it. The broker redelivers it after this time.
-    Return(Duration),
+    Nack(Duration),
     /// The store refuses to take it over, so it stays with the broker.
     NotStored(Error),
     /// A redelivery cannot help it, so it must become a pending message.
@@ -121,18 +121,18 @@ pub(crate) enum Decision {
 pub(crate) enum Done {
     Processed,
     Duplicate,
-    Parked(Parking),
+    Parked(ParkReason),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Again {
+pub(crate) enum Requeue {
     Unchanged,
     /// In a batch of at most this many messages.
-    AtMost(usize),
+    WithBatchLimit(usize),
     /// In a batch of at most this many messages.
     AfterConflict(usize),
     /// After other messages have had their turn. The transaction that has conflicted took this long.
-    Aside(Duration),
+    ConflictBackoff(Duration),
     AfterInterruption,
     After(Duration),
     /// At this time, when the rate limit of its route may allow it. Other messages pass it meanwhile.
@@ -140,89 +140,95 @@ pub(crate) enum Again {
     /// After this time, when the store may have free space. Other messages pass it meanwhile.
     OutOfSpace(Duration),
     /// After a pause, and in a batch of at most this many messages, in case only one of them is refused.
-    AfterRefusal(Duration, usize),
+    AfterRejection(Duration, usize),
 }
 
 pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
-    use Ending::{Busy, Committed, Conflict, Failed, Full, Locked, Outage, Refused, Stopped};
+    use TxOutcome::{AbortedByMessage, Busy, Committed, Conflict, Failed, Locked, OutOfSpace, Outage, Rejected};
 
-    match (&job.progress, &context.ending) {
+    match (&job.progress, &context.outcome) {
         (Progress::Handled, Committed) => Decision::Done(Done::Processed),
         (Progress::Duplicate(_), Committed) | (Progress::AlreadySettled, _) => Decision::Done(Done::Duplicate),
-        (Progress::Parked(why), Committed) => Decision::Done(Done::Parked(*why)),
-        (Progress::InFlight(delay), _) => wait(job, delay.unwrap_or(IN_FLIGHT_DELAY)),
+        (Progress::Parked(reason), Committed) => Decision::Done(Done::Parked(*reason)),
+        (Progress::InFlight(delay), _) => nack_or_requeue(job, delay.unwrap_or(IN_FLIGHT_DELAY)),
         (Progress::LeaseLost | Progress::Revoked, _) => Decision::Abandon,
         (Progress::Stranded(error), _) => Decision::Rescue(error.clone()),
         (Progress::Mismatch(error), _) => Decision::Dead(error.clone()),
-        (Progress::Failed(error), _) if !job.can_run_again() => fail(job, error, context.retry),
+        (Progress::Failed(error), _) if !job.can_rerun() => fail(job, error, context.retry),
 
-        (Progress::Failed(error), Full(_)) if error.may_have_effects() => Decision::Dead(error.clone()),
-        (_, Full(_) | Busy(_)) if context.size > 1 => split(context),
-        (_, Full(error)) => {
-            let took = context.transaction_took.min(LONGEST_SPACE_DELAY);
+        (Progress::Failed(error), OutOfSpace(_)) if error.may_have_effects() => Decision::Dead(error.clone()),
+        (_, OutOfSpace(_) | Busy(_)) if context.batch_size > 1 => split(context),
+        (_, OutOfSpace(error)) => {
+            let elapsed = context.tx_elapsed.min(MAX_SPACE_DELAY);
             Decision::AwaitSpace {
                 error: error.clone(),
-                delay: (took * SPACE_DELAY_PER_RUN).clamp(SPACE_DELAY, LONGEST_SPACE_DELAY),
-                took,
+                delay: (elapsed * SPACE_DELAY_FACTOR).clamp(MIN_SPACE_DELAY, MAX_SPACE_DELAY),
+                elapsed,
             }
         }
-        (_, Refused(_)) => Decision::Again(Again::AfterRefusal(REFUSAL_DELAY, context.size.div_ceil(2))),
-        (progress, Busy(error)) if progress.has_run() && context.others_commit => conflict(job, error, context),
+        (_, Rejected(_)) => Decision::Requeue(Requeue::AfterRejection(REJECTION_DELAY, context.batch_size.div_ceil(2))),
+        (progress, Busy(error)) if progress.has_run() && context.has_recent_commits => conflict(job, error, context),
         // The message stays here, because a broker counts each return, and may give up on it.
-        (_, Busy(_)) => Decision::Again(Again::Aside(context.took)),
+        (_, Busy(_)) => Decision::Requeue(Requeue::ConflictBackoff(context.elapsed)),
         (progress, Conflict(error)) if Some(Suspicion::of(progress)) == context.suspicion => {
             conflict(job, error, context)
         }
-        (_, Outage(_)) if !is_involved(job) => Decision::Again(Again::Unchanged),
-        (_, Outage(_)) if job.interruptions + 1 < MAX_INTERRUPTIONS => Decision::Again(Again::AfterInterruption),
+        (_, Outage(_)) if !was_run_or_parked(job) => Decision::Requeue(Requeue::Unchanged),
+        (_, Outage(_)) if job.interruptions + 1 < MAX_INTERRUPTIONS => Decision::Requeue(Requeue::AfterInterruption),
 
-        (Progress::Failed(error), Committed | Stopped | Failed(_) | Conflict(_) | Outage(_)) => {
+        (Progress::Failed(error), Committed | AbortedByMessage | Failed(_) | Conflict(_) | Outage(_)) => {
             fail(job, error, context.retry)
         }
-        (_, Failed(_) | Outage(_)) if context.size > 1 => split(context),
+        (_, Failed(_) | Outage(_)) if context.batch_size > 1 => split(context),
         (_, Failed(error) | Outage(error)) => fail(job, error, context.retry),
         // These get a transaction of their own, so that the next failure does not undo their work again.
-        (Progress::Handled, Stopped | Conflict(_)) => Decision::Again(Again::AtMost(context.handled)),
-        (_, Stopped | Conflict(_) | Committed | Locked) => Decision::Again(Again::Unchanged),
+        (Progress::Handled, AbortedByMessage | Conflict(_)) => {
+            Decision::Requeue(Requeue::WithBatchLimit(context.handled))
+        }
+        (_, AbortedByMessage | Conflict(_) | Committed | Locked) => Decision::Requeue(Requeue::Unchanged),
     }
 }
 
 /// Returns whether the store has worked on the message itself, and not only on its id.
-pub(crate) fn is_involved(job: &Job) -> bool {
+pub(crate) fn was_run_or_parked(job: &Job) -> bool {
     job.progress.has_run() || matches!(job.progress, Progress::Parked(_))
 }
 
 /// Decides for a message that a conflict may be about.
 fn conflict(job: &Job, error: &Error, context: &Context) -> Decision {
-    if job.conflicts.allow_rerun_after(error) {
-        return Decision::Again(Again::AfterConflict(usize::MAX));
+    if job.conflicts.allows_immediate_rerun(error) {
+        return Decision::Requeue(Requeue::AfterConflict(usize::MAX));
     }
     let error = match &job.progress {
-        Progress::Failed(own) => own,
-        _ if context.size > 1 => return Decision::Again(Again::AfterConflict(context.size.div_ceil(2))),
+        Progress::Failed(job_error) => job_error,
+        _ if context.batch_size > 1 => {
+            return Decision::Requeue(Requeue::AfterConflict(context.batch_size.div_ceil(2)));
+        }
         _ => error,
     };
-    if is_involved(job) && job.conflicts.lasted() >= context.patience.of(conflicts::PATIENCE) {
+    if was_run_or_parked(job)
+        && job.conflicts.backoff_duration() >= context.wait_mode.apply(conflicts::CONFLICT_TIMEOUT)
+    {
         return fail(job, error, context.retry);
     }
-    Decision::Again(Again::Aside(context.took))
+    Decision::Requeue(Requeue::ConflictBackoff(context.elapsed))
 }
 
-fn wait(job: &Job, delay: Duration) -> Decision {
-    if job.can_return() {
-        Decision::Return(delay)
+fn nack_or_requeue(job: &Job, delay: Duration) -> Decision {
+    if job.can_nack() {
+        Decision::Nack(delay)
     } else {
-        Decision::Again(Again::After(delay))
+        Decision::Requeue(Requeue::After(delay))
     }
 }
 
 /// Halves a batch, until the message that is to blame is alone.
 const fn split(context: &Context) -> Decision {
-    Decision::Again(Again::AtMost(context.size.div_ceil(2)))
+    Decision::Requeue(Requeue::WithBatchLimit(context.batch_size.div_ceil(2)))
 }
 
-fn fail(job: &Job, error: &Error, usual: RetryPolicy) -> Decision {
-    let (attempt, retry) = (job.message().attempt, job.retry(usual));
+fn fail(job: &Job, error: &Error, default_retry: RetryPolicy) -> Decision {
+    let (attempt, retry) = (job.message().attempt, job.retry(default_retry));
     let error = error.clone();
     match error.delay() {
         _ if matches!(job.task, Task::Park(_)) || matches!(job.progress, Progress::Parked(_)) => {
@@ -241,45 +247,47 @@ mod tests {
     use inbox_core::{ConsumerGroup, Message, MessageId, PendingMessage, PendingState};
 
     use super::*;
-    use crate::engine::job::Payloads::Same;
+    use crate::engine::job::PayloadMatch::Same;
     use crate::engine::job::{DeliveryNumber, JobState, Origin};
 
-    /// Describes the decision for a new message from the broker, in a batch of `size`.
-    fn decision(progress: &Progress, ending: Ending, size: usize, change: impl FnOnce(&mut Job)) -> String {
+    /// Describes the decision for a new message from the broker, in a batch of `batch_size`.
+    fn decision(progress: &Progress, outcome: TxOutcome, batch_size: usize, change: impl FnOnce(&mut Job)) -> String {
         let mut message = Message::new(MessageId::new("order-17").unwrap(), "");
         message.attempt = 1;
         let pending = PendingMessage::new(ConsumerGroup::new("billing").unwrap(), message, PendingState::Waiting);
-        let mut job = JobState::new(pending, Origin::Broker(DeliveryNumber::default()), size);
+        let mut job = JobState::new(pending, Origin::Broker(DeliveryNumber::default()), batch_size);
         job.progress = progress.clone();
         change(&mut job);
         let context = Context {
-            ending,
-            size,
+            outcome,
+            batch_size,
             handled: 1,
             suspicion: Some(Suspicion::of(progress)),
-            took: Duration::ZERO,
-            transaction_took: Duration::ZERO,
-            others_commit: false,
+            elapsed: Duration::ZERO,
+            tx_elapsed: Duration::ZERO,
+            has_recent_commits: false,
             retry: RetryPolicy::default(),
-            patience: Patience::Usual,
+            wait_mode: WaitMode::Normal,
         };
         match decide(&job, &context) {
             Decision::Done(Done::Processed) => "processed".into(),
             Decision::Done(Done::Duplicate) => "duplicate".into(),
             Decision::Done(Done::Parked(_)) => "parked".into(),
-            Decision::Again(Again::Unchanged) => "again".into(),
-            Decision::Again(Again::AtMost(size)) => format!("of-{size}"),
-            Decision::Again(Again::AfterConflict(usize::MAX)) => "conflict".into(),
-            Decision::Again(Again::AfterConflict(size)) => format!("conflict-{size}"),
-            Decision::Again(Again::Aside(_)) => "aside".into(),
-            Decision::Again(Again::AfterInterruption) => "interrupted".into(),
-            Decision::Again(Again::After(_) | Again::RateLimited(_) | Again::OutOfSpace(_)) => "later".into(),
-            Decision::Again(Again::AfterRefusal(_, size)) => format!("later-{size}"),
+            Decision::Requeue(Requeue::Unchanged) => "again".into(),
+            Decision::Requeue(Requeue::WithBatchLimit(batch_size)) => format!("of-{batch_size}"),
+            Decision::Requeue(Requeue::AfterConflict(usize::MAX)) => "conflict".into(),
+            Decision::Requeue(Requeue::AfterConflict(batch_size)) => format!("conflict-{batch_size}"),
+            Decision::Requeue(Requeue::ConflictBackoff(_)) => "aside".into(),
+            Decision::Requeue(Requeue::AfterInterruption) => "interrupted".into(),
+            Decision::Requeue(Requeue::After(_) | Requeue::RateLimited(_) | Requeue::OutOfSpace(_)) => "later".into(),
+            Decision::Requeue(Requeue::AfterRejection(_, batch_size)) => format!("later-{batch_size}"),
             Decision::Retry(..) => "retry".into(),
-            Decision::Postpone(..) | Decision::Defer(..) | Decision::Later(..) | Decision::Queue => "postpone".into(),
+            Decision::Postpone(..) | Decision::Backlog(..) | Decision::DelayInStore(..) | Decision::QueueBehindKey => {
+                "postpone".into()
+            }
             Decision::AwaitSpace { .. } => "space".into(),
             Decision::Dead(_) => "dead".into(),
-            Decision::Return(_) => "nack".into(),
+            Decision::Nack(_) => "nack".into(),
             Decision::NotStored(_) => "not-stored".into(),
             Decision::Rescue(_) => "rescue".into(),
             Decision::Abandon => "abandon".into(),
@@ -290,12 +298,12 @@ mod tests {
         Error::new(ErrorKind::Handler, "test")
     }
 
-    fn conflicted() -> Ending {
-        Ending::Conflict(Error::new(ErrorKind::Conflict, "test"))
+    fn conflicted() -> TxOutcome {
+        TxOutcome::Conflict(Error::new(ErrorKind::Conflict, "test"))
     }
 
     #[test]
-    fn each_progress_has_a_decision_for_each_ending() {
+    fn each_progress_has_a_decision_for_each_outcome() {
         use Progress::{
             AlreadySettled, Claimed, Duplicate, Failed, Handled, InFlight, LeaseLost, Mismatch, Parked, Revoked,
             Started, Stranded, Untouched,
@@ -306,7 +314,7 @@ mod tests {
             (Untouched,              "again     again   of-4    conflict of-4    again   again       later-4"),
             (Duplicate(Same),        "duplicate again   of-4    conflict of-4    again   again       later-4"),
             (Claimed,                "again     again   of-4    conflict of-4    again   again       later-4"),
-            (Parked(Parking::Dead),  "parked    again   of-4    conflict of-4    again   interrupted later-4"),
+            (Parked(ParkReason::Dead),  "parked    again   of-4    conflict of-4    again   interrupted later-4"),
             (Started,                "again     again   of-4    conflict of-4    again   interrupted later-4"),
             (Handled,                "processed of-1    of-4    conflict of-4    again   interrupted later-4"),
             (Failed(error()),        "retry     retry   retry   conflict of-4    again   interrupted later-4"),
@@ -318,17 +326,17 @@ mod tests {
             (AlreadySettled,         "duplicate duplicate duplicate duplicate duplicate duplicate duplicate duplicate"),
         ];
         for (progress, expected) in table {
-            let endings = [
-                Ending::Committed,
-                Ending::Stopped,
-                Ending::Failed(error()),
+            let outcomes = [
+                TxOutcome::Committed,
+                TxOutcome::AbortedByMessage,
+                TxOutcome::Failed(error()),
                 conflicted(),
-                Ending::Busy(error()),
-                Ending::Locked,
-                Ending::Outage(error()),
-                Ending::Refused(error()),
+                TxOutcome::Busy(error()),
+                TxOutcome::Locked,
+                TxOutcome::Outage(error()),
+                TxOutcome::Rejected(error()),
             ];
-            let decisions = endings.map(|ending| decision(&progress, ending, 8, |_| {}));
+            let decisions = outcomes.map(|outcome| decision(&progress, outcome, 8, |_| {}));
             assert_eq!(
                 decisions[..],
                 expected.split_whitespace().collect::<Vec<_>>(),
@@ -338,24 +346,24 @@ mod tests {
     }
 
     #[test]
-    fn lasting_conflicts_split_the_batch_and_set_the_message_aside_before_they_fail() {
-        let third: fn(&mut Job) = |job| (0..2).for_each(|_| job.conflicts.count_one());
+    fn persistent_conflicts_split_the_batch_and_back_off_before_failing() {
+        let third: fn(&mut Job) = |job| (0..2).for_each(|_| job.conflicts.increment());
         let late: fn(&mut Job) = |job| {
             for _ in 0..2 {
-                job.conflicts.set_aside(conflicts::PATIENCE);
+                job.conflicts.back_off(conflicts::CONFLICT_TIMEOUT);
             }
         };
-        for (progress, size, change, expected) in [
+        for (progress, batch_size, change, expected) in [
             (Progress::Handled, 8, third, "conflict-4"),
             (Progress::Handled, 1, third, "aside"),
             (Progress::Failed(error()), 8, third, "aside"),
             (Progress::Handled, 1, late, "retry"),
-            (Progress::Parked(Parking::Dead), 1, late, "not-stored"),
+            (Progress::Parked(ParkReason::Dead), 1, late, "not-stored"),
             // A message that has not run is never given up.
             (Progress::Untouched, 1, late, "aside"),
         ] {
             assert_eq!(
-                decision(&progress, conflicted(), size, change),
+                decision(&progress, conflicted(), batch_size, change),
                 expected,
                 "{progress:?}"
             );
@@ -363,37 +371,52 @@ mod tests {
     }
 
     #[test]
-    fn last_chances_end_the_attempt() {
-        let alone = |progress, ending, change: fn(&mut Job)| decision(&progress, ending, 1, change);
+    fn exhausted_reruns_end_the_attempt() {
+        let alone = |progress, outcome, change: fn(&mut Job)| decision(&progress, outcome, 1, change);
         let failed = |error| Progress::Failed(error);
-        assert_eq!(alone(Progress::Handled, Ending::Failed(error()), |_| {}), "retry");
+        assert_eq!(alone(Progress::Handled, TxOutcome::Failed(error()), |_| {}), "retry");
         assert_eq!(
-            alone(Progress::Handled, Ending::Outage(error()), |job| job.interruptions = 4),
+            alone(Progress::Handled, TxOutcome::Outage(error()), |job| job.interruptions =
+                4),
             "retry"
         );
         assert_eq!(
-            alone(Progress::Parked(Parking::Dead), Ending::Failed(error()), |_| {}),
+            alone(Progress::Parked(ParkReason::Dead), TxOutcome::Failed(error()), |_| {}),
             "not-stored"
         );
-        assert_eq!(alone(Progress::Untouched, Ending::Busy(error()), |_| {}), "aside");
+        assert_eq!(alone(Progress::Untouched, TxOutcome::Busy(error()), |_| {}), "aside");
         assert_eq!(
-            alone(failed(error()), Ending::Stopped, |job| job.pending.message.attempt = 10),
+            alone(failed(error()), TxOutcome::AbortedByMessage, |job| job
+                .pending
+                .message
+                .attempt = 10),
             "dead"
         );
         assert_eq!(
-            alone(failed(error()), Ending::Full(error()), |job| job
+            alone(failed(error()), TxOutcome::OutOfSpace(error()), |job| job
                 .pending
                 .message
                 .attempt = 10),
             "space"
         );
         assert_eq!(
-            alone(failed(error().with_possible_effects()), Ending::Full(error()), |_| {}),
+            alone(
+                failed(error().with_possible_effects()),
+                TxOutcome::OutOfSpace(error()),
+                |_| {}
+            ),
             "dead"
         );
-        assert_eq!(alone(failed(Error::poison("test")), Ending::Stopped, |_| {}), "dead");
         assert_eq!(
-            alone(failed(error().with_possible_effects()), Ending::Stopped, |_| {}),
+            alone(failed(Error::poison("test")), TxOutcome::AbortedByMessage, |_| {}),
+            "dead"
+        );
+        assert_eq!(
+            alone(
+                failed(error().with_possible_effects()),
+                TxOutcome::AbortedByMessage,
+                |_| {}
+            ),
             "dead"
         );
     }

@@ -21,8 +21,8 @@ pub(crate) struct LateId {
 
 impl LateId {
     /// The record gets the usual fingerprint, by which later messages notice a reused id.
-    pub(crate) fn of(Fetched { message, aliases, .. }: Fetched<()>, comparison: Comparison) -> Self {
-        let ids = [message.id].into_iter().chain(aliases.other_form);
+    pub(crate) fn new(Fetched { message, aliases, .. }: Fetched<()>, comparison: Comparison) -> Self {
+        let ids = [message.id].into_iter().chain(aliases.alternate_id);
         Self {
             deliveries: ids.map(|id| comparison.delivery(id, &message.payload)).collect(),
             text: message.original_id,
@@ -30,7 +30,7 @@ impl LateId {
     }
 
     /// Returns the error of the dead letter if this id has a record.
-    pub(crate) fn likely_copy(&self, has_run_step: bool) -> Error {
+    pub(crate) fn likely_duplicate_error(&self, has_run_step: bool) -> Error {
         let step = if has_run_step {
             ". Its step has already run, and would run again"
         } else {
@@ -50,13 +50,13 @@ impl LateId {
 ///
 /// Only its error shows that, because ids from a position or a function are hashes too. Such a message may be from
 /// another stream of the group, and its late id would then be that of an unrelated message, which would be skipped.
-pub(crate) fn lacks_id(taken: &PendingMessage) -> bool {
-    StoredError::new(&taken.error).id_marker().is_some() && has_hashed_id(&taken.message)
+pub(crate) fn lacks_id(pending: &PendingMessage) -> bool {
+    StoredError::new(&pending.error).id_marker().is_some() && has_hashed_id(&pending.message)
 }
 
 /// This is a guess, so it may only cause a warning.
-pub(crate) fn may_have_had_a_blank_id(taken: &PendingMessage) -> bool {
-    StoredError::new(&taken.error).suggests_blank_id() && has_hashed_id(&taken.message)
+pub(crate) fn may_have_had_blank_id(pending: &PendingMessage) -> bool {
+    StoredError::new(&pending.error).suggests_blank_id() && has_hashed_id(&pending.message)
 }
 
 /// Returns whether a message is from a broker, and its id a hash without a text.
@@ -67,23 +67,23 @@ fn has_hashed_id(message: &Message) -> bool {
 }
 
 /// Returns whether an operator has retried a message although its dead letter has called it a likely copy.
-pub(crate) fn is_accepted_copy(taken: &PendingMessage) -> bool {
-    StoredError::new(&taken.error).id_marker() == Some(IdMarker::LikelyDuplicate)
+pub(crate) fn is_accepted_duplicate(pending: &PendingMessage) -> bool {
+    StoredError::new(&pending.error).id_marker() == Some(IdMarker::LikelyDuplicate)
 }
 
 /// Returns the marker that the message's next error or wait reason must keep.
-pub(crate) fn marker_to_keep(taken: &PendingMessage) -> Option<IdMarker> {
-    if is_accepted_copy(taken) {
+pub(crate) fn id_marker_to_keep(pending: &PendingMessage) -> Option<IdMarker> {
+    if is_accepted_duplicate(pending) {
         Some(IdMarker::LikelyDuplicate)
     } else {
-        lacks_id(taken).then_some(IdMarker::Missing)
+        lacks_id(pending).then_some(IdMarker::Missing)
     }
 }
 
 /// Returns the text to store for `error`, with the message's id marker if it has one.
-pub(crate) fn next_error(taken: &PendingMessage, error: &Error) -> String {
+pub(crate) fn error_to_store(pending: &PendingMessage, error: &Error) -> String {
     let text = error.stored_text();
-    match (marker_to_keep(taken), StoredError::new(&text).id_marker()) {
+    match (id_marker_to_keep(pending), StoredError::new(&text).id_marker()) {
         (None, _) | (Some(IdMarker::Missing), Some(IdMarker::LikelyDuplicate)) => text,
         (Some(marker), _) => StoredError::marked(marker, &text),
     }

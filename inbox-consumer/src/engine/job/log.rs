@@ -10,37 +10,37 @@ use tokio::time::Instant;
 use tracing::Span;
 
 /// A message gets its first warning when it has waited this much longer than it should.
-pub(crate) const NOTABLE: Duration = Duration::from_secs(10);
+pub(crate) const WARN_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// The time between two warnings of one message. Thousands of messages can wait for the same lock.
-const REPETITION: Duration = Duration::from_secs(120);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(120);
 
 /// Returns how many warnings a wait of this length gets.
-pub(crate) fn warnings_within(wait: Duration) -> u64 {
-    let since_first = wait.checked_sub(NOTABLE);
-    since_first.map_or(0, |time| 1 + time.as_secs() / REPETITION.as_secs())
+pub(crate) fn warning_count(wait: Duration) -> u64 {
+    let since_first = wait.checked_sub(WARN_THRESHOLD);
+    since_first.map_or(0, |time| 1 + time.as_secs() / REPEAT_INTERVAL.as_secs())
 }
 
 const WARNINGS_PER_INTERVAL: u32 = 60;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A rate limit for warnings. It allows many per interval, because each names a message that an operator may have to check.
-pub(crate) struct RecentWarnings {
-    since: Instant,
+pub(crate) struct WarningBudget {
+    window_start: Instant,
     count: u32,
 }
 
-impl RecentWarnings {
-    pub(crate) fn none() -> Self {
+impl WarningBudget {
+    pub(crate) fn new() -> Self {
         Self {
-            since: Instant::now(),
+            window_start: Instant::now(),
             count: 0,
         }
     }
 
-    pub(crate) fn allow_another(&mut self) -> bool {
-        if self.since.elapsed() >= WARNING_INTERVAL {
-            *self = Self::none();
+    pub(crate) fn try_acquire(&mut self) -> bool {
+        if self.window_start.elapsed() >= WARNING_INTERVAL {
+            *self = Self::new();
         }
         self.count = self.count.saturating_add(1);
         self.count <= WARNINGS_PER_INTERVAL
@@ -77,7 +77,7 @@ pub(crate) use {error, event, warning as warn};
 
 /// What a warning needs to name a message whose job has ended.
 #[derive(Clone)]
-pub(crate) struct Label {
+pub(crate) struct LogContext {
     pub(crate) span: Span,
     pub(crate) group: ConsumerGroup,
     pub(crate) message_id: String,

@@ -20,7 +20,7 @@ use crate::engine::job::late_id::LateId;
 use crate::engine::options::Comparison;
 use crate::engine::options::policy::Policy;
 use crate::engine::outage::Outage;
-use crate::stored_texts::{StoredError, WAITS_FOR_ITS_TURN};
+use crate::stored_texts::{StoredError, WAITS_FOR_RESERVED_RUN};
 
 /// A message that the consumer works on.
 ///
@@ -44,24 +44,24 @@ pub(crate) struct JobState {
     /// The job, and later ones with its ordering key, wait until this time.
     pub(crate) not_before: Option<Instant>,
     /// What it waits for until then, if other messages should pass it.
-    pub(crate) awaits: Option<Awaited>,
+    pub(crate) waiting_for: Option<WaitingFor>,
     /// Whether it counts as prefetched while it waits for space.
     pub(crate) prefetch: Prefetch,
     /// Where it waits for a cap or a limit before its step has run.
-    pub(crate) place: Place,
+    pub(crate) wait_location: WaitLocation,
     /// Whether it was delayed because its route is at its cap. If the route is still full afterwards, it goes to the backlog.
-    pub(crate) waits_for_cap: bool,
+    pub(crate) waits_for_permit: bool,
     /// `None` if its route is like the consumer.
     pub(crate) policy: Option<Arc<Policy>>,
     /// Kept if the transaction has to run again, because the step can be slow or have effects.
     pub(crate) prepared: Option<Stepped>,
     /// Cleared when a step begins that must not begin twice.
-    pub(crate) may_begin_step: bool,
+    pub(crate) may_start_step: bool,
     pub(crate) progress: Progress,
     /// Its time limit, if its handler has blocked the thread beyond that in the current transaction.
-    pub(crate) blocked_beyond: Option<Duration>,
+    pub(crate) exceeded_timeout: Option<Duration>,
     /// Whether a worker has had the job. A shutdown finishes such jobs, and returns the others.
-    pub(crate) is_begun: bool,
+    pub(crate) has_started: bool,
     pub(crate) conflicts: Conflicts,
     /// How often its transaction has run again because the connection was stale.
     pub(crate) stale_reruns: usize,
@@ -81,9 +81,9 @@ pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
 
 /// What a delayed job waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Awaited {
+pub(crate) enum WaitingFor {
     /// Its turn under the rate limit of its route.
-    Turn,
+    RateLimit,
     /// Free space in the store.
     Space,
 }
@@ -97,7 +97,7 @@ pub(crate) enum Prefetch {
 
 /// Where a message waits for a cap or a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum WaitLocation {
     /// In the process for a short time, and otherwise in the store.
     Any,
     /// The store would forget the result of its step, or that it was interrupted.
@@ -131,16 +131,16 @@ pub(crate) enum Task {
     /// Fail the attempt without running the handler.
     Fail(Error),
     /// Postpone the message without running the handler, so that another consumer takes it.
-    PassOn(Error),
+    HandOff(Error),
     /// Let the message wait in the store for this reason, because its route is full.
     JoinBacklog(String),
     /// Let the store take the message over from the broker.
-    Park(Parking),
+    Park(ParkReason),
 }
 
 /// Why the store takes a message over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Parking {
+pub(crate) enum ParkReason {
     /// It failed, and is due again after this time.
     Retry(Duration),
     /// Its handler wants it after this time, and the attempt does not count.
@@ -166,12 +166,12 @@ pub(crate) enum BatchLimit {
 pub(crate) enum Progress {
     Untouched,
     /// The claim found a record, which may be one of this transaction.
-    Duplicate(Payloads),
+    Duplicate(PayloadMatch),
     /// Another consumer is processing the message, perhaps for this long.
     InFlight(Option<Duration>),
     Claimed,
     /// The store was asked to take the message over.
-    Parked(Parking),
+    Parked(ParkReason),
     /// A handler for whole batches has started, and has not succeeded.
     Started,
     Handled,
@@ -193,7 +193,7 @@ impl Progress {
     }
 
     /// Returns `None` unless the message was claimed for its handler.
-    pub(crate) const fn of_handler(&self) -> Option<HandlerProgress> {
+    pub(crate) const fn handler_progress(&self) -> Option<HandlerProgress> {
         match self {
             Self::Claimed => Some(HandlerProgress::NotStarted),
             Self::Started | Self::Failed(_) => Some(HandlerProgress::Started),
@@ -205,18 +205,18 @@ impl Progress {
 
 /// What the fingerprints of a duplicate and its record show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Payloads {
+pub(crate) enum PayloadMatch {
     Same,
     Different,
     /// One has no fingerprint, or the record is that of an enqueued message.
     NotCompared,
 }
 
-impl Payloads {
+impl PayloadMatch {
     pub(crate) fn of(duplicate: Delivery, record: Processed) -> Self {
         match duplicate.fingerprint().zip(record.fingerprint) {
-            Some((own, stored)) if own == stored => Self::Same,
-            Some((own, stored)) if own.contradicts(stored) => Self::Different,
+            Some((delivered, stored)) if delivered == stored => Self::Same,
+            Some((delivered, stored)) if delivered.contradicts(stored) => Self::Different,
             _ => Self::NotCompared,
         }
     }
@@ -236,16 +236,16 @@ impl JobState {
             task: Task::Handle,
             batch_limit: BatchLimit::AtMost(batch),
             not_before: None,
-            awaits: None,
+            waiting_for: None,
             prefetch: Prefetch::Counted,
-            place: Place::Any,
-            waits_for_cap: false,
+            wait_location: WaitLocation::Any,
+            waits_for_permit: false,
             policy: None,
             prepared: None,
-            may_begin_step: true,
+            may_start_step: true,
             progress: Progress::Untouched,
-            blocked_beyond: None,
-            is_begun: false,
+            exceeded_timeout: None,
+            has_started: false,
             conflicts: Conflicts::default(),
             stale_reruns: 0,
             in_flight_for: Duration::ZERO,
@@ -267,16 +267,16 @@ impl JobState {
     }
 
     /// Returns the retry policy of its route, given the consumer's.
-    pub(crate) fn retry(&self, usual: RetryPolicy) -> RetryPolicy {
+    pub(crate) fn retry(&self, default: RetryPolicy) -> RetryPolicy {
         self.policy
             .as_ref()
-            .map_or(usual, |policy| policy.overrides.retry(usual))
+            .map_or(default, |policy| policy.overrides.retry(default))
     }
 
     /// Returns the time limit of its route, given the consumer's.
-    pub(crate) fn timeout(&self, usual: Duration) -> Duration {
-        let own = self.policy.as_ref().and_then(|policy| policy.overrides.handler_timeout);
-        own.unwrap_or(usual)
+    pub(crate) fn timeout(&self, default: Duration) -> Duration {
+        let route_timeout = self.policy.as_ref().and_then(|policy| policy.overrides.handler_timeout);
+        route_timeout.unwrap_or(default)
     }
 
     pub(crate) const fn has_step_result(&self) -> bool {
@@ -284,31 +284,31 @@ impl JobState {
     }
 
     /// Returns whether another transaction would have or get a result of its step.
-    pub(crate) const fn can_run_again(&self) -> bool {
-        self.prepared.is_some() || self.may_begin_step
+    pub(crate) const fn can_rerun(&self) -> bool {
+        self.prepared.is_some() || self.may_start_step
     }
 
-    pub(crate) const fn waits_in(&self) -> Place {
+    pub(crate) const fn effective_wait_location(&self) -> WaitLocation {
         if self.prepared.is_some() {
-            Place::Process
+            WaitLocation::Process
         } else {
-            self.place
+            self.wait_location
         }
     }
 
     /// Returns whether a rate limit has let it wait for a run that it had planned for it.
-    pub(crate) fn has_awaited_its_turn(&self) -> bool {
-        self.awaits == Some(Awaited::Turn) || self.stored_error().waits_for(WAITS_FOR_ITS_TURN)
+    pub(crate) fn has_reserved_run(&self) -> bool {
+        self.waiting_for == Some(WaitingFor::RateLimit) || self.stored_error().waits_for(WAITS_FOR_RESERVED_RUN)
     }
 
     /// Returns whether it keeps trying in vain, and so has to leave half of the time to the others.
-    pub(crate) fn gives_way(&self) -> bool {
-        self.conflicts.is_set_aside() || self.awaits == Some(Awaited::Space)
+    pub(crate) fn should_yield(&self) -> bool {
+        self.conflicts.is_backing_off() || self.waiting_for == Some(WaitingFor::Space)
     }
 
     /// Copies no text, because every delivery ends here.
-    pub(crate) fn into_label(self) -> log::Label {
-        log::Label {
+    pub(crate) fn into_log_context(self) -> log::LogContext {
+        log::LogContext {
             span: self.span,
             group: self.pending.group,
             message_id: self.pending.message.original_id,
@@ -327,8 +327,11 @@ impl JobState {
     }
 
     /// Returns the cap whose permit it needs for its task.
-    pub(crate) fn cap(&self) -> Option<usize> {
-        self.policy.as_ref()?.cap.filter(|_| matches!(self.task, Task::Handle))
+    pub(crate) fn concurrency_limit(&self) -> Option<usize> {
+        self.policy
+            .as_ref()?
+            .concurrency_limit
+            .filter(|_| matches!(self.task, Task::Handle))
     }
 
     pub(crate) fn delivery(&self, comparison: Comparison) -> Delivery {
@@ -340,12 +343,12 @@ impl JobState {
     }
 
     /// Returns whether the broker may redeliver the message later. With an ordering key, others would overtake it.
-    pub(crate) fn can_return(&self) -> bool {
+    pub(crate) fn can_nack(&self) -> bool {
         self.origin != Origin::Store && self.key().is_none()
     }
 }
 
 /// Returns the id under which a message becomes a dead letter if its own has a record with another payload.
-pub(crate) fn separate_id(id: MessageId, fingerprint: Fingerprint) -> Result<MessageId, Error> {
+pub(crate) fn collision_id(id: MessageId, fingerprint: Fingerprint) -> Result<MessageId, Error> {
     MessageId::from_parts([id.to_string(), fingerprint.to_string()])
 }

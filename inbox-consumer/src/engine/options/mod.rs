@@ -16,26 +16,26 @@ use inbox_core::{Message, RetryPolicy};
 pub use self::checkpointing::Checkpointing;
 pub(crate) use self::comparison::Comparison;
 pub(crate) use self::durations::YEAR;
-use crate::engine::options::policy::{Cap, Policy};
+use crate::engine::options::policy::{ConcurrencyLimit, Policy};
 use crate::engine::options::rate::Rate;
 
 /// What routes have of their own.
 #[derive(Debug, Default)]
 pub(crate) struct Policies {
     /// `None` if all routes are like their consumer.
-    pub(crate) of_message: Option<Selector<Option<Arc<Policy>>>>,
+    pub(crate) selector: Option<Selector<Option<Arc<Policy>>>>,
     /// Each with the words for what it limits.
-    pub(crate) limits: Vec<(String, Rate)>,
-    pub(crate) caps: Vec<Cap>,
-    pub(crate) longest_timeout: Option<Duration>,
+    pub(crate) rate_limits: Vec<(String, Rate)>,
+    pub(crate) concurrency_limits: Vec<ConcurrencyLimit>,
+    pub(crate) max_timeout: Option<Duration>,
     /// Whether a route has only one attempt.
-    pub(crate) has_single_attempts: bool,
+    pub(crate) has_single_attempt_route: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct Options {
     pub(crate) sources: Sources,
-    pub(crate) group: GroupUse,
+    pub(crate) group: GroupKind,
     pub(crate) batch: usize,
     pub(crate) concurrency: usize,
     pub(crate) prefetch: Option<usize>,
@@ -43,10 +43,10 @@ pub(crate) struct Options {
     /// The retry policy for failed messages.
     pub(crate) retry: RetryPolicy,
     /// Shortens the pauses after failed attempts, also those that a handler names.
-    pub(crate) longest_retry_delay: Duration,
-    pub(crate) patience: Patience,
+    pub(crate) max_retry_delay: Duration,
+    pub(crate) wait_mode: WaitMode,
     /// Whether a message that was interrupted may have crashed the process, so that it uses up its attempts.
-    pub(crate) blames_crashes: bool,
+    pub(crate) counts_crashes: bool,
     /// Whether a dead letter holds back the later messages with its ordering key.
     pub(crate) blocks_keys: bool,
     pub(crate) handler_timeout: Duration,
@@ -100,24 +100,24 @@ pub(crate) enum StepMode {
 
 /// Whether a message waits for other transactions and consumers before it fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Patience {
-    Usual,
+pub(crate) enum WaitMode {
+    Normal,
     /// In a test, there is nobody to wait for.
-    None,
+    Immediate,
 }
 
-impl Patience {
-    pub(crate) const fn of(self, usual: Duration) -> Duration {
+impl WaitMode {
+    pub(crate) const fn apply(self, timeout: Duration) -> Duration {
         match self {
-            Self::Usual => usual,
-            Self::None => Duration::ZERO,
+            Self::Normal => timeout,
+            Self::Immediate => Duration::ZERO,
         }
     }
 }
 
 /// What the messages of the group are for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GroupUse {
+pub(crate) enum GroupKind {
     Handlers,
     /// With the order of its follow-ups.
     Outbox(IdOrder),
@@ -137,15 +137,15 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             sources: Sources::BrokerAndStore,
-            group: GroupUse::Handlers,
+            group: GroupKind::Handlers,
             batch: 1,
             concurrency: 1,
             prefetch: None,
             prefetch_bytes: 64 << 20,
             retry: RetryPolicy::default().with_pauses(Duration::from_millis(500), Duration::from_secs(60)),
-            longest_retry_delay: YEAR,
-            patience: Patience::Usual,
-            blames_crashes: true,
+            max_retry_delay: YEAR,
+            wait_mode: WaitMode::Normal,
+            counts_crashes: true,
             blocks_keys: false,
             handler_timeout: Duration::from_secs(60),
             shutdown_timeout: Duration::from_secs(30),
@@ -170,18 +170,17 @@ impl Default for Options {
 
 impl Options {
     /// Returns whether each batch from the broker first asks for records outside its transaction.
-    pub(crate) fn looks_before_claims(&self) -> bool {
+    pub(crate) fn looks_up_before_claim(&self) -> bool {
         self.comparison == Comparison::DeadLetter && self.sources != Sources::Store
     }
 
-    pub(crate) fn policy_of(&self, message: &Message) -> Option<Arc<Policy>> {
-        self.policies.of_message.as_ref()?.0(message)
+    pub(crate) fn policy_for(&self, message: &Message) -> Option<Arc<Policy>> {
+        self.policies.selector.as_ref()?.0(message)
     }
 
     /// Returns the longest time limit of any step or handler.
-    pub(crate) fn longest_timeout(&self) -> Duration {
-        self.handler_timeout
-            .max(self.policies.longest_timeout.unwrap_or_default())
+    pub(crate) fn max_timeout(&self) -> Duration {
+        self.handler_timeout.max(self.policies.max_timeout.unwrap_or_default())
     }
 
     pub(crate) const fn is_leased(&self) -> bool {
@@ -189,12 +188,12 @@ impl Options {
     }
 
     /// Returns whether a crash can make a dead letter of a message that was taken for the first time.
-    pub(crate) const fn has_single_leases(&self) -> bool {
-        self.is_leased() && (self.retry.attempts() == 1 || self.policies.has_single_attempts)
+    pub(crate) const fn has_single_attempt_leases(&self) -> bool {
+        self.is_leased() && (self.retry.attempts() == 1 || self.policies.has_single_attempt_route)
     }
 
     /// Returns whether the step of a message with this policy must not begin twice.
-    pub(crate) fn begins_step_once(&self, policy: Option<&Policy>) -> bool {
+    pub(crate) fn is_step_at_most_once(&self, policy: Option<&Policy>) -> bool {
         let retry = policy.map_or(self.retry, |policy| policy.overrides.retry(self.retry));
         self.is_leased() && retry.attempts() == 1
     }
@@ -207,12 +206,12 @@ impl Options {
     /// Returns the most bytes in a batch of several messages. Drivers copy what a transaction writes several times.
     pub(crate) fn batch_bytes(&self) -> usize {
         const BATCHES_PER_PREFETCH: usize = 8;
-        const ALWAYS_ALLOWED: usize = 8 << 20;
-        ALWAYS_ALLOWED.max(self.prefetch_bytes / BATCHES_PER_PREFETCH)
+        const MIN_BYTE_LIMIT: usize = 8 << 20;
+        MIN_BYTE_LIMIT.max(self.prefetch_bytes / BATCHES_PER_PREFETCH)
     }
 
     /// Returns how many messages may be replaced while they are still being committed. An explicit prefetch is exact.
-    pub(crate) const fn early_fetch(&self) -> usize {
+    pub(crate) const fn commit_overlap(&self) -> usize {
         if self.prefetch.is_some() { 0 } else { self.batch }
     }
 
@@ -237,7 +236,7 @@ impl Options {
 
     /// Returns the most messages in one request to the store, unless the workers are idle or turn out to be fast.
     pub(crate) fn take_size(&self) -> usize {
-        if self.blames_crashes {
+        if self.counts_crashes {
             self.batch.max(self.concurrency)
         } else {
             // A crash costs these messages nothing, and one request is cheaper than several that pass over each other.

@@ -18,29 +18,29 @@ pub(crate) struct Overrides {
 pub(crate) struct Policy {
     pub(crate) overrides: Overrides,
     /// The position of its cap among those of all routes.
-    pub(crate) cap: Option<usize>,
+    pub(crate) concurrency_limit: Option<usize>,
     /// The same for its rate limit.
-    pub(crate) limit: Option<usize>,
+    pub(crate) rate_limit: Option<usize>,
     /// Whether its limit counts the step. The handler is then free, so that no result of a step is thrown away.
     pub(crate) has_step: bool,
 }
 
 /// The most messages of a route that run at once in one process.
 #[derive(Debug)]
-pub(crate) struct Cap {
-    pub(crate) most: usize,
+pub(crate) struct ConcurrencyLimit {
+    pub(crate) max_running: usize,
     /// The error of the messages that wait for it in the store. It is part of the stored format.
     pub(crate) reason: String,
 }
 
 impl Overrides {
-    pub(crate) const fn retry(&self, mut usual: RetryPolicy) -> RetryPolicy {
+    pub(crate) const fn retry(&self, mut policy: RetryPolicy) -> RetryPolicy {
         if let Some(attempts) = self.attempts {
-            usual = usual.with_attempts(attempts);
+            policy = policy.with_attempts(attempts);
         }
-        if let Some((first, longest)) = self.backoff {
-            usual = usual.with_pauses(first, longest);
+        if let Some((initial, max)) = self.backoff {
+            policy = policy.with_pauses(initial, max);
         }
-        usual
+        policy
     }
 }

@@ -19,8 +19,8 @@ impl Rate {
         let Self { runs, period } = self;
         let is_allowed = |interval: &Duration| (Duration::from_micros(1)..=YEAR).contains(interval);
         period.checked_div(runs).filter(is_allowed).ok_or_else(|| {
-            let why = format!("allow {scope} from one run per year to a million per second");
-            Error::invalid("rate limit", &format!("{runs} per {period:?}"), why)
+            let advice = format!("allow {scope} from one run per year to a million per second");
+            Error::invalid("rate limit", &format!("{runs} per {period:?}"), advice)
         })
     }
 }

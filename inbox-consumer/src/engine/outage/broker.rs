@@ -10,7 +10,7 @@ use inbox_core::{ConsumerGroup, Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{LogInterval, OVERDUE, Outage, Outages, ends_run, with_alarm};
+use super::{LogThrottle, OUTAGE_THRESHOLD, Outage, OutageCounter, is_fatal, with_overdue_alarm};
 use crate::broker::erased::AnyBroker;
 
 /// A relay can fail with each batch, if one of its destinations is full.
@@ -19,39 +19,39 @@ const WARNING_INTERVAL: Duration = Duration::from_millis(900);
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Longer than for other requests, because a fetch may be a long poll.
-const FETCH_OVERDUE: Duration = Duration::from_secs(30);
+const FETCH_OUTAGE_THRESHOLD: Duration = Duration::from_secs(30);
 
 pub(crate) struct BrokerHealth {
     group: ConsumerGroup,
-    outages: Outages,
-    failing_fetches: Mutex<Option<FailingFetches>>,
+    outages: OutageCounter,
+    failing_fetches: Mutex<Option<FetchOutage>>,
     /// Whether a fetch has ever worked.
     has_worked: AtomicBool,
-    warnings: LogInterval,
+    warnings: LogThrottle,
 }
 
 /// Lasts until a fetch works. A failed ping begins it too, because the open fetch may hang for longer than the pings fail.
-struct FailingFetches {
+struct FetchOutage {
     since: Instant,
-    latest: Evidence,
+    latest: HealthSignal,
     outage: Outage,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Evidence {
+enum HealthSignal {
     FailedFetch,
     FailedPing,
-    AnsweredPing,
+    SuccessfulPing,
 }
 
 impl BrokerHealth {
     pub(crate) fn new(group: ConsumerGroup) -> Self {
         Self {
             group,
-            outages: Outages::default(),
+            outages: OutageCounter::default(),
             failing_fetches: Mutex::new(None),
             has_worked: AtomicBool::new(false),
-            warnings: LogInterval::default(),
+            warnings: LogThrottle::default(),
         }
     }
 
@@ -64,7 +64,7 @@ impl BrokerHealth {
     }
 
     /// Returns for how long the broker has been down without a fetch that has worked.
-    pub(crate) fn fetch_outage(&self) -> Duration {
+    pub(crate) fn fetch_outage_duration(&self) -> Duration {
         let failing = self.failing_fetches.lock();
         failing
             .as_ref()
@@ -81,27 +81,27 @@ impl BrokerHealth {
         }
     }
 
-    /// Waits for a fetch. Returns `None` in an outage, and only errors that [end the consumer](ends_run).
+    /// Waits for a fetch. Returns `None` in an outage, and only errors that [end the consumer](is_fatal).
     pub(crate) async fn watch_fetch<R>(&self, fetch: impl Future<Output = Result<R>> + Unpin) -> Result<Option<R>> {
-        let report = || self.fetch_has_failed(&silent(FETCH_OVERDUE));
+        let report = || self.record_fetch_failure(&no_response_error(FETCH_OUTAGE_THRESHOLD));
         // The timer starts only if the broker has no message at hand.
-        match with_alarm(fetch, async { sleep(FETCH_OVERDUE).await }, report).await {
+        match with_overdue_alarm(fetch, async { sleep(FETCH_OUTAGE_THRESHOLD).await }, report).await {
             Ok(fetched) => {
                 self.has_worked.store(true, Ordering::Relaxed);
                 *self.failing_fetches.lock() = None;
                 Ok(Some(fetched))
             }
-            Err(error) if ends_run(&error, self.has_worked()) => Err(error),
+            Err(error) if is_fatal(&error, self.has_worked()) => Err(error),
             Err(error) => {
-                self.fetch_has_failed(&error);
+                self.record_fetch_failure(&error);
                 Ok(None)
             }
         }
     }
 
-    fn fetch_has_failed(&self, error: &Error) {
+    fn record_fetch_failure(&self, error: &Error) {
         self.warn(error);
-        self.note(Evidence::FailedFetch);
+        self.record_signal(HealthSignal::FailedFetch);
         // A ping may have begun the outage in its own task, which a local recorder of metrics does not see.
         if let Some(failing) = &mut *self.failing_fetches.lock() {
             failing.outage = self.begin_outage();
@@ -109,8 +109,8 @@ impl BrokerHealth {
     }
 
     /// Notes a failure, and returns the evidence before it.
-    fn note(&self, latest: Evidence) -> Evidence {
-        let begin = || FailingFetches {
+    fn record_signal(&self, latest: HealthSignal) -> HealthSignal {
+        let begin = || FetchOutage {
             since: Instant::now(),
             latest,
             outage: self.begin_outage(),
@@ -122,38 +122,42 @@ impl BrokerHealth {
     }
 
     /// Notes that the consumer does not fetch for now. So no fetch can end their outage, and a ping does.
-    pub(crate) fn is_not_fetching(&self) {
+    pub(crate) fn record_not_fetching(&self) {
         self.failing_fetches
             .lock()
-            .take_if(|failing| failing.latest == Evidence::AnsweredPing);
+            .take_if(|failing| failing.latest == HealthSignal::SuccessfulPing);
     }
 
     /// Pings the broker, in an endless loop.
-    pub(crate) async fn keep_pinging(self: Arc<Self>, broker: Arc<AnyBroker>) {
+    pub(crate) async fn ping_loop(self: Arc<Self>, broker: Arc<AnyBroker>) {
         // Its own, because a fetch can work with messages that the client already has.
         let mut outage = None;
         loop {
             sleep(PING_INTERVAL).await;
             let mut report = |error: &Error| {
                 // The errors of fetches say more.
-                if self.note(Evidence::FailedPing) != Evidence::FailedFetch {
+                if self.record_signal(HealthSignal::FailedPing) != HealthSignal::FailedFetch {
                     self.warn(error);
                 }
                 outage.get_or_insert_with(|| self.begin_outage());
             };
-            if let Err(error) = with_alarm(broker.ping(), sleep(OVERDUE), || report(&silent(OVERDUE))).await {
+            if let Err(error) = with_overdue_alarm(broker.ping(), sleep(OUTAGE_THRESHOLD), || {
+                report(&no_response_error(OUTAGE_THRESHOLD));
+            })
+            .await
+            {
                 report(&error);
                 continue;
             }
             outage = None;
             if let Some(failing) = &mut *self.failing_fetches.lock() {
-                failing.latest = Evidence::AnsweredPing;
+                failing.latest = HealthSignal::SuccessfulPing;
             }
         }
     }
 }
 
-fn silent(duration: Duration) -> Error {
+fn no_response_error(duration: Duration) -> Error {
     Error::new(
         ErrorKind::Unavailable,
         format!("the broker has not answered for {duration:?}"),

@@ -1,4 +1,4 @@
-//! Outages: [`ends_run`] says which errors are none, and [`StoreHealth`] and [`BrokerHealth`] know whether there is one.
+//! Outages: [`is_fatal`] says which errors are none, and [`StoreHealth`] and [`BrokerHealth`] know whether there is one.
 //!
 //! Whoever has a failed or overdue request holds an [`Outage`] until one of its requests works again. A server is down while
 //! anybody holds one. So the status does not depend on how often requests fail, and a server that answers only some kinds of
@@ -18,18 +18,18 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::broker::BrokerHealth;
-pub(crate) use self::effects::Evidence;
+pub(crate) use self::effects::EffectSnapshot;
 pub(crate) use self::store::StoreHealth;
 
 /// A request is overdue after this time. It goes on until its own time limit, which can be much longer.
-pub(crate) const OVERDUE: Duration = Duration::from_secs(5);
+pub(crate) const OUTAGE_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// The one rule for which errors of a store or broker end the consumer. All others are outages.
 ///
 /// Before the server has worked, an error probably means a wrong setting. After that, the settings are right, and proxies
 /// and administrators produce errors that no list can foresee. So only the server's answer that the tables or the
 /// subscription are gone ends the consumer, because the program may create them when it starts again.
-pub(crate) fn ends_run(error: &Error, has_worked: bool) -> bool {
+pub(crate) fn is_fatal(error: &Error, has_worked: bool) -> bool {
     if has_worked {
         matches!(error.kind(), ErrorKind::Schema | ErrorKind::Broker)
     } else {
@@ -46,7 +46,7 @@ pub(crate) struct Outage {
 
 impl Outage {
     /// Leaves the status as it is.
-    pub(crate) const fn only_in(gauge: meter::Outage) -> Self {
+    pub(crate) const fn gauge_only(gauge: meter::Outage) -> Self {
         Self {
             _gauge: gauge,
             _holder: None,
@@ -56,9 +56,9 @@ impl Outage {
 
 /// Counts the [`Outage`]s that it has begun, and that are not dropped yet.
 #[derive(Default)]
-struct Outages(Arc<()>);
+struct OutageCounter(Arc<()>);
 
-impl Outages {
+impl OutageCounter {
     fn begin(&self, gauge: meter::Outage) -> Outage {
         Outage {
             _gauge: gauge,
@@ -72,14 +72,14 @@ impl Outages {
 }
 
 /// Waits for `request`, and calls `report` if `overdue` completes first.
-async fn with_alarm<F: Future + Unpin>(
+async fn with_overdue_alarm<F: Future + Unpin>(
     mut request: F,
     overdue: impl Future<Output = ()>,
     report: impl FnOnce(),
 ) -> F::Output {
     tokio::select! {
         biased;
-        answer = &mut request => return answer,
+        output = &mut request => return output,
         () = overdue => report(),
     }
     request.await
@@ -87,9 +87,9 @@ async fn with_alarm<F: Future + Unpin>(
 
 /// Lets a warning through at most once per interval.
 #[derive(Default)]
-pub(crate) struct LogInterval(Mutex<Option<Instant>>);
+pub(crate) struct LogThrottle(Mutex<Option<Instant>>);
 
-impl LogInterval {
+impl LogThrottle {
     pub(crate) fn allows(&self, interval: Duration) -> bool {
         let mut last = self.0.lock();
         let is_due = last.is_none_or(|last| last.elapsed() >= interval);
@@ -109,9 +109,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn transaction_that_the_server_has_ended_is_no_wrong_setting() {
-        let ends_start = |kind| ends_run(&Error::new(kind, "test"), false);
-        assert!(ends_start(ErrorKind::Denied));
-        assert!(!ends_start(ErrorKind::TransactionEnded));
+    fn transaction_ended_by_the_server_is_not_fatal_at_startup() {
+        let is_fatal_at_startup = |kind| is_fatal(&Error::new(kind, "test"), false);
+        assert!(is_fatal_at_startup(ErrorKind::Denied));
+        assert!(!is_fatal_at_startup(ErrorKind::TransactionEnded));
     }
 }

@@ -1,4 +1,4 @@
-//! [`Space`]: guesses whether the store has no space for any effect, or a message needs too much.
+//! [`SpaceMonitor`]: guesses whether the store has no space for any effect, or a message needs too much.
 //!
 //! A handler that succeeds may have written nothing. So the guess only decides about warnings, readiness and how many
 //! messages begin. A lack of space never uses an attempt.
@@ -13,34 +13,34 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::Span;
 
-use super::{Evidence, LogInterval, OVERDUE};
+use super::{EffectSnapshot, LogThrottle, OUTAGE_THRESHOLD};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Messages try again sooner. So after this time without a failure, others have processed or discarded them.
-const MEMORY: Duration = Duration::from_secs(90);
+const SHORTAGE_TTL: Duration = Duration::from_secs(90);
 
 /// Each message that seems too large gets a warning of its own this often, but two such warnings are some time apart.
-const WARNINGS_OF_A_MESSAGE: Duration = Duration::from_secs(5 * 60);
-const BETWEEN_MESSAGES: Duration = Duration::from_secs(1);
+const PER_MESSAGE_WARNING_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const MIN_MESSAGE_WARNING_GAP: Duration = Duration::from_secs(1);
 
 /// Beyond this many messages, those are forgotten that have not failed for a long time.
-const MOST_MESSAGES: usize = 10_000;
-const MEMORY_OF_A_MESSAGE: Duration = Duration::from_secs(15 * 60);
+const MAX_TRACKED_MESSAGES: usize = 10_000;
+const MESSAGE_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// In a shortage, so many further messages begin at once, and then one per interval. The results of their steps may find no
 /// space either, but only they can show that the store works.
-const FURTHER_AT_ONCE: u32 = 8;
-const FURTHER_INTERVAL: Duration = Duration::from_secs(5);
+const PROBE_BURST: u32 = 8;
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(crate) struct Space {
+pub(crate) struct SpaceMonitor {
     shortage: Mutex<Option<Shortage>>,
     /// They outlast the jobs, because most messages wait in the store.
     failures: Mutex<HashMap<MessageId, Failures>>,
     alert: Mutex<Option<Alert>>,
-    warnings: LogInterval,
-    warnings_of_messages: LogInterval,
+    warnings: LogThrottle,
+    message_warnings: LogThrottle,
 }
 
 /// The failures of one message.
@@ -59,10 +59,10 @@ struct Alert {
 
 /// The failures since the last effect that was stored.
 struct Shortage {
-    began: Instant,
+    started_at: Instant,
     last_failure: Instant,
     affected: Affected,
-    further_messages: u32,
+    probes_admitted: u32,
     _gauge: meter::Outage,
 }
 
@@ -74,11 +74,11 @@ enum Affected {
     Several,
 }
 
-impl Space {
+impl SpaceMonitor {
     /// Notes that a transaction with only this message has found no space.
-    pub(crate) fn was_lacking(&self, pending: &PendingMessage, evidence: Evidence) {
+    pub(crate) fn record_out_of_space(&self, pending: &PendingMessage, snapshot: EffectSnapshot) {
         let id = pending.message.id;
-        self.note_failure(id, evidence);
+        self.record_failure(id, snapshot);
         let seems_too_large = self.seems_too_large(id);
         if seems_too_large {
             *self.alert.lock() = Some(Alert {
@@ -89,10 +89,10 @@ impl Space {
 
         let mut shortage = self.shortage.lock();
         let shortage = shortage.get_or_insert_with(|| Shortage {
-            began: Instant::now(),
+            started_at: Instant::now(),
             last_failure: Instant::now(),
             affected: Affected::None,
-            further_messages: 0,
+            probes_admitted: 0,
             _gauge: meter::store_outage(&pending.group),
         });
         shortage.last_failure = Instant::now();
@@ -110,33 +110,33 @@ impl Space {
             .is_some_and(|failures| failures.seems_too_large)
     }
 
-    fn note_failure(&self, id: MessageId, evidence: Evidence) {
+    fn record_failure(&self, id: MessageId, snapshot: EffectSnapshot) {
         let now = Instant::now();
-        let mut all = self.failures.lock();
-        let Some(failures) = all.get_mut(&id) else {
-            if all.len() == MOST_MESSAGES {
-                all.retain(|_, failures| now < failures.last + MEMORY_OF_A_MESSAGE);
+        let mut tracked = self.failures.lock();
+        let Some(failures) = tracked.get_mut(&id) else {
+            if tracked.len() == MAX_TRACKED_MESSAGES {
+                tracked.retain(|_, failures| now < failures.last + MESSAGE_TTL);
             }
-            if all.len() < MOST_MESSAGES {
+            if tracked.len() < MAX_TRACKED_MESSAGES {
                 let first = Failures {
                     last: now,
                     seems_too_large: false,
                     warned_at: None,
                 };
-                all.insert(id, first);
+                tracked.insert(id, first);
             }
             return;
         };
-        let is_own = evidence.has_effect_after(failures.last);
+        let others_committed = snapshot.has_effect_after(failures.last);
         failures.last = now;
-        failures.seems_too_large |= is_own;
+        failures.seems_too_large |= others_committed;
     }
 
     pub(crate) fn warn(&self, pending: &PendingMessage, span: &Span, error: &Error) {
         let PendingMessage { group, message, .. } = pending;
         let id = &*cut_text(&message.original_id);
         let subject = &*cut_text(&message.subject);
-        if self.allows_own_warning(message.id) {
+        if self.allows_message_warning(message.id) {
             tracing::warn!(
                 parent: span, %group, id, subject, error = error.details(),
                 "the store is out of space for this message, although others commit; it holds up its ordering key, and \
@@ -151,15 +151,15 @@ impl Space {
     }
 
     /// Returns whether a message is due for the warning that it seems too large, and counts that warning.
-    fn allows_own_warning(&self, id: MessageId) -> bool {
-        let mut all = self.failures.lock();
-        let Some(failures) = all.get_mut(&id).filter(|failures| failures.seems_too_large) else {
+    fn allows_message_warning(&self, id: MessageId) -> bool {
+        let mut tracked = self.failures.lock();
+        let Some(failures) = tracked.get_mut(&id).filter(|failures| failures.seems_too_large) else {
             return false;
         };
         let is_due = failures
             .warned_at
-            .is_none_or(|time| time.elapsed() >= WARNINGS_OF_A_MESSAGE);
-        let is_allowed = is_due && self.warnings_of_messages.allows(BETWEEN_MESSAGES);
+            .is_none_or(|time| time.elapsed() >= PER_MESSAGE_WARNING_INTERVAL);
+        let is_allowed = is_due && self.message_warnings.allows(MIN_MESSAGE_WARNING_GAP);
         if is_allowed {
             failures.warned_at = Some(Instant::now());
         }
@@ -167,19 +167,19 @@ impl Space {
     }
 
     /// Returns whether another message may begin in the place of one that waits in the process, and counts it.
-    pub(crate) fn admit_another(&self, waiting: MessageId) -> bool {
+    pub(crate) fn try_admit_probe(&self, waiting: MessageId) -> bool {
         if self.seems_too_large(waiting) {
             return true;
         }
         let mut shortage = self.shortage.lock();
         let Some(shortage) = &mut *shortage else { return true };
-        let intervals = (shortage.further_messages + 1).saturating_sub(FURTHER_AT_ONCE);
-        let is_due = shortage.began.elapsed() >= FURTHER_INTERVAL * intervals;
-        shortage.further_messages += u32::from(is_due);
+        let intervals = (shortage.probes_admitted + 1).saturating_sub(PROBE_BURST);
+        let is_due = shortage.started_at.elapsed() >= PROBE_INTERVAL * intervals;
+        shortage.probes_admitted += u32::from(is_due);
         is_due
     }
 
-    pub(crate) fn was_enough(&self) {
+    pub(crate) fn record_success(&self) {
         *self.shortage.lock() = None;
     }
 
@@ -187,11 +187,11 @@ impl Space {
     pub(super) fn is_exhausted(&self) -> bool {
         self.alert
             .lock()
-            .take_if(|alert| alert.last_failure.elapsed() >= MEMORY);
+            .take_if(|alert| alert.last_failure.elapsed() >= SHORTAGE_TTL);
         let mut shortage = self.shortage.lock();
-        shortage.take_if(|shortage| shortage.last_failure.elapsed() >= MEMORY);
-        shortage
-            .as_ref()
-            .is_some_and(|shortage| shortage.affected == Affected::Several && shortage.began.elapsed() >= OVERDUE)
+        shortage.take_if(|shortage| shortage.last_failure.elapsed() >= SHORTAGE_TTL);
+        shortage.as_ref().is_some_and(|shortage| {
+            shortage.affected == Affected::Several && shortage.started_at.elapsed() >= OUTAGE_THRESHOLD
+        })
     }
 }

@@ -10,38 +10,38 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::effects::Effects;
-use super::space::Space;
-use super::{LogInterval, OVERDUE, Outage, Outages, ends_run, with_alarm};
+use super::effects::EffectTracker;
+use super::space::SpaceMonitor;
+use super::{LogThrottle, OUTAGE_THRESHOLD, Outage, OutageCounter, is_fatal, with_overdue_alarm};
 use crate::engine::store::{AnyInbox, with_store_timeout};
 
-const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// How often the cause of an outage is logged.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A store that has not answered for this long gets a ping. The looks for a pause come more often, so most get none.
-const PING_AFTER_SILENCE: Duration = Duration::from_secs(3);
+const IDLE_BEFORE_PING: Duration = Duration::from_secs(3);
 
 /// The time between two pings in an outage.
-const PING_PAUSE: Duration = Duration::from_secs(1);
+const PING_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct StoreHealth {
     group: ConsumerGroup,
     has_started: AtomicBool,
     /// The number of requests that wait for the end of an outage.
-    waiting: AtomicUsize,
-    answered_at: Mutex<Instant>,
+    waiters: AtomicUsize,
+    last_response_at: Mutex<Instant>,
     /// Of requests that are repeated until they work.
-    of_requests: Outages,
+    request_outages: OutageCounter,
     /// Of messages, which are not repeated during a pause.
-    of_messages: Outages,
-    pub(crate) effects: Effects,
-    pub(crate) space: Space,
-    warnings: LogInterval,
+    message_outages: OutageCounter,
+    pub(crate) effects: EffectTracker,
+    pub(crate) space: SpaceMonitor,
+    warnings: LogThrottle,
     /// Separate, so that they do not hide the error that follows.
-    silence_warnings: LogInterval,
+    no_response_warnings: LogThrottle,
     shutdown: CancellationToken,
 }
 
@@ -50,58 +50,58 @@ impl StoreHealth {
         Self {
             group,
             has_started: AtomicBool::new(false),
-            waiting: AtomicUsize::new(0),
-            answered_at: Mutex::new(Instant::now()),
-            of_requests: Outages::default(),
-            of_messages: Outages::default(),
-            effects: Effects::default(),
-            space: Space::default(),
-            warnings: LogInterval::default(),
-            silence_warnings: LogInterval::default(),
+            waiters: AtomicUsize::new(0),
+            last_response_at: Mutex::new(Instant::now()),
+            request_outages: OutageCounter::default(),
+            message_outages: OutageCounter::default(),
+            effects: EffectTracker::default(),
+            space: SpaceMonitor::default(),
+            warnings: LogThrottle::default(),
+            no_response_warnings: LogThrottle::default(),
             shutdown,
         }
     }
 
     /// Notes that the store has passed the checks at the start.
-    pub(crate) fn started(&self) {
+    pub(crate) fn mark_started(&self) {
         self.has_started.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether it is worth sending work to the store.
     pub(crate) fn is_available(&self) -> bool {
-        self.has_started.load(Ordering::Relaxed) && !self.is_awaited()
+        self.has_started.load(Ordering::Relaxed) && !self.has_waiters()
     }
 
     /// Returns whether a request waits for the end of an outage.
-    pub(crate) fn is_awaited(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.waiters.load(Ordering::Relaxed) > 0
     }
 
     /// Returns whether it is unavailable or silent, or answers some requests but refuses others.
     pub(crate) fn is_down(&self, is_paused: bool) -> bool {
-        let refuses_messages = self.space.is_exhausted() || self.of_messages.any();
-        !self.is_available() || self.of_requests.any() || (!is_paused && refuses_messages)
+        let rejects_messages = self.space.is_exhausted() || self.message_outages.any();
+        !self.is_available() || self.request_outages.any() || (!is_paused && rejects_messages)
     }
 
-    pub(crate) fn ends_run(&self, error: &Error) -> bool {
-        ends_run(error, self.has_started.load(Ordering::Relaxed))
+    pub(crate) fn is_fatal(&self, error: &Error) -> bool {
+        is_fatal(error, self.has_started.load(Ordering::Relaxed))
     }
 
     /// Notes that a request has worked.
-    pub(crate) fn answered(&self) {
-        *self.answered_at.lock() = Instant::now();
+    pub(crate) fn record_response(&self) {
+        *self.last_response_at.lock() = Instant::now();
     }
 
     /// Logs why a message cannot continue. Keep the result until it does.
     pub(crate) fn report(&self, error: &Error) -> Outage {
         self.warn(error);
-        self.of_messages.begin(meter::store_outage(&self.group))
+        self.message_outages.begin(meter::store_outage(&self.group))
     }
 
     /// Logs why a request has failed. Pass the result to [`watch`](Self::watch) when you repeat it.
-    pub(crate) fn failed(&self, error: &Error) -> Outage {
+    pub(crate) fn report_request_failure(&self, error: &Error) -> Outage {
         self.warn(error);
-        self.of_requests.begin(meter::store_outage(&self.group))
+        self.request_outages.begin(meter::store_outage(&self.group))
     }
 
     fn warn(&self, error: &Error) {
@@ -122,58 +122,58 @@ impl StoreHealth {
         outage: &mut Option<Outage>,
     ) -> Result<R> {
         let report = || {
-            if self.silence_warnings.allows(WARNING_INTERVAL) {
+            if self.no_response_warnings.allows(WARNING_INTERVAL) {
                 tracing::warn!(
                     group = %self.group,
-                    "the store has not answered for {OVERDUE:?}; check that it runs, and that the pool has a free connection"
+                    "the store has not answered for {OUTAGE_THRESHOLD:?}; check that it runs, and that the pool has a free connection"
                 );
             }
-            *outage = Some(self.of_requests.begin(meter::store_outage(&self.group)));
+            *outage = Some(self.request_outages.begin(meter::store_outage(&self.group)));
         };
-        let answer = with_alarm(request, self.silence(OVERDUE), report).await?;
-        self.answered();
-        self.end(outage);
-        Ok(answer)
+        let response = with_overdue_alarm(request, self.wait_for_silence(OUTAGE_THRESHOLD), report).await?;
+        self.record_response();
+        self.end_outage(outage);
+        Ok(response)
     }
 
-    fn end(&self, outage: &mut Option<Outage>) {
-        if outage.take().map(drop).is_some() && !self.of_requests.any() {
+    fn end_outage(&self, outage: &mut Option<Outage>) {
+        if outage.take().map(drop).is_some() && !self.request_outages.any() {
             tracing::info!("the store is available again");
             self.warnings.reset();
-            self.silence_warnings.reset();
+            self.no_response_warnings.reset();
         }
     }
 
     /// Waits until no request has worked for `duration`, counted from now at the earliest.
-    async fn silence(&self, duration: Duration) {
+    async fn wait_for_silence(&self, duration: Duration) {
         let mut since = Instant::now();
         loop {
             sleep_until(since + duration).await;
-            let answered_at = *self.answered_at.lock();
-            if answered_at <= since {
+            let last_response_at = *self.last_response_at.lock();
+            if last_response_at <= since {
                 return;
             }
-            since = answered_at;
+            since = last_response_at;
         }
     }
 
     /// Pings the store whenever no other request shows that it works, in an endless loop.
-    pub(crate) async fn keep_pinging(self: Arc<Self>, inbox: AnyInbox) {
+    pub(crate) async fn ping_loop(self: Arc<Self>, inbox: AnyInbox) {
         loop {
-            self.silence(PING_AFTER_SILENCE).await;
-            let (began, mut outage) = (Instant::now(), None);
-            let is_silent = || *self.answered_at.lock() < began;
+            self.wait_for_silence(IDLE_BEFORE_PING).await;
+            let (started_at, mut outage) = (Instant::now(), None);
+            let is_silent = || *self.last_response_at.lock() < started_at;
             while is_silent() {
                 let request = Box::pin(with_store_timeout(&inbox, ping(&inbox)));
                 match self.watch(request, &mut outage).await {
                     Err(error) if is_silent() => {
-                        outage = Some(self.failed(&error));
-                        sleep(PING_PAUSE).await;
+                        outage = Some(self.report_request_failure(&error));
+                        sleep(PING_RETRY_DELAY).await;
                     }
                     _ => {}
                 }
             }
-            self.end(&mut outage);
+            self.end_outage(&mut outage);
         }
     }
 
@@ -182,9 +182,9 @@ impl StoreHealth {
         self.retry(|| with_store_timeout(inbox, inbox.probe())).await
     }
 
-    /// Repeats a request until the store answers, the error [ends the consumer](ends_run), or the shutdown begins.
+    /// Repeats a request until the store answers, the error [ends the consumer](is_fatal), or the shutdown begins.
     pub(crate) async fn retry<R, F: Future<Output = Result<R>>>(&self, request: impl Fn() -> F) -> Result<R> {
-        self.repeat(request, &self.shutdown).await
+        self.retry_until(request, &self.shutdown).await
     }
 
     /// Like [`retry`](Self::retry), but drops the request when the shutdown begins, and then returns `None`.
@@ -203,10 +203,10 @@ impl StoreHealth {
         &self,
         request: impl Fn() -> F,
     ) -> Result<R> {
-        self.repeat(request, &CancellationToken::new()).await
+        self.retry_until(request, &CancellationToken::new()).await
     }
 
-    async fn repeat<R, F: Future<Output = Result<R>>>(
+    async fn retry_until<R, F: Future<Output = Result<R>>>(
         &self,
         request: impl Fn() -> F,
         stop: &CancellationToken,
@@ -215,16 +215,16 @@ impl StoreHealth {
         let (mut waiting, mut outage) = (None, None);
         loop {
             match self.watch(Box::pin(request()), &mut outage).await {
-                Ok(answer) => return Ok(answer),
-                Err(error) if self.ends_run(&error) || stop.is_cancelled() => return Err(error),
+                Ok(response) => return Ok(response),
+                Err(error) if self.is_fatal(&error) || stop.is_cancelled() => return Err(error),
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
                 Err(error) => {
-                    waiting.get_or_insert_with(|| Waiting::new(&self.waiting));
-                    outage = Some(self.failed(&error));
+                    waiting.get_or_insert_with(|| WaiterGuard::new(&self.waiters));
+                    outage = Some(self.report_request_failure(&error));
                 }
             }
-            let pause = (started.elapsed() / 2).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
-            stop.run_until_cancelled(sleep(pause)).await;
+            let delay = (started.elapsed() / 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
+            stop.run_until_cancelled(sleep(delay)).await;
         }
     }
 }
@@ -239,16 +239,16 @@ async fn ping(inbox: &AnyInbox) -> Result<()> {
 }
 
 /// Counts a request as waiting until it is dropped.
-struct Waiting<'h>(&'h AtomicUsize);
+struct WaiterGuard<'h>(&'h AtomicUsize);
 
-impl<'h> Waiting<'h> {
+impl<'h> WaiterGuard<'h> {
     fn new(count: &'h AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(count)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

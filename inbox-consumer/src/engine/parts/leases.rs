@@ -17,14 +17,14 @@ use crate::engine::store::AnyInbox;
 pub(crate) struct Leases {
     inbox: AnyInbox,
     duration: Duration,
-    held: Mutex<HashMap<MessageId, Held>>,
+    held: Mutex<HashMap<MessageId, HeldLease>>,
     /// Wakes those that wait for the loss of a lease.
     changed: Notify,
 }
 
-struct Held {
+struct HeldLease {
     lease: Lease,
-    ends: Instant,
+    expires_at: Instant,
     is_spent: bool,
 }
 
@@ -40,11 +40,11 @@ impl Leases {
 
     /// Renews leases from now on, instead of earlier ones on the same messages.
     pub(crate) fn hold(&self, leases: impl Iterator<Item = Lease>) {
-        let (ends, mut held) = (Instant::now() + self.duration, self.held.lock());
+        let (expires_at, mut held) = (Instant::now() + self.duration, self.held.lock());
         for lease in leases {
-            let new = Held {
+            let new = HeldLease {
                 lease,
-                ends,
+                expires_at,
                 is_spent: false,
             };
             if held.insert(lease.id, new).is_some() {
@@ -54,7 +54,7 @@ impl Leases {
     }
 
     /// Notes that the only attempt of a leased step begins. A release would let that step begin again, so the lease expires instead.
-    pub(crate) fn spend(&self, lease: Lease) {
+    pub(crate) fn mark_spent(&self, lease: Lease) {
         if let Some(held) = self.held.lock().get_mut(&lease.id) {
             held.is_spent = true;
         }
@@ -69,20 +69,20 @@ impl Leases {
     }
 
     /// Returns when a lease ends, or `None` if another consumer may have the message already.
-    pub(crate) fn ends(&self, lease: Lease, now: Instant) -> Option<Instant> {
+    pub(crate) fn expires_at(&self, lease: Lease, now: Instant) -> Option<Instant> {
         let held = self.held.lock();
         let held = held.get(&lease.id)?;
-        (held.lease == lease && now < held.ends).then_some(held.ends)
+        (held.lease == lease && now < held.expires_at).then_some(held.expires_at)
     }
 
     /// Waits until another consumer may have the message.
     pub(crate) async fn lost(&self, lease: Lease) {
         loop {
             let changed = self.changed.notified();
-            let Some(ends) = self.ends(lease, Instant::now()) else {
+            let Some(expires_at) = self.expires_at(lease, Instant::now()) else {
                 return;
             };
-            let _ = timeout_at(ends, changed).await;
+            let _ = timeout_at(expires_at, changed).await;
         }
     }
 
@@ -91,7 +91,7 @@ impl Leases {
     }
 
     /// Renews the leases until `stop`, and then releases them.
-    pub(crate) async fn keep_renewing(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn renew_loop(self: Arc<Self>, stop: CancellationToken) {
         stop.run_until_cancelled(async {
             loop {
                 sleep(self.renewal_interval()).await;
@@ -117,7 +117,7 @@ impl Leases {
     /// which costs them an attempt.
     pub(crate) async fn renew_if_expired(&self) -> Result<()> {
         let now = Instant::now();
-        let has_expired = self.held.lock().values().any(|held| held.ends <= now);
+        let has_expired = self.held.lock().values().any(|held| held.expires_at <= now);
         if has_expired { self.renew().await } else { Ok(()) }
     }
 
@@ -128,13 +128,13 @@ impl Leases {
         let Some(store) = self.inbox.store().pending().filter(|_| !leases.is_empty()) else {
             return Ok(());
         };
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let valid = store.renew_batch(self.inbox.group(), &leases, self.duration).await?;
         for (lease, is_valid) in leases.into_iter().zip(valid) {
             if !is_valid {
                 self.forget(lease);
             } else if let Some(held) = self.held.lock().get_mut(&lease.id).filter(|held| held.lease == lease) {
-                held.ends = asked + self.duration;
+                held.expires_at = requested_at + self.duration;
             }
         }
         self.changed.notify_waiters();

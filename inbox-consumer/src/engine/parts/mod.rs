@@ -2,10 +2,10 @@
 
 pub(crate) mod commits;
 mod leases;
-pub(crate) mod limiter;
 mod lock_timeouts;
+mod lookup_batcher;
+pub(crate) mod rate_limiter;
 pub(crate) mod reused_ids;
-mod shared_looks;
 mod take_limit;
 pub(crate) mod throttle;
 
@@ -18,8 +18,8 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::lock_timeouts::LockTimeouts;
+use self::lookup_batcher::LookupBatcher;
 use self::reused_ids::ReusedIds;
-use self::shared_looks::SharedLooks;
 use self::take_limit::TakeLimit;
 use self::throttle::Throttle;
 use crate::broker::erased::AnyBroker;
@@ -29,7 +29,7 @@ use crate::engine::options::Options;
 use crate::engine::outage::{BrokerHealth, StoreHealth};
 use crate::engine::parts::commits::Commits;
 use crate::engine::parts::leases::Leases;
-use crate::engine::parts::limiter::Limiter;
+use crate::engine::parts::rate_limiter::RateLimiter;
 use crate::engine::status::LiveStatus;
 use crate::engine::store::AnyInbox;
 
@@ -44,7 +44,7 @@ pub(crate) struct Parts {
     pub(crate) notifications: Notify,
     pub(crate) broker_health: Arc<BrokerHealth>,
     /// `None` if nothing is limited.
-    pub(crate) limits: Option<Arc<dyn Limiter>>,
+    pub(crate) rate_limiter: Option<Arc<dyn RateLimiter>>,
     /// Fails if a message from the store is not meant for this consumer, which then stops.
     pub(crate) check_taken: fn(&PendingMessage) -> Result<()>,
     pub(crate) counts: LiveCounts,
@@ -62,11 +62,11 @@ pub(crate) struct Shard {
     /// Notified when a take has found no interrupted message that it could return.
     pub(crate) no_expired_lease: Notify,
     /// Changes whenever this process lets a message with an id marker wait for a limit.
-    pub(crate) marked_waits: watch::Sender<()>,
+    pub(crate) marked_backlog_changed: watch::Sender<()>,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) reused_ids: Arc<ReusedIds>,
-    pub(crate) shared_looks: SharedLooks,
+    pub(crate) lookup_batcher: LookupBatcher,
     pub(crate) throttle: Throttle,
     pub(crate) lock_timeouts: LockTimeouts,
     start: Latch,
@@ -96,7 +96,7 @@ pub(crate) struct ShardStore {
 impl Shard {
     /// Makes the shard available.
     pub(crate) fn set_started(&self) {
-        self.health.started();
+        self.health.mark_started();
         self.start.open();
     }
 
@@ -144,11 +144,11 @@ impl Parts {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             take_limit: TakeLimit::new(&options),
             no_expired_lease: Notify::new(),
-            marked_waits: watch::channel(()).0,
+            marked_backlog_changed: watch::channel(()).0,
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
             reused_ids: Arc::new(ReusedIds::new(options.comparison, inbox.store().pending().is_some())),
-            shared_looks: SharedLooks::default(),
+            lookup_batcher: LookupBatcher::default(),
             throttle: Throttle::new(&options),
             lock_timeouts: LockTimeouts::default(),
             start: Latch::default(),
@@ -156,7 +156,7 @@ impl Parts {
             upkeep,
         };
         Ok(Self {
-            limits: None,
+            rate_limiter: None,
             check_taken: |_| Ok(()),
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
             shards: stores.into_iter().map(shard).collect(),
@@ -175,7 +175,7 @@ impl Parts {
         self.shards.iter().map(|shard| shard.inbox.clone()).collect()
     }
 
-    pub(crate) fn keeps_pending(&self) -> bool {
+    pub(crate) fn supports_pending(&self) -> bool {
         self.shards.iter().all(|shard| shard.inbox.store().pending().is_some())
     }
 }

@@ -8,8 +8,8 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Error, Message, MessageId};
 use parking_lot::Mutex;
 
-use crate::engine::job::log::RecentWarnings;
-use crate::engine::job::{Job, Origin, Payloads, Progress};
+use crate::engine::job::log::WarningBudget;
+use crate::engine::job::{Job, Origin, PayloadMatch, Progress};
 use crate::engine::options::Comparison;
 
 /// What Java, JavaScript and Python make of a missing id when they convert it to text.
@@ -20,7 +20,7 @@ pub(crate) struct ReusedIds {
     setting: Comparison,
     keeps_dead_letters: bool,
     stores_fingerprints: AtomicBool,
-    warnings: Mutex<RecentWarnings>,
+    warnings: Mutex<WarningBudget>,
 }
 
 impl ReusedIds {
@@ -29,15 +29,15 @@ impl ReusedIds {
             setting,
             keeps_dead_letters,
             stores_fingerprints: AtomicBool::new(true),
-            warnings: Mutex::new(RecentWarnings::none()),
+            warnings: Mutex::new(WarningBudget::new()),
         }
     }
 
     /// Turns the comparison off, because the store accepts only records without a fingerprint.
-    pub(crate) fn turn_off(&self, group: &ConsumerGroup, refusal: &Error) {
+    pub(crate) fn disable_fingerprints(&self, group: &ConsumerGroup, rejection: &Error) {
         self.stores_fingerprints.store(false, Ordering::Relaxed);
         tracing::warn!(
-            %group, error = refusal.details(),
+            %group, error = rejection.details(),
             "cannot store the fingerprints of payloads, so two messages with one id go unnoticed; add or grant the column \
              `fingerprint` and restart, or call `ignore_payloads`"
         );
@@ -53,7 +53,7 @@ impl ReusedIds {
     }
 
     /// Returns whether a delivery may have become a dead letter under another id.
-    pub(crate) fn may_be_separated(&self, job: &Job) -> bool {
+    pub(crate) fn may_have_collision_id(&self, job: &Job) -> bool {
         job.origin != Origin::Store && self.comparison(job.message()) == Comparison::DeadLetter
     }
 
@@ -63,9 +63,9 @@ impl ReusedIds {
         let group = &job.pending.group;
         let message = job.message();
         match job.progress {
-            Progress::Duplicate(Payloads::Different) => {
+            Progress::Duplicate(PayloadMatch::Different) => {
                 meter::differing_duplicate(group);
-                if self.warnings.lock().allow_another() {
+                if self.warnings.lock().try_acquire() {
                     tracing::warn!(
                         %group, id = message.original_id, subject = message.subject, origin = message.origin,
                         "skipped a message that has the id of an earlier one, but another payload. Unless it is a copy, its \
@@ -74,8 +74,8 @@ impl ReusedIds {
                     );
                 }
             }
-            Progress::Duplicate(Payloads::NotCompared)
-                if has_placeholder_id(message) && self.warnings.lock().allow_another() =>
+            Progress::Duplicate(PayloadMatch::NotCompared)
+                if has_placeholder_id(message) && self.warnings.lock().try_acquire() =>
             {
                 tracing::warn!(
                     %group, id = message.original_id, subject = message.subject, origin = message.origin,

@@ -18,26 +18,26 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::engine::options::Options;
 
 /// A conflict spends this many times the duration of its transaction, so conflicts get a fifth of the total time.
-const PRICE: f64 = 4.0;
+const CONFLICT_COST_FACTOR: f64 = 4.0;
 
 /// Each transaction that may run saves up at most this many seconds. So contention is noticed soon after a long calm.
-const MOST_SAVED: f64 = 2.0;
+const MAX_CREDIT_SECS: f64 = 2.0;
 
 /// The debt is at most this many seconds. So the workers return soon after a long contention.
-const MOST_OWED: f64 = 4.0;
+const MAX_DEBT_SECS: f64 = 4.0;
 
 /// A single transaction rests for this many times the time that its conflict could not pay. That is enough for eight processes.
-const REST: f64 = 8.0;
-const LONGEST_REST: Duration = Duration::from_secs(1);
+const BACKOFF_FACTOR: f64 = 8.0;
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// If no transaction has begun for this long while others wait, one more may run. Otherwise, a slow handler would stop them all.
-const STALL: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The limit of one shard.
 pub(crate) struct Throttle {
     permits: Semaphore,
     state: Mutex<State>,
-    longest_rest: Duration,
+    max_backoff: Duration,
 }
 
 struct State {
@@ -47,19 +47,19 @@ struct State {
     /// How many running transactions are above the limit. Their permits are not returned.
     excess: usize,
     /// How often the limit was lowered. A conflict that began before says nothing about the new limit.
-    cuts: u64,
+    decreases: u64,
     /// The transactions without a conflict since the limit has changed.
-    calm: usize,
+    success_streak: usize,
     /// The time that conflicts may still waste, in seconds.
     balance: f64,
-    last_begin: Instant,
+    last_start: Instant,
 }
 
 /// The permission to run a transaction.
-pub(crate) struct Pass<'t> {
+pub(crate) struct ThrottlePermit<'t> {
     throttle: &'t Throttle,
-    began: Instant,
-    cuts: u64,
+    started_at: Instant,
+    decreases: u64,
     is_alone: bool,
 }
 
@@ -70,30 +70,30 @@ impl Throttle {
             workers,
             limit: workers,
             excess: 0,
-            cuts: 0,
-            calm: 0,
+            decreases: 0,
+            success_streak: 0,
             balance: 0.0,
-            last_begin: Instant::now(),
+            last_start: Instant::now(),
         };
         Self {
             permits: Semaphore::new(workers),
             state: Mutex::new(state),
-            longest_rest: options.patience.of(LONGEST_REST),
+            max_backoff: options.wait_mode.apply(MAX_BACKOFF),
         }
     }
 
     /// Waits until a transaction may begin. Cancel safe.
-    pub(crate) async fn enter(&self) -> Pass<'_> {
+    pub(crate) async fn acquire(&self) -> ThrottlePermit<'_> {
         match self.permits.try_acquire() {
             Ok(permit) => permit.forget(),
             Err(_) => Box::pin(self.wait()).await,
         }
-        let (began, mut state) = (Instant::now(), self.state.lock());
-        state.last_begin = began;
-        Pass {
+        let (started_at, mut state) = (Instant::now(), self.state.lock());
+        state.last_start = started_at;
+        ThrottlePermit {
             throttle: self,
-            began,
-            cuts: state.cuts,
+            started_at,
+            decreases: state.decreases,
             is_alone: state.limit == 1,
         }
     }
@@ -102,28 +102,28 @@ impl Throttle {
         let mut acquire = pin!(self.permits.acquire());
         loop {
             // Nothing closes the semaphore.
-            if let Ok(Ok(permit)) = timeout(STALL, &mut acquire).await {
+            if let Ok(Ok(permit)) = timeout(STALL_TIMEOUT, &mut acquire).await {
                 return permit.forget();
             }
             let mut state = self.state.lock();
-            if state.last_begin.elapsed() >= STALL {
-                state.last_begin = Instant::now();
-                self.raise(&mut state);
+            if state.last_start.elapsed() >= STALL_TIMEOUT {
+                state.last_start = Instant::now();
+                self.increase_limit(&mut state);
             }
         }
     }
 
-    fn raise(&self, state: &mut State) {
+    fn increase_limit(&self, state: &mut State) {
         if state.limit < state.workers {
-            (state.limit, state.calm) = (state.limit + 1, 0);
+            (state.limit, state.success_streak) = (state.limit + 1, 0);
             self.add_permit(state);
         }
     }
 
-    fn halve(&self, state: &mut State) {
-        let fewer = state.limit / 2;
-        state.excess += fewer - self.permits.forget_permits(fewer);
-        (state.limit, state.calm, state.cuts) = (state.limit - fewer, 0, state.cuts + 1);
+    fn halve_limit(&self, state: &mut State) {
+        let reduction = state.limit / 2;
+        state.excess += reduction - self.permits.forget_permits(reduction);
+        (state.limit, state.success_streak, state.decreases) = (state.limit - reduction, 0, state.decreases + 1);
     }
 
     fn add_permit(&self, state: &mut State) {
@@ -134,44 +134,44 @@ impl Throttle {
     }
 }
 
-impl Pass<'_> {
+impl ThrottlePermit<'_> {
     /// Ends a transaction that no other one has disturbed.
     pub(crate) fn end_without_conflict(self) {
         let mut state = self.throttle.state.lock();
-        let most = MOST_SAVED * f64::from(u32::try_from(state.limit).unwrap_or(u32::MAX));
-        state.balance = most.min(state.balance + self.began.elapsed().as_secs_f64());
-        state.calm = state.calm.saturating_add(1);
-        if state.balance >= 0.0 && state.calm >= state.limit {
-            self.throttle.raise(&mut state);
+        let max_credit = MAX_CREDIT_SECS * f64::from(u32::try_from(state.limit).unwrap_or(u32::MAX));
+        state.balance = max_credit.min(state.balance + self.started_at.elapsed().as_secs_f64());
+        state.success_streak = state.success_streak.saturating_add(1);
+        if state.balance >= 0.0 && state.success_streak >= state.limit {
+            self.throttle.increase_limit(&mut state);
         }
     }
 
     /// Ends a transaction that has conflicted. No other one takes its place while it rests.
     pub(crate) async fn end_in_conflict(self) {
-        let rest = self.pay();
-        if !rest.is_zero() {
-            sleep(rest).await;
+        let backoff = self.charge_conflict();
+        if !backoff.is_zero() {
+            sleep(backoff).await;
         }
     }
 
     /// Returns how long to rest.
-    fn pay(&self) -> Duration {
+    fn charge_conflict(&self) -> Duration {
         let mut state = self.throttle.state.lock();
-        let price = PRICE * self.began.elapsed().as_secs_f64();
-        let unpaid = price - state.balance.clamp(0.0, price);
+        let cost = CONFLICT_COST_FACTOR * self.started_at.elapsed().as_secs_f64();
+        let unpaid = cost - state.balance.clamp(0.0, cost);
         if self.is_alone {
-            state.balance -= price - unpaid;
-            return Duration::from_secs_f64(REST * unpaid).min(self.throttle.longest_rest);
+            state.balance -= cost - unpaid;
+            return Duration::from_secs_f64(BACKOFF_FACTOR * unpaid).min(self.throttle.max_backoff);
         }
-        state.balance = (state.balance - price).max(-MOST_OWED);
-        if unpaid > 0.0 && self.cuts == state.cuts {
-            self.throttle.halve(&mut state);
+        state.balance = (state.balance - cost).max(-MAX_DEBT_SECS);
+        if unpaid > 0.0 && self.decreases == state.decreases {
+            self.throttle.halve_limit(&mut state);
         }
         Duration::ZERO
     }
 }
 
-impl Drop for Pass<'_> {
+impl Drop for ThrottlePermit<'_> {
     fn drop(&mut self) {
         self.throttle.add_permit(&mut self.throttle.state.lock());
     }

@@ -7,16 +7,16 @@ use crate::engine::job::Job;
 
 /// How many batches of a key come from the store before its new messages get a turn, in which they are parked. So the
 /// store's backlog shrinks, and the new messages do not fill the prefetch for long.
-const STORE_TURNS: u32 = 4;
+const MAX_STORE_STREAK: u32 = 4;
 
 #[derive(Default)]
 pub(super) struct KeyQueue {
     jobs: BySource<VecDeque<Job>>,
     load: BySource<Load>,
     /// The number of batches from the store since the last one from the broker.
-    store_turns: u32,
+    store_streak: u32,
     /// When it has returned from its last turn, in the order of arrivals.
-    pub(super) returned: u64,
+    pub(super) requeued_at: u64,
 }
 
 impl KeyQueue {
@@ -60,12 +60,12 @@ impl KeyQueue {
     }
 
     /// Counts a finished batch. Returns whether the key should wait for more jobs from the store.
-    pub(super) fn finish_turn(&mut self, source: Source) -> bool {
-        self.store_turns = match source {
-            Source::Store if self.first(Source::Broker).is_some() => self.store_turns.saturating_add(1),
+    pub(super) fn finish_batch(&mut self, source: Source) -> bool {
+        self.store_streak = match source {
+            Source::Store if self.first(Source::Broker).is_some() => self.store_streak.saturating_add(1),
             _ => 0,
         };
-        source == Source::Store && self.first(Source::Store).is_none() && self.store_turns < STORE_TURNS
+        source == Source::Store && self.first(Source::Store).is_none() && self.store_streak < MAX_STORE_STREAK
     }
 
     pub(super) fn load(&self, source: Source) -> Load {

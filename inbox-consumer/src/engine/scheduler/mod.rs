@@ -4,16 +4,16 @@
 //!
 //! - the jobs of an ordering key and source start in the order of their arrival;
 //! - a key is in at most one running batch, and then goes behind the other keys and jobs that wait;
-//! - no more jobs of a route run than its [cap](caps) allows, and the others hold up only their keys;
-//! - no batch has to wait for the claim of a [copy](copies) in another one;
+//! - no more jobs of a route run than its [cap](concurrency) allows, and the others hold up only their keys;
+//! - no batch has to wait for the claim of a [copy](duplicates) in another one;
 //! - a job that must run [alone](BatchLimit::Alone) does so;
 //! - the broker and the store share the workers evenly while both have jobs;
 //! - jobs that are [set aside](crate::engine::job::conflicts) or wait for space leave half of the time to the others;
 //! - a shard that is unavailable gets no new batch, and its running ones hold no other shard up;
-//! - the number and size of its jobs are limited, if the sources respect [`Scheduler::room_with`].
+//! - the number and size of its jobs are limited, if the sources respect [`Scheduler::remaining_capacity`].
 
-mod caps;
-mod copies;
+mod concurrency;
+mod duplicates;
 mod key_queue;
 mod load;
 mod ready;
@@ -28,14 +28,14 @@ use std::time::Duration;
 use inbox_core::MessageId;
 use tokio::time::Instant;
 
-pub(crate) use self::caps::{Caps, Permit, Room};
-use self::copies::Copies;
+pub(crate) use self::concurrency::{ConcurrencyLimiter, Permit, SpareCapacity};
+use self::duplicates::DuplicateGuard;
 use self::key_queue::KeyQueue;
 use self::load::BySource;
 pub(crate) use self::load::{Load, Source};
 use self::ready::{Entry, Key, Ready};
 use self::running::Running;
-use crate::engine::job::{Awaited, BatchLimit, Job, Place, Prefetch, Task};
+use crate::engine::job::{BatchLimit, Job, Prefetch, Task, WaitLocation, WaitingFor};
 use crate::engine::options::Options;
 
 /// Up to this many delayed jobs do not count as prefetched, so that other keys continue.
@@ -45,9 +45,9 @@ const DELAYED_ALLOWANCE: Load = Load {
 };
 
 /// Fewer messages from the store, because a crash costs each of them an attempt.
-const DELAYED_FROM_THE_STORE: usize = 1_000;
+const MAX_DELAYED_FROM_STORE: usize = 1_000;
 
-/// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Reservation`], or a [`Draining`].
+/// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Reservation`], or a [`DrainingKeys`].
 pub(crate) struct Scheduler {
     workers: usize,
     batch: usize,
@@ -62,13 +62,13 @@ pub(crate) struct Scheduler {
     ready: BySource<BTreeMap<usize, Ready>>,
     delayed: BTreeMap<(Instant, u64), Entry<Job>>,
     /// No job that gives way starts before this time.
-    aside_until: Option<Instant>,
-    draining: Draining,
+    yield_until: Option<Instant>,
+    draining: DrainingKeys,
     running: Running,
-    copies: Copies,
-    pub(crate) caps: Caps,
+    duplicates: DuplicateGuard,
+    pub(crate) limiter: ConcurrencyLimiter,
     /// How long each source has used workers while the other one waited.
-    worked: BySource<Duration>,
+    worker_time: BySource<Duration>,
     solo: Solo,
     holds_deliveries: bool,
 }
@@ -86,7 +86,7 @@ enum Solo {
 /// would park new messages as fast as it processes old ones, and never return to the direct path.
 #[derive(Default)]
 #[must_use = "pass it to `Scheduler::resume`"]
-pub(crate) struct Draining(Vec<Key>);
+pub(crate) struct DrainingKeys(Vec<Key>);
 
 /// The jobs of one transaction. There is at least one, and all have the same source and shard.
 pub(crate) struct Batch {
@@ -103,7 +103,7 @@ pub(crate) struct Reservation {
     load: Load,
     batch_limit: BatchLimit,
     /// The cap under which its only job has a permit.
-    cap: Option<usize>,
+    limit_index: Option<usize>,
     /// The worker drops it before it waits for a shard, so that the route goes on in the others.
     pub(crate) permit: Option<Permit>,
 }
@@ -115,15 +115,15 @@ impl Reservation {
 }
 
 /// The result of a batch. Jobs that are in neither list have left the consumer.
-pub(crate) struct Finished {
+pub(crate) struct FinishedBatch {
     pub(crate) reservation: Reservation,
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     /// Jobs that need another transaction.
-    pub(crate) again: Vec<Job>,
+    pub(crate) requeued: Vec<Job>,
     /// Jobs from the store that are not processed. Later jobs with their keys must go back there.
     pub(crate) unsettled: Vec<KeyPosition>,
     /// Set if a job gives way. Others have waited for its transaction, so they get the workers until this time.
-    pub(crate) aside_until: Option<Instant>,
+    pub(crate) yield_until: Option<Instant>,
 }
 
 /// Where a job was among those of its ordering key.
@@ -146,14 +146,14 @@ impl KeyPosition {
     }
 }
 
-impl Finished {
-    pub(crate) const fn new(reservation: Reservation, took: Duration) -> Self {
+impl FinishedBatch {
+    pub(crate) const fn new(reservation: Reservation, elapsed: Duration) -> Self {
         Self {
             reservation,
-            took,
-            again: Vec::new(),
+            elapsed,
+            requeued: Vec::new(),
             unsettled: Vec::new(),
-            aside_until: None,
+            yield_until: None,
         }
     }
 }
@@ -177,53 +177,53 @@ impl Scheduler {
             keys: HashMap::new(),
             ready: BySource::default(),
             delayed: BTreeMap::new(),
-            aside_until: None,
-            draining: Draining::default(),
+            yield_until: None,
+            draining: DrainingKeys::default(),
             running: Running::default(),
-            copies: Copies::new(options.batch, options.concurrency),
-            caps: Caps::new(&options.policies.caps),
-            worked: BySource::default(),
+            duplicates: DuplicateGuard::new(options.batch, options.concurrency),
+            limiter: ConcurrencyLimiter::new(&options.policies.concurrency_limits),
+            worker_time: BySource::default(),
             solo: Solo::None,
             holds_deliveries: false,
         }
     }
 
-    /// Returns how much a source may add, if it may have this many messages `more` than usual. The limit of bytes stays.
-    pub(crate) fn room_with(&self, source: Source, more: usize) -> Load {
-        let mut room = self.capacity[source];
-        room.messages = room.messages.saturating_add(more);
-        room += self.allowance(source);
-        room -= self.held[source];
-        room
+    /// Returns how much a source may add, if it may have this many messages `extra` than usual. The limit of bytes stays.
+    pub(crate) fn remaining_capacity(&self, source: Source, extra: usize) -> Load {
+        let mut remaining = self.capacity[source];
+        remaining.messages = remaining.messages.saturating_add(extra);
+        remaining += self.delayed_allowance(source);
+        remaining -= self.held[source];
+        remaining
     }
 
     /// Returns the delayed jobs of a source that do not count as prefetched.
-    fn allowance(&self, source: Source) -> Load {
-        let is_aside = |job: &Job| match job.awaits {
+    fn delayed_allowance(&self, source: Source) -> Load {
+        let frees_prefetch = |job: &Job| match job.waiting_for {
             _ if Source::of(job) != source => false,
-            Some(Awaited::Turn) => true,
-            Some(Awaited::Space) => job.prefetch == Prefetch::Exempt,
-            None => job.conflicts.is_set_aside() || job.waits_for_cap,
+            Some(WaitingFor::RateLimit) => true,
+            Some(WaitingFor::Space) => job.prefetch == Prefetch::Exempt,
+            None => job.conflicts.is_backing_off() || job.waits_for_permit,
         };
         let loads = self.delayed.values().filter_map(|entry| match entry {
-            Entry::Job(job) => is_aside(job).then(|| Load::of(job)),
+            Entry::Job(job) => frees_prefetch(job).then(|| Load::of(job)),
             Entry::Key(key) => {
                 let queue = &self.keys[key];
                 let next = queue.next()?;
                 let is_exempt = match source {
-                    Source::Broker => next.awaits != Some(Awaited::Space) || next.prefetch == Prefetch::Exempt,
-                    Source::Store => is_aside(next),
+                    Source::Broker => next.waiting_for != Some(WaitingFor::Space) || next.prefetch == Prefetch::Exempt,
+                    Source::Store => frees_prefetch(next),
                 };
                 is_exempt.then(|| queue.load(source))
             }
         });
         let delayed: Load = loads.sum();
-        let most = match source {
+        let max_messages = match source {
             Source::Broker => DELAYED_ALLOWANCE.messages,
-            Source::Store => DELAYED_FROM_THE_STORE,
+            Source::Store => MAX_DELAYED_FROM_STORE,
         };
         Load {
-            messages: delayed.messages.min(most),
+            messages: delayed.messages.min(max_messages),
             bytes: delayed.bytes.min(DELAYED_ALLOWANCE.bytes),
         }
     }
@@ -233,7 +233,7 @@ impl Scheduler {
     }
 
     /// Returns whether jobs of a source wait for a worker, or for their shard.
-    pub(crate) fn has_ready_jobs_of(&self, source: Source) -> bool {
+    pub(crate) fn has_ready_jobs_from(&self, source: Source) -> bool {
         !self.ready[source].is_empty()
     }
 
@@ -251,7 +251,7 @@ impl Scheduler {
     /// Says whether the store of a shard works.
     pub(crate) fn set_available(&mut self, shard: usize, is_available: bool) {
         self.running.set_available(shard, is_available);
-        if !is_available && matches!(self.solo, Solo::Running(own) if own == shard) {
+        if !is_available && matches!(self.solo, Solo::Running(solo_shard) if solo_shard == shard) {
             self.solo = Solo::None;
         }
     }
@@ -279,7 +279,7 @@ impl Scheduler {
     pub(crate) fn add(&mut self, mut job: Job) {
         self.arrivals += 1;
         job.arrival = self.arrivals;
-        self.caps.arrive(&job);
+        self.limiter.record_arrival(&job);
         self.insert(job);
     }
 
@@ -287,7 +287,7 @@ impl Scheduler {
     pub(crate) fn next_batch(&mut self, now: Instant) -> Option<Batch> {
         self.wake(now);
         let batch = match mem::replace(&mut self.solo, Solo::None) {
-            Solo::None if self.idle_workers() > 0 => self.collect(self.next_source()?, now)?,
+            Solo::None if self.idle_workers() > 0 => self.build_batch(self.next_source()?, now)?,
             Solo::Waiting(batch) if !self.is_held(batch.reservation.source) => batch,
             solo => {
                 self.solo = solo;
@@ -306,19 +306,19 @@ impl Scheduler {
     }
 
     /// Like [`next_batch`](Self::next_batch), but drops the jobs that no worker has begun. They are the last of their keys.
-    pub(crate) fn next_begun_batch(&mut self, now: Instant) -> Option<Batch> {
+    pub(crate) fn next_started_batch(&mut self, now: Instant) -> Option<Batch> {
         loop {
             let mut batch = self.next_batch(now)?;
-            batch.jobs.retain(|job| job.is_begun);
+            batch.jobs.retain(|job| job.has_started);
             if !batch.jobs.is_empty() {
                 return Some(batch);
             }
-            self.finish(Finished::new(batch.reservation, Duration::ZERO));
+            self.finish(FinishedBatch::new(batch.reservation, Duration::ZERO));
         }
     }
 
     /// Frees the worker and the keys of a batch. Returns jobs that must go back to the store, to keep their order.
-    pub(crate) fn finish(&mut self, finished: Finished) -> Vec<Job> {
+    pub(crate) fn finish(&mut self, finished: FinishedBatch) -> Vec<Job> {
         let Reservation {
             source,
             keys,
@@ -326,36 +326,36 @@ impl Scheduler {
             load,
             batch_limit,
             shard,
-            cap,
+            limit_index,
             permit,
         } = finished.reservation;
         drop(permit);
         self.running.finish(source, shard);
         self.held[source] -= load;
-        self.aside_until = self.aside_until.max(finished.aside_until);
-        if batch_limit == BatchLimit::Alone && matches!(self.solo, Solo::Running(own) if own == shard) {
+        self.yield_until = self.yield_until.max(finished.yield_until);
+        if batch_limit == BatchLimit::Alone && matches!(self.solo, Solo::Running(solo_shard) if solo_shard == shard) {
             self.solo = Solo::None;
         }
         if self.ready[source.other()].is_empty() {
-            self.worked = BySource::default();
+            self.worker_time = BySource::default();
         } else {
-            self.worked[source] += finished.took.max(Duration::from_micros(1));
+            self.worker_time[source] += finished.elapsed.max(Duration::from_micros(1));
         }
 
-        for mut job in finished.again {
+        for mut job in finished.requeued {
             // It goes behind the others, as a key does. Otherwise, it would take each turn of the jobs that give way.
-            if job.gives_way() && job.key().is_none() {
+            if job.should_yield() && job.key().is_none() {
                 self.arrivals += 1;
                 job.arrival = self.arrivals;
             }
             self.insert(job);
         }
-        if let Some(cap) = cap {
-            self.caps.finish(cap, finished.took);
-            self.wake_a_waiter(cap);
+        if let Some(limit_index) = limit_index {
+            self.limiter.finish(limit_index, finished.elapsed);
+            self.wake_waiter(limit_index);
         }
-        for copy in self.copies.finish(&ids) {
-            self.offer(Entry::Job(copy));
+        for duplicate in self.duplicates.finish(&ids) {
+            self.enqueue(Entry::Job(duplicate));
         }
         let mut followers = Vec::new();
         for position in &finished.unsettled {
@@ -365,10 +365,10 @@ impl Scheduler {
         }
         self.held[Source::Store] -= followers.iter().map(Load::of).sum();
         for key in keys {
-            if self.keys.get_mut(&key).is_some_and(|queue| queue.finish_turn(source)) {
+            if self.keys.get_mut(&key).is_some_and(|queue| queue.finish_batch(source)) {
                 self.draining.0.push(key);
             } else {
-                self.offer_after_turn(key);
+                self.requeue_key(key);
             }
         }
         followers
@@ -376,19 +376,19 @@ impl Scheduler {
 
     /// Removes the jobs from the store that wait for their first worker, and that another consumer could run as well.
     pub(crate) fn remove_unstarted(&mut self) -> Vec<Job> {
-        let can_leave = |job: &Job| !job.is_begun && job.place != Place::Process;
+        let can_release = |job: &Job| !job.has_started && job.wait_location != WaitLocation::Process;
         let mut removed = Vec::new();
         for mut ready in mem::take(&mut self.ready[Source::Store]).into_values() {
             while let Some(entry) = ready.pop() {
                 match entry {
-                    Entry::Job(job) if can_leave(&job) => removed.push(job),
-                    Entry::Job(_) => self.offer(entry),
+                    Entry::Job(job) if can_release(&job) => removed.push(job),
+                    Entry::Job(_) => self.enqueue(entry),
                     Entry::Key(ref key) => {
                         let queue = self.keys.get_mut(key);
-                        if let Some(queue) = queue.filter(|queue| queue.first(Source::Store).is_some_and(can_leave)) {
+                        if let Some(queue) = queue.filter(|queue| queue.first(Source::Store).is_some_and(can_release)) {
                             removed.extend(queue.remove_after(0));
                         }
-                        self.offer(entry);
+                        self.enqueue(entry);
                     }
                 }
             }
@@ -398,47 +398,47 @@ impl Scheduler {
     }
 
     /// Returns the keys that wait for the answer to the next request to the store.
-    pub(crate) fn draining(&mut self) -> Draining {
+    pub(crate) fn draining(&mut self) -> DrainingKeys {
         mem::take(&mut self.draining)
     }
 
     /// Lets keys run again, after the jobs of the store's answer were added.
-    pub(crate) fn resume(&mut self, keys: Draining) {
+    pub(crate) fn resume(&mut self, keys: DrainingKeys) {
         for key in keys.0 {
-            self.offer_after_turn(key);
+            self.requeue_key(key);
         }
     }
 
     /// Lets the keys run that began to wait during a request, and have got jobs from it. The store has no more for them.
-    pub(crate) fn resume_supplied(&mut self) {
-        let is_supplied = |key: &Key| self.keys[key].first(Source::Store).is_some();
-        let (supplied, waiting) = mem::take(&mut self.draining.0).into_iter().partition(is_supplied);
+    pub(crate) fn resume_refilled(&mut self) {
+        let is_refilled = |key: &Key| self.keys[key].first(Source::Store).is_some();
+        let (refilled, waiting) = mem::take(&mut self.draining.0).into_iter().partition(is_refilled);
         self.draining.0 = waiting;
-        self.resume(Draining(supplied));
+        self.resume(DrainingKeys(refilled));
     }
 
     fn insert(&mut self, job: Job) {
         self.held[Source::of(&job)] += Load::of(&job);
         let Some(key) = job.key() else {
-            return self.offer(Entry::Job(job));
+            return self.enqueue(Entry::Job(job));
         };
         if let Some(queue) = self.keys.get_mut(key) {
             let delay = queue.next().and_then(|next| Some((next.not_before?, next.arrival)));
             queue.insert(job);
             // A job from the store does not wait for a delayed one from the broker, which may be waiting for it.
             if let Some(entry) = delay.and_then(|delay| self.delayed.remove(&delay)) {
-                self.offer(entry);
+                self.enqueue(entry);
             }
             return;
         }
         let key = Key::from(key);
         self.keys.entry(Key::clone(&key)).or_default().insert(job);
-        self.offer(Entry::Key(key));
+        self.enqueue(Entry::Key(key));
     }
 
     /// Lets the job that has waited longest have the permit that has become free.
-    fn wake_a_waiter(&mut self, cap: usize) {
-        while let Some(waiter) = self.caps.next_waiter(cap) {
+    fn wake_waiter(&mut self, limit_index: usize) {
+        while let Some(waiter) = self.limiter.next_waiter(limit_index) {
             let Some(mut entry) = self.delayed.remove(&waiter) else {
                 continue;
             };
@@ -447,32 +447,32 @@ impl Scheduler {
                 Entry::Key(key) => self.keys.get_mut(key).and_then(KeyQueue::next_mut),
             };
             if let Some(job) = job {
-                (job.not_before, job.waits_for_cap) = (None, false);
+                (job.not_before, job.waits_for_permit) = (None, false);
             }
-            return self.offer(entry);
+            return self.enqueue(entry);
         }
     }
 
-    fn offer_after_turn(&mut self, key: Key) {
+    fn requeue_key(&mut self, key: Key) {
         self.arrivals += 1;
         if let Some(queue) = self.keys.get_mut(&key) {
-            queue.returned = self.arrivals;
+            queue.requeued_at = self.arrivals;
         }
-        self.offer(Entry::Key(key));
+        self.enqueue(Entry::Key(key));
     }
 
-    fn offer(&mut self, entry: Entry<Job>) {
-        self.offer_at(entry, None);
+    fn enqueue(&mut self, entry: Entry<Job>) {
+        self.enqueue_at(entry, None);
     }
 
     /// Makes an entry ready, or delays it if its next job is not known to be due. Forgets a key without jobs.
-    fn offer_at(&mut self, entry: Entry<Job>, now: Option<Instant>) {
+    fn enqueue_at(&mut self, entry: Entry<Job>, now: Option<Instant>) {
         let (job, rank) = match &entry {
             Entry::Job(job) => (job, job.arrival),
             Entry::Key(key) => {
                 let queue = &self.keys[key];
                 match queue.next() {
-                    Some(job) => (job, job.arrival.max(queue.returned)),
+                    Some(job) => (job, job.arrival.max(queue.requeued_at)),
                     None => return drop(self.keys.remove(key)),
                 }
             }
@@ -489,7 +489,7 @@ impl Scheduler {
     fn wake(&mut self, now: Instant) {
         while let Some(due) = self.delayed.first_entry().filter(|first| first.key().0 <= now) {
             let entry = due.remove();
-            self.offer_at(entry, Some(now));
+            self.enqueue_at(entry, Some(now));
         }
     }
 
@@ -503,29 +503,29 @@ impl Scheduler {
                 .keys()
                 .any(|shard| self.running.is_available(*shard))
         });
-        ready.min_by_key(|source| (self.running.of(*source), self.worked[*source]))
+        ready.min_by_key(|source| (self.running.of(*source), self.worker_time[*source]))
     }
 
     /// Builds a batch that begins with the first ready job of `source`.
-    fn collect(&mut self, source: Source, now: Instant) -> Option<Batch> {
+    fn build_batch(&mut self, source: Source, now: Instant) -> Option<Batch> {
         let idle_workers = self.idle_workers();
         let shards = self.ready[source]
             .iter_mut()
             .filter(|(shard, _)| self.running.is_available(**shard));
         let (&shard, ready) = shards.min_by_key(|(_, ready)| ready.first().map(|(rank, _)| rank))?;
         // A batch blocks its keys, so it leaves some to the other workers.
-        let most_keys = ready.len().div_ceil(idle_workers);
+        let max_keys = ready.len().div_ceil(idle_workers);
         let mut batch = Batch::new(source, shard);
         batch.jobs.reserve(ready.len().min(self.batch));
-        let aside_until = self.aside_until.filter(|time| now < *time);
+        let yield_until = self.yield_until.filter(|time| now < *time);
         while let Some(first) = ready.first_mut() {
             let job = match first {
                 Entry::Job(job) => job,
                 Entry::Key(key) => self.keys.get_mut(key)?.first_mut(source)?,
             };
-            let delay = match aside_until {
-                Some(time) if job.gives_way() => Some(time),
-                _ if self.caps.is_full(job) => self.caps.make_wait(job, now),
+            let delay = match yield_until {
+                Some(time) if job.should_yield() => Some(time),
+                _ if self.limiter.is_full(job) => self.limiter.wait_or_backlog(job, now),
                 _ => None,
             };
             if let Some(time) = delay {
@@ -533,11 +533,11 @@ impl Scheduler {
                 self.delayed.insert((time, job.arrival), ready.pop()?);
                 continue;
             }
-            if batch.reservation.keys.len() == most_keys || !batch.accepts(job, self.batch_bytes, now) {
+            if batch.reservation.keys.len() == max_keys || !batch.accepts(job, self.batch_bytes, now) {
                 break;
             }
             match ready.pop()? {
-                Entry::Job(job) => self.copies.admit(job).into_iter().for_each(|job| batch.push(job)),
+                Entry::Job(job) => self.duplicates.admit(job).into_iter().for_each(|job| batch.push(job)),
                 Entry::Key(key) => {
                     let queue = self.keys.get_mut(&key)?;
                     while queue
@@ -554,11 +554,11 @@ impl Scheduler {
             self.ready[source].remove(&shard);
         }
         if batch.jobs.is_empty() {
-            return self.collect(self.next_source()?, now);
+            return self.build_batch(self.next_source()?, now);
         }
-        batch.reservation.cap = batch.jobs[0].cap();
-        batch.reservation.permit = self.caps.start(&mut batch.jobs[0]);
-        batch.reservation.ids = self.copies.start(&batch.jobs);
+        batch.reservation.limit_index = batch.jobs[0].concurrency_limit();
+        batch.reservation.permit = self.limiter.start(&mut batch.jobs[0]);
+        batch.reservation.ids = self.duplicates.start(&batch.jobs);
         Some(batch)
     }
 }
@@ -572,7 +572,7 @@ impl Batch {
             ids: Vec::new(),
             load: Load::default(),
             batch_limit: BatchLimit::AtMost(usize::MAX),
-            cap: None,
+            limit_index: None,
             permit: None,
         };
         Self {
@@ -581,16 +581,16 @@ impl Batch {
         }
     }
 
-    fn accepts(&self, job: &Job, most_bytes: usize, now: Instant) -> bool {
+    fn accepts(&self, job: &Job, max_bytes: usize, now: Instant) -> bool {
         // A failed message is parked in a transaction of its own, so the next one finds its key blocked.
         let parks = |job: &Job| matches!(job.task, Task::Park(_));
         self.jobs.first().is_none_or(|first| {
             self.reservation.batch_limit.min(job.batch_limit) > BatchLimit::AtMost(self.jobs.len())
-                && self.reservation.load.bytes + job.bytes <= most_bytes
+                && self.reservation.load.bytes + job.bytes <= max_bytes
                 && job.shard == first.shard
                 && parks(job) == parks(first)
                 // A route has a cap because it is slow, so no other message waits for it in a batch.
-                && job.cap().or(first.cap()).is_none()
+                && job.concurrency_limit().or(first.concurrency_limit()).is_none()
                 && job.not_before.is_none_or(|time| time <= now)
         })
     }

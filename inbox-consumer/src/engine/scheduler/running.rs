@@ -34,10 +34,10 @@ impl Running {
         self.shard(shard).is_down = !is_available;
     }
 
-    fn shard(&mut self, position: usize) -> &mut ShardBatches {
-        if self.0.len() <= position {
-            self.0.resize_with(position + 1, ShardBatches::default);
+    fn shard(&mut self, index: usize) -> &mut ShardBatches {
+        if self.0.len() <= index {
+            self.0.resize_with(index + 1, ShardBatches::default);
         }
-        &mut self.0[position]
+        &mut self.0[index]
     }
 }

@@ -7,9 +7,9 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 use super::*;
-use crate::engine::job::{DeliveryNumber, JobState, Origin, Parking};
+use crate::engine::job::{DeliveryNumber, JobState, Origin, ParkReason};
 
-const LARGEST: usize = 40;
+const MAX_PAYLOAD: usize = 40;
 
 fn job(source: Source, key: Option<usize>, bytes: usize, batch: usize) -> Job {
     // Messages of the same size are copies.
@@ -38,13 +38,13 @@ enum Action {
     Add(Source, Option<usize>, usize),
     Start,
     /// Ends a running batch. The second number chooses the job to which the result applies.
-    Finish(usize, usize, Ending),
+    Finish(usize, usize, Outcome),
     Wait,
     RemoveUnstarted,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Ending {
+enum Outcome {
     Done,
     Split,
     Alone,
@@ -53,13 +53,13 @@ enum Ending {
 }
 
 fn action() -> impl Strategy<Value = Action> {
-    use Ending::{Alone, Delay, Done, Fail, Split};
+    use Outcome::{Alone, Delay, Done, Fail, Split};
     let source = prop::sample::select(&[Source::Broker, Source::Store][..]);
-    let ending = prop::sample::select(&[Done, Done, Done, Split, Alone, Delay, Fail][..]);
+    let outcome = prop::sample::select(&[Done, Done, Done, Split, Alone, Delay, Fail][..]);
     prop_oneof![
-        6 => (source, prop::option::weighted(0.8, 0..5_usize), 0..LARGEST).prop_map(|(source, key, bytes)| Action::Add(source, key, bytes)),
+        6 => (source, prop::option::weighted(0.8, 0..5_usize), 0..MAX_PAYLOAD).prop_map(|(source, key, bytes)| Action::Add(source, key, bytes)),
         3 => Just(Action::Start),
-        3 => (0..9_usize, 0..9_usize, ending).prop_map(|(batch, job, ending)| Action::Finish(batch, job, ending)),
+        3 => (0..9_usize, 0..9_usize, outcome).prop_map(|(batch, job, outcome)| Action::Finish(batch, job, outcome)),
         1 => Just(Action::Wait),
         1 => Just(Action::RemoveUnstarted),
     ]
@@ -76,8 +76,8 @@ struct Model {
 
 impl Model {
     fn add(&mut self, source: Source, key: Option<usize>, bytes: usize) {
-        let room = self.scheduler.room_with(source, 0);
-        if room.messages == 0 || room.bytes == 0 {
+        let remaining = self.scheduler.remaining_capacity(source, 0);
+        if remaining.messages == 0 || remaining.bytes == 0 {
             return;
         }
         let has_no_allowance = self.scheduler.delayed.is_empty();
@@ -99,7 +99,10 @@ impl Model {
                 held.messages <= self.scheduler.capacity[source].messages,
                 "memory is bounded"
             );
-            assert!(held.bytes < self.options.prefetch_bytes + LARGEST, "memory is bounded");
+            assert!(
+                held.bytes < self.options.prefetch_bytes + MAX_PAYLOAD,
+                "memory is bounded"
+            );
         }
     }
 
@@ -148,29 +151,29 @@ impl Model {
         assert!(all.len() == 1 || all.iter().all(|job| job.batch_limit != BatchLimit::Alone));
     }
 
-    fn finish(&mut self, batch: usize, job: usize, ending: Ending) {
+    fn finish(&mut self, batch: usize, job: usize, outcome: Outcome) {
         if self.running.is_empty() {
             return;
         }
         let Batch { mut jobs, reservation } = self.running.remove(batch % self.running.len());
         let chosen = job % jobs.len();
-        let mut finished = Finished::new(reservation, Duration::from_millis(job as u64));
+        let mut finished = FinishedBatch::new(reservation, Duration::from_millis(job as u64));
         let mut left: Vec<u64> = Vec::new();
         let mut blocked = None;
-        match (ending, finished.reservation.source) {
-            (Ending::Done, _) => left.extend(jobs.drain(..).map(|job| job.arrival)),
-            (Ending::Split, _) => jobs[chosen].batch_limit = BatchLimit::AtMost(1),
-            (Ending::Alone, _) => jobs[chosen].batch_limit = BatchLimit::Alone,
-            (Ending::Delay, _) => jobs[chosen].not_before = Some(self.now + Duration::from_secs(1)),
-            (Ending::Fail, Source::Broker) => jobs[chosen].task = Task::Park(Parking::Dead),
-            (Ending::Fail, Source::Store) => {
+        match (outcome, finished.reservation.source) {
+            (Outcome::Done, _) => left.extend(jobs.drain(..).map(|job| job.arrival)),
+            (Outcome::Split, _) => jobs[chosen].batch_limit = BatchLimit::AtMost(1),
+            (Outcome::Alone, _) => jobs[chosen].batch_limit = BatchLimit::Alone,
+            (Outcome::Delay, _) => jobs[chosen].not_before = Some(self.now + Duration::from_secs(1)),
+            (Outcome::Fail, Source::Broker) => jobs[chosen].task = Task::Park(ParkReason::Dead),
+            (Outcome::Fail, Source::Store) => {
                 let failed = jobs.remove(chosen);
                 left.push(failed.arrival);
                 blocked = failed.pending.ordering_key.clone().zip(Some(failed.arrival));
                 finished.unsettled.extend(KeyPosition::of(&failed));
             }
         }
-        finished.again = jobs;
+        finished.requeued = jobs;
         left.extend(self.scheduler.finish(finished).iter().map(|job| job.arrival));
         for arrival in left {
             assert!(self.inside.remove(&arrival).is_some(), "a job leaves once");
@@ -200,7 +203,7 @@ impl Model {
 }
 
 #[test]
-fn promises_hold_for_random_jobs_and_results() {
+fn invariants_hold_for_random_jobs_and_results() {
     let config = Config {
         failure_persistence: None,
         ..Config::default()
@@ -220,7 +223,7 @@ fn promises_hold_for_random_jobs_and_results() {
             match action {
                 Action::Add(source, key, bytes) => model.add(source, key, bytes),
                 Action::Start => model.start(),
-                Action::Finish(batch, job, ending) => model.finish(batch, job, ending),
+                Action::Finish(batch, job, outcome) => model.finish(batch, job, outcome),
                 Action::Wait => model.wait(),
                 Action::RemoveUnstarted => model.remove_unstarted(),
             }
@@ -232,12 +235,12 @@ fn promises_hold_for_random_jobs_and_results() {
             model.add(Source::Store, None, 0);
             model.wait();
             model.start();
-            model.finish(0, 8, Ending::Done);
+            model.finish(0, 8, Outcome::Done);
         }
         assert_eq!(model.inside.range(..=last).count(), 0, "nothing starves");
         for _ in 0..=model.inside.len() {
             model.start();
-            model.finish(0, 1, Ending::Done);
+            model.finish(0, 1, Outcome::Done);
             model.wait();
         }
         assert!(
@@ -260,7 +263,7 @@ fn slow_retries_get_half_of_the_time() {
         let reservation = scheduler.next_batch(Instant::now()).unwrap().reservation;
         let seconds = if reservation.source == Source::Store { 100 } else { 1 };
         time[reservation.source] += seconds;
-        scheduler.finish(Finished::new(reservation, Duration::from_secs(seconds)));
+        scheduler.finish(FinishedBatch::new(reservation, Duration::from_secs(seconds)));
     }
     assert_eq!((time[Source::Broker], time[Source::Store]), (1_000, 1_000));
 }
@@ -272,7 +275,7 @@ fn jobs_behind_a_delayed_one_are_limited() {
     delayed.not_before = Some(Instant::now() + Duration::from_secs(1));
     scheduler.add(delayed);
     for _ in 0..2 * DELAYED_ALLOWANCE.messages {
-        if scheduler.room_with(Source::Broker, 0).messages > 0 {
+        if scheduler.remaining_capacity(Source::Broker, 0).messages > 0 {
             scheduler.add(job(Source::Broker, Some(0), 0, 1));
         }
     }
@@ -280,15 +283,15 @@ fn jobs_behind_a_delayed_one_are_limited() {
 }
 
 #[test]
-fn key_that_has_finished_during_a_take_runs_what_that_take_brings() {
+fn key_that_finishes_during_a_take_runs_the_taken_jobs() {
     let (mut scheduler, now) = (Scheduler::new(&options(1, 1)), Instant::now());
     scheduler.add(job(Source::Store, Some(1), 1, 1));
     let first = scheduler.next_batch(now).unwrap();
     let before_take = scheduler.draining();
-    scheduler.finish(Finished::new(first.reservation, Duration::ZERO));
+    scheduler.finish(FinishedBatch::new(first.reservation, Duration::ZERO));
     scheduler.add(job(Source::Store, Some(1), 2, 1));
     scheduler.resume(before_take);
     assert!(scheduler.next_batch(now).is_none());
-    scheduler.resume_supplied();
+    scheduler.resume_refilled();
     assert!(scheduler.next_batch(now).is_some());
 }

@@ -13,7 +13,7 @@ impl AgeCheck {
         Self(retention)
     }
 
-    pub(crate) fn look_at(&mut self, group: &ConsumerGroup, message: &Message) {
+    pub(crate) fn check(&mut self, group: &ConsumerGroup, message: &Message) {
         let age = || SystemTime::now().duration_since(message.published_at?).ok();
         if let Some(retention) = self.0.take_if(|retention| age() > Some(*retention)) {
             tracing::warn!(

@@ -14,23 +14,23 @@ use super::gate::{Gate, GateEvent};
 use crate::broker::erased::AnyReceipt;
 use crate::broker::{DeliveryOrder, FetchLimit, Fetched};
 use crate::engine::acks::Reply;
-use crate::engine::acks::sightings::Sighting;
-use crate::engine::job::{DeliveryNumber, Job, JobState, Origin, Parking, Task};
+use crate::engine::acks::outcomes::DeliveryOutcome;
+use crate::engine::job::{DeliveryNumber, Job, JobState, Origin, ParkReason, Task};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Scheduler, Source};
 use crate::engine::source::sharding::{check_switch, shard_of};
-use crate::panics::without_panic;
+use crate::panics::catch_panic;
 use crate::stored_texts::StoredError;
 
 /// A message with more deliveries than this may have crashed its process each time.
-const TRUSTED_DELIVERIES: u32 = 2;
+const MAX_TRUSTED_DELIVERIES: u32 = 2;
 
 /// The shortest time between two fetches if the broker has no messages.
-const IDLE_PAUSE: Duration = Duration::from_millis(50);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The time between two fetches if the broker is unavailable.
-const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A look ahead is filled in about this many requests.
 const LOOK_AHEAD_FETCHES: usize = 16;
@@ -50,7 +50,7 @@ pub(crate) enum Event {
     Fetched(Deliveries),
     Gate(GateEvent),
     /// There may be room for another fetch.
-    Room,
+    CapacityFreed,
 }
 
 impl<'p> BrokerSource<'p> {
@@ -65,13 +65,13 @@ impl<'p> BrokerSource<'p> {
     }
 
     /// Asks the broker for messages if there is room.
-    pub(crate) fn ask(&mut self, scheduler: &Scheduler, is_active: bool) {
+    pub(crate) fn start_fetch(&mut self, scheduler: &Scheduler, is_active: bool) {
         if self.parts.options.sources == Sources::Store || !self.fetch.is_empty() {
             return;
         }
         match self.limit(scheduler).filter(|_| is_active) {
             Some(limit) => self.fetch.push(Box::pin(fetch(self.parts, limit))),
-            None => self.parts.broker_health.is_not_fetching(),
+            None => self.parts.broker_health.record_not_fetching(),
         }
     }
 
@@ -81,8 +81,8 @@ impl<'p> BrokerSource<'p> {
             biased;
             Some(fetched) = self.fetch.next() => Some(fetched.map(Event::Fetched)),
             Some(event) = poll_fn(|context| self.gate.poll_event(context)), if is_running => Some(event.map(Event::Gate)),
-            () = self.parts.acks.drained(), if is_running => Some(Ok(Event::Room)),
-            () = self.parts.commits.begun(), if is_running => Some(Ok(Event::Room)),
+            () = self.parts.acks.drained(), if is_running => Some(Ok(Event::CapacityFreed)),
+            () = self.parts.commits.commit_started(), if is_running => Some(Ok(Event::CapacityFreed)),
             else => None,
         }
     }
@@ -97,7 +97,7 @@ impl<'p> BrokerSource<'p> {
                 checked?;
             }
             Event::Gate(GateEvent::Released { passed, skipped }) => {
-                self.pass(passed, scheduler);
+                self.schedule(passed, scheduler);
                 self.skip(skipped);
             }
             Event::Gate(GateEvent::Lost(messages)) => {
@@ -108,7 +108,7 @@ impl<'p> BrokerSource<'p> {
                     scheduler.add(job(parts, &self.order, fetched, |_| parts.acks.open_reread(acked)));
                 }
             }
-            Event::Gate(GateEvent::Ready) | Event::Room => {}
+            Event::Gate(GateEvent::Ready) | Event::CapacityFreed => {}
         }
         Ok(())
     }
@@ -119,25 +119,23 @@ impl<'p> BrokerSource<'p> {
 
     fn admit(&mut self, deliveries: Deliveries, scheduler: &mut Scheduler) {
         let parts = self.parts;
-        let arrived_at = self.gate.wants_sightings().then(Instant::now);
+        let arrived_at = self.gate.tracks_outcomes().then(Instant::now);
         let jobs = deliveries.into_iter().map(|mut fetched| {
-            let sighting = arrived_at.and_then(|time| Sighting::of(&fetched, time));
+            let outcome = arrived_at.and_then(|time| DeliveryOutcome::new(&fetched, time));
             let position = fetched.position.take();
             (
                 position,
-                job(parts, &self.order, fetched, |receipt| {
-                    parts.acks.open(receipt, sighting)
-                }),
+                job(parts, &self.order, fetched, |receipt| parts.acks.open(receipt, outcome)),
             )
         });
         let passed = self.gate.admit(jobs.collect());
-        self.pass(passed, scheduler);
+        self.schedule(passed, scheduler);
     }
 
     /// Schedules deliveries that no checkpoint covers. So only their records could keep them from running twice.
-    fn pass(&mut self, jobs: Vec<Job>, scheduler: &mut Scheduler) {
+    fn schedule(&mut self, jobs: Vec<Job>, scheduler: &mut Scheduler) {
         for job in jobs {
-            self.age_check.look_at(&job.pending.group, job.message());
+            self.age_check.check(&job.pending.group, job.message());
             scheduler.add(job);
         }
     }
@@ -149,7 +147,7 @@ impl<'p> BrokerSource<'p> {
             let Origin::Broker(delivery) = job.origin else {
                 return None;
             };
-            Some((delivery, Reply::Ack, job.into_label()))
+            Some((delivery, Reply::Ack, job.into_log_context()))
         });
         self.parts.acks.reply(acks.collect());
     }
@@ -164,46 +162,46 @@ impl<'p> BrokerSource<'p> {
             ..
         } = self.parts;
         let held = self.gate.load();
-        let room_with = |more| {
-            let mut room = scheduler.room_with(Source::Broker, more);
-            room -= held;
-            room
+        let capacity_with = |extra| {
+            let mut capacity = scheduler.remaining_capacity(Source::Broker, extra);
+            capacity -= held;
+            capacity
         };
-        let room = room_with(commits.messages().min(options.early_fetch()));
-        let (enough, look_ahead) = match scheduler.idle_workers() {
+        let capacity = capacity_with(commits.messages().min(options.commit_overlap()));
+        let (min_fetch, look_ahead) = match scheduler.idle_workers() {
             0 => (
                 options.batch.max(options.prefetch() / 2).min(options.prefetch()).max(1),
                 0,
             ),
             _ => (1, options.look_ahead()),
         };
-        let wanted = if room.messages >= enough {
-            room.messages.min(options.batch.max(options.prefetch()))
+        let wanted = if capacity.messages >= min_fetch {
+            capacity.messages.min(options.batch.max(options.prefetch()))
         } else {
             // Only messages with other keys can give the idle workers something to do.
-            room_with(look_ahead).messages.min(look_ahead / LOOK_AHEAD_FETCHES)
+            capacity_with(look_ahead).messages.min(look_ahead / LOOK_AHEAD_FETCHES)
         };
-        let messages = wanted.max(self.gate.room_for_replay());
+        let messages = wanted.max(self.gate.replay_capacity());
         let available = || (0..shards.len()).filter(|shard| shards[*shard].health.is_available());
         let has_store = || available().next().is_some() && available().all(|shard| self.gate.is_ready(shard));
-        let is_wanted = messages > 0 && room.bytes > options.prefetch_bytes / 8;
-        (is_wanted && has_store() && acks.has_room()).then(|| FetchLimit::new(messages, room.bytes))
+        let is_wanted = messages > 0 && capacity.bytes > options.prefetch_bytes / 8;
+        (is_wanted && has_store() && acks.has_capacity()).then(|| FetchLimit::new(messages, capacity.bytes))
     }
 }
 
 /// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.
 async fn fetch(parts: &Parts, limit: FetchLimit) -> Result<Deliveries> {
     let started = Instant::now();
-    let pause = match parts
+    let delay = match parts
         .broker_health
         .watch_fetch(parts.broker.fetch_within(limit))
         .await?
     {
-        Some(fetched) if fetched.is_empty() => IDLE_PAUSE,
+        Some(fetched) if fetched.is_empty() => IDLE_POLL_INTERVAL,
         Some(fetched) => return Ok(fetched),
-        None => OUTAGE_PAUSE,
+        None => OUTAGE_RETRY_DELAY,
     };
-    parts.shutdown.run_until_cancelled(sleep_until(started + pause)).await;
+    parts.shutdown.run_until_cancelled(sleep_until(started + delay)).await;
     Ok(Vec::new())
 }
 
@@ -212,11 +210,15 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     let options = &parts.options;
     let mut message = fetched.message;
     // A store that keeps pending messages counts the attempts. With any other store, use the broker's count.
-    message.attempt = if parts.keeps_pending() { 1 } else { fetched.deliveries };
+    message.attempt = if parts.supports_pending() {
+        1
+    } else {
+        fetched.deliveries
+    };
     let key = options
         .ordering_key
         .as_ref()
-        .map(|key| without_panic(|| key.0(&message)))
+        .map(|key| catch_panic(|| key.0(&message)))
         .transpose();
     let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);
     let invalid = match (key.as_ref().err().or(shard.as_ref().err()), fetched.invalid) {
@@ -236,17 +238,17 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     let mut job = JobState::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
     job.shard = shard;
     job.aliases = fetched.aliases;
-    job.policy = options.policy_of(job.message());
+    job.policy = options.policy_for(job.message());
 
-    let is_suspect = fetched.is_suspect || fetched.deliveries > TRUSTED_DELIVERIES;
+    let is_suspect = fetched.is_suspect || fetched.deliveries > MAX_TRUSTED_DELIVERIES;
     match invalid {
         Some(error) => job.task = Task::Fail(Error::poison(error)),
-        None if is_suspect && parts.keeps_pending() => {
-            job.task = Task::Park(Parking::Suspect);
+        None if is_suspect && parts.supports_pending() => {
+            job.task = Task::Park(ParkReason::Suspect);
             job.pending.error = StoredError::suspect();
         }
         None if is_suspect => job.isolate(),
-        None if options.is_leased() => job.task = Task::Park(Parking::Unattempted),
+        None if options.is_leased() => job.task = Task::Park(ParkReason::Unattempted),
         None => {}
     }
     if fetched.is_out_of_order {

@@ -20,13 +20,13 @@ pub(crate) trait Gate: Send {
     fn is_ready(&self, shard: usize) -> bool;
 
     /// Returns whether it has to learn of the reply to each delivery.
-    fn wants_sightings(&self) -> bool;
+    fn tracks_outcomes(&self) -> bool;
 
     /// Returns what the deliveries that it holds take of the prefetch.
     fn load(&self) -> Load;
 
     /// Returns how many messages the next fetch may get whatever the prefetch, because they will be skipped.
-    fn room_for_replay(&self) -> usize;
+    fn replay_capacity(&self) -> usize;
 
     /// Takes the deliveries of a fetch, and returns those that need not wait.
     fn admit(&mut self, deliveries: Vec<(Option<LogPosition>, Job)>) -> Vec<Job>;

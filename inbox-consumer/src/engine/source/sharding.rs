@@ -4,18 +4,18 @@ use inbox_core::{Error, ErrorKind, Message, Result};
 
 use crate::broker::Fetched;
 use crate::engine::options::Selector;
-use crate::panics::without_panic;
+use crate::panics::catch_panic;
 
-/// Returns the position of a message's inbox, of which there are `shards`.
-pub(crate) fn shard_of(select: Option<&Selector<usize>>, shards: usize, message: &Message) -> Result<usize> {
+/// Returns the position of a message's inbox, of which there are `shard_count`.
+pub(crate) fn shard_of(select: Option<&Selector<usize>>, shard_count: usize, message: &Message) -> Result<usize> {
     let Some(select) = select else {
         return Ok(0);
     };
-    let shard = without_panic(|| select.0(message))?;
-    if shard >= shards {
+    let shard = catch_panic(|| select.0(message))?;
+    if shard >= shard_count {
         let text = format!(
             "its shard is {shard}, but the last inbox has the position {}",
-            shards - 1
+            shard_count - 1
         );
         return Err(Error::new(ErrorKind::InvalidInput, text));
     }
@@ -23,27 +23,31 @@ pub(crate) fn shard_of(select: Option<&Selector<usize>>, shards: usize, message:
 }
 
 /// Fails if a switch to ordered ids would move a message to another shard, which does not have its record.
-pub(crate) fn check_switch<R>(select: Option<&Selector<usize>>, shards: usize, fetched: &Fetched<R>) -> Result<()> {
+pub(crate) fn check_switch<R>(
+    select: Option<&Selector<usize>>,
+    shard_count: usize,
+    fetched: &Fetched<R>,
+) -> Result<()> {
     let Some(other_id) = fetched
         .aliases
-        .other_form
-        .filter(|_| fetched.is_switching && shards > 1)
+        .alternate_id
+        .filter(|_| fetched.is_switching && shard_count > 1)
     else {
         return Ok(());
     };
-    let own = &fetched.message;
-    let mut other = own.clone();
+    let message = &fetched.message;
+    let mut other = message.clone();
     other.id = other_id;
-    if own.original_id == own.id.to_string() {
+    if message.original_id == message.id.to_string() {
         other.original_id = other_id.to_string();
     }
-    if shard_of(select, shards, own).ok() == shard_of(select, shards, &other).ok() {
+    if shard_of(select, shard_count, message).ok() == shard_of(select, shard_count, &other).ok() {
         return Ok(());
     }
     let text = format!(
         "the group cannot switch to ordered ids, because the id chooses the shard of the message at {}, so its effect could \
          be repeated in another one; remove `.ordered()`",
-        own.origin
+        message.origin
     );
     Err(Error::new(ErrorKind::InvalidInput, text))
 }

@@ -12,15 +12,15 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::engine::candidate::Candidate;
-use crate::engine::outage::{BrokerHealth, StoreHealth, ends_run};
+use crate::engine::outage::{BrokerHealth, StoreHealth, is_fatal};
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, AnyTx, begin_own, with_store_timeout};
 
 /// How often a consumer that stands by asks for the lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-const SHORTEST_LEASE: Duration = Duration::from_secs(1);
-const LONGEST_LEASE: Duration = Duration::from_secs(10);
+const MIN_LEASE: Duration = Duration::from_secs(1);
+const MAX_LEASE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
@@ -48,10 +48,8 @@ impl Election {
             inbox,
             health: Arc::clone(&shard.health),
             key: Key::new(ConsumerGroup::internal(), id),
-            lease: ack_deadline
-                .unwrap_or(LONGEST_LEASE)
-                .clamp(SHORTEST_LEASE, LONGEST_LEASE),
-            candidate: Candidate::new(LONGEST_LEASE),
+            lease: ack_deadline.unwrap_or(MAX_LEASE).clamp(MIN_LEASE, MAX_LEASE),
+            candidate: Candidate::new(MAX_LEASE),
             token: None,
         })
     }
@@ -69,7 +67,7 @@ impl Election {
         let (mut has_worked, mut outage) = (false, None);
         let mut active_since = Instant::now();
         while !stop.is_cancelled() {
-            if self.token.is_some() && broker.fetch_outage().min(active_since.elapsed()) > self.lease {
+            if self.token.is_some() && broker.fetch_outage_duration().min(active_since.elapsed()) > self.lease {
                 tracing::warn!(group = %inbox.group(), "the broker does not answer; making way for another consumer");
                 drop(role.send_replace(Ok(Role::StandingBy)));
                 self.resign(store).await;
@@ -77,34 +75,38 @@ impl Election {
                 continue;
             }
             let request = Box::pin(with_store_timeout(&inbox, self.acquire_or_renew(store)));
-            let answer = health.watch(request, &mut outage).await;
-            match answer {
+            let result = health.watch(request, &mut outage).await;
+            match result {
                 Ok(token) => {
                     has_worked = true;
                     if self.token.is_none() {
                         active_since = Instant::now();
                     }
                     self.token = token;
-                    let now = if token.is_some() {
+                    let new_role = if token.is_some() {
                         Role::Active
                     } else {
                         Role::StandingBy
                     };
-                    log_change(inbox.group(), role.send_replace(Ok(now)).unwrap_or(now), now);
+                    log_change(
+                        inbox.group(),
+                        role.send_replace(Ok(new_role)).unwrap_or(new_role),
+                        new_role,
+                    );
                 }
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
-                Err(error) if !ends_run(&error, has_worked) => outage = Some(health.failed(&error)),
+                Err(error) if !is_fatal(&error, has_worked) => outage = Some(health.report_request_failure(&error)),
                 Err(error) => {
                     drop(role.send_replace(Err(error)));
                     break;
                 }
             }
-            let pause = if self.token.is_some() {
+            let delay = if self.token.is_some() {
                 self.lease / 3
             } else {
                 POLL_INTERVAL
             };
-            stop.run_until_cancelled(sleep(pause)).await;
+            stop.run_until_cancelled(sleep(delay)).await;
         }
         self.resign(store).await;
     }
@@ -129,8 +131,8 @@ impl Election {
     }
 }
 
-fn log_change(group: &ConsumerGroup, before: Role, now: Role) {
-    match (before, now) {
+fn log_change(group: &ConsumerGroup, old_role: Role, new_role: Role) {
+    match (old_role, new_role) {
         (Role::Undecided, Role::StandingBy) => tracing::info!(%group, "another consumer is active; standing by"),
         (Role::Active, Role::StandingBy) => tracing::warn!(%group, "another consumer has taken over; standing by"),
         (Role::StandingBy, Role::Active) => tracing::info!(%group, "this consumer is active now"),

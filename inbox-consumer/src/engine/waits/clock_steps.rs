@@ -17,68 +17,68 @@ use crate::engine::parts::Parts;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// After a smaller step, the wait ends before an operator could end it.
-const NOTABLE_STEP: Duration = Duration::from_secs(90);
+const MIN_REPORTED_STEP: Duration = Duration::from_secs(90);
 
 /// The warning also covers what would have been due this soon after the step, such as most retries.
-const SOON: Duration = Duration::from_secs(60);
+const DUE_MARGIN: Duration = Duration::from_secs(60);
 
 /// A look may pass over all pending messages, so the pause after it is so many times as long, within these limits.
-const PAUSE_PER_LOOK: u32 = 50;
-const SHORTEST_PAUSE: Duration = Duration::from_secs(10);
-const LONGEST_PAUSE: Duration = Duration::from_secs(90);
+const CHECK_INTERVAL_FACTOR: u32 = 50;
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(90);
 
 /// The shortest time between two warnings of one step.
-const REPETITION: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-const PAGE: u32 = 200;
+const PAGE_SIZE: u32 = 200;
 
 /// Only messages in these states can be late.
-const ACTIVE: [PendingState; 2] = [PendingState::Waiting, PendingState::Running];
+const ACTIVE_STATES: [PendingState; 2] = [PendingState::Waiting, PendingState::Running];
 
 /// Watches the clock of a shard, in an endless loop.
-pub(crate) async fn keep_watching(parts: Arc<Parts>, shard: usize) {
+pub(crate) async fn watch_loop(parts: Arc<Parts>, shard: usize) {
     let shard = &parts.shards[shard];
     let Some(store) = shard.inbox.store().pending() else {
         return;
     };
-    let mut watch = Watch {
+    let mut monitor = ClockMonitor {
         inbox: &shard.inbox,
         store,
         last_reading: None,
         reported_until: SystemTime::UNIX_EPOCH,
-        wait: None,
+        delayed: None,
     };
     shard.started().await;
-    let mut pause = SHORTEST_PAUSE;
+    let mut interval = MIN_CHECK_INTERVAL;
     loop {
-        sleep(pause).await;
+        sleep(interval).await;
         if !shard.health.is_available() {
             continue;
         }
-        let began = Instant::now();
-        pause = match watch.look().await {
-            Ok(()) => (began.elapsed() * PAUSE_PER_LOOK).clamp(SHORTEST_PAUSE, LONGEST_PAUSE),
+        let started_at = Instant::now();
+        interval = match monitor.check().await {
+            Ok(()) => (started_at.elapsed() * CHECK_INTERVAL_FACTOR).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL),
             Err(error) if is_refusal(&error) => INTERVAL_AFTER_REFUSAL,
             Err(error) => {
                 tracing::debug!(%error, "cannot check the store's clock; trying again later");
-                SHORTEST_PAUSE
+                MIN_CHECK_INTERVAL
             }
         };
     }
 }
 
-struct Watch<'p> {
+struct ClockMonitor<'p> {
     inbox: &'p AnyInbox,
     store: &'p dyn Pending<Tx = AnyTx>,
     /// What the store's clock has shown, and when.
     last_reading: Option<(SystemTime, Instant)>,
     /// The last warning has covered the messages that are due before this time.
     reported_until: SystemTime,
-    wait: Option<Wait>,
+    delayed: Option<DelayedMessages>,
 }
 
 /// The messages that wait because of a step.
-struct Wait {
+struct DelayedMessages {
     /// Only this one is read again, and the others only after it has changed.
     newest: PendingMessage,
     counts: Counts,
@@ -94,23 +94,23 @@ struct Counts {
     others: u64,
 }
 
-impl Watch<'_> {
-    async fn look(&mut self) -> Result<()> {
+impl ClockMonitor<'_> {
+    async fn check(&mut self) -> Result<()> {
         let now = GroupState::of(self.inbox).now().await?;
         let read_at = Instant::now();
-        if let Some(former_time) = self.time_before_step(now).await? {
-            let until = former_time + SOON;
-            let counts = self.find_wait(now, until).await?;
+        if let Some(time_before_step) = self.time_before_step(now).await? {
+            let until = time_before_step + DUE_MARGIN;
+            let counts = self.find_delayed(now, until).await?;
             self.reported_until = until;
             warn(self.inbox, counts, until);
         }
         self.last_reading = Some((now, read_at));
-        self.follow_wait(now).await
+        self.recheck_delayed(now).await
     }
 
     /// Returns how far the clock had got, if it has gone back since the last warning.
     async fn time_before_step(&self, now: SystemTime) -> Result<Option<SystemTime>> {
-        let future = now + NOTABLE_STEP;
+        let future = now + MIN_REPORTED_STEP;
         if let Some((time, read_at)) = self.last_reading.filter(|(time, _)| future < *time) {
             return Ok(Some(time + read_at.elapsed()));
         }
@@ -119,11 +119,11 @@ impl Watch<'_> {
             return Ok(None);
         }
         let mut newest = now;
-        self.visit_active(|pending| newest = newest.max(pending.created_at))
+        self.for_each_active(|pending| newest = newest.max(pending.created_at))
             .await?;
         // The clock may also have jumped forward since it was read.
         let now = GroupState::of(self.inbox).now().await?;
-        Ok((now + NOTABLE_STEP < newest).then_some(newest))
+        Ok((now + MIN_REPORTED_STEP < newest).then_some(newest))
     }
 
     async fn has_active_message_from(&self, time: SystemTime) -> Result<bool> {
@@ -131,7 +131,7 @@ impl Watch<'_> {
         if !self.has_message_from(time, None).await? {
             return Ok(false);
         }
-        for state in ACTIVE {
+        for state in ACTIVE_STATES {
             if self.has_message_from(time, Some(state)).await? {
                 return Ok(true);
             }
@@ -148,8 +148,8 @@ impl Watch<'_> {
         Ok(later.iter().any(|pending| time <= pending.created_at))
     }
 
-    /// Counts the messages, and begins or ends the [`Wait`].
-    async fn find_wait(&mut self, now: SystemTime, until: SystemTime) -> Result<Counts> {
+    /// Counts the messages, and begins or ends the [`DelayedMessages`].
+    async fn find_delayed(&mut self, now: SystemTime, until: SystemTime) -> Result<Counts> {
         let mut counts = Counts::default();
         let mut newest: Option<PendingMessage> = None;
         let count = |pending: &PendingMessage| {
@@ -161,8 +161,8 @@ impl Watch<'_> {
                 counts.others += 1;
             }
         };
-        self.visit_active(count).await?;
-        self.wait = newest.map(|newest| Wait {
+        self.for_each_active(count).await?;
+        self.delayed = newest.map(|newest| DelayedMessages {
             newest,
             counts,
             warned_at: Instant::now(),
@@ -172,36 +172,38 @@ impl Watch<'_> {
     }
 
     /// Repeats the warning until the messages are due.
-    async fn follow_wait(&mut self, now: SystemTime) -> Result<()> {
-        let Some(wait) = &mut self.wait else { return Ok(()) };
-        let found = with_store_timeout(self.inbox, self.store.find_pending(&wait.newest.key())).await?;
+    async fn recheck_delayed(&mut self, now: SystemTime) -> Result<()> {
+        let Some(delayed) = &mut self.delayed else {
+            return Ok(());
+        };
+        let found = with_store_timeout(self.inbox, self.store.find_pending(&delayed.newest.key())).await?;
         let due = found.and_then(|pending| pending.available_at);
-        if due != wait.newest.available_at || due <= Some(now) {
+        if due != delayed.newest.available_at || due <= Some(now) {
             // The command frees no message of a crashed process.
-            self.find_wait(now, self.reported_until).await?;
-        } else if wait.warned_at.elapsed() >= REPETITION {
-            wait.warned_at = Instant::now();
-            warn(self.inbox, wait.counts, self.reported_until);
+            self.find_delayed(now, self.reported_until).await?;
+        } else if delayed.warned_at.elapsed() >= WARNING_INTERVAL {
+            delayed.warned_at = Instant::now();
+            warn(self.inbox, delayed.counts, self.reported_until);
         }
         Ok(())
     }
 
-    async fn visit_active(&self, mut visit: impl FnMut(&PendingMessage)) -> Result<()> {
-        for state in ACTIVE {
-            self.visit(state, &mut visit).await?;
+    async fn for_each_active(&self, mut callback: impl FnMut(&PendingMessage)) -> Result<()> {
+        for state in ACTIVE_STATES {
+            self.for_each_in_state(state, &mut callback).await?;
         }
         Ok(())
     }
 
-    async fn visit(&self, state: PendingState, visit: &mut impl FnMut(&PendingMessage)) -> Result<()> {
+    async fn for_each_in_state(&self, state: PendingState, callback: &mut impl FnMut(&PendingMessage)) -> Result<()> {
         let mut last = None;
         loop {
-            let request = ScanPage::new(Some(state), last.as_ref(), PAGE);
+            let request = ScanPage::new(Some(state), last.as_ref(), PAGE_SIZE);
             let mut page = with_store_timeout(self.inbox, self.store.scan_pending(self.inbox.group(), request)).await?;
             for scanned in &page {
-                visit(&scanned.pending);
+                callback(&scanned.pending);
             }
-            if page.len() < PAGE as usize {
+            if page.len() < PAGE_SIZE as usize {
                 return Ok(());
             }
             last = page.pop();
@@ -211,12 +213,12 @@ impl Watch<'_> {
 
 /// Returns whether a message was created in the store's future, and still waits for a time of that clock.
 fn is_late(pending: &PendingMessage, now: SystemTime, until: SystemTime) -> bool {
-    let is_held_up = match pending.state {
+    let is_delayed = match pending.state {
         // A process that lives renews its lease by today's clock.
         PendingState::Running => pending.available_at > Some(pending.created_at),
-        _ => is_due_between(pending, now + SOON, until),
+        _ => is_due_between(pending, now + DUE_MARGIN, until),
     };
-    now + SOON < pending.created_at && is_held_up
+    now + DUE_MARGIN < pending.created_at && is_delayed
 }
 
 fn is_due_between(pending: &PendingMessage, from: SystemTime, until: SystemTime) -> bool {

@@ -13,41 +13,44 @@ use inbox_core::store::internal::idle_limit;
 use inbox_core::{Lease, MessageId, Pending, PendingMessage, PendingState, Result, Transactions};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::engine::options::{GroupUse, Options};
+use crate::engine::options::{GroupKind, Options};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyTx, with_store_timeout};
 
 /// The shortest time between two looks, and so between two warnings.
-const INTERVAL: Duration = Duration::from_secs(60);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A look may pass over all pending messages, so the pause after it is at least so many times as long.
-const PAUSE_PER_LOOK: u32 = 20;
+const CHECK_INTERVAL_FACTOR: u32 = 20;
 
 /// A look reads at most this many running messages, the oldest first.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 /// Looks for stuck messages in a shard, in an endless loop.
-pub(crate) async fn keep_watching(parts: Arc<Parts>, shard: usize) {
+pub(crate) async fn watch_loop(parts: Arc<Parts>, shard: usize) {
     let shard = &parts.shards[shard];
     let Some(store) = shard.inbox.store().pending() else {
         return;
     };
     let group = shard.inbox.group();
-    let mut watch = Watch {
+    let mut monitor = StuckLeaseMonitor {
         options: &parts.options,
         shard,
         store,
         first_seen: HashMap::new(),
     };
     let mut gauge = None;
-    let mut pause = INTERVAL;
+    let mut interval = MIN_CHECK_INTERVAL;
     loop {
-        sleep(pause).await;
-        while timeout(INTERVAL, shard.no_expired_lease.notified()).await.is_err() {
+        sleep(interval).await;
+        while timeout(MIN_CHECK_INTERVAL, shard.no_expired_lease.notified())
+            .await
+            .is_err()
+        {
             gauge = None;
         }
-        let began = Instant::now();
-        match with_store_timeout(&shard.inbox, watch.find_stuck()).await {
+        let started_at = Instant::now();
+        match with_store_timeout(&shard.inbox, monitor.find_stuck()).await {
             Ok(Some(stuck)) => {
                 gauge.get_or_insert_with(|| meter::store_outage(group));
                 tracing::warn!(
@@ -60,26 +63,26 @@ pub(crate) async fn keep_watching(parts: Arc<Parts>, shard: usize) {
             Ok(None) => gauge = None,
             Err(error) => tracing::debug!(%error, "cannot look for expired leases; trying again later"),
         }
-        pause = INTERVAL.max(began.elapsed() * PAUSE_PER_LOOK);
+        interval = MIN_CHECK_INTERVAL.max(started_at.elapsed() * CHECK_INTERVAL_FACTOR);
     }
 }
 
 /// A lease with its end, which each renewal changes.
-type Term = (Lease, Option<SystemTime>);
+type LeaseVersion = (Lease, Option<SystemTime>);
 
-fn term(pending: &PendingMessage) -> Term {
+fn lease_version(pending: &PendingMessage) -> LeaseVersion {
     (pending.message.lease(), pending.available_at)
 }
 
-struct Watch<'p> {
+struct StuckLeaseMonitor<'p> {
     options: &'p Options,
     shard: &'p Shard,
     store: &'p dyn Pending<Tx = AnyTx>,
     /// By this process's clock, because the store's may differ.
-    first_seen: HashMap<Term, Instant>,
+    first_seen: HashMap<LeaseVersion, Instant>,
 }
 
-impl Watch<'_> {
+impl StuckLeaseMonitor<'_> {
     /// Returns an old stuck message, if there is any.
     async fn find_stuck(&mut self) -> Result<Option<PendingMessage>> {
         let overdue = self.find_overdue().await?;
@@ -87,7 +90,7 @@ impl Watch<'_> {
         for pending in &overdue {
             let first = match &pending.ordering_key {
                 Some(key) if !checked_keys.insert(key) => continue,
-                Some(key) => self.first_of_queue(key).await?.unwrap_or(pending.message.id),
+                Some(key) => self.queue_head(key).await?.unwrap_or(pending.message.id),
                 None => pending.message.id,
             };
             if let Some(stuck) = overdue.iter().find(|pending| pending.message.id == first) {
@@ -102,34 +105,34 @@ impl Watch<'_> {
         let group = self.shard.inbox.group();
         let mut running = self
             .store
-            .list_pending(group, Some(PendingState::Running), None, PAGE)
+            .list_pending(group, Some(PendingState::Running), None, PAGE_SIZE)
             .await?;
         let now = Instant::now();
-        running.retain(|pending| self.shard.leases.ends(pending.message.lease(), now).is_none());
-        let with_time = |term| (term, self.first_seen.get(&term).copied().unwrap_or(now));
-        self.first_seen = running.iter().map(term).map(with_time).collect();
+        running.retain(|pending| self.shard.leases.expires_at(pending.message.lease(), now).is_none());
+        let with_time = |version| (version, self.first_seen.get(&version).copied().unwrap_or(now));
+        self.first_seen = running.iter().map(lease_version).map(with_time).collect();
 
         let unchanged = self.first_seen.values().filter(|seen| **seen < now).count();
-        let permitted = self.permitted_time(unchanged);
-        running.retain(|pending| now - self.first_seen[&term(pending)] > permitted);
+        let permitted = self.max_unchanged_time(unchanged);
+        running.retain(|pending| now - self.first_seen[&lease_version(pending)] > permitted);
         Ok(running)
     }
 
     /// Returns how long so many leases can stay unchanged without a fault. They may all belong to one batch.
-    fn permitted_time(&self, leases: usize) -> Duration {
+    fn max_unchanged_time(&self, leases: usize) -> Duration {
         let calls = match self.options.group {
-            GroupUse::Handlers => leases.min(self.options.store_batch()),
-            GroupUse::Outbox(_) => 0,
+            GroupKind::Handlers => leases.min(self.options.store_batch()),
+            GroupKind::Outbox(_) => 0,
         };
         let handler_time = self
             .options
-            .longest_timeout()
+            .max_timeout()
             .saturating_mul(calls.try_into().unwrap_or(u32::MAX));
         idle_limit(self.shard.inbox.store(), handler_time).saturating_add(self.options.lease)
     }
 
     /// Returns `None` if the key has fewer than two messages.
-    async fn first_of_queue(&self, key: &str) -> Result<Option<MessageId>> {
+    async fn queue_head(&self, key: &str) -> Result<Option<MessageId>> {
         let queues = self.store.queues(self.shard.inbox.group(), Some(key), 1).await?;
         Ok(queues.first().map(|queue| queue.first))
     }

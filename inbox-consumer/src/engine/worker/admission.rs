@@ -7,36 +7,42 @@ use inbox_core::for_consumers::{self};
 use inbox_core::{InboxStore, Result, Transactions};
 use tokio::time::Instant;
 
-use super::copies;
-use crate::engine::job::decision::{Again, Decision};
+use super::duplicates;
+use crate::engine::job::decision::{Decision, Requeue};
 use crate::engine::job::{Job, Origin, Task};
 use crate::engine::parts::Shard;
-use crate::engine::parts::limiter::Limiter;
+use crate::engine::parts::rate_limiter::RateLimiter;
 use crate::engine::store::{AnyInbox, begin_own, with_store_timeout};
 
 /// A message in the backlog of a cap is due after this time if no refill finds it, as after a deployment has removed the cap.
 const FALLBACK_DELAY: Duration = Duration::from_secs(10 * 60);
 
 /// The same for what the default of `Pending::bring_forward` does not find: a retry, and any message without checkpoints.
-const FALLBACK_OF_A_RETRY: Duration = Duration::from_secs(60);
-const FALLBACK_WITHOUT_CHECKPOINTS: Duration = Duration::from_secs(5);
+const RETRY_FALLBACK_DELAY: Duration = Duration::from_secs(60);
+const NO_CHECKPOINTS_FALLBACK_DELAY: Duration = Duration::from_secs(5);
 
 /// Removes the jobs of a shard's batch that have to wait, and returns what happens to them.
-pub(super) async fn admit(limits: Option<&dyn Limiter>, shard: &Shard, jobs: &mut Vec<Job>) -> Vec<(Job, Decision)> {
+pub(super) async fn admit(
+    limiter: Option<&dyn RateLimiter>,
+    shard: &Shard,
+    jobs: &mut Vec<Job>,
+) -> Vec<(Job, Decision)> {
     let keys = keys_to_check(jobs);
     let blocked = blocked_keys(&shard.inbox, &keys).await.unwrap_or(keys);
     let (mut waiting, mut waiting_keys) = (Vec::new(), HashSet::new());
     for job in std::mem::take(jobs) {
-        let decision = match (&job.task, limits) {
-            _ if job.key().is_some_and(|key| waiting_keys.contains(key)) => Some(Decision::Again(Again::Unchanged)),
-            (Task::JoinBacklog(reason), _) => Some(Decision::Defer(reason.clone(), fallback_delay(&shard.inbox, &job))),
-            (Task::Handle, _) if blocked.iter().any(|key| job.key() == Some(key)) => Some(Decision::Queue),
-            (Task::Handle, Some(_)) if cannot_begin_its_step(shard, &job) => Some(Decision::Abandon),
-            (Task::Handle, Some(limits)) => limits.decide(&job).await,
+        let decision = match (&job.task, limiter) {
+            _ if job.key().is_some_and(|key| waiting_keys.contains(key)) => Some(Decision::Requeue(Requeue::Unchanged)),
+            (Task::JoinBacklog(reason), _) => {
+                Some(Decision::Backlog(reason.clone(), fallback_delay(&shard.inbox, &job)))
+            }
+            (Task::Handle, _) if blocked.iter().any(|key| job.key() == Some(key)) => Some(Decision::QueueBehindKey),
+            (Task::Handle, Some(_)) if lost_lease_before_step(shard, &job) => Some(Decision::Abandon),
+            (Task::Handle, Some(limiter)) => limiter.decide(&job).await,
             _ => None,
         };
         if let Some(decision) = decision {
-            let decision = copies::fail_before_waiting(shard, &job, decision).await;
+            let decision = duplicates::fail_before_waiting(shard, &job, decision).await;
             waiting_keys.extend(job.key().map(str::to_owned));
             waiting.push((job, decision));
         } else {
@@ -47,16 +53,18 @@ pub(super) async fn admit(limits: Option<&dyn Limiter>, shard: &Shard, jobs: &mu
 }
 
 /// A message can lose its lease while it waits for its turn. It must not use up a run, because none of a step is given back.
-fn cannot_begin_its_step(shard: &Shard, job: &Job) -> bool {
+fn lost_lease_before_step(shard: &Shard, job: &Job) -> bool {
     let needs_step = job.prepared.is_none() && job.policy.as_ref().is_some_and(|policy| policy.has_step);
-    needs_step && job.origin == Origin::Store && shard.leases.ends(job.message().lease(), Instant::now()).is_none()
+    needs_step
+        && job.origin == Origin::Store
+        && shard.leases.expires_at(job.message().lease(), Instant::now()).is_none()
 }
 
 fn fallback_delay(shard: &AnyInbox, job: &Job) -> Duration {
     if shard.store().checkpoints().is_none() {
-        FALLBACK_WITHOUT_CHECKPOINTS
+        NO_CHECKPOINTS_FALLBACK_DELAY
     } else if job.message().attempt > 1 {
-        FALLBACK_OF_A_RETRY
+        RETRY_FALLBACK_DELAY
     } else {
         FALLBACK_DELAY
     }
@@ -67,7 +75,9 @@ fn keys_to_check(jobs: &[Job]) -> Vec<String> {
     let is_new = |job: &&Job| job.origin != Origin::Store && matches!(job.task, Task::Handle) && job.prepared.is_none();
     let has_backlog = |job: &&Job| {
         let policy = job.policy.as_ref();
-        policy.is_some_and(|policy| policy.limit.is_some() || (policy.cap.is_some() && policy.has_step))
+        policy.is_some_and(|policy| {
+            policy.rate_limit.is_some() || (policy.concurrency_limit.is_some() && policy.has_step)
+        })
     };
     let keys = jobs
         .iter()

@@ -11,24 +11,24 @@ use tokio::time::Instant;
 use super::{early_end, rescue};
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
-use crate::engine::job::decision::{Again, Decision, Done};
-use crate::engine::job::late_id::{marker_to_keep, next_error};
-use crate::engine::job::log::{self, Label};
-use crate::engine::job::{Awaited, BatchLimit, DeliveryNumber, Job, Origin, Parking, Prefetch, Progress, Task};
+use crate::engine::job::decision::{Decision, Done, Requeue};
+use crate::engine::job::late_id::{error_to_store, id_marker_to_keep};
+use crate::engine::job::log::{self, LogContext};
+use crate::engine::job::{BatchLimit, DeliveryNumber, Job, Origin, ParkReason, Prefetch, Progress, Task, WaitingFor};
 use crate::engine::options::{TimeSource, YEAR};
 use crate::engine::parts::{Parts, Shard};
-use crate::engine::scheduler::{Finished, KeyPosition, Reservation};
+use crate::engine::scheduler::{FinishedBatch, KeyPosition, Reservation};
 use crate::engine::store::with_store_timeout;
 use crate::engine::waits::own_transactions;
 use crate::stored_texts::StoredError;
 
 /// What a worker returns to the consumer's loop.
-pub(crate) struct Worked {
-    pub(crate) finished: Finished,
+pub(crate) struct WorkerOutput {
+    pub(crate) finished: FinishedBatch,
     pub(crate) due_times: DueTimes,
     pub(crate) postponed: Vec<Postponed>,
     /// Work on unsettled messages that continues without a worker.
-    pub(crate) rest: Option<BoxFuture<'static, Result<DueTimes>>>,
+    pub(crate) follow_up: Option<BoxFuture<'static, Result<DueTimes>>>,
 }
 
 /// A message that has not run, and goes back to the store together with others. Its lease is still renewed.
@@ -37,12 +37,12 @@ pub(crate) struct Postponed {
     pub(crate) reason: String,
     /// It may wait longer, as the others do.
     pub(crate) delay: Duration,
-    pub(crate) taker: Taker,
+    pub(crate) next_consumer: NextConsumer,
 }
 
 /// Which consumer should take a postponed message next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Taker {
+pub(crate) enum NextConsumer {
     Any,
     Another,
 }
@@ -66,28 +66,28 @@ impl DueTimes {
 }
 
 /// Collects what the broker and the scheduler learn about a batch.
-pub(crate) struct Results<'p> {
+pub(crate) struct ResultCollector<'p> {
     parts: &'p Parts,
     shard: &'p Shard,
-    replies: Vec<(DeliveryNumber, Reply, Label)>,
+    replies: Vec<(DeliveryNumber, Reply, LogContext)>,
     processed: u64,
-    again: Vec<Job>,
+    requeued: Vec<Job>,
     unsettled: Vec<KeyPosition>,
-    aside_until: Option<Instant>,
+    yield_until: Option<Instant>,
     due_times: DueTimes,
     postponed: Vec<Postponed>,
 }
 
-impl<'p> Results<'p> {
+impl<'p> ResultCollector<'p> {
     pub(crate) fn new(parts: &'p Parts, shard: &'p Shard) -> Self {
         Self {
             parts,
             shard,
             replies: Vec::new(),
             processed: 0,
-            again: Vec::new(),
+            requeued: Vec::new(),
             unsettled: Vec::new(),
-            aside_until: None,
+            yield_until: None,
             due_times: DueTimes::default(),
             postponed: Vec::new(),
         }
@@ -101,63 +101,65 @@ impl<'p> Results<'p> {
         self.parts.acks.reply(mem::take(&mut self.replies));
     }
 
-    pub(super) fn into_worked(self, reservation: Reservation, took: Duration) -> Worked {
-        let mut finished = Finished::new(reservation, took);
-        (finished.again, finished.unsettled) = (self.again, self.unsettled);
-        finished.aside_until = self.aside_until;
-        Worked {
+    pub(super) fn into_output(self, reservation: Reservation, elapsed: Duration) -> WorkerOutput {
+        let mut finished = FinishedBatch::new(reservation, elapsed);
+        (finished.requeued, finished.unsettled) = (self.requeued, self.unsettled);
+        finished.yield_until = self.yield_until;
+        WorkerOutput {
             finished,
             due_times: self.due_times,
             postponed: self.postponed,
-            rest: None,
+            follow_up: None,
         }
     }
 
     pub(crate) async fn apply(&mut self, job: Job, decision: Decision) -> Result<()> {
         // The rare cases are boxed, so that the future of each message stays small.
         match decision {
-            Decision::Done(done @ Done::Parked(Parking::Dead)) => {
-                Box::pin(early_end::account_for(self.shard, job.aliases)).await?;
+            Decision::Done(done @ Done::Parked(ParkReason::Dead)) => {
+                Box::pin(early_end::mark_aliases_processed(self.shard, job.aliases)).await?;
                 self.done(job, done);
             }
             Decision::Done(done) => self.done(job, done),
-            Decision::Again(again) => self.run_again(job, again),
+            Decision::Requeue(requeue) => self.requeue(job, requeue),
             Decision::Retry(error, delay) => {
-                let delay = delay.min(self.parts.options.longest_retry_delay);
+                let delay = delay.min(self.parts.options.max_retry_delay);
                 Box::pin(self.fail(job, &error, Some(delay))).await?;
             }
             Decision::Postpone(error, delay) => Box::pin(self.postpone(job, &error, delay.min(YEAR))).await?,
-            Decision::Defer(reason, delay) if job.origin == Origin::Store => {
+            Decision::Backlog(reason, delay) if job.origin == Origin::Store => {
                 let reason = self.wait_reason(&job, reason);
-                self.pass_over(&job, reason, delay, Taker::Any);
+                self.postpone_in_batch(&job, reason, delay, NextConsumer::Any);
             }
-            Decision::Defer(reason, delay) | Decision::Later(reason, delay) => {
+            Decision::Backlog(reason, delay) | Decision::DelayInStore(reason, delay) => {
                 let reason = self.wait_reason(&job, reason);
                 Box::pin(self.defer(job, reason, delay)).await?;
             }
-            Decision::AwaitSpace { error, delay, took } => Box::pin(self.await_space(job, &error, delay, took)).await?,
-            Decision::Queue => self.park(job, Parking::Unattempted),
+            Decision::AwaitSpace { error, delay, elapsed } => {
+                Box::pin(self.await_space(job, &error, delay, elapsed)).await?;
+            }
+            Decision::QueueBehindKey => self.park(job, ParkReason::Unattempted),
             Decision::Dead(error) => Box::pin(self.fail(job, &error, None)).await?,
             Decision::Rescue(error) => Box::pin(self.rescue(job, error)).await?,
             Decision::NotStored(error) => self.not_stored(job, &error),
-            Decision::Return(delay) => {
+            Decision::Nack(delay) => {
                 self.parts.counts.in_flight(&job);
-                self.leave(job, Reply::Nack(delay));
+                self.finish_job(job, Reply::Nack(delay));
             }
             Decision::Abandon => {
                 if job.origin == Origin::Store {
                     self.parts.counts.lost_lease(&job);
                 }
-                self.leave(job, Reply::None);
+                self.finish_job(job, Reply::None);
             }
         }
         Ok(())
     }
 
     /// Ends the consumer's work on a message.
-    fn leave(&mut self, job: Job, reply: Reply) {
+    fn finish_job(&mut self, job: Job, reply: Reply) {
         match job.origin {
-            Origin::Broker(delivery) => self.replies.push((delivery, reply, job.into_label())),
+            Origin::Broker(delivery) => self.replies.push((delivery, reply, job.into_log_context())),
             Origin::Store => {
                 self.shard.leases.forget(job.message().lease());
                 if !matches!(reply, Reply::Ack) {
@@ -174,37 +176,37 @@ impl<'p> Results<'p> {
                 self.shard.reused_ids.check_skipped(&job);
                 self.parts.counts.duplicate(&job);
             }
-            Done::Parked(Parking::Dead) => self.parts.counts.dead(&job),
-            Done::Parked(Parking::Retry(delay) | Parking::Postponed(delay)) => self.due_times.due.push(delay),
-            Done::Parked(Parking::Suspect | Parking::Unattempted) => self.due_times.due.push(Duration::ZERO),
+            Done::Parked(ParkReason::Dead) => self.parts.counts.dead(&job),
+            Done::Parked(ParkReason::Retry(delay) | ParkReason::Postponed(delay)) => self.due_times.due.push(delay),
+            Done::Parked(ParkReason::Suspect | ParkReason::Unattempted) => self.due_times.due.push(Duration::ZERO),
         }
-        self.leave(job, Reply::Ack);
+        self.finish_job(job, Reply::Ack);
     }
 
-    fn run_again(&mut self, mut job: Job, again: Again) {
-        job.awaits = match again {
-            Again::RateLimited(_) => Some(Awaited::Turn),
-            Again::OutOfSpace(_) => Some(Awaited::Space),
+    fn requeue(&mut self, mut job: Job, requeue: Requeue) {
+        job.waiting_for = match requeue {
+            Requeue::RateLimited(_) => Some(WaitingFor::RateLimit),
+            Requeue::OutOfSpace(_) => Some(WaitingFor::Space),
             _ => None,
         };
-        match again {
-            Again::Unchanged => {}
-            Again::RateLimited(time) => job.not_before = Some(time),
-            Again::AtMost(size) => job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(size)),
-            Again::After(delay) | Again::OutOfSpace(delay) => {
+        match requeue {
+            Requeue::Unchanged => {}
+            Requeue::RateLimited(time) => job.not_before = Some(time),
+            Requeue::WithBatchLimit(size) => job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(size)),
+            Requeue::After(delay) | Requeue::OutOfSpace(delay) => {
                 job.not_before = Some(Instant::now() + delay.min(YEAR));
-                own_transactions::note_delay(&mut job, delay, &self.parts.options);
+                own_transactions::record_delay(&mut job, delay, &self.parts.options);
             }
-            Again::AfterRefusal(delay, size) => {
+            Requeue::AfterRejection(delay, size) => {
                 job.not_before = Some(Instant::now() + delay);
                 job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(size));
             }
-            Again::AfterConflict(size) => {
-                job.conflicts.count_one();
+            Requeue::AfterConflict(size) => {
+                job.conflicts.increment();
                 job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(size));
             }
-            Again::Aside(took) => self.set_aside(&mut job, took),
-            Again::AfterInterruption => {
+            Requeue::ConflictBackoff(elapsed) => self.back_off(&mut job, elapsed),
+            Requeue::AfterInterruption => {
                 job.interruptions += 1;
                 // Once is an ordinary outage. If it happens again, the message may be the cause.
                 if job.interruptions > 1 {
@@ -212,31 +214,31 @@ impl<'p> Results<'p> {
                 }
             }
         }
-        job.is_begun = true;
-        self.again.push(job);
+        job.has_started = true;
+        self.requeued.push(job);
     }
 
     /// Lets other messages run before the job's next transaction, and keeps it from rolling their work back again.
-    fn set_aside(&mut self, job: &mut Job, took: Duration) {
-        let (now, lasted) = (Instant::now(), job.conflicts.lasted());
-        job.not_before = Some(now + job.conflicts.set_aside(took));
+    fn back_off(&mut self, job: &mut Job, elapsed: Duration) {
+        let (now, waited_before) = (Instant::now(), job.conflicts.backoff_duration());
+        job.not_before = Some(now + job.conflicts.back_off(elapsed));
         job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
-        self.aside_until = Some(now + took);
-        own_transactions::note_conflict(job, lasted);
+        self.yield_until = Some(now + elapsed);
+        own_transactions::record_conflict(job, waited_before);
     }
 
     /// Ends a failed attempt. Without `retry_after`, the message becomes a dead letter.
     async fn fail(&mut self, mut job: Job, error: &Error, retry_after: Option<Duration>) -> Result<()> {
         let inbox = &self.shard.inbox;
         self.parts.counts.failed(&job, error);
-        job.pending.error = next_error(&job.pending, error);
+        job.pending.error = error_to_store(&job.pending, error);
         match (inbox.store().pending(), job.origin) {
             (None, _) => {
-                let pause = || job.retry(self.parts.options.retry).pause_after(job.message().attempt);
-                let pause = retry_after.unwrap_or_else(pause);
-                self.leave(job, Reply::Nack(pause));
+                let backoff = || job.retry(self.parts.options.retry).pause_after(job.message().attempt);
+                let backoff = retry_after.unwrap_or_else(backoff);
+                self.finish_job(job, Reply::Nack(backoff));
             }
-            (Some(_), Origin::Broker(_)) => self.park(job, retry_after.map_or(Parking::Dead, Parking::Retry)),
+            (Some(_), Origin::Broker(_)) => self.park(job, retry_after.map_or(ParkReason::Dead, ParkReason::Retry)),
             (Some(store), Origin::Store) => {
                 let (key, token, error) = (job.pending.key(), job.message().token, &job.pending.error);
                 let fail = || {
@@ -252,7 +254,7 @@ impl<'p> Results<'p> {
                     (true, None) => self.parts.counts.dead(&job),
                     (false, _) => self.parts.counts.lost_lease(&job),
                 }
-                self.leave(job, Reply::None);
+                self.finish_job(job, Reply::None);
             }
         }
         Ok(())
@@ -260,17 +262,17 @@ impl<'p> Results<'p> {
 
     /// Ends a run that does not count as an attempt.
     async fn postpone(&mut self, mut job: Job, reason: &Error, delay: Duration) -> Result<()> {
-        job.pending.error = next_error(&job.pending, reason);
+        job.pending.error = error_to_store(&job.pending, reason);
         self.parts.counts.postponed(&job, delay);
-        if matches!(job.task, Task::PassOn(_)) {
-            self.pass_over(&job, job.pending.error.clone(), delay, Taker::Another);
+        if matches!(job.task, Task::HandOff(_)) {
+            self.postpone_in_batch(&job, job.pending.error.clone(), delay, NextConsumer::Another);
             return Ok(());
         }
         if let Some(Delay::HoldBack(_)) = reason.delay() {
-            if let Some(limits) = &self.parts.limits {
+            if let Some(limiter) = &self.parts.rate_limiter {
                 // It waits like the others, so that it comes back with them if an operator ends the hold.
                 if let Some((reason, fallback_delay)) =
-                    limits.hold(job.policy.as_deref(), delay, &job.pending.error).await
+                    limiter.hold(job.policy.as_deref(), delay, &job.pending.error).await
                 {
                     let reason = self.wait_reason(&job, reason);
                     return self.defer(job, reason, fallback_delay).await;
@@ -290,39 +292,39 @@ impl<'p> Results<'p> {
     /// Returns the text to store for a message that waits for a limit. It replaces the message's error, so it must keep the id
     /// marker. In that case, this also resets the backoff of the searches for marked messages.
     fn wait_reason(&self, job: &Job, reason: String) -> String {
-        let Some(marker) = marker_to_keep(&job.pending) else {
+        let Some(marker) = id_marker_to_keep(&job.pending) else {
             return reason;
         };
-        self.shard.marked_waits.send_replace(());
+        self.shard.marked_backlog_changed.send_replace(());
         StoredError::marked(marker, &reason)
     }
 
     /// Leaves it to the consumer's loop to postpone a message from the store.
-    fn pass_over(&mut self, job: &Job, reason: String, delay: Duration, taker: Taker) {
+    fn postpone_in_batch(&mut self, job: &Job, reason: String, delay: Duration, next_consumer: NextConsumer) {
         self.unsettled.extend(KeyPosition::of(job));
         self.postponed.push(Postponed {
             lease: job.message().lease(),
             reason,
             delay,
-            taker,
+            next_consumer,
         });
     }
 
     /// Prefers the store, where operators can discard a message that fills the disk by itself. But no step runs again.
-    async fn await_space(&mut self, mut job: Job, error: &Error, delay: Duration, took: Duration) -> Result<()> {
+    async fn await_space(&mut self, mut job: Job, error: &Error, delay: Duration, elapsed: Duration) -> Result<()> {
         self.shard.health.space.warn(&job.pending, &job.span, error);
-        let can_be_stored = self.parts.keeps_pending() && !matches!(job.progress, Progress::Parked(_));
+        let can_be_stored = self.parts.supports_pending() && !matches!(job.progress, Progress::Parked(_));
         if can_be_stored && !job.has_step_result() {
-            let reason = next_error(&job.pending, error);
+            let reason = error_to_store(&job.pending, error);
             return self.defer(job, reason, delay).await;
         }
-        if job.prefetch == Prefetch::Counted && self.shard.health.space.admit_another(job.message().id) {
+        if job.prefetch == Prefetch::Counted && self.shard.health.space.try_admit_probe(job.message().id) {
             job.prefetch = Prefetch::Exempt;
         }
-        if job.gives_way() {
-            self.aside_until = Some(Instant::now() + took);
+        if job.should_yield() {
+            self.yield_until = Some(Instant::now() + elapsed);
         }
-        self.run_again(job, Again::OutOfSpace(delay));
+        self.requeue(job, Requeue::OutOfSpace(delay));
         Ok(())
     }
 
@@ -331,8 +333,8 @@ impl<'p> Results<'p> {
         let inbox = &self.shard.inbox;
         job.pending.error = reason;
         match (inbox.store().pending(), job.origin) {
-            (None, _) => self.leave(job, Reply::Nack(delay)),
-            (Some(_), Origin::Broker(_)) => self.park(job, Parking::Postponed(delay)),
+            (None, _) => self.finish_job(job, Reply::Nack(delay)),
+            (Some(_), Origin::Broker(_)) => self.park(job, ParkReason::Postponed(delay)),
             (Some(_), Origin::Store) => {
                 let lease = [job.message().lease()];
                 let postpone = || for_consumers::postpone(inbox, &lease, &job.pending.error, delay);
@@ -340,55 +342,55 @@ impl<'p> Results<'p> {
                     0 => self.parts.counts.lost_lease(&job),
                     _ => self.due_times.due.push(delay),
                 }
-                self.leave(job, Reply::None);
+                self.finish_job(job, Reply::None);
             }
         }
         Ok(())
     }
 
     /// Lets the job's next transaction take it over from the broker.
-    fn park(&mut self, mut job: Job, why: Parking) {
-        (job.task, job.prepared, job.interruptions) = (Task::Park(why), None, 0);
+    fn park(&mut self, mut job: Job, reason: ParkReason) {
+        (job.task, job.prepared, job.interruptions) = (Task::Park(reason), None, 0);
         job.conflicts = Conflicts::default();
-        self.run_again(job, Again::Unchanged);
+        self.requeue(job, Requeue::Unchanged);
     }
 
     /// Retries a message without the store. If it has an ordering key, it stays in the consumer and blocks that key.
     fn not_stored(&mut self, mut job: Job, error: &Error) {
         self.parts.counts.not_stored(&job, error);
         let options = &self.parts.options;
-        let longest_pause = job.retry(options.retry).pause_after(u32::MAX);
+        let max_backoff = job.retry(options.retry).pause_after(u32::MAX);
         (job.interruptions, job.conflicts) = (0, Conflicts::default());
         job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
         let delay = match job.task {
             // Otherwise, it would never run again, because each redelivery is a suspect.
-            Task::Park(Parking::Suspect) if !options.is_leased() => {
+            Task::Park(ParkReason::Suspect) if !options.is_leased() => {
                 job.task = Task::Handle;
                 job.isolate();
                 Duration::ZERO
             }
-            _ if job.can_return() => return self.leave(job, Reply::Nack(longest_pause)),
-            Task::Park(Parking::Retry(delay)) => {
+            _ if job.can_nack() => return self.finish_job(job, Reply::Nack(max_backoff)),
+            Task::Park(ParkReason::Retry(delay)) => {
                 job.task = Task::Handle;
                 job.pending.message.attempt += 1;
                 job.span = job.message().span(&job.pending.group);
                 delay
             }
-            Task::Park(Parking::Postponed(delay)) => {
+            Task::Park(ParkReason::Postponed(delay)) => {
                 job.task = Task::Handle;
                 delay
             }
-            _ => longest_pause,
+            _ => max_backoff,
         };
-        self.run_again(job, Again::After(delay));
+        self.requeue(job, Requeue::After(delay));
     }
 
     async fn rescue(&mut self, mut job: Job, error: Error) -> Result<()> {
         let Some(store) = self.shard.inbox.store().pending() else {
             return self.fail(job, &error, None).await;
         };
-        let parking = rescue::rescue(self.shard, store, &self.parts.counts, &mut job, error).await?;
-        self.done(job, Done::Parked(parking));
+        let park_reason = rescue::rescue(self.shard, store, &self.parts.counts, &mut job, error).await?;
+        self.done(job, Done::Parked(park_reason));
         Ok(())
     }
 }

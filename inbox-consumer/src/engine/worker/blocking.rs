@@ -9,30 +9,30 @@ use futures_util::FutureExt;
 use inbox_core::{Error, ErrorKind};
 use tokio::time::Instant;
 
-use crate::engine::job::decision::Ending;
+use crate::engine::job::decision::TxOutcome;
 use crate::engine::job::{Job, Progress};
 
-/// Sets `exceeded` to `limit` if that passes while `call` has the thread. A call that only waits for the thread is not to blame.
+/// Sets `exceeded` to `timeout` if that passes while `call` has the thread. A call that only waits for the thread is not to blame.
 pub(super) fn watch<F: Future + Unpin>(
     mut call: F,
-    limit: Duration,
+    timeout: Duration,
     exceeded: &mut Option<Duration>,
 ) -> impl Future<Output = F::Output> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     poll_fn(move |context| {
-        let had_time = began.elapsed() < limit;
+        let was_within_timeout = started_at.elapsed() < timeout;
         let poll = call.poll_unpin(context);
-        if had_time && began.elapsed() >= limit {
-            *exceeded = Some(limit);
+        if was_within_timeout && started_at.elapsed() >= timeout {
+            *exceeded = Some(timeout);
         }
         poll
     })
 }
 
-/// Turns the loss of a transaction into the time-out of the handler that has blocked beyond `limit`.
-pub(super) fn time_out(jobs: &mut [Job], limit: Duration, cause: Error) -> Ending {
+/// Turns the loss of a transaction into the time-out of the handler that has blocked beyond `timeout`.
+pub(super) fn fail_with_timeout(jobs: &mut [Job], timeout: Duration, cause: Error) -> TxOutcome {
     let text = format!(
-        "the handler blocked its thread, took longer than {limit:?}, and lost its transaction; move that work to \
+        "the handler blocked its thread, took longer than {timeout:?}, and lost its transaction; move that work to \
          `spawn_blocking` in a step, or raise `handler_timeout`"
     );
     let error = Error::new(ErrorKind::Handler, text).with_source(cause);
@@ -43,10 +43,10 @@ pub(super) fn time_out(jobs: &mut [Job], limit: Duration, cause: Error) -> Endin
     {
         job.progress = Progress::Started;
     }
-    let mut blockers: Vec<_> = jobs.iter_mut().filter(|job| job.blocked_beyond.is_some()).collect();
+    let mut blockers: Vec<_> = jobs.iter_mut().filter(|job| job.exceeded_timeout.is_some()).collect();
     let [blocker] = &mut blockers[..] else {
-        return Ending::Failed(error);
+        return TxOutcome::Failed(error);
     };
     blocker.progress = Progress::Failed(error);
-    Ending::Stopped
+    TxOutcome::AbortedByMessage
 }

@@ -15,7 +15,7 @@ use super::transaction::{Abort, claimed};
 use crate::engine::job::{Job, Origin, Progress, Stepped};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, AnyTx};
-use crate::engine::worker::guard::{RAISE_THE_LIMIT, classify, guarded};
+use crate::engine::worker::guard::{TIMEOUT_HINT, classify, guarded};
 
 /// The application's code. Its futures are `Send` if those of the application are, which a trait object could not express.
 pub(crate) trait Application {
@@ -54,20 +54,20 @@ async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
     let shard = &parts.shards[job.shard];
     let lease = job.message().lease();
     let is_leased = job.origin == Origin::Store;
-    if is_leased && shard.leases.ends(lease, Instant::now()).is_none() {
+    if is_leased && shard.leases.expires_at(lease, Instant::now()).is_none() {
         job.progress = Progress::LeaseLost;
         return;
     }
-    if parts.options.begins_step_once(job.policy.as_deref()) {
-        job.may_begin_step = false;
-        shard.leases.spend(lease);
+    if parts.options.is_step_at_most_once(job.policy.as_deref()) {
+        job.may_start_step = false;
+        shard.leases.mark_spent(lease);
     }
     let _time = meter::time(shard.inbox.group(), "prepare");
-    let _running = parts.status.call();
+    let _running = parts.status.track_call();
     let timeout = job.timeout(parts.options.handler_timeout);
     tokio::select! {
         biased;
-        result = guarded(timeout, RAISE_THE_LIMIT, job.span.clone(), step.run(job.message())) => match result {
+        result = guarded(timeout, TIMEOUT_HINT, job.span.clone(), step.run(job.message())) => match result {
             Ok(prepared) => job.prepared = Some(prepared),
             Err(error) => job.progress = Progress::Failed(classify(&shard.inbox, error)),
         },
@@ -91,16 +91,16 @@ pub(super) async fn run_handlers(
         }
         let call = HandlerCall::new(parts, inbox, &cancels, tx, jobs)?;
         let _time = meter::time(inbox.group(), "handle");
-        let _running = parts.status.call();
+        let _running = parts.status.track_call();
         let handler = application.handle(tx, &call.messages, call.stepped);
         let handler = for_consumers::handling(inbox.group(), call.ids, cancels.watch(handler));
-        let handler = guarded(call.timeout, RAISE_THE_LIMIT, call.span, handler);
-        let mut blocked_beyond = None;
-        let result = blocking::watch(pin!(handler), call.timeout, &mut blocked_beyond).await;
+        let handler = guarded(call.timeout, TIMEOUT_HINT, call.span, handler);
+        let mut exceeded_timeout = None;
+        let result = blocking::watch(pin!(handler), call.timeout, &mut exceeded_timeout).await;
         for job in &mut *jobs {
-            job.blocked_beyond = blocked_beyond;
+            job.exceeded_timeout = exceeded_timeout;
         }
-        note_result(inbox, jobs, result)?;
+        record_result(inbox, jobs, result)?;
     }
     Ok(())
 }
@@ -144,7 +144,7 @@ impl<'j> HandlerCall<'j> {
     }
 }
 
-fn note_result(inbox: &AnyInbox, jobs: &mut [&mut Job], result: Result<(), BoxError>) -> Result<(), Abort> {
+fn record_result(inbox: &AnyInbox, jobs: &mut [&mut Job], result: Result<(), BoxError>) -> Result<(), Abort> {
     let Err(error) = result else {
         for job in jobs {
             job.progress = Progress::Handled;

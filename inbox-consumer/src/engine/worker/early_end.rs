@@ -4,27 +4,27 @@ use inbox_core::for_consumers::Remains;
 use inbox_core::store::internal::cut_text;
 use inbox_core::{Delivery, EarlyEnd, Error, ErrorKind, Result, Transactions};
 
-use super::transaction::{failed, is_processed};
+use super::transaction::{failure_outcome, is_processed};
 use crate::broker::aliases::Aliases;
-use crate::engine::job::decision::Ending;
+use crate::engine::job::decision::TxOutcome;
 use crate::engine::job::{Job, Origin, Progress};
 use crate::engine::options::Comparison;
 use crate::engine::parts::Shard;
 use crate::engine::store::with_store_timeout;
 
 /// Notes in each job what the transaction has left of it.
-pub(super) async fn read(shard: &Shard, jobs: &mut [Job], error: Error) -> Result<Ending> {
-    let (end, keeps_pending) = (error.early_end(), shard.inbox.store().pending().is_some());
+pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Result<TxOutcome> {
+    let (end, supports_pending) = (error.early_end(), shard.inbox.store().pending().is_some());
     let mut processed = Vec::new();
     for job in &mut *jobs {
-        let Some(progress) = job.progress.of_handler() else {
+        let Some(progress) = job.progress.handler_progress() else {
             continue;
         };
         // If the store cannot tell what it has committed, only the messages with a record need an operator.
-        if end.is_none() && !(keeps_pending && is_processed(shard, job).await?) {
+        if end.is_none() && !(supports_pending && is_processed(shard, job).await?) {
             continue;
         }
-        let risky = || error.clone().with_possible_effects();
+        let with_effects = || error.clone().with_possible_effects();
         job.progress = match Remains::of(end, progress) {
             Remains::Undone => continue,
             Remains::Processed => {
@@ -32,11 +32,13 @@ pub(super) async fn read(shard: &Shard, jobs: &mut [Job], error: Error) -> Resul
                 processed.extend(job.aliases.deliveries(Delivery::new));
                 continue;
             }
-            Remains::NotRun if error.has_traces() => Progress::Stranded(not_run().with_traces()),
-            Remains::NotRun => Progress::Stranded(not_run()),
+            Remains::NotRun if error.has_traces() => Progress::Stranded(not_run_error().with_traces()),
+            Remains::NotRun => Progress::Stranded(not_run_error()),
             // Its pending row is still there.
-            Remains::MayHaveEffects { has_record: false } if job.origin == Origin::Store => Progress::Failed(risky()),
-            Remains::MayHaveEffects { .. } => Progress::Stranded(risky()),
+            Remains::MayHaveEffects { has_record: false } if job.origin == Origin::Store => {
+                Progress::Failed(with_effects())
+            }
+            Remains::MayHaveEffects { .. } => Progress::Stranded(with_effects()),
         };
     }
     mark_processed(shard, &processed).await?;
@@ -47,15 +49,15 @@ pub(super) async fn read(shard: &Shard, jobs: &mut [Job], error: Error) -> Resul
             let message_id = only.map(|job| cut_text(&job.message().original_id));
             let message_id = message_id.as_deref();
             tracing::warn!(%group, message_id, error = error.details(), "a handler has committed the transaction");
-            Ending::Committed
+            TxOutcome::Committed
         }
-        Some(EarlyEnd::PartlyRolledBack) => Ending::Stopped,
-        _ => failed(jobs, error),
+        Some(EarlyEnd::PartlyRolledBack) => TxOutcome::AbortedByMessage,
+        _ => failure_outcome(jobs, error),
     })
 }
 
 /// Once a message is a dead letter, the records of its other ids are no longer unfinished. They would make a second one.
-pub(super) async fn account_for(shard: &Shard, aliases: Aliases) -> Result<()> {
+pub(super) async fn mark_aliases_processed(shard: &Shard, aliases: Aliases) -> Result<()> {
     let deliveries: Vec<_> = aliases.deliveries(Delivery::new).collect();
     mark_processed(shard, &deliveries).await
 }
@@ -69,7 +71,7 @@ async fn mark_processed(shard: &Shard, deliveries: &[Delivery]) -> Result<()> {
     shard.health.retry_during_shutdown(mark).await
 }
 
-fn not_run() -> Error {
+fn not_run_error() -> Error {
     let text = "the handler of another message has committed this one's record; its own handler has not run, so it is \
                 safe to retry";
     Error::new(ErrorKind::TransactionEnded, text)

@@ -8,12 +8,12 @@ use inbox_core::{BoxError, Error, ErrorKind, Result};
 use tokio::time::timeout;
 use tracing::{Instrument, Span};
 
-use crate::engine::job::conflicts::is_caused_by_a_rival;
+use crate::engine::job::conflicts::is_contention;
 use crate::engine::store::AnyInbox;
-use crate::panics::panicked;
+use crate::panics::panic_error;
 
 /// Ends the error of a step or a handler that has timed out.
-pub(super) const RAISE_THE_LIMIT: &str = "; if it needs that long, raise `handler_timeout`";
+pub(super) const TIMEOUT_HINT: &str = "; if it needs that long, raise `handler_timeout`";
 
 /// Runs a step, a handler or a publisher in `span`.
 pub(crate) async fn guarded<R>(
@@ -30,7 +30,7 @@ pub(crate) async fn guarded<R>(
             let text = format!("the handler was cancelled because it took longer than {limit:?}{advice}");
             Err(Error::new(ErrorKind::Handler, text).into())
         }
-        Err(panic) => Err(panicked(&*panic).into()),
+        Err(panic) => Err(panic_error(&*panic).into()),
     }
 }
 
@@ -38,7 +38,7 @@ pub(crate) async fn guarded<R>(
 /// another service than the store. Only a conflict or a lock timeout stays retryable.
 pub(crate) fn classify(inbox: &AnyInbox, error: BoxError) -> Error {
     let error = inbox.handler_error(error);
-    if error.is_retryable() && !is_caused_by_a_rival(&error) {
+    if error.is_retryable() && !is_contention(&error) {
         return Error::of_handler(ErrorKind::Handler, error);
     }
     error

@@ -28,9 +28,9 @@ impl IdleTime {
     pub(super) fn reset<'a>(&mut self, inbox: &'a AnyInbox, tx: &'a mut AnyTx) -> BoxFuture<'a, Result<(), Abort>> {
         self.since = Some(Instant::now());
         Box::pin(async move {
-            let answer = with_store_timeout(inbox, inbox.store().keep_open(tx)).await;
+            let result = with_store_timeout(inbox, inbox.store().keep_open(tx)).await;
             // Handlers have run, so the rollback must find out whether one of them has ended the transaction.
-            answer.map_err(|error| Abort::Application(classify(inbox, error.into())))
+            result.map_err(|error| Abort::Application(classify(inbox, error.into())))
         })
     }
 }

@@ -4,35 +4,35 @@ mod admission;
 mod apply;
 mod blocking;
 pub(crate) mod calls;
-pub(crate) mod copies;
+mod diagnosis;
+pub(crate) mod duplicates;
 mod early_end;
-mod ending;
 pub(crate) mod guard;
+mod id_collision;
 mod idle;
 mod phases;
 mod rescue;
-mod separation;
 mod stale;
 mod transaction;
 
 use inbox_core::Result;
 
-pub(crate) use self::apply::{DueTimes, Postponed, Results, Taker, Worked};
+pub(crate) use self::apply::{DueTimes, NextConsumer, Postponed, ResultCollector, WorkerOutput};
 use self::calls::{Application, run_handlers};
 use self::phases::Worker;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::Batch;
 
 /// Runs one transaction for a batch, and carries out the decision for each message. An error stops the consumer.
-pub(crate) async fn process(parts: &Parts, application: &impl Application, batch: Batch) -> Result<Worked> {
+pub(crate) async fn process(parts: &Parts, application: &impl Application, batch: Batch) -> Result<WorkerOutput> {
     let mut worker = Worker::admit(parts, batch).await;
     application.prepare(worker.step_calls()).await;
-    let outcome = match worker.begin().await {
+    let result = match worker.begin().await {
         Ok(mut tx) => {
             let handled = run_handlers(application, parts, worker.shard, &mut tx, &mut worker.jobs).await;
             worker.end(tx, handled).await
         }
         Err(abort) => Err(abort),
     };
-    worker.finish(outcome).await
+    worker.finish(result).await
 }

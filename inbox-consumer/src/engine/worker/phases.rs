@@ -6,15 +6,15 @@ use futures_util::future::BoxFuture;
 use inbox_core::{ErrorKind, Result};
 use tokio::time::Instant;
 
-use super::apply::{Results, Worked};
+use super::apply::{ResultCollector, WorkerOutput};
 use super::calls::StepCall;
 use super::transaction::{self, Abort};
-use super::{admission, copies, ending, stale};
-use crate::engine::job::decision::{Context, Decision, Ending, Suspicion, decide};
-use crate::engine::job::{Awaited, Job, Origin, Progress, Stepped, Task};
+use super::{admission, diagnosis, duplicates, stale};
+use crate::engine::job::decision::{Context, Decision, Suspicion, TxOutcome, decide};
+use crate::engine::job::{Job, Origin, Progress, Stepped, Task, WaitingFor};
 use crate::engine::options::StepMode;
-use crate::engine::outage::Evidence;
-use crate::engine::parts::throttle::Pass;
+use crate::engine::outage::EffectSnapshot;
+use crate::engine::parts::throttle::ThrottlePermit;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::{Batch, Reservation, Source};
 use crate::engine::store::AnyTx;
@@ -27,9 +27,9 @@ pub(super) struct Worker<'p> {
     waiting: Vec<(Job, Decision)>,
     reservation: Reservation,
     /// Set when the transaction begins.
-    pass: Option<Pass<'p>>,
+    throttle_permit: Option<ThrottlePermit<'p>>,
     /// Renewed when the transaction begins.
-    evidence: Evidence,
+    snapshot: EffectSnapshot,
     started: Instant,
 }
 
@@ -40,10 +40,10 @@ impl<'p> Worker<'p> {
             let started = Instant::now();
             let shard = &parts.shards[reservation.shard];
             if parts.options.step != StepMode::None && jobs.iter().any(|job| job.late_id.is_some()) {
-                Box::pin(copies::fail_before_steps(shard, &mut jobs)).await;
+                Box::pin(duplicates::fail_before_steps(shard, &mut jobs)).await;
             }
-            let waiting = if parts.limits.is_some() || !parts.options.policies.caps.is_empty() {
-                Box::pin(admission::admit(parts.limits.as_deref(), shard, &mut jobs)).await
+            let waiting = if parts.rate_limiter.is_some() || !parts.options.policies.concurrency_limits.is_empty() {
+                Box::pin(admission::admit(parts.rate_limiter.as_deref(), shard, &mut jobs)).await
             } else {
                 Vec::new()
             };
@@ -53,8 +53,8 @@ impl<'p> Worker<'p> {
                 jobs,
                 waiting,
                 reservation,
-                pass: None,
-                evidence: shard.health.effects.evidence(),
+                throttle_permit: None,
+                snapshot: shard.health.effects.snapshot(),
                 started,
             }
         })
@@ -66,10 +66,10 @@ impl<'p> Worker<'p> {
         let mut calls = Vec::new();
         for job in &mut self.jobs {
             job.progress = Progress::Untouched;
-            job.blocked_beyond = None;
+            job.exceeded_timeout = None;
             match (&job.task, job.origin) {
                 (_, Origin::Broker(delivery)) if !parts.acks.is_current(delivery) => job.progress = Progress::Revoked,
-                (Task::Fail(error) | Task::PassOn(error), _) => job.progress = Progress::Failed(error.clone()),
+                (Task::Fail(error) | Task::HandOff(error), _) => job.progress = Progress::Failed(error.clone()),
                 (Task::Handle, _) if parts.options.step == StepMode::None => job.prepared = Some(Stepped::default()),
                 (Task::Handle, _) if job.prepared.is_none() => calls.push(StepCall { parts, job }),
                 _ => {}
@@ -82,8 +82,8 @@ impl<'p> Worker<'p> {
     pub(super) fn begin(&mut self) -> BoxFuture<'_, Result<AnyTx, Abort>> {
         Box::pin(async move {
             self.check_progress()?;
-            self.pass = Some(self.shard.throttle.enter().await);
-            self.evidence = self.shard.health.effects.evidence();
+            self.throttle_permit = Some(self.shard.throttle.acquire().await);
+            self.snapshot = self.shard.health.effects.snapshot();
             let Parts { options, commits, .. } = self.parts;
             let inbox = &self.shard.inbox;
             let mut tx = transaction::begin_and_claim(self.shard, options, &commits.next, &mut self.jobs).await?;
@@ -125,27 +125,28 @@ impl<'p> Worker<'p> {
     }
 
     /// Decides what happens to each message, and carries that out.
-    pub(super) fn finish(mut self, outcome: Result<(), Abort>) -> BoxFuture<'p, Result<Worked>> {
+    pub(super) fn finish(mut self, result: Result<(), Abort>) -> BoxFuture<'p, Result<WorkerOutput>> {
         Box::pin(async move {
-            self.leave_throttle(outcome.as_ref().err()).await;
-            let ending = match outcome {
+            self.release_throttle(result.as_ref().err()).await;
+            let outcome = match result {
                 Ok(()) => {
-                    self.shard.health.answered();
-                    Ending::Committed
+                    self.shard.health.record_response();
+                    TxOutcome::Committed
                 }
                 Err(abort) => {
                     self.reservation.permit = None;
-                    let ending = Box::pin(ending::diagnose(self.shard, &mut self.jobs, abort, self.evidence)).await?;
-                    let took = self.evidence.taken_at.elapsed();
-                    self.shard.lock_timeouts.note(&ending, &self.jobs, took);
-                    ending
+                    let outcome =
+                        Box::pin(diagnosis::diagnose(self.shard, &mut self.jobs, abort, self.snapshot)).await?;
+                    let elapsed = self.snapshot.taken_at.elapsed();
+                    self.shard.lock_timeouts.record(&outcome, &self.jobs, elapsed);
+                    outcome
                 }
             };
-            if matches!(ending, Ending::Committed) && self.jobs.iter().any(|job| self.has_effect(job)) {
-                self.shard.health.effects.note_commit(self.evidence.taken_at);
-                self.shard.health.space.was_enough();
+            if matches!(outcome, TxOutcome::Committed) && self.jobs.iter().any(|job| self.has_effect(job)) {
+                self.shard.health.effects.record_commit(self.snapshot.taken_at);
+                self.shard.health.space.record_success();
             }
-            self.apply_decisions(ending).await
+            self.apply_decisions(outcome).await
         })
     }
 
@@ -153,45 +154,48 @@ impl<'p> Worker<'p> {
     fn has_effect(&self, job: &Job) -> bool {
         let selector = self.parts.options.has_handler.as_ref();
         let has_handler = || selector.is_none_or(|has_handler| has_handler.0(job.message()));
-        matches!(job.progress, Progress::Handled) && (job.awaits == Some(Awaited::Space) || has_handler())
+        matches!(job.progress, Progress::Handled) && (job.waiting_for == Some(WaitingFor::Space) || has_handler())
     }
 
-    async fn leave_throttle(&mut self, abort: Option<&Abort>) {
-        let Some(pass) = self.pass.take() else { return };
+    async fn release_throttle(&mut self, abort: Option<&Abort>) {
+        let Some(permit) = self.throttle_permit.take() else {
+            return;
+        };
         match abort.and_then(Abort::conflict) {
-            None => pass.end_without_conflict(),
+            None => permit.end_without_conflict(),
             Some(error)
-                if error.kind() == ErrorKind::Conflict && self.jobs.iter().all(|job| job.conflicts.are_few()) =>
+                if error.kind() == ErrorKind::Conflict
+                    && self.jobs.iter().all(|job| job.conflicts.is_below_threshold()) =>
             {
-                pass.end_in_conflict().await;
+                permit.end_in_conflict().await;
             }
             // Something holds a row, so fewer transactions would only slow the other messages down.
-            Some(_) => drop(pass),
+            Some(_) => drop(permit),
         }
     }
 
-    async fn apply_decisions(self, ending: Ending) -> Result<Worked> {
+    async fn apply_decisions(self, outcome: TxOutcome) -> Result<WorkerOutput> {
         let Self {
             parts, jobs, started, ..
         } = self;
         let last_handled = jobs.iter().rposition(|job| matches!(job.progress, Progress::Handled));
         let context = Context {
-            ending,
-            size: jobs.len(),
+            outcome,
+            batch_size: jobs.len(),
             handled: last_handled.map_or(0, |last| last + 1),
             suspicion: jobs.iter().map(|job| Suspicion::of(&job.progress)).max(),
-            took: started.elapsed(),
-            transaction_took: self.evidence.taken_at.elapsed(),
-            others_commit: self.evidence.has_recent_effect(),
+            elapsed: started.elapsed(),
+            tx_elapsed: self.snapshot.taken_at.elapsed(),
+            has_recent_commits: self.snapshot.has_recent_effect(),
             retry: parts.options.retry,
-            patience: parts.options.patience,
+            wait_mode: parts.options.wait_mode,
         };
-        let mut results = Results::new(parts, self.shard);
+        let mut results = ResultCollector::new(parts, self.shard);
         let mut applied = Ok(());
         for job in jobs {
             let decision = decide(&job, &context);
-            if let Some(limits) = parts.limits.as_ref().filter(|_| has_not_run(&job)) {
-                limits.give_back(job.policy.as_deref()).await;
+            if let Some(limiter) = parts.rate_limiter.as_ref().filter(|_| has_not_run(&job)) {
+                limiter.refund(job.policy.as_deref()).await;
             }
             // Continue after an error, because later messages may have a record and need a pending message.
             applied = applied.and(results.apply(job, decision).await);
@@ -200,7 +204,7 @@ impl<'p> Worker<'p> {
             applied = applied.and(results.apply(job, decision).await);
         }
         results.report();
-        applied.map(|()| results.into_worked(self.reservation, started.elapsed()))
+        applied.map(|()| results.into_output(self.reservation, started.elapsed()))
     }
 }
 

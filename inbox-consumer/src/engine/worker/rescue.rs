@@ -8,10 +8,10 @@ use inbox_core::{
     for_consumers,
 };
 
-use super::early_end::account_for;
+use super::early_end::mark_aliases_processed;
 use crate::engine::counts::LiveCounts;
-use crate::engine::job::late_id::next_error;
-use crate::engine::job::{Job, Origin, Parking};
+use crate::engine::job::late_id::error_to_store;
+use crate::engine::job::{Job, Origin, ParkReason};
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
@@ -23,53 +23,53 @@ pub(super) async fn rescue(
     counts: &LiveCounts,
     job: &mut Job,
     mut error: Error,
-) -> Result<Parking> {
+) -> Result<ParkReason> {
     let mut parked = park(shard, store, job, &error).await?;
-    if matches!(parked, Parked::MayHaveRun) {
-        error = perhaps_retried();
+    if matches!(parked, ParkResult::MayHaveRun) {
+        error = maybe_retried_error();
         parked = park(shard, store, job, &error).await?;
     }
-    if let Parked::Refused(refusal) = parked {
-        counts.not_stored(job, &refusal);
-        error = without_payload(&error, &refusal);
+    if let ParkResult::Rejected(rejection) = parked {
+        counts.not_stored(job, &rejection);
+        error = payload_dropped_error(&error, &rejection);
         job.pending.message.payload = Vec::new();
-        if let Parked::Refused(refusal) = park(shard, store, job, &error).await? {
-            return Err(refusal);
+        if let ParkResult::Rejected(rejection) = park(shard, store, job, &error).await? {
+            return Err(rejection);
         }
     }
-    account_for(shard, job.aliases).await?;
+    mark_aliases_processed(shard, job.aliases).await?;
     if error.may_have_effects() {
         counts.failed(job, &error);
-        return Ok(Parking::Dead);
+        return Ok(ParkReason::Dead);
     }
     let retry = || with_store_timeout(&shard.inbox, retry_unchanged(store, &job.pending));
     shard.health.retry_during_shutdown(retry).await?;
     if job.origin == Origin::Store && job.key().is_some() {
         counts.out_of_order(job, "a handler's commit has moved it to the end of its key");
     }
-    Ok(Parking::Unattempted)
+    Ok(ParkReason::Unattempted)
 }
 
-enum Parked {
+enum ParkResult {
     Stored,
     /// The dead letter would call a retry safe, but nothing proves that any more.
     MayHaveRun,
     /// The store works, but refuses this message.
-    Refused(Error),
+    Rejected(Error),
 }
 
 /// Parks a message whether it has a record or not. The broker cannot help it any more, so this outlasts the shutdown.
-async fn park(shard: &Shard, store: &dyn Pending<Tx = AnyTx>, job: &mut Job, cause: &Error) -> Result<Parked> {
+async fn park(shard: &Shard, store: &dyn Pending<Tx = AnyTx>, job: &mut Job, cause: &Error) -> Result<ParkResult> {
     // As a dead letter, because that can be repeated if the commit has no answer. Another consumer could process a waiting
     // message in between.
     job.pending.state = PendingState::Dead;
-    job.pending.error = next_error(&job.pending, cause);
-    let operators_may_see_it = AtomicBool::new(cause.has_traces());
+    job.pending.error = error_to_store(&job.pending, cause);
+    let may_be_visible = AtomicBool::new(cause.has_traces());
     let park = || async {
-        let needs_proof = operators_may_see_it.load(Ordering::Relaxed) && !cause.may_have_effects();
+        let needs_proof = may_be_visible.load(Ordering::Relaxed) && !cause.may_have_effects();
         let parked = try_to_park(&shard.inbox, store, job, needs_proof).await;
         if matches!(&parked, Err(error) if error.kind() == ErrorKind::OutcomeUnknown) {
-            operators_may_see_it.store(true, Ordering::Relaxed);
+            may_be_visible.store(true, Ordering::Relaxed);
         }
         parked
     };
@@ -81,7 +81,7 @@ async fn try_to_park(
     store: &dyn Pending<Tx = AnyTx>,
     job: &Job,
     needs_proof: bool,
-) -> Result<Parked> {
+) -> Result<ParkResult> {
     let key = job.pending.key();
     let mut deliveries = vec![key.id().into()];
     deliveries.extend(job.aliases.deliveries(Delivery::new));
@@ -100,9 +100,11 @@ async fn try_to_park(
         } else {
             None
         };
-        if !previous.is_some_and(|previous| is_unchanged(&previous, &job.pending) || is_trace(&previous, job)) {
+        if !previous
+            .is_some_and(|previous| is_unchanged(&previous, &job.pending) || is_early_commit_marker(&previous, job))
+        {
             for_consumers::roll_back(inbox, tx).await?;
-            return Ok(Parked::MayHaveRun);
+            return Ok(ParkResult::MayHaveRun);
         }
     }
     let stored = async {
@@ -110,13 +112,13 @@ async fn try_to_park(
         for_consumers::commit(inbox, tx).await
     };
     match stored.await {
-        Ok(()) => Ok(Parked::Stored),
+        Ok(()) => Ok(ParkResult::Stored),
         Err(error) if error.is_retryable() || matches!(error.kind(), ErrorKind::OutcomeUnknown | ErrorKind::Denied) => {
             Err(error)
         }
-        Err(refusal) => {
+        Err(rejection) => {
             with_store_timeout(inbox, inbox.probe()).await?;
-            Ok(Parked::Refused(refusal))
+            Ok(ParkResult::Rejected(rejection))
         }
     }
 }
@@ -138,20 +140,20 @@ fn is_unchanged(found: &PendingMessage, parked: &PendingMessage) -> bool {
 }
 
 /// Returns whether this is the dead letter that the job's own transaction [has left](Error::with_traces).
-fn is_trace(found: &PendingMessage, job: &Job) -> bool {
+fn is_early_commit_marker(found: &PendingMessage, job: &Job) -> bool {
     let changes = found.message.token.wrapping_sub(job.message().token);
     job.origin == Origin::Store && found.state == PendingState::Dead && matches!(changes, 0 | 1)
 }
 
-fn perhaps_retried() -> Error {
+fn maybe_retried_error() -> Error {
     let text =
         "the handler of another message has committed this one's record, and an operator may have retried it since";
     Error::new(ErrorKind::OutcomeUnknown, text).with_possible_effects()
 }
 
-fn without_payload(cause: &Error, refusal: &Error) -> Error {
+fn payload_dropped_error(cause: &Error, rejection: &Error) -> Error {
     let text = format!(
-        "{}; the payload is not stored ({refusal}), so to process the message again, discard it, forget it and \
+        "{}; the payload is not stored ({rejection}), so to process the message again, discard it, forget it and \
          publish it again",
         cause.details()
     );

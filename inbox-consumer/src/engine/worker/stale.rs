@@ -20,7 +20,7 @@ pub(super) async fn roll_back(inbox: &AnyInbox, mut tx: AnyTx, jobs: &mut [Job],
         _ => false,
     };
     match transaction::roll_back(inbox, tx, abort).await {
-        Abort::Application(error) if is_stale => excuse(inbox, jobs, error),
+        Abort::Application(error) if is_stale => rerun_if_allowed(inbox, jobs, error),
         abort => abort,
     }
 }
@@ -30,12 +30,12 @@ fn close_if_stale(inbox: &AnyInbox, tx: &mut AnyTx, error: &Error) -> bool {
 }
 
 /// Takes back the failure of the handler's messages, if they may run again.
-fn excuse(inbox: &AnyInbox, jobs: &mut [Job], error: Error) -> Abort {
-    let most_reruns = inbox.store().pool_size().unwrap_or(1);
+fn rerun_if_allowed(inbox: &AnyInbox, jobs: &mut [Job], error: Error) -> Abort {
+    let max_reruns = inbox.store().pool_size().unwrap_or(1);
     let has_failed = |job: &&mut Job| matches!(job.progress, Progress::Started | Progress::Failed(_));
     let failed: Vec<&mut Job> = jobs.iter_mut().filter(has_failed).collect();
     let is_final = error.kind() == ErrorKind::Poison || error.may_have_effects();
-    if is_final || failed.iter().any(|job| job.stale_reruns >= most_reruns) {
+    if is_final || failed.iter().any(|job| job.stale_reruns >= max_reruns) {
         return Abort::Application(error);
     }
     for job in failed {

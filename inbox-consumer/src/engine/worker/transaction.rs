@@ -6,13 +6,13 @@ use std::time::Duration;
 use inbox_core::for_consumers::{self, is_early_end};
 use inbox_core::{Claim, Delivery, Error, ErrorKind, PendingMessage, PendingState, Result, Transactions};
 
-use super::copies;
-use super::separation::{dead_letter_error, separate, separate_again};
+use super::duplicates;
+use super::id_collision::{assign_collision_id, dead_letter_error, restore_collision_ids};
 use crate::broker::aliases;
-use crate::engine::job::conflicts::is_caused_by_a_rival;
-use crate::engine::job::decision::Ending;
-use crate::engine::job::late_id::next_error;
-use crate::engine::job::{BatchLimit, Job, Origin, Parking, Payloads, Progress, Task};
+use crate::engine::job::conflicts::is_contention;
+use crate::engine::job::decision::TxOutcome;
+use crate::engine::job::late_id::error_to_store;
+use crate::engine::job::{BatchLimit, Job, Origin, ParkReason, PayloadMatch, Progress, Task};
 use crate::engine::options::Options;
 use crate::engine::parts::Shard;
 use crate::engine::parts::commits::NextTransactions;
@@ -26,7 +26,7 @@ pub(super) enum Abort {
     /// A step or a handler failed.
     Application(Error),
     /// A handler failed, for example at its time limit, and the store did not confirm the rollback.
-    Unanswered(Error),
+    RollbackUnconfirmed(Error),
     Store(Error),
 }
 
@@ -34,7 +34,7 @@ impl Abort {
     /// Returns the error if another transaction was in the way of this one, which can simply run again.
     pub(super) fn conflict(&self) -> Option<&Error> {
         match self {
-            Self::Application(error) if is_caused_by_a_rival(error) && !error.may_have_effects() => Some(error),
+            Self::Application(error) if is_contention(error) && !error.may_have_effects() => Some(error),
             Self::Store(error) if error.kind() == ErrorKind::Conflict && !is_early_end(error) => Some(error),
             _ => None,
         }
@@ -55,54 +55,57 @@ pub(super) async fn begin_and_claim(
     jobs: &mut [Job],
 ) -> Result<AnyTx, Abort> {
     let Shard { inbox, reused_ids, .. } = shard;
-    let to_look_up: Vec<&mut Job> = jobs.iter_mut().filter(|job| reused_ids.may_be_separated(job)).collect();
+    let to_look_up: Vec<&mut Job> = jobs
+        .iter_mut()
+        .filter(|job| reused_ids.may_have_collision_id(job))
+        .collect();
     if !to_look_up.is_empty() {
-        Box::pin(separate_again(shard, options, next, to_look_up)).await?;
+        Box::pin(restore_collision_ids(shard, options, next, to_look_up)).await?;
     }
     let deliveries = deliveries(reused_ids, jobs);
     let (tx, mut claims) = match next.take().await {
         Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
-        None => for_consumers::begin_limited(inbox, &deliveries, longest_call(options, jobs)).await?,
+        None => for_consumers::begin_limited(inbox, &deliveries, max_handler_timeout(options, jobs)).await?,
     };
-    let mut claims_of_aliases = claims.split_off(jobs.len()).into_iter();
-    for (position, (job, claim)) in jobs.iter_mut().zip(claims).enumerate() {
-        let repeats_an_id = || {
-            deliveries[..position]
+    let mut alias_claims = claims.split_off(jobs.len()).into_iter();
+    for (index, (job, claim)) in jobs.iter_mut().zip(claims).enumerate() {
+        let repeats_id = || {
+            deliveries[..index]
                 .iter()
                 .any(|earlier| earlier.id() == job.message().id)
         };
-        let others = claims_of_aliases.by_ref().take(job.aliases.count());
+        let others = alias_claims.by_ref().take(job.aliases.count());
         let claim = others.fold(claim, aliases::combine);
         job.progress = match claim {
             Ok(Claim::New) => Progress::Claimed,
-            Ok(Claim::Duplicate(record)) => Progress::Duplicate(Payloads::of(deliveries[position], record)),
+            Ok(Claim::Duplicate(record)) => Progress::Duplicate(PayloadMatch::of(deliveries[index], record)),
             Ok(Claim::InFlight(_)) if job.origin == Origin::Store => Progress::LeaseLost,
             Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
             // Its record is unfinished, so this transaction makes it a dead letter.
             Err(error) if error.may_have_effects() => {
-                (job.task, job.pending.error) = (Task::Park(Parking::Dead), next_error(&job.pending, &error));
+                (job.task, job.pending.error) = (Task::Park(ParkReason::Dead), error_to_store(&job.pending, &error));
                 Progress::Claimed
             }
             // The other payload may be that of a claim which is about to be undone. A copy of this message could then get the id.
-            Err(error) if error.kind() == ErrorKind::PayloadMismatch && repeats_an_id() => {
+            Err(error) if error.kind() == ErrorKind::PayloadMismatch && repeats_id() => {
                 job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
                 Progress::Untouched
             }
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => {
-                separate(job)?;
+                assign_collision_id(job)?;
                 Progress::Mismatch(dead_letter_error(&error))
             }
             Err(error) => Progress::Failed(error),
         };
     }
-    copies::note_claims(jobs, claims_of_aliases);
-    let lets_others_run = |job: &Job| match job.progress {
+    duplicates::apply_claims(jobs, alias_claims);
+    let can_proceed = |job: &Job| match job.progress {
         Progress::Claimed | Progress::Duplicate(_) => true,
         // The commit would store the claims of its other ids.
-        Progress::InFlight(_) => job.can_return() && job.aliases.count() == 0,
+        Progress::InFlight(_) => job.can_nack() && job.aliases.count() == 0,
         _ => false,
     };
-    if jobs.iter().all(lets_others_run) {
+    if jobs.iter().all(can_proceed) {
         Ok(tx)
     } else {
         Err(roll_back(inbox, tx, Abort::Messages).await)
@@ -120,12 +123,12 @@ fn deliveries(reused_ids: &ReusedIds, jobs: &[Job]) -> Vec<Delivery> {
         aliases.extend(job.aliases.deliveries(|id| comparison.delivery(id, &message.payload)));
     }
     deliveries.extend(aliases);
-    deliveries.extend(copies::deliveries(jobs));
+    deliveries.extend(duplicates::deliveries(jobs));
     deliveries
 }
 
 /// Returns the longest time limit of the handlers that can run in the transaction.
-fn longest_call(options: &Options, jobs: &[Job]) -> Duration {
+fn max_handler_timeout(options: &Options, jobs: &[Job]) -> Duration {
     let to_handle = jobs.iter().filter(|job| matches!(job.task, Task::Handle));
     to_handle
         .map(|job| job.timeout(options.handler_timeout))
@@ -147,13 +150,13 @@ pub(super) async fn park(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> 
     let mut parked = Vec::new();
     let mut rows = Vec::new();
     for job in claimed(jobs) {
-        let why = match job.task {
-            Task::Park(why) => why,
-            _ if job.key().is_some_and(|key| blocked.contains(key)) => Parking::Unattempted,
+        let reason = match job.task {
+            Task::Park(reason) => reason,
+            _ if job.key().is_some_and(|key| blocked.contains(key)) => ParkReason::Unattempted,
             _ => continue,
         };
-        job.progress = Progress::Parked(why);
-        rows.push(row(&job.pending, why));
+        job.progress = Progress::Parked(reason);
+        rows.push(row(&job.pending, reason));
         parked.push(job);
     }
     if rows.is_empty() {
@@ -183,14 +186,14 @@ fn keys_to_check(jobs: &[Job]) -> Vec<String> {
 }
 
 /// Returns a message as the store keeps it, and the time until it is due.
-fn row(message: &PendingMessage, why: Parking) -> (PendingMessage, Duration) {
+fn row(message: &PendingMessage, reason: ParkReason) -> (PendingMessage, Duration) {
     let attempts = message.message.attempt;
-    let (state, attempts, delay) = match why {
-        Parking::Retry(delay) => (PendingState::Waiting, attempts, delay),
-        Parking::Postponed(delay) => (PendingState::Waiting, attempts.saturating_sub(1), delay),
-        Parking::Dead => (PendingState::Dead, attempts, Duration::ZERO),
-        Parking::Suspect => (PendingState::Running, 0, Duration::ZERO),
-        Parking::Unattempted => (PendingState::Waiting, 0, Duration::ZERO),
+    let (state, attempts, delay) = match reason {
+        ParkReason::Retry(delay) => (PendingState::Waiting, attempts, delay),
+        ParkReason::Postponed(delay) => (PendingState::Waiting, attempts.saturating_sub(1), delay),
+        ParkReason::Dead => (PendingState::Dead, attempts, Duration::ZERO),
+        ParkReason::Suspect => (PendingState::Running, 0, Duration::ZERO),
+        ParkReason::Unattempted => (PendingState::Waiting, 0, Duration::ZERO),
     };
     let mut row = message.clone();
     row.state = state;
@@ -228,7 +231,7 @@ pub(super) async fn roll_back(inbox: &AnyInbox, tx: AnyTx, abort: Abort) -> Abor
         (Err(broken), Abort::Application(cause)) if broken.is_retryable() && may_hide_outage(&cause) => {
             Abort::Store(broken.with_source(cause))
         }
-        (Err(_), Abort::Application(cause)) if cause.kind() == ErrorKind::Handler => Abort::Unanswered(cause),
+        (Err(_), Abort::Application(cause)) if cause.kind() == ErrorKind::Handler => Abort::RollbackUnconfirmed(cause),
         (_, abort) => abort,
     }
 }
@@ -242,12 +245,12 @@ pub(super) fn has_temporary_cause(error: &Error) -> bool {
     error.downcast_ref().is_some_and(Error::is_retryable)
 }
 
-pub(super) fn failed(jobs: &[Job], error: Error) -> Ending {
-    let knows_the_cause = jobs.iter().any(|job| matches!(job.progress, Progress::Failed(_)));
-    if knows_the_cause {
-        Ending::Stopped
+pub(super) fn failure_outcome(jobs: &[Job], error: Error) -> TxOutcome {
+    let is_cause_known = jobs.iter().any(|job| matches!(job.progress, Progress::Failed(_)));
+    if is_cause_known {
+        TxOutcome::AbortedByMessage
     } else {
-        Ending::Failed(error)
+        TxOutcome::Failed(error)
     }
 }
 

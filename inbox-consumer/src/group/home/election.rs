@@ -7,14 +7,14 @@ use inbox_core::for_consumers::state::{HomeRole, HomeRow, Term};
 /// The home of a consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HomeShard {
-    pub(crate) position: usize,
+    pub(crate) shard_index: usize,
     /// A former home may have enqueued the runs up to this time.
     pub(crate) since: Option<SystemTime>,
 }
 
 pub(super) enum Change {
     /// All shards name this home.
-    Stay(HomeShard),
+    Settled(HomeShard),
     /// Write these rows, and look again.
     Write(Vec<(usize, HomeRow)>),
     /// No shard of this process is the home, so the one at this position gets this row.
@@ -26,22 +26,25 @@ pub(super) fn next_change(rows: &[Option<HomeRow>], preferred: usize, now: Syste
     let Some(term) = rows.iter().flatten().map(|row| &row.term).max() else {
         return Change::Write(vec![(preferred, Term::new(1).row(HomeRole::Home(None)))]);
     };
-    let role_at = |position: usize| rows[position].as_ref().and_then(|row| row.role_in(term));
+    let role_at = |shard_index: usize| rows[shard_index].as_ref().and_then(|row| row.role_in(term));
     let (informed, uninformed): (Vec<usize>, Vec<usize>) =
-        (0..rows.len()).partition(|position| role_at(*position).is_some());
+        (0..rows.len()).partition(|shard_index| role_at(*shard_index).is_some());
     let Some(home) = informed
         .iter()
-        .find(|position| role_at(**position) != Some(HomeRole::Witness))
+        .find(|shard_index| role_at(**shard_index) != Some(HomeRole::Witness))
     else {
         // The processes that still use the former home list a witness too, so they can follow.
         return Change::TakeOver(informed[0], Term::new(term.number + 1).row(HomeRole::Successor));
     };
     if !uninformed.is_empty() {
-        let witness = |position| (position, term.row(HomeRole::Witness));
+        let witness = |shard_index| (shard_index, term.row(HomeRole::Witness));
         return Change::Write(uninformed.into_iter().map(witness).collect());
     }
     match role_at(*home) {
-        Some(HomeRole::Home(since)) => Change::Stay(HomeShard { position: *home, since }),
+        Some(HomeRole::Home(since)) => Change::Settled(HomeShard {
+            shard_index: *home,
+            since,
+        }),
         _ => Change::Write(vec![(*home, term.row(HomeRole::Home(Some(now))))]),
     }
 }
@@ -49,8 +52,8 @@ pub(super) fn next_change(rows: &[Option<HomeRow>], preferred: usize, now: Syste
 /// Returns the home that the newest of some rows name, if it is among them.
 pub(super) fn newest_home(rows: &[Option<HomeRow>]) -> Option<HomeShard> {
     let term = rows.iter().flatten().map(|row| &row.term).max()?;
-    let home = |(position, row): (usize, &Option<HomeRow>)| match row.as_ref()?.role_in(term)? {
-        HomeRole::Home(since) => Some(HomeShard { position, since }),
+    let home = |(shard_index, row): (usize, &Option<HomeRow>)| match row.as_ref()?.role_in(term)? {
+        HomeRole::Home(since) => Some(HomeShard { shard_index, since }),
         HomeRole::Successor | HomeRole::Witness => None,
     };
     rows.iter().enumerate().find_map(home)

@@ -21,10 +21,10 @@ pub(crate) use self::election::HomeShard;
 use crate::engine::store::AnyInbox;
 
 /// A takeover needs the most: for the successor, the witnesses, the home, and the result.
-const MOST_LOOKS: usize = 4;
+const MAX_ELECTION_ROUNDS: usize = 4;
 
-const FIRST: HomeShard = HomeShard {
-    position: 0,
+const FIRST_SHARD: HomeShard = HomeShard {
+    shard_index: 0,
     since: None,
 };
 
@@ -33,14 +33,14 @@ pub(crate) struct Home {
     pub(crate) shards: Vec<AnyInbox>,
     known: Mutex<Option<HomeShard>>,
     /// When a shard has last refused the row. It is locked during a search, so that no older result replaces a newer one.
-    refused_at: tokio::sync::Mutex<Option<Instant>>,
+    rejected_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
 /// The result of [`Home::find`].
-pub(crate) enum Found {
+pub(crate) enum HomeLookup {
     Home(HomeShard),
     /// The shard at this position may know of another home.
-    NoAnswer(usize),
+    Unreachable(usize),
     /// Another process is changing the rows.
     Unsettled,
 }
@@ -48,66 +48,66 @@ pub(crate) enum Found {
 impl Home {
     pub(crate) fn new(shards: Vec<AnyInbox>) -> Self {
         Self {
-            known: Mutex::new((shards.len() == 1).then_some(FIRST)),
+            known: Mutex::new((shards.len() == 1).then_some(FIRST_SHARD)),
             shards,
-            refused_at: tokio::sync::Mutex::default(),
+            rejected_at: tokio::sync::Mutex::default(),
         }
     }
 
     /// Returns the position that was last seen, even if not all shards have confirmed it.
     pub(crate) fn known(&self) -> Option<usize> {
-        self.known.lock().map(|home| home.position)
+        self.known.lock().map(|home| home.shard_index)
     }
 
     /// Looks at the rows, and completes them. Once a home is known, it does not ask a shard that is known to be down.
-    pub(crate) async fn find(&self, is_available: impl Fn(usize) -> bool + Send + Sync) -> Result<Found> {
-        let mut refused_at = self.refused_at.lock().await;
-        if refused_at.is_none_or(|time| time.elapsed() >= INTERVAL_AFTER_REFUSAL) {
+    pub(crate) async fn find(&self, is_available: impl Fn(usize) -> bool + Send + Sync) -> Result<HomeLookup> {
+        let mut rejected_at = self.rejected_at.lock().await;
+        if rejected_at.is_none_or(|time| time.elapsed() >= INTERVAL_AFTER_REFUSAL) {
             match self.search(&is_available).await {
                 Err(error) if is_refusal(&error) => {
-                    if refused_at.replace(Instant::now()).is_none() {
-                        self.warn_of_refusal(&error);
+                    if rejected_at.replace(Instant::now()).is_none() {
+                        self.warn_rejected(&error);
                     }
                 }
                 found => return found,
             }
         }
-        Ok(Found::Home(*self.known.lock().get_or_insert(FIRST)))
+        Ok(HomeLookup::Home(*self.known.lock().get_or_insert(FIRST_SHARD)))
     }
 
-    async fn search(&self, is_available: &(impl Fn(usize) -> bool + Sync)) -> Result<Found> {
-        for _ in 0..MOST_LOOKS {
-            let reads = self.look(is_available).await?;
+    async fn search(&self, is_available: &(impl Fn(usize) -> bool + Sync)) -> Result<HomeLookup> {
+        for _ in 0..MAX_ELECTION_ROUNDS {
+            let reads = self.read_rows(is_available).await?;
             let row = |read: &Option<Rows<HomeRow>>| read.as_ref().map_or(Ok(None), Rows::<HomeRow>::get);
             let rows: Vec<Option<HomeRow>> = reads.iter().map(row).collect::<Result<_>>()?;
             if let Some(home) = election::newest_home(&rows) {
                 *self.known.lock() = Some(home);
             }
-            if let Some(position) = reads.iter().position(Option::is_none) {
-                return Ok(Found::NoAnswer(position));
+            if let Some(shard_index) = reads.iter().position(Option::is_none) {
+                return Ok(HomeLookup::Unreachable(shard_index));
             }
             let reads: Vec<Rows<HomeRow>> = reads.into_iter().flatten().collect();
             let now = reads.iter().map(Rows::now).fold(reads[0].now(), Ord::max);
             let is_written = match election::next_change(&rows, self.known().unwrap_or(0), now) {
-                Change::Stay(home) => return Ok(Found::Home(home)),
+                Change::Settled(home) => return Ok(HomeLookup::Home(home)),
                 Change::Write(rows) => self.write(&reads, &rows).await?,
-                Change::TakeOver(position, row) => self.take_over(&reads, position, row).await?,
+                Change::TakeOver(shard_index, row) => self.take_over(&reads, shard_index, row).await?,
             };
             if !is_written {
                 break;
             }
         }
-        Ok(Found::Unsettled)
+        Ok(HomeLookup::Unsettled)
     }
 
     /// Returns the row of each shard that answers.
-    async fn look(&self, is_available: &(impl Fn(usize) -> bool + Sync)) -> Result<Vec<Option<Rows<HomeRow>>>> {
-        let asks_all = self.known().is_none();
-        let reads = (0..self.shards.len()).map(|position| async move {
-            if !asks_all && !is_available(position) {
+    async fn read_rows(&self, is_available: &(impl Fn(usize) -> bool + Sync)) -> Result<Vec<Option<Rows<HomeRow>>>> {
+        let reads_all = self.known().is_none();
+        let reads = (0..self.shards.len()).map(|shard_index| async move {
+            if !reads_all && !is_available(shard_index) {
                 return Ok(None);
             }
-            match GroupState::of(&self.shards[position]).home().await {
+            match GroupState::of(&self.shards[shard_index]).home().await {
                 Err(error) if error.is_retryable() => Ok(None),
                 read => read.map(Some),
             }
@@ -118,18 +118,18 @@ impl Home {
     /// Returns `false` if one of the rows has changed since it was read.
     async fn write(&self, reads: &[Rows<HomeRow>], rows: &[(usize, HomeRow)]) -> Result<bool> {
         let mut swaps = Vec::new();
-        for (position, row) in rows {
-            swaps.push(GroupState::of(&self.shards[*position]).set_home(&reads[*position], row));
+        for (shard_index, row) in rows {
+            swaps.push(GroupState::of(&self.shards[*shard_index]).set_home(&reads[*shard_index], row));
         }
         Ok(!try_join_all(swaps).await?.contains(&false))
     }
 
-    async fn take_over(&self, reads: &[Rows<HomeRow>], position: usize, row: HomeRow) -> Result<bool> {
-        let is_written = self.write(reads, &[(position, row)]).await?;
+    async fn take_over(&self, reads: &[Rows<HomeRow>], shard_index: usize, row: HomeRow) -> Result<bool> {
+        let is_written = self.write(reads, &[(shard_index, row)]).await?;
         if is_written {
             tracing::warn!(
                 group = %self.shards[0].group(),
-                shard = position,
+                shard = shard_index,
                 "another shard keeps schedules and rate limits now, because the former one is not in this list, or was \
                  restored to before it was chosen; check whether a run was due before this moment and has not happened"
             );
@@ -137,7 +137,7 @@ impl Home {
         Ok(is_written)
     }
 
-    fn warn_of_refusal(&self, error: &Error) {
+    fn warn_rejected(&self, error: &Error) {
         if self.shards.len() > 1 {
             tracing::warn!(
                 group = %self.shards[0].group(),

@@ -22,7 +22,7 @@ pub(super) struct BypassWarning {
 
 /// What routes have for all of them together.
 #[derive(Clone, Copy)]
-pub(super) struct Shared {
+pub(super) struct SharedSettings {
     pub(super) has_key: bool,
     pub(super) has_lease: bool,
     pub(super) has_schedules: bool,
@@ -33,7 +33,7 @@ impl BypassWarning {
     pub(super) fn check(
         &self,
         routes: &mut dyn Iterator<Item = &Route>,
-        shared: Shared,
+        shared: SharedSettings,
         name: &GroupName,
         message: &Message,
     ) {
@@ -49,7 +49,7 @@ impl BypassWarning {
         let candidate = Candidate::new(message);
         let mut lost = Vec::new();
         for route in routes {
-            lost.extend(losses_of(route));
+            lost.extend(ignored_settings(route));
             would_wait = would_wait && !route.matches(&candidate);
         }
         lost.extend(shared.has_key.then_some(ORDER));
@@ -64,7 +64,7 @@ impl BypassWarning {
 
 const ORDER: &str = "ordering keys";
 
-fn losses_of(route: &Route) -> impl Iterator<Item = &'static str> {
+fn ignored_settings(route: &Route) -> impl Iterator<Item = &'static str> {
     let Overrides {
         attempts,
         backoff,

@@ -54,11 +54,11 @@ impl<'m> Candidate<'m> {
     }
 
     /// Names all by which a route could match: the subject, the type of an event, and these further facts.
-    pub(super) fn describe(&self, further: impl Iterator<Item = String>) -> String {
+    pub(super) fn describe(&self, extra_facts: impl Iterator<Item = String>) -> String {
         let mut facts = vec![format!("the subject {:?}", self.message.subject)];
         let event_type = self.event().and_then(|event| event.attribute("type"));
         facts.extend(event_type.map(|event_type| format!("the CloudEvent type {event_type:?}")));
-        for fact in further {
+        for fact in extra_facts {
             if !facts.contains(&fact) {
                 facts.push(fact);
             }

@@ -12,7 +12,7 @@ use crate::engine::options::Selector;
 pub(super) fn has_handler(routes: &[(Route, bool)], ignores_unknown: bool) -> Option<Selector<bool>> {
     let mut table = Vec::new();
     for (route, is_ignored) in routes {
-        table.push((route.clone(), !is_ignored && !route.is_only_a_step));
+        table.push((route.clone(), !is_ignored && !route.is_step_only));
     }
     if !ignores_unknown && table.iter().all(|(_, has_handler)| *has_handler) {
         return None;

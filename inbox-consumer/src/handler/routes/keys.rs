@@ -40,22 +40,22 @@ impl Keys {
         let found = self.routes.iter().find(|(route, _)| route.matches(&candidate));
         let is_ignored = found.map_or(self.ignores_unknown, |(_, is_ignored)| *is_ignored);
         let route = found.map(|(route, _)| route);
-        let own = match route.map(|route| (route, &route.ordering)) {
+        let route_key = match route.map(|route| (route, &route.ordering)) {
             Some((_, Ordering::None)) => return Order::None,
             Some((route, Ordering::By(key))) => route
                 .read(&candidate, &self.group)
                 .ok()
                 .and_then(|message| key.0(&message)),
-            _ if is_ignored => return Order::OfTheConsumer,
-            Some(_) if self.shared.is_none() => return Order::OfTheConsumer,
+            _ if is_ignored => return Order::Inherit,
+            Some(_) if self.shared.is_none() => return Order::Inherit,
             _ => None,
         };
-        if let Some(key) = own.or_else(|| self.shared_key(&candidate)) {
+        if let Some(key) = route_key.or_else(|| self.shared_key(&candidate)) {
             return Order::Key(key);
         }
         // Only a message from the store has a token, and it has had its warning when it was delivered.
         if message.token != 0 {
-            return Order::OfTheConsumer;
+            return Order::Inherit;
         }
         let group = self.group.get();
         let message_id = &*cut_text(&message.original_id);
@@ -78,7 +78,7 @@ impl Keys {
                  the key of all types with `Routes::in_order_of`"
             );
         }
-        Order::OfTheConsumer
+        Order::Inherit
     }
 
     fn shared_key(&self, candidate: &Candidate<'_>) -> Option<String> {

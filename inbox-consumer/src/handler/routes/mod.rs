@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 
-use self::bypass::{BypassWarning, Shared};
+use self::bypass::{BypassWarning, SharedSettings};
 use self::candidate::Candidate;
 use self::endpoint::{Direct, Endpoint, StatefulWrapperFn, Stateless, WithState, WithStep, Wrapper};
 pub use self::endpoint::{Next, WrapperFn};
@@ -41,7 +41,7 @@ use crate::timers::schedule::Schedule;
 type Entry<Tx> = (Route, Option<Box<dyn Endpoint<Tx>>>);
 
 /// The endpoint for a message, and the message as that endpoint gets it.
-type Chosen<'a, Tx> = (&'a dyn Endpoint<Tx>, Cow<'a, Message>);
+type SelectedEndpoint<'a, Tx> = (&'a dyn Endpoint<Tx>, Cow<'a, Message>);
 
 /// One `async fn` for each type of message. Run them with [`Consumer::run_parallel`](crate::Consumer::run_parallel), or in
 /// one task with [`Consumer::routes`](crate::Consumer::routes).
@@ -187,7 +187,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         step: impl for<'a> StepFn<'a, P, State, (), Shape>,
     ) -> Self {
         let mut route = route.into();
-        route.is_only_a_step = true;
+        route.is_step_only = true;
         self.on_prepared(route, step, |_: &mut Tx, (): ()| ready(Ok::<(), BoxError>(())))
     }
 
@@ -311,14 +311,14 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     }
 
     /// Returns `None` for a message that is ignored.
-    fn endpoint<'a>(&'a self, message: &'a Message) -> Result<Option<Chosen<'a, Tx>>> {
+    fn endpoint<'a>(&'a self, message: &'a Message) -> Result<Option<SelectedEndpoint<'a, Tx>>> {
         let candidate = Candidate::new(message);
         let mut entries = self.table.iter();
         let Some((route, endpoint)) = entries.find(|(route, _)| route.matches(&candidate)) else {
             return self.unknown(&candidate).map(|()| None);
         };
         let mut later = entries.filter_map(|(route, endpoint)| endpoint.is_some().then_some(route));
-        route.warn_if_it_hides(&mut later, &candidate, &self.group);
+        route.warn_if_shadowing(&mut later, &candidate, &self.group);
         match endpoint {
             Some(endpoint) => Ok(Some((&**endpoint, route.read(&candidate, &self.group)?))),
             None => Ok(None),
@@ -352,7 +352,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     }
 
     fn check_bypass(&self, message: &Message) {
-        let shared = Shared {
+        let shared = SharedSettings {
             has_key: self.key.is_some(),
             has_lease: self.lease.is_some(),
             has_schedules: !self.schedules.is_empty(),
@@ -361,16 +361,16 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self.bypass.check(&mut routes, shared, &self.group, message);
     }
 
-    fn mistake(&self) -> Option<String> {
+    fn config_error(&self) -> Option<String> {
         if self.table.iter().all(|(_, endpoint)| endpoint.is_none()) {
             return Some("there is no route with a handler; add one with `on`".into());
         }
-        self.table.iter().enumerate().find_map(|(place, (route, _))| {
-            let earlier = self.table[..place].iter().find(|(earlier, _)| earlier.covers(route));
-            let hidden = earlier.map(|(earlier, _)| {
+        self.table.iter().enumerate().find_map(|(index, (route, _))| {
+            let earlier = self.table[..index].iter().find(|(earlier, _)| earlier.covers(route));
+            let shadowed = earlier.map(|(earlier, _)| {
                 format!("the route {route} can never match, because {earlier} comes first; remove it, or move it up")
             });
-            route.mistake().or(hidden)
+            route.config_error().or(shadowed)
         })
     }
 }
@@ -389,8 +389,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
     }
 
     fn route_plan(&self) -> Result<Plan> {
-        if let Some(mistake) = self.mistake() {
-            return Err(Error::new(ErrorKind::InvalidInput, mistake));
+        if let Some(problem) = self.config_error() {
+            return Err(Error::new(ErrorKind::InvalidInput, problem));
         }
         let policies = policies::of(self.table.iter().map(|(route, _)| route));
         let routes = self.table.iter();
@@ -412,7 +412,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
             ignores_unknown: self.ignores_unknown,
             schedules: self.schedules.clone(),
             group: self.group.clone(),
-            policies: policies.map_err(|mistake| Error::new(ErrorKind::InvalidInput, mistake))?,
+            policies: policies.map_err(|problem| Error::new(ErrorKind::InvalidInput, problem))?,
         })
     }
 

@@ -117,8 +117,9 @@ impl<T: serde::de::DeserializeOwned + Send + 'static> Payload for Json<T> {
         let json = unmarked(&message.payload);
         // Following the path is slower, so only a payload that has failed is read in that way.
         serde_json::from_slice(&json).map(Self).map_err(|error| {
-            let again = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(&json));
-            let field = again.err().and_then(|traced| field_at(traced.path()));
+            let traced_result =
+                serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(&json));
+            let field = traced_result.err().and_then(|traced| field_at(traced.path()));
             explain(message, &json, &error, field.as_deref()).into()
         })
     }

@@ -7,40 +7,40 @@ use inbox_core::Message;
 
 use super::candidate::Candidate;
 use super::route::Route;
-use crate::engine::options::policy::{Cap, Overrides, Policy};
+use crate::engine::options::policy::{ConcurrencyLimit, Overrides, Policy};
 use crate::engine::options::rate::Rate;
 use crate::engine::options::{Policies, Selector};
 use crate::stored_texts::shared_scope;
 
 /// Returns the mistake if two routes disagree on a limit that they share.
 pub(super) fn of<'r>(routes: impl Iterator<Item = &'r Route>) -> Result<Policies, String> {
-    let mut all = Policies::default();
+    let mut policies = Policies::default();
     let mut table = Vec::new();
     for route in routes {
-        table.push((route.clone(), add(&mut all, route)?));
+        table.push((route.clone(), add(&mut policies, route)?));
     }
     if table.iter().any(|(_, policy)| policy.is_some()) {
-        all.of_message = Some(Selector(Arc::new(move |message: &Message| {
+        policies.selector = Some(Selector(Arc::new(move |message: &Message| {
             let candidate = Candidate::new(message);
             table.iter().find(|(route, _)| route.matches(&candidate))?.1.clone()
         })));
     }
-    Ok(all)
+    Ok(policies)
 }
 
 /// Returns `None` for a route that is like its consumer.
-fn add(all: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, String> {
+fn add(policies: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, String> {
     let mut policy = Policy {
         overrides: route.overrides,
-        cap: None,
-        limit: None,
+        concurrency_limit: None,
+        rate_limit: None,
         has_step: route.has_step,
     };
-    if let Some(most) = route.concurrency {
-        policy.cap = Some(all.caps.len());
-        all.caps.push(Cap {
-            most,
-            reason: route.name().cap_reason(),
+    if let Some(max_running) = route.concurrency {
+        policy.concurrency_limit = Some(policies.concurrency_limits.len());
+        policies.concurrency_limits.push(ConcurrencyLimit {
+            max_running,
+            reason: route.name().concurrency_reason(),
         });
     }
     if let Some(rate) = route.rate {
@@ -48,17 +48,18 @@ fn add(all: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, String>
             Some(name) => shared_scope(name),
             None => route.name().scope(),
         };
-        policy.limit = Some(add_limit(&mut all.limits, scope, rate)?);
+        policy.rate_limit = Some(add_limit(&mut policies.rate_limits, scope, rate)?);
     }
-    all.longest_timeout = all.longest_timeout.max(route.overrides.handler_timeout);
-    all.has_single_attempts |= route.overrides.attempts == Some(NonZeroU32::MIN);
-    let is_usual = policy.overrides == Overrides::default() && policy.cap.is_none() && policy.limit.is_none();
-    Ok((!is_usual).then(|| Arc::new(policy)))
+    policies.max_timeout = policies.max_timeout.max(route.overrides.handler_timeout);
+    policies.has_single_attempt_route |= route.overrides.attempts == Some(NonZeroU32::MIN);
+    let is_default =
+        policy.overrides == Overrides::default() && policy.concurrency_limit.is_none() && policy.rate_limit.is_none();
+    Ok((!is_default).then(|| Arc::new(policy)))
 }
 
 fn add_limit(limits: &mut Vec<(String, Rate)>, scope: String, rate: Rate) -> Result<usize, String> {
     match limits.iter().position(|(other, _)| *other == scope) {
-        Some(position) if limits[position].1 == rate => Ok(position),
+        Some(index) if limits[index].1 == rate => Ok(index),
         Some(_) => Err(format!("{scope} have different rates; give them all the same one")),
         None => {
             limits.push((scope, rate));

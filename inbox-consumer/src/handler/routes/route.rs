@@ -49,11 +49,11 @@ pub struct Route {
     /// Set if other routes can share its rate limit.
     pub(super) limit_name: Option<String>,
     pub(super) has_step: bool,
-    pub(super) is_only_a_step: bool,
+    pub(super) is_step_only: bool,
     /// Whether the log has said that this route gets envelopes of CloudEvents.
     has_warned: Arc<AtomicBool>,
     /// Whether the log has said that an earlier route takes messages with this route's subject.
-    is_known_as_hidden: Arc<AtomicBool>,
+    has_warned_shadowed: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,7 +67,7 @@ enum Matcher {
 
 #[derive(Debug, Clone)]
 pub(super) enum Ordering {
-    OfTheConsumer,
+    Inherit,
     None,
     By(KeyFn),
 }
@@ -209,15 +209,15 @@ impl Route {
     fn new(matcher: Matcher) -> Self {
         Self {
             matcher,
-            ordering: Ordering::OfTheConsumer,
+            ordering: Ordering::Inherit,
             overrides: Overrides::default(),
             concurrency: None,
             rate: None,
             limit_name: None,
             has_step: false,
-            is_only_a_step: false,
+            is_step_only: false,
             has_warned: Arc::default(),
-            is_known_as_hidden: Arc::default(),
+            has_warned_shadowed: Arc::default(),
         }
     }
 
@@ -234,7 +234,7 @@ impl Route {
         let message = candidate.message;
         match &self.matcher {
             Matcher::Subject(subject) => *subject == message.subject,
-            Matcher::Pattern(pattern) => fits(pattern, &message.subject),
+            Matcher::Pattern(pattern) => matches_pattern(pattern, &message.subject),
             Matcher::Header { name, value } => message.headers.get(name) == Some(value),
             Matcher::Field { field, value } => candidate.field(field).as_ref() == Some(value),
             Matcher::CloudEvent(event_type) => candidate.event().is_some_and(|event| event.has_type(event_type)),
@@ -242,7 +242,7 @@ impl Route {
     }
 
     /// Returns whether the message has any value in the place that this route compares.
-    pub(super) fn finds_a_value(&self, candidate: &Candidate<'_>) -> bool {
+    pub(super) fn has_value(&self, candidate: &Candidate<'_>) -> bool {
         match &self.matcher {
             Matcher::Subject(_) | Matcher::Pattern(_) => true,
             Matcher::Header { name, .. } => candidate.message.headers.get(name).is_some(),
@@ -269,7 +269,7 @@ impl Route {
 
     /// Warns if this route takes a message by its content, although the application has given it the subject of a `later` route.
     /// A handler that passes its payload on would get it back, again and again.
-    pub(super) fn warn_if_it_hides(
+    pub(super) fn warn_if_shadowing(
         &self,
         mut later: &mut dyn Iterator<Item = &Self>,
         candidate: &Candidate<'_>,
@@ -278,14 +278,14 @@ impl Route {
         if self.subject_pattern().is_some() || !looks_enqueued(candidate.message) {
             return;
         }
-        let is_meant =
+        let is_intended =
             |route: &&Self| route.subject_pattern().is_some_and(|pattern| pattern != ">") && route.matches(candidate);
-        let Some(hidden) = (&mut later).find(is_meant) else {
+        let Some(shadowed) = (&mut later).find(is_intended) else {
             return;
         };
-        if !hidden.is_known_as_hidden.swap(true, Relaxed) {
+        if !shadowed.has_warned_shadowed.swap(true, Relaxed) {
             tracing::warn!(
-                group = group.get(), message_id = candidate.message.original_id, route = %self, later_route = %hidden,
+                group = group.get(), message_id = candidate.message.original_id, route = %self, later_route = %shadowed,
                 "a route takes an enqueued message or a timer by its content, although a later route is for its subject; if \
                  the message is meant for that one, move it up"
             );
@@ -315,15 +315,15 @@ impl Route {
     /// Returns whether this route matches every message of the other.
     pub(super) fn covers(&self, other: &Self) -> bool {
         match (&self.matcher, &other.matcher) {
-            (Matcher::Pattern(wide), Matcher::Subject(subject)) => fits(wide, subject),
+            (Matcher::Pattern(wide), Matcher::Subject(subject)) => matches_pattern(wide, subject),
             (Matcher::Pattern(wide), Matcher::Pattern(narrow)) => {
-                fits(wide, narrow) && (wide.ends_with('>') || !narrow.ends_with('>'))
+                matches_pattern(wide, narrow) && (wide.ends_with('>') || !narrow.ends_with('>'))
             }
             (own, other) => own == other,
         }
     }
 
-    pub(super) fn mistake(&self) -> Option<String> {
+    pub(super) fn config_error(&self) -> Option<String> {
         let Matcher::Pattern(pattern) = &self.matcher else {
             return None;
         };
@@ -339,7 +339,7 @@ impl Route {
     }
 }
 
-fn fits(pattern: &str, subject: &str) -> bool {
+fn matches_pattern(pattern: &str, subject: &str) -> bool {
     let mut parts = subject.split('.');
     for wanted in pattern.split('.') {
         match (wanted, parts.next()) {

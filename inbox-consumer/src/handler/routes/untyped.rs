@@ -20,7 +20,7 @@ impl UntypedWarning {
         let Some(&first) = by_content.peek() else {
             return;
         };
-        if by_content.any(|route| route.finds_a_value(ignored)) || self.has_warned.swap(true, Relaxed) {
+        if by_content.any(|route| route.has_value(ignored)) || self.has_warned.swap(true, Relaxed) {
             return;
         }
         tracing::warn!(

@@ -9,7 +9,7 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 
 /// Counting more times than this would keep the thread for too long.
-const MOST_COUNTED: u64 = 100_000;
+const MAX_COUNTED: u64 = 100_000;
 
 const ADVICE: &str =
     "write minute, hour, day, month and weekday, as in \"0 3 * * *\", with optional seconds in front and no year";
@@ -35,18 +35,18 @@ pub(crate) struct Cron {
     zone: TimeZone,
     /// Both, as the application has written them.
     text: String,
-    pub(super) doubt: Option<String>,
+    pub(super) ambiguity: Option<String>,
 }
 
 impl Cron {
     pub(super) fn new(expression: &str, time_zone: &str) -> Result<Self> {
-        let invalid = |why: &dyn fmt::Display| Error::invalid("cron expression", expression, why.to_string());
+        let invalid = |reason: &dyn fmt::Display| Error::invalid("cron expression", expression, reason.to_string());
         let unknown = |_| Error::invalid("time zone", time_zone, "use a name such as Europe/Berlin or UTC");
         let cron = Self {
-            expression: parse(expression).map_err(|why| invalid(&why))?,
+            expression: parse(expression).map_err(|reason| invalid(&reason))?,
             zone: TimeZone::get(time_zone).map_err(unknown)?,
             text: format!("{expression} in {time_zone}"),
-            doubt: doubt(expression),
+            ambiguity: ambiguity(expression),
         };
         match cron.after(SystemTime::UNIX_EPOCH) {
             Some(_) => Ok(cron),
@@ -56,10 +56,10 @@ impl Cron {
 
     /// Returns the first time after `time`.
     pub(super) fn after(&self, time: SystemTime) -> Option<SystemTime> {
-        time_of(
+        to_system_time(
             &self
                 .expression
-                .find_next_occurrence(&self.second_of(time)?, false)
+                .find_next_occurrence(&self.to_zoned(time)?, false)
                 .ok()?,
         )
     }
@@ -68,7 +68,7 @@ impl Cron {
     pub(super) fn span(&self, first: SystemTime, end: SystemTime) -> (SystemTime, u64) {
         let (mut last, mut count) = (first, 1);
         while let Some(time) = self.after(last).filter(|time| *time <= end) {
-            if count == MOST_COUNTED {
+            if count == MAX_COUNTED {
                 return (self.last_until(end).unwrap_or(time), count);
             }
             last = time;
@@ -78,17 +78,17 @@ impl Cron {
     }
 
     fn last_until(&self, end: SystemTime) -> Option<SystemTime> {
-        let last = self.expression.find_previous_occurrence(&self.second_of(end)?, true);
-        time_of(&last.ok()?)
+        let last = self.expression.find_previous_occurrence(&self.to_zoned(end)?, true);
+        to_system_time(&last.ok()?)
     }
 
-    fn second_of(&self, time: SystemTime) -> Option<ZonedDateTime> {
+    fn to_zoned(&self, time: SystemTime) -> Option<ZonedDateTime> {
         let second = Timestamp::from_second(to_ticks(time, Duration::from_secs(1))).ok()?;
         Some(second.to_zoned_datetime(self.zone.clone()))
     }
 }
 
-fn time_of(time: &ZonedDateTime) -> Option<SystemTime> {
+fn to_system_time(time: &ZonedDateTime) -> Option<SystemTime> {
     from_ticks(time.timestamp().as_second(), Duration::from_secs(1))
 }
 
@@ -118,11 +118,11 @@ fn parse(expression: &str) -> Result<croner::Cron, String> {
     };
     let parsed = parser.sloppy_ranges(true).build().parse(&rewritten);
     let parsed = parsed.map_err(|error| format!("{error}; {ADVICE}"))?;
-    doubt(expression).map_or(Ok(parsed), Err)
+    ambiguity(expression).map_or(Ok(parsed), Err)
 }
 
 /// Says why an expression probably does not mean what its writer thinks, and what to write.
-fn doubt(expression: &str) -> Option<String> {
+fn ambiguity(expression: &str) -> Option<String> {
     let fields = fields(expression);
     let [.., (_, day), _, (_, weekday)] = &fields[..] else {
         return None;
@@ -137,8 +137,8 @@ fn doubt(expression: &str) -> Option<String> {
                     two schedules";
         return Some(text.into());
     }
-    let of_field = |(field, text): &(&Field, String)| text.split(',').find_map(|entry| field.doubt(entry));
-    fields.iter().find_map(of_field)
+    let field_ambiguity = |(field, text): &(&Field, String)| text.split(',').find_map(|entry| field.ambiguity(entry));
+    fields.iter().find_map(field_ambiguity)
 }
 
 /// Returns the fields with their texts in upper case, or none unless there are five or six.
@@ -171,7 +171,7 @@ impl Field {
 
     fn value(&self, text: &str) -> Option<usize> {
         let named = self.names.iter().position(|name| *name == text);
-        named.map(|place| self.first + place).or_else(|| text.parse().ok())
+        named.map(|index| self.first + index).or_else(|| text.parse().ok())
     }
 
     /// Splits a range that wraps around, for which the library has no option.
@@ -181,21 +181,21 @@ impl Field {
                 "{entry} is not supported; write L for the last day, or a range such as 25-31 and let the handler choose the day"
             ));
         }
-        let (both, rest) = entry.split_at(usize::from(entry.starts_with('+')));
+        let (prefix, rest) = entry.split_at(usize::from(entry.starts_with('+')));
         let (range, step) = rest.split_once('/').unwrap_or((rest, "1"));
         let ends = range
             .split_once('-')
             .and_then(|(start, end)| self.value(start).zip(self.value(end)));
         match ends.filter(|(start, end)| end < start && *start <= self.last) {
             None => Ok(entry.into()),
-            Some((start, end)) if step == "1" => Ok(format!("{both}{start}-{},{}-{end}", self.last, self.first)),
+            Some((start, end)) if step == "1" => Ok(format!("{prefix}{start}-{},{}-{end}", self.last, self.first)),
             Some(_) => Err(format!(
                 "{entry} wraps around with a step; list its values, as in 22,0,2"
             )),
         }
     }
 
-    fn doubt(&self, entry: &str) -> Option<String> {
+    fn ambiguity(&self, entry: &str) -> Option<String> {
         let (start, step) = entry.split_once('/')?;
         let (step, size): (usize, _) = (step.parse().ok()?, self.last - self.first + 1);
         // Days and weekdays have hardly any even steps, and people know that.

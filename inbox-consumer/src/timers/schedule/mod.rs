@@ -35,7 +35,7 @@ pub struct Schedule {
     name: String,
     times: Times,
     missed: Missed,
-    pub(crate) lets_one_wait: bool,
+    pub(crate) at_most_one_waiting: bool,
 }
 
 /// What a [`Schedule`] does with the times that it has missed, because no consumer that declares it could work then: none ran,
@@ -97,7 +97,7 @@ impl Schedule {
     /// Skips each time at which the last run still waits, for its turn or for a retry. So a handler that is slow, or keeps
     /// failing, leaves no pile of stale runs. Of several times that are due together, only the latest can run.
     pub const fn at_most_one_waiting(mut self) -> Self {
-        self.lets_one_wait = true;
+        self.at_most_one_waiting = true;
         self
     }
 
@@ -107,7 +107,7 @@ impl Schedule {
             name,
             times,
             missed: Missed::default(),
-            lets_one_wait: false,
+            at_most_one_waiting: false,
         })
     }
 

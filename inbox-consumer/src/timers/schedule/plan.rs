@@ -13,20 +13,20 @@ use inbox_core::for_consumers::timers::{Recurrence, Version};
 use super::{Missed, Schedule, Times};
 
 /// The processes of a version are gone if they have not written the slot for this long.
-const SILENCE: Duration = Duration::from_secs(30);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// While there are several versions, each writes the slot this often.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(8);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(8);
 
 /// A process that has not visited for this long could not work. And a time is not missed yet if it is less than this ago.
-const GRACE: Duration = Duration::from_secs(60);
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// What a process knows when it visits a schedule's slot.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Circumstances {
+pub(crate) struct PlanInput {
     pub(crate) now: SystemTime,
     /// When it has last visited, if it could work all the time since then.
-    pub(crate) last_visit: Option<SystemTime>,
+    pub(crate) last_evaluated: Option<SystemTime>,
     /// The times up to this one are another shard's. This slot can be left from an earlier time as the home.
     pub(crate) home_since: Option<SystemTime>,
     /// During a pause, versions come and go, but all times wait.
@@ -35,7 +35,7 @@ pub(crate) struct Circumstances {
     /// Whether an operator wants the next time skipped.
     pub(crate) skips_next: bool,
     /// How many runs its transaction can enqueue. At least 1.
-    pub(crate) most_runs: usize,
+    pub(crate) max_runs: usize,
 }
 
 /// Why a time gets no run.
@@ -59,16 +59,16 @@ pub(crate) struct RunPlan {
     /// When the next time is to be dealt with.
     pub(crate) due: SystemTime,
     /// Whether the slot has to be written.
-    pub(crate) is_news: bool,
+    pub(crate) needs_write: bool,
 }
 
 /// A version, and its times.
-struct Course {
+struct VersionTimes {
     version: Version,
     times: Times,
 }
 
-impl Course {
+impl VersionTimes {
     /// If the clock has gone back, the times that a pause has held up wait until they come again.
     fn is_due(&self, now: SystemTime) -> bool {
         self.version.next <= self.version.until.min(now)
@@ -78,72 +78,75 @@ impl Course {
         self.version.until = self.version.until.max(time);
     }
 
-    fn pass(&mut self, time: SystemTime) {
+    fn advance_past(&mut self, time: SystemTime) {
         self.version.next = self.times.after(time);
     }
 }
 
 impl RunPlan {
-    pub(crate) fn new(schedule: &Schedule, stored: Option<&Recurrence>, at: Circumstances) -> Self {
-        let mut courses = stored
-            .map(|stored| courses(schedule, stored, at.now))
+    pub(crate) fn new(schedule: &Schedule, stored: Option<&Recurrence>, input: PlanInput) -> Self {
+        let mut entries = stored
+            .map(|stored| load_versions(schedule, stored, input.now))
             .unwrap_or_default();
-        let before: Vec<Version> = courses.iter().map(|course| course.version.clone()).collect();
-        let last_visit = at.last_visit.filter(|time| (at.now - GRACE..=at.now).contains(time));
-        let last_visitor = stored.map(|stored| stored.rule.as_str());
-        let own = arrive(
-            &mut courses,
-            last_visitor,
+        let before: Vec<Version> = entries.iter().map(|entry| entry.version.clone()).collect();
+        let last_evaluated = input
+            .last_evaluated
+            .filter(|time| (input.now - GRACE_PERIOD..=input.now).contains(time));
+        let last_rule = stored.map(|stored| stored.rule.as_str());
+        let current = register_version(
+            &mut entries,
+            last_rule,
             schedule,
-            last_visit.unwrap_or(at.now),
-            at.now,
+            last_evaluated.unwrap_or(input.now),
+            input.now,
         );
 
-        if let Some(since) = at.home_since {
-            for course in courses.iter_mut().filter(|course| course.version.next <= since) {
-                course.pass(since);
+        if let Some(since) = input.home_since {
+            for entry in entries.iter_mut().filter(|entry| entry.version.next <= since) {
+                entry.advance_past(since);
             }
         }
 
-        let is_unknown =
-            |course: &&Course| matches!(course.times, Times::Unknown) && course.is_due(at.now) && !at.is_paused;
-        let unknown = courses
+        let is_unknown = |entry: &&VersionTimes| {
+            matches!(entry.times, Times::Unknown) && entry.is_due(input.now) && !input.is_paused
+        };
+        let unknown = entries
             .iter()
             .filter(is_unknown)
-            .map(|course| course.version.rule.clone())
+            .map(|entry| entry.version.rule.clone())
             .collect();
         let (mut runs, mut skipped) = (Vec::new(), Vec::new());
-        if !at.is_paused {
-            if let Some(time) = stored.and_then(|stored| stored.next).filter(|_| at.skips_next) {
-                pass_all(&mut courses, time);
+        if !input.is_paused {
+            if let Some(time) = stored.and_then(|stored| stored.next).filter(|_| input.skips_next) {
+                advance_all_past(&mut entries, time);
                 skipped.push((Skip::Requested, 1));
             }
-            let (spared, skip) = apply_policy(&mut courses, schedule, last_visit, at);
-            runs.extend(spared);
+            let (kept, skip) = apply_policy(&mut entries, schedule, last_evaluated, input);
+            runs.extend(kept);
             skipped.extend(skip);
-            while let Some(time) = first_due(&courses, at.now).filter(|_| runs.len() < at.most_runs) {
-                pass_all(&mut courses, time);
+            while let Some(time) = first_due(&entries, input.now).filter(|_| runs.len() < input.max_runs) {
+                advance_all_past(&mut entries, time);
                 runs.push(time);
             }
         }
 
-        let own = courses[own].version.clone();
-        let due = first_due(&courses, at.now).unwrap_or(own.next);
-        courses.retain(|course| course.is_due(at.now) || at.now <= course.version.until + SILENCE);
-        let mut versions: Vec<Version> = courses.into_iter().map(|course| course.version).collect();
+        let current = entries[current].version.clone();
+        let due = first_due(&entries, input.now).unwrap_or(current.next);
+        entries.retain(|entry| entry.is_due(input.now) || input.now <= entry.version.until + HEARTBEAT_TIMEOUT);
+        let mut versions: Vec<Version> = entries.into_iter().map(|entry| entry.version).collect();
         let is_same = |(old, new): (&Version, &Version)| {
-            let is_recent = before.len() == 1 || new.until < old.until + SIGN_OF_LIFE;
+            let is_recent = before.len() == 1 || new.until < old.until + HEARTBEAT_INTERVAL;
             old.rule == new.rule && old.next == new.next && is_recent
         };
-        let is_news = last_visitor != Some(&own.rule)
+        let needs_write = last_rule != Some(&current.rule)
             || before.len() != versions.len()
             || !before.iter().zip(&versions).all(is_same);
         if versions.len() == 1 {
             versions.clear();
         }
         let recurrence = Recurrence {
-            rule: own.rule,
-            next: Some(own.next),
+            rule: current.rule,
+            next: Some(current.next),
             versions,
             last: runs.last().copied().or(stored.and_then(|stored| stored.last)),
         };
@@ -153,50 +156,51 @@ impl RunPlan {
             skipped,
             unknown,
             due,
-            is_news,
+            needs_write,
         }
     }
 }
 
 /// Returns the versions in a slot.
-fn courses(schedule: &Schedule, stored: &Recurrence, now: SystemTime) -> Vec<Course> {
+fn load_versions(schedule: &Schedule, stored: &Recurrence, now: SystemTime) -> Vec<VersionTimes> {
     let mut versions = stored.versions.clone();
     if let Some(next) = stored.next.filter(|_| versions.is_empty()) {
         let rule = stored.rule.clone();
         versions.push(Version { rule, next, until: now });
     }
-    let own_rule = schedule.times.to_string();
-    let course = |version: Version| {
-        let times = if version.rule == own_rule {
+    let current_rule = schedule.times.to_string();
+    let with_times = |version: Version| {
+        let times = if version.rule == current_rule {
             schedule.times.clone()
         } else {
             Times::read(&version.rule)
         };
-        Course { version, times }
+        VersionTimes { version, times }
     };
-    versions.into_iter().map(course).collect()
+    versions.into_iter().map(with_times).collect()
 }
 
 /// Notes that the version of this process is in force, and returns its place. If it is new, its times begin after `start`.
-fn arrive(
-    courses: &mut Vec<Course>,
-    last_visitor: Option<&str>,
+fn register_version(
+    entries: &mut Vec<VersionTimes>,
+    last_rule: Option<&str>,
     schedule: &Schedule,
     start: SystemTime,
     now: SystemTime,
 ) -> usize {
     let rule = schedule.times.to_string();
-    let last_sign = courses.iter().map(|course| course.version.until).max();
-    let last_sign = last_sign.map_or(now, |time| time.min(now));
-    let is_own = |course: &Course| course.version.rule == rule && last_sign <= course.version.until + SILENCE;
-    let own = courses.iter().position(is_own);
-    let has_visited_last = |course: &&mut Course| last_visitor == Some(&course.version.rule);
-    if let Some(last) = courses.iter_mut().rfind(has_visited_last) {
+    let last_heartbeat = entries.iter().map(|entry| entry.version.until).max();
+    let last_heartbeat = last_heartbeat.map_or(now, |time| time.min(now));
+    let is_current =
+        |entry: &VersionTimes| entry.version.rule == rule && last_heartbeat <= entry.version.until + HEARTBEAT_TIMEOUT;
+    let current = entries.iter().position(is_current);
+    let evaluated_last = |entry: &&mut VersionTimes| last_rule == Some(&entry.version.rule);
+    if let Some(last) = entries.iter_mut().rfind(evaluated_last) {
         last.extend_to(now);
     }
-    if let Some(own) = own {
-        courses[own].extend_to(now);
-        return own;
+    if let Some(current) = current {
+        entries[current].extend_to(now);
+        return current;
     }
     let times = schedule.times.clone();
     let version = Version {
@@ -204,53 +208,53 @@ fn arrive(
         next: times.after(start),
         until: now,
     };
-    courses.push(Course { version, times });
-    courses.len() - 1
+    entries.push(VersionTimes { version, times });
+    entries.len() - 1
 }
 
 /// Passes the times of which at most the latest may run. Returns that one if it does, and what is skipped.
 fn apply_policy(
-    courses: &mut [Course],
+    entries: &mut [VersionTimes],
     schedule: &Schedule,
-    last_visit: Option<SystemTime>,
-    at: Circumstances,
+    last_evaluated: Option<SystemTime>,
+    input: PlanInput,
 ) -> (Option<SystemTime>, Option<(Skip, u64)>) {
     let end = match schedule.missed {
-        _ if schedule.lets_one_wait => at.now,
+        _ if schedule.at_most_one_waiting => input.now,
         Missed::RunAll => return (None, None),
         // The later times have come while this process was at work, however slowly.
-        Missed::RunLast | Missed::Skip => last_visit.unwrap_or(at.now),
+        Missed::RunLast | Missed::Skip => last_evaluated.unwrap_or(input.now),
     };
     let (mut latest, mut count) = (None, 0);
-    for course in courses
+    for entry in entries
         .iter_mut()
-        .filter(|course| course.is_due(at.now) && course.version.next <= end)
+        .filter(|entry| entry.is_due(input.now) && entry.version.next <= end)
     {
-        let (last, times) = course.times.span(course.version.next, end.min(course.version.until));
-        course.pass(last);
+        let (last, times) = entry.times.span(entry.version.next, end.min(entry.version.until));
+        entry.advance_past(last);
         // Versions can share a time.
         count += times - u64::from(latest == Some(last));
         latest = latest.max(Some(last));
     }
-    let is_in_time = |time: &SystemTime| schedule.missed != Missed::Skip || at.now <= *time + GRACE;
-    let spared = latest.filter(is_in_time).filter(|_| !at.is_run_waiting);
-    let why = if at.is_run_waiting {
+    let is_in_time = |time: &SystemTime| schedule.missed != Missed::Skip || input.now <= *time + GRACE_PERIOD;
+    let kept = latest.filter(is_in_time).filter(|_| !input.is_run_waiting);
+    let reason = if input.is_run_waiting {
         Skip::RunIsWaiting
     } else {
         Skip::Missed
     };
-    count -= u64::from(spared.is_some());
-    (spared, (count > 0).then_some((why, count)))
+    count -= u64::from(kept.is_some());
+    (kept, (count > 0).then_some((reason, count)))
 }
 
-fn first_due(courses: &[Course], now: SystemTime) -> Option<SystemTime> {
-    let due = courses.iter().filter(|course| course.is_due(now));
-    due.map(|course| course.version.next).min()
+fn first_due(entries: &[VersionTimes], now: SystemTime) -> Option<SystemTime> {
+    let due = entries.iter().filter(|entry| entry.is_due(now));
+    due.map(|entry| entry.version.next).min()
 }
 
 /// Passes a time in all versions that have it next.
-fn pass_all(courses: &mut [Course], time: SystemTime) {
-    for course in courses.iter_mut().filter(|course| course.version.next == time) {
-        course.pass(time);
+fn advance_all_past(entries: &mut [VersionTimes], time: SystemTime) {
+    for entry in entries.iter_mut().filter(|entry| entry.version.next == time) {
+        entry.advance_past(time);
     }
 }

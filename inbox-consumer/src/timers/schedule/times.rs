@@ -22,8 +22,8 @@ pub(crate) enum Times {
 impl Times {
     pub(super) fn every(interval: Duration) -> Result<Self> {
         if !(TICK..=10 * YEAR).contains(&interval) || interval.subsec_nanos() % 1_000_000 != 0 {
-            let why = "use whole milliseconds, from 1 ms to ten years";
-            return Err(Error::invalid("interval", &format!("{interval:?}"), why));
+            let reason = "use whole milliseconds, from 1 ms to ten years";
+            return Err(Error::invalid("interval", &format!("{interval:?}"), reason));
         }
         Ok(Self::Every(interval))
     }
@@ -48,11 +48,11 @@ impl Times {
     }
 
     /// Says why these are probably not the times that their writer means.
-    pub(crate) fn doubt(&self) -> Option<&str> {
+    pub(crate) fn ambiguity(&self) -> Option<&str> {
         match self {
             Self::Every(_) | Self::Unknown => None,
             #[cfg(feature = "cron")]
-            Self::Cron(cron) => cron.doubt.as_deref(),
+            Self::Cron(cron) => cron.ambiguity.as_deref(),
         }
     }
 

@@ -120,7 +120,7 @@ impl<'s> PartitionUpdater<'_, 's> {
     ) -> Result<UpdateOutcome, Failure> {
         let before = ledger.row().clone();
         // Other shards may have begun earlier, and the track covers their messages too.
-        window.observe(&update.observation, &before, mem::take(&mut self.sightings));
+        window.observe(&update.observation, &before, mem::take(&mut self.outcomes));
         ledger.follow_acks(&update.observation, &mut window, update.poll.kept_since().await?);
         let is_written = self
             .write(update, &mut ledger, &before, update.poll.commit_ticket)

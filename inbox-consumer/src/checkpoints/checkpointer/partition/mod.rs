@@ -28,8 +28,8 @@ use crate::checkpoints::ledger::{
 use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::scan::{GapCheck, Survey};
 use crate::checkpoints::servers::{Failure, LogReader};
-use crate::engine::acks::sightings::Sighting;
-use crate::engine::outage::LogInterval;
+use crate::engine::acks::outcomes::DeliveryOutcome;
+use crate::engine::outage::LogThrottle;
 
 /// A long survey can find messages without a record in every round. Its first warning has the lowest position.
 const UNPROCESSED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
@@ -68,7 +68,7 @@ pub(super) struct PartitionUpdater<'c, 's> {
     sharding: Option<Sharding>,
     window_state: Option<WindowState>,
     /// The replies from before the current round.
-    sightings: Vec<Sighting>,
+    outcomes: Vec<DeliveryOutcome>,
     /// What the broker said when another owner took the checkpoint over.
     taken_over: Option<(LogProgress, Instant)>,
     /// The end of the gap that it has taken over, and when.
@@ -80,7 +80,7 @@ pub(super) struct PartitionUpdater<'c, 's> {
     found_open_written_at: Option<SystemTime>,
     /// The possible losses since the last write. After a failed write, the same are found again.
     reported: Vec<Report>,
-    unprocessed_warnings: LogInterval,
+    unprocessed_warnings: LogThrottle,
 }
 
 /// When the rest of a gap is checked.
@@ -178,14 +178,14 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             name,
             sharding: None,
             window_state: None,
-            sightings: Vec::new(),
+            outcomes: Vec::new(),
             taken_over: None,
             yielded_gap: None,
             has_had_checkpoint: false,
             failed_over_window: None,
             found_open_written_at: None,
             reported: Vec::new(),
-            unprocessed_warnings: LogInterval::default(),
+            unprocessed_warnings: LogThrottle::default(),
         }
     }
 
@@ -215,7 +215,7 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         urgency: Urgency<'_>,
     ) -> Result<UpdateOutcome, Failure> {
         let ctx = self.ctx;
-        self.sightings = ctx.poller.sightings(&self.name);
+        self.outcomes = ctx.poller.outcomes(&self.name);
         let all = poll.stored(&self.name);
         let stored = all.iter().find(|row| row.subscription == self.log.subscription);
         let Some(progress) = poll.progress.get(&self.name) else {
@@ -260,7 +260,7 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             (Some(row), Some(state)) if state.window.is_continued_by(&update.observation, row) => {
                 state
                     .window
-                    .observe(&update.observation, row, mem::take(&mut self.sightings));
+                    .observe(&update.observation, row, mem::take(&mut self.outcomes));
                 return self.continue_window(&update, row).await;
             }
             (_, Some(state)) if state.window.has_timeline_changed(&update.observation) => {

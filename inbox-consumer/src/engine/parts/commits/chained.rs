@@ -12,7 +12,7 @@ use crate::engine::store::{AnyInbox, AnyTx};
 
 /// The next worker comes at once, unless others have got all ready messages, or it has to wait for something itself.
 /// An unused transaction is rolled back within twice this time.
-const LIFETIME: Duration = Duration::from_millis(10);
+const UNUSED_TTL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct Chained {
@@ -37,12 +37,12 @@ impl Chained {
     }
 
     /// Rolls back those that no worker has taken, in an endless loop.
-    pub(super) async fn keep_expiring(&self, inbox: &AnyInbox) {
+    pub(super) async fn expire_loop(&self, inbox: &AnyInbox) {
         loop {
             self.added.notified().await;
-            let noticed = Instant::now();
-            sleep(LIFETIME).await;
-            let expired = self.take_added_until(noticed);
+            let notified_at = Instant::now();
+            sleep(UNUSED_TTL).await;
+            let expired = self.take_added_until(notified_at);
             join_all(expired.into_iter().map(|tx| roll_back(inbox, tx))).await;
         }
     }

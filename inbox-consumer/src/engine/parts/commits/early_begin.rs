@@ -11,42 +11,42 @@ use tokio::time::timeout;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// A transaction that no worker takes in this time is rolled back, because others may need its connection.
-const LIFETIME: Duration = Duration::from_millis(50);
+const UNUSED_TTL: Duration = Duration::from_millis(50);
 
 /// Where a worker waits for the transaction.
-type Taker = oneshot::Sender<Result<AnyTx>>;
+type TxSender = oneshot::Sender<Result<AnyTx>>;
 
 #[derive(Default)]
 pub(super) struct EarlyBegin {
-    starter: Notify,
+    start_requested: Notify,
     /// Is there from the moment that the transaction begins.
-    offer: Mutex<Option<oneshot::Sender<Taker>>>,
+    offer: Mutex<Option<oneshot::Sender<TxSender>>>,
 }
 
 impl EarlyBegin {
     /// Lets a transaction begin, unless one is on offer.
     pub(super) fn start(&self) {
-        self.starter.notify_waiters();
+        self.start_requested.notify_waiters();
     }
 
     /// Returns the transaction that has begun early, if there is one.
     pub(super) async fn take(&self) -> Option<Result<AnyTx>> {
         let offer = self.offer.lock().take()?;
-        let (taker, tx) = oneshot::channel();
-        offer.send(taker).ok()?;
+        let (tx_sender, tx) = oneshot::channel();
+        offer.send(tx_sender).ok()?;
         tx.await.ok()
     }
 
     /// Begins and offers one transaction at a time, in an endless loop.
-    pub(super) async fn keep_offering(&self, inbox: &AnyInbox, idle_limit: Duration) {
+    pub(super) async fn offer_loop(&self, inbox: &AnyInbox, idle_limit: Duration) {
         loop {
-            self.starter.notified().await;
-            let (offer, taker) = oneshot::channel();
+            self.start_requested.notified().await;
+            let (offer, tx_sender) = oneshot::channel();
             *self.offer.lock() = Some(offer);
-            let begun = with_store_timeout(inbox, inbox.store().begin_limited(idle_limit, None)).await;
-            let tx = begun.map(|(tx, _)| tx);
-            let unused = match timeout(LIFETIME, taker).await {
-                Ok(Ok(taker)) => taker.send(tx).err(),
+            let result = with_store_timeout(inbox, inbox.store().begin_limited(idle_limit, None)).await;
+            let tx = result.map(|(tx, _)| tx);
+            let unused = match timeout(UNUSED_TTL, tx_sender).await {
+                Ok(Ok(tx_sender)) => tx_sender.send(tx).err(),
                 _ => Some(tx),
             };
             if let Some(Ok(tx)) = unused {

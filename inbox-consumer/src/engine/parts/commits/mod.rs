@@ -17,7 +17,7 @@ use crate::engine::store::AnyInbox;
 
 pub(crate) struct Commits {
     messages: AtomicUsize,
-    begun: Notify,
+    commit_started: Notify,
     pub(crate) next: NextTransactions,
 }
 
@@ -25,7 +25,7 @@ impl Commits {
     pub(crate) fn new(shards: &[&AnyInbox], options: &Options) -> Self {
         Self {
             messages: AtomicUsize::new(0),
-            begun: Notify::new(),
+            commit_started: Notify::new(),
             next: NextTransactions::new(shards, options),
         }
     }
@@ -34,7 +34,7 @@ impl Commits {
     pub(crate) async fn run<T>(&self, messages: usize, commit: impl Future<Output = T>) -> T {
         if messages > 0 {
             self.messages.fetch_add(messages, Ordering::Relaxed);
-            self.begun.notify_one();
+            self.commit_started.notify_one();
         }
         let result = commit.await;
         self.messages.fetch_sub(messages, Ordering::Relaxed);
@@ -47,7 +47,7 @@ impl Commits {
     }
 
     /// Waits until another commit of messages from the broker has begun.
-    pub(crate) async fn begun(&self) {
-        self.begun.notified().await;
+    pub(crate) async fn commit_started(&self) {
+        self.commit_started.notified().await;
     }
 }

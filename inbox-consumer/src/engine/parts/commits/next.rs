@@ -31,10 +31,10 @@ impl NextTransactions {
     pub(super) fn new(shards: &[&AnyInbox], options: &Options) -> Self {
         // With shards, it is unknown whose transaction is next. With a step, the transaction would wait for it.
         // A look would need another connection beside it, and a pooler may have none left.
-        let is_used_at_once = options.step == StepMode::None && !options.looks_before_claims();
+        let is_used_at_once = options.step == StepMode::None && !options.looks_up_before_claim();
         let idle_limit = match shards {
             [only] if is_used_at_once && only.store().can_begin_early() => {
-                Some(idle_limit(only.store(), options.longest_timeout()))
+                Some(idle_limit(only.store(), options.max_timeout()))
             }
             _ => None,
         };
@@ -94,8 +94,8 @@ impl NextTransactions {
             return pending().await;
         };
         join(
-            self.early_begin.keep_offering(inbox, idle_limit),
-            self.chained.keep_expiring(inbox),
+            self.early_begin.offer_loop(inbox, idle_limit),
+            self.chained.expire_loop(inbox),
         )
         .await;
     }

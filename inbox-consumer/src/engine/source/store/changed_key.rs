@@ -6,7 +6,7 @@ use inbox_core::stored_ordering_key;
 use super::unknown_type::is_enqueued;
 use crate::engine::job::{BatchLimit, Job, Task};
 use crate::engine::options::Options;
-use crate::panics::without_panic;
+use crate::panics::catch_panic;
 
 pub(super) fn warn_if_changed(options: &Options, job: &Job) {
     let Some(ordering_key) = new_key(options, job) else {
@@ -31,7 +31,7 @@ fn new_key(options: &Options, job: &Job) -> Option<String> {
     if !will_run || is_suspect || is_enqueued(options, job.message()) {
         return None;
     }
-    let derive = || without_panic(|| select.0(job.message())).ok().flatten();
+    let derive = || catch_panic(|| select.0(job.message())).ok().flatten();
     // Each store has its own replacement for NUL.
     let key = derive().filter(|key| !key.contains('\0'))?;
     if job.key().map(stored_ordering_key) == Some(stored_ordering_key(&key)) {

@@ -5,25 +5,25 @@ use std::time::Duration;
 use inbox_core::for_consumers::timers::Slot;
 use inbox_core::{Error, ErrorKind, PendingMessage};
 
-use super::crashes::{Verdict, judge};
+use super::crashes::{Verdict, crash_verdict};
 use super::unknown_type::UnknownTypes;
-use crate::engine::job::log::RecentWarnings;
-use crate::engine::job::{Job, JobState, Origin, Place, Task};
+use crate::engine::job::log::WarningBudget;
+use crate::engine::job::{Job, JobState, Origin, Task, WaitLocation};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::source::sharding::shard_of;
-use crate::engine::worker::{Postponed, Taker, copies};
+use crate::engine::worker::{NextConsumer, Postponed, duplicates};
 
 pub(super) struct Intake<'p> {
     parts: &'p Parts,
     unknown_types: UnknownTypes,
-    late_id_warnings: RecentWarnings,
+    late_id_warnings: WarningBudget,
 }
 
-pub(super) enum Arrival {
+pub(super) enum IntakeResult {
     Job(Job),
     /// It goes back at once. It was interrupted, so the take had no other message with its key.
-    Noted(Postponed),
+    Interrupted(Postponed),
 }
 
 impl<'p> Intake<'p> {
@@ -31,74 +31,74 @@ impl<'p> Intake<'p> {
         Self {
             parts,
             unknown_types: UnknownTypes::default(),
-            late_id_warnings: RecentWarnings::none(),
+            late_id_warnings: WarningBudget::new(),
         }
     }
 
-    pub(super) fn receive(&mut self, shard: usize, mut pending: PendingMessage) -> Arrival {
+    pub(super) fn receive(&mut self, shard: usize, mut pending: PendingMessage) -> IntakeResult {
         let options = &self.parts.options;
-        pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_run(&pending);
+        pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_schedule_run(&pending);
         let mut job = JobState::new(pending, Origin::Store, options.store_batch());
         job.shard = shard;
-        copies::find_late_id(self.parts, &mut job, &mut self.late_id_warnings);
-        job.policy = options.policy_of(job.message());
+        duplicates::find_late_id(self.parts, &mut job, &mut self.late_id_warnings);
+        job.policy = options.policy_for(job.message());
         if let Err(error) = self.check_shard(&job) {
             job.task = Task::Fail(error);
         } else if let Some(task) = self.unknown_types.task(options, &job) {
             job.task = task;
-        } else if options.blames_crashes {
-            return self.consider_crashes(job);
+        } else if options.counts_crashes {
+            return self.apply_crash_verdict(job);
         }
-        Arrival::Job(job)
+        IntakeResult::Job(job)
     }
 
-    fn consider_crashes(&self, mut job: Job) -> Arrival {
+    fn apply_crash_verdict(&self, mut job: Job) -> IntakeResult {
         let options = &self.parts.options;
         let attempts = job.retry(options.retry).attempts();
         let is_last_lease = options.is_leased() && job.message().attempt == attempts;
-        match judge(&job.pending, attempts, options.is_leased()) {
-            Verdict::Run | Verdict::RunAgain if is_last_lease => job.place = Place::Store,
+        match crash_verdict(&job.pending, attempts, options.is_leased()) {
+            Verdict::Run | Verdict::RunAgain if is_last_lease => job.wait_location = WaitLocation::Store,
             Verdict::Run => {}
-            Verdict::RunAgain => job.place = Place::Process,
+            Verdict::RunAgain => job.wait_location = WaitLocation::Process,
             Verdict::RunAlone => {
-                job.place = Place::Process;
+                job.wait_location = WaitLocation::Process;
                 job.isolate();
             }
-            Verdict::Note => {
+            Verdict::MarkInterrupted => {
                 // After this time, all leases of the crashed process have expired.
                 let delay = if options.is_leased() {
                     self.parts.shards[job.shard].leases.renewal_interval()
                 } else {
                     Duration::ZERO
                 };
-                return Arrival::Noted(Postponed {
+                return IntakeResult::Interrupted(Postponed {
                     lease: job.message().lease(),
                     reason: job.stored_error().with_interruption(),
                     delay,
-                    taker: Taker::Any,
+                    next_consumer: NextConsumer::Any,
                 });
             }
             Verdict::Dead => {
-                let earlier = job.stored_error().without_interruption();
-                let text = format!("the last attempt did not finish; the process may have crashed. {earlier}");
+                let previous_error = job.stored_error().without_interruption();
+                let text = format!("the last attempt did not finish; the process may have crashed. {previous_error}");
                 job.task = Task::Fail(Error::new(ErrorKind::Handler, text));
             }
         }
-        Arrival::Job(job)
+        IntakeResult::Job(job)
     }
 
     /// In the wrong shard, a redelivery would not find the message's record.
     fn check_shard(&self, job: &Job) -> Result<(), Error> {
         let Parts { options, shards, .. } = self.parts;
         // An enqueued message belongs to the shard of its transaction, and so does that of a timer.
-        let is_of_timer = || job.message().origin.is_empty() && job.message().due_at().is_some();
-        if options.sources == Sources::Store || is_of_timer() {
+        let is_from_timer = || job.message().origin.is_empty() && job.message().due_at().is_some();
+        if options.sources == Sources::Store || is_from_timer() {
             return Ok(());
         }
         let shard = job.shard;
-        let right = shard_of(options.shard.as_ref(), shards.len(), job.message()).map_err(Error::poison)?;
-        if right != shard {
-            let text = format!("it is stored in shard {shard} but belongs to shard {right}; publish it again");
+        let expected = shard_of(options.shard.as_ref(), shards.len(), job.message()).map_err(Error::poison)?;
+        if expected != shard {
+            let text = format!("it is stored in shard {shard} but belongs to shard {expected}; publish it again");
             return Err(Error::poison(text));
         }
         Ok(())
@@ -106,7 +106,7 @@ impl<'p> Intake<'p> {
 }
 
 /// Returns whether a pending message is the run of a schedule.
-fn is_run(pending: &PendingMessage) -> bool {
+fn is_schedule_run(pending: &PendingMessage) -> bool {
     let key = pending.ordering_key.as_ref();
     key.is_some_and(|key| *key == Slot::runs_key(&pending.message.subject))
 }

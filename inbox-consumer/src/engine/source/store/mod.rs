@@ -3,13 +3,13 @@
 mod changed_key;
 mod crashes;
 mod intake;
-mod pages;
+mod key_fairness;
+mod notification_backoff;
 mod polling;
-mod races;
+mod postpone_batcher;
 mod refill;
 mod requests;
 mod take_size;
-mod turns;
 mod unknown_type;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,26 +24,28 @@ use inbox_core::{Lease, PendingState, Result, Take};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::intake::{Arrival, Intake};
-use self::pages::Pages;
-use self::polling::{Cause, Found, Polling};
-use self::races::Workers;
+use self::intake::{Intake, IntakeResult};
+use self::key_fairness::KeyFairness;
+use self::notification_backoff::WorkerState;
+use self::polling::{Polling, TakeResult, TakeTrigger};
+use self::postpone_batcher::PostponeBatcher;
 use self::refill::Refill;
 use self::requests::Taken;
-pub(crate) use self::requests::{keep_listening, release};
+pub(crate) use self::requests::{listen_loop, release};
 use self::take_size::TakeSize;
-use self::turns::Turns;
 use crate::engine::job::{BatchLimit, Job};
 use crate::engine::options::StepMode;
 use crate::engine::parts::Parts;
-use crate::engine::scheduler::{Batch, Caps, Draining, Finished, KeyPosition, Load, Scheduler, Source};
-use crate::engine::worker::{DueTimes, Taker, Worked};
+use crate::engine::scheduler::{
+    Batch, ConcurrencyLimiter, DrainingKeys, FinishedBatch, KeyPosition, Load, Scheduler, Source,
+};
+use crate::engine::worker::{DueTimes, NextConsumer, WorkerOutput};
 
 /// One take gets at most this share of the bytes, so that the next can run while its messages do.
 const TAKES_PER_BYTE_LIMIT: usize = 4;
 
 /// The last page of a flood can have more slow messages than there are workers. They go back after this time.
-const TIME_FOR_A_PAGE: Duration = Duration::from_millis(500);
+const OVERSIZED_TAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A store may end a take early after a larger payload.
 const SMALL_PAYLOAD: usize = 64 << 10;
@@ -53,10 +55,10 @@ pub(crate) struct StoreSource<'p> {
     polling: Polling,
     take_size: TakeSize,
     intake: Intake<'p>,
-    pages: Pages,
+    postponements: PostponeBatcher,
     /// When the workers should have got through a take that was larger than their room.
-    page_ends: Option<Instant>,
-    turns: Turns,
+    oversized_take_deadline: Option<Instant>,
+    key_fairness: KeyFairness,
     /// The number of messages that are being released, for each shard.
     releasing: Vec<usize>,
     /// The last message that had to run alone, and its shard.
@@ -74,7 +76,7 @@ pub(crate) struct StoreSource<'p> {
 }
 
 pub(crate) enum Event<'p> {
-    Taken(Take, Cause, Taken, Draining),
+    Taken(Take, TakeTrigger, Taken, DrainingKeys),
     /// A stalled shard has answered.
     Recovered(Taken),
     /// Messages are back in the store.
@@ -86,7 +88,7 @@ pub(crate) enum Event<'p> {
         messages: usize,
     },
     /// This process has enqueued a message.
-    Woken(Wakeup),
+    LocalWakeup(Wakeup),
     /// The store has announced a message.
     Notified,
     /// A refill has ended, and has found this many fewer messages than it wanted.
@@ -106,9 +108,9 @@ impl<'p> StoreSource<'p> {
             polling: Polling::new(parts.options.poll_interval),
             take_size: TakeSize::new(&parts.options),
             intake: Intake::new(parts),
-            pages: Pages::new(parts.shards.len()),
-            page_ends: None,
-            turns: Turns::new(parts.options.concurrency),
+            postponements: PostponeBatcher::new(parts.shards.len()),
+            oversized_take_deadline: None,
+            key_fairness: KeyFairness::new(parts.options.concurrency),
             releasing: vec![0; parts.shards.len()],
             suspect: None,
             requests: FuturesUnordered::new(),
@@ -122,28 +124,28 @@ impl<'p> StoreSource<'p> {
 
     /// Returns whether the store had no due message, and none is known to have become due since.
     pub(crate) fn is_drained(&self, now: Instant) -> bool {
-        self.requests.is_empty() && self.polling.only_polls(now)
+        self.requests.is_empty() && self.polling.is_idle(now)
     }
 
     /// Asks the store for messages if there is room. If it is too early for that, returns the right time.
-    pub(crate) fn ask(&mut self, scheduler: &mut Scheduler, is_active: bool, now: Instant) -> Option<Instant> {
+    pub(crate) fn start_take(&mut self, scheduler: &mut Scheduler, is_active: bool, now: Instant) -> Option<Instant> {
         if self.is_taking {
             return None;
         }
-        if self.page_ends.take_if(|end| *end <= now).is_some() && self.room(scheduler).messages == 0 {
-            self.return_rest_of_page(scheduler);
+        if self.oversized_take_deadline.take_if(|end| *end <= now).is_some() && self.capacity(scheduler).messages == 0 {
+            self.release_unstarted(scheduler);
         }
         let draining = scheduler.draining();
         let workers = match scheduler.idle_workers() {
-            0 => Workers::AllBusy,
-            _ if scheduler.caps.is_any_full() => Workers::Capped,
-            _ => Workers::SomeIdle,
+            0 => WorkerState::AllBusy,
+            _ if scheduler.limiter.is_any_full() => WorkerState::AtConcurrencyLimit,
+            _ => WorkerState::SomeIdle,
         };
         let next = (!self.has_suspect(now)).then(|| self.polling.next_take(workers, now));
         match self.limit(scheduler).filter(|_| is_active).zip(next) {
-            Some((take, (time, cause))) if time <= now => {
-                self.polling.taking(now);
-                self.take(take, cause, draining);
+            Some((take, (time, trigger))) if time <= now => {
+                self.polling.record_take_start(now);
+                self.send_take(take, trigger, draining);
                 None
             }
             later => {
@@ -154,17 +156,17 @@ impl<'p> StoreSource<'p> {
     }
 
     /// Makes messages due in the backlog of each route that has room for them.
-    pub(crate) fn refill(&mut self, caps: &mut Caps, now: Instant) {
+    pub(crate) fn refill(&mut self, limiter: &mut ConcurrencyLimiter, now: Instant) {
         for mut refill in mem::take(&mut self.refills) {
-            let room = caps.room(refill.cap, now);
-            if !refill.is_wanted(&room, now) {
+            let capacity = limiter.spare_capacity(refill.limit_index, now);
+            if !refill.is_wanted(&capacity, now) {
                 self.refills.push(refill);
                 continue;
             }
-            caps.refilling(refill.cap, room.messages, now);
+            limiter.record_refill_start(refill.limit_index, capacity.messages, now);
             self.requests.push(Box::pin(async move {
-                let (refill, missing) = refill.run(room.messages).await;
-                Ok(Event::Refilled(refill, missing))
+                let (refill, shortfall) = refill.run(capacity.messages).await;
+                Ok(Event::Refilled(refill, shortfall))
             }));
         }
     }
@@ -174,7 +176,7 @@ impl<'p> StoreSource<'p> {
         tokio::select! {
             biased;
             Some(event) = self.requests.next() => Some(event),
-            Some(wakeup) = self.wakeups.next(), if is_running => Some(Ok(Event::Woken(wakeup))),
+            Some(wakeup) = self.wakeups.next(), if is_running => Some(Ok(Event::LocalWakeup(wakeup))),
             () = self.parts.notifications.notified(), if is_running => Some(Ok(Event::Notified)),
             else => None,
         }
@@ -184,16 +186,17 @@ impl<'p> StoreSource<'p> {
     pub(crate) fn receive(&mut self, event: Event<'p>, scheduler: &mut Scheduler) {
         let (parts, now) = (self.parts, Instant::now());
         match event {
-            Event::Taken(take, cause, mut taken, draining) => {
+            Event::Taken(take, trigger, mut taken, draining) => {
                 self.is_taking = false;
                 for shard in taken.failed.drain(..).filter(|shard| self.stalled.insert(*shard)) {
                     let request = requests::take_after_outage(parts, shard, take);
                     self.requests.push(Box::pin(request.map_ok(Event::Recovered)));
                 }
-                self.polling.answered(cause, self.found(take, &taken, scheduler), now);
+                self.polling
+                    .record_take_result(trigger, self.classify_take(take, &taken, scheduler), now);
                 self.next_shard = taken.shard + 1;
                 if taken.messages.is_empty() {
-                    self.pages.end_flood();
+                    self.postponements.reset_take_size();
                 }
                 let is_full = taken.messages.len() == take.limit as usize;
                 self.add(taken, is_full, scheduler);
@@ -201,36 +204,36 @@ impl<'p> StoreSource<'p> {
             }
             Event::Recovered(taken) => {
                 self.stalled.remove(&taken.shard);
-                self.polling.learn(DueTimes::now(), now);
+                self.polling.add_due_times(DueTimes::now(), now);
                 self.add(taken, false, scheduler);
             }
-            Event::Returned(due_times) => self.polling.learn(due_times, now),
+            Event::Returned(due_times) => self.polling.add_due_times(due_times, now),
             Event::Postponed(shard, due_times) => {
-                self.polling.learn(due_times, now);
-                self.pages.answered(shard);
-                self.postpone_a_page(shard);
+                self.polling.add_due_times(due_times, now);
+                self.postponements.record_response(shard);
+                self.postpone_next_batch(shard);
             }
             Event::Released { shard, messages } => {
                 self.releasing[shard] -= messages;
-                self.polling.learn(DueTimes::now(), now);
+                self.polling.add_due_times(DueTimes::now(), now);
             }
-            Event::Woken(wakeup) => self.polling.wake(wakeup, now),
+            Event::LocalWakeup(wakeup) => self.polling.wake(wakeup, now),
             Event::Notified => self.polling.notify(now),
-            Event::Refilled(refill, missing) => {
-                scheduler.caps.refilled(refill.cap, missing);
+            Event::Refilled(refill, shortfall) => {
+                scheduler.limiter.record_refill_end(refill.limit_index, shortfall);
                 self.refills.push(refill);
             }
         }
     }
 
     /// Ends a batch of either source, because any can leave messages in the store.
-    pub(crate) fn finish(&mut self, worked: Worked, scheduler: &mut Scheduler) {
-        let Worked {
+    pub(crate) fn finish(&mut self, output: WorkerOutput, scheduler: &mut Scheduler) {
+        let WorkerOutput {
             finished,
             mut due_times,
             postponed,
-            rest,
-        } = worked;
+            follow_up,
+        } = output;
         if finished.reservation.source == Source::Store {
             // The next messages of its keys are due now, and others may have come without a wake-up.
             if finished.reservation.has_keys() || !postponed.is_empty() || !self.polling.has_won_race() {
@@ -238,38 +241,38 @@ impl<'p> StoreSource<'p> {
             }
             // Ignore this batch's duration after a conflict, because it includes the backoff. Smaller takes would add
             // requests while the store is contended.
-            if postponed.is_empty() && !finished.again.iter().any(|job| job.conflicts.exist()) {
-                self.take_size.learn(finished.took);
-                self.pages.note_run();
+            if postponed.is_empty() && !finished.requeued.iter().any(|job| job.conflicts.has_any()) {
+                self.take_size.record_batch_duration(finished.elapsed);
+                self.postponements.record_run();
             }
         }
         for message in postponed {
-            if message.taker == Taker::Another {
-                self.polling.shift_poll(Instant::now());
+            if message.next_consumer == NextConsumer::Another {
+                self.polling.jitter_next_poll(Instant::now());
             }
-            self.pages.add(finished.reservation.shard, message);
+            self.postponements.add(finished.reservation.shard, message);
         }
-        self.postpone_a_page(finished.reservation.shard);
-        self.polling.learn(due_times, Instant::now());
-        if let Some(rest) = rest {
-            self.requests.push(Box::pin(rest.map_ok(Event::Returned)));
+        self.postpone_next_batch(finished.reservation.shard);
+        self.polling.add_due_times(due_times, Instant::now());
+        if let Some(follow_up) = follow_up {
+            self.requests.push(Box::pin(follow_up.map_ok(Event::Returned)));
         }
         self.release_all(scheduler.finish(finished));
     }
 
     /// Returns a batch to the store instead of running it, with the later messages of its keys. That is no attempt.
-    pub(crate) fn give_back(&mut self, Batch { jobs, reservation }: Batch, scheduler: &mut Scheduler) {
-        let mut finished = Finished::new(reservation, Duration::ZERO);
+    pub(crate) fn release_batch(&mut self, Batch { jobs, reservation }: Batch, scheduler: &mut Scheduler) {
+        let mut finished = FinishedBatch::new(reservation, Duration::ZERO);
         finished.unsettled = jobs.iter().filter_map(KeyPosition::of).collect();
         let followers = scheduler.finish(finished);
         self.release_all(jobs.into_iter().chain(followers));
     }
 
-    fn return_rest_of_page(&mut self, scheduler: &mut Scheduler) {
-        let rest = scheduler.remove_unstarted();
-        if !rest.is_empty() {
-            self.pages.end_flood();
-            self.release_all(rest);
+    fn release_unstarted(&mut self, scheduler: &mut Scheduler) {
+        let unstarted = scheduler.remove_unstarted();
+        if !unstarted.is_empty() {
+            self.postponements.reset_take_size();
+            self.release_all(unstarted);
         }
     }
 
@@ -287,18 +290,18 @@ impl<'p> StoreSource<'p> {
         }
     }
 
-    fn room(&self, scheduler: &Scheduler) -> Load {
-        let mut room = scheduler.room_with(Source::Store, 2 * self.take_size.more());
-        room.messages = room.messages.saturating_sub(self.returning());
-        room
+    fn capacity(&self, scheduler: &Scheduler) -> Load {
+        let mut capacity = scheduler.remaining_capacity(Source::Store, 2 * self.take_size.extra());
+        capacity.messages = capacity.messages.saturating_sub(self.returning_count());
+        capacity
     }
 
     /// Returns how much to take now, or `None` if a request is not worth its round trips yet.
     fn limit(&self, scheduler: &Scheduler) -> Option<Take> {
         let options = &self.parts.options;
-        let room = self.room(scheduler);
-        let size = options.take_size().saturating_add(self.take_size.more());
-        let enough = if scheduler.has_ready_jobs_of(Source::Store) {
+        let capacity = self.capacity(scheduler);
+        let size = options.take_size().saturating_add(self.take_size.extra());
+        let min_take = if scheduler.has_ready_jobs_from(Source::Store) {
             size.div_ceil(2)
         } else {
             1
@@ -306,64 +309,67 @@ impl<'p> StoreSource<'p> {
         let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
         // Takes run one after another, so workers would starve if each got a take of its own.
         let for_idle_workers = scheduler.idle_workers().saturating_mul(options.store_batch());
-        let to_run = room.messages.min(size.max(for_idle_workers));
-        let to_pass = if options.has_single_leases() {
+        let to_run = capacity.messages.min(size.max(for_idle_workers));
+        let to_postpone = if options.has_single_attempt_leases() {
             0
         } else {
-            self.pages.take_size()
+            self.postponements.take_size()
         };
-        let take = Take::new(count(to_run.max(to_pass)), options.lease)
+        let take = Take::new(count(to_run.max(to_postpone)), options.lease)
             .per_key(count(options.store_batch()))
-            .bytes(room.bytes.min(options.prefetch_bytes / TAKES_PER_BYTE_LIMIT))
-            .isolates_interrupted(options.blames_crashes);
-        (room.messages >= enough && room.bytes > 0).then_some(take)
+            .bytes(capacity.bytes.min(options.prefetch_bytes / TAKES_PER_BYTE_LIMIT))
+            .isolates_interrupted(options.counts_crashes);
+        (capacity.messages >= min_take && capacity.bytes > 0).then_some(take)
     }
 
-    fn take(&mut self, take: Take, cause: Cause, draining: Draining) {
+    fn send_take(&mut self, take: Take, trigger: TakeTrigger, draining: DrainingKeys) {
         let parts = self.parts;
         self.is_taking = true;
         let count = parts.shards.len();
         let shards = (0..count).map(|offset| (self.next_shard + offset) % count);
-        let works = |shard: &usize| parts.shards[*shard].health.is_available() && !self.stalled.contains(shard);
-        let request = requests::take(parts, shards.filter(works).collect(), take);
+        let is_usable = |shard: &usize| parts.shards[*shard].health.is_available() && !self.stalled.contains(shard);
+        let request = requests::take(parts, shards.filter(is_usable).collect(), take);
         self.requests.push(Box::pin(
-            request.map_ok(move |taken| Event::Taken(take, cause, taken, draining)),
+            request.map_ok(move |taken| Event::Taken(take, trigger, taken, draining)),
         ));
     }
 
-    fn found(&self, take: Take, taken: &Taken, scheduler: &Scheduler) -> Found {
+    fn classify_take(&self, take: Take, taken: &Taken, scheduler: &Scheduler) -> TakeResult {
         let pending = match &taken.messages[..] {
-            [] if scheduler.has_keys() => return Found::NothingForOtherKeys,
-            [] => return Found::Nothing,
+            [] if scheduler.has_keys() => return TakeResult::EmptyWhileHoldingKeys,
+            [] => return TakeResult::Empty,
             [pending] => pending,
-            _ => return Found::SeveralMessages,
+            _ => return TakeResult::SeveralMessages,
         };
-        let has_room = self.parts.shards[taken.shard].take_limit.limit(take.limit) > 1;
+        let has_capacity = self.parts.shards[taken.shard].take_limit.limit(take.limit) > 1;
         let is_small = pending.message.payload.len() < take.bytes.min(SMALL_PAYLOAD);
         // An interrupted message comes alone, and a take ends at the first shard that has messages.
         let has_seen_all = pending.state == PendingState::Waiting && self.parts.shards.len() == 1;
-        if has_room && is_small && has_seen_all {
-            Found::TheOnlyMessage
+        if has_capacity && is_small && has_seen_all {
+            TakeResult::OnlyDueMessage
         } else {
-            Found::OneMessage
+            TakeResult::OneMessage
         }
     }
 
     /// `is_full` says whether the take has got all that it has asked for.
     fn add(&mut self, Taken { shard, messages, .. }: Taken, is_full: bool, scheduler: &mut Scheduler) {
-        if self.pages.take_size() > 0 && messages.len() > self.room(scheduler).messages {
-            self.page_ends = Some(Instant::now() + TIME_FOR_A_PAGE);
+        if self.postponements.take_size() > 0 && messages.len() > self.capacity(scheduler).messages {
+            self.oversized_take_deadline = Some(Instant::now() + OVERSIZED_TAKE_TIMEOUT);
         }
-        let counts_turns = is_full && self.parts.options.step != StepMode::None;
+        let checks_fairness = is_full && self.parts.options.step != StepMode::None;
         for pending in messages {
             let job = match self.intake.receive(shard, pending) {
-                Arrival::Job(job) => job,
-                Arrival::Noted(postponed) => {
-                    self.pages.add(shard, postponed);
+                IntakeResult::Job(job) => job,
+                IntakeResult::Interrupted(postponed) => {
+                    self.postponements.add(shard, postponed);
                     continue;
                 }
             };
-            if counts_turns && job.pending.state == PendingState::Waiting && self.turns.is_over(job.key()) {
+            if checks_fairness
+                && job.pending.state == PendingState::Waiting
+                && self.key_fairness.should_yield(job.key())
+            {
                 self.release_all([job]);
                 continue;
             }
@@ -373,30 +379,30 @@ impl<'p> StoreSource<'p> {
             changed_key::warn_if_changed(&self.parts.options, &job);
             scheduler.add(job);
         }
-        self.postpone_a_page(shard);
-        scheduler.resume_supplied();
+        self.postpone_next_batch(shard);
+        scheduler.resume_refilled();
     }
 
-    fn postpone_a_page(&mut self, shard: usize) {
-        if let Some((reason, page)) = self.pages.next(shard) {
-            let request = requests::postpone(&self.parts.shards[shard], reason, page);
+    fn postpone_next_batch(&mut self, shard: usize) {
+        if let Some((reason, batch)) = self.postponements.next(shard) {
+            let request = requests::postpone(&self.parts.shards[shard], reason, batch);
             let request = request.map_ok(move |due_times| Event::Postponed(shard, due_times));
             self.requests.push(Box::pin(request));
         }
     }
 
     /// Returns the number of messages that are on their way back to a shard that works.
-    fn returning(&self) -> usize {
+    fn returning_count(&self) -> usize {
         let shards = self.parts.shards.iter().enumerate();
         let available = shards.filter(|(_, shard)| shard.health.is_available());
         available
-            .map(|(position, _)| self.releasing[position] + self.pages.held(position))
+            .map(|(shard_index, _)| self.releasing[shard_index] + self.postponements.held(shard_index))
             .sum()
     }
 
     /// If a suspect crashes the process, other taken messages would lose an attempt.
     fn has_suspect(&self, now: Instant) -> bool {
         self.suspect
-            .is_some_and(|(shard, lease)| self.parts.shards[shard].leases.ends(lease, now).is_some())
+            .is_some_and(|(shard, lease)| self.parts.shards[shard].leases.expires_at(lease, now).is_some())
     }
 }

@@ -4,14 +4,14 @@ use tokio::time::Instant;
 
 use crate::engine::backlog::Backlog;
 use crate::engine::parts::{Parts, Shard};
-use crate::engine::scheduler::Room;
+use crate::engine::scheduler::SpareCapacity;
 
 /// A cap is local, so nothing tells this process that a full one has left messages in the backlog. It has to look.
 const POLLS_PER_SEARCH: u32 = 2;
 
 pub(crate) struct Refill<'p> {
     /// The position of its cap.
-    pub(super) cap: usize,
+    pub(super) limit_index: usize,
     backlogs: Vec<(&'p Shard, Backlog<'p>)>,
 }
 
@@ -20,41 +20,38 @@ impl<'p> Refill<'p> {
     pub(super) fn all(parts: &'p Parts) -> Vec<Self> {
         let interval = parts.options.poll_interval.saturating_mul(POLLS_PER_SEARCH);
         let mut refills = Vec::new();
-        for (position, cap) in parts.options.policies.caps.iter().enumerate() {
+        for (limit_index, limit) in parts.options.policies.concurrency_limits.iter().enumerate() {
             let mut backlogs = Vec::new();
             for shard in &parts.shards {
-                backlogs.push((shard, Backlog::new(shard, &cap.reason).polled(interval)));
-                backlogs.extend(Backlog::marked(shard, &cap.reason).map(|backlog| (shard, backlog)));
+                backlogs.push((shard, Backlog::new(shard, &limit.reason).with_poll_interval(interval)));
+                backlogs.extend(Backlog::marked(shard, &limit.reason).map(|backlog| (shard, backlog)));
             }
-            refills.push(Self {
-                cap: position,
-                backlogs,
-            });
+            refills.push(Self { limit_index, backlogs });
         }
         refills
     }
 
     /// Returns whether a refill is worth it now.
-    pub(super) fn is_wanted(&mut self, room: &Room, now: Instant) -> bool {
+    pub(super) fn is_wanted(&mut self, capacity: &SpareCapacity, now: Instant) -> bool {
         let mut can_search = false;
         for (shard, backlog) in &mut self.backlogs {
-            backlog.update_backoff(room.has_backlog);
-            can_search |= shard.health.is_available() && !backlog.backs_off(now);
+            backlog.update_backoff(capacity.has_backlog);
+            can_search |= shard.health.is_available() && !backlog.is_backing_off(now);
         }
-        can_search && room.messages > 0
+        can_search && capacity.messages > 0
     }
 
     /// Returns itself, and how many fewer messages it has found.
     pub(super) async fn run(mut self, wanted: usize) -> (Self, usize) {
-        let mut left = wanted;
+        let mut remaining = wanted;
         for (shard, backlog) in &mut self.backlogs {
-            if left > 0 && shard.health.is_available() {
-                let page = u32::try_from(left).unwrap_or(u32::MAX);
-                left -= backlog.make_due(page).await as usize;
+            if remaining > 0 && shard.health.is_available() {
+                let count = u32::try_from(remaining).unwrap_or(u32::MAX);
+                remaining -= backlog.promote(count).await as usize;
             }
         }
         // No shard has to wait until another is empty.
         self.backlogs.rotate_left(1);
-        (self, left)
+        (self, remaining)
     }
 }

@@ -6,14 +6,14 @@ use std::time::Duration;
 use inbox_core::{Lease, PendingMessage, PendingState, Result, Take, Transactions, for_consumers};
 use tokio::time::{Instant, sleep};
 
-use super::pages::Page;
+use super::postpone_batcher::PostponeBatch;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::with_store_timeout;
-use crate::engine::worker::{DueTimes, Taker};
+use crate::engine::worker::{DueTimes, NextConsumer};
 
 /// The pause before listening again grows between these limits.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Due messages of one shard.
 #[derive(Default)]
@@ -31,7 +31,7 @@ pub(super) async fn take(parts: &Parts, shards: Vec<usize>, take: Take) -> Resul
         match request(&parts.shards[shard], take).await {
             Ok(messages) if messages.is_empty() => {}
             Ok(messages) => {
-                (taken.shard, taken.messages) = (shard, hold(parts, shard, messages)?);
+                (taken.shard, taken.messages) = (shard, hold_leases(parts, shard, messages)?);
                 break;
             }
             Err(_) => taken.failed.push(shard),
@@ -54,7 +54,7 @@ pub(super) async fn take_after_outage(parts: &Parts, shard: usize, take: Take) -
     let messages = store.health.retry(request).await?;
     Ok(Taken {
         shard,
-        messages: hold(parts, shard, messages)?,
+        messages: hold_leases(parts, shard, messages)?,
         failed: Vec::new(),
     })
 }
@@ -69,19 +69,19 @@ async fn request(shard: &Shard, mut take: Take) -> Result<Vec<PendingMessage>> {
         shard.leases.renew_if_expired().await?;
         store.take_batch(inbox.group(), take).await
     };
-    let began = Instant::now();
-    let answer = with_store_timeout(inbox, request).await;
-    match &answer {
-        Ok(messages) => shard.take_limit.answered(messages.len(), began.elapsed()),
-        Err(_) => shard.take_limit.failed(take.limit, began.elapsed()),
+    let started_at = Instant::now();
+    let result = with_store_timeout(inbox, request).await;
+    match &result {
+        Ok(messages) => shard.take_limit.record_success(messages.len(), started_at.elapsed()),
+        Err(_) => shard.take_limit.record_failure(take.limit, started_at.elapsed()),
     }
-    if answer
+    if result
         .as_ref()
         .is_ok_and(|messages| finds_no_expired_lease(take, messages))
     {
         shard.no_expired_lease.notify_waiters();
     }
-    answer
+    result
 }
 
 /// Interrupted messages only come first if the take isolates them.
@@ -91,7 +91,7 @@ fn finds_no_expired_lease(take: Take, messages: &[PendingMessage]) -> bool {
 }
 
 /// Keeps the leases of taken messages. If they belong to a relay, the error stops the consumer, which releases them.
-fn hold(parts: &Parts, shard: usize, messages: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
+fn hold_leases(parts: &Parts, shard: usize, messages: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
     let leases = messages.iter().map(|pending| pending.message.lease());
     parts.shards[shard].leases.hold(leases);
     messages.iter().try_for_each(parts.check_taken)?;
@@ -111,36 +111,36 @@ pub(crate) async fn release(shard: &Shard, leases: Vec<Lease>) -> Result<()> {
 }
 
 /// Like [`release`], but the messages wait for a reason.
-pub(super) async fn postpone(shard: &Shard, reason: String, page: Page) -> Result<DueTimes> {
-    let request = || for_consumers::postpone(&shard.inbox, &page.leases, &reason, page.delay);
+pub(super) async fn postpone(shard: &Shard, reason: String, batch: PostponeBatch) -> Result<DueTimes> {
+    let request = || for_consumers::postpone(&shard.inbox, &batch.leases, &reason, batch.delay);
     shard.health.retry(request).await?;
-    for lease in page.leases {
+    for lease in batch.leases {
         shard.leases.forget(lease);
     }
     let mut due_times = DueTimes::default();
     // If this consumer asked at the right moment, it would always get the messages back.
-    if page.taker == Taker::Any {
-        due_times.due.push(page.delay);
+    if batch.next_consumer == NextConsumer::Any {
+        due_times.due.push(batch.delay);
     }
     Ok(due_times)
 }
 
 /// Passes on the notifications of a shard, for as long as its store can listen.
-pub(crate) async fn keep_listening(parts: Arc<Parts>, shard: usize) {
+pub(crate) async fn listen_loop(parts: Arc<Parts>, shard: usize) {
     let inbox = &parts.shards[shard].inbox;
     let Some(store) = inbox.store().pending() else { return };
-    let mut pause = SHORTEST_PAUSE;
+    let mut backoff = MIN_BACKOFF;
     loop {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let Err(error) = store.listen(inbox.group(), &|| parts.notifications.notify_one()).await else {
             return;
         };
         tracing::debug!(%error, "cannot listen for new messages; polling meanwhile");
-        pause = if began.elapsed() > LONGEST_PAUSE {
-            SHORTEST_PAUSE
+        backoff = if started_at.elapsed() > MAX_BACKOFF {
+            MIN_BACKOFF
         } else {
-            LONGEST_PAUSE.min(2 * pause)
+            MAX_BACKOFF.min(2 * backoff)
         };
-        sleep(pause).await;
+        sleep(backoff).await;
     }
 }

@@ -15,26 +15,26 @@ use tokio::time::Instant;
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::job::{Job, Task, log};
 use crate::engine::options::{Options, Sources};
-use crate::engine::outage::LogInterval;
+use crate::engine::outage::LogThrottle;
 use crate::stored_texts::StoredError;
 
-const PATIENCE: Duration = Duration::from_secs(60 * 60);
+const UNKNOWN_TYPE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
-const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(15);
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
 /// At first, a message is due again almost at once. So the next poll of each replica finds it, also if only one knows its type.
-const QUICK_PAUSE: Duration = Duration::from_millis(20);
+const FAST_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A consumer does that for this long after it has first seen the message, and for only so many at a time.
-const QUICK_TIME: Duration = Duration::from_secs(5);
-const MOST_QUICK: usize = 32;
+const FAST_RETRY_WINDOW: Duration = Duration::from_secs(5);
+const MAX_FAST_RETRIES: usize = 32;
 
 /// A message gets a warning after this time, and a consumer logs one this often.
-const WORTH_A_WARNING: Duration = Duration::from_secs(60);
+const WARN_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// Each reason costs a write per page, and subjects can be as many as messages. So only this many reasons name their type.
-const MOST_NAMED: usize = 4;
+const MAX_NAMED_TYPES: usize = 4;
 
 const NO_ROUTE: &str = "no route matches this enqueued message";
 
@@ -42,7 +42,7 @@ const NO_ROUTE: &str = "no route matches this enqueued message";
 pub(super) struct UnknownTypes {
     first_seen: VecDeque<(MessageId, Instant)>,
     named: Vec<String>,
-    warnings: LogInterval,
+    warnings: LogThrottle,
 }
 
 impl UnknownTypes {
@@ -51,48 +51,52 @@ impl UnknownTypes {
         let (describe, message) = (options.unknown_type.as_ref()?, job.message());
         if !is_enqueued(options, message) {
             if options.ignores_unknown && !job.stored_error().is_routine() && describe.0(message).is_some() {
-                warn_of_ignoring(job);
+                warn_ignored(job);
             }
             return None;
         }
         let problem = format!("{NO_ROUTE} with {}", cut_text(&describe.0(message)?));
         let waited = job.stored_error().time_without_route().unwrap_or_default();
-        if waited >= options.patience.of(PATIENCE) {
+        if waited >= options.wait_mode.apply(UNKNOWN_TYPE_TIMEOUT) {
             let text = format!("{problem}; add one and retry it, or ignore its type with `Routes::ignore`");
             return Some(Task::Fail(Error::poison(text)));
         }
-        if waited >= WORTH_A_WARNING && self.warnings.allows(WORTH_A_WARNING) {
+        if waited >= WARN_THRESHOLD && self.warnings.allows(WARN_THRESHOLD) {
             log::warn!(
                 job,
                 reason = problem,
                 "the message waits for a consumer that knows its type"
             );
         }
-        let pause = if waited.is_zero() && self.is_new(message.id) {
-            QUICK_PAUSE
+        let delay = if waited.is_zero() && self.is_in_fast_retry_window(message.id) {
+            FAST_RETRY_DELAY
         } else {
-            (waited / 4).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+            (waited / 4).clamp(MIN_BACKOFF, MAX_BACKOFF)
         };
         // Without jitter, it would always be due just before this consumer's next poll.
-        let pause = RetryPolicy::never().with_pauses(pause, pause).pause_after(1);
-        let problem = if self.may_name(&problem) { &problem } else { NO_ROUTE };
-        let reason = StoredError::without_route(problem, waited + pause);
-        Some(Task::PassOn(Error::postpone(pause, reason)))
+        let delay = RetryPolicy::never().with_pauses(delay, delay).pause_after(1);
+        let problem = if self.may_name_type(&problem) {
+            &problem
+        } else {
+            NO_ROUTE
+        };
+        let reason = StoredError::without_route(problem, waited + delay);
+        Some(Task::HandOff(Error::postpone(delay, reason)))
     }
 
-    fn may_name(&mut self, problem: &String) -> bool {
-        if self.named.len() < MOST_NAMED && !self.named.contains(problem) {
+    fn may_name_type(&mut self, problem: &String) -> bool {
+        if self.named.len() < MAX_NAMED_TYPES && !self.named.contains(problem) {
             self.named.push(problem.clone());
         }
         self.named.contains(problem)
     }
 
-    fn is_new(&mut self, id: MessageId) -> bool {
+    fn is_in_fast_retry_window(&mut self, id: MessageId) -> bool {
         if let Some((_, time)) = self.first_seen.iter().find(|(other, _)| *other == id) {
-            return time.elapsed() < QUICK_TIME;
+            return time.elapsed() < FAST_RETRY_WINDOW;
         }
-        if self.first_seen.len() == MOST_QUICK {
-            if self.first_seen[0].1.elapsed() < QUICK_TIME {
+        if self.first_seen.len() == MAX_FAST_RETRIES {
+            if self.first_seen[0].1.elapsed() < FAST_RETRY_WINDOW {
                 return false;
             }
             self.first_seen.pop_front();
@@ -102,7 +106,7 @@ impl UnknownTypes {
     }
 }
 
-fn warn_of_ignoring(job: &Job) {
+fn warn_ignored(job: &Job) {
     let message = job.message();
     tracing::warn!(
         group = %job.pending.group,

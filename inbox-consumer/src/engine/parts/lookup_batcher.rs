@@ -1,4 +1,4 @@
-//! [`SharedLooks`]: lets several workers ask for records with one query.
+//! [`LookupBatcher`]: lets several workers ask for records with one query.
 //!
 //! On PostgreSQL, a look costs nearly as much as a message's own transaction, however few ids it has. So one look runs at a
 //! time, and the next has the ids of all workers that have come meanwhile.
@@ -14,28 +14,28 @@ use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 /// A worker with more ids would lose more by waiting than it saves.
-const MOST_SHARED_IDS: usize = 16;
+const MAX_IDS_PER_CALLER: usize = 16;
 
 /// A look keeps its turn for this long, because its connection may be silent, or refused by the server.
-const PATIENCE: Duration = Duration::from_millis(50);
+const QUERY_LOCK_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// After this time, a worker no longer waits for the query of another, and sends its own.
-const LONGEST_SHARED_WAIT: Duration = Duration::from_millis(500);
+const MAX_SHARED_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
-pub(crate) struct SharedLooks {
+pub(crate) struct LookupBatcher {
     /// The look that has not begun. A worker never joins a running one, because that may miss a record that is already committed.
-    next: Mutex<Arc<Look>>,
-    turn: tokio::sync::Mutex<()>,
+    next: Mutex<Arc<Lookup>>,
+    query_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
-struct Look {
+struct Lookup {
     ids: Mutex<Vec<MessageId>>,
     found: OnceCell<Result<Vec<MessageId>>>,
 }
 
-impl SharedLooks {
+impl LookupBatcher {
     /// Returns those of the `ids` that `query` finds. Cancel safe: another worker then sends the query.
     pub(crate) async fn find<F>(
         &self,
@@ -45,18 +45,18 @@ impl SharedLooks {
     where
         F: Future<Output = Result<Vec<MessageId>>>,
     {
-        if ids.len() > MOST_SHARED_IDS {
+        if ids.len() > MAX_IDS_PER_CALLER {
             return query(ids).await;
         }
-        let look = self.join(&ids);
+        let lookup = self.join(&ids);
         let is_sender = AtomicBool::new(false);
         let run = || {
             is_sender.store(true, Ordering::Relaxed);
-            self.send(&look, &query)
+            self.send(&lookup, &query)
         };
         let found = {
-            let mut shared = pin!(look.found.get_or_init(run));
-            match timeout(LONGEST_SHARED_WAIT, &mut shared).await {
+            let mut shared = pin!(lookup.found.get_or_init(run));
+            match timeout(MAX_SHARED_WAIT, &mut shared).await {
                 Ok(found) => Some(found),
                 Err(_) if is_sender.load(Ordering::Relaxed) => Some(shared.await),
                 Err(_) => None,
@@ -70,30 +70,30 @@ impl SharedLooks {
     }
 
     /// Runs the query when it is the look's turn.
-    async fn send<F: Future>(&self, look: &Arc<Look>, query: impl Fn(Vec<MessageId>) -> F) -> F::Output {
-        let turn = self.turn.lock().await;
-        let ids = self.close(look);
-        let mut answer = pin!(query(ids));
-        if let Ok(found) = timeout(PATIENCE, &mut answer).await {
+    async fn send<F: Future>(&self, lookup: &Arc<Lookup>, query: impl Fn(Vec<MessageId>) -> F) -> F::Output {
+        let guard = self.query_lock.lock().await;
+        let ids = self.close(lookup);
+        let mut response = pin!(query(ids));
+        if let Ok(found) = timeout(QUERY_LOCK_TIMEOUT, &mut response).await {
             return found;
         }
-        drop(turn);
-        answer.await
+        drop(guard);
+        response.await
     }
 
-    fn join(&self, ids: &[MessageId]) -> Arc<Look> {
+    fn join(&self, ids: &[MessageId]) -> Arc<Lookup> {
         let next = self.next.lock();
         next.ids.lock().extend(ids);
         Arc::clone(&next)
     }
 
     /// Lets no further worker join the look, and returns its ids.
-    fn close(&self, look: &Arc<Look>) -> Vec<MessageId> {
+    fn close(&self, lookup: &Arc<Lookup>) -> Vec<MessageId> {
         let mut next = self.next.lock();
-        if Arc::ptr_eq(&next, look) {
+        if Arc::ptr_eq(&next, lookup) {
             *next = Arc::default();
         }
-        look.ids.lock().clone()
+        lookup.ids.lock().clone()
     }
 }
 
@@ -111,20 +111,20 @@ mod tests {
 
     #[derive(Default)]
     struct Store {
-        looks: SharedLooks,
+        batcher: LookupBatcher,
         records: Mutex<Vec<MessageId>>,
-        sizes_of_queries: Mutex<Vec<usize>>,
+        query_sizes: Mutex<Vec<usize>>,
     }
 
     impl Store {
         async fn has_record(&self, name: &str) -> Result<bool> {
-            let found = self.looks.find(vec![id(name)], |ids| self.query(ids)).await?;
+            let found = self.batcher.find(vec![id(name)], |ids| self.query(ids)).await?;
             assert!(found.iter().all(|found| *found == id(name)));
             Ok(!found.is_empty())
         }
 
         async fn query(&self, mut ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
-            self.sizes_of_queries.lock().push(ids.len());
+            self.query_sizes.lock().push(ids.len());
             let fails = ids.contains(&id("fails"));
             ids.retain(|id| self.records.lock().contains(id));
             sleep(ROUND_TRIP).await;
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn workers_share_a_look_that_begins_after_they_have_asked() {
+    async fn workers_share_a_lookup_that_starts_after_they_join() {
         let store = Store::default();
         let after_a_commit = async {
             store.records.lock().push(id("a"));
@@ -148,11 +148,11 @@ mod tests {
         };
         let (before, after, other) = join!(store.has_record("a"), after_a_commit, store.has_record("b"));
         assert_eq!([before, after, other].map(Result::unwrap), [false, true, false]);
-        assert_eq!(*store.sizes_of_queries.lock(), [1, 2]);
+        assert_eq!(*store.query_sizes.lock(), [1, 2]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn error_reaches_all_workers_of_its_look_and_no_later_one() {
+    async fn error_reaches_only_the_workers_of_that_lookup() {
         let store = Store::default();
         let (first, second, third) = join!(store.has_record("a"), store.has_record("b"), store.has_record("fails"));
         assert_eq!([first.is_ok(), second.is_ok(), third.is_ok()], [true, false, false]);
@@ -160,36 +160,42 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_look_does_not_hold_up_the_next() {
+    async fn hung_lookup_does_not_block_the_next() {
         let store = Store::default();
-        let silent = timeout(10 * PATIENCE, store.looks.find(vec![id("a")], |_| pending()));
-        let (silent, next) = join!(silent, timeout(2 * PATIENCE, store.has_record("b")));
-        assert!(silent.is_err() && next.is_ok());
+        let hung = timeout(
+            10 * QUERY_LOCK_TIMEOUT,
+            store.batcher.find(vec![id("a")], |_| pending()),
+        );
+        let (hung, next) = join!(hung, timeout(2 * QUERY_LOCK_TIMEOUT, store.has_record("b")));
+        assert!(hung.is_err() && next.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_look_delays_only_the_first_of_the_later_ones() {
+    async fn hung_lookup_delays_only_the_next_lookup() {
         let store = Store::default();
-        let silent = timeout(100 * PATIENCE, store.looks.find(vec![id("a")], |_| pending()));
+        let hung = timeout(
+            100 * QUERY_LOCK_TIMEOUT,
+            store.batcher.find(vec![id("a")], |_| pending()),
+        );
         let later = async {
             store.has_record("b").await.unwrap();
             timeout(2 * ROUND_TRIP, store.has_record("c")).await
         };
-        let (silent, later) = join!(silent, later);
-        assert!(silent.is_err() && later.is_ok());
+        let (hung, later) = join!(hung, later);
+        assert!(hung.is_err() && later.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_look_keeps_only_the_worker_that_has_sent_it() {
+    async fn hung_lookup_blocks_only_its_sender() {
         let store = Store::default();
         store.records.lock().push(id("c"));
-        let silent = store.looks.find(vec![id("b")], |_| pending());
-        let (_, silent, other) = join!(
+        let hung = store.batcher.find(vec![id("b")], |_| pending());
+        let (_, hung, other) = join!(
             store.has_record("a"),
-            timeout(10 * LONGEST_SHARED_WAIT, silent),
-            timeout(2 * LONGEST_SHARED_WAIT, store.has_record("c")),
+            timeout(10 * MAX_SHARED_WAIT, hung),
+            timeout(2 * MAX_SHARED_WAIT, store.has_record("c")),
         );
-        assert!(silent.is_err() && other.unwrap().unwrap());
+        assert!(hung.is_err() && other.unwrap().unwrap());
     }
 
     #[tokio::test(start_paused = true)]
@@ -197,20 +203,20 @@ mod tests {
         let store = Store::default();
         let slow = |ids| async {
             let found = store.query(ids).await;
-            sleep(2 * LONGEST_SHARED_WAIT).await;
+            sleep(2 * MAX_SHARED_WAIT).await;
             found
         };
-        assert!(store.looks.find(vec![id("a")], slow).await.unwrap().is_empty());
-        assert_eq!(*store.sizes_of_queries.lock(), [1]);
+        assert!(store.batcher.find(vec![id("a")], slow).await.unwrap().is_empty());
+        assert_eq!(*store.query_sizes.lock(), [1]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn look_continues_without_the_worker_that_has_sent_it() {
+    async fn lookup_survives_cancellation_of_its_sender() {
         let store = Store::default();
         store.records.lock().push(id("c"));
         let cancelled = timeout(ROUND_TRIP * 3 / 2, store.has_record("b"));
         let (_, cancelled, last) = join!(store.has_record("a"), cancelled, store.has_record("c"));
         assert!(cancelled.is_err() && last.unwrap());
-        assert_eq!(*store.sizes_of_queries.lock(), [1, 2, 2]);
+        assert_eq!(*store.query_sizes.lock(), [1, 2, 2]);
     }
 }

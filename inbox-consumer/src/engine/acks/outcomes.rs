@@ -1,4 +1,4 @@
-//! [`Sighting`]: what checkpoints learn from each delivery that this process has answered.
+//! [`DeliveryOutcome`]: what checkpoints learn from each delivery that this process has answered.
 
 use std::mem;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use tokio::time::Instant;
 use crate::broker::Fetched;
 
 /// If nobody takes them, older ones are dropped. Their messages are then read from the log.
-const MOST: usize = 1 << 18;
+const MAX_BUFFERED: usize = 1 << 18;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Sighting {
+pub(crate) struct DeliveryOutcome {
     pub(crate) partition: Arc<str>,
     pub(crate) anchor: Anchor,
     /// See [`Fetched::number`].
@@ -24,13 +24,13 @@ pub(crate) struct Sighting {
     pub(crate) is_acked: bool,
 }
 
-impl Sighting {
+impl DeliveryOutcome {
     /// Returns `None` for a delivery without a position.
-    pub(crate) fn of<R>(fetched: &Fetched<R>, arrived_at: Instant) -> Option<Self> {
-        let place = fetched.position.as_ref()?;
+    pub(crate) fn new<R>(fetched: &Fetched<R>, arrived_at: Instant) -> Option<Self> {
+        let position = fetched.position.as_ref()?;
         Some(Self {
-            partition: Arc::clone(&place.partition),
-            anchor: Anchor::new(place.position, &fetched.message),
+            partition: Arc::clone(&position.partition),
+            anchor: Anchor::new(position.position, &fetched.message),
             number: fetched.number,
             is_first_delivery: fetched.deliveries == 1,
             arrived_at,
@@ -41,18 +41,18 @@ impl Sighting {
 
 /// The sightings that one reader has not taken yet.
 #[derive(Default)]
-pub(crate) struct Sightings(Mutex<Vec<Sighting>>);
+pub(crate) struct DeliveryOutcomes(Mutex<Vec<DeliveryOutcome>>);
 
-impl Sightings {
-    pub(crate) fn add(&self, new: &[Sighting]) {
-        let mut all = self.0.lock();
-        if all.len() >= MOST {
-            all.clear();
+impl DeliveryOutcomes {
+    pub(crate) fn add(&self, new: &[DeliveryOutcome]) {
+        let mut buffer = self.0.lock();
+        if buffer.len() >= MAX_BUFFERED {
+            buffer.clear();
         }
-        all.extend_from_slice(new);
+        buffer.extend_from_slice(new);
     }
 
-    pub(crate) fn take(&self) -> Vec<Sighting> {
+    pub(crate) fn take(&self) -> Vec<DeliveryOutcome> {
         mem::take(&mut self.0.lock())
     }
 }

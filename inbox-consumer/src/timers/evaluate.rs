@@ -9,24 +9,24 @@ use inbox_core::store::Due;
 use inbox_core::store::internal::fitting;
 use inbox_core::{Key, MessageId, NewMessage, PendingMessage, PendingState, Result};
 
-use super::firing::{FIRST_LOOK, pointer, since, with_due_time};
+use super::firing::{MIN_RECHECK_DELAY, pointer, since, with_due_time};
 use super::schedule::Schedule;
-use super::schedule::plan::{Circumstances, RunPlan, Skip};
+use super::schedule::plan::{PlanInput, RunPlan, Skip};
 use super::slots::Slots;
 use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
 
 /// A take finds the slot this long after its time, and so only if no visit has come. Version 0.1.4 fires it then.
-const HEAD_START: Duration = Duration::from_secs(3);
+const TAKE_DELAY: Duration = Duration::from_secs(3);
 
 /// The most runs that one transaction enqueues.
-const MOST_RUNS: usize = 100;
+const MAX_RUNS: usize = 100;
 
 /// Beside its runs, a visit writes the slot, a pointer, and perhaps a run that an operator has requested.
-const OTHER_MESSAGES: usize = 3;
+const RESERVED_MESSAGES: usize = 3;
 
 /// When a visit happens.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Moment {
+pub(crate) struct EvaluationContext {
     /// By the store's clock, and not in the future.
     pub(crate) now: SystemTime,
     pub(crate) is_paused: bool,
@@ -34,7 +34,7 @@ pub(crate) struct Moment {
     pub(crate) home_since: Option<SystemTime>,
 }
 
-impl Moment {
+impl EvaluationContext {
     pub(crate) const fn new(now: SystemTime, is_paused: bool) -> Self {
         Self {
             now,
@@ -45,7 +45,7 @@ impl Moment {
 }
 
 /// The result of a visit that no other process has got in the way of.
-pub(crate) struct Visited {
+pub(crate) struct Evaluation {
     /// When the next time is to be dealt with.
     pub(crate) due: SystemTime,
     /// Whether an operator's request waits for the end of a pause.
@@ -56,19 +56,19 @@ pub(crate) struct Visited {
 
 impl Slots<'_> {
     /// Returns `None` if the slot has changed meanwhile.
-    pub(crate) async fn visit(
+    pub(crate) async fn evaluate(
         &self,
         schedule: &Schedule,
-        Moment {
+        EvaluationContext {
             now,
             is_paused,
             home_since,
-        }: Moment,
-        last_visit: Option<SystemTime>,
-    ) -> Result<Option<Visited>> {
+        }: EvaluationContext,
+        last_evaluated: Option<SystemTime>,
+    ) -> Result<Option<Evaluation>> {
         let key = Slot::of_schedule(self.inbox.group(), schedule.name())?;
-        let seen = with_store_timeout(self.inbox, self.store.find_pending(&key)).await?;
-        let (stored, request) = match seen.as_ref().map(Slot::read).transpose()? {
+        let snapshot = with_store_timeout(self.inbox, self.store.find_pending(&key)).await?;
+        let (stored, request) = match snapshot.as_ref().map(Slot::read).transpose()? {
             Some(Slot {
                 content: Content::Schedule(stored),
                 request,
@@ -76,44 +76,44 @@ impl Slots<'_> {
             }) => (Some(stored), request),
             _ => (None, None),
         };
-        let room = fitting(self.inbox.store(), MOST_RUNS + OTHER_MESSAGES);
-        let circumstances = Circumstances {
+        let capacity = fitting(self.inbox.store(), MAX_RUNS + RESERVED_MESSAGES);
+        let input = PlanInput {
             now,
-            last_visit,
+            last_evaluated,
             home_since,
             is_paused,
             is_run_waiting: self.is_run_waiting(schedule, stored.as_ref()).await?,
             skips_next: request == Some(TimerRequest::Cancel),
-            most_runs: room.saturating_sub(OTHER_MESSAGES).max(1),
+            max_runs: capacity.saturating_sub(RESERVED_MESSAGES).max(1),
         };
-        let plan = RunPlan::new(schedule, stored.as_ref(), circumstances);
-        let visited = Visited {
+        let plan = RunPlan::new(schedule, stored.as_ref(), input);
+        let evaluation = Evaluation {
             due: plan.due,
             has_request: is_paused && request.is_some(),
             lateness: since(plan.runs.first().copied().unwrap_or(now), now),
         };
         // A slot that is taken again and again counts as undeclared. An older program can also have discarded it.
-        let is_disturbed = |row: &PendingMessage| row.message.attempt > 0 || row.state != PendingState::Waiting;
-        let has_work = !is_paused && (request.is_some() || seen.as_ref().is_some_and(is_disturbed));
-        if !plan.is_news && !has_work {
-            return Ok(Some(visited));
+        let needs_reset = |row: &PendingMessage| row.message.attempt > 0 || row.state != PendingState::Waiting;
+        let has_work = !is_paused && (request.is_some() || snapshot.as_ref().is_some_and(needs_reset));
+        if !plan.needs_write && !has_work {
+            return Ok(Some(evaluation));
         }
 
         let name = schedule.name();
         let mut runs: Vec<NewMessage> = plan
             .runs
             .iter()
-            .map(|time| run(name, *time, ""))
+            .map(|time| run_message(name, *time, ""))
             .collect::<Result<_>>()?;
         let mut slot = Slot::new(name.into(), Content::Schedule(plan.recurrence.clone()));
         match request {
             _ if is_paused => slot.request = request,
-            Some(TimerRequest::Run) => runs.push(run(name, now, "/requested")?),
+            Some(TimerRequest::Run) => runs.push(run_message(name, now, "/requested")?),
             _ => {}
         }
-        let next = (slot, Due::At(plan.recurrence.next.unwrap_or(now) + HEAD_START));
+        let next = (slot, Due::At(plan.recurrence.next.unwrap_or(now) + TAKE_DELAY));
         let mut tx = begin_own(self.inbox).await?;
-        let written = self.write_runs(&mut tx, (&key, seen.as_ref()), next, runs).await;
+        let written = self.write_runs(&mut tx, (&key, snapshot.as_ref()), next, runs).await;
         if !matches!(written, Ok(true)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;
             return written.map(|_| None);
@@ -121,11 +121,14 @@ impl Slots<'_> {
         for_consumers::commit(self.inbox, tx).await?;
         self.inbox.wake_consumers();
         self.report(name, &plan);
-        Ok(Some(visited))
+        Ok(Some(evaluation))
     }
 
     async fn is_run_waiting(&self, schedule: &Schedule, stored: Option<&Recurrence>) -> Result<bool> {
-        let Some(last) = stored.and_then(|stored| stored.last).filter(|_| schedule.lets_one_wait) else {
+        let Some(last) = stored
+            .and_then(|stored| stored.last)
+            .filter(|_| schedule.at_most_one_waiting)
+        else {
             return Ok(false);
         };
         let id = MessageId::new(Slot::run_id(schedule.name(), last))?;
@@ -136,13 +139,13 @@ impl Slots<'_> {
     async fn write_runs(
         &self,
         tx: &mut AnyTx,
-        (key, seen): (&Key, Option<&PendingMessage>),
+        (key, snapshot): (&Key, Option<&PendingMessage>),
         next: (Slot, Due),
         runs: Vec<NewMessage>,
     ) -> Result<bool> {
         let previous = self.replace(tx, key, Some(next)).await?;
         let content = |row: &PendingMessage| (row.message.published_at, row.message.headers.clone());
-        if previous.as_ref().map(content) != seen.map(content) {
+        if previous.as_ref().map(content) != snapshot.map(content) {
             return Ok(false);
         }
         if let Some((first, _)) = self.enqueue(tx, runs).await?.first() {
@@ -153,16 +156,17 @@ impl Slots<'_> {
                 message.id,
                 message.due_at().unwrap_or(first.created_at),
             );
-            self.replace(tx, &key, Some((slot, Due::After(FIRST_LOOK)))).await?;
+            self.replace(tx, &key, Some((slot, Due::After(MIN_RECHECK_DELAY))))
+                .await?;
         }
         Ok(true)
     }
 
     fn report(&self, schedule: &str, plan: &RunPlan) {
         let group = self.inbox.group();
-        for &(why, times) in &plan.skipped {
+        for &(reason, times) in &plan.skipped {
             meter::skipped_runs(group, times);
-            match why {
+            match reason {
                 Skip::Missed => {
                     tracing::warn!(%group, schedule, times, "skipping missed runs of the schedule, as its policy says");
                 }
@@ -186,7 +190,7 @@ impl Slots<'_> {
     }
 }
 
-fn run(name: &str, time: SystemTime, suffix: &str) -> Result<NewMessage> {
+fn run_message(name: &str, time: SystemTime, suffix: &str) -> Result<NewMessage> {
     let run = NewMessage::new(Slot::run_id(name, time) + suffix, [])?;
     Ok(with_due_time(
         run.subject(name).ordering_key(Slot::runs_key(name)),

@@ -1,4 +1,4 @@
-//! [`Past`]: whether a group has run before. An enqueued message has a record too, but is no evidence until a consumer takes it.
+//! [`GroupHistory`]: whether a group has run before. An enqueued message has a record too, but is no evidence until a consumer takes it.
 
 use std::time::Duration;
 
@@ -12,32 +12,32 @@ use crate::engine::store::{AnyInbox, with_store_timeout};
 use crate::group::retention::Retention;
 
 /// So many of the oldest pending messages are read.
-const SAMPLE: u32 = 1_000;
+const SAMPLE_SIZE: u32 = 1_000;
 
 /// The store gets this long to find a processed message among the records of a larger backlog.
-const LONGEST_SEARCH: Duration = Duration::from_secs(8);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Past {
+pub(super) enum GroupHistory {
     New,
     Unknown,
     HasRun,
 }
 
-impl Past {
+impl GroupHistory {
     /// Reads one shard, and writes nothing.
-    pub(super) async fn of(inbox: &AnyInbox, retention: Option<&Retention<'_>>) -> Result<Self> {
+    pub(super) async fn load(inbox: &AnyInbox, retention: Option<&Retention<'_>>) -> Result<Self> {
         let Some(store) = inbox.store().checkpoints() else {
             return Ok(Self::Unknown);
         };
         let pending = oldest_pending(inbox).await?;
-        if pending.iter().any(was_attempted) || has_read_a_log(inbox, store).await? {
+        if pending.iter().any(was_attempted) || has_read_log(inbox, store).await? {
             return Ok(Self::HasRun);
         }
-        let has_backlog = pending.len() >= SAMPLE as usize;
-        let search = finds_processed(inbox, store, retention);
+        let has_backlog = pending.len() >= SAMPLE_SIZE as usize;
+        let search = has_processed_messages(inbox, store, retention);
         let has_processed = if has_backlog {
-            timeout(LONGEST_SEARCH, search).await.unwrap_or(Ok(None))?
+            timeout(SEARCH_TIMEOUT, search).await.unwrap_or(Ok(None))?
         } else {
             search.await?
         };
@@ -53,7 +53,7 @@ impl Past {
 
 async fn oldest_pending(inbox: &AnyInbox) -> Result<Vec<PendingMessage>> {
     match inbox.store().pending() {
-        Some(store) => with_store_timeout(inbox, store.list_pending(inbox.group(), None, None, SAMPLE)).await,
+        Some(store) => with_store_timeout(inbox, store.list_pending(inbox.group(), None, None, SAMPLE_SIZE)).await,
         None => Ok(Vec::new()),
     }
 }
@@ -63,20 +63,20 @@ fn was_attempted(pending: &PendingMessage) -> bool {
     pending.message.attempt > 0 || !pending.error.is_empty()
 }
 
-async fn has_read_a_log(inbox: &AnyInbox, store: &dyn Checkpoints) -> Result<bool> {
+async fn has_read_log(inbox: &AnyInbox, store: &dyn Checkpoints) -> Result<bool> {
     let table = with_store_timeout(inbox, CheckpointTable::read(store, inbox.group())).await?;
     Ok(!table.checkpoints()?.is_empty() || !table.notes()?.sources.is_empty())
 }
 
 /// Returns `None` if the store cannot tell.
-async fn finds_processed(
+async fn has_processed_messages(
     inbox: &AnyInbox,
     store: &dyn Checkpoints,
     retention: Option<&Retention<'_>>,
 ) -> Result<Option<bool>> {
     match with_store_timeout(inbox, store.has_processed_messages(inbox.group())).await {
         Err(error) if is_refusal(&error) => match retention {
-            Some(retention) => retention.finds_processed(inbox).await,
+            Some(retention) => retention.has_processed_messages(inbox).await,
             None => Ok(None),
         },
         found => found.map(Some),

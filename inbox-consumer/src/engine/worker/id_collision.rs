@@ -2,7 +2,7 @@
 
 use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, MessageId, Result, Transactions, for_consumers};
 
-use crate::engine::job::{Job, separate_id};
+use crate::engine::job::{Job, collision_id};
 use crate::engine::options::Options;
 use crate::engine::parts::Shard;
 use crate::engine::parts::commits::NextTransactions;
@@ -10,17 +10,17 @@ use crate::engine::store::{AnyInbox, AnyTx, begin_own, may_have_records};
 
 /// Gives a message whose id is taken an id of its own, which is the same for all its deliveries. This is part of the stored
 /// format.
-pub(super) fn separate(job: &mut Job) -> Result<()> {
+pub(super) fn assign_collision_id(job: &mut Job) -> Result<()> {
     let message = &mut job.pending.message;
     let fingerprint = Fingerprint::of(&message.payload);
-    message.id = separate_id(message.id, fingerprint)?;
-    if let Some(id) = &mut job.aliases.other_form {
-        *id = separate_id(*id, fingerprint)?;
+    message.id = collision_id(message.id, fingerprint)?;
+    if let Some(id) = &mut job.aliases.alternate_id {
+        *id = collision_id(*id, fingerprint)?;
     }
     Ok(())
 }
 
-/// Returns the error of a separated message's dead letter. Only a consumer that compares payloads calls [`separate_again`].
+/// Returns the error of a separated message's dead letter. Only a consumer that compares payloads calls [`restore_collision_ids`].
 pub(super) fn dead_letter_error(mismatch: &Error) -> Error {
     let text = format!(
         "{mismatch}. While a copy of this message can still arrive, neither remove `compare_payloads` nor add \
@@ -31,17 +31,17 @@ pub(super) fn dead_letter_error(mismatch: &Error) -> Error {
 
 /// Separates the messages that an earlier delivery has separated. Their plain id no longer shows that once its record,
 /// which is older than theirs, is purged.
-pub(super) async fn separate_again(
+pub(super) async fn restore_collision_ids(
     shard: &Shard,
     options: &Options,
     next: &NextTransactions,
     jobs: Vec<&mut Job>,
 ) -> Result<()> {
     let inbox = &shard.inbox;
-    let ids_of_jobs = jobs.iter().map(|job| separate_ids(job)).collect::<Result<Vec<_>>>()?;
-    let mut candidates = ids_of_jobs.concat();
-    if options.looks_before_claims() {
-        candidates = look(shard, candidates).await?;
+    let ids_per_job = jobs.iter().map(|job| collision_ids(job)).collect::<Result<Vec<_>>>()?;
+    let mut candidates = ids_per_job.concat();
+    if options.looks_up_before_claim() {
+        candidates = look_up(shard, candidates).await?;
     }
     if candidates.is_empty() {
         return Ok(());
@@ -51,21 +51,21 @@ pub(super) async fn separate_again(
         None => begin_own(inbox).await?,
     };
     let recorded = find_recorded(inbox, tx, candidates).await?;
-    for (job, ids) in jobs.into_iter().zip(ids_of_jobs) {
+    for (job, ids) in jobs.into_iter().zip(ids_per_job) {
         if ids.iter().any(|id| recorded.contains(id)) {
-            separate(job)?;
+            assign_collision_id(job)?;
         }
     }
     Ok(())
 }
 
 /// Returns the ids that may have a record.
-async fn look(shard: &Shard, ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
+async fn look_up(shard: &Shard, ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
     let inbox = &shard.inbox;
     let query = |ids: Vec<MessageId>| async move { may_have_records(inbox, inbox.group(), &ids).await };
     // Such a store pays round trips for each transaction. Others can need one for each id, and would lose by sharing.
     if inbox.store().can_begin_early() {
-        shard.shared_looks.find(ids, query).await
+        shard.lookup_batcher.find(ids, query).await
     } else {
         query(ids).await
     }
@@ -101,10 +101,10 @@ async fn find_recorded(inbox: &AnyInbox, tx: AnyTx, mut ids: Vec<MessageId>) -> 
     Ok(recorded)
 }
 
-/// Returns the ids that [`separate`] would give. A process from before a switch to ordered ids has recorded only one of them.
-fn separate_ids(job: &Job) -> Result<Vec<MessageId>> {
+/// Returns the ids that [`assign_collision_id`] would give. A process from before a switch to ordered ids has recorded only one of them.
+fn collision_ids(job: &Job) -> Result<Vec<MessageId>> {
     let message = job.message();
     let fingerprint = Fingerprint::of(&message.payload);
-    let ids = [message.id].into_iter().chain(job.aliases.other_form);
-    ids.map(|id| separate_id(id, fingerprint)).collect()
+    let ids = [message.id].into_iter().chain(job.aliases.alternate_id);
+    ids.map(|id| collision_id(id, fingerprint)).collect()
 }

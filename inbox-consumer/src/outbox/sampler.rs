@@ -1,4 +1,4 @@
-//! [`Sample`]: chooses a few of any number of subjects for a probe. It does no I/O and reads no clock.
+//! [`ProbeSampler`]: chooses a few of any number of subjects for a probe. It does no I/O and reads no clock.
 //!
 //! The choice is random, because messages come back in the same order each time. A fixed rule could miss one for good.
 
@@ -8,34 +8,34 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// In each period, this many candidates are chosen for certain. The chance of the others falls with their number.
-const CERTAIN: u64 = 3;
+const GUARANTEED_PER_PERIOD: u64 = 3;
 const PERIOD: Duration = Duration::from_secs(2);
 
-pub(super) struct Sample {
-    period_ends: Instant,
+pub(super) struct ProbeSampler {
+    period_end: Instant,
     /// Those of this period.
     candidates: u64,
-    draws: u64,
+    counter: u64,
 }
 
-impl Sample {
+impl ProbeSampler {
     pub(super) const fn new(now: Instant) -> Self {
         Self {
-            period_ends: now,
+            period_end: now,
             candidates: 0,
-            draws: 0,
+            counter: 0,
         }
     }
 
     /// Returns whether the next candidate is chosen.
-    pub(super) fn draw(&mut self, now: Instant) -> bool {
-        if self.period_ends <= now {
-            self.period_ends = now + PERIOD;
+    pub(super) fn sample(&mut self, now: Instant) -> bool {
+        if self.period_end <= now {
+            self.period_end = now + PERIOD;
             self.candidates = 0;
         }
         self.candidates += 1;
-        self.draws += 1;
-        let random = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.draws);
-        random % self.candidates < CERTAIN
+        self.counter += 1;
+        let random = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.counter);
+        random % self.candidates < GUARANTEED_PER_PERIOD
     }
 }

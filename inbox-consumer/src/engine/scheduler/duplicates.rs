@@ -1,4 +1,4 @@
-//! [`Copies`]: keeps a second copy of a message out of other batches while the first one runs.
+//! [`DuplicateGuard`]: keeps a second copy of a message out of other batches while the first one runs.
 //!
 //! Its claim would wait for the first one's commit, and so would its whole batch. With a few copies in each batch, the
 //! workers would run one after another.
@@ -8,16 +8,16 @@ use inbox_core::MessageId;
 
 use crate::engine::job::{Job, Origin};
 
-pub(super) struct Copies {
-    is_needed: bool,
+pub(super) struct DuplicateGuard {
+    is_enabled: bool,
     running: HashSet<MessageId>,
     waiting: Vec<Job>,
 }
 
-impl Copies {
+impl DuplicateGuard {
     pub(super) fn new(batch: usize, workers: usize) -> Self {
         Self {
-            is_needed: batch > 1 && workers > 1,
+            is_enabled: batch > 1 && workers > 1,
             running: HashSet::default(),
             waiting: Vec::new(),
         }
@@ -34,13 +34,13 @@ impl Copies {
 
     /// Returns the ids for [`finish`](Self::finish). The store has no copies, and those with a key wait for that.
     pub(super) fn start(&mut self, jobs: &[Job]) -> Vec<MessageId> {
-        if !self.is_needed {
+        if !self.is_enabled {
             return Vec::new();
         }
-        let exposed = jobs
+        let unkeyed = jobs
             .iter()
             .filter(|job| job.origin != Origin::Store && job.key().is_none());
-        let ids: Vec<MessageId> = exposed.map(|job| job.message().id).collect();
+        let ids: Vec<MessageId> = unkeyed.map(|job| job.message().id).collect();
         self.running.extend(&ids);
         ids
     }
@@ -50,7 +50,7 @@ impl Copies {
         for id in ids {
             self.running.remove(id);
         }
-        let all = std::mem::take(&mut self.waiting).into_iter();
-        all.filter_map(|job| self.admit(job)).collect()
+        let waiting = std::mem::take(&mut self.waiting).into_iter();
+        waiting.filter_map(|job| self.admit(job)).collect()
     }
 }

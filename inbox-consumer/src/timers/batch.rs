@@ -10,106 +10,106 @@ use inbox_core::store::internal::fitting;
 use inbox_core::{Error, PendingMessage, Result, RetryPolicy, Take};
 
 use super::firing::Firing;
-use super::requests::Request;
-use super::slots::{Slots, Stored};
+use super::requests::RunRequest;
+use super::slots::{CommitResult, Slots};
 use crate::engine::store::with_store_timeout;
 use crate::timers::schedule::Times;
 
 /// It is shorter than the leadership's, so after a crash, the next process finds these slots again before it goes on.
 const LEASE: Duration = Duration::from_secs(3);
-const BATCH: u32 = 100;
+const BATCH_SIZE: u32 = 100;
 
 /// So many pointers are followed at the same time.
-const LOOKS: usize = 2;
+const LOOKUP_CONCURRENCY: usize = 2;
 
 /// A schedule is deleted when no visit has come while it was passed on this often, for about an hour.
-const PASSES: u32 = 2_400;
+const MAX_UNDECLARED_RELEASES: u32 = 2_400;
 /// These take longer than a process needs to notice that a shard has become the home.
-const PASSES_IN_A_FORMER_HOME: u32 = 10;
-const PASS_PAUSE: RetryPolicy = RetryPolicy::never().with_pauses(Duration::from_secs(1), Duration::from_secs(1));
+const MAX_MOVED_RELEASES: u32 = 10;
+const RELEASE_DELAY: RetryPolicy = RetryPolicy::never().with_pauses(Duration::from_secs(1), Duration::from_secs(1));
 
 /// The pause after an error that does not pass by itself.
-pub(super) const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(60);
+pub(super) const PERMANENT_ERROR_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub(super) struct Round {
+pub(super) struct FiredBatch {
     pub(super) taken: usize,
     pub(super) lateness: Duration,
     /// Whether it has met a schedule that this consumer declares, for example with an operator's request.
-    pub(super) calls_for_a_visit: bool,
+    pub(super) needs_evaluation: bool,
 }
 
 /// Where the schedules are visited.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Visits {
-    Here,
-    InAnotherShard,
+pub(super) enum ScheduleLocation {
+    ThisShard,
+    OtherShard,
     /// A shard is down, so a slot without visits may still be declared.
-    Nowhere,
+    Unknown,
 }
 
 impl Slots<'_> {
-    pub(super) async fn fire_due(&self, visits: Visits) -> Result<Round> {
-        let slots = u32::try_from(fitting(self.inbox.store(), BATCH as usize)).unwrap_or(BATCH);
+    pub(super) async fn fire_due(&self, location: ScheduleLocation) -> Result<FiredBatch> {
+        let slots = u32::try_from(fitting(self.inbox.store(), BATCH_SIZE as usize)).unwrap_or(BATCH_SIZE);
         let take = Take::new(slots, LEASE).bytes(4 << 20).isolates_interrupted(false);
         let taken = with_store_timeout(self.inbox, self.store.take_batch(&self.group, take)).await?;
-        let mut round = Round {
+        let mut batch = FiredBatch {
             taken: taken.len(),
-            ..Round::default()
+            ..FiredBatch::default()
         };
-        let rows = self.gather_requests_among(taken).await?;
+        let rows = self.coalesce_requests(taken).await?;
         let plans: Vec<_> = rows.iter().map(|row| self.plan(row, taken_at(row))).collect();
-        let plans: Vec<_> = stream::iter(plans).buffered(LOOKS).collect().await;
+        let plans: Vec<_> = stream::iter(plans).buffered(LOOKUP_CONCURRENCY).collect().await;
         let mut firings = Vec::new();
         for (row, plan) in rows.iter().zip(plans) {
             match plan {
                 Ok(Some(firing)) => firings.push(firing),
-                Ok(None) if visits == Visits::Nowhere => self.keep_without_a_pass(row).await?,
-                Ok(None) if !self.declares(row) => self.pass_on_undeclared(row).await?,
-                Ok(None) if visits == Visits::InAnotherShard => self.pass_on_moved(row).await?,
+                Ok(None) if location == ScheduleLocation::Unknown => self.postpone_uncounted(row).await?,
+                Ok(None) if !self.declares(row) => self.release_undeclared(row).await?,
+                Ok(None) if location == ScheduleLocation::OtherShard => self.release_moved(row).await?,
                 Ok(None) => {
-                    round.calls_for_a_visit = true;
-                    self.give_back(row, "", PASS_PAUSE.pause_after(1)).await?;
+                    batch.needs_evaluation = true;
+                    self.release(row, "", RELEASE_DELAY.pause_after(1)).await?;
                 }
                 Err(error) => self.fail(row, &error).await?,
             }
         }
-        round.lateness = firings.iter().map(|firing| firing.lateness).max().unwrap_or_default();
-        firings.sort_by_cached_key(Firing::position);
-        self.commit_what_is_unchanged(firings).await?;
-        Ok(round)
+        batch.lateness = firings.iter().map(|firing| firing.lateness).max().unwrap_or_default();
+        firings.sort_by_cached_key(Firing::sort_key);
+        self.commit_unchanged(firings).await?;
+        Ok(batch)
     }
 
     /// Returns the other slots.
-    async fn gather_requests_among(&self, mut rows: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
+    async fn coalesce_requests(&self, mut rows: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
         let mut requests = Vec::new();
-        rows.retain(|row| Request::of(row).map(|request| requests.push(request)).is_none());
+        rows.retain(|row| RunRequest::of(row).map(|request| requests.push(request)).is_none());
         // A request for now must not count as one for later, even if the clock has stepped back.
-        let time = |request: &Request| taken_at(&request.seen).max(request.seen.created_at);
+        let time = |request: &RunRequest| taken_at(&request.snapshot).max(request.snapshot.created_at);
         let Some(now) = requests.iter().map(time).max() else {
             return Ok(rows);
         };
-        if self.gather(&requests, now).await.is_err() {
+        if self.coalesce(&requests, now).await.is_err() {
             // One at a time, so that one job holds no other up.
             for request in &requests {
-                if let Err(error) = self.gather(slice::from_ref(request), now).await {
-                    self.fail(&request.seen, &error).await?;
+                if let Err(error) = self.coalesce(slice::from_ref(request), now).await {
+                    self.fail(&request.snapshot, &error).await?;
                 }
             }
         }
         Ok(rows)
     }
 
-    async fn commit_what_is_unchanged(&self, mut firings: Vec<Firing>) -> Result<()> {
+    async fn commit_unchanged(&self, mut firings: Vec<Firing>) -> Result<()> {
         while !firings.is_empty() {
             match self.commit(&firings).await {
-                Ok(Stored::All) => break,
-                Ok(Stored::NoneBecauseOf(position)) => drop(firings.remove(position)),
+                Ok(CommitResult::Committed) => break,
+                Ok(CommitResult::Conflict(index)) => drop(firings.remove(index)),
                 // One at a time, so that one slot holds no other up.
                 Err(_) => {
                     for firing in firings.drain(..) {
                         if let Err(error) = self.commit(slice::from_ref(&firing)).await {
-                            self.fail(&firing.seen, &error).await?;
+                            self.fail(&firing.snapshot, &error).await?;
                         }
                     }
                 }
@@ -123,21 +123,21 @@ impl Slots<'_> {
         self.schedules.iter().any(|schedule| schedule.name() == name)
     }
 
-    async fn keep_without_a_pass(&self, row: &PendingMessage) -> Result<()> {
-        let (lease, why) = ([row.message.lease()], "it waits until all shards answer");
+    async fn postpone_uncounted(&self, row: &PendingMessage) -> Result<()> {
+        let (lease, reason) = ([row.message.lease()], "it waits until all shards answer");
         let postpone = self
             .store
-            .postpone_batch(&self.group, &lease, why, PASS_PAUSE.pause_after(1));
+            .postpone_batch(&self.group, &lease, reason, RELEASE_DELAY.pause_after(1));
         with_store_timeout(self.inbox, postpone).await.map(drop)
     }
 
     /// Operators would otherwise see a schedule here that is always late.
-    async fn pass_on_moved(&self, row: &PendingMessage) -> Result<()> {
-        if row.message.attempt <= PASSES_IN_A_FORMER_HOME {
-            let why = "another shard keeps the schedules";
-            return self.give_back(row, why, PASS_PAUSE.pause_after(1)).await;
+    async fn release_moved(&self, row: &PendingMessage) -> Result<()> {
+        if row.message.attempt <= MAX_MOVED_RELEASES {
+            let reason = "another shard keeps the schedules";
+            return self.release(row, reason, RELEASE_DELAY.pause_after(1)).await;
         }
-        if self.commit(&[Firing::delete(row.clone())]).await? == Stored::All {
+        if self.commit(&[Firing::delete(row.clone())]).await? == CommitResult::Committed {
             tracing::warn!(
                 group = %self.inbox.group(),
                 schedule = row.message.original_id,
@@ -147,17 +147,17 @@ impl Slots<'_> {
         Ok(())
     }
 
-    async fn pass_on_undeclared(&self, row: &PendingMessage) -> Result<()> {
-        if row.message.attempt <= PASSES {
-            let why = "it waits for a consumer that declares it, and is removed after an hour without one";
-            return self.give_back(row, why, PASS_PAUSE.pause_after(1)).await;
+    async fn release_undeclared(&self, row: &PendingMessage) -> Result<()> {
+        if row.message.attempt <= MAX_UNDECLARED_RELEASES {
+            let reason = "it waits for a consumer that declares it, and is removed after an hour without one";
+            return self.release(row, reason, RELEASE_DELAY.pause_after(1)).await;
         }
         let Content::Schedule(stored) = Slot::read(row)?.content else {
             return Ok(());
         };
         let first = stored.next.filter(|next| *next <= taken_at(row));
         let times = first.map_or(0, |first| Times::read(&stored.rule).span(first, taken_at(row)).1);
-        if self.commit(&[Firing::delete(row.clone())]).await? == Stored::All {
+        if self.commit(&[Firing::delete(row.clone())]).await? == CommitResult::Committed {
             let (group, schedule) = (self.inbox.group(), &row.message.original_id);
             meter::skipped_runs(group, times);
             tracing::warn!(
@@ -172,18 +172,21 @@ impl Slots<'_> {
 
     async fn fail(&self, row: &PendingMessage, error: &Error) -> Result<()> {
         if error.is_retryable() {
-            return self.give_back(row, &error.details(), PASS_PAUSE.pause_after(1)).await;
+            return self.release(row, &error.details(), RELEASE_DELAY.pause_after(1)).await;
         }
         let (group, timer) = (self.inbox.group(), &row.message.original_id);
         tracing::warn!(%group, timer, error = format!("{error:#}"), "cannot fire the timer; trying again later");
-        self.give_back(row, &error.details(), PAUSE_AFTER_REFUSAL).await
+        self.release(row, &error.details(), PERMANENT_ERROR_DELAY).await
     }
 
-    async fn give_back(&self, row: &PendingMessage, why: &str, pause: Duration) -> Result<()> {
+    async fn release(&self, row: &PendingMessage, reason: &str, delay: Duration) -> Result<()> {
         let key = row.key();
-        with_store_timeout(self.inbox, self.store.fail(&key, row.message.token, why, Some(pause)))
-            .await
-            .map(drop)
+        with_store_timeout(
+            self.inbox,
+            self.store.fail(&key, row.message.token, reason, Some(delay)),
+        )
+        .await
+        .map(drop)
     }
 }
 

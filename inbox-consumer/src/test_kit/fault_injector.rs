@@ -1,4 +1,4 @@
-//! [`Hostile`]: rolls back the first transaction in which a message's handler succeeds, and repeats its step.
+//! [`FaultInjector`]: rolls back the first transaction in which a message's handler succeeds, and repeats its step.
 
 use std::collections::{HashMap, HashSet};
 use std::mem;
@@ -14,25 +14,25 @@ use crate::engine::store::AnyTx;
 use crate::handler::erased::AnyHandler;
 
 /// A delivery ends with an error after this many skipped delays, or runs of one message.
-pub(super) const LIMIT: usize = 1_000;
+pub(super) const MAX_ITERATIONS: usize = 1_000;
 
 /// The runs of each message in one delivery.
-pub(super) struct Runs {
+pub(super) struct RunTracker {
     is_hostile: bool,
     /// The original ids of the messages that come from the broker.
     delivered: HashSet<String>,
-    messages: Mutex<HashMap<MessageId, Seen>>,
+    messages: Mutex<HashMap<MessageId, RunCounts>>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct RunCounts {
     steps: usize,
     calls: usize,
     has_finished_step: bool,
     has_succeeded: bool,
 }
 
-impl Runs {
+impl RunTracker {
     pub(super) fn new(is_hostile: bool, delivered: &[NewMessage]) -> Self {
         Self {
             is_hostile,
@@ -41,34 +41,34 @@ impl Runs {
         }
     }
 
-    pub(super) fn never_end(&self) -> bool {
+    pub(super) fn exceeds_limit(&self) -> bool {
         self.messages
             .lock()
             .values()
-            .any(|seen| seen.steps.max(seen.calls) > LIMIT)
+            .any(|counts| counts.steps.max(counts.calls) > MAX_ITERATIONS)
     }
 
-    fn is_step_repeated(&self, id: MessageId) -> bool {
+    fn should_repeat_step(&self, id: MessageId) -> bool {
         self.is_hostile && !mem::replace(&mut self.messages.lock().entry(id).or_default().has_finished_step, true)
     }
 
-    fn is_rolled_back(&self, id: MessageId) -> bool {
+    fn should_roll_back(&self, id: MessageId) -> bool {
         self.is_hostile && !mem::replace(&mut self.messages.lock().entry(id).or_default().has_succeeded, true)
     }
 }
 
-pub(super) struct Hostile {
+pub(super) struct FaultInjector {
     pub(super) handler: Arc<dyn AnyHandler>,
-    pub(super) runs: Arc<Runs>,
+    pub(super) runs: Arc<RunTracker>,
     pub(super) parts: Arc<Parts>,
 }
 
-impl Hostile {
+impl FaultInjector {
     /// Returns whether production can repeat the step, although the kit's duplicate will not.
     fn needs_second_step(&self, message: &Message) -> bool {
         let options = &self.parts.options;
         if options.is_leased() {
-            !options.begins_step_once(options.policy_of(message).as_deref())
+            !options.is_step_at_most_once(options.policy_for(message).as_deref())
         } else {
             !self.runs.delivered.contains(&message.original_id)
         }
@@ -76,13 +76,13 @@ impl Hostile {
 }
 
 #[async_trait]
-impl AnyHandler for Hostile {
+impl AnyHandler for FaultInjector {
     async fn step(&self, message: &Message) -> Result<Stepped, BoxError> {
         self.runs.messages.lock().entry(message.id).or_default().steps += 1;
         let stepped = self.handler.step(message).await?;
         let has_step = stepped.0.is_some();
-        if has_step && self.needs_second_step(message) && self.runs.is_step_repeated(message.id) {
-            return Err(run_again("the test kit repeats this step on purpose"));
+        if has_step && self.needs_second_step(message) && self.runs.should_repeat_step(message.id) {
+            return Err(conflict_error("the test kit repeats this step on purpose"));
         }
         Ok(stepped)
     }
@@ -90,14 +90,14 @@ impl AnyHandler for Hostile {
     async fn call(&self, tx: &mut AnyTx, messages: &[&Message], stepped: &Stepped) -> Result<(), BoxError> {
         self.runs.messages.lock().entry(messages[0].id).or_default().calls += 1;
         self.handler.call(tx, messages, stepped).await?;
-        if self.runs.is_rolled_back(messages[0].id) {
-            return Err(run_again("the test kit rolls this transaction back on purpose"));
+        if self.runs.should_roll_back(messages[0].id) {
+            return Err(conflict_error("the test kit rolls this transaction back on purpose"));
         }
         Ok(())
     }
 }
 
 /// A conflict runs again at once, and is no attempt.
-fn run_again(why: &'static str) -> BoxError {
-    Error::new(ErrorKind::Conflict, why).into()
+fn conflict_error(reason: &'static str) -> BoxError {
+    Error::new(ErrorKind::Conflict, reason).into()
 }
