@@ -1,15 +1,21 @@
-//! Checkpoints: the database knows how far the group has got in the broker's log.
+//! Checkpoints record in the database which positions of the broker's log the consumer group has finished. We use them
+//! to skip replayed messages, and to reprocess acked messages that a restore or failover has lost.
 //!
-//! | module | question |
+//! Start with `README.md` in this directory, which has a worked example and defines the terms.
+//!
+//! | module | job |
 //! | --- | --- |
-//! | [`ledger`] | What is finished? It alone changes a checkpoint, and does no I/O. |
-//! | [`evidence`] | Are the log, the database and the records still the same? |
-//! | [`shards`] | What do the consumer's other databases say? |
-//! | [`scan`] | Which messages of a range have records? |
-//! | [`gate`] | May this delivery pass? |
-//! | [`checkpointer`] | It asks all of these, in one task per database, and writes the checkpoints. |
+//! | [`ledger`] | Applies the checkpointer's changes to a checkpoint. Does no I/O. |
+//! | [`servers`] | Wraps the store and the broker's log with timeouts. |
+//! | [`evidence`] | Detects a replaced log, restored records and purged records. |
+//! | [`shards`] | Consults and corrects the checkpoints in the consumer's other databases. |
+//! | [`poll`] | Holds one read of the checkpoint table and of the broker's progress. |
+//! | [`scan`] | Reads a range of the log and checks which of its messages have records. |
+//! | [`gate`] | Holds back deliveries that may be replays, or that must wait for lost messages. |
+//! | [`checkpointer`] | Drives the other modules and writes the checkpoints, in one task per database. |
 //!
-//! Each uses only those above it. In doubt, nothing is skipped and nothing is read again, and the log says so.
+//! Each module depends only on those above it. When the evidence is inconclusive, we neither skip nor rerun a message,
+//! and we log that.
 
 mod checkpointer;
 mod evidence;
@@ -35,8 +41,8 @@ use crate::engine::parts::Parts;
 use crate::engine::source::gate::Gate;
 use crate::engine::source::standby::Role;
 
-/// Starts a keeper for each shard that can have one, and returns their gate. They write their last checkpoints after the broker is
-/// closed.
+/// Spawns a checkpointer task for each shard that can have one, and returns the gate that all deliveries go through.
+/// The tasks write their final checkpoints after the broker is closed.
 pub(crate) fn start(parts: &Parts, role: &watch::Receiver<Result<Role>>, background: &mut Background) -> Box<dyn Gate> {
     let is_on = parts.options.checkpointing != Checkpointing::Off;
     let log = is_on.then(|| parts.broker.log()).flatten();

@@ -1,4 +1,4 @@
-//! [`ShardPoll`]: one look at the database and the broker, which all partitions of a keeper share.
+//! [`ShardPoll`]: one read of a shard's checkpoint table and of the broker's progress, shared by all partitions.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -17,29 +17,30 @@ use crate::broker::LogProgress;
 pub(super) struct ShardPoll<'s> {
     shard: &'s ShardContext,
     seal: &'s Seal,
-    /// By the store's clock.
+    /// When the checkpoint table was read, by the store's clock.
     pub(super) now: SystemTime,
     pub(super) polled_at: Instant,
-    /// How often the broker has not answered in time so far.
+    /// The number of progress requests so far that failed, or were slow enough to hide a broker restart.
     pub(super) broker_timeouts: u64,
     pub(super) timeline: String,
     pub(super) notes: GroupNotes,
     pub(super) database_name: Option<DatabaseName>,
-    /// The commits from before this round.
+    /// Stands for the commits that completed before this poll.
     pub(super) commit_ticket: CommitTicket,
     pub(super) progress: BTreeMap<Arc<str>, LogProgress>,
     pub(super) peer_check: PeerCheck<'s>,
-    /// By partition.
+    /// The stored checkpoints, by partition.
     stored: BTreeMap<String, Vec<Checkpoint>>,
     sealed_at: Option<SystemTime>,
     kept_since: OnceCell<Option<SystemTime>>,
-    /// The partitions take turns, so that they need only one connection.
+    /// The mutex serializes the partitions' requests, so that together they need only one database connection.
     table: Mutex<CheckpointTable<'s>>,
 }
 
 impl<'s> ShardPoll<'s> {
-    /// The `progress` must be later than the `table`. A commit that was acknowledged before it is then in that database, or
-    /// the next write fails.
+    /// The caller must read `table` first and `progress` second. Every commit that `progress` shows as acked is then in
+    /// the database that `table` came from, unless there was a failover in between. In that case, the next checkpoint
+    /// write fails its compare-and-swap.
     pub(super) fn new(
         shard: &'s ShardContext,
         seal: &'s Seal,
@@ -73,7 +74,7 @@ impl<'s> ShardPoll<'s> {
         })
     }
 
-    /// Returns the checkpoints of all subscriptions in a partition.
+    /// Returns the stored checkpoints of a partition, including those of other subscriptions and archived ones.
     pub(super) fn stored(&self, partition: &str) -> &[Checkpoint] {
         self.stored.get(partition).map_or(&[], Vec::as_slice)
     }
@@ -83,18 +84,19 @@ impl<'s> ShardPoll<'s> {
         self.stored.values().map(Vec::as_slice)
     }
 
-    /// Returns the partitions that this client reads.
+    /// Returns the partitions that are currently assigned to this client.
     pub(super) fn partitions(&self) -> impl Iterator<Item = &Arc<str>> {
         let current = self.progress.values().filter(|progress| !progress.is_over);
         current.map(|progress| &progress.partition)
     }
 
-    /// Returns a time since which no record was deleted, as far as the notes know.
+    /// Returns a time since which no record has been purged, trusting the group's notes without querying the store.
     pub(super) fn kept_since_from_notes(&self) -> Option<SystemTime> {
         notes::kept_since(self.shard, &self.notes, self.now)
     }
 
-    /// The same after a look at the canaries. Cancel safe, as are all other methods.
+    /// Returns a time since which no record has been purged, after checking which canaries (marker records that reveal
+    /// purges) still exist. Queries the store once per poll. Cancel safe, as are all other methods.
     pub(super) async fn kept_since(&self) -> Result<Option<SystemTime>> {
         let compute = async || {
             let notes = notes::without_deleted_canaries(self.shard, self.notes.clone(), self.now).await?;
@@ -111,14 +113,16 @@ impl<'s> ShardPoll<'s> {
         self.table.lock().await.reset_at(partition)
     }
 
-    /// Returns a time that the seal was given after some commits.
+    /// Ensures that the seal (the marker record that reveals restores) was updated after the commits that
+    /// `commit_ticket` stands for, and returns the seal's timestamp.
     pub(super) async fn advance_seal(&self, commit_ticket: CommitTicket) -> Result<SystemTime, Failure> {
         self.seal
             .advance(commit_ticket, self.shard, self.now, self.sealed_at)
             .await
     }
 
-    /// Returns `false` if the row has changed since this round, or the database has another timeline.
+    /// Writes a checkpoint by compare-and-swap. Returns `false` if someone else has changed the row since this poll, or
+    /// if the database's timeline has changed, as in a failover.
     pub(super) async fn write(&self, checkpoint: &Checkpoint) -> Result<bool> {
         self.table.lock().await.write(checkpoint).await
     }

@@ -1,6 +1,7 @@
-//! [`Checkpointer`]: the task that keeps the checkpoints of one shard, and answers its gate. It does all I/O for the ledger.
+//! [`Checkpointer`]: the task that maintains one shard's checkpoints, and decides whether to skip the deliveries that
+//! the gate holds. It performs the I/O and passes the results to the ledger, which does none.
 //!
-//! Each partition has a [`partition_task`] that runs beside the others, so that one which is slow holds up no other.
+//! Each partition has its own [`partition_task`]. They run concurrently, so a slow partition does not delay the others.
 
 mod partition;
 mod partition_task;
@@ -33,12 +34,13 @@ use super::servers::{Failure, ShardContext};
 use super::shards::Shards;
 use crate::engine::acks::outcomes::DeliveryOutcomes;
 
-/// The time between two rounds. With hundreds of partitions, it grows, because each may need a write.
+/// The minimum time between two regular polls. The interval grows with the number of partitions, up to the maximum
+/// below, because each partition may need a write after each poll.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL_PER_PARTITION: Duration = Duration::from_millis(20);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often a standby looks whether it has become active.
+/// How often the checkpointer of a standby consumer checks whether the consumer has become active.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Checkpointer {
@@ -47,21 +49,23 @@ pub(super) struct Checkpointer {
     pub(super) gate: GateHandle,
     pub(super) checks: mpsc::UnboundedReceiver<ReplayCheckBatch>,
     pub(super) outcomes: Arc<DeliveryOutcomes>,
-    /// The last writes are given up if none has ended for this long.
+    /// At shutdown, we abandon the remaining checkpoint writes if no partition finishes within this time.
     pub(super) close_timeout: Duration,
 }
 
-/// The stewards of the partitions that a keeper has heard of.
+/// The tasks of all partitions that this checkpointer has encountered so far.
 struct PartitionTasks<'c, 's> {
     ctx: &'c TaskContext<'s>,
     shutdown: &'c CancellationToken,
     mailboxes: BTreeMap<Arc<str>, Arc<Mailbox>>,
-    /// Each ends with the failure that ends the keeper, or else after its last write.
+    /// A task completes with an error if the whole checkpointer must stop, and otherwise after its final write at
+    /// shutdown.
     tasks: FuturesUnordered<BoxFuture<'c, Result<(), Failure>>>,
 }
 
 impl Checkpointer {
-    /// Runs rounds until `shutdown`, and then a last one.
+    /// Maintains the checkpoints until `shutdown`, and then writes them one last time. After a permanent failure, it
+    /// either stops the consumer or lets all deliveries through.
     pub(super) async fn run(mut self, shutdown: CancellationToken) {
         let (shard, seal) = (&*self.shard, Seal::default());
         let poller = ShardPoller::new(shard, &self.shards, &seal, self.outcomes);
@@ -86,7 +90,8 @@ impl Checkpointer {
                 partition_tasks.disable_checkpoints(&error);
             }
         }
-        // Nobody takes the sightings any more.
+        // Drop the poller, because nothing will read the acks and nacks that are buffered for it. From here on, we only
+        // release any deliveries that the gate still submits.
         drop(partition_tasks);
         drop(ctx);
         while let Some(Some((partition, _))) = shutdown.run_until_cancelled(self.checks.recv()).await {
@@ -99,7 +104,8 @@ impl Checkpointer {
 }
 
 impl PartitionTasks<'_, '_> {
-    /// Returns when the consumer closes, or if there can be no checkpoints.
+    /// Polls periodically and routes replay checks to the partition tasks. Returns `Ok` at shutdown, or an error if
+    /// checkpointing cannot continue.
     async fn run(&mut self, checks: &mut mpsc::UnboundedReceiver<ReplayCheckBatch>) -> Result<(), Failure> {
         let ctx = self.ctx;
         let mut next_tick = pin!(tick(ctx, Duration::ZERO, FailureGuard::default()));
@@ -151,7 +157,7 @@ impl PartitionTasks<'_, '_> {
         }
     }
 
-    /// Lets all deliveries pass from now on.
+    /// Continues without checkpoints: releases the held deliveries, and admits all future ones unchecked.
     fn disable_checkpoints(&self, error: &Error) {
         let (ctx, shard) = (self.ctx, self.ctx.shard);
         if let Some(log) = &shard.log {
@@ -178,7 +184,8 @@ impl PartitionTasks<'_, '_> {
         }
     }
 
-    /// Keeps purges from waiting for checkpoints that this consumer cannot continue.
+    /// Closes the checkpoints of this consumer's partitions when it can no longer read the log, so that purges do not
+    /// wait for them.
     async fn abandon_checkpoints(&mut self) {
         let shard = self.ctx.shard;
         let (Ok(mut table), Some(log)) = (shard.table().await, &shard.log) else {
@@ -194,10 +201,10 @@ impl PartitionTasks<'_, '_> {
     }
 }
 
-/// The result of a regular round.
+/// The result of a periodic poll.
 struct Tick {
     partitions: Vec<Arc<str>>,
-    /// The time until the next.
+    /// How long to wait before the next periodic poll.
     delay: Duration,
     failure_guard: FailureGuard,
 }

@@ -1,4 +1,5 @@
-//! The *steward* of a partition: decides when its checkpoint is updated, answers its questions, and surveys in between.
+//! The loop for one partition. It schedules checkpoint updates, decides whether held deliveries are skipped, and runs
+//! the background survey when it is otherwise idle.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,25 +22,31 @@ use crate::checkpoints::ledger::{Ledger, PartitionKind, ReplayStatus, is_purge_p
 use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader};
 
-/// How long surveys may run after a round.
+/// How long a partition's background survey may run after each poll.
 const SURVEY_TIME_SLICE: Duration = Duration::from_millis(500);
 
-/// A survey usually gives way to deliveries and gaps. If it has had no turn for this long, it gets one, or purges would give up.
+/// A survey normally yields to held deliveries and gap scans, but runs anyway once it has waited this long. Purges wait
+/// for the survey only for a limited time, and would then delete records that it has not yet checked.
 const MAX_SURVEY_WAIT: Duration = Duration::from_secs(5);
 
-/// The pause after a survey has failed, because a failure can take long.
+/// The delay before retrying a failed survey. It is long because each failing request can itself take a long time.
 const SURVEY_BACKOFF: Duration = Duration::from_secs(30);
 
-/// A failed write is repeated at once this often, because it may have been the one that makes purges wait.
+/// How many times we attempt a checkpoint write that loses its compare-and-swap before waiting for the next periodic
+/// poll. We retry immediately because this may be the write that stops purges from deleting the records of new
+/// deliveries.
 const MAX_IMMEDIATE_ATTEMPTS: u32 = 4;
 
-/// Other consumers are not faster this many times in a row. So the database refuses the writes, which is an outage.
+/// After this many consecutive compare-and-swap failures, we report an outage. Ordinary contention with other consumers
+/// does not last that long, so the database must be rejecting the writes, as when connections reach different
+/// primaries.
 const MAX_WRITE_CONFLICTS: u32 = 60;
 
-/// What the keeper tells a steward.
+/// Carries replay checks and poll notifications from the checkpointer to one partition's task.
 #[derive(Default)]
 pub(super) struct Mailbox {
-    /// The gate waits for the answers to these. Only a round after their arrival can give them.
+    /// The replay checks that the gate is waiting on, and the first poll that may decide them. A poll that started
+    /// before the deliveries arrived could miss a restore or a replaced log.
     pending: Mutex<Option<(Arc<[ReplayCheck]>, PollSeq)>>,
     checks_arrived: Notify,
     poll_finished: Notify,
@@ -51,7 +58,7 @@ impl Mailbox {
         self.checks_arrived.notify_one();
     }
 
-    /// Says that there is a new round.
+    /// Wakes the partition's task after a periodic poll.
     pub(super) fn notify_poll(&self) {
         self.poll_finished.notify_one();
     }
@@ -75,19 +82,20 @@ struct PartitionTask<'c, 's> {
     mailbox: Arc<Mailbox>,
     updater: PartitionUpdater<'c, 's>,
     replay: ReplayTracker,
-    /// Earlier rounds may lack its last write.
+    /// The oldest poll that this task may use. Earlier polls may not reflect its last checkpoint write.
     min_poll_seq: PollSeq,
-    /// The number of updates in a row whose write has failed its comparison.
+    /// The number of consecutive updates whose write lost the compare-and-swap.
     write_conflicts: u32,
-    /// Whether another log has had the partition's name, and may return.
+    /// Whether the partition has archived checkpoints, which means that its log was replaced and the old one may come
+    /// back.
     has_archives: bool,
     survey_due: Instant,
-    /// When the survey has last had a whole turn, or no work.
+    /// When the survey last ran for a full time slice, or had nothing to do. Used to detect starvation.
     surveyed_at: Instant,
     failure_guard: FailureGuard,
 }
 
-/// Keeps a partition's checkpoint until `shutdown`, and then writes it a last time.
+/// Maintains a partition's checkpoint until `shutdown`, and then writes it one last time.
 pub(super) fn run<'c>(
     ctx: &'c TaskContext<'_>,
     name: Arc<str>,
@@ -120,7 +128,7 @@ pub(super) fn run<'c>(
 }
 
 impl<'s> PartitionTask<'_, 's> {
-    /// Returns only with a failure that ends the keeper.
+    /// Runs the partition's loop. Returns only on a failure that must stop the whole checkpointer.
     async fn run(&mut self) -> Result<(), Failure> {
         let (mailbox, mut next) = (Arc::clone(&self.mailbox), NextUpdate::OnNextPoll);
         loop {
@@ -153,7 +161,8 @@ impl<'s> PartitionTask<'_, 's> {
         }
     }
 
-    /// Brings the checkpoint up to date, or one step closer to that. Answers the gate if no gap remains.
+    /// Runs one checkpoint update, and returns when the next should start. Also decides on the held deliveries, unless
+    /// a gap has to be checked for lost messages first.
     async fn step(&mut self, previous: NextUpdate) -> Result<NextUpdate, Failure> {
         let (poller, mailbox) = (&self.ctx.poller, Arc::clone(&self.mailbox));
         let pending = mailbox.pending.lock().clone();
@@ -207,7 +216,8 @@ impl<'s> PartitionTask<'_, 's> {
         Ok(NextUpdate::OnNextPoll)
     }
 
-    /// Lets new deliveries pass, and answers the questions, unless they have to wait for a later checkpoint.
+    /// Opens the partition's gate, and decides which held deliveries to skip. The deliveries stay held until a later
+    /// update if `checkpoint` would not yet protect their records from purges, or if other shards are not ready.
     async fn release_deliveries(
         &mut self,
         poll: &ShardPoll<'s>,
@@ -247,7 +257,8 @@ impl<'s> PartitionTask<'_, 's> {
         let kind = poll.progress.get(&self.name).map(PartitionKind::of);
         let needs_anchor = kind.is_some_and(|kind| needs_first_anchor(kind, &checkpoint));
         let mut gates = self.ctx.gate.partitions.lock();
-        // The first delivery after an empty log may be from one that has returned.
+        // Keep checking every delivery while the checkpoint needs its first anchor. Do the same if it has no anchor and
+        // the log was replaced before: the next delivery may be a replay from the old log, which has come back.
         if needs_anchor || (checkpoint.anchor.is_none() && self.has_archives) {
             gates.require_checks(&self.name);
         } else {
@@ -263,7 +274,8 @@ impl<'s> PartitionTask<'_, 's> {
     }
 
     async fn handle_failure(&mut self, failure: Failure) -> Result<NextUpdate, Failure> {
-        // The server may come back with one of them.
+        // The broker is unreachable and may come back with a former log, whose replayed messages would look new. Hold
+        // all deliveries until we have checked the log again.
         if self.has_archives && matches!(failure, Failure::Log(_)) {
             self.ctx.gate.partitions.lock().close(&self.name);
         }
@@ -279,14 +291,19 @@ impl<'s> PartitionTask<'_, 's> {
         Ok(NextUpdate::OnNextPoll)
     }
 
-    /// Returns whether no checkpoint has passed the position of a waiting delivery, whichever log it is from. Then notes them
-    /// as unsurveyed, because their checkpoint may be closed.
+    /// Returns whether the held deliveries may be processed although the log is unreachable. That is safe if every
+    /// checkpoint of the partition, including archived ones, treats their positions as new, because it then does not
+    /// matter which log they come from.
+    ///
+    /// Before returning `true`, marks the positions as unsurveyed, since the checkpoint may be closed and purges must
+    /// keep the new records.
     async fn try_admit_without_log(&self, checks: &[ReplayCheck]) -> Result<bool> {
         let mut table = self.ctx.shard.table().await?;
         let mut stored = table.checkpoints()?;
         stored.retain(|checkpoint| checkpoint.partition == *self.name);
         let is_new = |checkpoint: &Checkpoint| {
-            // Behind a released one, any message may have lost its record.
+            // Purges do not wait for a released checkpoint, so even a message that it shows as new may have been
+            // processed and lost its record.
             !checkpoint.is_released
                 && checks
                     .iter()
@@ -303,7 +320,9 @@ impl<'s> PartitionTask<'_, 's> {
         table.write(ledger.row()).await
     }
 
-    /// Gives a starving survey about as much time as the last update `update_duration`, because its requests are as slow.
+    /// Runs the survey if other work has starved it for `MAX_SURVEY_WAIT`. Its timeout is extended by
+    /// `update_duration`, the duration of the last update, because on a slow database the survey's requests are just as
+    /// slow.
     async fn run_survey_if_starved(&mut self, update_duration: Duration) -> Result<(), Failure> {
         let has_work = self.updater.survey().is_some_and(|survey| survey.has_work());
         if has_work && self.surveyed_at.elapsed() < MAX_SURVEY_WAIT {
@@ -318,7 +337,8 @@ impl<'s> PartitionTask<'_, 's> {
         Ok(())
     }
 
-    /// Runs the survey for a while, in turns with those of the other partitions. Cancel safe.
+    /// Runs the survey for one time slice. The read limiter lets only one partition's survey read at a time. Cancel
+    /// safe.
     async fn run_survey(&mut self) -> Result<(), Failure> {
         let (ctx, deadline) = (self.ctx, Instant::now() + SURVEY_TIME_SLICE);
         let poll = ctx.poller.cached(PollSeq::ANY, SealCheck::Skip).and_then(Result::ok);
@@ -350,9 +370,10 @@ impl<'s> PartitionTask<'_, 's> {
 
     async fn close(mut self) -> Result<(), Failure> {
         *self.mailbox.pending.lock() = None;
-        // The broker was closed after the earlier rounds, and an update may have been cancelled in its write.
+        // Require a fresh poll. Earlier ones predate the broker's final acks, and shutdown may have cancelled an update
+        // in the middle of its write.
         self.min_poll_seq = self.ctx.poller.next_seq();
-        // Otherwise, a short job would never get on with it.
+        // Give the survey one last time slice, or a consumer that only runs briefly would never make progress on it.
         let _ = timeout(SURVEY_TIME_SLICE, self.run_survey()).await;
         while self.step(NextUpdate::Immediately).await? == NextUpdate::Immediately {
             tokio::task::yield_now().await;

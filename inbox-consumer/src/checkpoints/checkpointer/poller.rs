@@ -1,4 +1,4 @@
-//! [`ShardPoller`]: looks at the database and the broker, once for all partitions that need it.
+//! [`ShardPoller`]: reads the checkpoint table and the broker's progress, and shares each result among all partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +16,16 @@ use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::checkpoints::shards::Shards;
 use crate::engine::acks::outcomes::{DeliveryOutcome, DeliveryOutcomes};
 
-/// How often the notes are tried beside other consumers. The first canary must be older than the first checkpoint.
+/// The maximum number of attempts to write the group's notes or the database name when racing with other consumers. The
+/// first update of the notes needs retries, because a canary (a marker record that reveals purges) must exist before
+/// the first checkpoint.
 const MAX_NOTES_ATTEMPTS: usize = 5;
 
-/// The pause between two updates of the notes is this many times as long as one, within limits.
+/// The delay between two updates of the group's notes is this multiple of the last update's duration, within limits.
 const NOTES_DELAY_FACTOR: u32 = 4;
 
-/// Only the rounds that begin after some moment.
+/// A poll's sequence number. To get a poll that starts after some event, call `next_seq` after the event and pass the
+/// result as `min_seq`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PollSeq(u64);
 
@@ -30,7 +33,8 @@ impl PollSeq {
     pub(super) const ANY: Self = Self(0);
 }
 
-/// Whether a round also shows that the records are not older than the checkpoints.
+/// Whether a poll also compares the seal record with the checkpoints, to detect that the records were restored without
+/// them. This is required before skipping a delivery.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SealCheck {
     Skip,
@@ -52,19 +56,21 @@ pub(super) struct ShardPoller<'s> {
 
 struct PollerState {
     notes_due: Instant,
-    /// Since when each round has found a partition to read, and no pause.
+    /// Since when every poll has found an assigned partition, with the group not paused. Only such time counts toward
+    /// the limit on how long purges wait for a stalled checkpoint.
     active_since: Option<Instant>,
     broker_timeouts: u64,
-    /// The name that the broker was told.
+    /// The database name that we last passed to the broker with `Log::work_for`.
     database_name: Option<DatabaseName>,
-    /// They are older than the round that is under way.
+    /// The acks and nacks collected before the poll in progress started. They are kept here so that cancelling the poll
+    /// does not lose them.
     outcomes: Vec<DeliveryOutcome>,
 }
 
 #[derive(Default)]
 struct LastPoll<'s> {
     poll: Option<(PollSeq, SealCheck, PollResult<'s>)>,
-    /// All are older than that round.
+    /// The acks and nacks that each partition has yet to take. All of them happened before `poll` started.
     outcomes: BTreeMap<Arc<str>, DeliveryOutcomes>,
 }
 
@@ -98,24 +104,27 @@ impl<'s> ShardPoller<'s> {
         PollSeq(self.polls_started.load(Ordering::SeqCst))
     }
 
-    /// Returns whether the store has accepted the notes.
+    /// Returns whether a poll has ever got past updating the group's notes, which shows that the store supports
+    /// checkpoints.
     pub(super) fn has_succeeded(&self) -> bool {
         self.has_succeeded.load(Ordering::Relaxed)
     }
 
-    /// Returns the last round if it will do.
+    /// Returns the last poll's result if it is at least as recent as `min_seq`, and either failed or included the
+    /// requested seal check.
     pub(super) fn cached(&self, min_seq: PollSeq, seal_check: SealCheck) -> Option<PollResult<'s>> {
         let last = self.last.lock();
         let (seq, last_seal_check, result) = last.poll.as_ref()?;
         (min_seq <= *seq && (seal_check <= *last_seal_check || result.is_err())).then(|| result.clone())
     }
 
-    /// Takes the sightings of a partition. Call this as soon as a round has returned, so that all are older than that.
+    /// Takes a partition's buffered acks and nacks. Call this immediately after getting a poll, so that all of them
+    /// predate that poll.
     pub(super) fn outcomes(&self, partition: &str) -> Vec<DeliveryOutcome> {
         self.last.lock().outcomes.remove(partition).unwrap_or_default().take()
     }
 
-    /// Returns the last round if it will do, and otherwise a new one. Cancel safe.
+    /// Returns the last poll if it satisfies `min_seq` and `seal_check`, and otherwise runs a new one. Cancel safe.
     pub(super) async fn get_or_poll(&self, min_seq: PollSeq, seal_check: SealCheck) -> PollResult<'s> {
         let state = &mut *self.state.lock().await;
         if let Some(result) = self.cached(min_seq, seal_check) {
@@ -137,7 +146,8 @@ impl<'s> ShardPoller<'s> {
         result
     }
 
-    /// Notes that this process has not looked for a while, as a standby does not.
+    /// Records that this process is not polling, as on a standby, so that this time does not count as time spent
+    /// consuming.
     pub(super) async fn mark_idle(&self) {
         self.state.lock().await.active_since = None;
     }
@@ -155,7 +165,8 @@ impl<'s> ShardPoller<'s> {
         let mut table = read().await?;
         let mut progress = Vec::new();
         if let Some(log) = &shard.log {
-            // A restore has taken the canaries, without which the next one could not be repaired.
+            // A restore removed the canary records. Recreate them now: after another restore, we need them to tell lost
+            // records from purged ones.
             if table.notes()?.canaries.is_empty() {
                 self.update_notes(state).await?;
                 table = read().await?;
@@ -180,7 +191,9 @@ impl<'s> ShardPoller<'s> {
 
     async fn update_notes(&self, state: &mut PollerState) -> Result<(), Failure> {
         let (shard, started_at) = (self.shard, Instant::now());
-        // Purges must go on waiting in an outage. A client can report its partitions from memory, so a round shows none.
+        // A broker outage must not count toward the time after which purges stop waiting for a stalled checkpoint. A
+        // Kafka client reports its partitions from memory, so a successful poll does not prove that the broker is up.
+        // Ask the broker directly.
         if let (Some(log), Some(_)) = (&shard.log, state.active_since) {
             if !log.answers_for_all(shard.table().await?.stalled_partitions()).await {
                 state.active_since = None;
@@ -191,28 +204,31 @@ impl<'s> ShardPoller<'s> {
             let mut table = shard.table().await?;
             let is_first = !self.has_succeeded() || table.notes()?.canaries.is_empty();
             let is_written = notes::update(shard, &mut table, active_for).await?;
-            // Later, it is enough that the other consumer has written them.
+            // Losing the race to another consumer is fine, except on our first update, when no canary exists, or when
+            // there is no log and recording our source is the only purpose.
             if is_written || (!is_first && shard.log.is_some()) {
                 break;
             }
         }
         if shard.log.is_some() {
-            // This keeps the seal of an idle group from being purged.
+            // Refresh the seal record's timestamp, so that it is not purged while the group is idle.
             let table = shard.table().await?;
             let required = required_seal_time(&table.checkpoints()?);
             self.seal
                 .advance(self.seal.ticket(), shard, table.now(), required)
                 .await?;
         }
-        // Checkpoints wait for this, so it must not take all the time of a slow database.
-        // But with too few canaries, a gap could only be reported.
+        // Checkpoint updates wait while we update the notes, so back off if the database is slow. Limit the backoff,
+        // because with too few canaries we could not rule out a purge, and would have to report lost messages instead
+        // of rerunning them.
         let interval = notes::update_interval(shard.retention);
         let delay = (NOTES_DELAY_FACTOR * started_at.elapsed()).clamp(interval, 2 * interval);
         state.notes_due = Instant::now() + delay.min(GroupNotes::INTERVAL);
         Ok(())
     }
 
-    /// Tells the broker the database's name, once that is stored. A failover may have lost it.
+    /// Stores the database's name if it has none, and then passes the name to the broker client, which tags its acks
+    /// with it. If a failover has lost the stored name, we write back the one that we know.
     async fn sync_database_name(&self, log: &LogReader, state: &mut PollerState) -> Result<(), Failure> {
         for _ in 0..MAX_NOTES_ATTEMPTS {
             let table = self.shard.table().await?;

@@ -1,18 +1,20 @@
-//! [`ReadLimiter`]: limits the reads of the log for which no delivery waits, so that the others need not queue behind them.
+//! [`ReadLimiter`]: a weighted semaphore for background reads of the log, so that reads that a held delivery depends on
+//! do not queue behind them.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// So many partitions look for their anchors at once. One at a time, hundreds would take minutes.
+/// How many partitions may verify their anchors against the log concurrently. Verifying hundreds of partitions one at a
+/// time would take minutes.
 const MAX_PERMITS: u32 = 64;
 
-/// How much of the log a partition is going to read.
+/// The size of a planned log read, which determines how many permits it takes.
 #[derive(Clone, Copy)]
 pub(super) enum ReadKind {
     /// A few single messages.
     Anchors,
-    /// Usually the messages of a second, but up to a whole excerpt.
+    /// Usually about one second's worth of messages, and at most one full batch.
     Gap,
-    /// Whole excerpts.
+    /// Full batches of messages.
     Survey,
 }
 
@@ -33,7 +35,8 @@ impl ReadLimiter {
         Self(Semaphore::const_new(MAX_PERMITS as usize))
     }
 
-    /// Cancel safe. It always returns a turn, because nothing closes the semaphore.
+    /// Waits for the permits that a read of this kind needs. Always returns `Some`, because the semaphore is never
+    /// closed. Cancel safe.
     pub(super) async fn acquire(&self, kind: ReadKind) -> Option<SemaphorePermit<'_>> {
         self.0.acquire_many(kind.permits()).await.ok()
     }

@@ -1,4 +1,5 @@
-//! Finds the checkpoint with which a track begins.
+//! Chooses the checkpoint to use when we start observing a partition: a new one, the stored one, or an archived one
+//! whose log has come back.
 
 use inbox_core::Checkpoint;
 use inbox_core::for_consumers::{Canary, GroupNotes};
@@ -13,7 +14,8 @@ use crate::checkpoints::ledger::{
 use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 
-/// Creates the checkpoint of a partition that has none. If this process `has_had_checkpoint` one, somebody has just reset or restored it.
+/// Creates a checkpoint for a partition that has none. If `has_had_checkpoint` is set, this process was already using
+/// one, so an operator's reset or a restore has just removed it.
 pub(super) async fn first_checkpoint(
     log: &LogReader,
     TaskContext { shard, shards, .. }: &TaskContext<'_>,
@@ -30,7 +32,8 @@ pub(super) async fn first_checkpoint(
     ) {
         (Some(_), _) if has_had_checkpoint => AbsenceReason::ResetWhileRunning,
         (Some(position), _) => AbsenceReason::Reset(position),
-        // No delivery passes before its partition has a checkpoint.
+        // The broker has acks tagged with this database's name. We process no delivery before its partition has a
+        // checkpoint, so one existed and a restore has lost it.
         (None, Some((position, name))) if shards.has_never_been_sharded(sharding) => {
             let first = log
                 .read(partition, position..progress.floor)
@@ -52,7 +55,8 @@ pub(super) async fn first_checkpoint(
     let others = poll.stored(partition);
     let mut ledger = Ledger::initial(&log.subscription, observation, sharding, absence, others);
     if others.is_empty() && has_old_records(shard, poll) {
-        // Its deliveries must not wait for a log that cannot be read.
+        // A group with old records may be switching to a mirror of a log that it has already consumed. If we cannot get
+        // the log's end, treat all positions as possibly mirrored rather than block deliveries.
         let end = match log.end(partition).await {
             Err(Failure::Log(_)) => u64::MAX,
             end => end?,
@@ -62,17 +66,19 @@ pub(super) async fn first_checkpoint(
     Ok(ledger)
 }
 
-/// Returns whether the group has worked for so long that purges may soon delete records.
+/// Returns whether the group has been running for so long that purges have deleted records, or soon may.
 fn has_old_records(shard: &ShardContext, poll: &ShardPoll<'_>) -> bool {
     let min_age = shard.retention.map_or(GroupNotes::INTERVAL, |retention| retention / 2);
     let is_old = |canary: &Canary| poll.now.duration_since(canary.at).is_ok_and(|age| age > min_age);
     poll.notes.canary_died_at.is_some() || poll.notes.canaries.iter().any(is_old)
 }
 
-/// The checkpoints of the logs that have had a partition's name before.
+/// A subscription's archived checkpoints for one partition. Each was saved when the log was replaced or the id source
+/// changed, in case the old one comes back.
 pub(super) struct ArchivedCheckpoints<'f> {
     all: Vec<&'f Checkpoint>,
-    /// The one whose log has returned as a whole, so that the subscription's own row replaces it.
+    /// The archive that we resumed from, unless the log has diverged from it. The subscription's own row now replaces
+    /// it, so `clean_up` deletes it.
     returned: Option<&'f Checkpoint>,
 }
 
@@ -88,8 +94,11 @@ impl<'f> ArchivedCheckpoints<'f> {
         self.all.is_empty()
     }
 
-    /// Makes the ledger speak of today's log, with as much coverage as the anchors of any checkpoint confirm. What the log does
-    /// not confirm is shelved first. Returns `false` if that write has failed its comparison.
+    /// Updates the ledger to describe the current log, continuing from whichever checkpoint the log confirms furthest:
+    /// the ledger's own or an archived one. `own` is the result of verifying the ledger's anchors.
+    ///
+    /// If the ledger's checkpoint may be needed again, it is archived first. Returns `false` if that write loses its
+    /// compare-and-swap.
     pub(super) async fn follow_log(
         &mut self,
         log: &LogReader,
@@ -145,7 +154,8 @@ impl<'f> ArchivedCheckpoints<'f> {
         Ok(true)
     }
 
-    /// Keeps a copy of a checkpoint for the return of its log. Returns `false` if that write has failed its comparison.
+    /// Stores a copy of the ledger's checkpoint in case its log comes back, unless it has no anchor by which to
+    /// identify that log. Returns `false` if the write loses its compare-and-swap.
     pub(super) async fn archive(
         &self,
         poll: &ShardPoll<'_>,
@@ -160,7 +170,8 @@ impl<'f> ArchivedCheckpoints<'f> {
                 .await?)
     }
 
-    /// Call this after the ledger is written.
+    /// Deletes the archive that we resumed from, if any. Call this only after the ledger is written, or a crash would
+    /// lose that archive's coverage.
     pub(super) async fn clean_up(&self, poll: &ShardPoll<'_>) -> Result<(), Failure> {
         if let Some(returned) = self.returned {
             poll.remove(returned).await?;
@@ -169,8 +180,8 @@ impl<'f> ArchivedCheckpoints<'f> {
     }
 }
 
-/// Returns whether a checkpoint has to be shelved before it follows the log: because its own log may return, or because
-/// processes may still hold replayed messages that a truncation has taken.
+/// Returns whether a checkpoint must be archived before we adapt it to a changed log. The archive is needed if the old
+/// log may come back, or if a truncation during a replay removed messages that processes still hold and must skip.
 pub(super) async fn needs_archive(
     log: &LogReader,
     observation: &PartitionObservation<'_>,
@@ -179,7 +190,8 @@ pub(super) async fn needs_archive(
 ) -> Result<bool, Failure> {
     match log_match {
         LogMatch::Diverged { .. } | LogMatch::Empty => Ok(true),
-        // A shared subscription stays beyond the new end, so that a truncation looks like a deletion.
+        // After a truncation, a shared subscription keeps its position beyond the log's new end, so the truncation
+        // looks like an ordinary deletion. Check the log's end to tell the two apart.
         LogMatch::AnchorsDeleted {
             has_older_messages: true,
             ..
@@ -192,17 +204,20 @@ pub(super) async fn needs_archive(
     }
 }
 
-/// Returns whether no delivery may pass before the checkpoint has an anchor, which shows other processes the ids of
-/// this one. A shared subscription needs that only once, because a work queue deletes each anchor's message at its ack.
+/// Returns whether deliveries must wait until the checkpoint has an anchor. The anchor contains a message id, from
+/// which a process with a different id source learns that it cannot find our records, and must not rerun our messages.
+///
+/// A shared subscription waits only for its very first anchor, because a work queue deletes every anchor's message on
+/// ack.
 pub(super) fn needs_first_anchor(kind: PartitionKind, row: &Checkpoint) -> bool {
     row.anchor.is_none() && (kind == PartitionKind::Owned || row.evidence.unrecognized_until == 0)
 }
 
-/// Returns the next message as the anchor of a checkpoint that has none. Otherwise, a backup from before the first ack could
-/// not show which log has the backlog.
+/// Reads the message at `next`, to serve as the anchor of a checkpoint that has none. Without an anchor, a backup taken
+/// before the first ack could not show which log its checkpoint belongs to.
 pub(super) async fn first_anchor(log: &LogReader, checkpoint: &Checkpoint) -> Result<Option<Anchor>, Failure> {
     match log.anchor_at(&checkpoint.partition, checkpoint.next).await {
-        // The first ack brings one too.
+        // A failed read is not fatal, because the first ack also provides an anchor.
         Err(Failure::Log(_)) => Ok(None),
         anchor => anchor,
     }

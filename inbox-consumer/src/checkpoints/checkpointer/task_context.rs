@@ -1,4 +1,4 @@
-//! [`TaskContext`]: what the partitions of a keeper share.
+//! [`TaskContext`]: the state shared by all partition tasks of one checkpointer.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -18,7 +18,7 @@ use crate::checkpoints::shards::Shards;
 use crate::engine::outage::{Outage, is_fatal};
 use crate::engine::source::standby::Role;
 
-/// The keeper's ends of its gate.
+/// The checkpointer's connection to the replay gate and the consumer loop.
 pub(crate) struct GateHandle {
     pub(crate) partitions: Arc<Mutex<PartitionGates>>,
     pub(crate) events: mpsc::UnboundedSender<(usize, CheckpointerEvent)>,
@@ -30,19 +30,20 @@ pub(super) struct TaskContext<'s> {
     pub(super) shards: &'s Shards,
     pub(super) seal: &'s Seal,
     pub(super) gate: &'s GateHandle,
-    /// Random.
+    /// A random id that distinguishes this process from others that share a partition.
     pub(super) process_id: u64,
     pub(super) poller: ShardPoller<'s>,
     pub(super) read_limiter: ReadLimiter,
     pub(super) has_warned_of_skips: AtomicBool,
-    /// Whether the first anchor whose message was found for this purpose had another id.
+    /// Whether this process derives different message ids than the stored checkpoints have. The first anchor whose
+    /// message we find in the log decides this for all partitions.
     pub(super) has_other_ids: OnceCell<bool>,
     is_ready: AtomicBool,
     warning: SharedGuard<()>,
     outage: SharedGuard<Outage>,
 }
 
-/// Something that lasts for as long as any partition holds it.
+/// A lazily created value that is shared among partitions, and dropped when the last of them releases it.
 struct SharedGuard<T>(Mutex<Weak<T>>);
 
 impl<T> SharedGuard<T> {
@@ -54,7 +55,8 @@ impl<T> SharedGuard<T> {
     }
 }
 
-/// Lasts until a step works again. The first of those that overlap is logged.
+/// Represents an ongoing failure, and is held until the failing operation succeeds again. While any partition holds
+/// one, further failures log no new warning, and a reported outage stays open.
 #[derive(Default)]
 pub(super) struct FailureGuard {
     warning: Option<Arc<()>>,
@@ -100,7 +102,8 @@ impl<'s> TaskContext<'s> {
         matches!(*self.gate.role.borrow(), Ok(Role::Active))
     }
 
-    /// Reports a failure, as an outage if deliveries wait. Returns it if the keeper cannot go on.
+    /// Logs a temporary failure, and also reports it as an outage if deliveries are being held. Returns the failure as
+    /// an error if it is permanent and the checkpointer must stop.
     pub(super) fn report_failure(
         &self,
         failure: Failure,

@@ -1,4 +1,7 @@
-//! Recognizes a log by a checkpoint's anchors.
+//! Checks that the broker's log is still the one that a checkpoint describes.
+//!
+//! A recreated or truncated log reuses positions. To detect that, a checkpoint stores *anchors* (the position, id and
+//! publish time of a few messages), and we compare them with the messages that the log has now.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,7 +16,8 @@ use crate::checkpoints::servers::{Failure, LogReader};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProbeResult {
     Same,
-    /// This message, which has the anchor's time. So it is probably the same one, read with another source of ids.
+    /// The message has the anchor's publish time but a different id. It is probably the same message, and the
+    /// consumer's id source has changed. Holds the anchor with the id that this process derives.
     OtherId(Anchor),
     OtherMessage,
     Missing,
@@ -49,7 +53,8 @@ impl ProbeResult {
     }
 }
 
-/// Returns whether this process gives the message of an anchor another id, if the log shows that message. Cancel safe.
+/// Returns whether this process derives a different id for the anchor's message than the anchor stores, which means
+/// that the id source has changed. Returns `None` if the read fails or the log no longer has that message. Cancel safe.
 pub(crate) async fn has_other_id(log: &LogReader, partition: &str, anchor: Anchor) -> Option<bool> {
     match ProbeResult::read(log, partition, anchor).await.ok()? {
         ProbeResult::Same => Some(false),
@@ -58,8 +63,11 @@ pub(crate) async fn has_other_id(log: &LogReader, partition: &str, anchor: Ancho
     }
 }
 
-/// Finds out how much of the log is the one that a checkpoint speaks of, and in which this process has `seen` further messages.
-/// The subscription has acknowledged the positions before the `unacked` ones, and had no deliveries after them. Cancel safe.
+/// Compares a checkpoint's anchors with the log, to find out how much of the log is still the one that the checkpoint
+/// describes. Cancel safe.
+///
+/// `seen` lists further messages that this process has received or read, which are checked too. `unacked` starts at the
+/// broker's ack floor and ends after the last position that another client may have received.
 pub(crate) async fn verify_anchors(
     log: &LogReader,
     checkpoint: &Checkpoint,
@@ -72,12 +80,15 @@ pub(crate) async fn verify_anchors(
         results: BTreeMap::new(),
     };
     let mut mismatches = Vec::new();
-    // The newest anchor vouches for what is covered, so the broker may have deleted that, as at the start of a replay.
+    // The newest anchor and any seen message that is not yet covered must still be in the log. A seen message that is
+    // already covered may be missing, because the newest anchor confirms its position, and the broker may delete old
+    // messages while we replay them.
     let (covered, new): (Vec<_>, Vec<_>) = seen.iter().partition(|anchor| checkpoint.covers(anchor.position));
     for anchor in checkpoint.anchor.iter().chain(new) {
         mismatches.extend((probes.probe(*anchor).await? != ProbeResult::Same).then_some(anchor.position));
     }
-    // A log can be replaced without a sign, and the newest anchor would follow.
+    // Also compare the anchor from the last verification. If the log was silently replaced since then, the newest
+    // anchor may already come from the new log, and would match.
     for anchor in checkpoint.checked_anchor.iter().chain(covered) {
         mismatches.extend(probes.probe(*anchor).await?.contradicts().then_some(anchor.position));
     }
@@ -86,7 +97,8 @@ pub(crate) async fn verify_anchors(
     };
 
     let mut confirmed = None;
-    // An owner that had not noticed a change of the log can have added an anchor of the former one. So one is not enough.
+    // Find the newest matching anchor, but trust none above an anchor that the log contradicts. A partition owner that
+    // had not yet noticed a log change may have mixed anchors from both logs, so a single match proves too little.
     for anchor in anchors_of(checkpoint).filter(|anchor| anchor.position < first_mismatch) {
         match probes.probe(anchor).await? {
             ProbeResult::Same => confirmed = Some(anchor),
@@ -95,7 +107,8 @@ pub(crate) async fn verify_anchors(
         }
     }
     let is_contradicted = probes.results.values().any(|(_, found)| found.contradicts());
-    // Where the subscription has passed a position, the broker may have deleted its message, and the end says nothing.
+    // A missing message indicates a truncation only if the log now ends before it and the subscription has not passed
+    // it. Once a message is acked, the broker may simply have deleted it, and the log's end tells us nothing.
     if is_contradicted || unacked.end <= last_mismatch {
         let log_end = log.end(&checkpoint.partition).await?;
         if is_contradicted
@@ -118,7 +131,8 @@ pub(crate) async fn verify_anchors(
     let mut has_older_messages = confirmed.is_some();
     if !has_older_messages && !older.is_empty() {
         has_older_messages = match log.read(&checkpoint.partition, older.clone()).await {
-            // A damaged message must not keep the checkpoint from moving on.
+            // Assume that older messages exist if the read fails, so that one corrupt message cannot block the
+            // checkpoint.
             Err(Failure::Log(_)) => true,
             excerpt => excerpt.map(|excerpt| !excerpt.messages.is_empty() || excerpt.end < older.end)?,
         };
@@ -133,14 +147,15 @@ pub(crate) async fn verify_anchors(
     })
 }
 
-/// Asks again, because a work queue deletes a message as soon as anybody has acknowledged it.
+/// Returns whether another client may have received the message at `position`. Requests fresh progress, because a
+/// work-queue stream deletes a message as soon as anyone acks it, which may have happened since our last poll.
 async fn subscription_has_passed(log: &LogReader, checkpoint: &Checkpoint, position: u64) -> Result<bool, Failure> {
     let partitions = log.progress().await?;
     Ok((partitions.iter())
         .any(|progress| *progress.partition == checkpoint.partition && position < progress.shared_until))
 }
 
-/// Reads each position once.
+/// Caches anchor comparisons, so that one verification does not read the same message from the broker twice.
 struct ProbeCache<'p> {
     log: &'p LogReader,
     partition: &'p str,

@@ -1,4 +1,5 @@
-//! Are the log, the database and the records still the same?
+//! Detects events that invalidate a checkpoint's assumptions: a replaced or truncated log, records that were restored
+//! without the checkpoints, and purged records. See `README.md` in this directory.
 
 mod log;
 pub(super) mod notes;

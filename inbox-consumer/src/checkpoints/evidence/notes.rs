@@ -1,6 +1,8 @@
-//! Keeps a group's notes up to date: its canaries, what its consumers read, and the marks of forgotten messages.
+//! Maintains the group's *notes*, a shared row that lists its canaries and the sources that its consumers read. Also
+//! clears the marks of forgotten messages once they have been reprocessed.
 //!
-//! The canaries show whether records were deleted.
+//! A *canary* is a record without a message. Purges delete the oldest records first, so while a canary exists, no newer
+//! record has been purged. That lets us tell a record lost in a restore from a purged one.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, SystemTime};
@@ -10,18 +12,22 @@ use inbox_core::{Delivery, MessageId, Result};
 
 use crate::checkpoints::servers::ShardContext;
 
-/// These limits keep the row small.
+/// This limit and the next two keep the row that stores the group's notes small.
 const MAX_SOURCE_CHARS: usize = 300;
 const MAX_SOURCES: usize = 10;
 const MAX_DENSE_CANARIES: usize = 100;
 
-/// Returns how often the notes are updated. Several canaries must fit into the retention.
+/// Returns how often to update the group's notes. The interval shrinks with the retention, because each update adds at
+/// most one canary (a marker record that reveals purges), and a retention period must contain several.
 pub(crate) fn update_interval(retention: Option<Duration>) -> Duration {
     let quarter = retention.map_or(Duration::MAX, |retention| retention / 4);
     quarter.clamp(Duration::from_secs(1), GroupNotes::INTERVAL)
 }
 
-/// Returns `false` if another consumer was faster. This one has been at work without a break for `active_for`.
+/// Refreshes this consumer's source in the group's notes, maintains the canaries, and tracks stalled checkpoints.
+/// Returns `false` if another consumer wrote the notes first.
+///
+/// `active_for` is how long this consumer has continuously had partitions without being paused.
 pub(crate) async fn update(
     shard: &ShardContext,
     table: &mut CheckpointTable<'_>,
@@ -38,7 +44,8 @@ pub(crate) async fn update(
     if shard.log.is_some() {
         prune_deleted_canaries(shard, &mut notes, now).await?;
         let age = |canary: &Canary| now.duration_since(canary.at).unwrap_or_default();
-        // A gap runs again only if a canary is half a retention older, also after a purge has caught up.
+        // Space the canaries at most a quarter of the retention apart. After a purge, we reprocess lost messages only
+        // if a surviving canary is half a retention older than they are, so sparse canaries would prevent repairs.
         let is_dense = notes.canaries.len() < MAX_DENSE_CANARIES;
         let max_spacing = shard
             .retention
@@ -47,7 +54,8 @@ pub(crate) async fn update(
         let spacing = (notes.canaries.first().map_or(Duration::ZERO, age) / 4).min(max_spacing);
         let spacing = spacing.max(update_interval(shard.retention));
         if notes.canaries.last().is_none_or(|newest| age(newest) >= spacing) {
-            // Without the permission to write notes, each start would leave a record behind.
+            // Write the notes before inserting the canary record. If we lack permission to write them, every start
+            // would otherwise leave an untracked record behind.
             if !table.write_notes(&notes).await? {
                 return Ok(false);
             }
@@ -56,7 +64,8 @@ pub(crate) async fn update(
             notes.canaries.push(canary);
         }
         unmark_reprocessed(shard, table).await?;
-        // Otherwise, a process without partitions would use up the time that the others count.
+        // Only an active consumer counts how long checkpoints have been stalled. Counting resets a shared timestamp, so
+        // a process without partitions would discard time that the active ones should add.
         if !active_for.is_zero() {
             table.count_stalls(&mut notes, active_for);
         }
@@ -64,7 +73,8 @@ pub(crate) async fn update(
     table.write_notes(&notes).await
 }
 
-/// Notes that this consumer stops. Others with the same source add it again.
+/// Removes this consumer's source (its topics or queue) from the group's notes at shutdown. Running consumers with the
+/// same source add it back on their next update.
 pub(crate) async fn unregister_source(shard: &ShardContext, table: &mut CheckpointTable<'_>) -> Result<()> {
     let mut notes = table.notes()?;
     if let Some(source) = truncated_source(shard) {
@@ -78,7 +88,7 @@ fn truncated_source(shard: &ShardContext) -> Option<String> {
     Some(shard.source.as_ref()?.chars().take(MAX_SOURCE_CHARS).collect())
 }
 
-/// Lets checkpoints skip a forgotten message again once it has a record.
+/// Clears the mark that `forget` put on a message once the message has a record again, so that later replays skip it.
 async fn unmark_reprocessed(shard: &ShardContext, table: &CheckpointTable<'_>) -> Result<()> {
     let forgotten: BTreeSet<MessageId> = table.forgotten().await?.into_iter().collect();
     let missing = find_missing(shard, forgotten.iter().copied()).await?;
@@ -96,7 +106,8 @@ async fn find_missing(shard: &ShardContext, ids: impl Iterator<Item = MessageId>
     shard.store.find_missing(&deliveries).await
 }
 
-/// Keeps only the canaries after the newest that was deleted.
+/// Finds the newest canary whose record has been deleted, and drops it and all older canaries from `notes`. A canary
+/// older than a deleted one no longer proves that newer records are intact.
 async fn prune_deleted_canaries(shard: &ShardContext, notes: &mut GroupNotes, now: SystemTime) -> Result<()> {
     let missing = find_missing(shard, notes.canaries.iter().map(Canary::id)).await?;
     let is_deleted = |canary: &Canary| missing.contains(&Delivery::new(canary.id()));
@@ -107,10 +118,12 @@ async fn prune_deleted_canaries(shard: &ShardContext, notes: &mut GroupNotes, no
     Ok(())
 }
 
-/// Returns whether a message that was delivered after `since`, and has no record, is certainly lost rather than purged.
+/// Returns whether a message that was delivered after `since` and has no record was certainly lost rather than purged.
 ///
-/// It may have been the second copy of an earlier message. So if records were deleted since then, the oldest that remain
-/// must reach back further: by half of the retention, or by as long as has passed since.
+/// That requires a surviving canary (a marker record that reveals purges) from before `since`. The message may also
+/// have been a duplicate of an earlier one, whose record is older. If a purge has run after `since`, the remaining
+/// records must therefore reach back further: by half the retention, or by the time elapsed since `since` if that is
+/// shorter.
 pub(crate) async fn rules_out_purge(
     shard: &ShardContext,
     notes: GroupNotes,
@@ -126,7 +139,7 @@ pub(crate) async fn rules_out_purge(
     Ok(notes.canary_died_at.is_none_or(|died| died <= since) || margin >= needed)
 }
 
-/// Returns the notes without the canaries that were deleted since they were written.
+/// Checks which canary records still exist, and returns the notes without the deleted canaries and any older ones.
 pub(crate) async fn without_deleted_canaries(
     shard: &ShardContext,
     mut notes: GroupNotes,
@@ -136,10 +149,12 @@ pub(crate) async fn without_deleted_canaries(
     Ok(notes)
 }
 
-/// Returns a time since which no record was deleted for its age.
+/// Returns a time since which no record has been purged or has expired, based on the oldest canary in `notes`. Returns
+/// `None` if there is no canary.
 pub(crate) fn kept_since(shard: &ShardContext, notes: &GroupNotes, now: SystemTime) -> Option<SystemTime> {
     let oldest = notes.canaries.first()?.at;
-    // A canary from a time with a longer expiry outlives younger records.
+    // If the store's time to live was shortened, an old canary outlives newer records, so also apply the current
+    // expiry.
     let expired_until = shard.expiry.and_then(|expiry| now.checked_sub(expiry));
     Some(expired_until.map_or(oldest, |expired| oldest.max(expired)))
 }

@@ -1,8 +1,9 @@
-//! [`Seal`]: notices a restore of the records that has left newer checkpoints in place. These would skip messages without
-//! effects.
+//! [`Seal`]: detects that the records were restored from a backup while newer checkpoints stayed in place. Those
+//! checkpoints would skip messages whose effects are gone.
 //!
-//! The *seal* is a record without a message. It gets a later time after the commits that a checkpoint is about to cover, and
-//! the checkpoint names that time. So a backup of the records has either all these commits, or a seal with an earlier time.
+//! The *seal* is a record without a message. Before a checkpoint covers more commits, we advance the seal's timestamp
+//! and store that timestamp in the checkpoint. Any backup of the records therefore either contains all those commits,
+//! or has a seal older than the checkpoint requires.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
@@ -16,22 +17,23 @@ use crate::checkpoints::ledger::Ledger;
 use crate::checkpoints::servers::{Failure, ShardContext};
 use crate::engine::options::Checkpointing;
 
-/// The precision of a seal's time.
+/// The precision of the seal record's timestamp.
 const PRECISION: Duration = Duration::from_millis(1);
 
-/// A purge deletes records that are closer together than this in any order.
+/// A purge deletes roughly oldest first, but may delete records in any order if their ages differ by less than this.
 const PURGE_ORDER_TOLERANCE: Duration = Duration::from_secs(120);
 
-/// Ages of records are not more exact than this.
+/// The precision with which stores report the age of a record.
 const AGE_PRECISION: Duration = Duration::from_secs(1);
 
-/// How long to wait for the end of a purge that is under way.
+/// How long to wait for a purge that may be running to finish, before checking the oldest record again.
 const PURGE_WAIT: Duration = Duration::from_secs(1);
 
-/// How often a step is tried beside consumers that change the seal too.
+/// The maximum number of attempts to read or update the seal record while other consumers are updating it too.
 const MAX_ATTEMPTS: usize = 20;
 
-/// What a keeper knows of the seal. Its partitions share one change of it.
+/// A checkpointer's handle to the seal, the marker record whose timestamp reveals restores. Caches the last known
+/// timestamp, so that one update of the record serves all partitions.
 #[derive(Default)]
 pub(crate) struct Seal {
     state: Mutex<SealState>,
@@ -42,13 +44,14 @@ pub(crate) struct Seal {
 enum SealState {
     #[default]
     Unknown,
-    /// It had this time.
+    /// The seal record had this timestamp when we last read it.
     Seen(SystemTime),
-    /// It was given this time after the commits with this ticket.
+    /// We set the seal record to this timestamp, after all commits that the ticket stands for.
     Written(SystemTime, CommitTicket),
 }
 
-/// Stands for all commits that the keeper knew of at one moment.
+/// Stands for all commits that the checkpointer knew of when it took the ticket. Any update of the seal record that
+/// starts later also comes after those commits, so callers with an old enough ticket can share that update.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CommitTicket(u64);
 
@@ -57,8 +60,11 @@ impl Seal {
         CommitTicket(self.updates_started.load(Ordering::SeqCst))
     }
 
-    /// Returns a time that the seal was given after some commits. It is not before `now`, and after the time that the
-    /// checkpoints have `required`. Cancel safe.
+    /// Ensures that the seal record was updated after the commits that `commit_ticket` stands for, and returns its
+    /// timestamp. Cancel safe.
+    ///
+    /// A new timestamp is at least `now` (to the millisecond), and later than `required`, the newest seal time in the
+    /// stored checkpoints.
     pub(crate) async fn advance(
         &self,
         commit_ticket: CommitTicket,
@@ -71,7 +77,9 @@ impl Seal {
             match *state {
                 SealState::Written(time, ticket) if commit_ticket <= ticket => return Ok(time),
                 SealState::Written(seen, _) | SealState::Seen(seen) => {
-                    // A seal that is older than a checkpoint keeps its time until that is explained.
+                    // Expect at least the time that the checkpoints require. If a restore has made the seal older than
+                    // that, the compare-and-swap fails and we handle the restore below, instead of overwriting the only
+                    // evidence of it.
                     let expected = required.map_or(seen, |required| required.max(seen));
                     let new =
                         from_ticks(to_ticks(now.max(expected + PRECISION), PRECISION), PRECISION).unwrap_or(expected);
@@ -91,7 +99,9 @@ impl Seal {
         Err(contention_error().into())
     }
 
-    /// Reads the checkpoints, and first empties those that are newer than the records. Cancel safe.
+    /// Reads the checkpoint table, after discarding the coverage of any checkpoint that is newer than the seal record.
+    /// Such a checkpoint has survived a restore of the records, and would skip messages whose effects are lost. Cancel
+    /// safe.
     pub(crate) async fn verified_table<'s>(&self, shard: &'s ShardContext) -> Result<CheckpointTable<'s>, Failure> {
         self.state.lock().await.verified_table(shard).await
     }
@@ -101,7 +111,9 @@ impl SealState {
     async fn verified_table<'s>(&mut self, shard: &'s ShardContext) -> Result<CheckpointTable<'s>, Failure> {
         let mut has_reported = false;
         for _ in 0..MAX_ATTEMPTS {
-            // In this order, because a consumer that finds a restore empties the checkpoints before it changes the seal.
+            // Read the seal before the checkpoints. A consumer that detects a restore empties the checkpoints and then
+            // advances the seal, so in the opposite order we could pair the invalid checkpoints with the new seal and
+            // trust them.
             let time = read_seal_time(shard).await?;
             let mut table = shard.table().await?;
             let mut newer = table.checkpoints()?;
@@ -111,7 +123,8 @@ impl SealState {
                 return Ok(table);
             };
             let is_restored = time.is_some() || has_older_record(shard, newest).await?;
-            // Another consumer may have written both the seal and a checkpoint in between.
+            // Another consumer may have written both the seal and a checkpoint between our two reads, which only looks
+            // like a restore.
             if read_seal_time(shard).await? != time {
                 continue;
             }
@@ -135,7 +148,8 @@ fn seal_key(shard: &ShardContext) -> Key {
     Key::new(shard.store.group().clone(), CheckpointTable::seal_id())
 }
 
-/// Returns the time that a checkpoint needs the seal to have at least.
+/// Returns the minimum timestamp that the seal record must have for this checkpoint to be valid. Returns `None` if the
+/// checkpoint relies on no commits, because a restore cannot invalidate it then.
 fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
     let evidence = &checkpoint.evidence;
     let covers_nothing = checkpoint.finished.is_empty()
@@ -145,7 +159,8 @@ fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
     checkpoint.sealed_at.filter(|_| !covers_nothing)
 }
 
-/// Returns the time that the seal must have at least.
+/// Returns the minimum timestamp that the seal record must have for all of `checkpoints` to be valid. An older seal
+/// means that the records were restored without the checkpoints.
 pub(crate) fn required_seal_time(checkpoints: &[Checkpoint]) -> Option<SystemTime> {
     checkpoints.iter().filter_map(sealed_at).max()
 }
@@ -161,18 +176,20 @@ async fn read_seal_time(shard: &ShardContext) -> Result<Option<SystemTime>> {
                 return Err(Error::new(ErrorKind::Unsupported, text));
             }
             Err(error) if error.kind() != ErrorKind::Conflict => return Err(error),
-            // Another consumer is writing it.
+            // Another consumer is writing the seal record right now.
             Ok(_) | Err(_) => sleep(10 * PRECISION).await,
         }
     }
     Err(contention_error())
 }
 
-/// Returns whether there is a record that a purge would have deleted before a seal with this time. Then the seal is missing
-/// because the backup is from before the first checkpoint.
+/// Decides why the seal record is missing. Returns `true` if a record older than `sealed_at` still exists. A purge
+/// would have deleted that record before the seal, so the records must come from a backup that predates the first
+/// checkpoint.
 async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result<bool> {
     let age = shard.table().await?.now().duration_since(sealed_at).unwrap_or_default();
-    // Where records expire, older ones can be from a time with a longer expiry.
+    // The seal may simply have expired. Older records prove nothing then, because they may have been written with a
+    // longer time to live.
     if shard.expiry.is_some_and(|expiry| age >= expiry) {
         return Ok(false);
     }
@@ -186,7 +203,8 @@ async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result
     if !older_record_exists().await? {
         return Ok(false);
     }
-    // Otherwise, a purge may still be under way.
+    // If the seal was old enough to be purged, a running purge may not have reached the older records yet. Wait and
+    // check again.
     if !is_within_retention {
         sleep(PURGE_WAIT).await;
         return older_record_exists().await;
@@ -194,7 +212,8 @@ async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result
     Ok(true)
 }
 
-/// Writes the seal again after it has disappeared with all older records.
+/// Warns and recreates the seal record when it is gone and no older record proves a restore. A purge or an expiry can
+/// explain that, so we keep the checkpoints.
 async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
     let key = seal_key(shard);
     tracing::warn!(
@@ -204,14 +223,16 @@ async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
          reset` for this group, and rewind it to the oldest message that was unprocessed at the time of the backup"
     );
     shard.store.insert_marker(key.id()).await?;
-    // The clock may have gone back, which must not look like a restore.
+    // If the store's clock has gone back, the new seal is older than the checkpoints. Move it forward, or it would look
+    // like a restore.
     if let Some(time) = read_seal_time(shard).await?.filter(|time| *time < newest) {
         shard.store.redate_record(&key, time, newest).await?;
     }
     Ok(())
 }
 
-/// Before the checkpoints are emptied, because a crash in between must not hide the restore.
+/// Logs that the records were restored without the checkpoints, or fails under `StopAtLoss`. Call this before emptying
+/// the checkpoints, so that a crash in between cannot hide the restore.
 fn report_restore(shard: &ShardContext, newest: SystemTime) -> Result<(), Failure> {
     let (group, newest) = (shard.store.group(), humantime::format_rfc3339_seconds(newest));
     if shard.mode == Checkpointing::StopAtLoss {

@@ -1,7 +1,9 @@
-//! May this delivery pass? The [`ReplayGate`] holds it back if it may be a replay, or if lost messages have to come first.
+//! The [`ReplayGate`] sits between the broker and the workers. It holds a delivery back if the delivery may be a
+//! replay, or if messages that the database has lost must be reprocessed first.
 //!
-//! It then waits until the keeper has looked at the log and the database **after** its arrival. Only later deliveries of the
-//! same partition wait with it.
+//! A held delivery waits until the checkpointer has polled the broker and the database **after** the delivery arrived.
+//! An earlier poll could miss a restore or a replaced log. Only later deliveries of the same partition wait behind a
+//! held one.
 
 mod partition_gates;
 mod replay;
@@ -25,14 +27,15 @@ use crate::engine::job::Job;
 use crate::engine::scheduler::Load;
 use crate::engine::source::gate::{Gate, GateEvent};
 
-/// The most messages in one fetch of a replay. Each fetch costs a look at the log and the database.
+/// The maximum number of messages per fetch during a replay. Large fetches pay off because each one costs a check of
+/// the log and the database.
 const MAX_REPLAY_FETCH: usize = 5_000;
 
 pub(crate) struct ReplayGate {
-    /// `None` for a shard without a keeper.
+    /// Indexed by shard. `None` for a shard without a checkpointer, whose deliveries are never held.
     shards: Vec<Option<ShardGate>>,
     events: mpsc::UnboundedReceiver<(usize, CheckpointerEvent)>,
-    /// The deliveries in all queues.
+    /// The number and size of the deliveries held across all shards and partitions.
     held: Load,
 }
 
@@ -40,14 +43,14 @@ struct ShardGate {
     partitions: Arc<Mutex<PartitionGates>>,
     checks: mpsc::UnboundedSender<ReplayCheckBatch>,
     is_ready: bool,
-    /// Only for the partitions that have waiting deliveries.
+    /// The held deliveries, by partition. A partition that has none has no entry.
     queues: BTreeMap<Arc<str>, Queue>,
     /// For the partitions in a replay, how many of their next deliveries are expected to be skipped.
     replays: BTreeMap<Arc<str>, usize>,
 }
 
 struct Queue {
-    /// The keeper was asked about so many of the first deliveries.
+    /// How many deliveries at the front of the queue have been sent to the checkpointer and await its decision.
     submitted: usize,
     deliveries: VecDeque<(LogPosition, Job)>,
 }
@@ -65,7 +68,8 @@ impl ReplayGate {
         self.shards.push(None);
     }
 
-    /// Returns the keeper's ends of the new shard.
+    /// Adds a gated shard. Returns what its checkpointer needs: the shared admission state, and the receiver for replay
+    /// checks.
     pub(super) fn add_shard(
         &mut self,
         log: Option<Arc<dyn Log>>,
@@ -130,7 +134,8 @@ impl ReplayGate {
         }
     }
 
-    /// Adds the deliveries that a shard has answered to `passed`, except those that are skipped, which it returns.
+    /// Applies the checkpointer's decisions to a partition's held deliveries. Returns the deliveries to skip, and
+    /// appends those that go to the workers to `passed`.
     fn apply_decisions(
         &mut self,
         shard: usize,
@@ -151,7 +156,8 @@ impl ReplayGate {
         };
         self.held -= deliveries.iter().map(|(_, job)| Load::of(job)).sum();
         for (index, (position, job)) in deliveries.drain(..submitted).enumerate() {
-            // A skip counts too. After a failover, its ack must not cover the message in a database that has lost it.
+            // Count skipped deliveries as admitted too. Otherwise, after a failover, the checkpointer would take their
+            // acks for new work on the new primary, and mark messages as finished that the failover has lost.
             shard.partitions.lock().record_admitted(&partition, position.position);
             if decisions.skipped.get(skipped.len()) == Some(&index) {
                 skipped.push(job);
@@ -185,7 +191,9 @@ impl Gate for ReplayGate {
             .any(|shard| shard.partitions.lock().is_on())
     }
 
-    /// Up to a limit, the waiting deliveries leave the prefetch to the partitions that go on.
+    /// Held deliveries do not count against the prefetch's message limit while another partition can make progress, so
+    /// that one blocked partition does not starve the others. This exemption ends at `MAX_REPLAY_FETCH` held messages,
+    /// and their bytes always count.
     fn load(&self) -> Load {
         let has_open_partition = |shard: &ShardGate| shard.partitions.lock().has_open(|name| !self.is_waiting(name));
         if (1..MAX_REPLAY_FETCH).contains(&self.held.messages) && self.shards.iter().flatten().any(has_open_partition) {
@@ -197,7 +205,8 @@ impl Gate for ReplayGate {
         self.held
     }
 
-    /// That fetch can run while the keeper looks at the one before.
+    /// Allows a large fetch even while the previous batch is still held, so that fetching a replay overlaps with
+    /// checking it.
     fn replay_capacity(&self) -> usize {
         if self.held.messages > MAX_REPLAY_FETCH {
             return 0;
@@ -255,7 +264,7 @@ impl ShardGate {
 }
 
 impl Queue {
-    /// Asks the keeper about all deliveries, unless an answer is still to come.
+    /// Sends all queued deliveries to the checkpointer for a decision, unless an earlier batch is still undecided.
     fn submit_checks(&mut self, sender: &mpsc::UnboundedSender<ReplayCheckBatch>) {
         let Some((LogPosition { partition, .. }, _)) = self.deliveries.front().filter(|_| self.submitted == 0) else {
             return;
@@ -264,7 +273,8 @@ impl Queue {
             anchor: Anchor::new(position.position, job.message()),
             subject: job.message().subject.clone(),
         };
-        // The keeper answers until the consumer has ended.
+        // The checkpointer receives until the consumer shuts down, so a send can only fail when nobody needs the
+        // decision.
         let _ = sender.send((Arc::clone(partition), self.deliveries.iter().map(check).collect()));
         self.submitted = self.deliveries.len();
     }

@@ -1,4 +1,4 @@
-//! What the gate and the keeper of a shard tell each other.
+//! The messages and the admission state that the replay gate shares with a shard's checkpointer.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use crate::broker::{Fetched, Log, LogPosition};
 use crate::checkpoints::ledger::{ReplayStatus, is_purge_protected};
 
-/// A delivery that may be a replay.
+/// Asks the checkpointer whether a held delivery is a replay of a finished message.
 pub(crate) struct ReplayCheck {
     pub(crate) anchor: Anchor,
     pub(crate) subject: String,
@@ -26,30 +26,32 @@ impl ReplayCheck {
     }
 }
 
-/// The deliveries of a partition that wait for one answer.
+/// A partition's name and its held deliveries, which the checkpointer decides on together.
 pub(crate) type ReplayCheckBatch = (Arc<str>, Vec<ReplayCheck>);
 
-/// What a keeper tells the consumer's loop, beside the position of its shard.
+/// An event from a checkpointer to the consumer loop. The channel pairs each event with the shard's index.
 pub(crate) enum CheckpointerEvent {
-    /// It has looked at the subscription, or tried to. Earlier deliveries would look like those of another process.
+    /// The checkpointer has polled the subscription once, or tried to, so the consumer may start fetching. Deliveries
+    /// fetched before that poll would look as if another process had received them.
     Ready,
     Decisions(Arc<str>, ReplayDecisions),
-    /// The database has lost these messages. Each sender learns of its message's ack, or is dropped.
+    /// Messages that the database has lost and the workers must reprocess. Each sender fires when its message is acked,
+    /// and is dropped otherwise.
     LostMessages(Vec<(Fetched<u64>, oneshot::Sender<()>)>),
     Fatal(Error),
 }
 
 #[derive(Default)]
 pub(crate) struct ReplayDecisions {
-    /// The places of the questions whose deliveries are skipped, in ascending order.
+    /// The deliveries to skip, as ascending indexes into the batch of replay checks.
     pub(super) skipped: Vec<usize>,
-    /// How many more positions of the replay are known to follow.
+    /// How many positions directly after this batch are also known to be finished. Sizes the next fetch.
     pub(super) expected_skips: u64,
 }
 
-/// Which deliveries may pass without a question.
+/// Tracks, for each partition, which deliveries may go to the workers without a replay check by the checkpointer.
 pub(crate) struct PartitionGates {
-    /// `None` if everything passes, because there are no checkpoints.
+    /// `None` if checkpoints are off, in which case every delivery is admitted.
     log: Option<Arc<dyn Log>>,
     partitions: HashMap<Arc<str>, PartitionGate>,
 }
@@ -57,7 +59,7 @@ pub(crate) struct PartitionGates {
 #[derive(Default)]
 struct PartitionGate {
     state: GateState,
-    /// No delivery at or above this position has passed, or was skipped.
+    /// One past the highest position that was handed to the workers or skipped.
     admitted_until: u64,
 }
 
@@ -65,9 +67,11 @@ struct PartitionGate {
 enum GateState {
     #[default]
     Closed,
-    /// Each delivery needs a question, but nothing keeps the keeper from answering.
+    /// Every delivery needs a replay check, as with `Closed`. But the checkpointer is free to decide at once, so the
+    /// partition still counts as able to make progress when the prefetch is shared out.
     ChecksRequired,
-    /// The deliveries that are new to this checkpoint may pass, except those that may be [stale](super::stale).
+    /// Deliveries that are new according to the checkpoint `row` are admitted without a check. The messages in `except`
+    /// still need one, because they may be [stale](super::stale): finished, but since lost from the log.
     Open { row: Box<Checkpoint>, except: Vec<Anchor> },
 }
 
@@ -104,15 +108,15 @@ impl PartitionGates {
         self.partitions.get(partition).map_or(0, |gate| gate.admitted_until)
     }
 
-    /// Returns whether the partitions that may go on include one for which `is_free` holds.
+    /// Returns whether `is_free` holds for any partition whose gate is not closed.
     pub(super) fn has_open(&self, is_free: impl Fn(&str) -> bool) -> bool {
         (self.partitions.iter()).any(|(name, gate)| !matches!(gate.state, GateState::Closed) && is_free(name))
     }
 
-    /// Returns whether a delivery has passed.
+    /// Admits a delivery if it needs no replay check. Returns `false` if the caller must hold it.
     pub(super) fn try_admit(&mut self, LogPosition { partition, position }: &LogPosition, message: &Message) -> bool {
         let Some(log) = self.log.as_deref() else { return true };
-        // An earlier position shows a rewind that the checkpoint does not know yet.
+        // A position below `next` means that the subscription was rewound and the checkpoint does not reflect that yet.
         let is_new = |row: &Checkpoint| {
             (row.next <= *position && is_purge_protected(row, *position))
                 && ReplayStatus::of(row, log, *position, &message.subject) == ReplayStatus::New

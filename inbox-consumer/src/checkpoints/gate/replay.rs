@@ -1,4 +1,7 @@
-//! Decides what happens to deliveries at positions that the subscription has passed before.
+//! Decides whether to skip or process held deliveries at positions that the subscription has passed before.
+//!
+//! A delivery is *in doubt* if it may have been processed, but the checkpoint does not list it as finished. Without a
+//! record to settle the question, we process it with a warning, or stop under `StopAtLoss`.
 
 use std::mem;
 use std::sync::Arc;
@@ -14,11 +17,12 @@ use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::checkpoints::shards::{Confirmation, Shards, disagreement_error};
 use crate::engine::options::Checkpointing;
 
-/// What a keeper has said about the current replay of a partition.
+/// Remembers what has been reported about a partition's current replay, so that the operator is warned once per replay.
 #[derive(Default)]
 pub(crate) struct ReplayTracker {
     doubt: DoubtState,
-    /// Whether the waiting deliveries have made unversioned shards assume a move.
+    /// Whether the current batch has already made the shards reconcile their checkpoints, because one of its messages
+    /// appears to have moved between shards. Only happens without a `shard_version`.
     has_assumed_move: bool,
 }
 
@@ -26,37 +30,41 @@ pub(crate) struct ReplayTracker {
 enum DoubtState {
     #[default]
     None,
-    /// It was reported, and has got this far.
+    /// We have warned that this replay may repeat effects. Holds the checkpoint's latest `next`, so that we notice
+    /// another rewind.
     Reported(u64),
-    /// The same if a later delivery may still show a move, so that the gate must keep asking.
+    /// We have warned that this replay may repeat effects, but must keep checking its deliveries, because a later one
+    /// may turn out to have moved here from another shard. Holds the position of the last batch's first message in
+    /// doubt.
     WatchingForMove(u64),
 }
 
-/// The deliveries of a partition that wait, and all that decides on them.
+/// A partition's batch of held deliveries, with everything needed to decide which of them to skip.
 pub(crate) struct HeldDeliveries<'w, 's> {
     pub(crate) shard: &'w ShardContext,
     pub(crate) log: &'w LogReader,
     pub(crate) shards: &'w Shards,
     pub(crate) poll: &'w ShardPoll<'s>,
     pub(crate) partition: &'w Arc<str>,
-    /// The log has its anchor.
+    /// If this checkpoint covers any of the deliveries, the caller has verified that it describes the current log.
     pub(crate) checkpoint: &'w Checkpoint,
     pub(crate) checks: &'w [ReplayCheck],
     pub(crate) has_warned_of_skips: &'w AtomicBool,
 }
 
-/// A delivery that is not [new](ReplayStatus::New).
+/// A held delivery that the checkpoint shows as finished or possibly processed, rather than [new](ReplayStatus::New).
 #[derive(Clone, Copy)]
 struct ReplayedDelivery<'r> {
-    /// Among the questions.
+    /// The delivery's index in the batch of replay checks.
     index: usize,
     check: &'r ReplayCheck,
     is_covered: bool,
 }
 
 impl ReplayTracker {
-    /// Returns the checkpoint by which deliveries are judged. It lacks the doubt that was reported, until the replay has passed
-    /// its positions, or another one begins.
+    /// Returns the checkpoint to judge deliveries by. Once we have warned that a replay may repeat effects, the result
+    /// treats the remaining in-doubt positions as new, so that they are not held and reported again. That lasts until
+    /// the replay has passed those positions, or the subscription is rewound again.
     pub(crate) fn without_reported_doubt(&mut self, checkpoint: Checkpoint) -> Checkpoint {
         let DoubtState::Reported(next) = self.doubt else {
             return checkpoint;
@@ -71,8 +79,8 @@ impl ReplayTracker {
         ledger.into_row()
     }
 
-    /// Decides which deliveries are skipped, and reports those that may be repeated. Returns `None` if they have to wait for
-    /// another round.
+    /// Decides which held deliveries to skip, and reports those whose effects may be repeated. Returns `None` if the
+    /// batch must wait for a later poll, because other shards have to update their checkpoints first.
     pub(crate) async fn decide(&mut self, held: HeldDeliveries<'_, '_>) -> Result<Option<ReplayDecisions>, Failure> {
         let HeldDeliveries {
             shard, log, partition, ..
@@ -101,7 +109,9 @@ impl ReplayTracker {
         if !self.may_run(&held, &confirmation, &missing)? {
             return Ok(None);
         }
-        // Also those that only a record confirms, because a purge could delete that before their claim.
+        // Skip every delivery that the checkpoint covers, even if other shards did not confirm it and only its record
+        // did. If we left it to a worker, a purge could delete the record before the claim, and the handler would run
+        // again.
         replayed.retain(|delivery| delivery.is_covered);
         if let Some(first) = replayed.first() {
             held.warn_of_skips(first.check.position());
@@ -116,8 +126,12 @@ impl ReplayTracker {
         }))
     }
 
-    /// Reports the first of the deliveries in doubt. Returns `false` if the shards have to agree on a move first, because a
-    /// backup of this one may cover what is about to run here.
+    /// Reports the first of the `missing` deliveries, which have no record but may have been processed before, and
+    /// returns whether they may run now.
+    ///
+    /// Returns `false` if one of them has moved here from another shard and the shards have not yet reconciled their
+    /// checkpoints. An old backup of this shard may list that message as finished, so after a restore we would skip it
+    /// although its effects are lost.
     fn may_run(
         &mut self,
         held: &HeldDeliveries<'_, '_>,
@@ -150,7 +164,8 @@ impl ReplayTracker {
 }
 
 impl<'w> HeldDeliveries<'w, '_> {
-    /// Returns the places of the [stale] deliveries that are finished, although the checkpoint no longer says so.
+    /// Returns the indexes of the [stale] deliveries to skip: the log lost their messages while they were held, so the
+    /// current checkpoint no longer covers them, but an earlier checkpoint proves that they are finished.
     async fn stale_and_finished(&self) -> Result<Vec<usize>, Failure> {
         let mut indexes = Vec::new();
         for (index, check) in self.checks.iter().enumerate() {
@@ -165,7 +180,8 @@ impl<'w> HeldDeliveries<'w, '_> {
         Ok(indexes)
     }
 
-    /// Leaves out the messages that were forgotten.
+    /// Returns the held deliveries that the checkpoint shows as finished or possibly processed. Omits messages that an
+    /// operator has asked to run again with `forget`.
     async fn replayed(&self) -> Result<Vec<ReplayedDelivery<'w>>, Failure> {
         let replayed = self.checks.iter().enumerate().filter_map(|(index, check)| {
             let status = check.replay_status(self.checkpoint, &*self.log.inner);

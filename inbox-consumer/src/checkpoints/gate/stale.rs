@@ -1,5 +1,7 @@
-//! A delivery is *stale* if the log has lost its message while it waited. Today's checkpoint then says nothing about it, but
-//! the one from before the loss may have that very message as an anchor.
+//! Handles *stale* deliveries, whose messages the log lost while they were held, as in a truncation during a replay.
+//!
+//! The current checkpoint no longer covers a stale delivery, so it would run again. We can still skip it if a
+//! checkpoint from before the truncation has exactly that message (position, id and publish time) as a finished anchor.
 
 use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
@@ -10,7 +12,9 @@ use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader};
 use crate::checkpoints::shards::Shards;
 
-/// Returns the anchors of the `stored` checkpoints whose deliveries need a question, although they may be new to `current`.
+/// Returns the finished messages at or above `current.next` that any `stored` checkpoint keeps as anchors. A delivery
+/// of such a message looks new to `current`, but may be a replay from before a truncation, so the gate must hold it for
+/// a check.
 pub(crate) fn anchors_ahead(stored: &[Checkpoint], current: &Checkpoint) -> Vec<Anchor> {
     let mut ahead = Vec::new();
     for row in stored {
@@ -19,7 +23,8 @@ pub(crate) fn anchors_ahead(stored: &[Checkpoint], current: &Checkpoint) -> Vec<
     ahead
 }
 
-/// Returns whether a delivery is stale, and known to be finished. Cancel safe.
+/// Returns whether a held delivery's message is gone from the log, but a stored checkpoint proves that it is finished.
+/// Cancel safe.
 pub(super) async fn is_finished(
     log: &LogReader,
     shards: &Shards,
@@ -31,7 +36,8 @@ pub(super) async fn is_finished(
     if !poll.stored(partition).iter().any(proves_finished) {
         return Ok(false);
     }
-    // A checkpoint can have anchors of two logs, so a single one must not skip a message of today's.
+    // If the log still has the message, the delivery is not stale and the normal rules apply. One matching anchor is
+    // not enough to skip a message of the current log, because a checkpoint can mix anchors from two logs.
     if log.anchor_at(partition, anchor.position).await? == Some(*anchor) {
         return Ok(false);
     }

@@ -1,7 +1,9 @@
-//! The events that concern the identity of the log.
+//! Updates a checkpoint after comparing its anchors with the log, which may have been truncated, compacted or
+//! recreated.
 //!
-//! A checkpoint keeps several anchors, at growing distances from the newest. If the log still has one of them, it also has
-//! the same messages before it.
+//! An *anchor* is the position, id and publish time of one message. A checkpoint keeps several, at exponentially
+//! growing distances from the newest. If the log still has an anchor's message, we take the earlier positions to be
+//! unchanged too.
 
 use std::mem;
 
@@ -13,24 +15,28 @@ use super::replay_status::end_of;
 use super::report::{Report, Warning};
 use super::row::Ledger;
 
-/// So many of the newest anchors are kept whatever their distances, for a compaction that deletes the last messages.
+/// How many of the newest anchors are always kept, however close together they are. If compaction deletes the last few
+/// messages, one of these anchors may survive and preserve most of the checkpoint.
 const RECENT_ANCHORS: usize = 4;
 
-/// What the log has at the positions of a checkpoint's anchors.
+/// The result of comparing a checkpoint's anchors (sample messages that identify the log) with the broker's current
+/// log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LogMatch {
-    /// The newest anchor, or the checkpoint has none.
+    /// The log has the newest anchor's message and contradicts no other, or the checkpoint has no anchor.
     Same,
-    /// The broker has deleted the messages of the newer anchors.
+    /// The broker has deleted the newer anchors' messages, as in a compaction or a work queue, but contradicts none.
     AnchorsDeleted {
-        /// The newest that it still has.
+        /// The newest anchor whose message the log still has.
         confirmed: Option<Anchor>,
-        /// Whether it has any message that the group has finished.
+        /// Whether the log may still have any message that the group has finished.
         has_older_messages: bool,
     },
-    /// It is empty, although the subscription has passed the anchors. That may also be a server without its files.
+    /// The log is empty, although the subscription has passed the anchors. Either all messages were deleted, or the
+    /// server started without its data files and the old log may come back.
     Empty,
-    /// It has other messages there, or ends before them.
+    /// The log has different messages at the anchors' positions, or ends before them. It was recreated or truncated, or
+    /// the id source has changed.
     Diverged {
         confirmed: Option<Anchor>,
         log_end: u64,
@@ -40,7 +46,8 @@ pub(crate) enum LogMatch {
 }
 
 impl LogMatch {
-    /// Returns the position from which the log may differ from that of the checkpoint.
+    /// Returns the position after the newest anchor that the log confirms. From there on, the log may hold different
+    /// messages than the checkpoint describes.
     pub(crate) fn recognized_until(self, checkpoint: &Checkpoint) -> u64 {
         position_after(self.confirmed_anchor(checkpoint))
     }
@@ -59,7 +66,9 @@ fn position_after(anchor: Option<Anchor>) -> u64 {
     anchor.map_or(0, |anchor| anchor.position + 1)
 }
 
-/// Sorts anchors, and keeps the newest, and the oldest and newest of those at each fourfold distance from them.
+/// Sorts `anchors` by position and thins them to a logarithmic number. Keeps the [`RECENT_ANCHORS`] newest. The rest
+/// are bucketed by their distance from the newest, in powers of four, and each bucket keeps its oldest and newest
+/// anchor.
 pub(crate) fn thin_anchors(anchors: &mut Vec<Anchor>) {
     anchors.sort_by_key(|anchor| anchor.position);
     anchors.dedup_by_key(|anchor| anchor.position);
@@ -74,7 +83,8 @@ pub(crate) fn thin_anchors(anchors: &mut Vec<Anchor>) {
 }
 
 impl Ledger {
-    /// The anchors were looked up in the log.
+    /// Applies the result of comparing the checkpoint's anchors with the log. Positions above the newest confirmed
+    /// anchor lose their coverage, because they may hold different messages now.
     pub(crate) fn on_anchors_verified(&mut self, observation: &PartitionObservation<'_>, log_match: LogMatch) {
         self.event("recognized", |this| match log_match {
             LogMatch::Same => this.row.checked_anchor = this.row.anchor,
@@ -90,12 +100,14 @@ impl Ledger {
         });
     }
 
-    /// These messages were seen in the log, which had the checkpoint's anchors afterwards.
+    /// Adds `seen` messages as anchors. The caller must know that they come from the log that the checkpoint describes,
+    /// for example by verifying the existing anchors after reading them.
     pub(crate) fn on_anchors_seen(&mut self, seen: &[Anchor]) {
         self.event("anchored", |this| this.add_anchors(seen));
     }
 
-    /// The log has no message just before the floor, so it may end earlier, and get other messages there.
+    /// Handles a log that has no message just below the ack floor. The log may have been truncated and may reuse those
+    /// positions, so acks below the floor no longer prove anything, and a survey must check the records instead.
     pub(crate) fn on_floor_not_found(&mut self, observation: &PartitionObservation<'_>) {
         self.event("floor not found", |this| {
             let (row, floor) = (&mut this.row, observation.progress.floor);
@@ -104,7 +116,8 @@ impl Ledger {
         });
     }
 
-    /// Only the positions up to an anchor are known to be those of today's log.
+    /// Drops the coverage above the `confirmed` anchor, because only the positions up to that anchor are known to hold
+    /// the same messages in the current log.
     pub(crate) fn truncate_to_anchor(&mut self, confirmed: Option<Anchor>) {
         self.event("narrowed", |this| drop(this.uncover_after(confirmed)));
     }
@@ -131,7 +144,8 @@ impl Ledger {
             .max(self.row.accountable_from);
         let uncovered = self.uncover_after(confirmed);
         let first = uncovered.iter().next().map(|first| first.start);
-        // A work queue deletes each message at its ack, so there is nothing to survey.
+        // If the log has no older messages, as in a work queue that deletes each message on ack, there is nothing to
+        // survey below the ack floor.
         let start = if has_older_messages {
             first.unwrap_or(u64::MAX).min(self.row.next)
         } else {
@@ -146,7 +160,9 @@ impl Ledger {
         }
     }
 
-    /// Begins again where the subscription is. Nothing is known of its acks in this log.
+    /// Restarts the checkpoint at the subscription's ack floor after the log was replaced or truncated. Keeps only the
+    /// coverage up to the `confirmed` anchor. We do not know who acked the later positions in the new log, so they are
+    /// left to a survey and never rerun.
     pub(super) fn restart_in_new_log(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -170,11 +186,13 @@ impl Ledger {
         }
         row.add_unsurveyed(row.next.min(cut)..log_end.max(exclusive_from), row.complete_at);
         let mut unexplained = row.next.min(cut).max(observation.progress.since.unwrap_or(0));
-        // The log may still have the messages that were under suspicion before.
+        // Keep the range that an earlier survey had yet to check for lost records. The new log may still have those
+        // messages, and dropping the range would leave their loss unreported.
         if let Some(previous) = &row.evidence.unexplained {
             unexplained = unexplained.min(previous.positions.start);
         }
-        // Other processes may still commit the messages from the floor on, and a restore may lose those.
+        // Restart `next` at the ack floor, not beyond it. Other processes may still commit the messages from the floor
+        // on, and a later restore that loses those commits must show up as a gap.
         row.next = observation.progress.floor;
         row.reread_from = exclusive_from;
         row.since = observation.progress.since;
@@ -185,7 +203,9 @@ impl Ledger {
         self.limit_doubt_to(log_end.max(observation.held_until));
     }
 
-    /// Returns the positions that were finished. They stay in doubt, because the log may still have their messages.
+    /// Removes the coverage and the anchors above the `confirmed` anchor, and returns the positions that were finished
+    /// there. Those positions become in doubt (possibly processed) rather than new, because the log may still have the
+    /// same messages.
     pub(super) fn uncover_after(&mut self, confirmed: Option<Anchor>) -> Ranges {
         let (row, cut) = (&mut self.row, position_after(confirmed));
         let mut uncovered = row.finished.clone();
@@ -204,7 +224,8 @@ impl Ledger {
         uncovered
     }
 
-    /// No message that the group may have processed is at or above this position.
+    /// Stops treating positions at or above `end` as possibly processed. Used when the log ends at `end`, so that any
+    /// message that appears there later must be new.
     pub(super) fn limit_doubt_to(&mut self, end: u64) {
         let row = &mut self.row;
         row.passed = row.passed.start.min(end)..row.passed.end.min(end);

@@ -1,5 +1,8 @@
-//! Protects a *hidden gap*: messages beyond the broker's floor that the group may have processed. Their acks were lost in a
-//! crash, or a rewind has undone them. Only their records skip them, so they count as unsurveyed.
+//! Keeps purges from deleting the records of a *hidden gap*: messages above the broker's ack floor that the group may
+//! already have processed, because a crash lost their acks or a rewind undid them.
+//!
+//! The broker will deliver these messages again, and only their records prevent a second run. We therefore mark their
+//! positions as unsurveyed, which makes purges wait.
 
 use std::time::SystemTime;
 
@@ -8,23 +11,28 @@ use inbox_core::Checkpoint;
 use super::observation::PartitionObservation;
 use super::row::Ledger;
 
-/// The gate lets no more positions than this pass beyond the last checkpoint. Without a bound, frequent restarts of a lagging
-/// group would keep purges waiting for good.
+/// How far beyond the last stored checkpoint the gate admits deliveries, in positions. After a crash, purges wait until
+/// the group has passed every position that the crashed process may have reached. Without this bound, that would be the
+/// end of the log, and a lagging group that restarts often would block purges forever.
 const MAX_LEAD: u64 = 1_000_000;
 
-/// Returns whether a stored checkpoint makes purges spare the record of a delivery after a crash. Otherwise, the delivery has to
-/// wait for the next one.
+/// Returns whether the stored checkpoint would keep purges from deleting the record for `position` if we crashed now.
+/// If not, the delivery must wait for the next checkpoint write. Otherwise, a crash followed by a purge could repeat
+/// its effects.
 pub(crate) fn is_purge_protected(checkpoint: &Checkpoint, position: u64) -> bool {
     checkpoint.is_open && !checkpoint.is_released && position < lead_limit(checkpoint)
 }
 
-/// Returns the time after which the messages from the checkpoint's next position on were first delivered.
+/// Returns a lower bound on when the messages from the checkpoint's `next` on were first delivered. To check those
+/// messages, we need all records written since that time.
 pub(crate) fn records_needed_since(checkpoint: &Checkpoint) -> SystemTime {
     let ahead = (checkpoint.unsurveyed.iter()).filter(|unsurveyed| checkpoint.next < unsurveyed.positions.end);
     ahead.fold(checkpoint.complete_at, |time, unsurveyed| time.min(unsurveyed.since))
 }
 
-/// Returns whether a checkpoint speaks of positions beyond the floor, or will do so, so that the end of the log matters.
+/// Returns whether we must ask the broker where the log ends, in order to bound the checkpoint's ranges. That is the
+/// case if the checkpoint refers to positions above the ack floor, or is about to because of a crash or a moved
+/// subscription.
 pub(crate) fn needs_log_end(observation: &PartitionObservation<'_>, checkpoint: &Checkpoint) -> bool {
     let unsurveyed_end = checkpoint.unsurveyed.iter().map(|unsurveyed| unsurveyed.positions.end);
     may_have_hidden_gap(observation, checkpoint)
@@ -39,18 +47,22 @@ fn may_have_hidden_gap(observation: &PartitionObservation<'_>, checkpoint: &Chec
     checkpoint.is_open || observation.has_moved(checkpoint) || has_later_deliveries(observation, checkpoint)
 }
 
-/// A process that stops can close the checkpoint just before another one gets deliveries, and crashes.
+/// Returns whether other clients have received messages beyond both the checkpoint and the ack floor. This can happen
+/// even if the checkpoint is closed: one process closes it at shutdown, just before another receives deliveries and
+/// crashes.
 fn has_later_deliveries(observation: &PartitionObservation<'_>, checkpoint: &Checkpoint) -> bool {
     observation.other_clients_until() > checkpoint.next.max(observation.progress.floor)
 }
 
 impl Ledger {
-    /// The subscription can get no message at or above this position now.
+    /// Records that the log currently ends at `end`, so that purges stop waiting for positions that have no message.
     pub(crate) fn on_log_end_seen(&mut self, end: u64) {
         self.event("log ends", |this| this.limit_unsurveyed(end));
     }
 
-    /// Keeps the records of a hidden gap until the subscription has passed it. No record was deleted since `kept_since`.
+    /// Marks the positions that may have been processed without an ack (before a crash or a rewind) as unsurveyed, so
+    /// that purges keep their records until the subscription has passed them. No record has been purged since
+    /// `kept_since`.
     pub(super) fn protect_hidden_gap(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -59,7 +71,8 @@ impl Ledger {
     ) {
         let row = &mut self.row;
         if may_have_hidden_gap(observation, row) {
-            // Purges have not waited for a closed checkpoint, which needed none of the records that they have deleted.
+            // Purges do not wait for a closed checkpoint, so they may have run past its `complete_at`. That is
+            // harmless, because it needed none of the deleted records. Protect only the records that still exist.
             let deleted_until = kept_since.unwrap_or(observation.now);
             let since = match row.complete_at {
                 complete_at if row.is_open => complete_at,
@@ -68,7 +81,8 @@ impl Ledger {
             if has_later_deliveries(observation, row) && row.complete_at < deleted_until {
                 row.passed.end = row.passed.end.max(observation.other_clients_until());
             }
-            // A move may also have been a program without checkpoints, which can have got anywhere.
+            // What looks like a moved subscription may be the work of a consumer without checkpoints, which could have
+            // processed messages arbitrarily far ahead.
             let end = if observation.has_moved(row) {
                 u64::MAX
             } else {
@@ -81,7 +95,8 @@ impl Ledger {
         self.extend_doubt_if_purged(kept_since);
     }
 
-    /// Counts the unsurveyed positions as passed if some of their records may have been deleted nevertheless.
+    /// Marks the unsurveyed positions as possibly processed if a purge may have deleted some of their records despite
+    /// our protection. A delivery there that has no record is then reported instead of being treated as new.
     pub(super) fn extend_doubt_if_purged(&mut self, kept_since: Option<SystemTime>) {
         let row = &mut self.row;
         if let Some(unsurveyed) =

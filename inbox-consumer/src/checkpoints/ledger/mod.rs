@@ -1,20 +1,28 @@
-//! What is finished? A [`Ledger`] owns a checkpoint, and changes it only by named events. No I/O, and no clock.
+//! The checkpoint state machine. A [`Ledger`] owns one checkpoint and changes it only through named events. It does no
+//! I/O and reads no clock.
 //!
-//! | file | events |
+//! | module | events |
 //! | --- | --- |
-//! | [`origin`] | a first checkpoint; a former log returns |
-//! | [`anchors`] | the log is recognized, in whole or in part, or is another one |
-//! | [`other_ids`] | the source of ids has changed |
-//! | [`subscription`] | a [`ObservationWindow`] begins; the floor moves on |
-//! | [`scans`] | a gap or older positions were compared with the records |
-//! | [`sharding`] | other shards agree, or have left messages out |
-//! | [`row`] | the rest. After each event, it checks the [invariants](inbox_core::Checkpoint::broken_invariant) |
+//! | [`origin`] | a subscription gets its first checkpoint; a former log returns |
+//! | [`anchors`] | the log matches the checkpoint fully, partly or not at all |
+//! | [`other_ids`] | the consumer's id source has changed |
+//! | [`subscription`] | an [`ObservationWindow`] starts; the broker's ack floor advances |
+//! | [`scans`] | a range of the log was compared with the records |
+//! | [`sharding`] | the shards reconcile their checkpoints, or one reports messages that it has not processed |
+//! | [`row`] | all other events |
 //!
-//! [`Checkpoint`](inbox_core::Checkpoint) has a drawing of the positions.
+//! Debug builds check the [invariants](inbox_core::Checkpoint::broken_invariant) after each event.
+//! [`Checkpoint`](inbox_core::Checkpoint) has a diagram of the positions.
 //!
-//! A checkpoint has two kinds of knowledge. Below `next`, the database has lost nothing that was not repaired or reported.
-//! At the `finished` positions, each message has had a record in it. The first follows from watching the database, and the
-//! second only from this database's own acks or from its records. In between, positions are `unsurveyed`.
+//! A checkpoint makes two separate claims:
+//!
+//! - Below `next`, every commit that the database lost has been repaired or reported. We know this from watching the
+//!   database without interruption, or from scanning the positions that we did not watch.
+//! - Every message at a `finished` position has had a record. Only acks by this database's consumers, or the records
+//!   themselves, can prove this.
+//!
+//! A position below `next` that is not yet proven finished is `unsurveyed` until a background scan has looked for its
+//! record.
 
 mod anchors;
 mod hidden_gap;

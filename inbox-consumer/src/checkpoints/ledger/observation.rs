@@ -1,4 +1,4 @@
-//! [`PartitionObservation`]: what one round knows of a partition.
+//! [`PartitionObservation`]: the result of one poll, for one partition.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -8,13 +8,15 @@ use tokio::time::Instant;
 
 use crate::broker::LogProgress;
 
-/// Who gets the deliveries of a partition.
+/// How the broker distributes a partition's deliveries among clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PartitionKind {
-    /// One client at a time, as on Kafka. An ack is this client's if nobody else has had the delivery. A broker that shares a
-    /// partition without numbers counts as such, and others have had all its deliveries.
+    /// One client at a time owns the partition, as on Kafka. An ack is ours if no other client has received the
+    /// message. A broker that shares a partition without numbering its deliveries also falls in this category, and
+    /// reports that other clients may have received every message.
     Owned,
-    /// All clients, as on JetStream. The server numbers the deliveries, and the processes pool the numbers that they have had.
+    /// All clients share the partition, as on JetStream. The server numbers its deliveries, and our processes merge the
+    /// numbers that they received to prove that no other database's consumer got one.
     Shared { last_number: u64 },
 }
 
@@ -26,7 +28,8 @@ impl PartitionKind {
         }
     }
 
-    /// Returns the highest number that a delivery has had. `None` is below all numbers.
+    /// Returns the highest delivery number so far, or `None` if the broker does not number deliveries. Callers rely on
+    /// `None` comparing less than any number.
     pub(super) const fn last_number(self) -> Option<u64> {
         match self {
             Self::Shared { last_number } => Some(last_number),
@@ -35,19 +38,20 @@ impl PartitionKind {
     }
 }
 
-/// One look at a partition: at this process's replies first, then at the database, and then at the broker.
+/// The state of one partition at one poll. We collect this process's acks and nacks first, then read the database, and
+/// then ask the broker for its progress.
 pub(crate) struct PartitionObservation<'l> {
-    /// By the store's clock.
+    /// When the database was read, by the store's clock.
     pub(crate) now: SystemTime,
     pub(crate) polled_at: Instant,
-    /// How often the broker has not answered in time so far.
+    /// The number of progress requests so far that failed, or were slow enough to hide a broker restart.
     pub(crate) broker_timeouts: u64,
-    /// Tells this process from the others.
+    /// A random id that distinguishes this process from others that share the partition.
     pub(crate) process_id: u64,
     pub(crate) timeline: &'l str,
-    /// This process has never skipped a delivery at or above this position, or passed one to its workers.
+    /// One past the highest position that this process has skipped or handed to its workers.
     pub(crate) admitted_until: u64,
-    /// No delivery at or above this position waits at the gate.
+    /// One past the highest position that the gate is holding for this update, or zero if there is none.
     pub(crate) held_until: u64,
     pub(crate) kind: PartitionKind,
     pub(crate) progress: &'l LogProgress,
@@ -64,12 +68,13 @@ impl PartitionObservation<'_> {
         self.progress.floor.max(self.other_clients_until())
     }
 
-    /// Returns the positions from the floor to the [frontier](Self::exclusive_from).
+    /// Returns the positions from the ack floor up to [`exclusive_from`](Self::exclusive_from), which other clients may
+    /// have received but not yet acked.
     pub(crate) fn unacked(&self) -> Range<u64> {
         self.progress.floor..self.exclusive_from()
     }
 
-    /// Returns the position from which no worker has had a delivery before this look.
+    /// Returns an upper bound (exclusive) on the positions that a worker of any process had received before this poll.
     pub(crate) fn dispatched_until(&self) -> u64 {
         self.exclusive_from()
             .max(self.admitted_until.min(self.progress.delivered_until))
@@ -91,7 +96,7 @@ impl PartitionObservation<'_> {
     }
 }
 
-/// What an operator or another program has done with a subscription.
+/// Whether, and to which position, an operator or another program has moved the subscription, as in an offset reset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SubscriptionMove {
     None,

@@ -1,4 +1,5 @@
-//! Where a checkpoint comes from: it is the first of its subscription, or that of a log which has returned.
+//! Creates a subscription's first checkpoint, archives a checkpoint when its log is replaced, and resumes from the
+//! archive if that log comes back.
 
 use std::time::SystemTime;
 
@@ -9,12 +10,12 @@ use super::observation::PartitionObservation;
 use super::report::{Report, Warning};
 use super::row::{Ledger, rule_out_reruns};
 
-/// A subscription keeps the checkpoints of so many former logs of a partition.
+/// How many archived checkpoints a subscription keeps per partition, for each [`ArchiveReason`].
 const MAX_ARCHIVES: usize = 3;
 
 const ARCHIVE_MARKER: &str = " (former log ";
 
-/// Why a copy of a checkpoint is kept. The end of its name says that.
+/// Why a checkpoint was archived. The reason is stored as a suffix of the archive's subscription name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ArchiveReason {
     LogChanged,
@@ -30,7 +31,7 @@ impl ArchiveReason {
     }
 }
 
-/// Returns whether a checkpoint was shelved by a process with another source of ids.
+/// Returns whether `row` is a checkpoint that was archived because a process with a different id source took over.
 pub(super) fn is_id_change_archive(row: &Checkpoint) -> bool {
     row.subscription.ends_with(ArchiveReason::IdsChanged.suffix())
 }
@@ -38,18 +39,22 @@ pub(super) fn is_id_change_archive(row: &Checkpoint) -> bool {
 /// Why a partition may have no checkpoint, although the broker has acks in it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum AbsenceReason {
-    /// A first start looks like a restore from before it.
+    /// Either this is the first start with checkpoints, or the database was restored to a time before it. We cannot
+    /// tell which.
     Unknown,
-    /// An operator has deleted it at this position, and wants no survey of earlier messages.
+    /// An operator reset the checkpoints when the group had reached at most this position. Earlier messages must not be
+    /// surveyed.
     Reset(u64),
-    /// The same, while this process had the checkpoint. So it begins where the subscription is now.
+    /// An operator reset the checkpoints while this process was using one. The new checkpoint starts at the current ack
+    /// floor, and earlier messages are not surveyed.
     ResetWhileRunning,
-    /// The broker says that this database's consumers have acknowledged messages, so a restore has lost their checkpoint.
+    /// The broker's acks from `position` on carry this database's name. Those acks required a checkpoint, so a restore
+    /// must have lost it.
     Lost { position: u64, delivered_after: SystemTime },
 }
 
-/// Returns the name under which a subscription keeps the checkpoint of a former log. It is also such a name for the consumers
-/// of 0.1.3, and for resets.
+/// Returns the subscription name under which an archived checkpoint is stored, such as `billing (former log 1)`. Keep
+/// this format, because version 0.1.3 and checkpoint resets also treat such rows as checkpoints of former logs.
 fn archive_name(subscription: &str, number: usize, reason: ArchiveReason) -> String {
     format!("{subscription}{ARCHIVE_MARKER}{number}{}", reason.suffix())
 }
@@ -58,14 +63,16 @@ pub(crate) fn is_archive_of(subscription: &str, row: &Checkpoint) -> bool {
     (row.subscription.strip_prefix(subscription)).is_some_and(|rest| rest.starts_with(ARCHIVE_MARKER))
 }
 
-/// Returns the position below which a checkpoint has lost nothing that was not repaired or reported.
+/// Returns the position below which every lost commit has been repaired or reported. This is `next`, unless a survey
+/// has yet to check earlier positions for lost records.
 pub(super) fn explained_until(row: &Checkpoint) -> u64 {
     let unexplained = row.evidence.unexplained.as_ref();
     unexplained.map_or(row.next, |unexplained| row.next.min(unexplained.positions.start))
 }
 
 impl Ledger {
-    /// Creates a checkpoint that has what the `others` of its partition have finished.
+    /// Creates a subscription's first checkpoint for a partition. `others` are the partition's existing checkpoints.
+    /// The new one inherits finished positions from them, so that a renamed subscription still skips a replay.
     pub(crate) fn initial(
         subscription: &str,
         observation: &PartitionObservation<'_>,
@@ -77,7 +84,8 @@ impl Ledger {
         let current = others
             .iter()
             .filter(|other| !other.subscription.contains(ARCHIVE_MARKER));
-        // The anchors of one vouch only for that.
+        // Inherit from a single predecessor, because a checkpoint's anchors confirm only its own coverage. Prefer one
+        // with the same filter, and then the most recently written.
         let predecessor = current
             .clone()
             .max_by_key(|other| (other.filter == progress.filter, other.written_at));
@@ -89,7 +97,7 @@ impl Ledger {
         ));
         this.event("first", |this| {
             let row = &mut this.row;
-            // No consumer has left it open.
+            // Start closed, because an open checkpoint would be taken for one that a crashed consumer left behind.
             row.is_open = false;
             row.since = progress.since;
             row.sharding = sharding;
@@ -113,11 +121,13 @@ impl Ledger {
             }
             let subscription_start = progress.since.max(progress.first_delivery).unwrap_or(0);
             let own_from = start.max(subscription_start);
-            // A restore can have lost the last messages of an earlier subscription, together with the checkpoint that had them.
+            // Also check the positions after the predecessor's checkpoint. A restore may have lost that subscription's
+            // last commits and rolled its checkpoint back with them.
             let from = predecessor.map_or(own_from, |predecessor| own_from.min(explained_until(predecessor)));
             row.add_unsurveyed(start.min(from)..row.next, observation.now);
             let end = row.next.min(observation.exclusive_from());
-            // Acks with an unknown name are from consumers with checkpoints, so they are not those of an older version here.
+            // Missing records can be blamed on a purge only if the group ran here before it had checkpoints. Acks that
+            // carry an unknown database name came from a consumer with checkpoints, so they rule that history out.
             let may_be_purged = others.is_empty() && progress.foreign_until == 0;
             this.set_unexplained(from..end, may_be_purged);
             if let Some(predecessor) = predecessor {
@@ -139,7 +149,7 @@ impl Ledger {
         row.anchor = inherited.anchor;
         row.checked_anchor = inherited.checked_anchor;
         row.evidence.earlier_anchors = inherited.evidence.earlier_anchors;
-        // A truncation just after the anchor would go unnoticed.
+        // Inherit nothing above the newest anchor, because we could not detect a truncation of the log there.
         row.finished.truncate(row.recognized_until());
         row.left_out = inherited.left_out;
         row.accountable_from = inherited.accountable_from;
@@ -152,13 +162,14 @@ impl Ledger {
         }
     }
 
-    /// The messages below `end` may be copies from another log, so their acks may rest on records of any age.
+    /// Records that the messages below `end` may be mirrored from another log that the group has already consumed. They
+    /// may be acked as duplicates of arbitrarily old records, so a missing record does not prove a lost commit.
     pub(crate) fn mark_possible_mirror(&mut self, end: u64) {
         self.event("may be a mirror", |this| this.row.evidence.replayed_until = end);
     }
 
-    /// Returns the copy that waits for the return of this checkpoint's log. It replaces the oldest of the `archives` ones if
-    /// necessary, but not the one that is `in_use`.
+    /// Returns an archive of this checkpoint, to be stored in case its log or id source comes back. If all archive
+    /// names are taken, the result reuses the name of the oldest of `archives`, but never that of `in_use`.
     pub(crate) fn to_archive(
         &self,
         observation: &PartitionObservation<'_>,
@@ -170,7 +181,8 @@ impl Ledger {
         let available = names.filter(|name| in_use.is_none_or(|archive| archive.subscription != *name));
         let name = available.min_by_key(|name| {
             let occupant = archives.iter().find(|archive| archive.subscription == *name);
-            // An earlier attempt may have shelved it already.
+            // If an earlier attempt already archived this checkpoint, overwrite that archive instead of evicting
+            // another.
             let is_own = occupant.is_some_and(|archive| archive.generation == self.row.generation);
             (!is_own, occupant.map(|archive| archive.written_at))
         });
@@ -184,7 +196,8 @@ impl Ledger {
         copy
     }
 
-    /// The log of a [shelved](Self::to_archive) checkpoint has returned.
+    /// Resumes from an [archived](Self::to_archive) checkpoint whose log has come back, as when a broker that started
+    /// with an empty disk gets its old disk back.
     pub(crate) fn on_former_log_returned(&mut self, observation: &PartitionObservation<'_>, archive: &Checkpoint) {
         self.event("returned", |this| {
             this.resume_from_archive(archive);
@@ -195,7 +208,8 @@ impl Ledger {
         });
     }
 
-    /// Returns the checkpoint that `archive` replaces.
+    /// Replaces the current checkpoint with `archive`, under the current subscription name, and returns the replaced
+    /// checkpoint.
     pub(super) fn resume_from_archive(&mut self, archive: &Checkpoint) -> Checkpoint {
         let replaced = std::mem::replace(&mut self.row, archive.clone());
         self.row.subscription.clone_from(&replaced.subscription);

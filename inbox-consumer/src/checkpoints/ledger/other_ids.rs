@@ -1,8 +1,9 @@
-//! The events of a change of the source of ids.
+//! Handles a deployment that changes the *id source*, the rule by which the consumer derives message ids.
 //!
-//! A process cannot find the records of one with other ids, so that one's messages look lost. An anchor that differs
-//! only in its id shows the change. That rules reruns out. It justifies no skip, because another log can have the same
-//! times.
+//! A process cannot find records that were written under different ids, so their messages look lost and would run
+//! again. We detect the change by a message that has an anchor's position and publish time but a different id. That
+//! evidence is enough to forbid reruns. It never justifies a skip, because a different log can have the same
+//! timestamps.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,19 +16,21 @@ use super::report::{Reason, Report, Warning};
 use super::row::{Ledger, rule_out_reruns};
 use super::window::LIVENESS_INTERVAL;
 
-/// For this long after a change, reports name it as the likely cause of missing records.
+/// For this long after a change of the id source, error reports name that change as the likely cause of missing
+/// records.
 const LIKELY_CAUSE_PERIOD: Duration = Duration::from_secs(60);
 
-/// A running process notices a changed checkpoint within this time: one round, plus its requests.
+/// A running process notices within this time that another one has changed the checkpoint: one poll interval, plus
+/// request latency.
 const MAX_DETECTION_DELAY: Duration = Duration::from_millis(1_500);
 
-/// The last time that a process has found other ids in a partition's checkpoint. The copy that it has shelved shows
-/// that.
+/// The most recent change of the id source in a partition. It is derived from the checkpoint that the first process to
+/// notice the change archived.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IdChange {
     pub(crate) noticed_at: SystemTime,
     delivered_until: u64,
-    /// The log was replaced later, so today's positions are those of other messages.
+    /// The log was replaced after the id change, so `delivered_until` refers to a log that no longer exists.
     is_from_former_log: bool,
 }
 
@@ -43,13 +46,14 @@ impl IdChange {
         })
     }
 
-    /// Returns whether a process shares the partition, and has not written the checkpoint since. It may have the other
-    /// ids.
+    /// Returns whether the given process shares the partition and has not checked in since the id change was noticed.
+    /// That process may still be using the previous id source.
     pub(crate) fn is_waiting_for(self, row: &Checkpoint, process_id: u64) -> bool {
         (row.evidence.sharers.get(&process_id)).is_some_and(|time| *time < self.noticed_at)
     }
 
-    /// Makes this change the reason of a report, if it is the likely one.
+    /// Rewrites a report of missing records to blame this id change, if the messages are close to the change and the
+    /// report's own reason is only a moved subscription or a missing checkpoint.
     pub(crate) fn set_report_reason(self, report: &mut Report) {
         let Report::Unchecked(unchecked) = report else { return };
         let is_near_change =
@@ -63,13 +67,15 @@ impl IdChange {
     }
 }
 
-/// Returns the time until which a process with other ids may have received messages that the checkpoint does not show.
+/// Returns the time until which a process with a different id source may have received messages that the checkpoint
+/// does not show. Their records are under other ids, so we must not rerun them.
 ///
-/// That process accepts deliveries until its next round. After a failover, the checkpoint may not list it as running, so
-/// every recent change counts, until the process has had time to update the checkpoint itself.
+/// That process keeps accepting deliveries until its next poll. After a failover, the checkpoint may not list it as
+/// running, so every recent id change counts until the process has had time to update the checkpoint itself.
 ///
-/// An older change counts only for an owned partition whose checkpoint was open, because the former owner may have
-/// finished messages beyond the floor. On a shared subscription, `reread_from` already excludes such messages.
+/// An older change counts only for an owned (Kafka-style) partition whose checkpoint was open, because the previous
+/// owner may have finished messages above the ack floor. On a shared subscription, `reread_from` already excludes such
+/// messages.
 pub(crate) fn mixed_ids_until(
     observation: &PartitionObservation<'_>,
     subscription: &str,
@@ -86,21 +92,23 @@ pub(crate) fn mixed_ids_until(
         .max()
 }
 
-/// What a process with other ids than a checkpoint's finds in the log.
+/// What a process finds in the log when its id source differs from the one that the checkpoint was written with.
 #[derive(Clone, Copy)]
 pub(crate) struct OtherIds<'c> {
     /// The message of one of the checkpoint's anchors, with this process's id.
     pub(crate) anchor: Anchor,
-    /// A shelved checkpoint of which the log confirms more, as after a rollback.
+    /// An archived checkpoint that matches more of the log than the current one, as after rolling back to the previous
+    /// id source.
     pub(crate) archive: Option<&'c Checkpoint>,
-    /// The newest anchor that the log confirms, of that checkpoint if there is one.
+    /// The newest anchor that the log confirms. It belongs to `archive` if that is set, and otherwise to the current
+    /// checkpoint.
     pub(crate) confirmed: Option<Anchor>,
     pub(crate) log_end: u64,
 }
 
 impl Ledger {
-    /// The checkpoint is from a process with other ids. It begins again where the subscription is, so that no gap
-    /// remains.
+    /// Takes over a checkpoint that was written with a different id source. We cannot find the records behind it, so we
+    /// restart it at the subscription's current position, leaving no gap whose messages would look lost and run again.
     pub(crate) fn on_ids_changed(&mut self, observation: &PartitionObservation<'_>, found: OtherIds<'_>) {
         self.event("ids changed", |this| {
             let explained_until = explained_until(&this.row).min(found.anchor.position + 1);
@@ -111,15 +119,17 @@ impl Ledger {
             }
             this.restart_in_new_log(observation, found.confirmed, found.log_end);
             this.set_unexplained(explained_until..observation.exclusive_from(), false);
-            // By this anchor, the processes with the other ids notice the change too.
+            // Store an anchor with our id, so that processes still on the previous id source see a mismatch and notice
+            // the change too.
             this.add_anchors(&[found.anchor]);
             this.rejoin_sharers(observation);
             this.reports.push(Report::Warning(Warning::IdsChanged));
         });
     }
 
-    /// This process has the checkpoint's ids. One with other ids goes on acknowledging until its next round, or its
-    /// crash.
+    /// Records that this process uses the checkpoint's id source after an id change. A process on the previous source
+    /// keeps acking until its next poll or until it crashes, so we forbid reruns until every process that shares the
+    /// partition has checked in or timed out.
     pub(crate) fn on_ids_confirmed(&mut self, observation: &PartitionObservation<'_>, change: IdChange) {
         self.event("ids confirmed", |this| {
             if change.is_waiting_for(&this.row, observation.process_id) {
@@ -132,7 +142,8 @@ impl Ledger {
         });
     }
 
-    /// The event `follow_acks` then adds this process with the current time.
+    /// Removes this process from the checkpoint's list of sharers, so that `follow_acks` adds it back with the current
+    /// time. That shows the other processes that we have seen the id change.
     fn rejoin_sharers(&mut self, observation: &PartitionObservation<'_>) {
         self.row.evidence.sharers.remove(&observation.process_id);
     }

@@ -1,16 +1,19 @@
-//! [`ReplayStatus`]: what a checkpoint says about one message.
+//! [`ReplayStatus`]: whether a message is new, possibly processed or finished, according to a checkpoint.
 
 use inbox_core::Checkpoint;
 use inbox_core::operators::{Anchor, FormerFilter};
 
 use crate::broker::{Fetched, Log};
 
-/// What a checkpoint says about a message, provided that the log still has its anchor.
+/// Whether a checkpoint shows a message as processed. Valid only while the log still has the checkpoint's anchor,
+/// because a replaced log reuses positions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReplayStatus {
-    /// If it was processed, it has a record.
+    /// The message is safe to hand to a worker. If it was processed before, its record still exists and deduplicates
+    /// it.
     New,
-    /// It may have been left out, or it was processed, and its record may be gone.
+    /// The subscription may have passed the message before. It was either never processed, or processed and its record
+    /// may have been purged since.
     InDoubt,
     Finished,
 }
@@ -42,7 +45,8 @@ impl ReplayStatus {
     }
 }
 
-/// Returns whether a message from an excerpt needs no look at its record.
+/// Returns whether the checkpoint already lists a message read from the log as finished, so that a scan need not look
+/// up its record.
 pub(crate) fn is_finished(checkpoint: &Checkpoint, log: &dyn Log, fetched: &Fetched<u64>) -> bool {
     checkpoint.finished.around(fetched.receipt).is_some()
         || ReplayStatus::of(checkpoint, log, fetched.receipt, &fetched.message.subject) == ReplayStatus::Finished
@@ -58,9 +62,10 @@ pub(crate) fn anchors_of(checkpoint: &Checkpoint) -> impl Iterator<Item = Anchor
         .chain(checkpoint.anchor)
 }
 
-/// Returns whether a message is one of a checkpoint's anchors, and finished. That does not depend on today's log.
+/// Returns whether a message is one of the checkpoint's anchors and is finished. An anchor identifies the exact
+/// message, so the result holds even if the log has since been truncated or replaced.
 pub(crate) fn has_finished_anchor(checkpoint: &Checkpoint, log: &dyn Log, anchor: Anchor, subject: &str) -> bool {
-    // A checkpoint also covers the positions that its filter leaves out.
+    // A checkpoint also covers positions that its filter excluded, whose messages were never processed.
     let is_selected = || checkpoint.filter.is_empty() || log.selects(&checkpoint.filter, subject) == Some(true);
     checkpoint.covers(anchor.position) && anchors_of(checkpoint).any(|own| own == anchor) && is_selected()
 }
@@ -71,7 +76,7 @@ pub(crate) fn in_doubt_until(checkpoint: &Checkpoint) -> u64 {
     former.fold(checkpoint.passed.end, u64::max)
 }
 
-/// Returns the position after the last one, or zero.
+/// Returns one past the highest position in `ranges`, or zero if there is none.
 pub(crate) fn end_of(ranges: &inbox_core::operators::Ranges) -> u64 {
     ranges.iter().next_back().map_or(0, |last| last.end)
 }

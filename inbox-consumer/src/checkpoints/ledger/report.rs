@@ -1,4 +1,4 @@
-//! [`Report`]: what an operator should know of a checkpoint.
+//! [`Report`]: a warning or error for the operator, produced by a checkpoint update.
 
 use std::time::SystemTime;
 
@@ -9,8 +9,9 @@ pub(crate) enum Report {
 }
 
 impl Report {
-    /// Such a report is logged before its checkpoint is written, because a crash in between must not hide it. The others are
-    /// logged afterwards, and so only once.
+    /// Returns whether this report means that effects may be missing. We log these reports before writing the
+    /// checkpoint, so that a crash in between cannot hide them. All others are logged after a successful write, and
+    /// therefore only once.
     pub(crate) const fn is_possible_loss(self) -> bool {
         matches!(
             self,
@@ -29,14 +30,17 @@ pub(crate) enum Warning {
     FormerLogReturned,
     AnchorsDeleted,
     FilterChanged,
-    /// The shards have changed, and there is a gap from before that.
+    /// The sharding changed while a shard still had acked messages to check, so any that it lost cannot be rerun
+    /// automatically.
     ShardsChanged,
-    /// The subscription has passed so many positions without a consumer that keeps checkpoints.
+    /// The subscription advanced by `positions` from `position` without any consumer that keeps checkpoints, for
+    /// example in an offset reset.
     MovedForward {
         position: u64,
         positions: u64,
     },
-    /// The subscription has passed messages that no database has processed, starting at this position.
+    /// The subscription has passed messages that have no record and did not go to another database, starting at
+    /// `position`. Either their records were purged, or a truncated log reused their positions.
     Unprocessed {
         position: u64,
     },
@@ -46,12 +50,13 @@ pub(crate) enum Warning {
     },
 }
 
-/// Acknowledged messages that may be lost, and are not processed again.
+/// A range of acked messages whose effects may be lost, but which we do not rerun. It is logged as an error for the
+/// operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Unchecked {
     pub(crate) position: u64,
     pub(crate) positions: u64,
-    /// They were delivered after this time.
+    /// The messages were delivered after this time.
     pub(crate) since: SystemTime,
     pub(crate) reason: Reason,
 }

@@ -1,4 +1,4 @@
-//! [`Ledger`]: owns a checkpoint, and checks its invariants after each event.
+//! [`Ledger`]: owns a checkpoint and applies events to it. Debug builds check the invariants after each event.
 
 use std::mem;
 use std::ops::Range;
@@ -33,12 +33,13 @@ impl Ledger {
         self.row
     }
 
-    /// Returns what the events since the last call have found.
+    /// Takes the warnings and errors that events have produced since the last call.
     pub(crate) fn take_reports(&mut self) -> Vec<Report> {
         mem::take(&mut self.reports)
     }
 
-    /// Each event goes through this. A row that another program has damaged is not the event's fault.
+    /// Applies one event. Debug builds then assert the checkpoint's invariants, unless they were already broken
+    /// beforehand, as in a row that another program has damaged.
     pub(super) fn event<T>(&mut self, name: &str, apply: impl FnOnce(&mut Self) -> T) -> T {
         let is_checked = cfg!(debug_assertions) && self.row.broken_invariant().is_none();
         let result = apply(self);
@@ -48,17 +49,19 @@ impl Ledger {
         result
     }
 
-    /// The commits that it covers are older than the group's seal with this time.
+    /// Records that the seal (the marker record that reveals restores) was set to `time` after all commits that this
+    /// checkpoint covers.
     pub(crate) fn set_sealed_at(&mut self, time: SystemTime) {
         self.event("sealed", |this| this.row.sealed_at = Some(time));
     }
 
-    /// It is about to be written.
+    /// Sets the checkpoint's modification time. Call this just before writing it.
     pub(crate) fn set_written_at(&mut self, now: SystemTime) {
         self.event("stamped", |this| this.row.written_at = now);
     }
 
-    /// The records may lack what it covers, so only a survey can cover that again.
+    /// Discards everything that the checkpoint lists as finished, because the records were restored to an earlier
+    /// state. A survey later covers the positions whose records still exist.
     pub(crate) fn discard_coverage(&mut self, now: SystemTime) {
         self.event("disowned", |this| {
             this.uncover_after(None);
@@ -68,7 +71,8 @@ impl Ledger {
         });
     }
 
-    /// Its consumer cannot continue it, so purges must not wait.
+    /// Closes the checkpoint and cancels its survey, so that purges do not wait for a consumer that can no longer read
+    /// the log.
     pub(crate) fn abandon(&mut self) {
         self.event("abandoned", |this| {
             this.row.is_open = false;
@@ -76,7 +80,8 @@ impl Ledger {
         });
     }
 
-    /// Deliveries pass although the log cannot be asked. Purges must spare their records until the broker has their acks.
+    /// Records deliveries that are admitted while the log is unreachable. Marking their positions as unsurveyed makes
+    /// purges keep their records until the broker has their acks.
     pub(crate) fn on_admitted_without_log(&mut self, positions: impl Iterator<Item = u64>, now: SystemTime) {
         self.event("passed unseen", |this| {
             for position in positions {
@@ -86,7 +91,8 @@ impl Ledger {
         });
     }
 
-    /// A replay in doubt was reported, so the rest of it may pass. This is only for the gate's copy.
+    /// Treats the rest of a replay's in-doubt positions as new, once we have warned that the replay may repeat effects.
+    /// Use this only on the gate's in-memory copy of the checkpoint, never on one that will be stored.
     pub(crate) fn clear_reported_doubt(&mut self) {
         self.event("doubt reported", |this| {
             let row = &mut this.row;
@@ -97,13 +103,14 @@ impl Ledger {
         });
     }
 
-    /// Returns whether it relies on commits that an earlier state has not relied on. Those need a new seal.
+    /// Returns whether the checkpoint relies on commits that `previous` did not. If so, the seal must be advanced
+    /// before the write, or a restore of the records could lose those commits unnoticed.
     pub(crate) fn has_more_commits_than(&self, previous: &Checkpoint) -> bool {
         let (new, old) = (&self.row.evidence, &previous.evidence);
         self.row.finished != previous.finished || new.acked != old.acked || new.numbers.last() > old.numbers.last()
     }
 
-    /// Drops what consumers have told each other of their deliveries.
+    /// Clears the acked positions and delivery numbers that consumers have shared through the checkpoint.
     pub(super) fn clear_ack_evidence(&mut self) {
         self.row.evidence.acked = Ranges::default();
         self.row.evidence.numbers = Numbers::default();
@@ -113,7 +120,8 @@ impl Ledger {
         self.row.cover(&Ranges::from_iter([positions]));
     }
 
-    /// The acks below this position are accounted for.
+    /// Advances `next`, declaring all acks below it accounted for, and resets the count of attempts to reprocess lost
+    /// messages.
     pub(super) const fn advance_to(&mut self, next: u64) {
         self.row.next = next;
         self.row.rereads = 0;
@@ -137,7 +145,8 @@ impl Ledger {
     }
 }
 
-/// No message that another process may have had so far is processed again.
+/// Forbids rerunning any message that is acked or that another process may have received so far. If such a message has
+/// no record, it is only reported.
 pub(super) fn rule_out_reruns(row: &mut Checkpoint, observation: &PartitionObservation<'_>) {
     row.reread_from = row.reread_from.max(observation.exclusive_from());
     row.reached = row.reached.max(observation.exclusive_from());

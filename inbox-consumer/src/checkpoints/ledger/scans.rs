@@ -1,4 +1,4 @@
-//! The events of scans, which read the log and look for the records of its messages.
+//! Applies the results of gap scans and surveys, which read a range of the log and look up each message's record.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -10,53 +10,60 @@ use super::report::{Reason, Report, Warning};
 use super::row::Ledger;
 use super::window::ObservationWindow;
 
-/// For this long after the last sign of another database's consumer, a gap may be its work.
+/// For this long after we last saw a consumer of another database on the subscription, acked messages without a record
+/// may have been processed there. We then report them instead of rerunning them.
 const OTHER_DATABASE_TTL: Duration = Duration::from_secs(10 * 60);
 
-/// After this many unfinished tries, a lost message may be what crashes the process.
+/// After this many unfinished attempts to reprocess the same lost messages, we suspect that one of them crashes the
+/// process.
 const MAX_TRUSTED_REREADS: u32 = 2;
 
-/// What a survey has found since its checkpoint was last written.
+/// The results that a survey (a background scan of the log for messages with records) has not yet written to the
+/// checkpoint.
 #[derive(Debug, Default)]
 pub(crate) struct SurveyFindings {
-    /// It has looked at these positions.
+    /// The positions that the survey has examined.
     pub(crate) positions: Range<u64>,
     pub(crate) finished: Ranges,
-    /// Messages that recognize these.
+    /// Messages that the survey read, which become anchors so that the `finished` positions can be verified against the
+    /// log later.
     pub(crate) anchors: Vec<Anchor>,
     pub(crate) left_out: Ranges,
-    /// The messages of this shard, in their order.
+    /// The position and status of each examined message that belongs to this shard, in log order.
     pub(crate) statuses: Vec<(u64, RecordStatus)>,
-    /// Whether the broker keeps failing to return the next messages.
+    /// Whether the survey is stuck because reading its next messages has failed at least twice in a row.
     pub(crate) is_blocked: bool,
 }
 
-/// What has happened to a message that the broker counts as acknowledged.
+/// What a survey found out about the record of a message that the broker considers acked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordStatus {
-    /// It has a record.
+    /// The message needs no report. It has a record, or another shard's checkpoint confirms that it is finished.
+    /// `refine_status` also returns this for an `Expired` message if a purge can explain the missing record.
     AccountedFor,
-    /// It has no record, and is older than the retention.
+    /// The message has no record, and is older than the retention.
     Expired,
-    /// It has no record, and may be old enough for a purge.
+    /// The message has no record, and we cannot tell whether it is old enough to have been purged.
     MaybePurged,
-    /// It has no record, and is too young for a purge.
+    /// The message has no record, and is too recent to have been purged.
     Missing,
 }
 
 impl Ledger {
-    /// Returns the acknowledged positions that the database may have lost.
+    /// Returns the *gap*: the positions from `next` on that were acked while no running consumer was watching the
+    /// database. A restore or failover may have lost their commits.
     pub(crate) fn gap(&self, observation: &PartitionObservation<'_>, window: &ObservationWindow) -> Option<Range<u64>> {
         Some(self.row.next..observation.progress.floor.min(window.watched_from)).filter(|gap| !gap.is_empty())
     }
 
-    /// Returns whether a consumer has recently seen that another database gets messages of the subscription.
+    /// Returns whether a consumer has recently seen messages of this subscription go to a consumer of another database.
     pub(crate) fn is_shared_with_another_database(&self) -> bool {
         let shared_at = self.row.evidence.shared_at;
         shared_at.is_some_and(|time| self.row.complete_at < time + OTHER_DATABASE_TTL)
     }
 
-    /// Each message of the gap below `end` has a record now. The log may end after the last one that was `seen`.
+    /// Advances the checkpoint to `end` once every message of the gap below `end` has a record. Coverage stops at the
+    /// last message in `seen`, because the log may end there and later put new messages at the remaining positions.
     pub(crate) fn on_gap_finished(&mut self, end: u64, seen: &[Anchor]) {
         self.event("gap finished", |this| {
             this.cover(this.row.next..seen.last().map_or(0, |last| last.position + 1));
@@ -65,14 +72,17 @@ impl Ledger {
         });
     }
 
-    /// The broker has deleted so many positions at the start of the gap.
+    /// Reports that the broker has deleted `positions` messages at the start of the gap, so we cannot check whether
+    /// their commits survived.
     pub(crate) fn on_gap_deleted(&mut self, positions: u64) {
         self.event("gap deleted", |this| {
             this.report_unchecked(this.row.next, positions, Reason::Deleted);
         });
     }
 
-    /// The gap is left to a survey up to `end`. From the `first` message without a record on, effects may be missing.
+    /// Advances the checkpoint to `end` without rerunning anything, and leaves those positions to a background survey.
+    /// `first` is the first message without a record and the reason not to rerun it. If set, we report that effects may
+    /// be missing from there on.
     pub(crate) fn defer_gap_to_survey(&mut self, end: u64, first: Option<(u64, Reason)>) {
         self.event("gap left", |this| {
             if let Some((first, reason)) = first {
@@ -83,8 +93,9 @@ impl Ledger {
         });
     }
 
-    /// Lost messages are about to run again. Tells the other consumers not to trust what they have seen, and returns whether
-    /// one of these messages may have crashed a process.
+    /// Records an attempt to reprocess lost messages, and starts a new generation so that other consumers discard what
+    /// they have concluded from the checkpoint. Returns whether so many attempts were left unfinished that one of the
+    /// messages may be crashing the process.
     pub(crate) fn on_reread_started(&mut self) -> bool {
         self.event("reread began", |this| {
             this.row.rereads = this.row.rereads.saturating_add(1);
@@ -93,8 +104,10 @@ impl Ledger {
         })
     }
 
-    /// A survey has looked at more positions. The database has lost nothing from `watched_from` on, and no other
-    /// database has received the `exclusive` positions.
+    /// Merges a survey's findings into the checkpoint, and reports acked messages that have no record.
+    ///
+    /// The database has lost no commit from `watched_from` on, so a missing record there suggests that a consumer of
+    /// another database acked the message. The `exclusive` positions are known not to have gone to another database.
     pub(crate) fn on_surveyed(
         &mut self,
         findings: &SurveyFindings,
@@ -114,8 +127,9 @@ impl Ledger {
             }
             row.trim_unsurveyed();
             this.add_anchors(&findings.anchors);
-            // After the log has lost anchors, a survey revisits positions that this database acked. Their records may
-            // be purged by now, or a truncation may have put new messages there.
+            // After the log has lost anchored messages, a survey revisits positions that this database acked. A missing
+            // record there does not point to another database: it may have been purged by now, or a truncation may have
+            // put a new message at that position.
             let revisited = exclusive.start..exclusive.end.min(this.row.evidence.unrecognized_until);
             let (own, foreign): (Vec<_>, Vec<_>) = (findings.statuses.iter().copied())
                 .filter(|(position, status)| {
@@ -138,7 +152,9 @@ impl Ledger {
         });
     }
 
-    /// Reports the positions that are under suspicion, because a damaged message can stop their survey for good.
+    /// Reports the positions that the survey has yet to check for lost records, unless a purge could explain missing
+    /// records there. Called when the survey is stuck, because a corrupt message can block it forever and a loss would
+    /// go unreported.
     fn report_unexplained(&mut self) {
         if let Some(unexplained) = self
             .row
@@ -151,7 +167,9 @@ impl Ledger {
         }
     }
 
-    /// Returns `Missing` only if nothing but a loss explains a fate, and `MaybePurged` if a later record would.
+    /// Reclassifies a surveyed message using what we know of the group's history. The result is `Missing` if only a
+    /// lost commit explains the missing record, `MaybePurged` if finding a later record would explain it, and otherwise
+    /// `AccountedFor`.
     fn refine_status(&self, position: u64, status: RecordStatus, may_be_purged: bool) -> RecordStatus {
         let first_finished = self.row.finished.iter().next().map(|first| first.start);
         let may_predate_subscription = self.row.since.is_none() && first_finished.is_none_or(|first| position < first);
@@ -164,8 +182,11 @@ impl Ledger {
         }
     }
 
-    /// Purges delete the oldest records, and a restore loses the newest. So a message that may be purged is explained by any
-    /// later one that has a record.
+    /// Checks the positions that were acked before the checkpoint started, and reports those that a restore may have
+    /// lost.
+    ///
+    /// Purges delete the oldest records, while a restore loses the newest. A message that may have been purged is
+    /// therefore cleared as soon as a later message turns out to have a record.
     fn resolve_unexplained(&mut self, statuses: &[(u64, RecordStatus)]) {
         let Some(mut unexplained) = self.row.evidence.unexplained.take() else {
             return;

@@ -1,4 +1,5 @@
-//! The events of the subscription: a [`ObservationWindow`] begins, and the broker's floor moves on.
+//! Keeps a checkpoint in line with the subscription: reconciles the two when an [`ObservationWindow`] starts, and then
+//! follows the broker's ack floor.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -12,22 +13,25 @@ use super::report::{Report, Warning};
 use super::row::Ledger;
 use super::window::{LIVENESS_INTERVAL, ObservationWindow};
 
-/// This limit keeps the row small. What does not fit is read from the log.
+/// The maximum number of acked ranges stored in a checkpoint, to keep the row small. Positions that do not fit are
+/// checked by reading the log.
 const MAX_ACKED_RANGES: usize = 500;
 
-/// What a new track finds in the log and in the databases.
+/// What we learned from the broker and the databases when we started observing a partition.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WindowStart {
-    /// `None` if the broker was not asked.
+    /// The end of the log, or `None` if we did not ask the broker.
     pub(crate) log_end: Option<u64>,
-    /// No record was deleted since this time.
+    /// No record has been purged since this time. `None` if that is unknown.
     pub(crate) kept_since: Option<SystemTime>,
     /// Another shard may have processed the messages below this position.
     pub(crate) passed_elsewhere: u64,
 }
 
 impl Ledger {
-    /// A process begins to watch the partition. Brings the checkpoint into line with the subscription, and opens it.
+    /// Starts observing the partition, as after a start, a rebalance or a failover. Reconciles the checkpoint with what
+    /// happened while we were not watching: a crash, a moved subscription, a changed filter, or acks by another
+    /// database.
     pub(crate) fn start_window(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -39,7 +43,8 @@ impl Ledger {
                 this.cover_known_acks();
             }
             if let (None, Some(end)) = (this.row.anchor, start.log_end) {
-                // Waiting deliveries may be a replay of a log that is gone.
+                // Positions beyond the log's end are new, except those of held deliveries, which may be a replay from a
+                // log that no longer exists.
                 this.limit_doubt_to(end.max(observation.held_until));
             }
             let has_other_filter = this.row.filter != observation.progress.filter;
@@ -60,14 +65,16 @@ impl Ledger {
         })
     }
 
-    /// Returns whether a track that has just begun has found nothing to check or to report, so that new deliveries may pass
-    /// before the log is recognized.
+    /// Returns whether `start_window` found no acked messages to check, no possible replay and nothing to report. New
+    /// deliveries can then be admitted before the checkpoint's anchors are verified against the log.
     pub(crate) fn has_nothing_to_check(&self, observation: &PartitionObservation<'_>) -> bool {
         let floor = observation.progress.floor;
         self.reports.is_empty() && floor <= self.row.next && in_doubt_until(&self.row) <= floor
     }
 
-    /// Their records may be gone when the broker delivers them again.
+    /// Marks the positions that this database's consumers acked beyond `next` as finished. Used for a released
+    /// checkpoint: purges have not waited for it, so the records may be gone by the time the broker redelivers those
+    /// messages.
     fn cover_known_acks(&mut self) {
         let row = &mut self.row;
         let mut acked = row.evidence.acked.clone();
@@ -82,7 +89,8 @@ impl Ledger {
         self.reports.push(Report::Warning(Warning::FilterChanged));
     }
 
-    /// A truncation just after the anchor would go unnoticed.
+    /// Moves finished positions above the newest anchor back to unsurveyed. If the log was truncated just after that
+    /// anchor, the anchor would still match, and we would skip the new messages at those positions.
     fn uncover_unrecognized(&mut self) {
         let row = &mut self.row;
         let unrecognized = row.recognized_until()..end_of(&row.finished);
@@ -90,12 +98,14 @@ impl Ledger {
         row.add_unsurveyed(unrecognized, row.complete_at);
     }
 
-    /// Decides where the gap begins, and which part of it may be processed again. With `next` at 100, and the floor at 300:
+    /// Decides where the gap (the acked positions to check for lost commits) starts, and which part of it may be rerun.
+    /// For example, with `next` at 100 and the ack floor at 300:
     ///
-    /// 1. Nobody has moved the subscription. The gap is 100 to 299, and may be processed again.
-    /// 2. It was moved to 200. The gap begins there, and 100 to 199 are left to a survey.
-    /// 3. It was moved to 50. The gap begins there, but a message below 100 without a record was left out before, and stays so.
-    /// 4. It was moved, and the broker does not say where to. The gap is only reported.
+    /// 1. The subscription was not moved. The gap is 100 to 299, and its lost messages are rerun.
+    /// 2. It was moved forward to 200. The gap starts there, and 100 to 199 are left to a survey.
+    /// 3. It was rewound to 50. The gap starts there, but a message below 100 without a record was left out before,
+    ///    so it is not rerun.
+    /// 4. It was moved, and the broker does not say where to. Missing records in the gap are only reported.
     fn follow_moves(&mut self, observation: &PartitionObservation<'_>, has_other_filter: bool) {
         let (row, progress, exclusive_from) = (&mut self.row, observation.progress, observation.exclusive_from());
         let rereadable_from = match row.rereadable() {
@@ -105,7 +115,9 @@ impl Ledger {
         if row.rereadable() == Rereadable::Nothing && row.next < progress.floor {
             self.reports.push(Report::Warning(Warning::ShardsChanged));
         }
-        // A rewind to where the subscription has begun shows only in its tenure, and its first deliveries may be under way.
+        // A rewind to the subscription's original start leaves `since` unchanged, and shows only as a new tenure
+        // (broker epoch). Its first deliveries may already be in flight, so move `next` back to the ack floor rather
+        // than to the end of those deliveries.
         let rewound_to = (row.tenure != progress.tenure).then(|| progress.since.unwrap_or(0));
         let end = rewound_to.map_or(exclusive_from, |since| since.max(progress.floor).min(exclusive_from));
         let stopped_at = row.next.min(end);
@@ -128,14 +140,16 @@ impl Ledger {
                 .push(Report::Warning(Warning::MovedForward { position, positions }));
         }
         row.next = moved_to.map_or(stopped_at, |since| stopped_at.min(since));
-        // After a rewind, each shard gets earlier messages too.
+        // After a rewind, every shard also receives earlier messages, so lower the positions from which each shard is
+        // responsible for them.
         for position in row.shards_since.iter_mut().chain([&mut row.accountable_from]) {
             *position = row.next.min(*position);
         }
     }
 
-    /// The broker shows no ack of this database before a move, or before another database's. But some of these messages may have
-    /// records.
+    /// Advances `next` past positions that an operator moved the subscription over, or that another database's
+    /// consumers acked. Missing records there do not indicate lost commits, so nothing is rerun. Some of the messages
+    /// may still have records here, so a survey checks them.
     fn exclude_foreign_acks(&mut self, observation: &PartitionObservation<'_>) {
         let row = &mut self.row;
         let mut own_from = match observation.move_since(row) {
@@ -151,7 +165,8 @@ impl Ledger {
         row.next = row.next.max(own_from);
     }
 
-    /// Drops the evidence that belongs to an earlier run of the subscription.
+    /// Stores the broker's current tenure (its epoch for the subscription) in the checkpoint, and drops the ack
+    /// evidence that may not hold in that tenure.
     fn adopt_tenure(&mut self, observation: &PartitionObservation<'_>) {
         let (row, progress) = (&mut self.row, observation.progress);
         let last_number = observation.kind.last_number().unwrap_or(0);
@@ -167,7 +182,7 @@ impl Ledger {
         row.tenure.clone_from(&progress.tenure);
     }
 
-    /// The broker's floor is where the look says. Follows it as far as that needs no scan.
+    /// Advances the checkpoint toward the broker's ack floor, as far as is possible without reading the log.
     pub(crate) fn follow_acks(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -186,21 +201,24 @@ impl Ledger {
         });
     }
 
-    /// Passes the positions of which the database has lost nothing, unless a gap comes first.
+    /// Advances `next` to the ack floor if we were watching the database for all positions in between, so that none of
+    /// their commits can have been lost. Does nothing while an earlier gap is unchecked.
     fn advance_over_watched(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let floor = observation.progress.floor;
         if !(window.watched_from..floor).contains(&self.row.next) {
             return;
         }
         let mut finished = Ranges::from_iter([window.own_acks(observation)]);
-        // With numbers, the processes soon cover whole ranges together.
+        // On a shared partition, each process's acks are scattered. Leave them out until shutdown, because the merged
+        // delivery numbers will soon cover whole ranges.
         if observation.kind == PartitionKind::Owned || observation.progress.is_over {
             finished.extend(window.acked.iter());
         }
         self.advance_and_cover(floor, finished);
     }
 
-    /// Covers the unsurveyed positions whose deliveries have all gone to this database's processes.
+    /// Marks unsurveyed positions as finished if the delivery numbers prove that all their deliveries went to this
+    /// database's consumers.
     fn cover_by_delivery_numbers(&mut self, window: &ObservationWindow) {
         let unsurveyed = self
             .row
@@ -215,7 +233,8 @@ impl Ledger {
         }
     }
 
-    /// Adds what this process has seen to what the others have.
+    /// Merges this process's anchors, delivery numbers and acks into the checkpoint, where the other processes can use
+    /// them.
     fn merge_evidence(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let mut anchors = window.unwritten.anchors.clone();
         anchors.retain(|anchor| self.row.evidence.unrecognized_until <= anchor.position);
@@ -224,7 +243,8 @@ impl Ledger {
         evidence.watched_from = Some(window.watched_from);
         evidence.numbers.merge(&window.unwritten.numbers);
 
-        // The others know the rest from their own tracks, as long as one of them runs.
+        // While we are running, store only the acks below `watched_from`. Later positions were watched without
+        // interruption, so no running process needs our acks to rule out a loss there. At shutdown, store all of them.
         let mut acked = window.acked.clone();
         if !observation.progress.is_over {
             acked.truncate(window.watched_from);
@@ -234,7 +254,8 @@ impl Ledger {
         evidence.acked.remove(overflow.map(|range| range.start..u64::MAX));
     }
 
-    /// Passes the start of a gap as far as it is known to be finished.
+    /// Advances `next` over the start of a gap for as long as the positions are already finished, or were acked by this
+    /// database's consumers. Those positions need no scan.
     fn advance_over_known(&mut self, floor: u64, window: &ObservationWindow) {
         while self.row.next < floor.min(window.watched_from) {
             let (row, next) = (&self.row, self.row.next);
@@ -246,7 +267,8 @@ impl Ledger {
         }
     }
 
-    /// Moves on to `end`, and covers the `finished` positions on the way. The others wait for more evidence.
+    /// Advances `next` to `end` and covers the `finished` positions in between. The other positions become unsurveyed,
+    /// until delivery numbers or a survey prove them finished.
     fn advance_and_cover(&mut self, end: u64, mut finished: Ranges) {
         let start = self.row.next.max(self.row.evidence.unrecognized_until);
         finished.remove([0..start, end..u64::MAX]);
@@ -260,14 +282,16 @@ impl Ledger {
         self.cover(positions.start.max(self.row.evidence.unrecognized_until)..positions.end);
     }
 
-    /// Notes how far purges may go, and closes the checkpoint after the last ack of a consumer that has stopped.
+    /// Advances `complete_at`, the time from which purges count back. Closes the checkpoint once the last consumer has
+    /// stopped and all deliveries are acked.
     fn update_open_state(&mut self, observation: &PartitionObservation<'_>, window: &mut ObservationWindow) {
         let (row, progress) = (&mut self.row, observation.progress);
         row.evidence.acked.remove(Some(0..row.next));
         row.evidence.is_named |= progress.own_since.is_some() && progress.floor <= row.next;
         row.passed.end = row.passed.end.max(progress.floor);
         row.reached = observation.dispatched_until().max(observation.held_until);
-        // After a replay come the messages that were processed last, and that only their records may cover.
+        // Do not advance `complete_at` during a replay. The messages just after the replayed range may have been
+        // processed before the rewind, and only their records prevent a second run, so purges must keep those.
         let is_replay = row.next < end_of(&row.finished);
         for candidate in [
             window.pending_complete_at,
@@ -279,7 +303,8 @@ impl Ledger {
             }
             row.complete_at = row.complete_at.max(candidate.1);
         }
-        // Whoever opens it may close it.
+        // Store our tenure when we reopen a closed checkpoint. A process that has lost the partition closes the
+        // checkpoint only if the tenure is its own.
         if !row.is_open {
             row.tenure.clone_from(&progress.tenure);
         }
@@ -288,11 +313,13 @@ impl Ledger {
         row.is_released = false;
     }
 
-    /// Notes which processes may get deliveries of a shared partition at any moment.
+    /// Maintains the checkpoint's list of running processes that share the partition. Adds or refreshes this process,
+    /// removes it at shutdown, and drops processes that have stopped refreshing their entries.
     fn update_sharers(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let sharers = &mut self.row.evidence.sharers;
         let age = |time: SystemTime| observation.now.duration_since(time).unwrap_or_default();
-        // One that is alone does not repeat itself, so its silence counts only since this one has joined.
+        // A process that is alone does not refresh its entry, so an old entry does not mean that it has died. Measure
+        // its silence from when we joined, at the earliest.
         sharers.retain(|process_id, time| {
             *process_id == observation.process_id || age(window.started_at.max(*time)) < 2 * LIVENESS_INTERVAL
         });

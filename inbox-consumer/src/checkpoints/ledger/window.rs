@@ -1,4 +1,4 @@
-//! [`ObservationWindow`]: what this process has seen of one partition without a break.
+//! [`ObservationWindow`]: what this process has learned about one partition while polling it without interruption.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,16 +13,19 @@ use super::anchors::thin_anchors;
 use super::observation::{PartitionKind, PartitionObservation};
 use crate::engine::acks::outcomes::DeliveryOutcome;
 
-/// Each running consumer writes what it knows within this time.
+/// Every running consumer writes its acks and delivery numbers to the checkpoint within this time.
 pub(crate) const LIVENESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// So many looks are remembered. The acks of a slower handler are left to a survey.
+/// How many samples of the broker's progress we keep. If a handler takes longer than that many polls, the delivery
+/// numbers cannot prove its ack, and a survey checks the record instead.
 const MAX_SAMPLES: usize = 32;
 
-/// A server that loses the end of its log delivers nothing for at least this long.
+/// We assume that a broker that loses the tail of its log, as in a crash, delivers nothing for at least this long. Any
+/// pause of this length may therefore hide a truncation.
 pub(crate) const MIN_BROKER_DOWNTIME: Duration = Duration::from_millis(500);
 
-/// An unbroken series of looks: at the same subscription, the same log, and a database that has lost nothing.
+/// An uninterrupted series of polls of one partition, during which the subscription and the log stayed the same and the
+/// database lost no commits. A rebalance, rewind, restore or failover ends the window.
 #[derive(Debug)]
 pub(crate) struct ObservationWindow {
     tenure: String,
@@ -30,25 +33,27 @@ pub(crate) struct ObservationWindow {
     generation: String,
     exclusive_from: u64,
     next: u64,
-    /// The messages from here on were delivered during this series.
+    /// Messages at or above this position first reached a worker during this window.
     pub(super) start_position: u64,
-    /// The same for this series and those of other processes that overlap it. So the database has lost none of them.
+    /// Start of the range observed continuously by this process or by others whose windows overlap ours. The database
+    /// has lost no commit of a message at or above this position.
     pub(super) watched_from: u64,
-    /// Nothing from this position on was delivered before this time.
+    /// A position, and a time before which no message at or above it had reached a worker. Once the checkpoint's `next`
+    /// reaches the position, its `complete_at` advances to the time.
     pub(super) pending_complete_at: (u64, SystemTime),
-    /// By the store's clock.
+    /// When this window started, by the store's clock.
     pub(super) started_at: SystemTime,
-    /// Whether the checkpoint was released when this series began.
+    /// Whether the checkpoint was released (purges had stopped waiting for it) when this window started.
     pub(super) was_released: bool,
     baseline: ProgressSample,
-    /// The last looks that differ, oldest first.
+    /// The broker's progress at recent polls, oldest first. A poll that shows no change adds no sample.
     samples: VecDeque<ProgressSample>,
-    /// The positions that this process has acknowledged, from the checkpoint's next one on.
+    /// The positions at or above the checkpoint's `next` that this process has acked.
     pub(super) acked: Ranges,
     pub(super) unwritten: UnwrittenEvidence,
 }
 
-/// What the broker has said at one moment.
+/// The broker's progress in one partition at one poll.
 #[derive(Debug, Clone, Copy)]
 struct ProgressSample {
     polled_at: Instant,
@@ -69,7 +74,7 @@ impl ProgressSample {
         }
     }
 
-    /// Returns whether only their times differ.
+    /// Returns whether two samples are equal apart from when they were taken.
     fn has_same_progress(&self, other: &Self) -> bool {
         let state = |sample: &Self| {
             (
@@ -82,7 +87,8 @@ impl ProgressSample {
         state(self) == state(other)
     }
 
-    /// Returns the numbers of the deliveries between an earlier mark and this one.
+    /// Returns the delivery numbers that the broker issued between an `earlier` sample and this one, or `None` if it
+    /// does not number deliveries.
     const fn numbers_since(&self, earlier: &Self) -> Option<Range<u64>> {
         match (earlier.kind, self.kind) {
             (PartitionKind::Shared { last_number: first }, PartitionKind::Shared { last_number: last }) => {
@@ -93,12 +99,14 @@ impl ProgressSample {
     }
 }
 
-/// What this process has seen of its deliveries since it last wrote the checkpoint.
+/// What this process has learned from its acks and nacks since it last wrote the checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct UnwrittenEvidence {
     pub(super) numbers: Numbers,
     pub(super) anchors: Vec<Anchor>,
-    /// The highest before each pause. If the log was cut in that pause, it lacks this one.
+    /// The highest message that we received before each pause in deliveries, and the highest since the last pause. If
+    /// the broker lost the tail of its log during a pause, the message before that pause is gone, so checking these
+    /// detects the truncation.
     anchors_to_check: Vec<Anchor>,
 }
 
@@ -122,7 +130,8 @@ impl ObservationWindow {
         }
     }
 
-    /// Returns whether a look and the stored checkpoint belong to this series.
+    /// Returns whether a new poll and the stored checkpoint continue this window. They do not after a rebalance, a
+    /// rewind, a filter change, a restore or a failover, or if the checkpoint was released or has a new generation.
     pub(crate) fn is_continued_by(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let is_same_subscription = self.tenure == observation.progress.tenure
             && self.exclusive_from <= observation.exclusive_from()
@@ -141,12 +150,15 @@ impl ObservationWindow {
         self.timeline != observation.timeline
     }
 
-    /// Returns whether this process may have committed since its last checkpoint, and no later owner has written `row`.
+    /// Returns whether this process may have committed messages since it last wrote the checkpoint, and no later owner
+    /// of the partition has written `row`.
     pub(crate) fn has_commits_after(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         self.next < observation.admitted_until && (self.tenure == row.tenure || row.written_at <= self.started_at)
     }
 
-    /// Returns whether another owner of the partition has begun since. Only one of the two still is its owner.
+    /// Returns whether another owner of the partition has written the checkpoint since this window started, although
+    /// the broker client still reports our assignment. One of us has lost the partition in a rebalance, but we cannot
+    /// tell which.
     pub(crate) fn is_taken_over(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let is_later = self.timeline == observation.timeline && self.started_at < row.written_at;
         is_later
@@ -155,7 +167,8 @@ impl ObservationWindow {
             && self.tenure != row.tenure
     }
 
-    /// Takes a look that [continues](Self::is_continued_by) this series, and the replies from before it.
+    /// Adds a poll that [continues](Self::is_continued_by) this window, along with this process's acks and nacks from
+    /// before that poll.
     pub(crate) fn observe(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -165,7 +178,8 @@ impl ObservationWindow {
         self.exclusive_from = observation.exclusive_from();
         self.next = row.next;
         if let Some(position) = row.evidence.watched_from {
-            // Another process has written that since this series began.
+            // Starting a window resets the stored value, so a lower one was written since then by a process whose
+            // window overlaps ours. We can rely on what that process has watched.
             self.watched_from = self.watched_from.min(position);
         }
         let sample = ProgressSample::of(observation);
@@ -174,7 +188,8 @@ impl ObservationWindow {
             self.samples.push_back(sample);
         }
 
-        // Other deliveries may be from the log before this one, or their commits from the database before this one.
+        // Ignore deliveries from before this window, and those that the broker's progress does not include. They may
+        // come from a log that has since been replaced, or their commits may have been lost in a failover.
         let is_new = |outcome: &DeliveryOutcome| {
             self.start_position <= outcome.anchor.position || self.baseline.kind.last_number() < outcome.number
         };
@@ -191,15 +206,16 @@ impl ObservationWindow {
         self.acked.remove(Some(0..row.next));
     }
 
-    /// Notes that the database has this checkpoint now, with all that this process has seen.
+    /// Records that `row` was stored, including all evidence that this process had not yet written.
     pub(crate) fn on_written(&mut self, row: &Checkpoint) {
         self.next = row.next;
         self.generation.clone_from(&row.generation);
         self.unwritten = UnwrittenEvidence::default();
     }
 
-    /// Returns whether other clients get deliveries too. Their server then keeps the subscription's position, and goes on from
-    /// there after it has lost the end of its log. So the tenure says nothing about the log.
+    /// Returns whether other clients also receive this partition's messages. The server then tracks the subscription's
+    /// position, and continues from it even after losing the tail of its log. An unchanged tenure (broker epoch)
+    /// therefore does not prove that the log is unchanged.
     pub(crate) fn is_shared(&self, observation: &PartitionObservation<'_>) -> bool {
         match observation.kind {
             PartitionKind::Shared { .. } => true,
@@ -207,7 +223,8 @@ impl ObservationWindow {
         }
     }
 
-    /// Returns the messages that the log must still have if this process's acks are to cover their positions.
+    /// Returns recently received messages that must still be in the log before this process's acks can mark positions
+    /// as finished. A missing one may mean that the log was truncated.
     pub(crate) fn anchors_to_check(&self) -> &[Anchor] {
         &self.unwritten.anchors_to_check
     }
@@ -217,7 +234,8 @@ impl ObservationWindow {
         self.unwritten.anchors.last().map_or(0, |last| last.position + 1)
     }
 
-    /// Returns the position from which the database has lost no commit of a running consumer.
+    /// Returns the position from which running consumers have watched the database without interruption, so that it has
+    /// lost no commit there.
     pub(crate) const fn watched_from(&self) -> u64 {
         self.watched_from
     }
@@ -226,7 +244,9 @@ impl ObservationWindow {
         self.was_released
     }
 
-    /// Returns the position from which the other processes may still vouch for the acks, so that a survey would be wasted.
+    /// Returns the position at which a survey should stop for now. On a shared partition, other processes may not yet
+    /// have written their delivery numbers for the most recent acks, and those numbers would make reading the log
+    /// unnecessary.
     pub(crate) fn survey_limit(&self, observation: &PartitionObservation<'_>) -> u64 {
         if observation.kind == PartitionKind::Owned {
             return observation.progress.floor;
@@ -263,7 +283,8 @@ impl ObservationWindow {
         start..self.samples.iter().rfind(is_complete).unwrap_or(&self.baseline).floor
     }
 
-    /// Returns the positions that have had no other deliveries than those with these numbers, and are acknowledged.
+    /// Returns the acked positions whose deliveries all have a number in `numbers`. Given the numbers that this
+    /// database's consumers received, that proves that nobody else acked those positions.
     pub(super) fn acks_proven_by(&self, numbers: &Numbers, has_filter: bool) -> Ranges {
         let mut acks = Ranges::default();
         let mut samples = self.samples.iter();
@@ -274,7 +295,9 @@ impl ObservationWindow {
             let has_all_numbers = range.clone().is_some_and(|range| numbers.contains_all(range));
             let delivered = range.map_or(0, |range| range.end - range.start);
             let has_jumped = !has_filter && earlier.delivered_until + delivered < later.delivered_until;
-            // In a silence, the server may have lost messages that the filter had left out, and passed others in their place.
+            // Trust the interval only if we received all its deliveries, the broker skipped no position, and no
+            // progress request timed out. During a timeout, the server may have lost messages that the filter had
+            // excluded, and moved past different ones at the same positions.
             if has_all_numbers && !has_jumped && earlier.broker_timeouts == later.broker_timeouts {
                 acks.add(start..later.floor);
             } else {
@@ -300,7 +323,9 @@ impl UnwrittenEvidence {
     }
 }
 
-/// Between two first deliveries with consecutive numbers, the filter selects nothing.
+/// Merges this process's acks into ranges of positions. With a filter, a range also spans the positions between two
+/// first deliveries that have consecutive numbers and arrived without a pause, because the filter must have excluded
+/// everything in between.
 fn acked_positions(outcomes: &[DeliveryOutcome], has_filter: bool) -> Vec<Range<u64>> {
     let is_contiguous = |a: &DeliveryOutcome, b: &DeliveryOutcome| {
         let are_consecutive =

@@ -1,7 +1,8 @@
-//! Checks a gap: positions that the broker counts as acknowledged, and that the database may have lost.
+//! Checks a *gap*: positions beyond the checkpoint that the broker considers acked, and whose commits the database may
+//! have lost.
 //!
-//! After a crash, all their messages have records. After a restore or a failover, some have none. They run again only if
-//! nothing else explains that.
+//! After a crash, every message in the gap has a record. After a restore or a failover, some have none. We rerun those
+//! only if nothing else, such as a purge or a moved subscription, can explain the missing records.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -19,33 +20,36 @@ use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext, excerpt_anchors};
 use crate::checkpoints::shards::{RoutedMessage, Shards};
 
-/// A broker that has just started again can be read within this time.
+/// How long we keep retrying a failed read before giving up on a gap that predates a move of the subscription. A broker
+/// that has just restarted becomes readable within this time.
 const UNREADABLE_LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits how long an unreadable partition can delay the repair of another partition.
 const ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the earlier steps of a track have found.
+/// State that a gap scan keeps between steps, for the duration of one observation window.
 #[derive(Default)]
 pub(crate) struct GapScanState {
-    /// Whether there were enough deliveries for the rest of the gap.
+    /// Whether we have already confirmed that the broker's delivery count is high enough for the rest of the gap to
+    /// have been delivered, rather than skipped by a reset.
     has_enough_deliveries: bool,
-    /// Since when it waits for other processes to account for deleted messages.
+    /// When we started waiting for other processes to record their acks of messages that the broker has deleted.
     waiting_since: Option<Instant>,
-    /// Since when the log cannot be read.
+    /// When reads of the log started failing.
     failing_since: Option<Instant>,
 }
 
 /// The result of [`GapScan::check_next`].
 pub(crate) enum GapCheck {
-    /// The checkpoint has moved on.
+    /// The checkpoint has advanced, and there is nothing to rerun in this step.
     Advanced,
-    /// Nothing can be done before the next round.
+    /// The scan cannot make progress until the next poll.
     RetryLater,
     Lost(LostMessages),
 }
 
-/// The database has lost these messages. Once they have run, the gap is finished up to `end`.
+/// Acked messages whose commits the database has lost. Once they have been reprocessed, the gap is finished up to
+/// `end`.
 pub(crate) struct LostMessages {
     pub(crate) messages: Vec<Fetched<u64>>,
     pub(crate) end: u64,
@@ -64,15 +68,18 @@ pub(crate) struct GapScan<'g, 's> {
 }
 
 impl GapScan<'_, '_> {
-    /// Checks the first few hundred messages of a gap.
+    /// Checks the first few hundred messages of a gap for records. Either advances the checkpoint past them, or returns
+    /// the lost messages that must be reprocessed first.
     pub(crate) async fn check_next(mut self, Range { start, mut end }: Range<u64>) -> Result<GapCheck, Failure> {
         let row = self.ledger.row();
-        // Each excerpt is on one side of this position.
+        // Messages below `reread_from` must not be rerun, for example because the subscription was moved. Never read
+        // across that position, so that one rule applies to the whole batch.
         let was_moved = start < row.reread_from;
         if was_moved {
             end = end.min(row.reread_from);
         }
-        // Those are accounted for even if the broker has deleted them.
+        // Stop before the first position that this database's consumers are known to have acked. Those positions need
+        // no scan, and must not be reported if the broker has deleted their messages.
         let acked_from = row.evidence.acked.iter().next().map(|acked| acked.start);
         let unknown = start
             ..acked_from
@@ -83,7 +90,8 @@ impl GapScan<'_, '_> {
                 self.ledger.defer_gap_to_survey(end, Some((start, Reason::Released)));
                 return Ok(GapCheck::Advanced);
             }
-            // None of these would run again, and the move may have been the way past a damaged message.
+            // Give up on this range if it stays unreadable. None of its messages would be rerun anyway, and the
+            // operator may have moved the subscription precisely to get past a corrupt message.
             Err(Failure::Log(error)) if was_moved => {
                 let failing_since = self.state.failing_since.get_or_insert_with(Instant::now);
                 if failing_since.elapsed() < UNREADABLE_LOG_TIMEOUT {
@@ -118,15 +126,18 @@ impl GapScan<'_, '_> {
             None => None,
         };
         if let Some((first, reason)) = unchecked {
-            // Without a version, a message that belongs to another shard now may have been lost here.
+            // Without a `shard_version`, a message that routes to another shard now may have belonged to this one when
+            // it was lost, so include it in the report.
             let first_foreign = foreign.first().filter(|_| self.shards.is_unversioned());
             let first = first_foreign.map_or(first, |message| first.min(message.position()));
             self.ledger.defer_gap_to_survey(end, Some((first, reason)));
         } else if was_moved {
-            // Messages of other shards may be left out too, and only a survey looks at their records.
+            // Do not mark the range as finished yet. The move may also have skipped other shards' messages, and only a
+            // survey looks up their records.
             self.ledger.defer_gap_to_survey(excerpt.end, None);
         } else if let Some(last) = lost.iter().rfind(|fetched| self.overlaps_id_change(fetched)) {
-            // Later messages can still be repaired.
+            // Report the messages that may have records under other ids, but only up to the last such message. Later
+            // ones can still be rerun.
             let first = if self.shards.is_unversioned() {
                 start
             } else {
@@ -150,7 +161,7 @@ impl GapScan<'_, '_> {
                 }
                 Ok(true) => self.ledger.on_gap_finished(excerpt.end, &seen),
                 Ok(false) => self.ledger.defer_gap_to_survey(end, Some((start, Reason::Unversioned))),
-                // Newer messages have to wait only for lost ones.
+                // If another shard is unreachable, block new deliveries only when lost messages must run before them.
                 Err(failure) if has_lost => return Err(failure),
                 Err(_) => return Ok(GapCheck::RetryLater),
             }
@@ -158,7 +169,8 @@ impl GapScan<'_, '_> {
         Ok(GapCheck::Advanced)
     }
 
-    /// Returns the messages of this shard that should have a record but have none, and the unfinished ones of other shards.
+    /// Returns two lists: this shard's messages that should have a record but do not, and other shards' messages that
+    /// the checkpoint does not list as finished.
     async fn find_missing(
         &self,
         mut messages: Vec<Fetched<u64>>,
@@ -168,14 +180,16 @@ impl GapScan<'_, '_> {
         let (own, foreign) = routed.partition(|message| message.shard == self.shard.index);
         let mut missing = self.shards.look_up_records(own).await?.missing;
         if !missing.is_empty() {
-            // A forgotten message waits for its next delivery.
+            // An operator deleted a forgotten message's record on purpose. The message runs when the broker next
+            // delivers it, not as part of a repair.
             let forgotten = self.poll.forgotten().await?;
             missing.retain(|message| !forgotten.contains(&message.fetched.message.id));
         }
         Ok((missing.into_iter().map(|message| message.fetched).collect(), foreign))
     }
 
-    /// Returns what other than a loss may explain that a message has no record.
+    /// Returns a reason other than a lost commit that could explain why `first` has no record. If there is one,
+    /// rerunning the message might repeat its effects, so we only report it.
     async fn other_explanation(&mut self, first: &Fetched<u64>) -> Result<Option<Reason>, Failure> {
         let (notes, since) = (self.poll.notes.clone(), records_needed_since(self.ledger.row()));
         Ok(
@@ -195,7 +209,8 @@ impl GapScan<'_, '_> {
         )
     }
 
-    /// Returns the earliest time at which a message in the gap can have been delivered. Producers can backdate messages.
+    /// Returns the earliest time at which a message in the gap can have been delivered. Producers can backdate the
+    /// publish time, so the checkpoint's `complete_at` is a lower bound too.
     fn earliest_delivery(&self, fetched: &Fetched<u64>) -> SystemTime {
         let complete_at = self.ledger.row().complete_at;
         fetched
@@ -211,7 +226,8 @@ impl GapScan<'_, '_> {
             .is_some_and(|end| self.earliest_delivery(fetched) < end)
     }
 
-    /// A checkpoint without an anchor cannot show a change of the id source, so this checks the other partitions.
+    /// Returns whether other partitions show that the id source has changed. Only needed if this partition's checkpoint
+    /// has no anchor, and so no stored message id to compare with.
     async fn other_partitions_show_id_change(&self, first: &Fetched<u64>) -> bool {
         let row = self.ledger.row();
         if row.anchor.is_some() {
@@ -241,7 +257,8 @@ impl GapScan<'_, '_> {
         timeout(ID_CHECK_TIMEOUT, any_has_other_id).await == Ok(true)
     }
 
-    /// A replayed message can have been a duplicate by a record that the next purge has deleted.
+    /// Returns whether `first` may have been replayed and acked as a duplicate of an old record that a purge has since
+    /// deleted. The message would then look lost although its effects exist.
     async fn may_be_purged_duplicate(&self, first: &Fetched<u64>) -> Result<bool, Failure> {
         if self.ledger.row().evidence.replayed_until <= first.receipt {
             return Ok(false);
@@ -250,18 +267,24 @@ impl GapScan<'_, '_> {
         Ok(times.is_none_or(|(published, kept)| published < kept))
     }
 
-    /// Without an anchor, the checkpoint's times may say nothing about this log. But a message that is younger than the oldest
-    /// record cannot have lost its own to a purge, whichever log it is in.
+    /// Returns whether `first` may belong to a different log than the checkpoint describes, and may be old enough for
+    /// its record to have been purged.
+    ///
+    /// Unless an anchor ties the checkpoint to this log, its timestamps say nothing about when the message was
+    /// processed. But a message published after the oldest record known to be kept cannot have been purged, whichever
+    /// log it is in.
     async fn may_be_from_other_log(&self, first: &Fetched<u64>) -> Result<bool, Failure> {
         let row = self.ledger.row();
-        // A member that has not noticed a change of the log can take the checkpoint back to before its first anchor.
+        // An anchor proves nothing about positions that were acked before the checkpoint restarted in this log. A group
+        // member that had not noticed the log change can move `next` back to those positions.
         let is_unexplained =
             (row.evidence.unexplained.iter()).any(|unexplained| unexplained.positions.contains(&first.receipt));
         let stored = self.poll.stored(&row.partition);
         let archives = stored.iter().filter(|other| is_archive_of(&row.subscription, other));
         let changed_at = archives.map(|archive| archive.written_at).max();
-        // A log that is older than its checkpoint has returned, whether or not the checkpoint from that time is still there.
-        // Without times, a rollback of the source of ids looks the same, so the time of the gap counts instead.
+        // A message published before the last log change means that an older log has come back, even if its archived
+        // checkpoint is gone. For a message without a publish time, use the time at which the gap started, because a
+        // rollback of the id source would otherwise look the same.
         let time = first.message.published_at.unwrap_or(row.complete_at);
         let has_returned = changed_at.is_some_and(|changed| time < changed);
         Ok(match first.message.published_at {
@@ -271,8 +294,11 @@ impl GapScan<'_, '_> {
         })
     }
 
-    /// Returns whether the subscription has had too few deliveries for the messages from a position on. Then it was moved
-    /// while no consumer with checkpoints was looking. If it has had enough, redeliveries may have made up the number.
+    /// Returns whether the broker has made fewer deliveries than there are messages from `first` on. If so, someone
+    /// moved the subscription past them while no consumer with checkpoints was running, and they were skipped on
+    /// purpose.
+    ///
+    /// A high enough count does not rule out a move, because redeliveries count too, so we log a warning in that case.
     async fn was_moved_after(&mut self, first: u64) -> Result<bool, Failure> {
         let (partition, end) = (&self.ledger.row().partition, self.observation.progress.delivered_until);
         let Some(mut deliveries) = self
@@ -284,7 +310,7 @@ impl GapScan<'_, '_> {
             return Ok(false);
         };
         let mut from = first;
-        // Not every position has a message.
+        // Positions can be empty or filtered out, so read the log to count the actual messages.
         while end.saturating_sub(from) > deliveries {
             let excerpt = self.log.read(partition, from..end).await?;
             let Some(remaining) = deliveries.checked_sub(excerpt.messages.len() as u64) else {

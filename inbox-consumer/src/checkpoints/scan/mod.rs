@@ -1,7 +1,8 @@
-//! Which messages of a range have records? Records do not know their positions, so a scan reads the log.
+//! Finds out which messages in a range of the log have records. A record does not store its message's position, so a
+//! scan reads the log and looks up each id.
 //!
-//! A [`GapScan`] may have lost messages, which have to run again before newer ones. A [`Survey`] only finds out what a checkpoint
-//! may cover, and runs beside all other work.
+//! A [`GapScan`] looks for messages that a restore has lost, which must be reprocessed before newer ones. A [`Survey`]
+//! runs in the background and reruns nothing. It only finds more positions that the checkpoint can mark as finished.
 
 mod gap;
 mod survey;

@@ -1,6 +1,7 @@
-//! [`Survey`]: covers passed messages that have a record, before a purge deletes that.
+//! [`Survey`]: a background scan that backfills a checkpoint. It reads messages that the subscription has already
+//! passed, and marks those with a record as finished before a purge deletes the record.
 //!
-//! It also looks up the messages of other shards, because they may belong to this one at a later replay.
+//! It also looks up other shards' messages, because resharding may route them to this shard in a later replay.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -13,22 +14,25 @@ use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext, excerpt_anchors};
 use crate::checkpoints::shards::{OtherShards, RecordLookup, RoutedMessage, Shards};
 
-/// Runs between the keeper's rounds, which write what it has found. It ends with its partition's track.
+/// A background scan of one partition for messages that have records. It runs between checkpoint updates, which store
+/// its findings, and is dropped when the partition's observation window ends.
 pub(crate) struct Survey {
-    /// As at the last round.
+    /// The checkpoint as of the last update.
     checkpoint: Checkpoint,
-    /// What is left to read. No worker has these messages.
+    /// The positions still to read. They are all acked, so no worker is processing their messages.
     remaining: Range<u64>,
-    /// What is not written yet.
+    /// The results that have not been written to the checkpoint yet.
     findings: SurveyFindings,
-    /// `None` for a database that is alone.
+    /// `None` if the consumer has only one database.
     other_shards: Option<OtherShards>,
-    /// Whether its last read of the log has failed.
+    /// Whether the survey's last read of the log failed.
     last_read_failed: bool,
 }
 
 impl Survey {
-    /// Continues an earlier survey below `end`, unless somebody else has got further.
+    /// Plans a survey of the checkpoint's unsurveyed positions below `end`, or returns `None` if there is nothing to
+    /// do. Resumes `previous`, unless the stored range now starts outside what `previous` has read, as when another
+    /// process got further.
     pub(crate) fn plan(previous: Option<Self>, checkpoint: &Checkpoint, end: u64, shards: &Shards) -> Option<Self> {
         let unsurveyed = match &checkpoint.unsurveyed {
             Some(stored) => stored.positions.clone(),
@@ -76,7 +80,7 @@ impl Survey {
         !uncovered.is_empty() || filters.any(|(old, new)| new.recognized_until < old.recognized_until)
     }
 
-    /// Does one small piece of work. Cancel safe.
+    /// Surveys the next batch of messages, or skips a range that is already finished. Cancel safe.
     pub(crate) async fn step(
         &mut self,
         shard: &ShardContext,
@@ -99,12 +103,14 @@ impl Survey {
             }
         }
         let excerpt = log.read(&checkpoint.partition, self.remaining.clone()).await;
-        // Reads are half a minute apart after a failure, and a single one can be a short outage.
+        // Consider the survey stuck only after two consecutive failed reads, which are 30 seconds apart. A single
+        // failure may be a brief outage.
         self.findings.is_blocked = self.last_read_failed && excerpt.is_err();
         self.last_read_failed = excerpt.is_err();
         let mut excerpt = excerpt?;
         let seen = excerpt_anchors(&excerpt);
-        // A move can pass the end of the log, so only a message shows that the positions before it will get none.
+        // Cover positions only up to the last message that we read. A subscription can be moved past the end of the
+        // log, so the empty positions after that message may still receive new messages.
         let Some(end) = seen.last().map(|last| last.position + 1) else {
             self.remaining.start = excerpt.end;
             return Ok(());
@@ -137,7 +143,8 @@ impl Survey {
         Ok(())
     }
 
-    /// Returns the stretches between the missing messages that have a finished one, or continue a range.
+    /// Splits `start..end` at the `missing` messages, and returns the pieces that can be marked as finished: those that
+    /// contain a `finished` message or extend a range that is already covered.
     fn finished_ranges(
         &self,
         Range { start, end }: Range<u64>,
@@ -162,7 +169,8 @@ impl Survey {
         ranges.filter(is_finished).collect()
     }
 
-    /// Takes what this shard has left out of the other shards' checkpoints. Cancel safe.
+    /// Removes the positions of this shard's unprocessed messages from the other shards' checkpoints, which may have
+    /// assumed that they were finished. Cancel safe.
     pub(crate) async fn correct_other_shards(&mut self, shard: &ShardContext) -> Result<()> {
         if let Some(other_shards) = &mut self.other_shards {
             let left_out = other_shards.apply_corrections(shard, &self.checkpoint).await?;
@@ -188,7 +196,8 @@ impl Survey {
     }
 }
 
-/// Returns what has happened to the messages of this shard.
+/// Returns the position and record status of each message that belongs to this shard, in log order. Omits messages
+/// whose records an operator deleted with `forget`.
 async fn record_statuses(
     shard: &ShardContext,
     poll: &ShardPoll<'_>,
@@ -218,7 +227,8 @@ async fn record_statuses(
     Ok(statuses)
 }
 
-/// Judges a message without a record by its age, which its record cannot have exceeded.
+/// Decides whether a purge can explain a message's missing record. A record is never older than its message, so a
+/// recently published message cannot have been purged.
 fn classify_missing(
     shard: &ShardContext,
     message: &Message,

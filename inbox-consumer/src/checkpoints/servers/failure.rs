@@ -1,18 +1,20 @@
-//! [`Failure`]: an error that says whose it is.
+//! [`Failure`]: an error classified by its source, which determines whether the checkpointer retries, gives up or stops
+//! the consumer.
 
 use inbox_core::Error;
 
-/// Why a step has ended early.
+/// The reason why a checkpoint operation failed.
 #[derive(Debug, Clone)]
 pub(crate) enum Failure {
     Store(Error),
-    /// A step needs all shards, and one does not answer.
+    /// The operation needs all shards, and one of them is unavailable.
     Shard(Error),
-    /// The broker may work again later.
+    /// A request to the broker's log failed, but may succeed on a retry.
     Log(Error),
-    /// The broker does not let this consumer use its log.
+    /// The broker's log is permanently unusable, for example for lack of a permission. The consumer continues without
+    /// checkpoints.
     NoLog(Error),
-    /// A handler may have run before, and a person has to decide.
+    /// Continuing could repeat or lose a handler's effects, so the consumer stops and an operator must decide.
     Loss(Error),
 }
 

@@ -1,4 +1,4 @@
-//! The store and the log as a keeper uses them.
+//! The checkpointer's access to the store and to the broker's log.
 
 mod failure;
 mod reader;

@@ -1,4 +1,4 @@
-//! [`LogReader`]: the broker's log, with time limits.
+//! [`LogReader`]: wraps the broker's log with timeouts, and classifies its errors as temporary or permanent.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -16,10 +16,10 @@ use crate::engine::outage::is_fatal;
 
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A broker that takes longer to say that it is there counts as absent.
+/// The timeout for checking that the broker serves a partition. A slower broker counts as unavailable.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How much of a log is read at a time.
+/// The maximum number of messages and bytes per read of the log.
 const READ_LIMIT: FetchLimit = FetchLimit::new(500, 8 << 20);
 
 pub(crate) struct LogReader {
@@ -49,7 +49,8 @@ impl LogReader {
         self.message_request(self.inner.end(partition)).await
     }
 
-    /// Stops at the first partition for which the broker does not answer, because each can take long.
+    /// Returns whether the broker responds for all of `partitions`. Stops at the first failure, because each one can
+    /// take the full timeout.
     pub(crate) async fn answers_for_all(&self, partitions: BTreeSet<String>) -> bool {
         for partition in &partitions {
             if timeout(PING_TIMEOUT, self.inner.answers_for(partition)).await != Ok(true) {
@@ -59,12 +60,13 @@ impl LogReader {
         true
     }
 
-    /// Returns the message at a position, whatever the filter.
+    /// Returns the message at a position, ignoring the subscription's filter.
     pub(crate) async fn message_at(&self, partition: &str, position: u64) -> Result<Option<Message>, Failure> {
         self.message_request(self.inner.message_at(partition, position)).await
     }
 
-    /// Describes the message at a position, whatever the filter.
+    /// Returns the anchor (position, id and publish time) of the message at a position, ignoring the subscription's
+    /// filter.
     pub(crate) async fn anchor_at(&self, partition: &str, position: u64) -> Result<Option<Anchor>, Failure> {
         let message = self.message_at(partition, position).await?;
         Ok(message.map(|message| Anchor::new(position, &message)))

@@ -1,4 +1,4 @@
-//! [`ShardContext`]: one database, with all that its keeper needs and that does not change.
+//! [`ShardContext`]: the store, log reader and settings of one database. Also logs the checkpoint warnings for it.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,29 +19,34 @@ use crate::engine::outage::StoreHealth;
 use crate::engine::parts::reused_ids::ReusedIds;
 use crate::engine::parts::{Parts, Pause};
 
-/// A checkpoint has already passed the messages that it left out, so its backup shows no gap if they are lost later.
+/// Advice appended to every log message that suggests a rewind. The checkpoint in an older backup is already past the
+/// messages that the rewind processes, so restoring that backup would lose their effects without leaving a gap to
+/// detect.
 const AFTER_A_REWIND: &str = "After a rewind, take a new backup: if you restore an earlier one, you must rewind again, and \
                               may get no further report";
 
 pub(crate) struct ShardContext {
     pub(crate) store: RecordStore,
-    /// Its position among the consumer's shards.
+    /// This shard's index in the consumer's list of shards.
     pub(crate) index: usize,
-    /// Without a log, the keeper only notes the source.
+    /// `None` if the broker has no log. The checkpointer then only records `source` (the topics or queue that this
+    /// consumer reads) in the group's notes.
     pub(crate) log: Option<LogReader>,
     pub(crate) source: Option<String>,
     pub(crate) mode: Checkpointing,
     pub(crate) retention: Option<Duration>,
-    /// When new records expire, in a store that deletes them by itself.
+    /// The time to live of new records, if the store expires records by itself, as Redis does.
     pub(crate) expiry: Option<Duration>,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) counts: LiveCounts,
     reused_ids: Arc<ReusedIds>,
     has_checkpointer: AtomicBool,
-    /// While both versions run, each finds the other one's ids in every round.
+    /// Limits the warning about a changed id source to one per process. During a rolling deployment, the old and new
+    /// versions would otherwise report each other's ids on every poll.
     has_warned_of_ids: AtomicBool,
-    /// Scans take turns, because a look-up is a claim, and claims of the same messages conflict.
+    /// Serializes the record lookups of scans. A lookup is a claim that we roll back, so concurrent lookups of the same
+    /// messages would conflict.
     scan_lock: Mutex<()>,
 }
 
@@ -76,12 +81,13 @@ impl ShardContext {
         self.has_checkpointer.load(Ordering::Relaxed)
     }
 
-    /// Notes that its keeper has ended, so that no other one waits for it.
+    /// Records that this shard's checkpointer has stopped, so that the other shards' checkpointers do not wait for it.
     pub(crate) fn mark_checkpointer_stopped(&self) {
         self.has_checkpointer.store(false, Ordering::Relaxed);
     }
 
-    /// Returns what a record must match to show that a message is finished.
+    /// Returns what a record must match to prove that `message` is finished: its id, and also its payload if the
+    /// consumer dead-letters messages that reuse an id.
     pub(crate) fn delivery(&self, message: &Message) -> Delivery {
         match self.reused_ids.comparison(message) {
             Comparison::Off | Comparison::Warn => Delivery::new(message.id),
@@ -89,7 +95,8 @@ impl ShardContext {
         }
     }
 
-    /// Returns the deliveries that have a record. No worker may have these.
+    /// Returns the deliveries that have a record. The lookup claims them and rolls back, so pass only messages that no
+    /// worker is processing.
     pub(crate) async fn find_recorded(&self, mut deliveries: Vec<Delivery>) -> Result<HashSet<Delivery>> {
         let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
         let possible = self.store.may_have_records(self.store.group(), &ids).await?;

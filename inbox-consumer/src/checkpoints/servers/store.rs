@@ -1,4 +1,4 @@
-//! [`RecordStore`]: the store as checkpoints use it, with time limits.
+//! [`RecordStore`]: the store operations that checkpoints need, with timeouts.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::{Duration, SystemTime};
@@ -21,7 +21,7 @@ const LOOKUP_BATCH_SIZE: usize = 500;
 /// The records and checkpoints of one group in one shard.
 pub(crate) struct RecordStore {
     inbox: AnyInbox,
-    /// Only a consumer with a retention has this.
+    /// Used to query the age of the oldest record. `None` unless the consumer has a retention.
     upkeep: Option<Inbox<AnyUpkeep>>,
     parts: Mutex<CheckpointParts>,
 }
@@ -46,7 +46,8 @@ impl RecordStore {
         Ok(table)
     }
 
-    /// Returns the deliveries that have no committed record of their own, or an unfinished one.
+    /// Returns the deliveries that have no committed record, or only one marked as unfinished. If a delivery has a
+    /// payload fingerprint, a record with a different fingerprint belongs to another message and does not count.
     pub(crate) async fn find_missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>> {
         let claims = self.look_up(deliveries.iter().map(Delivery::id).collect()).await?;
         let (mut missing, mut reused) = (HashSet::new(), Vec::new());
@@ -64,19 +65,19 @@ impl RecordStore {
                 (Some(_), _) => {}
             }
         }
-        // These are dead letters under an id of their own.
+        // A message that reused another message's id is dead-lettered under a derived id, so look for its record there.
         let claims = self.look_up(reused.iter().map(|(_, id)| *id).collect()).await?;
         reused.retain(|(_, id)| claims.get(id).and_then(finished_record).is_none());
         missing.extend(reused.into_iter().map(|(delivery, _)| delivery));
         Ok(missing)
     }
 
-    /// Returns what a claim of a message would get.
+    /// Returns the result that claiming `id` would have, without leaving a record.
     pub(crate) async fn peek(&self, id: MessageId) -> Result<Claim> {
         Ok(self.look_up([id].into()).await?.remove(&id).unwrap_or(Claim::New))
     }
 
-    /// Returns the age of the oldest record that a purge could delete, if the store tells that.
+    /// Returns the age of the oldest record that a purge could delete, or `None` if the store cannot report it.
     pub(crate) async fn oldest_record_age(&self) -> Result<Option<Duration>> {
         let Some(upkeep) = &self.upkeep else { return Ok(None) };
         match with_store_timeout(&self.inbox, upkeep.store().record_ages(self.group())).await {
@@ -85,7 +86,7 @@ impl RecordStore {
         }
     }
 
-    /// Commits a record without any effect, unless it exists.
+    /// Commits a record that belongs to no message, such as the seal or a canary. Does nothing if the record exists.
     pub(crate) async fn insert_marker(&self, id: MessageId) -> Result<()> {
         let (tx, _) = self.claim(&[id.into()]).await?;
         with_store_timeout(&self.inbox, self.inbox.store().commit(tx)).await
@@ -96,7 +97,8 @@ impl RecordStore {
         self.inbox.store().checkpoints().ok_or_else(unsupported)
     }
 
-    /// A claim that is rolled back is the one look at many records that every store has.
+    /// Looks up records by claiming their ids and rolling back, which is the only batch lookup that every store
+    /// supports.
     async fn look_up(&self, ids: BTreeSet<MessageId>) -> Result<BTreeMap<MessageId, Claim>> {
         let sorted: Vec<Delivery> = ids.into_iter().map(Delivery::new).collect();
         let mut claims = BTreeMap::new();
@@ -108,7 +110,7 @@ impl RecordStore {
         Ok(claims)
     }
 
-    /// Not through the inbox, which would count the claims as messages.
+    /// Claims directly on the store. Going through `Inbox` would count these claims as messages in the metrics.
     async fn claim(&self, deliveries: &[Delivery]) -> Result<(AnyTx, Vec<Claim>)> {
         let inbox = &self.inbox;
         let mut tx = begin_own(inbox).await?;
@@ -132,13 +134,14 @@ impl Checkpoints for RecordStore {
         with_store_timeout(&self.inbox, self.checkpoint_store()?.redate_record(key, expected, new)).await
     }
 
-    /// Takes any number of ids.
+    /// Accepts any number of ids, unlike the store's own method, which is limited to one batch.
     async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
         may_have_records(&self.inbox, group, ids).await
     }
 }
 
-/// The dead letter of an unfinished record may be among the lost commits.
+/// Returns the record that a claim found, unless it is marked as unfinished. An unfinished record does not prove that
+/// the message is safe, because a restore may have lost its dead letter.
 fn finished_record(claim: &Claim) -> Option<&Processed> {
     match claim {
         Claim::Duplicate(record) if !record.is_unfinished => Some(record),

@@ -1,4 +1,5 @@
-//! [`Agreement`]: what the checkpoints of all shards say of a partition, whichever shard a message has belonged to. No I/O.
+//! [`Agreement`]: merges all shards' checkpoints for a partition into a state that is safe whichever shard each message
+//! belonged to. A position stays finished only if every shard lists it as finished. Does no I/O.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -8,15 +9,15 @@ use inbox_core::operators::Ranges;
 
 use crate::checkpoints::ledger::{AgreedState, Ledger};
 
-/// A shard's checkpoint, as far as the log still has its anchors.
+/// A shard's checkpoint, cut back to the newest anchor that the current log confirms.
 pub(super) struct VerifiedCheckpoint {
     pub(super) checkpoint: Checkpoint,
-    /// Each shard has its own clock.
+    /// The current time by this shard's clock. Clocks differ between shards, so we compare ages rather than timestamps.
     pub(super) now: SystemTime,
 }
 
 impl VerifiedCheckpoint {
-    /// Returns the age of the oldest record that its gap or its survey needs.
+    /// Returns how far back this shard still needs records, in order to check its gap and finish its survey.
     fn age(&self) -> Duration {
         let surveyed_since = self.checkpoint.unsurveyed.iter().map(|unsurveyed| unsurveyed.since);
         let oldest = surveyed_since.fold(self.checkpoint.complete_at, SystemTime::min);
@@ -25,14 +26,15 @@ impl VerifiedCheckpoint {
 }
 
 pub(super) struct Agreement<'v> {
-    /// The checkpoint that has got furthest.
+    /// The checkpoint with the highest `next`.
     furthest: &'v Checkpoint,
     agreed: AgreedState,
     age: Duration,
 }
 
 impl<'v> Agreement<'v> {
-    /// Returns `None` without votes. Unless they are complete, the missing shard may have lost anything.
+    /// Computes the state that all `checkpoints` support, or `None` if there are none. If `is_complete` is false, a
+    /// shard's checkpoint is missing. That shard may have lost any message, so no position stays finished.
     pub(super) fn of(
         checkpoints: &'v [VerifiedCheckpoint],
         is_complete: bool,
@@ -48,7 +50,8 @@ impl<'v> Agreement<'v> {
                 for (_, mut confirmed) in
                     finished_by_filter(other).filter(|(other_filter, _)| is_complete && *other_filter == filter)
                 {
-                    // After its own anchor, it may speak of messages that a truncation has replaced.
+                    // Ignore what `other` lists as finished between its newest anchor and the newest anchor of any
+                    // shard. A truncation may have replaced those messages without `other` noticing.
                     confirmed.remove(Some(other.recognized_until()..recognized_until));
                     unconfirmed.remove(confirmed.iter());
                 }
@@ -76,14 +79,14 @@ impl<'v> Agreement<'v> {
         })
     }
 
-    /// Takes a checkpoint back to the agreement.
+    /// Returns a shard's checkpoint, rolled back to the state that all shards support.
     pub(super) fn apply_to(&self, VerifiedCheckpoint { checkpoint, now }: &VerifiedCheckpoint) -> Checkpoint {
         let mut ledger = Ledger::new(checkpoint.clone());
         ledger.apply_agreement(&self.agreed, self.since(*now));
         ledger.into_row()
     }
 
-    /// Returns the checkpoint of a new shard, which still needs a seal.
+    /// Returns the first checkpoint for a newly added shard. The caller must set its seal time before writing it.
     pub(super) fn first_checkpoint(&self, now: SystemTime) -> Ledger {
         Ledger::for_new_shard(self.furthest, &self.agreed, self.since(now), now)
     }
@@ -94,7 +97,8 @@ impl<'v> Agreement<'v> {
     }
 }
 
-/// Joins the disputes that the checkpoints remember with the one at the start of `epoch`.
+/// Returns a range spanning every position that the shards have ever disagreed on, and the last sharding epoch in which
+/// they did. Combines what the checkpoints have stored with the new disagreements at the start of `epoch`.
 fn ever_disputed(checkpoints: &[VerifiedCheckpoint], disputed: &Ranges, epoch: u64) -> (Range<u64>, u64) {
     let all = || checkpoints.iter().map(|verified| &verified.checkpoint);
     let new = span(disputed.iter().chain(all().flat_map(|row| row.left_out.iter())));
@@ -107,7 +111,8 @@ fn ever_disputed(checkpoints: &[VerifiedCheckpoint], disputed: &Ranges, epoch: u
     )
 }
 
-/// Returns whether `stale` is from before a change that `other` has completed with a dispute.
+/// Returns whether `stale` predates a resharding that `other` has completed, and in which the shards disagreed on some
+/// positions. A shard restored from an old backup may still list those positions as finished.
 fn has_missed_dispute(stale: &Checkpoint, other: &Checkpoint) -> bool {
     stale.sharding.epoch.max(stale.disputed_epoch) < other.disputed_epoch
         && other.disputed_epoch <= other.sharding.epoch

@@ -1,4 +1,5 @@
-//! [`AllShards`]: reads the checkpoints of all shards, and writes their [`Agreement`].
+//! [`AllShards`]: reads the checkpoints of all shards, and rewrites them to their common [`Agreement`] when the
+//! sharding changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::checkpoints::evidence::{Seal, notes, required_seal_time, verify_ancho
 use crate::checkpoints::ledger::{Ledger, LogMatch};
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 
-/// Returns what a checkpoint says of today's log, or `None` if it speaks of another one.
+/// Returns `checkpoint` cut back to the newest anchor that the current log confirms, or `None` if it describes an
+/// entirely different log.
 pub(super) async fn verified_checkpoint(
     log: &LogReader,
     checkpoint: &Checkpoint,
@@ -42,7 +44,8 @@ pub(super) fn latest_sharding(stored: &[Checkpoint], partition: &str) -> Option<
         .max_by_key(|sharding| sharding.epoch)
 }
 
-/// No checkpoint says which messages were moved to the shard, so it still skips them.
+/// Logs that a shard has missed the last resharding, probably because it was restored from an older backup. We cannot
+/// repair that: checkpoints do not record which messages were moved to the shard, so it still skips them.
 pub(super) fn report_missed_move(shard: &ShardContext, partition: &str) {
     tracing::error!(
         group = %shard.store.group(), partition, shard = shard.index,
@@ -51,22 +54,24 @@ pub(super) fn report_missed_move(shard: &ShardContext, partition: &str) {
     );
 }
 
-/// What is carried over.
+/// The migration of one subscription's checkpoints for one partition to a new sharding.
 struct Migration<'m> {
     subscription: &'m str,
     partition: &'m str,
-    /// The latest that any shard has. It is the same as `to` if only some are late.
+    /// The newest sharding stored in any shard. It equals `to` if other shards have already migrated and only some lag
+    /// behind.
     from: Sharding,
     to: Sharding,
-    /// How many shards may have had messages.
+    /// How many shards may have processed messages, and so must contribute a checkpoint for any position to stay
+    /// finished.
     required_shards: usize,
 }
 
-/// The checkpoints of all shards that have a keeper.
+/// The checkpoint tables of all shards that have a running checkpointer.
 pub(super) struct AllShards<'s> {
     shards: &'s ShardSet,
     pub(super) tables: Vec<(&'s ShardContext, CheckpointTable<'s>)>,
-    /// As they were read.
+    /// The checkpoints of all shards as first read, without the changes since written through `tables`.
     pub(super) stored: Vec<Checkpoint>,
 }
 
@@ -81,7 +86,8 @@ impl<'s> AllShards<'s> {
         Ok(Self { shards, tables, stored })
     }
 
-    /// Returns this consumer's sharding for a partition, or `None` if a write has failed its comparison.
+    /// Migrates all shards' checkpoints for a partition to this consumer's sharding, and returns that sharding. Returns
+    /// `None` if a write loses its compare-and-swap.
     pub(super) async fn agree(
         &mut self,
         shard: &ShardContext,
@@ -92,7 +98,8 @@ impl<'s> AllShards<'s> {
         let from = latest_sharding(&self.stored, partition).unwrap_or_default();
         let mut to = self.shards.sharding_after(from);
         to.epoch = to.epoch.max(min_epoch);
-        // A shard can leave without a move only if it has had no messages since the last change.
+        // With an unchanged `shard_version`, the application promises that no message has moved. A removed shard then
+        // has had no messages since the last resharding, so we do not need its checkpoint.
         let required_shards = if self.shards.has_same_version(from) {
             from.shards.min(to.shards)
         } else {
@@ -106,7 +113,8 @@ impl<'s> AllShards<'s> {
             );
         }
         self.report_undone_moves(partition, from)?;
-        // All of them, because a subscription with a new name inherits from the others.
+        // Migrate the checkpoints of all subscriptions, not just ours, because a renamed subscription inherits coverage
+        // from the others.
         let earlier = of_partition(&self.stored, partition).filter(|row| row.sharding.epoch < to.epoch);
         let subscriptions: BTreeSet<_> = earlier.map(|row| row.subscription.clone()).collect();
         let migrations: Vec<_> = subscriptions
@@ -129,7 +137,8 @@ impl<'s> AllShards<'s> {
         Ok(has_succeeded.then_some(to))
     }
 
-    /// Reports each shard whose checkpoint is from before the last move.
+    /// Logs an error for each shard whose checkpoint predates the last resharding, as after a restore from an older
+    /// backup.
     fn report_undone_moves(&self, partition: &str, latest_of_all: Sharding) -> Result<(), Failure> {
         let layout = |sharding: Sharding| (sharding.version, sharding.shards);
         for (shard, table) in &self.tables {
@@ -141,7 +150,8 @@ impl<'s> AllShards<'s> {
         Ok(())
     }
 
-    /// Takes the checkpoints with an earlier sharding back to the agreement of all.
+    /// Rolls every checkpoint that still has an older sharding back to the state that all shards support, and creates
+    /// checkpoints for new shards. Returns `false` if a write loses its compare-and-swap.
     async fn apply_agreement(&mut self, log: &LogReader, migration: &Migration<'_>) -> Result<bool, Failure> {
         let &Migration {
             subscription,
@@ -165,7 +175,8 @@ impl<'s> AllShards<'s> {
                 continue;
             }
             is_complete = false;
-            // Its log may return, and then no other shard has confirmed it.
+            // This checkpoint describes a different log, so no other shard can confirm it. Drop its coverage, or we
+            // would trust it under the new sharding if that log came back.
             if stored.sharding.epoch < to.epoch {
                 let mut ledger = Ledger::new(stored);
                 ledger.uncover_all();
@@ -186,7 +197,8 @@ impl<'s> AllShards<'s> {
                 return Ok(false);
             }
         }
-        // Last, because after a crash, they would hide that a vote is missing.
+        // Write the new shards' checkpoints last. If we crashed after writing them first, the next attempt would count
+        // them as confirmations, and overlook that an old shard's checkpoint is missing.
         for (shard, table) in new_shards {
             if !shard_request(shard, write_initial(shard, table, &agreement)).await? {
                 return Ok(false);
@@ -212,7 +224,8 @@ impl<'s> AllShards<'s> {
     }
 }
 
-/// Gives a new shard its checkpoint, after a canary and a seal.
+/// Writes a new shard's first checkpoint. Creates a canary and the seal first, because the checkpoint depends on those
+/// marker records to detect purges and restores.
 async fn write_initial(
     shard: &ShardContext,
     table: &mut CheckpointTable<'_>,

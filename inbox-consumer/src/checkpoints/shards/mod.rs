@@ -1,8 +1,14 @@
-//! [`Shards`]: all that a keeper has to ask of other databases. With one database, each answer is a constant.
+//! [`Shards`]: everything that a checkpointer needs from the consumer's other databases. With a single database, most
+//! methods return a constant.
 //!
-//! A checkpoint covers the messages of other shards on trust. So a survey takes what its shard has lost out of the checkpoints
-//! of [`other_shards`], and after a [`resharding`], checkpoints cover only what all shards had covered. If the shards are
-//! [`unversioned`], they check each other instead.
+//! Each shard's checkpoint also covers the other shards' messages, assuming that those shards have processed them. That
+//! assumption could cause a false skip once a message moves between shards, so there are three safeguards:
+//!
+//! - When a survey finds that its shard lacks a message, it removes that position from the checkpoints of the
+//!   [`other_shards`].
+//! - After a [`resharding`], checkpoints cover only the positions that all shards had covered.
+//! - [`unversioned`] shards, whose messages can move unannounced, check with each other before skipping or rerunning a
+//!   message.
 
 mod agreement;
 mod all_shards;
@@ -36,11 +42,12 @@ use crate::engine::options::Options;
 enum ShardingMode {
     Single,
     Versioned,
-    /// Messages can move without a change of the sharding.
+    /// There are several shards but no `shard_version`, so messages can move between shards without the stored sharding
+    /// changing.
     Unversioned,
 }
 
-/// The keepers of a consumer share this. Each passes its own site.
+/// Cross-shard operations, shared by all of a consumer's checkpointers. Each caller passes its own [`ShardContext`].
 pub(super) struct Shards {
     mode: ShardingMode,
     shard_set: Arc<ShardSet>,
@@ -62,7 +69,9 @@ impl Shards {
         }
     }
 
-    /// Returns a partition's sharding, unless its `stored` checkpoints have to be [carried over](Self::migrate_checkpoints) first.
+    /// Returns the sharding to use for a partition, or `None` if its `stored` checkpoints must be
+    /// [migrated](Self::migrate_checkpoints) first. `previous` is the sharding that this process last used for the
+    /// partition.
     pub(super) fn ready_sharding(
         &self,
         shard: &ShardContext,
@@ -73,7 +82,8 @@ impl Shards {
         if self.mode == ShardingMode::Single {
             let last = stored.first().map(|first| first.sharding);
             let own = previous.unwrap_or_else(|| self.shard_set.sharding_after(last.unwrap_or_default()));
-            // Processes with different shardings must not undo each other's work.
+            // Once we have a sharding, accept checkpoints with a newer one. Otherwise, two processes with different
+            // shard settings would keep undoing each other's migrations.
             let is_current =
                 |row: &Checkpoint| row.sharding == own || (previous.is_some() && own.epoch < row.sharding.epoch);
             if stored.iter().all(is_current) {
@@ -83,7 +93,8 @@ impl Shards {
         self.resharding.ready_sharding(shard, stored, partition)
     }
 
-    /// Makes a partition [ready](Self::ready_sharding), and tries the same for the `others`. Cancel safe.
+    /// Migrates a partition's checkpoints in all shards to this consumer's sharding, so that it becomes
+    /// [ready](Self::ready_sharding). Also tries to migrate the partitions in `others`. Cancel safe.
     pub(super) async fn migrate_checkpoints(
         &self,
         shard: &ShardContext,
@@ -94,22 +105,26 @@ impl Shards {
         self.resharding.migrate_checkpoints(shard, log, partition, others).await
     }
 
-    /// Reports it if a shard without a checkpoint for this partition has missed a move. Cancel safe.
+    /// Logs an error if `shard` has no checkpoint for the partition although a resharding gave every shard one, which
+    /// suggests a restore from before the resharding. Cancel safe.
     pub(super) async fn check_missing_checkpoint(&self, shard: &ShardContext, partition: &str) -> Result<(), Failure> {
         self.resharding.check_missing_checkpoint(shard, partition).await
     }
 
-    /// Returns whether a message that the consumer has acknowledged can only have been processed in this database.
+    /// Returns whether the partition has only ever been consumed into this one database, so that no acked message can
+    /// have been processed in another shard.
     pub(super) fn has_never_been_sharded(&self, sharding: Sharding) -> bool {
         self.mode == ShardingMode::Single && sharding.epoch == 0
     }
 
-    /// Returns whether another shard may know of deliveries that this one's checkpoint has not seen.
+    /// Returns whether we must consult the other shards before trusting this shard's checkpoint. Without a
+    /// `shard_version`, a message that routes here now may have been processed in any of them.
     pub(super) fn needs_peer_check(&self) -> bool {
         self.mode == ShardingMode::Unversioned
     }
 
-    /// Returns the name that all shards share, if it can be settled now. A database that is alone keeps its `own`.
+    /// Returns the database name that all shards use to tag their acks, or `None` if it cannot be determined yet. A
+    /// single database keeps its `own` name.
     pub(super) async fn resolve_database_name(&self, own: DatabaseName) -> Result<Option<DatabaseName>, Failure> {
         match self.mode {
             ShardingMode::Single => Ok(Some(own)),
@@ -129,7 +144,8 @@ impl Shards {
         messages.into_iter().map(route).collect()
     }
 
-    /// Looks each message up in its own shard. No worker may have these.
+    /// Looks up each message's record in the shard that the message routes to. The lookup claims the messages and rolls
+    /// back, so pass only messages that no worker is processing.
     pub(super) async fn look_up_records(&self, messages: Vec<RoutedMessage>) -> Result<RecordLookup> {
         self.shard_set.look_up_records(messages).await
     }
@@ -138,13 +154,13 @@ impl Shards {
         self.mode == ShardingMode::Unversioned
     }
 
-    /// Returns what a survey knows of the other shards, or `None` if there are none.
+    /// Creates a survey's view of the other shards' checkpoints, or returns `None` if there is only one shard.
     pub(super) fn other_shards(&self) -> Option<OtherShards> {
         (self.mode != ShardingMode::Single)
             .then(|| OtherShards::new(Arc::clone(&self.shard_set), self.mode == ShardingMode::Versioned))
     }
 
-    /// Returns what the other shards have to say in one round.
+    /// Creates the handle through which `shard` consults the other shards' checkpoints during one poll.
     pub(super) fn peer_check<'s>(&'s self, shard: &'s ShardContext) -> PeerCheck<'s> {
         PeerCheck(
             self.needs_peer_check()
@@ -152,7 +168,8 @@ impl Shards {
         )
     }
 
-    /// Asks whether replayed deliveries of a partition may be skipped. Returns `None` if they have to wait for another keeper.
+    /// Collects the other shards' checkpoints if they must confirm that a partition's replayed deliveries can be
+    /// skipped. Returns `None` if the deliveries must wait for another shard to create or migrate its checkpoint.
     /// Cancel safe.
     pub(super) async fn confirm_replay(
         &self,
@@ -169,8 +186,9 @@ impl Shards {
         Ok(checkpoints.map(|checkpoints| Confirmation::Required { checkpoints, shards }))
     }
 
-    /// Returns `false` if the shards have to confirm a skip, and one of them has no checkpoint of the partition that `proves` it.
-    /// Those of former logs count too. Cancel safe.
+    /// Returns whether every shard has a checkpoint for the partition, current or archived, that satisfies `proves`.
+    /// Always returns `true` unless the shards are unversioned, because only those must confirm each other's skips.
+    /// Cancel safe.
     pub(super) async fn confirm_by_any_checkpoint(
         &self,
         partition: &str,
@@ -187,17 +205,19 @@ impl Shards {
         Ok(confirmations == self.shard_set.count())
     }
 
-    /// Acts as if the version had been raised after the sharding `last`.
+    /// Forces the partition's checkpoints to be migrated to a new sharding epoch after `last`, as if the application
+    /// had raised `shard_version`.
     pub(super) fn assume_move(&self, partition: &Arc<str>, last: Sharding) {
         self.resharding.assume_move(partition, last);
     }
 }
 
-/// Only [unversioned] shards have anything to say.
+/// Consults the other shards' checkpoints during one poll. Does nothing unless the shards are [unversioned].
 pub(super) struct PeerCheck<'s>(Option<Mutex<PeerCheckpoints<'s>>>);
 
 impl PeerCheck<'_> {
-    /// Returns the position below which another shard may have processed a message of this one.
+    /// Returns the position below which a message that routes to this shard may already have been processed in another
+    /// shard.
     pub(super) async fn passed_until(
         &self,
         observation: &PartitionObservation<'_>,
@@ -209,8 +229,9 @@ impl PeerCheck<'_> {
         }
     }
 
-    /// Returns whether no message of a gap's excerpt can have changed its shard. It has these `foreign` messages, and this
-    /// shard has no records for the `lost` ones.
+    /// Returns whether the other shards rule out that any message in a batch from the gap has moved between shards.
+    /// `foreign` are the batch's messages that route to other shards, and `lost` are those that route here but have no
+    /// record.
     pub(super) async fn explains_gap(
         &self,
         log: &LogReader,

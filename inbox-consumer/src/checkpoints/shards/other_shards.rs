@@ -1,7 +1,8 @@
-//! Reads and corrects the checkpoints of other shards.
+//! Lets a survey read and correct the checkpoints of other shards.
 //!
-//! A checkpoint covers the messages of other shards too, on the assumption that these have finished them. That matters once a
-//! message moves to its shard. So a shard that has left a message out takes it out of all other checkpoints.
+//! Each shard's checkpoint also covers the other shards' messages, assuming that those shards have processed them. If
+//! that is wrong and such a message later moves to the shard that assumed it, a replay would skip it. A shard that
+//! finds one of its own messages unprocessed therefore removes that position from all other checkpoints.
 
 use std::collections::HashMap;
 use std::mem;
@@ -20,10 +21,13 @@ use crate::checkpoints::evidence::verify_anchors;
 use crate::checkpoints::ledger::{Ledger, LogMatch, is_finished};
 use crate::checkpoints::servers::ShardContext;
 
-/// Each keeper sees a change within this time. A difference that lasts longer is one between two processes' names for a run.
+/// Every shard's checkpointer notices a new tenure (broker epoch) or sharding within this time. If two checkpoints
+/// differ for longer, we assume that different processes wrote them and merely have different names for the same
+/// tenure.
 const MAX_TENURE_LAG: Duration = Duration::from_secs(30);
 
-/// The pause after a look at the other shards is this many times as long as the look, up to [`MAX_RECHECK_DELAY`].
+/// The delay before rechecking the other shards' checkpoints is this multiple of the last check's duration, up to
+/// [`MAX_RECHECK_DELAY`].
 const RECHECK_DELAY_FACTOR: u32 = 50;
 const MAX_RECHECK_DELAY: Duration = Duration::from_secs(60);
 
@@ -36,16 +40,19 @@ struct OtherShard {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SyncState {
-    /// It follows the same run of the subscription, with the same shards.
+    /// The other shard's checkpoint has the same tenure (broker epoch) and sharding as ours, so their positions are
+    /// comparable.
     InSync,
-    /// One of the two has seen a change, such as a rewind, that the other has not seen yet.
+    /// Either the other shard or this one has seen a change, such as a rewind, that has not reached both yet.
     OutOfSync,
-    /// Its keeper has given up.
+    /// The other shard's checkpointer has stopped, so its checkpoint will not advance.
     Abandoned,
 }
 
 impl OtherShard {
-    /// A keeper adopts a tenure before it has looked at the log. So the same tenure does not show that its positions are ours.
+    /// Marks the other shard as out of sync if the log contradicts its anchors. A matching tenure does not prove that
+    /// its positions refer to the current log, because a checkpointer can store a new tenure before it has verified the
+    /// log.
     async fn compare_with_log(&mut self, shard: &ShardContext) {
         let Some(log) = shard.log.as_ref().filter(|_| self.state == SyncState::InSync) else {
             return;
@@ -55,7 +62,7 @@ impl OtherShard {
         }
     }
 
-    /// Returns the position from which it is worth waiting for this shard.
+    /// Returns the position at which our survey should stop until this other shard has caught up.
     const fn survey_limit(&self) -> u64 {
         match self.state {
             SyncState::InSync => self.checkpoint.next,
@@ -64,14 +71,16 @@ impl OtherShard {
         }
     }
 
-    /// Returns whether it knows that a message is finished: because that is its own, or older than the shard that it belongs to.
+    /// Returns whether this other shard's checkpoint proves that `message` is finished. We trust it only for its own
+    /// messages, and for messages from before their current shard was added.
     fn confirms_finished(&self, message: &RoutedMessage, log: &dyn Log) -> bool {
         let since = self.checkpoint.shards_since.get(message.shard);
         let knows = message.shard == self.shard || since.is_some_and(|since| message.position() < *since);
         knows && self.state == SyncState::InSync && is_finished(&self.checkpoint, log, &message.fetched)
     }
 
-    /// Returns whether it counts a message as finished, or may come to do so.
+    /// Returns whether this other shard's checkpoint lists `message` as finished, or may do so later without checking
+    /// its record.
     fn may_cover(&self, message: &RoutedMessage, log: &dyn Log) -> bool {
         let (row, position) = (&self.checkpoint, message.position());
         let is_unsurveyed = row
@@ -84,17 +93,20 @@ impl OtherShard {
     }
 }
 
-/// The other shards, as a survey of one partition sees them.
+/// The other shards' checkpoints for one partition, as used by that partition's survey.
 pub(crate) struct OtherShards {
     shards: Arc<ShardSet>,
-    /// Without a version, a message may have belonged to any shard, so none can vouch for it.
+    /// Whether the consumer has a `shard_version`. Without one, a message may have belonged to any shard, so no single
+    /// shard's checkpoint proves that it is finished.
     are_versioned: bool,
-    /// Their checkpoints, which are read once between two rounds.
+    /// The other shards' checkpoints, read at most once between two checkpoint updates.
     cache: Option<Vec<OtherShard>>,
     differs_since: HashMap<usize, Instant>,
-    /// Left out here, but other shards may still cover them. So they stay unsurveyed.
+    /// Positions that this shard has not processed, but that other shards may still list as finished. They stay
+    /// unsurveyed until we have corrected those shards' checkpoints.
     pending_corrections: Ranges,
-    /// A shard that is restored covers what this one has left out again, so the others are looked at now and then.
+    /// When to check the other shards again. Restoring a shard from a backup undoes our corrections to its checkpoint,
+    /// so we reapply them periodically.
     recheck_at: Instant,
 }
 
@@ -110,12 +122,12 @@ impl OtherShards {
         }
     }
 
-    /// Makes the next step read their checkpoints again.
+    /// Makes the survey's next step read the other shards' checkpoints again.
     pub(crate) fn invalidate_cache(&mut self) {
         self.cache = None;
     }
 
-    /// Returns the position from which a survey should wait for them. Cancel safe.
+    /// Returns the position at which the survey should stop until the other shards have caught up. Cancel safe.
     pub(crate) async fn survey_limit(&mut self, shard: &ShardContext, own: &Checkpoint) -> Result<u64> {
         if self.cache.is_none() {
             let (shards, mut others) = (Arc::clone(&self.shards), Vec::new());
@@ -134,12 +146,14 @@ impl OtherShards {
         Ok(self.all().map(OtherShard::survey_limit).fold(u64::MAX, u64::min))
     }
 
-    /// Returns whether one of them knows that a message is finished, even if its record is purged.
+    /// Returns whether another shard's checkpoint proves that `message` is finished, even if its record has been
+    /// purged.
     pub(crate) fn confirms_finished(&self, message: &RoutedMessage, log: &dyn Log) -> bool {
         self.are_versioned && self.all().any(|other| other.confirms_finished(message, log))
     }
 
-    /// Notes which of the messages without a record have to be [taken out](Self::apply_corrections) of their checkpoints.
+    /// Queues [corrections](Self::apply_corrections) for those `missing` messages that belong to this shard and that
+    /// another shard may list as finished.
     pub(crate) fn queue_corrections(
         &mut self,
         shard: &ShardContext,
@@ -163,7 +177,8 @@ impl OtherShards {
         self.pending_corrections.iter().next().map(|first| first.start)
     }
 
-    /// Takes what this shard has left out of their checkpoints. Returns the positions that are no longer contested. Cancel safe.
+    /// Removes the positions of this shard's unprocessed messages from the other shards' checkpoints. Returns the
+    /// queued positions once all shards are corrected, and otherwise an empty set. Cancel safe.
     pub(crate) async fn apply_corrections(&mut self, shard: &ShardContext, own: &Checkpoint) -> Result<Ranges> {
         let started_at = Instant::now();
         if !self.pending_corrections.is_empty() {
@@ -171,7 +186,8 @@ impl OtherShards {
                 return Ok(mem::take(&mut self.pending_corrections));
             }
         } else if !own.left_out.is_empty() && started_at >= self.recheck_at {
-            // A replay may be finishing the later ones, and may have finished those that wait for a survey.
+            // Reapply earlier corrections, except at positions from `next` on or still unsurveyed. A replay may be
+            // processing the former right now, and may already have processed the latter.
             let mut passed = own.left_out.clone();
             passed.truncate(own.next);
             passed.remove(own.unsurveyed.iter().map(|unsurveyed| unsurveyed.positions.clone()));
@@ -185,7 +201,8 @@ impl OtherShards {
         self.cache.iter().flatten()
     }
 
-    /// Takes positions that `own` has passed out of their checkpoints. Returns whether that has worked in all.
+    /// Removes `positions`, which `own` has passed without processing them, from every other shard's checkpoint.
+    /// Returns whether that succeeded for all shards.
     async fn uncover(&mut self, shard: &ShardContext, own: &Checkpoint, positions: &Ranges) -> Result<bool> {
         let (shards, mut is_done) = (Arc::clone(&self.shards), true);
         for peer in shards.except(shard) {
@@ -199,7 +216,8 @@ impl OtherShards {
                 if *ledger.row() != other.checkpoint {
                     other.compare_with_log(shard).await;
                 }
-                // A replay may have finished them, or these positions are those of another log.
+                // Do not correct a shard that is out of sync. It may have seen a replay that processed these messages,
+                // or its positions may refer to a different log.
                 if other.state == SyncState::OutOfSync {
                     return Ok(false);
                 }

@@ -1,4 +1,5 @@
-//! [`PeerCheckpoints`]: what the other [unversioned](super::unversioned) shards know of the time that one may have lost.
+//! [`PeerCheckpoints`]: consults the other [unversioned](super::unversioned) shards about a period that this shard may
+//! have lost in a restore. Messages may have moved between shards during that period.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::time::UNIX_EPOCH;
@@ -13,7 +14,7 @@ use crate::checkpoints::ledger::{PartitionObservation, is_finished, records_need
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::engine::options::Checkpointing;
 
-/// Lasts for one round, and reads each table at most once.
+/// Caches the other shards' checkpoint tables for the duration of one poll, reading each at most once.
 pub(super) struct PeerCheckpoints<'s> {
     shards: &'s ShardSet,
     shard: &'s ShardContext,
@@ -44,8 +45,12 @@ impl<'s> PeerCheckpoints<'s> {
         }
     }
 
-    /// Returns whether they rule out a move that matters for an excerpt of a gap. They must have a record for each of the
-    /// `foreign` messages that they cover. They must have none for a `lost` one, and must not have purged any of that time.
+    /// Returns whether the other shards rule out that a message in this batch from the gap has moved between shards.
+    /// Every other shard must:
+    ///
+    /// - have a record for each of its own (`foreign`) messages that its checkpoint lists as finished;
+    /// - have no record for any `lost` message;
+    /// - have purged no records from that period, if any message is `lost`.
     pub(super) async fn explains_gap(
         &mut self,
         log: &LogReader,
@@ -54,7 +59,7 @@ impl<'s> PeerCheckpoints<'s> {
         GapExcerpt { mut foreign, lost }: GapExcerpt,
     ) -> Result<bool, Failure> {
         let (shards, has_lost) = (self.shards, !lost.is_empty());
-        // Each shard has its own clock.
+        // Shards have different clocks, so pass an age between them rather than a timestamp.
         let age = observation
             .now
             .duration_since(records_needed_since(own))
@@ -76,7 +81,8 @@ impl<'s> PeerCheckpoints<'s> {
                         .iter()
                         .any(|other| is_finished(other, &*log.inner, &message.fetched))
                 });
-                // One whose id has a record with another payload is a dead letter there.
+                // Match by id only. If the id has a record with a different payload, the message was dead-lettered in
+                // that shard, so it was still routed there.
                 for message in &mut peer_messages {
                     message.delivery = message.delivery.id().into();
                 }
@@ -103,7 +109,8 @@ impl<'s> PeerCheckpoints<'s> {
         Ok(true)
     }
 
-    /// Returns the position below which a message of this shard may have been processed, here or in another one.
+    /// Returns the highest position that any shard's checkpoint has passed. Below it, a message that routes to this
+    /// shard may already have been processed, here or elsewhere.
     pub(super) async fn passed_until(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -114,12 +121,13 @@ impl<'s> PeerCheckpoints<'s> {
         for peer in self.shards.except(self.shard) {
             match self.table(peer).await {
                 Ok(table) => {
-                    // Its own keeper reports a damaged row.
+                    // Ignore a damaged row here, because that shard's own checkpointer reports it.
                     let other = table.and_then(|table| table.checkpoint(&own.subscription, &own.partition).ok()?);
                     end = end.max(other.map_or(0, |other| other.passed.end));
                 }
                 Err(failure) if needs_all || observation.progress.floor < end => return Err(failure),
-                // Nothing points to a replay, and shards continue while another one is down.
+                // Nothing suggests a replay, so continue without the unreachable shard. One shard's outage must not
+                // stop the others.
                 Err(_) => self.warn_unreachable(peer.index),
             }
         }

@@ -1,11 +1,12 @@
-//! [`Resharding`]: carries checkpoints over to another [`Sharding`].
+//! [`Resharding`]: migrates checkpoints to a new [`Sharding`] when the number of shards or the `shard_version` changes.
 //!
-//! A checkpoint covers the messages of other shards on trust, and does not say which were its own. So before a message can get
-//! another shard, all checkpoints of its partition go back to their [agreement](super::agreement), and
-//! new shards begin with that.
+//! A shard's checkpoint also covers the other shards' messages, assuming that those shards processed them, and does not
+//! record which messages were its own. Before any message can be routed to a different shard, we therefore roll all
+//! checkpoints of its partition back to their [agreement](super::agreement), the state that every shard supports. New
+//! shards start from that state.
 //!
-//! Only then do they get the new sharding. One that turns up with an earlier sharding, after a crash or a restore, goes the
-//! same way by itself.
+//! Only then do the checkpoints get the new sharding. A checkpoint that turns up later with an older sharding, after a
+//! crash or a restore, is migrated in the same way on its own.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -19,22 +20,24 @@ use super::all_shards::{AllShards, latest_sharding, of_partition, report_missed_
 use super::shard_set::ShardSet;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 
-/// How often the checkpoints are read beside keepers that change them.
+/// The maximum number of attempts to migrate checkpoints while other checkpointers keep changing them.
 const MAX_ATTEMPTS: usize = 20;
 
-/// The keepers of a consumer share this.
+/// Tracks and migrates the sharding of each partition. Shared by all of a consumer's checkpointers.
 pub(super) struct Resharding {
     shards: Arc<ShardSet>,
-    /// By partition. It stays, so that processes with different shardings do not undo each other's work.
+    /// The sharding that this process uses for each partition. Entries are never removed, so that processes with
+    /// different shard settings do not keep undoing each other's migrations.
     agreed: Mutex<HashMap<Arc<str>, Sharding>>,
-    /// The partitions and shards whose stored sharding was compared with the agreed one.
+    /// The (partition, shard index) pairs whose stored sharding has already been compared with the one in `agreed`.
     compared: Mutex<HashSet<(Arc<str>, usize)>>,
-    /// The partitions in which a checkpoint shows that messages have moved.
+    /// The partitions for which some checkpoint shows that messages have moved between shards.
     moved: Mutex<HashSet<Arc<str>>>,
-    /// One keeper at a time reads all shards. It leaves the last poll of each partition to the others.
+    /// The latest read of all shards' checkpoints for each partition, which other checkpointers can reuse. The lock
+    /// also ensures that only one checkpointer at a time reads or migrates all shards.
     snapshots: tokio::sync::Mutex<HashMap<Arc<str>, Snapshot>>,
     snapshots_started: AtomicU64,
-    /// How often partitions were prepared.
+    /// The number of completed migrations. Lets a caller detect that one finished while it was waiting for the lock.
     migrations: AtomicU64,
 }
 
@@ -56,7 +59,8 @@ impl Resharding {
         }
     }
 
-    /// Returns a partition's sharding, if a shard with these checkpoints is ready for it.
+    /// Returns the sharding to use for a partition, or `None` if this shard's `stored` checkpoints must be migrated
+    /// first.
     pub(super) fn ready_sharding(
         &self,
         shard: &ShardContext,
@@ -66,10 +70,12 @@ impl Resharding {
         self.detect_move(stored, partition);
         let last = latest_sharding(stored, partition);
         let own = self.shards.sharding_after(last.unwrap_or_default());
-        // The shard that has found no change may be a restored one.
+        // The shard that set `agreed` may have been restored from a backup with an outdated epoch. Give every shard one
+        // chance to raise the epoch.
         let is_agreed = self.agreed.lock().contains_key(partition);
         let is_first_comparison = is_agreed && self.compared.lock().insert((Arc::clone(partition), shard.index));
-        // Without a checkpoint, this may be a new shard.
+        // With several shards, one that has no checkpoint may have just been added, so it cannot decide the sharding
+        // alone.
         if last.map_or(own.shards == 1, |last| last == own || is_first_comparison) {
             self.require_sharding(partition, own);
         }
@@ -80,45 +86,50 @@ impl Resharding {
     }
 
     fn detect_move(&self, stored: &[Checkpoint], partition: &Arc<str>) {
-        // A partition's first start with several shards is an epoch too, but no move.
+        // Epoch 1 alone does not indicate a move, because a partition's first start with several shards also increments
+        // the epoch.
         let shows_move = |row: &Checkpoint| row.sharding.epoch > 1 || row.shards_since.iter().any(|since| *since > 0);
         if of_partition(stored, partition).any(shows_move) {
             self.moved.lock().insert(Arc::clone(partition));
         }
     }
 
-    /// Reports a [ready](Self::ready_sharding) shard that has no checkpoint, although a move has left each shard with one. Cancel safe.
+    /// Logs an error if a [ready](Self::ready_sharding) shard has no checkpoint for the partition although a resharding
+    /// gave every shard one, which suggests a restore from before the resharding. Cancel safe.
     pub(super) async fn check_missing_checkpoint(&self, shard: &ShardContext, partition: &str) -> Result<(), Failure> {
         let has_moved = self.moved.lock().contains(partition);
-        // Another keeper may have given a new shard its checkpoint since the caller has looked.
+        // Read the table again, because another checkpointer may have created this shard's checkpoint since the
+        // caller's poll.
         if has_moved && latest_sharding(&shard.table().await?.checkpoints()?, partition).is_none() {
             report_missed_move(shard, partition);
         }
         Ok(())
     }
 
-    /// Makes shards with an earlier sharding wait until they are [prepared](Self::migrate_checkpoints).
+    /// Raises the sharding epoch required for a partition. Shards with an older epoch wait until their checkpoints are
+    /// [migrated](Self::migrate_checkpoints).
     fn require_sharding(&self, partition: &Arc<str>, sharding: Sharding) {
         let mut agreed = self.agreed.lock();
         let agreed = agreed.entry(Arc::clone(partition)).or_insert(sharding);
         agreed.epoch = agreed.epoch.max(sharding.epoch);
     }
 
-    /// Acts as if the version had been raised after the sharding `last`.
+    /// Requires a new sharding epoch after `last` for the partition, as if the application had raised `shard_version`.
     pub(super) fn assume_move(&self, partition: &Arc<str>, last: Sharding) {
         let mut next = self.shards.sharding_after(last);
         next.epoch = last.epoch.saturating_add(1);
         self.require_sharding(partition, next);
     }
 
-    /// Returns the checkpoints of all shards for a partition, as far as they belong to their records and to the log. Returns
-    /// `None` if a keeper has yet to create its own, or to carry it over. Cancel safe.
+    /// Returns every shard's checkpoint for a partition, each verified against its shard's seal and cut back to what
+    /// the current log confirms. Returns `None` if a shard has yet to create or migrate its checkpoint. Cancel safe.
     pub(super) async fn verified_checkpoints(
         &self,
         log: &LogReader,
         partition: &Arc<str>,
     ) -> Result<Option<Vec<Checkpoint>>, Failure> {
-        // Any poll will do that begins after the deliveries have arrived.
+        // We can reuse another checkpointer's snapshot if it started after this call, and therefore after the held
+        // deliveries arrived.
         let first_valid = self.snapshots_started.load(Ordering::SeqCst);
         let mut snapshots = self.snapshots.lock().await;
         if let Some(snapshot) = snapshots
@@ -144,8 +155,10 @@ impl Resharding {
         Ok(Some(checkpoints))
     }
 
-    /// Makes all shards [ready](Self::ready_sharding) for a partition, unless another call may have done that meanwhile. It does the
-    /// same for the `others` where that works, because each attempt reads all shards. Cancel safe.
+    /// Migrates a partition's checkpoints until all shards are [ready](Self::ready_sharding). Returns early if another
+    /// migration finished while we waited for the lock, because that one may have included this partition.
+    ///
+    /// Each attempt reads all shards, so we also migrate the partitions in `others` where possible. Cancel safe.
     pub(super) async fn migrate_checkpoints(
         &self,
         shard: &ShardContext,

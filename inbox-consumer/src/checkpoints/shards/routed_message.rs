@@ -1,4 +1,4 @@
-//! [`RoutedMessage`]: a message from an excerpt, with its shard.
+//! [`RoutedMessage`]: a message read from the log, with the index of the shard that it routes to.
 
 use inbox_core::Delivery;
 
@@ -6,7 +6,8 @@ use crate::broker::Fetched;
 
 pub(crate) struct RoutedMessage {
     pub(crate) fetched: Fetched<u64>,
-    /// One that belongs to none is a dead letter in the first.
+    /// The index of the message's shard. Zero for a message that routes to no shard, because it is dead-lettered in the
+    /// first one.
     pub(crate) shard: usize,
     pub(super) delivery: Delivery,
 }
@@ -16,7 +17,8 @@ impl RoutedMessage {
         self.fetched.receipt
     }
 
-    /// Returns the deliveries whose record makes it a duplicate. It can be a dead letter from before its source had a
+    /// Returns the deliveries whose records would make this message a duplicate. Besides its own id, that can be an id
+    /// derived from its position: the message was dead-lettered under that id if it arrived before the id source had a
     /// fallback.
     pub(super) fn deliveries(&self) -> impl Iterator<Item = Delivery> {
         [self.delivery]
@@ -25,7 +27,7 @@ impl RoutedMessage {
     }
 }
 
-/// The messages of an excerpt, in their order.
+/// A batch of messages, split by whether they have a record. Both lists keep the log order.
 pub(crate) struct RecordLookup {
     pub(crate) recorded: Vec<RoutedMessage>,
     pub(crate) missing: Vec<RoutedMessage>,

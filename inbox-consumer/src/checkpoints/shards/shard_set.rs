@@ -1,4 +1,4 @@
-//! [`ShardSet`]: the databases of a consumer, and how it divides messages among them.
+//! [`ShardSet`]: all of a consumer's databases, and the function that routes messages to them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,12 +27,14 @@ impl ShardSet {
         }
     }
 
-    /// Returns this consumer's sharding in a partition that has had `last`.
+    /// Returns this consumer's sharding for a partition whose stored sharding is `last`. The epoch increases if the
+    /// number of shards or the version differs.
     pub(super) fn sharding_after(&self, last: Sharding) -> Sharding {
         last.continued_with(self.all.len(), self.version.unwrap_or(0))
     }
 
-    /// Returns whether the application promises that no message has moved since a sharding.
+    /// Returns whether the configured `shard_version` equals that of `sharding`, which is the application's promise
+    /// that no message has moved between shards since.
     pub(super) fn has_same_version(&self, sharding: Sharding) -> bool {
         self.version == Some(sharding.version)
     }
@@ -54,7 +56,8 @@ impl ShardSet {
         shard_of(self.select.as_ref(), self.all.len(), message).unwrap_or(0)
     }
 
-    /// Asks only the shards that the messages belong to. No worker may have these.
+    /// Looks up each message's record, querying only the shards that the messages route to. The lookup claims the
+    /// messages and rolls back, so pass only messages that no worker is processing.
     pub(super) async fn look_up_records(&self, messages: Vec<RoutedMessage>) -> Result<RecordLookup> {
         let mut by_shard: BTreeMap<usize, Vec<Delivery>> = BTreeMap::new();
         for message in &messages {
@@ -73,7 +76,8 @@ impl ShardSet {
         Ok(RecordLookup { recorded, missing })
     }
 
-    /// Returns the name of the first shard that has one. If none has, the first shard gets it.
+    /// Returns the database name stored in the first shard that has one. If none has, stores `new` in the first shard.
+    /// Returns `None` if that write loses a race, or if no shard keeps checkpoints.
     pub(super) async fn resolve_database_name(&self, new: DatabaseName) -> Result<Option<DatabaseName>, Failure> {
         let mut first = None;
         for shard in self.all().filter(|shard| shard.has_checkpointer()) {
@@ -94,12 +98,13 @@ impl ShardSet {
     }
 }
 
-/// Runs a request to a shard, and makes each failure of its store worth waiting for. Only its own keeper decides to give up.
+/// Runs a request against `shard`, and turns any store error into a retryable [`Failure::Shard`]. Only that shard's own
+/// checkpointer may decide that an error is permanent.
 pub(super) async fn shard_request<T, E: Into<Failure>>(
     shard: &ShardContext,
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failure> {
-    // Its time limit would slow down the rounds of the others.
+    // Fail fast if the shard is known to be down. Waiting for its timeout would slow down the other shards' polls.
     if shard.health.has_waiters() {
         return Err(Failure::Shard(shard_unavailable(shard.index)));
     }
@@ -114,7 +119,8 @@ pub(super) fn shard_unavailable(shard: usize) -> Error {
     Error::new(ErrorKind::Unavailable, text)
 }
 
-/// Returns `None` for a shard whose own keeper gives up, and so skips nothing.
+/// Maps errors that mean "this shard cannot keep checkpoints" to `None`. Such a shard runs without checkpoints and
+/// skips nothing, so callers can ignore it.
 pub(super) fn none_if_unsupported<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error)

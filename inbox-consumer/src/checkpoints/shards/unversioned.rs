@@ -1,8 +1,11 @@
-//! Without a shard version, messages may have moved at any start. A checkpoint then proves nothing about a message by itself:
-//! it may have covered that on trust in a shard that has lost it since. So the shards check each other.
+//! Cross-checks for shards that have no `shard_version`, whose messages may have moved between shards at any start.
 //!
-//! A replay is skipped where all shards [confirm](Confirmation) that. If they disagree on a message without a record, the
-//! consumer stops, because only the application knows whether it has moved. For gaps, see [`peer_checkpoints`](super::peer_checkpoints).
+//! One shard's checkpoint then proves nothing about a message. It may cover the message only on the assumption that
+//! another shard processed it, and that shard may since have lost the commit.
+//!
+//! We therefore skip a replayed message without a record only if all shards [confirm](Confirmation) that it is
+//! finished. If they disagree, the consumer stops, because only the application knows whether the message has moved.
+//! For the checks before a rerun, see [`peer_checkpoints`](super::peer_checkpoints).
 
 use inbox_core::operators::Ranges;
 use inbox_core::{Checkpoint, Error, ErrorKind};
@@ -11,7 +14,7 @@ use crate::broker::Log;
 use crate::checkpoints::ledger::ReplayStatus;
 use crate::checkpoints::servers::{Failure, ShardContext};
 
-/// What the checkpoints of all shards say about the waiting deliveries of a partition.
+/// The checkpoints of all shards, if they must agree before a partition's held deliveries can be skipped.
 pub(crate) enum Confirmation {
     NotNeeded,
     Required {
@@ -21,7 +24,8 @@ pub(crate) enum Confirmation {
 }
 
 impl Confirmation {
-    /// Returns whether a message that this shard's checkpoint covers is finished.
+    /// Returns whether a message that this shard's checkpoint covers may be skipped. If confirmation is required, every
+    /// shard's checkpoint must list it as finished.
     pub(crate) fn confirms_finished(&self, log: &dyn Log, position: u64, subject: &str) -> bool {
         let Self::Required { checkpoints, shards } = self else {
             return true;
@@ -31,7 +35,8 @@ impl Confirmation {
         checkpoints.iter().filter(confirms).count() == *shards
     }
 
-    /// Returns what other shards than that of `own` have left out. If such a message arrives here, it has moved.
+    /// Returns the positions that other shards have recorded as their own unprocessed messages. If one of those
+    /// messages is delivered to this shard, it has moved between shards.
     pub(crate) fn left_out_elsewhere(&self, own: &Checkpoint) -> Ranges {
         let Self::Required { checkpoints, .. } = self else {
             return Ranges::default();
@@ -45,7 +50,8 @@ impl Confirmation {
     }
 }
 
-/// Ends the consumer at a message without a record, which its shard covers and another one does not.
+/// Returns the error that stops the consumer when a message has no record and this shard's checkpoint lists it as
+/// finished, but another shard's does not.
 pub(crate) fn disagreement_error(shard: &ShardContext, partition: &str, position: u64) -> Failure {
     let text = format!(
         "the shards of the group {} disagree on whether it may have processed position {position} of {partition}, for example \

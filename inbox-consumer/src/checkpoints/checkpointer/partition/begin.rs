@@ -1,4 +1,4 @@
-//! Begins a track: after a start, a rebalance, or any other break.
+//! Starts observing a partition after a consumer start, a rebalance, a failover or any other interruption.
 
 use std::mem;
 use std::time::Duration;
@@ -16,11 +16,13 @@ use crate::checkpoints::ledger::{Ledger, LogMatch, ObservationWindow, PartitionK
 use crate::checkpoints::scan::GapScanState;
 use crate::checkpoints::servers::Failure;
 
-/// The first deliveries of a partition wait at most this long for the comparison of the ids with an anchor.
+/// How long a partition's first deliveries may wait while we check whether the id source has changed since the
+/// checkpoint was written.
 const ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<'s> PartitionUpdater<'_, 's> {
-    /// Begins a track, and opens the checkpoint, so that purges spare its gap.
+    /// Starts a new observation window, and stores the checkpoint as open so that purges keep the records of the
+    /// messages that it does not cover yet.
     pub(super) async fn start_window(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -39,7 +41,8 @@ impl<'s> PartitionUpdater<'_, 's> {
             Some(stored) => Ledger::new(stored.clone()),
             None => first_checkpoint(log, self.ctx, poll, observation, sharding, self.has_had_checkpoint).await?,
         };
-        // New deliveries need not wait for the log, which takes long with hundreds of partitions.
+        // Fast path: if the held deliveries are all new and there is nothing to check, admit them before verifying the
+        // anchors. Verification reads the log, which takes long after a rebalance of hundreds of partitions.
         if update.can_use_fast_path(log) && !self.has_other_ids(ledger.row()).await {
             let start = self.window_start(update, ledger.row()).await?;
             let mut fast_path = ledger.clone();
@@ -56,17 +59,22 @@ impl<'s> PartitionUpdater<'_, 's> {
         self.start_verified_window(update, ledger, log_match).await
     }
 
-    /// With other ids, no delivery may pass before the checkpoint shows them, or the next owner would take it for lost.
-    /// The first anchor whose message is found answers that for all partitions.
+    /// Returns whether this process derives different message ids than the checkpoint's anchor has. If so, the
+    /// checkpoint must record the change before we process anything, or the partition's next owner would miss our
+    /// records and rerun the messages.
+    ///
+    /// The first anchor whose message is found decides this for all partitions. Returns `false` if the check fails or
+    /// times out.
     async fn has_other_ids(&self, row: &Checkpoint) -> bool {
         let Some(anchor) = row.anchor else { return false };
         let probe = || async { has_other_id(self.log, &self.name, anchor).await.ok_or(()) };
-        // The time includes the wait for other partitions, which ask one after another.
+        // The timeout includes waiting for other partitions, which run this check one at a time.
         let result = timeout(ID_CHECK_TIMEOUT, self.ctx.has_other_ids.get_or_try_init(probe)).await;
         matches!(result, Ok(Ok(true)))
     }
 
-    /// Begins a track after the log was asked for the checkpoint's anchors.
+    /// Starts a new observation window, given `log_match`, the result of comparing the checkpoint's anchors with the
+    /// log.
     pub(super) async fn start_verified_window(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -89,7 +97,9 @@ impl<'s> PartitionUpdater<'_, 's> {
         let window = ledger.start_window(observation, start);
         if ledger.row().anchor.is_none() && observation.progress.floor <= ledger.row().next {
             ledger.on_anchors_seen(first_anchor(log, ledger.row()).await?.as_slice());
-            // Otherwise, the round lacks the former log that was just found, and the delivery may be from that one.
+            // Use a held delivery as the anchor only if the log is unchanged. If we have just found it replaced, the
+            // delivery may come from the old log, and this poll does not yet include the archive that would reveal
+            // that.
             if is_same_log {
                 update.anchor_first_delivery(log, &mut ledger).await;
             }
@@ -119,7 +129,8 @@ impl<'s> PartitionUpdater<'_, 's> {
         anchors_verified_at: Option<Instant>,
     ) -> Result<UpdateOutcome, Failure> {
         let before = ledger.row().clone();
-        // Other shards may have begun earlier, and the track covers their messages too.
+        // Other shards may have started earlier and already acked messages. This checkpoint covers their positions too,
+        // so include those acks, or it would have no anchor for them.
         window.observe(&update.observation, &before, mem::take(&mut self.outcomes));
         ledger.follow_acks(&update.observation, &mut window, update.poll.kept_since().await?);
         let is_written = self

@@ -1,4 +1,5 @@
-//! [`PartitionUpdater`]: gathers the evidence for one partition, tells its ledger, and writes the result.
+//! [`PartitionUpdater`]: gathers evidence about one partition from the broker and the store, applies it to the
+//! checkpoint, and writes the result.
 
 mod begin;
 mod reread;
@@ -31,33 +32,39 @@ use crate::checkpoints::servers::{Failure, LogReader};
 use crate::engine::acks::outcomes::DeliveryOutcome;
 use crate::engine::outage::LogThrottle;
 
-/// A long survey can find messages without a record in every round. Its first warning has the lowest position.
+/// Rate-limits the warning about acked messages without a record, which a long survey can trigger on every poll. The
+/// first warning is the most useful, because it has the lowest position.
 const UNPROCESSED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A member that was expelled from its group learns of that within this time.
+/// We assume that a client that was expelled from its consumer group finds out within this time.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A member that works on a gap writes its checkpoint at least this often.
+/// A consumer that is repairing a gap writes its checkpoint at least this often. After a longer silence, we stop
+/// waiting for it.
 const REPAIR_WRITE_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(super) enum UpdateOutcome {
-    /// Deliveries may pass, if this checkpoint spares their records and does not cover them.
+    /// The checkpoint is stored. Deliveries may go to the workers if it does not cover them and protects their records
+    /// from purges.
     Ready(Box<Checkpoint>),
-    /// Somebody else has changed the stored checkpoint first. The same holds for the one that was read, if a track has opened it.
+    /// The write lost its compare-and-swap. Holds the checkpoint as we read it if deliveries can still be judged by it,
+    /// as with `Ready`. That requires an ongoing observation window and no gap.
     WriteConflict(Option<Box<Checkpoint>>),
-    /// There is more to do at once.
+    /// The update is incomplete, and the next one should start immediately.
     MoreWork,
-    /// Another member works on the gap, and deliveries wait for that.
+    /// Another group member has taken over the checkpoint and is repairing its gap. Held deliveries wait until it is
+    /// done.
     Yielded,
-    /// This consumer has lost the partition.
+    /// This consumer no longer maintains the checkpoint: the partition is not assigned to it, another owner has taken
+    /// the checkpoint over, or the consumer is shutting down.
     Revoked,
 }
 
 #[derive(Clone, Copy)]
 pub(super) enum Urgency<'u> {
-    /// These deliveries wait.
+    /// The gate is holding these deliveries until the update completes.
     DeliveriesWaiting(&'u [ReplayCheck]),
-    /// None does until this is notified.
+    /// No delivery is waiting for the update. The `Notify` fires when one arrives.
     IdleUntil(&'u Notify),
 }
 
@@ -67,23 +74,26 @@ pub(super) struct PartitionUpdater<'c, 's> {
     name: Arc<str>,
     sharding: Option<Sharding>,
     window_state: Option<WindowState>,
-    /// The replies from before the current round.
+    /// This process's acks and nacks from before the current poll.
     outcomes: Vec<DeliveryOutcome>,
-    /// What the broker said when another owner took the checkpoint over.
+    /// The broker's progress and the time when we saw that another owner of the partition had taken over the
+    /// checkpoint.
     taken_over: Option<(LogProgress, Instant)>,
-    /// The end of the gap that it has taken over, and when.
+    /// The end of the gap that another owner took over from us, and when that happened.
     yielded_gap: Option<(u64, Instant)>,
     has_had_checkpoint: bool,
-    /// The last track, if a failover ended it and no other track has begun since.
+    /// The previous observation window, if a database failover ended it and no new one has started yet.
     failed_over_window: Option<ObservationWindow>,
-    /// The time of a former owner's open checkpoint, until a track has taken that over.
+    /// The `written_at` of a checkpoint that the previous owner left open, until we have taken it over. If the stored
+    /// value still matches at shutdown, no later owner has written the checkpoint, and we may close it.
     found_open_written_at: Option<SystemTime>,
-    /// The possible losses since the last write. After a failed write, the same are found again.
+    /// The possible losses logged since the last successful write. A retry after a failed write finds them again, and
+    /// must not log them twice.
     reported: Vec<Report>,
     unprocessed_warnings: LogThrottle,
 }
 
-/// When the rest of a gap is checked.
+/// When to continue checking the rest of a gap.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GapResume {
     Immediately,
@@ -95,12 +105,12 @@ enum ReadPermit<'c> {
     Acquired {
         _permit: SemaphorePermit<'c>,
     },
-    /// Deliveries wait, so it needs no turn.
+    /// Deliveries are waiting for this update, so it bypasses the read limiter.
     NotNeeded,
     NotAcquired,
 }
 
-/// One update.
+/// The inputs of one checkpoint update.
 struct UpdateContext<'v, 's> {
     poll: &'v ShardPoll<'s>,
     observation: PartitionObservation<'v>,
@@ -117,7 +127,9 @@ impl UpdateContext<'_, '_> {
         }
     }
 
-    /// Returns whether deliveries wait in a partition that only this process reads, and that has had no other log.
+    /// Returns whether we may try to admit deliveries before verifying the checkpoint against the log. That requires
+    /// held deliveries, a partition that only this process reads, and no archived checkpoint whose log could have come
+    /// back.
     fn can_use_fast_path(&self, log: &LogReader) -> bool {
         let archives = ArchivedCheckpoints::of(
             &log.subscription,
@@ -126,14 +138,16 @@ impl UpdateContext<'_, '_> {
         !self.checks().is_empty() && self.observation.kind == PartitionKind::Owned && archives.is_empty()
     }
 
-    /// Gives a checkpoint its [first anchor](needs_first_anchor) if deliveries wait, and it has no gap.
+    /// Uses the first held delivery as the checkpoint's [first anchor](needs_first_anchor), if the checkpoint needs one
+    /// and has caught up with the ack floor.
     async fn anchor_first_delivery(&self, log: &LogReader, ledger: &mut Ledger) {
         let row = ledger.row();
         let is_needed = needs_first_anchor(self.observation.kind, row) && self.observation.progress.floor <= row.next;
         let Some(first) = self.checks().first().filter(|_| is_needed) else {
             return;
         };
-        // Otherwise, the delivery may be from a former log.
+        // If the log has been replaced before, the delivery may come from the old log, so read the anchor from the
+        // current one instead.
         let anchor = if ArchivedCheckpoints::of(&log.subscription, self.poll.stored(&row.partition)).is_empty() {
             Some(first.anchor)
         } else {
@@ -151,7 +165,8 @@ impl UpdateContext<'_, '_> {
 }
 
 impl<'c> ReadPermit<'c> {
-    /// Gives up if deliveries arrive meanwhile.
+    /// Waits for a permit, unless deliveries are already held. Returns `NotAcquired` if deliveries arrive during the
+    /// wait, so that the caller can restart the update without the limiter.
     async fn acquire(ctx: &'c TaskContext<'_>, urgency: Urgency<'_>, kind: ReadKind) -> Self {
         let Urgency::IdleUntil(checks_arrived) = urgency else {
             return Self::NotNeeded;
@@ -189,7 +204,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         }
     }
 
-    /// Notes that this consumer does not watch the database for a while.
+    /// Ends the observation window, because we can no longer be sure that the subscription, the log and the database
+    /// are unchanged. Closes the partition's gate until a new window starts.
     pub(super) fn end_window(&mut self) {
         self.window_state = None;
         self.ctx.gate.partitions.lock().close(&self.name);
@@ -199,7 +215,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         self.window_state.as_mut()?.survey.as_mut()
     }
 
-    /// Returns whether no other shard can have passed more than these checkpoints say.
+    /// Returns whether the `stored` checkpoints are enough to judge a delivery, because no other shard can have got
+    /// further in this partition than they show.
     pub(super) fn has_checked_other_shards(&self, stored: &[Checkpoint]) -> bool {
         let TaskContext { shard, shards, .. } = self.ctx;
         shards
@@ -208,7 +225,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             && (self.window_state.is_some() || !shards.needs_peer_check())
     }
 
-    /// Moves the checkpoint on. Call this as soon as the round has returned.
+    /// Updates the partition's checkpoint from `poll`. Call this immediately after getting the poll, so that the
+    /// buffered acks and nacks all predate it.
     pub(super) async fn update(
         &mut self,
         poll: &ShardPoll<'s>,
@@ -248,7 +266,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
 
         let sharding = ctx.shards.ready_sharding(ctx.shard, all, &self.name, self.sharding);
         self.sharding = sharding.or(self.sharding);
-        // The next owner of the partition may have opened the checkpoint already, and must find it open.
+        // Once we have lost the partition, continue the checkpoint only if it still has our tenure (assignment epoch).
+        // The next owner may already have opened it, and we must not close it under that owner.
         let is_own = |row: &&Checkpoint| sharding.is_some() && (!progress.is_over || row.tenure == progress.tenure);
         match (stored.filter(is_own), &mut self.window_state) {
             (Some(row), Some(state)) if state.window.is_taken_over(&update.observation, row) => {
@@ -273,7 +292,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             return Ok(UpdateOutcome::Yielded);
         }
         self.yielded_gap = None;
-        // A member that has lost its partition without knowing it gets nothing more, and must not disturb the next owner.
+        // After another owner takes over the checkpoint, leave it alone while our progress is unchanged and we have no
+        // work. We may have been expelled from the group without knowing it yet, and must not disturb the real owner.
         let is_unchanged =
             |(last, since): &(LogProgress, Instant)| last == progress && since.elapsed() < TAKEOVER_TIMEOUT;
         let has_work = !update.checks().is_empty() || stored.is_some_and(|row| row.next < progress.floor);
@@ -282,16 +302,19 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             .take()
             .filter(|takeover| is_unchanged(takeover) && !has_work);
         let is_unprotected = self.has_unprotected_commits(stored, &update.observation);
-        // A short run must also close what a crash has left open, unless the next owner has written it.
+        // If a crashed owner left the checkpoint open and we stop before taking it over, we must still close it, or
+        // purges would keep waiting. That does not apply if the next owner has written it since.
         let is_orphaned = stored.is_some_and(|row| self.found_open_written_at == Some(row.written_at));
-        // The others rule reruns out for as long as they do not know the ids of this process.
+        // After an id change, the other processes forbid reruns until we have written the checkpoint and so shown which
+        // ids we use.
         let is_awaited =
             (update.id_change.zip(stored)).is_some_and(|(change, row)| change.is_waiting_for(row, ctx.process_id));
         match sharding {
             Some(sharding) if is_unprotected || is_orphaned || is_awaited => self.start_window(&update, sharding).await,
             _ if progress.is_over => Ok(UpdateOutcome::Revoked),
             _ if self.taken_over.is_some() => {
-                // This process may be the true owner. A closed lane would let another partition use up the prefetch.
+                // We may still be the real owner. Do not leave the gate closed, or a replay in another partition could
+                // use up the prefetch and starve this one.
                 ctx.gate.partitions.lock().require_checks(&self.name);
                 Ok(UpdateOutcome::Revoked)
             }
@@ -306,8 +329,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         }
     }
 
-    /// Returns whether the checkpoint needs an update after a failover, even if this process is giving up the partition.
-    /// Its last commits may be on the new primary, whose older checkpoint may neither delay purges nor show its ids.
+    /// Returns whether the checkpoint needs an update after a database failover, even if this process is giving up the
+    /// partition. Our last commits may be on the new primary, whose older checkpoint may neither protect their records
+    /// from purges nor show which id source they used.
     fn has_unprotected_commits(&self, stored: Option<&Checkpoint>, observation: &PartitionObservation<'_>) -> bool {
         let Some(window) = &self.failed_over_window else {
             return false;
@@ -317,14 +341,17 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         })
     }
 
-    /// During a gap, neither of two members fetches, so neither learns who the owner is. Each would interrupt the other's repair.
+    /// Returns whether to let another group member finish repairing a gap that it took over from us. Neither member
+    /// fetches during a repair, so neither learns who owns the partition now. Without yielding, they would keep
+    /// interrupting each other.
     fn yields_to(&self, row: &Checkpoint, observation: &PartitionObservation<'_>) -> bool {
         let is_other_active = row.is_open && observation.now < row.written_at + REPAIR_WRITE_INTERVAL;
         let remains = |(end, since): (u64, Instant)| row.next < end && since.elapsed() < TAKEOVER_TIMEOUT;
         is_other_active && !observation.progress.is_over && self.yielded_gap.is_some_and(remains)
     }
 
-    /// Continues a track.
+    /// Updates the checkpoint within an ongoing observation window: verifies the log if needed, merges survey findings
+    /// and new acks, checks the next part of any gap, and writes the result.
     async fn continue_window(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -336,7 +363,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             return Ok(UpdateOutcome::MoreWork);
         };
         let has_gap = ledger.gap(observation, &state.window).is_some();
-        // An owner learns late that its log was replaced, and a scan would mix the anchors of both.
+        // Verify the anchors before every gap scan. A partition's owner learns only late that its log was replaced, and
+        // scanning the new log would mix anchors from both logs in one checkpoint.
         let needs_verification =
             has_gap || update.has_replays(self.log, stored) || state.needs_verification(observation, stored);
         let permit = if needs_verification {
@@ -371,7 +399,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         let mut watched_from = state.window.watched_from();
         if let Some(change) = update.id_change {
             ledger.on_ids_confirmed(observation, change);
-            // An earlier message without a record is no sign of another database.
+            // After an id change, messages below `reread_from` may have records under the old ids, so a missing record
+            // there does not point to another database.
             watched_from = watched_from.max(ledger.row().reread_from);
         }
         let verified = ledger.row().clone();
@@ -412,7 +441,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
 
         let is_written = self.write(update, &mut ledger, &verified, commit_ticket).await?;
         if !is_written {
-            // On a slow database, most writes lose against those of other processes. The next one that wins must have findings.
+            // Plan the survey even though the write lost. On a slow database, most writes lose to other processes, and
+            // if the occasional winner carried no findings, purges could give up waiting for the survey.
             self.plan_survey(observation, &verified);
             let may_admit = !has_gap && !needs_first_anchor(observation.kind, &verified);
             return Ok(UpdateOutcome::WriteConflict(may_admit.then(|| Box::new(verified))));
@@ -423,8 +453,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         Ok(self.finish_update(update, ledger, resume))
     }
 
-    /// Writes the checkpoint if it has changed, and logs its reports. If it covers more than `before`, the seal gets a time
-    /// after these `commit_ticket` first. Returns `false` if the write has failed its comparison.
+    /// Writes the checkpoint if it has changed, and logs its reports. If it relies on more commits than `before`, first
+    /// advances the seal past the commits that `commit_ticket` stands for. Returns `false` if the write loses its
+    /// compare-and-swap.
     async fn write(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -452,7 +483,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             ledger.set_sealed_at(update.poll.advance_seal(commit_ticket).await?);
         }
         let heartbeat = heartbeat(update.poll.partitions().count());
-        // The first write of a track also shows that the database is still the one that was read.
+        // Always write at the start of an observation window. A successful compare-and-swap also proves that the
+        // database has not failed over since we read it.
         if self.window_state.is_none()
             || update
                 .stored
@@ -488,7 +520,7 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         }
     }
 
-    /// Says what follows from a checkpoint that is written.
+    /// Plans the survey and determines the update's outcome, after the checkpoint was written.
     fn finish_update(
         &mut self,
         UpdateContext { observation, .. }: &UpdateContext<'_, 's>,
@@ -511,7 +543,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
     }
 }
 
-/// An idle checkpoint is written now and then, so that purges do not wait for it.
+/// Returns whether `new` differs enough from `stored` to be written. If only `complete_at` has advanced, we write once
+/// per `heartbeat`, so that an idle partition does not hold back purges.
 fn is_worth_writing(stored: &Checkpoint, new: &Checkpoint, heartbeat: Duration) -> bool {
     let mut same_but_later = stored.clone();
     same_but_later.complete_at = new.complete_at;

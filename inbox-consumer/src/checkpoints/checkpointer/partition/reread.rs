@@ -1,4 +1,4 @@
-//! Checks the next part of a gap, and gives its lost messages to the workers.
+//! Checks the next part of a gap for messages that a restore or failover has lost, and hands those to the workers.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ impl<'s> PartitionUpdater<'_, 's> {
         scan.check_next(positions).await
     }
 
-    /// Processes lost messages of a gap that ends at `end`. Returns `None` if somebody else has changed the checkpoint first.
+    /// Hands lost messages to the workers and waits for their acks. `end` is the end of the whole gap. Returns when to
+    /// check the rest of the gap, or `None` if the checkpoint write lost its compare-and-swap and nothing was run.
     pub(super) async fn reprocess(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -58,8 +59,9 @@ impl<'s> PartitionUpdater<'_, 's> {
             );
             return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
         }
-        // The gap is about to get records under this process's ids, or already has some after a failover. Without an
-        // anchor, a process with another id source would treat those messages as lost.
+        // Give the checkpoint an anchor, whose message id shows which id source we use. The gap is about to get records
+        // under our ids, or already has some after a failover. Without an anchor, a process with a different id source
+        // would treat those messages as lost.
         if ledger.row().anchor.is_none() {
             ledger.on_anchors_seen(lost.seen.first().copied().as_slice());
         }
@@ -68,7 +70,8 @@ impl<'s> PartitionUpdater<'_, 's> {
             return Ok(Some(GapResume::OnNextPoll));
         }
         let is_suspect = ledger.on_reread_started();
-        // This fails after a reset.
+        // Write before running anything. If an operator has reset the checkpoints to leave these messages out, the
+        // compare-and-swap fails and stops the repair.
         let is_written = self.write(update, ledger, before, ctx.seal.ticket()).await?;
         if !is_written {
             return Ok(None);

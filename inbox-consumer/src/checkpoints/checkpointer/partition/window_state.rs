@@ -1,4 +1,5 @@
-//! [`WindowState`]: all that ends with a track, and its questions to the log.
+//! [`WindowState`]: the per-partition state that is discarded when an observation window ends. Also decides when to
+//! verify the checkpoint against the log.
 
 use std::time::Duration;
 
@@ -11,31 +12,34 @@ use crate::checkpoints::ledger::{Ledger, LogMatch, ObservationWindow, PartitionO
 use crate::checkpoints::scan::{GapScanState, Survey};
 use crate::checkpoints::servers::{Failure, LogReader};
 
-/// How often the log is recognized without a reason.
+/// How often to verify the checkpoint's anchors against the log when nothing else has triggered a verification.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// The same while purges wait for messages that are yet to be delivered. If the log loses those, no anchor shows it.
+/// How often to check the log while purges are waiting for messages that have not been delivered yet. If the log loses
+/// those messages, no anchor reveals it, and purges keep waiting until we see the log's new end.
 const VERIFY_INTERVAL_WHILE_PURGES_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) struct WindowState {
     pub(super) window: ObservationWindow,
-    /// `None` if deliveries have passed before the log was asked. The checkpoint then stays as it is.
+    /// When the anchors were last verified against the log. `None` if the fast path admitted deliveries without
+    /// verifying them, in which case the checkpoint does not advance until they are.
     pub(super) anchors_verified_at: Option<Instant>,
-    /// Whether the checkpoint had an anchor after the last update. Otherwise, a new one may show other ids.
+    /// Whether the checkpoint had an anchor after our last update. If one appears later, another process may have
+    /// written it with a different id source, so we verify it.
     pub(super) has_had_anchor: bool,
     pub(super) gap_scan: GapScanState,
     pub(super) survey: Option<Survey>,
 }
 
-/// What the log has shown during a track.
+/// The result of checking the log during an observation window.
 pub(super) struct LogState {
     pub(super) log_match: LogMatch,
     before_floor: BeforeFloor,
-    /// The end of the log, if that was needed.
+    /// The end of the log, if we had to ask the broker for it.
     end: Option<u64>,
 }
 
-/// What the log has just before the floor.
+/// What the log has at the position just below the ack floor.
 #[derive(Clone, Copy)]
 enum BeforeFloor {
     NotRead,
@@ -44,7 +48,7 @@ enum BeforeFloor {
 }
 
 impl WindowState {
-    /// Returns whether it is time to recognize the log without a reason.
+    /// Returns whether the periodic verification of the checkpoint's anchors is due.
     pub(super) fn is_verification_due(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let interval = if awaits_deliveries(observation, row) {
             VERIFY_INTERVAL_WHILE_PURGES_WAIT
@@ -54,7 +58,8 @@ impl WindowState {
         self.anchors_verified_at.is_none_or(|time| time.elapsed() >= interval)
     }
 
-    /// Returns whether the log has to show its anchors before the checkpoint covers more.
+    /// Returns whether we must verify the anchors against the log before the checkpoint marks more positions as
+    /// finished.
     pub(super) fn needs_verification(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let has_new_acks = !self.window.anchors_to_check().is_empty() || row.next < observation.progress.floor;
         let has_surveyed = self.survey.as_ref().is_some_and(Survey::has_covered);
@@ -74,7 +79,8 @@ impl WindowState {
         let mut seen = Vec::new();
         let mut before_floor = BeforeFloor::NotRead;
         if self.window.is_shared(observation) {
-            // The floor also passes what a filter leaves out, or another process has got.
+            // The ack floor also passes messages that the filter excluded or that another process received. We have no
+            // anchor for those, so read the message just below the floor.
             let floor = observation.progress.floor;
             if row.next.max(row.recognized_until()).max(self.window.seen_until()) < floor {
                 let anchor = log.anchor_at(&row.partition, floor - 1).await?;
@@ -106,7 +112,8 @@ impl WindowState {
         ledger.on_anchors_verified(observation, log_state.log_match);
         match log_state.before_floor {
             _ if log_state.log_match != LogMatch::Same => self.survey = None,
-            // Lost messages have to be recognized by older anchors.
+            // Add no anchor at the floor while there is a gap. Only older anchors can prove that the gap's lost
+            // messages belong to the log that the checkpoint describes.
             _ if ledger.gap(observation, &self.window).is_some() => {}
             BeforeFloor::Message(anchor) => ledger.on_anchors_seen(&[anchor]),
             BeforeFloor::Missing => ledger.on_floor_not_found(observation),
@@ -115,14 +122,15 @@ impl WindowState {
         if let Some(end) = log_state.end {
             ledger.on_log_end_seen(end);
         }
-        // A stream that keeps only the last message of each subject would cause a warning in each round.
+        // Warn about deleted anchors only on a window's first verification. A stream that keeps just the last message
+        // per subject would otherwise cause a warning on every poll.
         if self.anchors_verified_at.is_some() {
             ledger.take_reports();
         }
     }
 }
 
-/// Returns whether there are unsurveyed positions that the subscription has not reached.
+/// Returns whether purges are waiting for unsurveyed positions that the subscription has not reached yet.
 fn awaits_deliveries(observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
     row.unsurveyed
         .iter()
