@@ -138,8 +138,9 @@ pub struct LogProgress {
     /// The number of deliveries to all clients, including redeliveries, since the subscription started or was last
     /// moved.
     ///
-    /// Set it if a move can leave [`since`](Self::since) unchanged. If the messages that look lost outnumber the
-    /// deliveries, the consumer concludes that the subscription was moved past them, and does not reprocess them.
+    /// Set it if a move can leave [`since`](Self::since) unchanged. The consumer counts the messages from the first one
+    /// without a record up to [`delivered_until`](Self::delivered_until). If they outnumber the deliveries, it
+    /// concludes that the subscription was moved, and does not reprocess them.
     pub deliveries: Option<u64>,
     /// The highest [delivery number](Fetched::number) issued to any client, or zero before the first delivery. It must
     /// be from the same moment as the positions. `None` if the broker does not number deliveries.

@@ -86,8 +86,8 @@ struct PartitionTask<'c, 's> {
     min_poll_seq: PollSeq,
     /// The number of consecutive updates whose write lost the compare-and-swap.
     write_conflicts: u32,
-    /// Whether the partition has archived checkpoints, which means that its log was replaced and the old one may come
-    /// back.
+    /// Whether the partition has archived checkpoints, which means that its log or id source has changed and the old
+    /// one may come back.
     has_archives: bool,
     survey_due: Instant,
     /// When the survey last ran for a full time slice, or had nothing to do. Used to detect starvation.

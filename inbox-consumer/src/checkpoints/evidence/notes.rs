@@ -44,8 +44,9 @@ pub(crate) async fn update(
     if shard.log.is_some() {
         prune_deleted_canaries(shard, &mut notes, now).await?;
         let age = |canary: &Canary| now.duration_since(canary.at).unwrap_or_default();
-        // Space the canaries at most a quarter of the retention apart. After a purge, we reprocess lost messages only
-        // if a surviving canary is half a retention older than they are, so sparse canaries would prevent repairs.
+        // Until there are `MAX_DENSE_CANARIES`, space the canaries at most a quarter of the retention apart. After a
+        // purge, we may need a surviving canary that is half a retention older than the lost messages in order to
+        // reprocess them, so sparse canaries would prevent repairs.
         let is_dense = notes.canaries.len() < MAX_DENSE_CANARIES;
         let max_spacing = shard
             .retention

@@ -53,8 +53,10 @@ pub(crate) enum AbsenceReason {
     Lost { position: u64, delivered_after: SystemTime },
 }
 
-/// Returns the subscription name under which an archived checkpoint is stored, such as `billing (former log 1)`. Keep
-/// this format, because version 0.1.3 and checkpoint resets also treat such rows as checkpoints of former logs.
+/// Returns the subscription name under which an archived checkpoint is stored, such as `billing (former log 1)`.
+///
+/// An archive is an ordinary checkpoint row. Version 0.1.3, which knows nothing of archives, therefore sees it as
+/// another subscription's checkpoint, and a reset deletes it along with the others.
 fn archive_name(subscription: &str, number: usize, reason: ArchiveReason) -> String {
     format!("{subscription}{ARCHIVE_MARKER}{number}{}", reason.suffix())
 }

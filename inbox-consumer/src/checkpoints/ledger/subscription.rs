@@ -101,7 +101,7 @@ impl Ledger {
     /// Decides where the gap (the acked positions to check for lost commits) starts, and which part of it may be rerun.
     /// For example, with `next` at 100 and the ack floor at 300:
     ///
-    /// 1. The subscription was not moved. The gap is 100 to 299, and its lost messages are rerun.
+    /// 1. The subscription was not moved. The gap is 100 to 299, and its lost messages may be rerun.
     /// 2. It was moved forward to 200. The gap starts there, and 100 to 199 are left to a survey.
     /// 3. It was rewound to 50. The gap starts there, but a message below 100 without a record was left out before,
     ///    so it is not rerun.

@@ -295,9 +295,9 @@ impl ObservationWindow {
             let has_all_numbers = range.clone().is_some_and(|range| numbers.contains_all(range));
             let delivered = range.map_or(0, |range| range.end - range.start);
             let has_jumped = !has_filter && earlier.delivered_until + delivered < later.delivered_until;
-            // Trust the interval only if we received all its deliveries, the broker skipped no position, and no
-            // progress request timed out. During a timeout, the server may have lost messages that the filter had
-            // excluded, and moved past different ones at the same positions.
+            // Trust the interval only if we received all its deliveries, no progress request timed out, and the broker
+            // skipped no position (which we can check only without a filter). During a timeout, the server may have
+            // lost messages that the filter had excluded, and moved past different ones at the same positions.
             if has_all_numbers && !has_jumped && earlier.broker_timeouts == later.broker_timeouts {
                 acks.add(start..later.floor);
             } else {

@@ -282,9 +282,10 @@ impl GapScan<'_, '_> {
         let stored = self.poll.stored(&row.partition);
         let archives = stored.iter().filter(|other| is_archive_of(&row.subscription, other));
         let changed_at = archives.map(|archive| archive.written_at).max();
-        // A message published before the last log change means that an older log has come back, even if its archived
-        // checkpoint is gone. For a message without a publish time, use the time at which the gap started, because a
-        // rollback of the id source would otherwise look the same.
+        // A message published before the last log change suggests that an older log has come back, even if its archived
+        // checkpoint is gone. Without publish times, a change of the id source looks like a log change, and its
+        // rollback looks like a returning log. To catch that case, we compare the time at which the gap started
+        // instead.
         let time = first.message.published_at.unwrap_or(row.complete_at);
         let has_returned = changed_at.is_some_and(|changed| time < changed);
         Ok(match first.message.published_at {

@@ -19,8 +19,8 @@ use crate::engine::outage::StoreHealth;
 use crate::engine::parts::reused_ids::ReusedIds;
 use crate::engine::parts::{Parts, Pause};
 
-/// Advice appended to every log message that suggests a rewind. The checkpoint in an older backup is already past the
-/// messages that the rewind processes, so restoring that backup would lose their effects without leaving a gap to
+/// Advice for the log messages in this file that suggest a rewind. The checkpoint in an older backup is already past
+/// the messages that the rewind processes, so restoring that backup would lose their effects without leaving a gap to
 /// detect.
 const AFTER_A_REWIND: &str = "After a rewind, take a new backup: if you restore an earlier one, you must rewind again, and \
                               may get no further report";
@@ -42,7 +42,7 @@ pub(crate) struct ShardContext {
     pub(crate) counts: LiveCounts,
     reused_ids: Arc<ReusedIds>,
     has_checkpointer: AtomicBool,
-    /// Limits the warning about a changed id source to one per process. During a rolling deployment, the old and new
+    /// Limits the warning about a changed id source to one per shard. During a rolling deployment, the old and new
     /// versions would otherwise report each other's ids on every poll.
     has_warned_of_ids: AtomicBool,
     /// Serializes the record lookups of scans. A lookup is a claim that we roll back, so concurrent lookups of the same

@@ -17,9 +17,9 @@ impl RoutedMessage {
         self.fetched.receipt
     }
 
-    /// Returns the deliveries whose records would make this message a duplicate. Besides its own id, that can be an id
-    /// derived from its position: the message was dead-lettered under that id if it arrived before the id source had a
-    /// fallback.
+    /// Returns the deliveries whose records a scan accepts as proof that this message is finished. Besides its own id,
+    /// that can be an id derived from its position: the message was dead-lettered under that id if it arrived before
+    /// the id source had a fallback.
     pub(super) fn deliveries(&self) -> impl Iterator<Item = Delivery> {
         [self.delivery]
             .into_iter()

@@ -112,8 +112,9 @@ impl WindowState {
         ledger.on_anchors_verified(observation, log_state.log_match);
         match log_state.before_floor {
             _ if log_state.log_match != LogMatch::Same => self.survey = None,
-            // Add no anchor at the floor while there is a gap. Only older anchors can prove that the gap's lost
-            // messages belong to the log that the checkpoint describes.
+            // Add no anchor at the floor while there is a gap. The gap scan takes an anchor as proof that the
+            // checkpoint describes this log. An anchor that we have just read from the log would match even if the log
+            // had been replaced, so only older anchors may justify a rerun.
             _ if ledger.gap(observation, &self.window).is_some() => {}
             BeforeFloor::Message(anchor) => ledger.on_anchors_seen(&[anchor]),
             BeforeFloor::Missing => ledger.on_floor_not_found(observation),
