@@ -1,8 +1,9 @@
-//! [`Backlog`]: the messages that wait in the store for one reason, until there is room for them.
+//! [`Backlog`]: messages that wait in the store until a rate limit or concurrency limit has capacity for them.
 //!
-//! They are ordinary waiting messages, and the reason is their error. Their due time is only a *fallback*, which counts if
-//! nobody [makes them due](Backlog::promote) sooner, as after a rollback to version 0.1.4. So nothing has to be
-//! taken back if a rate changes, a hold ends, or a message leaves the backlog.
+//! They are ordinary pending messages whose error text names the limit (the *wait reason*). Normally a consumer [makes
+//! them due](Backlog::promote) as capacity frees up. Their stored due time is only a fallback for when no consumer
+//! does, such as after a rollback to version 0.1.4. No schedule therefore has to be undone when a rate changes, a hold
+//! ends or a message leaves the backlog.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,25 +15,29 @@ use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, with_store_timeout};
 use crate::stored_texts::{IdMarker, StoredError};
 
-/// The pause after a search that has found too little grows between these limits, because it has passed over all other messages
-/// that are due later. For the same reason, it is so many times as long as that search.
+/// Bounds of the backoff after a search that finds fewer messages than requested. Such a search is expensive, because
+/// it scans every other message that is not due yet.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// After a search that comes up short, wait this multiple of the search's duration, up to [`MAX_BACKOFF`].
 const SEARCH_COOLDOWN_FACTOR: u32 = 20;
 
-/// A backlog that is [polled](Backlog::with_poll_interval) still pauses for so many times as long as a search, once it stays empty.
+/// The backoff of an empty backlog may grow to this multiple of a search's duration, even if that exceeds its [poll
+/// interval](Backlog::with_poll_interval).
 const IDLE_BACKOFF_FACTOR: u32 = 50;
 
-/// The backoff of an empty marked backlog grows to this multiple of a search's duration, even beyond [`MAX_BACKOFF`].
+/// The backoff of an empty [`Kind::Marked`] backlog grows to this multiple of a search's duration, even beyond
+/// [`MAX_BACKOFF`].
 const MARKED_BACKOFF_FACTOR: u32 = 200;
 
 pub(crate) struct Backlog<'a> {
     shard: &'a AnyInbox,
     reason: String,
     kind: Kind,
-    /// Where the search continues, so that it does not pass over the same messages again.
+    /// The due time at which the next search resumes, so that it does not rescan the same messages.
     cursor: Option<SystemTime>,
-    /// The end of the last search that has found too little, and the shortest pause after it.
+    /// Set if the last search found fewer messages than requested: when it ended, and the minimum delay before the
+    /// next.
     exhausted: Option<(Instant, Duration)>,
     backoff: Duration,
     max_backoff: Duration,
@@ -40,8 +45,9 @@ pub(crate) struct Backlog<'a> {
 
 enum Kind {
     Unmarked,
-    /// The messages have an [`IdMarker`] in front of their wait reason. Most applications never have any, and an empty search
-    /// is expensive. So searches are rare unless [`Shard::marked_backlog_changed`] changes.
+    /// Holds messages that arrived without an id, whose wait reason is prefixed with an [`IdMarker`]. Most applications
+    /// never have any, and an empty search is expensive, so we search rarely unless [`Shard::marked_backlog_changed`]
+    /// signals a new message.
     Marked(watch::Receiver<()>),
 }
 
@@ -59,7 +65,8 @@ impl<'a> Backlog<'a> {
         }
     }
 
-    /// Returns a further backlog for each id marker, because stores search for an exact error.
+    /// Returns one backlog per [`IdMarker`], for messages whose `reason` is prefixed with that marker. They need
+    /// separate searches because stores match the error text exactly.
     pub(crate) fn marked(shard: &'a Shard, reason: &str) -> [Self; 2] {
         IdMarker::ALL.map(|marker| Self {
             kind: Kind::Marked(shard.marked_backlog_changed.subscribe()),
@@ -68,13 +75,14 @@ impl<'a> Backlog<'a> {
         })
     }
 
-    /// Lets it be searched at this interval, also while it is empty.
+    /// Lowers the maximum backoff to `interval`, so that the backlog is still polled regularly while it is empty.
     pub(crate) fn with_poll_interval(mut self, interval: Duration) -> Self {
         self.max_backoff = interval.max(MIN_BACKOFF);
         self
     }
 
-    /// Resets the backoff if the backlog has probably grown. `has_waiting` says whether any message waits for its limit.
+    /// Resets the backoff if the backlog has probably grown. `has_waiting` is whether any message is known to be
+    /// waiting for this backlog's limit.
     pub(crate) fn update_backoff(&mut self, has_waiting: bool) {
         let has_grown = match &mut self.kind {
             Kind::Unmarked => has_waiting,
@@ -91,7 +99,7 @@ impl<'a> Backlog<'a> {
             .is_some_and(|(end, cooldown)| now < end + cooldown.min(MAX_BACKOFF).max(self.backoff))
     }
 
-    /// Makes up to so many messages due, unless the backlog backs off. Returns their number.
+    /// Makes up to `wanted` messages due now and returns how many it found. Does nothing while backing off.
     pub(crate) async fn promote(&mut self, wanted: u32) -> u32 {
         let started_at = Instant::now();
         if self.is_backing_off(started_at) {
@@ -117,7 +125,7 @@ impl<'a> Backlog<'a> {
         found
     }
 
-    /// Makes up to so many messages due. Returns fewer only if the backlog has no more.
+    /// Makes up to `wanted` messages due now, ignoring the backoff. Returns fewer only if the backlog has no more.
     pub(crate) async fn search(&mut self, wanted: u32) -> Result<u32> {
         let has_cursor = self.cursor.is_some();
         let mut found = self.bring_forward(wanted).await?;

@@ -1,4 +1,4 @@
-//! [`Candidate`]: asks for a lease that gives one process a role, such as firing the timers.
+//! [`Candidate`]: competes for a lease that gives one process an exclusive role, such as firing the timers.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,18 +7,21 @@ use tokio::time::Instant;
 
 use crate::engine::store::AnyTx;
 
-/// A store may round a lease up by this much.
+/// A store may round a lease's duration up by this much.
 const LEASE_ROUNDING: Duration = Duration::from_secs(1);
 
-/// If the store's clock goes back, the lease of a crashed process lasts that much longer. So a candidate ends a lease that is too
-/// long, once it has expired by this process's clock.
+/// Acquires a leader lease, and recovers from a backward jump of the store's clock.
+///
+/// Such a jump extends a crashed process's lease by the size of the jump. If a lease has more than `max_lease` left and
+/// is not renewed for `max_lease` by our own clock, we release it.
 pub(crate) struct Candidate {
-    /// No process asks for a longer lease.
+    /// The longest lease that any process requests.
     max_lease: Duration,
     overlong: Option<OverlongLease>,
 }
 
-/// A lease that is too long. Each renewal changes its end.
+/// Another process's lease that has more than `max_lease` left. Each renewal changes `end`, which shows that the holder
+/// is alive.
 struct OverlongLease {
     token: i64,
     end: Option<SystemTime>,
@@ -33,7 +36,7 @@ impl Candidate {
         }
     }
 
-    /// Returns the fencing token, if this process has got the lease. Cancel safe.
+    /// Tries to acquire the lease, and returns the fencing token on success. Cancel safe.
     pub(crate) async fn acquire(
         &mut self,
         store: &dyn Pending<Tx = AnyTx>,

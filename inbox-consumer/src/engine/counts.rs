@@ -24,21 +24,23 @@ pub struct ConsumerCounts {
     pub failed: u64,
     /// Messages that became dead letters.
     pub dead: u64,
-    /// Acknowledgements that the broker did not confirm. It may redeliver these messages.
+    /// Acknowledgements that the broker did not confirm. The broker may redeliver these messages.
     pub unconfirmed: u64,
-    /// Messages from the store that another consumer may have taken while this one worked on them.
+    /// Pending messages whose lease this consumer lost while working on them. Another consumer may have taken them.
     pub lost_leases: u64,
     /// Times that the [order](crate::Consumer::in_order_of) of messages could not be kept.
     pub out_of_order: u64,
-    /// Times that the store refused to take a message over, for example because of its size. The broker keeps it.
+    /// Times that the store rejected a pending message, for example because of its size. The broker keeps the message.
     pub not_stored: u64,
-    /// Those of the `duplicates` that a [checkpoint](crate::Consumer::checkpoints) has skipped in a replay.
+    /// Redeliveries of finished messages that a [checkpoint](crate::Consumer::checkpoints) skipped. They also count as
+    /// `duplicates`.
     pub skipped: u64,
-    /// Messages that were read again, because the database had lost their commits.
+    /// Messages that were read from the broker again because the database had lost their commits.
     pub reread: u64,
-    /// Acknowledged positions of a log whose commits may be lost, and that could not be read again.
+    /// Acknowledged log positions whose commits the database may have lost, and that could not be read from the broker
+    /// again.
     pub unchecked: u64,
-    /// Times that a handler has [postponed](Error::postpone) a message.
+    /// Times that a handler [postponed](Error::postpone) a message.
     pub postponed: u64,
 }
 

@@ -1,4 +1,5 @@
-//! The consumer's loop: it moves jobs from the sources to the scheduler, and batches from there to the workers.
+//! The consumer's main loop. It feeds jobs from the broker and the store into the scheduler, and hands the scheduler's
+//! batches to workers.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -20,10 +21,10 @@ use crate::engine::source::store::StoreSource;
 use crate::engine::status::Status;
 use crate::engine::worker::WorkerOutput;
 
-/// How often the loop looks at conditions that do not wake it, such as the end of an outage.
+/// How often the loop polls for state changes that do not wake it, such as the end of an outage.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The work on one batch.
+/// The future that processes one batch.
 pub(crate) type Work = BoxFuture<'static, Result<WorkerOutput>>;
 
 pub(crate) type StartWorker = Box<dyn Fn(Batch) -> Work + Send + Sync>;
@@ -34,7 +35,8 @@ pub(crate) struct Dispatcher<'p> {
     broker: BrokerSource<'p>,
     store: StoreSource<'p>,
     scheduler: Scheduler,
-    /// A consumer that stands by or is paused has started, although it has not fetched yet.
+    /// Whether the consumer has ever reported a ready status. Standing by and being paused count, so the status does
+    /// not fall back to `Starting` before the first fetch.
     has_been_ready: bool,
 }
 
@@ -84,12 +86,13 @@ impl<'p> Dispatcher<'p> {
                 else => return,
             };
             result.unwrap_or_else(&stop);
-            // A store and a handler that never wait would otherwise keep the shutdown from being noticed.
+            // Yield to the runtime now and then. If the store and the handler never return `Pending`, this loop would
+            // otherwise starve the future that signals shutdown.
             tokio::task::consume_budget().await;
         }
     }
 
-    /// Starts the requests and batches for which there is room. Returns when to do so again at the latest.
+    /// Starts as many fetches, dequeues and batches as capacity allows. Returns the latest time for the next call.
     fn dispatch(&mut self, now: Instant, has_workers: bool, mut start: impl FnMut(Batch)) -> Instant {
         let parts = self.parts;
         let activity = self.activity();
@@ -97,7 +100,7 @@ impl<'p> Dispatcher<'p> {
         let status = self.status(activity, has_workers);
         self.has_been_ready |= status.is_ready();
         parts.status.report(status, is_idle, now);
-        // Keep the workers for the shards that work. With only one, they wait for it.
+        // Reserve the workers for healthy shards. With a single shard, the workers simply wait for it to recover.
         if parts.shards.len() > 1 {
             for (shard_index, shard) in parts.shards.iter().enumerate() {
                 self.scheduler.set_available(shard_index, shard.health.is_available());
@@ -106,12 +109,13 @@ impl<'p> Dispatcher<'p> {
 
         let is_active = activity == Status::Working;
         let next_take = self.store.start_take(&mut self.scheduler, is_active, now);
-        // During a pause, deliveries wait here, because returning them would raise their count and could break their order.
-        // Messages from the store go back, where operators can change them.
+        // While the group is paused, we keep broker deliveries in memory, because a nack would raise their delivery
+        // count and could reorder them. Pending messages are released to the store, where operators can change them.
         let is_paused = activity == Status::Paused;
         self.scheduler.hold_deliveries(is_paused);
         while let Some(batch) = self.scheduler.next_batch(now) {
-            // Its step has had its last attempt.
+            // Finish a job even during a pause if its pre-transaction step has already run on the last attempt.
+            // Releasing the job would discard the step's result.
             let must_finish = |job: &Job| job.wait_location == WaitLocation::Store && job.has_step_result();
             if is_paused && !batch.jobs.iter().any(must_finish) {
                 self.store.release_batch(batch, &mut self.scheduler);
@@ -132,7 +136,7 @@ impl<'p> Dispatcher<'p> {
         times.fold(now + TICK, Instant::min)
     }
 
-    /// Returns [`Status::Working`] if the consumer may ask for messages, and otherwise why not.
+    /// Returns [`Status::Working`] if the consumer may request messages, or else the status that explains why not.
     fn activity(&self) -> Status {
         match *self.role.borrow() {
             _ if self.parts.shards.iter().any(|shard| shard.pause.is_on()) => Status::Paused,

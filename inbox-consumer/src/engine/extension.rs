@@ -1,4 +1,4 @@
-//! [`Extension`]: how a feature checks the start of a consumer, and works beside its loop.
+//! [`Extension`]: hooks through which a feature validates a consumer's startup and runs its own background tasks.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -13,20 +13,23 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::engine::parts::Parts;
 
-/// A feature that the engine does not know by name. The engine calls these methods in this order, and an error ends it.
+/// A feature, such as timers, that plugs into the engine without the engine depending on it.
+///
+/// The engine calls the methods in the order of their declaration. An error stops the consumer.
 #[async_trait]
 pub(crate) trait Extension: Send + Sync {
-    /// Refuses settings that cannot work, before anything has started.
+    /// Rejects invalid settings before anything has started.
     fn check_settings(&self, _: &Parts) -> Result<()> {
         Ok(())
     }
 
-    /// Spawns its tasks. Those that use a shard have to wait until it has [started](crate::engine::parts::Shard::started).
+    /// Spawns the feature's tasks. A task must wait for a shard to have [started](crate::engine::parts::Shard::started)
+    /// before using it.
     fn start(&self, _: &Arc<Parts>, _: &mut Background) -> Result<()> {
         Ok(())
     }
 
-    /// Runs when the shard at this position first answers, and before it starts.
+    /// Validates a shard after its store first responds, and before the shard is marked as started.
     async fn check_shard(&self, _: &Parts, _shard_index: usize) -> Result<()> {
         Ok(())
     }
@@ -34,13 +37,14 @@ pub(crate) trait Extension: Send + Sync {
 
 type Task = BoxFuture<'static, ()>;
 
-/// Work in separate tasks, so that it continues while a handler blocks its thread. It ends with this value.
+/// A consumer's background tasks. They are spawned separately so that they keep running while a handler blocks its
+/// thread. Dropping this value stops them.
 pub(crate) struct Background {
     /// Cancelled when the shutdown begins, or the consumer is dropped.
     pub(crate) shutdown: CancellationToken,
     /// Cancelled when no worker is left, or the consumer is dropped.
     pub(crate) workers_ended: CancellationToken,
-    /// Cancelled when the broker has got its last acks.
+    /// Cancelled once the final acks have been sent and the broker is closed.
     pub(crate) broker_closed: CancellationToken,
     tasks: JoinSet<()>,
     lease_holders: Vec<JoinHandle<()>>,
@@ -78,13 +82,14 @@ impl Background {
         }));
     }
 
-    /// Runs a task that ends by itself after `shutdown` or `workers_ended`. It can release its leases, or finish its transaction,
-    /// even if the consumer is dropped.
+    /// Spawns a task that must exit on its own once `shutdown` or `workers_ended` is cancelled. The task is never
+    /// aborted, so it can release its leases or finish its transaction even if the consumer is dropped.
     pub(crate) fn spawn_lease_holder(&mut self, task: Task) {
         self.lease_holders.push(tokio::spawn(task));
     }
 
-    /// Runs a task that ends by itself after `broker_closed`. It is dropped with the consumer.
+    /// Spawns a task that must exit on its own once `broker_closed` is cancelled. Dropping the consumer aborts the
+    /// task.
     pub(crate) fn spawn_finalizer(&mut self, task: Task) {
         self.finalizers.spawn(task);
     }
@@ -104,8 +109,8 @@ impl Background {
     }
 }
 
-/// Wakes the runtime regularly until the returned sender is dropped. If a handler blocks the thread that drives the
-/// timers, another thread takes over, but only when something wakes it.
+/// Spawns an empty task every 100 ms until the returned sender is dropped. If a handler blocks the tokio thread that
+/// drives the timers, another thread takes them over only when something wakes that thread.
 fn spawn_runtime_waker() -> mpsc::Sender<()> {
     let (sender, stopped) = mpsc::channel();
     let runtime = Handle::current();

@@ -1,6 +1,7 @@
-//! The engine. It knows no type of store, broker or handler, so it is compiled once, and it imports no feature.
+//! The message processing engine. Store, broker and handler types are erased, so the engine is compiled only once. It
+//! does not import any feature module.
 
-// A message's way.
+// The pipeline, in the order in which a message passes through it.
 pub(crate) mod source;
 
 pub(crate) mod scheduler;
@@ -9,13 +10,13 @@ pub(crate) mod worker;
 
 pub(crate) mod acks;
 
-// What starts, connects and stops these.
+// Startup, the main loop and shutdown.
 mod dispatch;
 pub(crate) mod extension;
 pub(crate) mod run;
 mod start;
 
-// What they have in common.
+// Shared types and state.
 pub(crate) mod backlog;
 pub(crate) mod candidate;
 pub(crate) mod counts;

@@ -1,4 +1,4 @@
-//! [`Engine`]: starts the parts of a consumer, and shuts them down.
+//! [`Engine`]: starts a consumer's components, runs its main loop and shuts it down.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -30,13 +30,13 @@ pub(crate) struct Engine {
 }
 
 impl Engine {
-    /// Runs the consumer with a worker for each batch.
+    /// Runs the consumer to completion, calling `start_worker` for each batch.
     pub(crate) async fn run(self, start_worker: StartWorker) -> Result<ConsumerCounts> {
         let stopping = self.serve(start_worker).await?;
         stopping.close().await
     }
 
-    /// Runs until the shutdown has begun, and the workers have finished or their time is up.
+    /// Runs until shutdown has begun and the workers have either finished or timed out.
     pub(crate) async fn serve(self, start_worker: StartWorker) -> Result<Stopping> {
         let Self {
             parts,
@@ -49,7 +49,7 @@ impl Engine {
         let mut background = start::background(&parts, &extensions)?;
         let error = OnceLock::new();
         let stop = |cause| {
-            // Errors during the shutdown only say that the consumer has stopped waiting for the store.
+            // Ignore errors during shutdown. They only mean that we stopped waiting for the store.
             if !parts.shutdown.is_cancelled() {
                 let _ = error.set(cause);
                 parts.shutdown.cancel();
@@ -57,8 +57,8 @@ impl Engine {
         };
 
         let work = async {
-            // Fetch nothing until the store answers. Otherwise, each restart during an outage would increase the
-            // delivery counts.
+            // Fetch nothing until a store responds. Otherwise, every restart during a store outage would raise the
+            // messages' delivery counts.
             let start = |shard_index| start::shard(&parts, &extensions, shard_index);
             let mut starts: FuturesUnordered<_> = (0..parts.shards.len()).map(start).collect();
             starts.next().await.transpose()?;
@@ -73,7 +73,8 @@ impl Engine {
             };
             let role = start::election(&parts, &order, &mut background)?;
             let gate = start_gate(&parts, &role, &mut background);
-            // Let the tasks start, because other threads cannot take over the one that was spawned last.
+            // Yield so that the background tasks start. Tokio keeps the most recently spawned task in this thread's
+            // LIFO slot, from which other threads cannot steal it.
             tokio::task::yield_now().await;
             let dispatcher = Dispatcher::new(&parts, role, BrokerSource::new(&parts, order, gate));
             join(other_shards, dispatcher.run(start_worker, &stop)).await;
@@ -108,7 +109,7 @@ impl Engine {
     }
 }
 
-/// A consumer whose loop has ended.
+/// A consumer whose main loop has ended, but which has not yet returned its unfinished messages.
 pub(crate) struct Stopping {
     parts: Arc<Parts>,
     error: Option<Error>,
@@ -129,7 +130,8 @@ impl Stopping {
         let release = self.background.join_lease_holders();
         let close = async {
             if timeout(tenth_of_timeout, self.parts.acks.close()).await.is_ok() {
-                // Hundreds of checkpoints may use the time that the handlers have left.
+                // Finalizers may have hundreds of checkpoints to write, so they get whatever the handlers left of the
+                // shutdown timeout.
                 self.background.join_finalizers().await;
             }
         };

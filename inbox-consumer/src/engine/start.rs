@@ -1,4 +1,4 @@
-//! What the engine checks and spawns before its first message.
+//! Startup: the checks that the engine runs and the tasks that it spawns before processing the first message.
 
 use std::sync::Arc;
 
@@ -18,7 +18,8 @@ use crate::engine::source::store::listen_loop;
 use crate::engine::store::{AnyInbox, is_out_of_space, with_store_timeout};
 use crate::engine::waits::{clock_steps, expired_leases};
 
-/// Refuses settings that cannot work, and warns of doubtful ones. Keep the result while the consumer runs.
+/// Rejects invalid settings and warns about questionable ones. The returned guard registers which source this consumer
+/// reads, so keep it while the consumer runs.
 pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<Option<Reading>> {
     let options = &parts.options;
     let needs_pending = options.ordering_key.is_some()
@@ -69,7 +70,8 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
         background.spawn_until_shutdown(clock_steps::watch_loop(Arc::clone(parts), shard_index).boxed());
         let pinging = Arc::clone(&shard.health).ping_loop(shard.inbox.clone());
         background.spawn_until_shutdown(shard.started().then(|()| pinging).boxed());
-        // With a broker, nearly all messages come from there, so a connection for listening is not worth it.
+        // Only a consumer without a broker listens for store notifications. With a broker, too few messages come from
+        // the store to justify a dedicated connection.
         if parts.options.sources == Sources::Store {
             let listening = listen_loop(Arc::clone(parts), shard_index);
             background.spawn(shard.started().then(|()| listening).boxed());
@@ -83,7 +85,7 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
     Ok(background)
 }
 
-/// Waits until the store of a shard answers and passes all checks, and makes it available.
+/// Waits until a shard's store responds and passes all startup checks, then marks the shard as available.
 pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], shard_index: usize) -> Result<()> {
     let shard @ Shard { inbox, health, .. } = &parts.shards[shard_index];
     health.retry(|| startup_probe(inbox)).await?;
@@ -95,20 +97,24 @@ pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], shar
     Ok(())
 }
 
-/// Probes the store, but accepts that it is full, because working off its backlog may be what frees the space.
+/// Probes the store, but tolerates an out-of-space error, because processing the pending messages may be what frees up
+/// space.
 async fn startup_probe(inbox: &AnyInbox) -> Result<()> {
     let rejection = match with_store_timeout(inbox, inbox.probe()).await {
         Err(error) if is_out_of_space(inbox, &error) => error,
         probed => return probed,
     };
-    // The probe may have failed before it came to the schema version.
+    // The probe may have run out of space before checking the schema version, so check that separately.
     match with_store_timeout(inbox, inbox.store().ready()).await {
         Err(error) if is_out_of_space(inbox, &error) => Ok(()),
         ready => ready.and(Err(rejection)),
     }
 }
 
-/// Proves that the store undoes a claim. The same claim shows whether it accepts fingerprints that nobody has asked for.
+/// Verifies that a rollback undoes a claim.
+///
+/// Payload fingerprints are stored by default, so the test claim includes one. If the store accepts the claim only
+/// without a fingerprint, we disable fingerprints instead of failing to start.
 async fn verify_rollback(shard: &Shard, options: &Options) -> Result<()> {
     let Shard { inbox, health, .. } = shard;
     let plain = || with_store_timeout(inbox, try_rollback(inbox.store(), inbox.group()));
@@ -126,7 +132,8 @@ async fn verify_rollback(shard: &Shard, options: &Options) -> Result<()> {
     }
 }
 
-/// Returns the consumer's role, which changes only if the broker needs a single active consumer.
+/// Returns a channel with the consumer's role. Starts a leader election if the broker keeps order for only one client
+/// at a time. Otherwise, the role is always active.
 pub(crate) fn election(
     parts: &Parts,
     order: &DeliveryOrder,

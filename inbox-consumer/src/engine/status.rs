@@ -10,44 +10,48 @@ use tokio::time::Instant;
 
 use crate::engine::options::{Options, YEAR};
 
-/// A consumer is stuck if a handler, or its loop, is this much past the handler's time limit.
+/// A consumer counts as stuck once a handler call, or the gap between two reports from the main loop, exceeds the
+/// handler timeout by this much.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// What a [`Consumer`](crate::Consumer) or a [`Relay`](crate::Relay) is doing.
 ///
-/// A server is unavailable from the first request that fails, or has no answer for five seconds, until one works again. A part
-/// that has nothing to do keeps asking, so it notices an outage too. If both servers are unavailable, the status names the store.
+/// The store or broker counts as unavailable from the first request that fails or gets no response for five seconds,
+/// until a request succeeds again. An idle consumer keeps sending requests, so it notices outages too. If both are
+/// unavailable, the status is `StoreUnavailable`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Status {
-    /// The store or the broker has not answered yet.
+    /// The store or the broker has not responded yet.
     #[default]
     Starting,
-    /// It processes messages, or waits for some.
+    /// The consumer is processing messages or waiting for new ones.
     Working,
     /// Another consumer of an ordered subscription is active.
     StandingBy,
     /// An operator has [paused](inbox_core::Inbox::pause) the group. No handler runs, and none starts.
     Paused,
-    /// It waits for its store, or for one of the shards. The store may also be locked, or out of connections.
+    /// The consumer is waiting for its store, or for one of its shards. The store may be down, locked or out of
+    /// connections.
     StoreUnavailable,
-    /// It waits for its broker. A relay only knows that when it has something to publish.
+    /// The consumer is waiting for its broker. A relay detects this only when it has something to publish.
     BrokerUnavailable,
-    /// A handler blocks its thread, ten seconds past its [time limit](crate::Consumer::handler_timeout).
+    /// A handler is still blocking its thread ten seconds after its [timeout](crate::Consumer::handler_timeout).
     Stuck,
-    /// Its shutdown has begun.
+    /// The consumer is shutting down.
     Stopping,
-    /// It has ended, or was dropped.
+    /// The consumer has exited or was dropped.
     Stopped,
 }
 
 impl Status {
-    /// Returns whether it does what it should, for a readiness probe. That includes a pause, and standing by.
+    /// Returns whether a readiness probe should pass: the consumer is working, paused or standing by.
     pub const fn is_ready(self) -> bool {
         matches!(self, Self::Working | Self::StandingBy | Self::Paused)
     }
 
-    /// Returns `false` if only a restart helps, for a liveness probe. A restart does not help in an outage.
+    /// Returns whether a liveness probe should pass. An outage does not fail the probe, because a restart would not
+    /// help.
     pub const fn is_alive(self) -> bool {
         !matches!(self, Self::Stuck | Self::Stopped)
     }
@@ -69,18 +73,18 @@ impl fmt::Display for Status {
     }
 }
 
-/// Reads the [`Status`] of a consumer while it runs. That sends no request to a server.
+/// Reads the [`Status`] of a running consumer, without sending a request to any server.
 #[derive(Debug, Clone, Default)]
 pub struct LiveStatus(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     status: Status,
-    /// Whether it has no message, and the store had none that is due.
+    /// Whether the consumer holds no messages, and the store had none due when last polled.
     is_idle: bool,
-    /// When the loop has last reported.
+    /// When the main loop last reported its status.
     reported_at: Option<Instant>,
-    /// When the running calls of the application's code began, oldest first.
+    /// The start times of the calls into application code that are still running, oldest first.
     calls: BTreeMap<u64, Instant>,
     last_call_id: u64,
     stuck_after: Duration,
@@ -102,7 +106,7 @@ impl LiveStatus {
         self.0.lock().is_idle
     }
 
-    /// Returns whether the application's code runs, which it still can after the consumer has ended.
+    /// Returns whether any application code is still running, which is possible even after the consumer has exited.
     #[cfg(feature = "service")]
     pub(crate) fn has_calls(&self) -> bool {
         !self.0.lock().calls.is_empty()
@@ -117,21 +121,22 @@ impl LiveStatus {
         self.0.lock().shutdown_timeout = timeout;
     }
 
-    /// The status is [`Status::Stopped`] once the result is dropped.
+    /// Starts tracking a run. Dropping the returned guard sets the status to [`Status::Stopped`].
     pub(crate) fn run(&self, options: &Options) -> RunningGuard {
         self.0.lock().stuck_after = options.max_timeout().min(YEAR) + GRACE_PERIOD;
         self.set_shutdown_timeout(options.shutdown_timeout);
         RunningGuard(self.clone())
     }
 
-    /// Takes the report of the consumer's loop, which comes several times per second until the shutdown.
+    /// Records the current status. The main loop calls this several times per second until shutdown, so it doubles as a
+    /// heartbeat.
     pub(crate) fn report(&self, status: Status, is_idle: bool, now: Instant) {
         let mut state = self.0.lock();
         (state.status, state.is_idle) = (status, is_idle);
         state.reported_at = (!matches!(status, Status::Stopping | Status::Stopped)).then_some(now);
     }
 
-    /// Notes a call of the application's code, until the result is dropped.
+    /// Tracks a call into application code until the returned guard is dropped, to detect stuck handlers.
     pub(crate) fn track_call(&self) -> CallGuard<'_> {
         let state = &mut *self.0.lock();
         state.last_call_id += 1;

@@ -1,4 +1,4 @@
-//! The store as the engine sees it: without its type, and with a time limit on each request.
+//! Helpers for calling the type-erased store with a timeout on each request.
 
 use std::error::Error as _;
 use std::iter::successors;
@@ -8,17 +8,19 @@ pub(crate) use inbox_core::store::internal::AnyTx;
 use inbox_core::store::internal::{self, AnyStore};
 use inbox_core::{ConsumerGroup, Error, Inbox, InboxStore, MessageId, Result, Transactions};
 
-/// The most ids that `Checkpoints::may_have_records` takes.
+/// The maximum number of ids per call to `Checkpoints::may_have_records`.
 const MAX_IDS_PER_LOOKUP: usize = 500;
 
 pub(crate) type AnyInbox = Inbox<AnyStore>;
 
-/// Begins a transaction in which no handler runs, so that the server can end it soon if this process falls silent.
+/// Begins a transaction that runs no handler. It gets a short idle timeout, so the server aborts it quickly if this
+/// process hangs.
 pub(crate) async fn begin_own(inbox: &AnyInbox) -> Result<AnyTx> {
     with_store_timeout(inbox, internal::begin_own(inbox.store())).await
 }
 
-/// Returns those of any number of ids that may have a record. A store that cannot tell returns all.
+/// Returns the subset of `ids` that may have a record, querying in chunks. If the store does not support this lookup,
+/// returns all of them.
 pub(crate) async fn may_have_records(
     inbox: &AnyInbox,
     group: &ConsumerGroup,

@@ -1,4 +1,5 @@
-//! [`Acknowledger`]: keeps the receipts of open deliveries, and answers the broker off the workers' path.
+//! [`Acknowledger`]: tracks unacknowledged deliveries, and sends acks and nacks in the background so that workers never
+//! wait for the broker.
 
 pub(crate) mod outcomes;
 mod receipts;
@@ -21,29 +22,29 @@ use crate::engine::counts::LiveCounts;
 use crate::engine::job::DeliveryNumber;
 use crate::engine::job::log::LogContext;
 
-/// How long acks wait for more acks, if other messages are being processed.
+/// The minimum time that we wait to batch up acks while other messages are still being processed.
 const LINGER: Duration = Duration::from_millis(2);
 
-/// How long they wait if the workers have enough messages, so that nothing waits for the broker.
+/// How long we wait to batch up acks while the workers have enough messages queued, so that the delay stalls nothing.
 const BUSY_LINGER: Duration = Duration::from_millis(10);
 
-/// This many acks are sent without waiting for more.
+/// Once this many acks are queued, we stop waiting for more.
 const FLUSH_BATCH_SIZE: usize = 100;
 
-/// While this many acks wait, the consumer fetches nothing.
+/// The consumer stops fetching while this many acks and nacks are queued.
 const MAX_BACKLOG: usize = 500;
 
-/// The time limit for the confirmation of a batch.
+/// How long we wait for the broker to confirm a batch of acks and nacks.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the broker learns about a delivery.
+/// How to respond to the broker for a delivery.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Reply {
     /// Only for a message with a committed record.
     Ack,
     /// The broker redelivers the message after this time.
     Nack(Duration),
-    /// Nothing, because the broker has taken the delivery back.
+    /// Send nothing, because the broker has revoked the delivery.
     None,
 }
 
@@ -54,7 +55,7 @@ pub(crate) struct Acknowledger {
     replies_queued: Notify,
     flush_requested: Notify,
     backlog_drained: Notify,
-    /// Held while replies are on their way.
+    /// Held while acks and nacks are being sent.
     send_lock: tokio::sync::Mutex<()>,
 }
 
@@ -74,7 +75,8 @@ impl State {
         receipts.collect()
     }
 
-    /// Ends all deliveries in one step, so that none also gets the reply of a worker that is being cancelled.
+    /// Removes all unacknowledged deliveries at once and returns their receipts. A worker that is being cancelled can
+    /// then no longer send a second reply for any of them.
     fn take_open(&mut self) -> Vec<AnyReceipt> {
         let receipts = self.open_up_to(self.open.newest());
         let outcomes = self.open.up_to(self.open.newest()).filter_map(|open| match open {
@@ -93,10 +95,11 @@ impl State {
     }
 }
 
-/// Who waits for the reply to a delivery.
+/// An unacknowledged delivery, and where its ack goes.
 enum OpenDelivery {
     Broker(AnyReceipt, Option<DeliveryOutcome>),
-    /// The message was read again. The broker has its ack already, so this one goes to whoever has read it.
+    /// A message that checkpoints reread after the database lost its commit. The broker already has its ack, so we
+    /// signal the task that reread it instead.
     Reread(oneshot::Sender<()>),
 }
 
@@ -119,19 +122,20 @@ impl Acknowledger {
         }
     }
 
-    /// Returns a list that gets the sighting of each delivery at its reply, before the broker learns of that.
+    /// Returns a buffer that receives each delivery's outcome (acked or not) before the reply is sent to the broker.
     pub(crate) fn observe(&self) -> Arc<DeliveryOutcomes> {
         let outcomes = Arc::default();
         self.state.lock().observers.push(Arc::downgrade(&outcomes));
         outcomes
     }
 
-    /// Keeps the receipt of a delivery until its reply.
+    /// Registers a delivery, and keeps its receipt until it is acked or nacked.
     pub(crate) fn open(&self, receipt: AnyReceipt, outcome: Option<DeliveryOutcome>) -> DeliveryNumber {
         self.state.lock().open.insert(OpenDelivery::Broker(receipt, outcome))
     }
 
-    /// Tells `acked` of the message's ack. Drops it after any other reply.
+    /// Registers a message that checkpoints reread. `acked` is signaled if the message is acked, and dropped after any
+    /// other reply.
     pub(crate) fn open_reread(&self, acked: oneshot::Sender<()>) -> DeliveryNumber {
         self.state.lock().open.insert(OpenDelivery::Reread(acked))
     }
@@ -148,7 +152,7 @@ impl Acknowledger {
         state.acks.len() + state.nacks.len() < MAX_BACKLOG
     }
 
-    /// Waits until there is [room](Self::has_capacity) again, after there was none.
+    /// Waits until a full reply queue has [capacity](Self::has_capacity) again.
     pub(crate) async fn drained(&self) {
         self.backlog_drained.notified().await;
     }
@@ -182,7 +186,8 @@ impl Acknowledger {
         }
     }
 
-    /// Shortens the wait for more acks. A broker may deliver nothing until it has them.
+    /// Cuts short the wait for more acks to batch, because a broker may deliver nothing new until it receives the
+    /// queued ones.
     pub(crate) fn flush_soon(&self) {
         self.flush_requested.notify_one();
     }
@@ -238,13 +243,14 @@ impl Acknowledger {
         }
     }
 
-    /// Extends the deadlines of open deliveries, in an endless loop.
+    /// Periodically extends the ack deadlines of unacknowledged deliveries.
     pub(crate) async fn extend_loop(self: Arc<Self>) {
         let Some(deadline) = self.broker.ack_deadline() else {
             return;
         };
         let interval = (deadline / 3).max(Duration::from_millis(10));
-        // Pauses count from the request, so that the next one is in time even if this one gets no answer.
+        // Measure each interval from the start of the previous request, so that the next extension is on time even if
+        // that request hangs.
         let mut requested_at = Instant::now();
         loop {
             // Skip the newest deliveries. A fast consumer has thousands, and finishes them long before their deadline.
@@ -264,7 +270,7 @@ impl Acknowledger {
         }
     }
 
-    /// Sends the last replies, returns all open deliveries to the broker, and closes it.
+    /// Sends the remaining replies, nacks all unacknowledged deliveries, and closes the broker.
     pub(crate) async fn close(&self) {
         let open = self.state.lock().take_open();
         let nacked = join_all(open.iter().map(|receipt| self.broker.nack(receipt, Duration::ZERO)));

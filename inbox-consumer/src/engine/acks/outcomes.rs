@@ -1,4 +1,4 @@
-//! [`DeliveryOutcome`]: what checkpoints learn from each delivery that this process has answered.
+//! [`DeliveryOutcome`]: an acked or nacked delivery, buffered for the checkpointer.
 
 use std::mem;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use tokio::time::Instant;
 
 use crate::broker::Fetched;
 
-/// If nobody takes them, older ones are dropped. Their messages are then read from the log.
+/// If the reader falls this far behind, the buffered outcomes are dropped. The checkpointer then reads those messages
+/// from the broker's log instead.
 const MAX_BUFFERED: usize = 1 << 18;
 
 #[derive(Debug, Clone)]
@@ -39,7 +40,7 @@ impl DeliveryOutcome {
     }
 }
 
-/// The sightings that one reader has not taken yet.
+/// The outcomes that one reader has not consumed yet.
 #[derive(Default)]
 pub(crate) struct DeliveryOutcomes(Mutex<Vec<DeliveryOutcome>>);
 

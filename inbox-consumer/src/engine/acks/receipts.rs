@@ -1,4 +1,4 @@
-//! [`Receipts`]: finds the receipt of an open delivery without a search.
+//! [`Receipts`]: a slab of the receipts of unacknowledged deliveries, with constant-time lookup.
 
 use slab::Slab;
 

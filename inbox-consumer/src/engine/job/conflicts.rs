@@ -1,24 +1,25 @@
-//! [`Conflicts`]: how long a message has lost against other transactions. Pure functions.
+//! [`Conflicts`]: tracks how often and for how long a message has conflicted with other transactions. Does no I/O.
 //!
-//! A conflict or a lock timeout is not the message's own failure. The first few conflicts run again at once, because the rival
-//! has usually finished by then. After that, something holds a row, such as the transaction of a crashed process. So the
-//! message is *set aside*: it tries again after growing pauses, while other messages continue.
+//! A conflict or lock timeout is not the message's fault. After the first few conflicts we rerun the transaction
+//! immediately, because the competing transaction has usually finished by then. Further conflicts suggest a long-held
+//! row lock, such as that of a crashed process's transaction. The message then *backs off*: it reruns after growing
+//! delays while other messages continue.
 
 use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, RetryPolicy};
 
-/// After this many conflicts, a message is set aside, or its batch is split.
+/// After this many conflicts, we split the batch or make the message back off.
 const MAX_CONSECUTIVE_CONFLICTS: u32 = 3;
 
-/// An attempt fails after its message was set aside for this long. By default, MongoDB ends the transaction of a crashed
-/// process within 90 seconds.
+/// An attempt fails once its message has been backing off from conflicts for this long. This outlasts a crashed
+/// process's transaction on MongoDB, which by default is aborted within 90 seconds.
 pub(crate) const CONFLICT_TIMEOUT: Duration = Duration::from_secs(120);
 
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Returns whether an error says that another transaction was in the way.
+/// Returns whether `error` was caused by contention with another transaction.
 pub(crate) const fn is_contention(error: &Error) -> bool {
     matches!(
         error.kind(),
@@ -30,8 +31,8 @@ pub(crate) const fn is_contention(error: &Error) -> bool {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Conflicts {
     count: u32,
-    /// The sum of the pauses and transactions since the message was set aside. A clock would also count outages, and the
-    /// time for which an operator has paused the group.
+    /// The total duration of the delays and transactions since the message began to back off. We add these up because
+    /// wall-clock time would also include outages and operator pauses.
     backoff_total: Option<Duration>,
 }
 
@@ -40,13 +41,14 @@ impl Conflicts {
         self.count > 0 || self.is_backing_off()
     }
 
-    /// Returns whether the next conflict may be a matter of bad timing, which fewer transactions at once would avoid.
+    /// Returns whether the message has had so few conflicts that another may just be bad timing, which running fewer
+    /// concurrent transactions would avoid.
     pub(crate) const fn is_below_threshold(self) -> bool {
         self.count < MAX_CONSECUTIVE_CONFLICTS && !self.is_backing_off()
     }
 
-    /// Returns whether a transaction that has just ended with `error` should run again as it is. One that has waited for a
-    /// lock in vain should not.
+    /// Returns whether a transaction that just failed with `error` should rerun immediately with the same batch. That
+    /// is never the case after a lock timeout.
     pub(crate) fn allows_immediate_rerun(self, error: &Error) -> bool {
         error.kind() == ErrorKind::Conflict
             && !self.is_backing_off()
@@ -65,10 +67,11 @@ impl Conflicts {
         self.count = self.count.saturating_add(1);
     }
 
-    /// Sets the message aside after a transaction that `elapsed` this long. Returns the pause before its next one.
+    /// Starts or continues the backoff after a conflicting transaction that took `elapsed`. Returns the delay before
+    /// the message's next transaction.
     pub(crate) fn back_off(&mut self, elapsed: Duration) -> Duration {
         let total = self.backoff_total.map_or(Duration::ZERO, |total| total + elapsed);
-        // Doubling would let a few unlucky messages wait for far longer than the contention lasts.
+        // Grow by a third. Doubling would make a few unlucky messages wait far longer than the contention lasts.
         let delay = (total / 3).clamp(MIN_BACKOFF, MAX_BACKOFF);
         let delay = RetryPolicy::never().with_pauses(delay, delay).pause_after(1);
         self.backoff_total = Some(total + delay);

@@ -1,4 +1,4 @@
-//! [`decide`]: what happens to a message after a transaction. A pure function.
+//! [`decide`]: a pure function that determines what happens to a message after a transaction.
 
 use std::time::Duration;
 
@@ -8,16 +8,18 @@ use tokio::time::Instant;
 use crate::engine::job::{Job, ParkReason, Progress, Task, conflicts};
 use crate::engine::options::WaitMode;
 
-/// How often the store may fail while it works on a message. After that, the message is taken for the cause.
+/// The attempt fails once this many store outages have interrupted a message's transactions, because the message is
+/// then assumed to cause them.
 const MAX_INTERRUPTIONS: u32 = 5;
 
 /// How long a message waits if another consumer is processing it.
 const IN_FLIGHT_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a message waits if the store refuses its transaction.
+/// How long a message waits after the store rejects its transaction.
 const REJECTION_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a message waits for free space. It may fill the disk by itself, so that is also many times as long as it has run.
+/// Bounds the delay after the store runs out of space. The message itself may be what fills the disk, so the delay
+/// scales with the duration of its transaction, by [`SPACE_DELAY_FACTOR`].
 const MIN_SPACE_DELAY: Duration = Duration::from_secs(5);
 const SPACE_DELAY_FACTOR: u32 = 10;
 const MAX_SPACE_DELAY: Duration = Duration::from_secs(60);
@@ -25,46 +27,48 @@ const MAX_SPACE_DELAY: Duration = Duration::from_secs(60);
 /// How the transaction of a batch ended.
 #[derive(Debug)]
 pub(crate) enum TxOutcome {
-    /// Its claims are stored, or there was nothing to store.
+    /// The claims were committed, or there was nothing to commit.
     Committed,
-    /// It was rolled back because of certain messages. Their [`Progress`] says why.
+    /// Rolled back because of specific messages, whose [`Progress`] gives the reason.
     AbortedByMessage,
-    /// It was rolled back, and any of its messages may be the cause.
+    /// Rolled back after an error that any message in the batch could have caused.
     Failed(Error),
-    /// It conflicted with another transaction, or a handler has waited for one in vain.
+    /// The transaction conflicted with another transaction, or a handler timed out waiting for a lock.
     Conflict(Error),
-    /// The inbox did not get a lock or a connection in time, although the store can claim other messages.
+    /// One of the inbox's own requests timed out waiting for a lock or connection, but the store can still claim other
+    /// messages.
     Busy(Error),
-    /// The store had no lock or connection for any message, and the worker has waited until that ended.
+    /// The whole store was locked or out of connections. The worker has already waited for it to recover.
     Locked,
-    /// The store was unavailable. If that happened during the commit, the next claim shows its outcome.
+    /// The store was unavailable. If the outage hit the commit, the next claim reveals whether the commit succeeded.
     Outage(Error),
-    /// The store refused one of the inbox's own requests, for example for lack of a privilege.
+    /// The store rejected one of the inbox's own requests, for example because of a missing privilege.
     Rejected(Error),
-    /// The store has no space for what the transaction writes.
+    /// The store has no space for the transaction's writes.
     OutOfSpace(Error),
 }
 
-/// What a decision depends on, besides the job.
+/// The inputs to [`decide`] other than the job itself.
 pub(crate) struct Context {
     pub(crate) outcome: TxOutcome,
     /// The number of messages in the batch.
     pub(crate) batch_size: usize,
-    /// The number of messages up to the last one whose handler succeeded.
+    /// The length of the batch's prefix that ends with the last message whose handler succeeded.
     pub(crate) handled: usize,
-    /// The strongest suspicion against any message of the batch.
+    /// The highest [`Suspicion`] of any message in the batch. A conflict is attributed to the messages at this level.
     pub(crate) suspicion: Option<Suspicion>,
     /// The time that the worker has spent on the batch.
     pub(crate) elapsed: Duration,
-    /// The part of that since its transaction began.
+    /// The time since the batch's transaction began.
     pub(crate) tx_elapsed: Duration,
-    /// Whether other effects have committed shortly before that.
+    /// Whether this process committed a handler's effects shortly before the transaction began, which shows that the
+    /// store was working.
     pub(crate) has_recent_commits: bool,
     pub(crate) retry: RetryPolicy,
     pub(crate) wait_mode: WaitMode,
 }
 
-/// How likely it is that a conflict is about a message.
+/// How likely a message is to have caused its batch's conflict, from least to most likely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Suspicion {
     InBatch,
@@ -82,38 +86,40 @@ impl Suspicion {
     }
 }
 
-/// What happens to a message.
+/// What to do with a message after its transaction.
 #[derive(Debug)]
 pub(crate) enum Decision {
-    /// It has a committed record, so the broker may forget it.
+    /// The message has a committed record, so it can be acked.
     Done(Done),
-    /// It needs another transaction, which is part of the same attempt.
+    /// Run the message in another transaction, as part of the same attempt.
     Requeue(Requeue),
-    /// The attempt failed. The next one is due after this time.
+    /// The attempt failed. The next attempt is due after this delay.
     Retry(Error, Duration),
-    /// The handler wants the message after this time, and this was no attempt.
+    /// The handler asked to run again after this delay. Does not count as an attempt.
     Postpone(Error, Duration),
-    /// It waits in the store for this reason, until there is room, or else for this fallback delay. That is no attempt.
+    /// Store the message with this wait reason until its limit has capacity, or at most for this fallback delay. Does
+    /// not count as an attempt.
     Backlog(String, Duration),
-    /// It waits in the store for this reason, and for just this time. That is no attempt.
+    /// Store the message with this wait reason for exactly this delay. Does not count as an attempt.
     DelayInStore(String, Duration),
-    /// It waits for free space in the store, after a transaction that `elapsed` this long. That is no attempt.
+    /// Wait `delay` for free space in the store, after a transaction that took `elapsed`. Does not count as an attempt.
     AwaitSpace {
         error: Error,
         delay: Duration,
         elapsed: Duration,
     },
-    /// It waits in the store for an earlier message with its ordering key.
+    /// Store the message behind an earlier pending message with the same ordering key.
     QueueBehindKey,
     /// The attempt failed, and the message becomes a dead letter.
     Dead(Error),
-    /// Another consumer is processing it. The broker redelivers it after this time.
+    /// Another consumer is processing the message. Ask the broker to redeliver it after this delay.
     Nack(Duration),
-    /// The store refuses to take it over, so it stays with the broker.
+    /// The store rejected the pending row, so the message stays with the broker.
     NotStored(Error),
-    /// A redelivery cannot help it, so it must become a pending message.
+    /// The transaction ended early, and a redelivery would lose the message or repeat its effects. Store it as a
+    /// pending message instead.
     Rescue(Error),
-    /// It belongs to another consumer now.
+    /// The lease or delivery was lost, so the message now belongs to another consumer.
     Abandon,
 }
 
@@ -127,19 +133,19 @@ pub(crate) enum Done {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Requeue {
     Unchanged,
-    /// In a batch of at most this many messages.
+    /// Rerun in a batch of at most this many messages.
     WithBatchLimit(usize),
-    /// In a batch of at most this many messages.
+    /// Count a conflict, and rerun in a batch of at most this many messages.
     AfterConflict(usize),
-    /// After other messages have had their turn. The transaction that has conflicted took this long.
+    /// Back off so that other messages can run first. Holds the duration of the conflicting transaction.
     ConflictBackoff(Duration),
     AfterInterruption,
     After(Duration),
-    /// At this time, when the rate limit of its route may allow it. Other messages pass it meanwhile.
+    /// Rerun at this time, when the route's rate limit may allow it. Other messages can overtake meanwhile.
     RateLimited(Instant),
-    /// After this time, when the store may have free space. Other messages pass it meanwhile.
+    /// Rerun after this delay, when the store may have free space. Other messages can overtake meanwhile.
     OutOfSpace(Duration),
-    /// After a pause, and in a batch of at most this many messages, in case only one of them is refused.
+    /// Rerun after this delay in a batch of at most this many messages, in case the store rejects only one of them.
     AfterRejection(Duration, usize),
 }
 
@@ -168,7 +174,8 @@ pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
         }
         (_, Rejected(_)) => Decision::Requeue(Requeue::AfterRejection(REJECTION_DELAY, context.batch_size.div_ceil(2))),
         (progress, Busy(error)) if progress.has_run() && context.has_recent_commits => conflict(job, error, context),
-        // The message stays here, because a broker counts each return, and may give up on it.
+        // Keep the message in this process. A nack would raise its delivery count, and the broker may drop it at its
+        // delivery limit.
         (_, Busy(_)) => Decision::Requeue(Requeue::ConflictBackoff(context.elapsed)),
         (progress, Conflict(error)) if Some(Suspicion::of(progress)) == context.suspicion => {
             conflict(job, error, context)
@@ -181,7 +188,8 @@ pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
         }
         (_, Failed(_) | Outage(_)) if context.batch_size > 1 => split(context),
         (_, Failed(error) | Outage(error)) => fail(job, error, context.retry),
-        // These get a transaction of their own, so that the next failure does not undo their work again.
+        // Rerun the messages that succeeded in a batch of their own, so that another failure does not roll their work
+        // back again.
         (Progress::Handled, AbortedByMessage | Conflict(_)) => {
             Decision::Requeue(Requeue::WithBatchLimit(context.handled))
         }
@@ -189,12 +197,13 @@ pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
     }
 }
 
-/// Returns whether the store has worked on the message itself, and not only on its id.
+/// Returns whether the transaction went beyond claiming the message's id, by running the message or writing its pending
+/// row.
 pub(crate) fn was_run_or_parked(job: &Job) -> bool {
     job.progress.has_run() || matches!(job.progress, Progress::Parked(_))
 }
 
-/// Decides for a message that a conflict may be about.
+/// Decides what to do with a message that may have caused its batch's conflict.
 fn conflict(job: &Job, error: &Error, context: &Context) -> Decision {
     if job.conflicts.allows_immediate_rerun(error) {
         return Decision::Requeue(Requeue::AfterConflict(usize::MAX));
@@ -222,7 +231,7 @@ fn nack_or_requeue(job: &Job, delay: Duration) -> Decision {
     }
 }
 
-/// Halves a batch, until the message that is to blame is alone.
+/// Halves the batch size. Repeated splits isolate the message that causes the failure.
 const fn split(context: &Context) -> Decision {
     Decision::Requeue(Requeue::WithBatchLimit(context.batch_size.div_ceil(2)))
 }
@@ -310,7 +319,7 @@ mod tests {
         };
         #[rustfmt::skip]
         let table = [
-            //                        committed stopped failed  conflict busy    locked  outage      refused
+            //                        committed aborted failed  conflict busy    locked  outage      rejected
             (Untouched,              "again     again   of-4    conflict of-4    again   again       later-4"),
             (Duplicate(Same),        "duplicate again   of-4    conflict of-4    again   again       later-4"),
             (Claimed,                "again     again   of-4    conflict of-4    again   again       later-4"),
@@ -359,7 +368,7 @@ mod tests {
             (Progress::Failed(error()), 8, third, "aside"),
             (Progress::Handled, 1, late, "retry"),
             (Progress::Parked(ParkReason::Dead), 1, late, "not-stored"),
-            // A message that has not run is never given up.
+            // Conflicts never fail a message that has not run.
             (Progress::Untouched, 1, late, "aside"),
         ] {
             assert_eq!(

@@ -1,8 +1,8 @@
-//! [`LateId`]: the id that today's source finds for a message which was stored without one.
+//! [`LateId`]: the id that the current id source derives for a message that was stored without an id.
 //!
-//! A retry claims it too, so that only one of several copies runs. But its record does not prove an effect: a batch
-//! also commits the claims of a redelivery that it skips. So a likely copy stays a dead letter, and an operator's
-//! further retry runs it.
+//! A retry claims the late id too, so that only one of several duplicates runs. An existing record for that id does not
+//! prove that the effect happened, because a batch also commits the claims of a redelivery that it skips. A likely
+//! duplicate therefore stays a dead letter, and runs only if an operator retries it once more.
 
 use inbox_core::store::internal::cut_text;
 use inbox_core::{Delivery, Error, Message, PendingMessage};
@@ -13,14 +13,14 @@ use crate::engine::options::Comparison;
 use crate::stored_texts::{IdMarker, StoredError};
 
 pub(crate) struct LateId {
-    /// During a switch to ordered ids, it has two forms.
+    /// The ids to claim. During a switch to ordered ids, there are two: the ordered and the unordered form.
     pub(crate) deliveries: Vec<Delivery>,
-    /// As the producer wrote it.
+    /// The id as the producer wrote it.
     text: String,
 }
 
 impl LateId {
-    /// The record gets the usual fingerprint, by which later messages notice a reused id.
+    /// Builds the claims with the usual payload fingerprint, so that later messages can detect a reused id.
     pub(crate) fn new(Fetched { message, aliases, .. }: Fetched<()>, comparison: Comparison) -> Self {
         let ids = [message.id].into_iter().chain(aliases.alternate_id);
         Self {
@@ -29,7 +29,7 @@ impl LateId {
         }
     }
 
-    /// Returns the error of the dead letter if this id has a record.
+    /// Returns the dead letter's error for a message whose late id already has a record.
     pub(crate) fn likely_duplicate_error(&self, has_run_step: bool) -> Error {
         let step = if has_run_step {
             ". Its step has already run, and would run again"
@@ -46,32 +46,35 @@ impl LateId {
     }
 }
 
-/// Returns whether a broker's message was stored because it had no id.
+/// Returns whether a message from the broker was stored because it had no id.
 ///
-/// Only its error shows that, because ids from a position or a function are hashes too. Such a message may be from
-/// another stream of the group, and its late id would then be that of an unrelated message, which would be skipped.
+/// We have to check the stored error. A hashed id alone is not enough, because ids derived from a log position or a
+/// function are hashes too. A message with such an id may come from another stream of the group, in which case claiming
+/// a late id for it would cause an unrelated message to be skipped.
 pub(crate) fn lacks_id(pending: &PendingMessage) -> bool {
     StoredError::new(&pending.error).id_marker().is_some() && has_hashed_id(&pending.message)
 }
 
-/// This is a guess, so it may only cause a warning.
+/// Returns whether the stored error suggests that the message arrived with a blank id. This is a heuristic, so use it
+/// only for warnings.
 pub(crate) fn may_have_had_blank_id(pending: &PendingMessage) -> bool {
     StoredError::new(&pending.error).suggests_blank_id() && has_hashed_id(&pending.message)
 }
 
-/// Returns whether a message is from a broker, and its id a hash without a text.
+/// Returns whether a message came from a broker and has a hashed id (UUIDv5) with no original id text.
 fn has_hashed_id(message: &Message) -> bool {
     !looks_enqueued(message)
         && message.id.as_uuid().get_version_num() == 5
         && message.original_id == message.id.to_string()
 }
 
-/// Returns whether an operator has retried a message although its dead letter has called it a likely copy.
+/// Returns whether an operator retried the message even though its dead letter flagged it as a likely duplicate.
 pub(crate) fn is_accepted_duplicate(pending: &PendingMessage) -> bool {
     StoredError::new(&pending.error).id_marker() == Some(IdMarker::LikelyDuplicate)
 }
 
-/// Returns the marker that the message's next error or wait reason must keep.
+/// Returns the missing-id or likely-duplicate marker that must be carried over whenever the message's stored error is
+/// replaced.
 pub(crate) fn id_marker_to_keep(pending: &PendingMessage) -> Option<IdMarker> {
     if is_accepted_duplicate(pending) {
         Some(IdMarker::LikelyDuplicate)

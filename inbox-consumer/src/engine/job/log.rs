@@ -1,7 +1,7 @@
 //! Warnings and errors about one message.
 //!
-//! The message's span has the level `info`, so a log with the level `warn` leaves its fields out. With a higher level, every
-//! message would pay for the span. So these events name the message themselves.
+//! A message's span has level `info`, so its fields are missing when the log is filtered to `warn`. Raising the span's
+//! level would make every message pay for it, so these macros add the identifying fields to each event instead.
 
 use std::time::Duration;
 
@@ -9,13 +9,14 @@ use inbox_core::ConsumerGroup;
 use tokio::time::Instant;
 use tracing::Span;
 
-/// A message gets its first warning when it has waited this much longer than it should.
+/// We first warn about a message once it has waited this much longer than expected.
 pub(crate) const WARN_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// The time between two warnings of one message. Thousands of messages can wait for the same lock.
+/// The interval between warnings about the same message. It is long because thousands of messages can be waiting for
+/// one lock.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(120);
 
-/// Returns how many warnings a wait of this length gets.
+/// Returns how many warnings should have been logged by the time a message has waited for `wait`.
 pub(crate) fn warning_count(wait: Duration) -> u64 {
     let since_first = wait.checked_sub(WARN_THRESHOLD);
     since_first.map_or(0, |time| 1 + time.as_secs() / REPEAT_INTERVAL.as_secs())
@@ -24,7 +25,8 @@ pub(crate) fn warning_count(wait: Duration) -> u64 {
 const WARNINGS_PER_INTERVAL: u32 = 60;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A rate limit for warnings. It allows many per interval, because each names a message that an operator may have to check.
+/// A fixed-window rate limit for warnings. The limit is generous, because each warning identifies a message that an
+/// operator may have to check.
 pub(crate) struct WarningBudget {
     window_start: Instant,
     count: u32,
@@ -47,7 +49,7 @@ impl WarningBudget {
     }
 }
 
-/// Like `tracing::event`, for a job.
+/// Like `tracing::event!`, but adds the fields that identify a job.
 macro_rules! event {
     ($level:ident, $job:expr, $($rest:tt)+) => {
         tracing::event!(
@@ -72,10 +74,10 @@ macro_rules! error {
     ($($all:tt)+) => { $crate::engine::job::log::event!(ERROR, $($all)+) };
 }
 
-// A plain `use warn` would be ambiguous, because an attribute has that name.
+// The macro is defined as `warning` because `use warn` would be ambiguous with the built-in `#[warn]` attribute.
 pub(crate) use {error, event, warning as warn};
 
-/// What a warning needs to name a message whose job has ended.
+/// Identifies a message in log events after its job has been dropped.
 #[derive(Clone)]
 pub(crate) struct LogContext {
     pub(crate) span: Span,

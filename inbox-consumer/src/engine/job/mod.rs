@@ -24,85 +24,91 @@ use crate::stored_texts::{StoredError, WAITS_FOR_RESERVED_RUN};
 
 /// A message that the consumer works on.
 ///
-/// It is boxed, because it moves through several queues.
+/// Boxed, because jobs move through several queues.
 pub(crate) type Job = Box<JobState>;
 
 pub(crate) struct JobState {
-    /// The message, as the store keeps it or would keep it.
+    /// The message in the form of a pending row, whether or not it has been stored.
     pub(crate) pending: PendingMessage,
     /// The [size](Message::size) of the message.
     pub(crate) bytes: usize,
     pub(crate) origin: Origin,
     pub(crate) aliases: Aliases,
     pub(crate) late_id: Option<Box<LateId>>,
-    /// The position of the message's inbox among those of the consumer.
+    /// The index of the message's shard.
     pub(crate) shard: usize,
-    /// The position in the order of arrival. The scheduler sets it.
+    /// A sequence number that orders jobs by arrival. Assigned by the scheduler.
     pub(crate) arrival: u64,
     pub(crate) task: Task,
     pub(crate) batch_limit: BatchLimit,
-    /// The job, and later ones with its ordering key, wait until this time.
+    /// Neither this job nor later jobs with its ordering key may start before this time.
     pub(crate) not_before: Option<Instant>,
-    /// What it waits for until then, if other messages should pass it.
+    /// Why the job is delayed until `not_before`, if other messages should overtake it meanwhile.
     pub(crate) waiting_for: Option<WaitingFor>,
-    /// Whether it counts as prefetched while it waits for space.
+    /// Whether the job counts toward the prefetch limit while it waits for free space in the store.
     pub(crate) prefetch: Prefetch,
-    /// Where it waits for a cap or a limit before its step has run.
+    /// Where the job may wait for a concurrency or rate limit, as long as its pre-transaction step has not run.
     pub(crate) wait_location: WaitLocation,
-    /// Whether it was delayed because its route is at its cap. If the route is still full afterwards, it goes to the backlog.
+    /// Whether the job was delayed by its route's concurrency limit. If the route is still full after that delay, the
+    /// job moves to the backlog in the store.
     pub(crate) waits_for_permit: bool,
-    /// `None` if its route is like the consumer.
+    /// The route's own settings, or `None` if the route uses the consumer's.
     pub(crate) policy: Option<Arc<Policy>>,
-    /// Kept if the transaction has to run again, because the step can be slow or have effects.
+    /// The result of the pre-transaction step. Reused if the transaction reruns, because the step can be slow or have
+    /// side effects.
     pub(crate) prepared: Option<Stepped>,
-    /// Cleared when a step begins that must not begin twice.
+    /// Cleared when an at-most-once step starts, so that the step cannot start again.
     pub(crate) may_start_step: bool,
     pub(crate) progress: Progress,
-    /// Its time limit, if its handler has blocked the thread beyond that in the current transaction.
+    /// The handler's timeout, if the handler blocked its thread past that timeout in the current transaction.
     pub(crate) exceeded_timeout: Option<Duration>,
-    /// Whether a worker has had the job. A shutdown finishes such jobs, and returns the others.
+    /// Whether a worker has picked up the job before. Shutdown finishes started jobs, and returns the others to the
+    /// broker or store.
     pub(crate) has_started: bool,
     pub(crate) conflicts: Conflicts,
-    /// How often its transaction has run again because the connection was stale.
+    /// How often the job's transaction was rerun because its connection had outdated prepared statements.
     pub(crate) stale_reruns: usize,
-    /// How long it has waited at least, because another transaction had claimed it.
+    /// A lower bound on how long the job has waited for another transaction that claimed the same message.
     pub(crate) in_flight_for: Duration,
-    /// How often the store failed in this attempt while it worked on the message.
+    /// How many store outages have interrupted the message's transactions during this attempt.
     pub(crate) interruptions: u32,
-    /// Lasts from a transaction that the store has failed to the next that it has not.
+    /// Keeps a store outage reported from the time it fails one of this job's transactions until a later transaction is
+    /// unaffected.
     pub(crate) outage: Option<Outage>,
     /// The span for all log events about the message.
     pub(crate) span: Span,
 }
 
-/// The result of a message's step, if it has one.
+/// The result of a message's step (the hook that runs before the transaction), if it has one.
 #[derive(Debug, Default)]
 pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
 
 /// What a delayed job waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitingFor {
-    /// Its turn under the rate limit of its route.
+    /// The time that the route's rate limit has reserved for the job.
     RateLimit,
     /// Free space in the store.
     Space,
 }
 
-/// Whether a job that waits for space keeps another message from beginning.
+/// Whether a job that waits for free space counts toward the prefetch limit, and thus keeps another message from
+/// starting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Prefetch {
     Counted,
     Exempt,
 }
 
-/// Where a message waits for a cap or a limit.
+/// Where a message may wait for a concurrency limit or rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitLocation {
-    /// In the process for a short time, and otherwise in the store.
+    /// In memory for a short time, and in the store for longer waits.
     Any,
-    /// The store would forget the result of its step, or that it was interrupted.
+    /// Only in memory. Returning to the store would lose the step's result, or the fact that an earlier attempt was
+    /// interrupted.
     Process,
-    /// It has its last attempt under a lease, which a crash would use up.
+    /// Only in the store. The message is on its last leased attempt, which a crash during the wait would use up.
     Store,
 }
 
@@ -118,7 +124,7 @@ pub(crate) enum Origin {
 /// Identifies an unacknowledged delivery within this consumer. Later deliveries have greater numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DeliveryNumber {
-    /// Never repeats, so a late reply cannot reach the next delivery in the same slot.
+    /// Unique per delivery, so that a late ack or nack cannot apply to a newer delivery that reuses `slot`.
     pub(super) serial: u64,
     pub(super) slot: usize,
 }
@@ -126,64 +132,68 @@ pub(crate) struct DeliveryNumber {
 /// What a worker has to do with a message.
 #[derive(Debug)]
 pub(crate) enum Task {
-    /// Run the handler, unless the message has to wait in the store for an earlier one.
+    /// Run the handler, unless an earlier pending message with the same ordering key blocks this message.
     Handle,
     /// Fail the attempt without running the handler.
     Fail(Error),
     /// Postpone the message without running the handler, so that another consumer takes it.
     HandOff(Error),
-    /// Let the message wait in the store for this reason, because its route is full.
+    /// Move the message to its route's backlog in the store, with this wait reason, because the route is at its
+    /// concurrency limit.
     JoinBacklog(String),
-    /// Let the store take the message over from the broker.
+    /// Store the message as a pending row, so that the delivery can be acked.
     Park(ParkReason),
 }
 
-/// Why the store takes a message over.
+/// Why a message from the broker is parked (stored as a pending row).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ParkReason {
-    /// It failed, and is due again after this time.
+    /// The attempt failed, and the next is due after this delay.
     Retry(Duration),
-    /// Its handler wants it after this time, and the attempt does not count.
+    /// The message was postponed by this delay. The attempt does not count.
     Postponed(Duration),
     Dead,
-    /// It may crash its process, so the store has to count its attempts.
+    /// The message may crash the process, so the store must count each attempt before it starts.
     Suspect,
-    /// It runs from the store, because it needs a lease or has to wait for an earlier message.
+    /// The message has not run yet. It must run from the store because it needs a lease, or has to wait for an earlier
+    /// message with its ordering key.
     Unattempted,
 }
 
-/// Which other messages may be processed together with a message.
+/// Limits how many other messages may be processed together with a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BatchLimit {
     /// Nothing else runs in this consumer, because the message may crash its process or the store.
     Alone,
-    /// Its batch has at most this many messages.
+    /// The message's batch may contain at most this many messages.
     AtMost(usize),
 }
 
-/// How far a message has come in its current transaction.
+/// How far a message has progressed in its current transaction.
 #[derive(Debug, Clone)]
 pub(crate) enum Progress {
     Untouched,
-    /// The claim found a record, which may be one of this transaction.
+    /// The claim found an existing record, possibly one written earlier in this same transaction.
     Duplicate(PayloadMatch),
-    /// Another consumer is processing the message, perhaps for this long.
+    /// Another consumer is processing the message. Holds the store's estimate of how long that will take.
     InFlight(Option<Duration>),
     Claimed,
-    /// The store was asked to take the message over.
+    /// The transaction has tried to write the message's pending row.
     Parked(ParkReason),
-    /// A handler for whole batches has started, and has not succeeded.
+    /// The handler was called and did not succeed, but the failure is not attributed to this message, as when a batch
+    /// handler fails without naming one.
     Started,
     Handled,
     Failed(Error),
     LeaseLost,
-    /// The lease has ended because the message is processed, for example by a commit whose answer was lost.
+    /// The lease is gone because the message is already processed, for example by a commit whose response was lost.
     AlreadySettled,
-    /// A transaction has ended early, so that a redelivery would lose the message or repeat its effects.
+    /// The transaction ended early, for example through a handler's own commit. A redelivery would lose the message or
+    /// repeat its effects.
     Stranded(Error),
-    /// The id belongs to a message with another payload, or the [`LateId`] to a likely copy.
+    /// The id already belongs to a message with a different payload, or the [`LateId`] already has a record.
     Mismatch(Error),
-    /// The broker has taken the delivery back.
+    /// The broker has revoked the delivery, for example in a rebalance.
     Revoked,
 }
 
@@ -203,12 +213,12 @@ impl Progress {
     }
 }
 
-/// What the fingerprints of a duplicate and its record show.
+/// The result of comparing a duplicate's payload fingerprint with the fingerprint in its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PayloadMatch {
     Same,
     Different,
-    /// One has no fingerprint, or the record is that of an enqueued message.
+    /// Either fingerprint is missing, or the record belongs to an enqueued message.
     NotCompared,
 }
 
@@ -266,14 +276,14 @@ impl JobState {
         self.pending.ordering_key.as_deref()
     }
 
-    /// Returns the retry policy of its route, given the consumer's.
+    /// Returns the consumer's `default` retry policy with the route's overrides applied.
     pub(crate) fn retry(&self, default: RetryPolicy) -> RetryPolicy {
         self.policy
             .as_ref()
             .map_or(default, |policy| policy.overrides.retry(default))
     }
 
-    /// Returns the time limit of its route, given the consumer's.
+    /// Returns the route's handler timeout, or the consumer's `default` if the route sets none.
     pub(crate) fn timeout(&self, default: Duration) -> Duration {
         let route_timeout = self.policy.as_ref().and_then(|policy| policy.overrides.handler_timeout);
         route_timeout.unwrap_or(default)
@@ -283,7 +293,8 @@ impl JobState {
         matches!(self.prepared, Some(Stepped(Some(_))))
     }
 
-    /// Returns whether another transaction would have or get a result of its step.
+    /// Returns whether the job can run in another transaction, which requires that its step either has a result or may
+    /// still start.
     pub(crate) const fn can_rerun(&self) -> bool {
         self.prepared.is_some() || self.may_start_step
     }
@@ -296,17 +307,18 @@ impl JobState {
         }
     }
 
-    /// Returns whether a rate limit has let it wait for a run that it had planned for it.
+    /// Returns whether the job has been waiting for a start time that a rate limit reserved for it.
     pub(crate) fn has_reserved_run(&self) -> bool {
         self.waiting_for == Some(WaitingFor::RateLimit) || self.stored_error().waits_for(WAITS_FOR_RESERVED_RUN)
     }
 
-    /// Returns whether it keeps trying in vain, and so has to leave half of the time to the others.
+    /// Returns whether the job keeps failing on conflicts or lack of space. Such jobs must leave half of the workers'
+    /// time to other jobs.
     pub(crate) fn should_yield(&self) -> bool {
         self.conflicts.is_backing_off() || self.waiting_for == Some(WaitingFor::Space)
     }
 
-    /// Copies no text, because every delivery ends here.
+    /// Moves the identifying fields out of the job. This runs for every delivery, so it avoids cloning strings.
     pub(crate) fn into_log_context(self) -> log::LogContext {
         log::LogContext {
             span: self.span,
@@ -315,7 +327,7 @@ impl JobState {
         }
     }
 
-    /// Lets nothing else run beside it, and says so, because all other messages wait.
+    /// Makes the job run with no other job in progress. Logs a warning, because all other messages have to wait.
     pub(crate) fn isolate(&mut self) {
         if self.batch_limit != BatchLimit::Alone {
             log::warn!(
@@ -326,7 +338,8 @@ impl JobState {
         self.batch_limit = BatchLimit::Alone;
     }
 
-    /// Returns the cap whose permit it needs for its task.
+    /// Returns the index of the route concurrency limit from which the job needs a permit. Only `Task::Handle` needs
+    /// one.
     pub(crate) fn concurrency_limit(&self) -> Option<usize> {
         self.policy
             .as_ref()?
@@ -342,13 +355,14 @@ impl JobState {
         }
     }
 
-    /// Returns whether the broker may redeliver the message later. With an ordering key, others would overtake it.
+    /// Returns whether the message can be nacked for later redelivery. A message with an ordering key cannot, because
+    /// later messages would overtake it.
     pub(crate) fn can_nack(&self) -> bool {
         self.origin != Origin::Store && self.key().is_none()
     }
 }
 
-/// Returns the id under which a message becomes a dead letter if its own has a record with another payload.
+/// Derives the id under which a message is dead-lettered if its own id already has a record with a different payload.
 pub(crate) fn collision_id(id: MessageId, fingerprint: Fingerprint) -> Result<MessageId, Error> {
     MessageId::from_parts([id.to_string(), fingerprint.to_string()])
 }

@@ -1,4 +1,4 @@
-//! [`BrokerHealth`]: knows whether the broker works, from fetches, pings and publications.
+//! [`BrokerHealth`]: tracks the broker's availability from the results of fetches, pings and publishes.
 
 use std::mem;
 use std::sync::Arc;
@@ -13,24 +13,26 @@ use tokio::time::{Instant, sleep};
 use super::{LogThrottle, OUTAGE_THRESHOLD, Outage, OutageCounter, is_fatal, with_overdue_alarm};
 use crate::broker::erased::AnyBroker;
 
-/// A relay can fail with each batch, if one of its destinations is full.
+/// Rate-limits the outage warning. A relay can fail on every batch if one of its destinations is full.
 const WARNING_INTERVAL: Duration = Duration::from_millis(900);
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Longer than for other requests, because a fetch may be a long poll.
+/// A fetch without a response for this long starts an outage. This is longer than for other requests, because a fetch
+/// may be a long poll.
 const FETCH_OUTAGE_THRESHOLD: Duration = Duration::from_secs(30);
 
 pub(crate) struct BrokerHealth {
     group: ConsumerGroup,
     outages: OutageCounter,
     failing_fetches: Mutex<Option<FetchOutage>>,
-    /// Whether a fetch has ever worked.
+    /// Whether a fetch has ever succeeded.
     has_worked: AtomicBool,
     warnings: LogThrottle,
 }
 
-/// Lasts until a fetch works. A failed ping begins it too, because the open fetch may hang for longer than the pings fail.
+/// A broker outage that lasts until a fetch succeeds. A failed ping also starts one, because the fetch in flight may
+/// keep hanging after pings have recovered.
 struct FetchOutage {
     since: Instant,
     latest: HealthSignal,
@@ -63,7 +65,7 @@ impl BrokerHealth {
         self.outages.any()
     }
 
-    /// Returns for how long the broker has been down without a fetch that has worked.
+    /// Returns how long the broker has been down without a successful fetch.
     pub(crate) fn fetch_outage_duration(&self) -> Duration {
         let failing = self.failing_fetches.lock();
         failing
@@ -81,10 +83,11 @@ impl BrokerHealth {
         }
     }
 
-    /// Waits for a fetch. Returns `None` in an outage, and only errors that [end the consumer](is_fatal).
+    /// Awaits a fetch and records its result. Returns `Ok(None)` during an outage, and an error only if it is
+    /// [fatal](is_fatal).
     pub(crate) async fn watch_fetch<R>(&self, fetch: impl Future<Output = Result<R>> + Unpin) -> Result<Option<R>> {
         let report = || self.record_fetch_failure(&no_response_error(FETCH_OUTAGE_THRESHOLD));
-        // The timer starts only if the broker has no message at hand.
+        // The async block defers creating the timer, so a fetch that is ready immediately never pays for one.
         match with_overdue_alarm(fetch, async { sleep(FETCH_OUTAGE_THRESHOLD).await }, report).await {
             Ok(fetched) => {
                 self.has_worked.store(true, Ordering::Relaxed);
@@ -102,13 +105,15 @@ impl BrokerHealth {
     fn record_fetch_failure(&self, error: &Error) {
         self.warn(error);
         self.record_signal(HealthSignal::FailedFetch);
-        // A ping may have begun the outage in its own task, which a local recorder of metrics does not see.
+        // Register the outage again from this task. If the ping task started it, a thread-local metrics recorder would
+        // not have seen the gauge.
         if let Some(failing) = &mut *self.failing_fetches.lock() {
             failing.outage = self.begin_outage();
         }
     }
 
-    /// Notes a failure, and returns the evidence before it.
+    /// Records a failed fetch or ping, starting an outage if needed. Returns the previous signal, or `latest` if the
+    /// outage is new.
     fn record_signal(&self, latest: HealthSignal) -> HealthSignal {
         let begin = || FetchOutage {
             since: Instant::now(),
@@ -121,7 +126,8 @@ impl BrokerHealth {
         )
     }
 
-    /// Notes that the consumer does not fetch for now. So no fetch can end their outage, and a ping does.
+    /// Records that the consumer is not fetching at the moment. No fetch can end the outage then, so a successful ping
+    /// ends it instead.
     pub(crate) fn record_not_fetching(&self) {
         self.failing_fetches
             .lock()
@@ -130,12 +136,12 @@ impl BrokerHealth {
 
     /// Pings the broker, in an endless loop.
     pub(crate) async fn ping_loop(self: Arc<Self>, broker: Arc<AnyBroker>) {
-        // Its own, because a fetch can work with messages that the client already has.
+        // Pings hold a separate outage, because a fetch can succeed from the client's buffer while the broker is down.
         let mut outage = None;
         loop {
             sleep(PING_INTERVAL).await;
             let mut report = |error: &Error| {
-                // The errors of fetches say more.
+                // Skip the warning if fetches are failing too, because their errors are more informative.
                 if self.record_signal(HealthSignal::FailedPing) != HealthSignal::FailedFetch {
                     self.warn(error);
                 }

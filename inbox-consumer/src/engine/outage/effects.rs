@@ -1,21 +1,23 @@
-//! [`EffectTracker`]: the evidence that a store works, and that a message which keeps failing is itself at fault.
+//! [`EffectTracker`]: tracks when a handler's effects last committed. A recent commit shows that the store works, and
+//! that a message that keeps failing is itself at fault.
 //!
-//! An error code cannot say that, because a handler can cause those of a full disk, a lock and a lost connection. Neither can a
-//! probe, a duplicate or an ignored message, because they only write to the inbox's own tables.
+//! Error codes cannot show that, because a handler can itself cause a full disk, a lock timeout or a lost connection.
+//! Neither can probes, duplicates or ignored messages, which write only to the inbox's own tables.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// For this long, an effect shows that the store works.
+/// For this long, a committed effect counts as evidence that the store works.
 const RECENT_WINDOW: Duration = Duration::from_secs(5);
 
-/// When the latest transaction began in which this process has committed an effect.
+/// The start time of the latest transaction in which this process committed a handler's effects.
 #[derive(Default)]
 pub(crate) struct EffectTracker(Mutex<Option<Instant>>);
 
-/// What was known when a transaction began. An effect that commits later may owe that to the end of the fault.
+/// The state of the [`EffectTracker`] when a transaction began. Later commits do not count against that transaction,
+/// because they may have succeeded only after the fault had cleared.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EffectSnapshot {
     pub(crate) taken_at: Instant,
@@ -30,7 +32,8 @@ impl EffectTracker {
         }
     }
 
-    /// The time at which the transaction `started_at` counts, because a fault may have come between its writes and its commit.
+    /// Records a commit of a handler's effects. We use the transaction's start time, because a fault may have begun
+    /// between its writes and its commit.
     pub(crate) fn record_commit(&self, started_at: Instant) {
         let mut last = self.0.lock();
         *last = Some(started_at).max(*last);

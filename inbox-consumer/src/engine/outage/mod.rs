@@ -1,8 +1,9 @@
-//! Outages: [`is_fatal`] says which errors are none, and [`StoreHealth`] and [`BrokerHealth`] know whether there is one.
+//! Outage tracking. [`is_fatal`] separates fatal errors from outages, and [`StoreHealth`] and [`BrokerHealth`] track
+//! whether an outage is in progress.
 //!
-//! Whoever has a failed or overdue request holds an [`Outage`] until one of its requests works again. A server is down while
-//! anybody holds one. So the status does not depend on how often requests fail, and a server that answers only some kinds of
-//! requests stays down.
+//! A task whose request fails or hangs holds an [`Outage`] guard until one of its requests succeeds again. A server
+//! counts as down while any guard exists. The status therefore does not depend on how often requests fail, and a server
+//! that serves only some kinds of requests stays down.
 
 mod broker;
 mod effects;
@@ -21,31 +22,33 @@ pub(crate) use self::broker::BrokerHealth;
 pub(crate) use self::effects::EffectSnapshot;
 pub(crate) use self::store::StoreHealth;
 
-/// A request is overdue after this time. It goes on until its own time limit, which can be much longer.
+/// A request without a response for this long starts an outage. The request continues until its own timeout, which can
+/// be much longer.
 pub(crate) const OUTAGE_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// The one rule for which errors of a store or broker end the consumer. All others are outages.
+/// Returns whether a store or broker error stops the consumer. Every other error is treated as an outage.
 ///
-/// Before the server has worked, an error probably means a wrong setting. After that, the settings are right, and proxies
-/// and administrators produce errors that no list can foresee. So only the server's answer that the tables or the
-/// subscription are gone ends the consumer, because the program may create them when it starts again.
+/// Until a request has succeeded (`has_worked`), an error probably means a misconfiguration. After that, the settings
+/// are known to be right, and proxies and administrators cause errors that no list could anticipate. We then stop only
+/// if the server reports that the tables or the subscription are gone, because the application may recreate them when
+/// it restarts.
 pub(crate) fn is_fatal(error: &Error, has_worked: bool) -> bool {
     if has_worked {
         matches!(error.kind(), ErrorKind::Schema | ErrorKind::Broker)
     } else {
-        // In an outage, a transaction can outlast the time that the server allows.
+        // `TransactionEnded` is not fatal, because during an outage a transaction can exceed the server's timeout.
         !error.is_retryable() && error.kind() != ErrorKind::TransactionEnded
     }
 }
 
-/// Shows an outage in the gauge and the status, until it is dropped.
+/// A guard that reports an outage in the metrics gauge and the consumer's status until it is dropped.
 pub(crate) struct Outage {
     _gauge: meter::Outage,
     _holder: Option<Arc<()>>,
 }
 
 impl Outage {
-    /// Leaves the status as it is.
+    /// Reports the outage in the gauge without affecting the consumer's status.
     pub(crate) const fn gauge_only(gauge: meter::Outage) -> Self {
         Self {
             _gauge: gauge,
@@ -54,7 +57,7 @@ impl Outage {
     }
 }
 
-/// Counts the [`Outage`]s that it has begun, and that are not dropped yet.
+/// Creates [`Outage`] guards and counts those that are still alive.
 #[derive(Default)]
 struct OutageCounter(Arc<()>);
 
@@ -71,7 +74,7 @@ impl OutageCounter {
     }
 }
 
-/// Waits for `request`, and calls `report` if `overdue` completes first.
+/// Awaits `request`, and calls `report` if `overdue` completes first. The request is not cancelled.
 async fn with_overdue_alarm<F: Future + Unpin>(
     mut request: F,
     overdue: impl Future<Output = ()>,

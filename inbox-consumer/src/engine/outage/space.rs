@@ -1,7 +1,8 @@
-//! [`SpaceMonitor`]: guesses whether the store has no space for any effect, or a message needs too much.
+//! [`SpaceMonitor`]: guesses whether an out-of-space error means that the store is full, or that one message needs too
+//! much space.
 //!
-//! A handler that succeeds may have written nothing. So the guess only decides about warnings, readiness and how many
-//! messages begin. A lack of space never uses an attempt.
+//! This is only a heuristic, because a successful handler may have written nothing. It therefore affects only warnings,
+//! readiness and how many messages start. Running out of space never uses up an attempt.
 
 use std::time::Duration;
 
@@ -17,26 +18,29 @@ use super::{EffectSnapshot, LogThrottle, OUTAGE_THRESHOLD};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Messages try again sooner. So after this time without a failure, others have processed or discarded them.
+/// A shortage ends after this long without a failure. Waiting messages retry more often than this, so by then they must
+/// have been processed elsewhere or discarded.
 const SHORTAGE_TTL: Duration = Duration::from_secs(90);
 
-/// Each message that seems too large gets a warning of its own this often, but two such warnings are some time apart.
+/// How often we warn about each message that seems too large. Warnings about different messages are at least
+/// [`MIN_MESSAGE_WARNING_GAP`] apart.
 const PER_MESSAGE_WARNING_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const MIN_MESSAGE_WARNING_GAP: Duration = Duration::from_secs(1);
 
-/// Beyond this many messages, those are forgotten that have not failed for a long time.
+/// When this many messages are tracked, we evict those that have not failed for [`MESSAGE_TTL`].
 const MAX_TRACKED_MESSAGES: usize = 10_000;
 const MESSAGE_TTL: Duration = Duration::from_secs(15 * 60);
 
-/// In a shortage, so many further messages begin at once, and then one per interval. The results of their steps may find no
-/// space either, but only they can show that the store works.
+/// While the store is out of space, this many extra messages may start at once, and then one per [`PROBE_INTERVAL`]. We
+/// may be unable to store their steps' results too, but only a new message can show that the store works.
 const PROBE_BURST: u32 = 8;
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(crate) struct SpaceMonitor {
     shortage: Mutex<Option<Shortage>>,
-    /// They outlast the jobs, because most messages wait in the store.
+    /// Out-of-space failures by message. Kept here instead of in the job, because most messages return to the store
+    /// between tries.
     failures: Mutex<HashMap<MessageId, Failures>>,
     alert: Mutex<Option<Alert>>,
     warnings: LogThrottle,
@@ -46,18 +50,19 @@ pub(crate) struct SpaceMonitor {
 /// The failures of one message.
 struct Failures {
     last: Instant,
-    /// Whether another effect has committed between two of them.
+    /// Whether another message's effects committed between two of this message's failures.
     seems_too_large: bool,
     warned_at: Option<Instant>,
 }
 
-/// Shows that messages which seem too large still wait. Unlike a [`Shortage`], it outlasts the effects of others.
+/// Keeps the outage gauge raised while messages that seem too large keep failing. Unlike a [`Shortage`], it does not
+/// end when other messages commit.
 struct Alert {
     last_failure: Instant,
     _gauge: meter::Outage,
 }
 
-/// The failures since the last effect that was stored.
+/// The out-of-space failures since a handler's effects last committed.
 struct Shortage {
     started_at: Instant,
     last_failure: Instant,
@@ -66,7 +71,8 @@ struct Shortage {
     _gauge: meter::Outage,
 }
 
-/// The messages of a shortage that do not seem too large. A single one may still be so.
+/// How many distinct messages have failed during a shortage, excluding those that seem too large. Only `Several`
+/// suggests a full store, because a single message may still turn out to be too large.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Affected {
     None,
@@ -75,7 +81,7 @@ enum Affected {
 }
 
 impl SpaceMonitor {
-    /// Notes that a transaction with only this message has found no space.
+    /// Records that a transaction containing only this message ran out of space.
     pub(crate) fn record_out_of_space(&self, pending: &PendingMessage, snapshot: EffectSnapshot) {
         let id = pending.message.id;
         self.record_failure(id, snapshot);
@@ -150,7 +156,7 @@ impl SpaceMonitor {
         }
     }
 
-    /// Returns whether a message is due for the warning that it seems too large, and counts that warning.
+    /// Returns whether to warn now that this message seems too large. If so, records the warning.
     fn allows_message_warning(&self, id: MessageId) -> bool {
         let mut tracked = self.failures.lock();
         let Some(failures) = tracked.get_mut(&id).filter(|failures| failures.seems_too_large) else {
@@ -166,7 +172,8 @@ impl SpaceMonitor {
         is_allowed
     }
 
-    /// Returns whether another message may begin in the place of one that waits in the process, and counts it.
+    /// Returns whether an extra message may start while the message `waiting` waits in memory for free space. If so,
+    /// counts it against the probe budget.
     pub(crate) fn try_admit_probe(&self, waiting: MessageId) -> bool {
         if self.seems_too_large(waiting) {
             return true;
@@ -183,7 +190,8 @@ impl SpaceMonitor {
         *self.shortage.lock() = None;
     }
 
-    /// Returns whether the store seems to be full. Also ends the shortage and the alert if no message fails any more.
+    /// Returns whether the store seems to be full. Also clears the shortage and the alert once messages have stopped
+    /// failing.
     pub(super) fn is_exhausted(&self) -> bool {
         self.alert
             .lock()

@@ -1,4 +1,4 @@
-//! [`StoreHealth`]: knows whether the store of a shard works, and waits for it.
+//! [`StoreHealth`]: tracks the availability of a shard's store, and retries requests through outages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,7 +21,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// How often the cause of an outage is logged.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A store that has not answered for this long gets a ping. The looks for a pause come more often, so most get none.
+/// We ping the store after this long without a response. Polling for an operator's pause is more frequent, so most
+/// consumers never need to ping.
 const IDLE_BEFORE_PING: Duration = Duration::from_secs(3);
 
 /// The time between two pings in an outage.
@@ -33,14 +34,16 @@ pub(crate) struct StoreHealth {
     /// The number of requests that wait for the end of an outage.
     waiters: AtomicUsize,
     last_response_at: Mutex<Instant>,
-    /// Of requests that are repeated until they work.
+    /// Outages held by requests that are retried until they succeed.
     request_outages: OutageCounter,
-    /// Of messages, which are not repeated during a pause.
+    /// Outages held by messages whose transactions failed. Ignored while the group is paused, because messages are not
+    /// retried then.
     message_outages: OutageCounter,
     pub(crate) effects: EffectTracker,
     pub(crate) space: SpaceMonitor,
     warnings: LogThrottle,
-    /// Separate, so that they do not hide the error that follows.
+    /// Throttles the no-response warning separately, so that it does not suppress the warning for the error that
+    /// follows.
     no_response_warnings: LogThrottle,
     shutdown: CancellationToken,
 }
@@ -62,7 +65,7 @@ impl StoreHealth {
         }
     }
 
-    /// Notes that the store has passed the checks at the start.
+    /// Records that the store has passed the startup checks.
     pub(crate) fn mark_started(&self) {
         self.has_started.store(true, Ordering::Relaxed);
     }
@@ -77,7 +80,7 @@ impl StoreHealth {
         self.waiters.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns whether it is unavailable or silent, or answers some requests but refuses others.
+    /// Returns whether the store is unavailable, is not responding, or serves some requests but rejects others.
     pub(crate) fn is_down(&self, is_paused: bool) -> bool {
         let rejects_messages = self.space.is_exhausted() || self.message_outages.any();
         !self.is_available() || self.request_outages.any() || (!is_paused && rejects_messages)
@@ -87,18 +90,20 @@ impl StoreHealth {
         is_fatal(error, self.has_started.load(Ordering::Relaxed))
     }
 
-    /// Notes that a request has worked.
+    /// Records that a request succeeded.
     pub(crate) fn record_response(&self) {
         *self.last_response_at.lock() = Instant::now();
     }
 
-    /// Logs why a message cannot continue. Keep the result until it does.
+    /// Logs a store error that blocks a message, and starts an outage. Hold the returned guard until the message makes
+    /// progress.
     pub(crate) fn report(&self, error: &Error) -> Outage {
         self.warn(error);
         self.message_outages.begin(meter::store_outage(&self.group))
     }
 
-    /// Logs why a request has failed. Pass the result to [`watch`](Self::watch) when you repeat it.
+    /// Logs a failed request and starts an outage. Pass the returned guard to [`watch`](Self::watch) when retrying the
+    /// request.
     pub(crate) fn report_request_failure(&self, error: &Error) -> Outage {
         self.warn(error);
         self.request_outages.begin(meter::store_outage(&self.group))
@@ -113,9 +118,11 @@ impl StoreHealth {
         }
     }
 
-    /// Waits for a request. Begins the caller's `outage` if it is overdue, and ends that if it works.
+    /// Awaits a request. Starts an outage in `outage` if the store is silent for [`OUTAGE_THRESHOLD`], and ends that
+    /// outage if the request succeeds.
     ///
-    /// It is not overdue while other requests work. It then waits for a lock, or for its turn in the pool.
+    /// A slow request starts no outage while other requests succeed, because it is then just waiting for a lock or a
+    /// pooled connection.
     pub(crate) async fn watch<R>(
         &self,
         request: impl Future<Output = Result<R>> + Unpin,
@@ -144,7 +151,7 @@ impl StoreHealth {
         }
     }
 
-    /// Waits until no request has worked for `duration`, counted from now at the earliest.
+    /// Waits until no request has succeeded for `duration`, counting from now at the earliest.
     async fn wait_for_silence(&self, duration: Duration) {
         let mut since = Instant::now();
         loop {
@@ -157,7 +164,7 @@ impl StoreHealth {
         }
     }
 
-    /// Pings the store whenever no other request shows that it works, in an endless loop.
+    /// Pings the store whenever no other request has succeeded recently. Never returns.
     pub(crate) async fn ping_loop(self: Arc<Self>, inbox: AnyInbox) {
         loop {
             self.wait_for_silence(IDLE_BEFORE_PING).await;
@@ -182,7 +189,7 @@ impl StoreHealth {
         self.retry(|| with_store_timeout(inbox, inbox.probe())).await
     }
 
-    /// Repeats a request until the store answers, the error [ends the consumer](is_fatal), or the shutdown begins.
+    /// Retries a request until it succeeds, its error is [fatal](is_fatal), or shutdown begins.
     pub(crate) async fn retry<R, F: Future<Output = Result<R>>>(&self, request: impl Fn() -> F) -> Result<R> {
         self.retry_until(request, &self.shutdown).await
     }

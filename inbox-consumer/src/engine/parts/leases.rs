@@ -1,4 +1,4 @@
-//! [`Leases`]: renews the leases on the messages that the consumer has taken from one store.
+//! [`Leases`]: renews the leases on the messages that the consumer has dequeued from one store.
 
 use std::collections::hash_map::Entry;
 use std::mem;
@@ -18,7 +18,7 @@ pub(crate) struct Leases {
     inbox: AnyInbox,
     duration: Duration,
     held: Mutex<HashMap<MessageId, HeldLease>>,
-    /// Wakes those that wait for the loss of a lease.
+    /// Wakes the tasks that are waiting in [`Leases::lost`].
     changed: Notify,
 }
 
@@ -38,7 +38,7 @@ impl Leases {
         }
     }
 
-    /// Renews leases from now on, instead of earlier ones on the same messages.
+    /// Starts renewing `leases`, replacing any earlier leases on the same messages.
     pub(crate) fn hold(&self, leases: impl Iterator<Item = Lease>) {
         let (expires_at, mut held) = (Instant::now() + self.duration, self.held.lock());
         for lease in leases {
@@ -53,7 +53,8 @@ impl Leases {
         }
     }
 
-    /// Notes that the only attempt of a leased step begins. A release would let that step begin again, so the lease expires instead.
+    /// Records that an at-most-once step is starting under this lease. At shutdown we let the lease expire, because
+    /// releasing it would refund the attempt and let the step start again.
     pub(crate) fn mark_spent(&self, lease: Lease) {
         if let Some(held) = self.held.lock().get_mut(&lease.id) {
             held.is_spent = true;
@@ -68,14 +69,14 @@ impl Leases {
         }
     }
 
-    /// Returns when a lease ends, or `None` if another consumer may have the message already.
+    /// Returns when a lease expires, or `None` if it is already lost and another consumer may have the message.
     pub(crate) fn expires_at(&self, lease: Lease, now: Instant) -> Option<Instant> {
         let held = self.held.lock();
         let held = held.get(&lease.id)?;
         (held.lease == lease && now < held.expires_at).then_some(held.expires_at)
     }
 
-    /// Waits until another consumer may have the message.
+    /// Waits until the lease is lost, after which another consumer may have the message.
     pub(crate) async fn lost(&self, lease: Lease) {
         loop {
             let changed = self.changed.notified();
@@ -113,8 +114,8 @@ impl Leases {
         }
     }
 
-    /// Renews the leases if one has expired, as after an outage. Otherwise, the consumer would take its own messages again,
-    /// which costs them an attempt.
+    /// Renews the leases if any has expired, as happens after an outage. Call this before dequeuing, or the consumer
+    /// would dequeue its own messages again and cost them an attempt.
     pub(crate) async fn renew_if_expired(&self) -> Result<()> {
         let now = Instant::now();
         let has_expired = self.held.lock().values().any(|held| held.expires_at <= now);
@@ -123,7 +124,7 @@ impl Leases {
 
     async fn renew(&self) -> Result<()> {
         let mut leases: Vec<Lease> = self.held.lock().values().map(|held| held.lease).collect();
-        // Stores lock the messages in this order.
+        // Sort by id, which is the order in which stores lock the rows.
         leases.sort_unstable_by_key(|lease| lease.id);
         let Some(store) = self.inbox.store().pending().filter(|_| !leases.is_empty()) else {
             return Ok(());

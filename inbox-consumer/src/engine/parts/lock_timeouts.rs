@@ -1,4 +1,4 @@
-//! [`LockTimeouts`]: warns of a lock that many messages need.
+//! [`LockTimeouts`]: warns when many messages keep timing out on a lock.
 
 use std::time::Duration;
 
@@ -10,21 +10,22 @@ use crate::engine::job::decision::TxOutcome;
 use crate::engine::job::log::{self, WARN_THRESHOLD, warning_count};
 use crate::engine::job::{Job, Progress};
 
-/// Adds up the lock timeouts of all messages. If many need the same lock, each new one delays the next transaction of those that
-/// are set aside, so that none of them gets a warning of its own.
+/// Adds up the lock timeouts of all messages. The per-message warning is not enough if many messages need the same
+/// lock: each new message delays the reruns of those that are backing off, so none reaches the warning threshold on its
+/// own.
 #[derive(Default)]
 pub(crate) struct LockTimeouts(Mutex<Option<Streak>>);
 
-/// Lock timeouts that follow each other closely.
+/// A series of lock timeouts in close succession.
 #[derive(Clone, Copy)]
 struct Streak {
     last_at: Instant,
-    /// How long any worker has waited since the first one.
+    /// How long at least one worker has been waiting for a lock since the first timeout.
     waited: Duration,
 }
 
 impl LockTimeouts {
-    /// Notes the ending of a transaction that `elapsed` this long.
+    /// Records a failed transaction that took `elapsed`, and warns if lock timeouts have persisted.
     pub(crate) fn record(&self, outcome: &TxOutcome, jobs: &[Job], elapsed: Duration) {
         let (TxOutcome::Conflict(error) | TxOutcome::Busy(error)) = outcome else {
             return;
@@ -49,10 +50,11 @@ impl LockTimeouts {
         }
     }
 
-    /// Returns how long the series had waited before this timeout, and how long it has now.
+    /// Adds a timeout to the streak, and returns the streak's total wait before and after.
     fn add(&self, elapsed: Duration) -> (Duration, Duration) {
         let (mut streak, now) = (self.0.lock(), Instant::now());
-        // After a timeout, the other messages get as much time as it took.
+        // The streak tolerates a gap of twice `elapsed`, because after each timeout other messages get to run for as
+        // long as the timeout took.
         let (before, waited) = match streak.filter(|streak| now - streak.last_at <= 2 * elapsed + WARN_THRESHOLD) {
             Some(Streak { last_at, waited }) => (waited, waited + elapsed.min(now - last_at)),
             None => (Duration::ZERO, Duration::ZERO),

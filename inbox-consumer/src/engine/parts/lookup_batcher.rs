@@ -1,7 +1,7 @@
-//! [`LookupBatcher`]: lets several workers ask for records with one query.
+//! [`LookupBatcher`]: coalesces several workers' record lookups into one query.
 //!
-//! On PostgreSQL, a look costs nearly as much as a message's own transaction, however few ids it has. So one look runs at a
-//! time, and the next has the ids of all workers that have come meanwhile.
+//! On PostgreSQL, a lookup costs nearly as much as a message's own transaction, however few ids it has. We therefore
+//! run one lookup at a time, and the next covers the ids of all workers that arrived meanwhile.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,18 +13,19 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-/// A worker with more ids would lose more by waiting than it saves.
+/// A worker with more ids than this sends its own query, because waiting would cost more than sharing saves.
 const MAX_IDS_PER_CALLER: usize = 16;
 
-/// A look keeps its turn for this long, because its connection may be silent, or refused by the server.
+/// A query blocks the next one for at most this long, in case its connection hangs or the server rejects it.
 const QUERY_LOCK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// After this time, a worker no longer waits for the query of another, and sends its own.
+/// After this time, a worker stops waiting for another worker's query and sends its own.
 const MAX_SHARED_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(crate) struct LookupBatcher {
-    /// The look that has not begun. A worker never joins a running one, because that may miss a record that is already committed.
+    /// The lookup that has not started yet. Workers never join a running lookup, because it could miss a record
+    /// committed after it started.
     next: Mutex<Arc<Lookup>>,
     query_lock: tokio::sync::Mutex<()>,
 }
@@ -36,7 +37,8 @@ struct Lookup {
 }
 
 impl LookupBatcher {
-    /// Returns those of the `ids` that `query` finds. Cancel safe: another worker then sends the query.
+    /// Returns the subset of `ids` that `query` finds. Cancel safe: if the worker that sends the shared query is
+    /// cancelled, another worker sends it again.
     pub(crate) async fn find<F>(
         &self,
         mut ids: Vec<MessageId>,
@@ -69,7 +71,7 @@ impl LookupBatcher {
         Ok(ids)
     }
 
-    /// Runs the query when it is the look's turn.
+    /// Waits for the previous query, then runs the query for `lookup`.
     async fn send<F: Future>(&self, lookup: &Arc<Lookup>, query: impl Fn(Vec<MessageId>) -> F) -> F::Output {
         let guard = self.query_lock.lock().await;
         let ids = self.close(lookup);
@@ -87,7 +89,7 @@ impl LookupBatcher {
         Arc::clone(&next)
     }
 
-    /// Lets no further worker join the look, and returns its ids.
+    /// Stops further workers from joining `lookup`, and returns its ids.
     fn close(&self, lookup: &Arc<Lookup>) -> Vec<MessageId> {
         let mut next = self.next.lock();
         if Arc::ptr_eq(&next, lookup) {

@@ -1,4 +1,4 @@
-//! [`Parts`]: what the sources and the workers of a running consumer share.
+//! [`Parts`]: the state that the sources and workers of a running consumer share.
 
 pub(crate) mod commits;
 mod leases;
@@ -37,15 +37,16 @@ pub(crate) struct Parts {
     pub(crate) options: Options,
     pub(crate) broker: Arc<AnyBroker>,
     pub(crate) acks: Arc<Acknowledger>,
-    /// At least one.
+    /// Never empty.
     pub(crate) shards: Vec<Shard>,
     pub(crate) commits: Commits,
-    /// Notified when the store of any shard tells of a committed message.
+    /// Signaled when any shard's store sends a notification about a committed message.
     pub(crate) notifications: Notify,
     pub(crate) broker_health: Arc<BrokerHealth>,
-    /// `None` if nothing is limited.
+    /// `None` if no rate limit is configured.
     pub(crate) rate_limiter: Option<Arc<dyn RateLimiter>>,
-    /// Fails if a message from the store is not meant for this consumer, which then stops.
+    /// Validates each dequeued message. An error means that the message is not meant for this consumer, and stops the
+    /// consumer.
     pub(crate) check_taken: fn(&PendingMessage) -> Result<()>,
     pub(crate) counts: LiveCounts,
     pub(crate) status: LiveStatus,
@@ -55,13 +56,15 @@ pub(crate) struct Parts {
 
 pub(crate) struct Shard {
     pub(crate) inbox: AnyInbox,
-    /// Only a consumer with a retention has this, because no other requires it of its store.
+    /// The store's maintenance API, for purging. Set only if the consumer has a retention period, because other
+    /// consumers do not require their store to implement it.
     pub(crate) upkeep: Option<Inbox<AnyUpkeep>>,
     pub(crate) leases: Arc<Leases>,
     pub(crate) take_limit: TakeLimit,
-    /// Notified when a take has found no interrupted message that it could return.
+    /// Signaled when a dequeue finds no available message with an expired lease.
     pub(crate) no_expired_lease: Notify,
-    /// Changes whenever this process lets a message with an id marker wait for a limit.
+    /// Signaled whenever this process adds a message with an id marker (one that arrived without an id) to a limit's
+    /// backlog.
     pub(crate) marked_backlog_changed: watch::Sender<()>,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
@@ -87,7 +90,7 @@ impl Pause {
     }
 }
 
-/// See the same fields of [`Shard`].
+/// The store handles from which a [`Shard`] is built. The fields are documented there.
 pub(crate) struct ShardStore {
     pub(crate) inbox: AnyInbox,
     pub(crate) upkeep: Option<Inbox<AnyUpkeep>>,
@@ -100,13 +103,14 @@ impl Shard {
         self.start.open();
     }
 
-    /// Waits until the store has passed the checks at the start.
+    /// Waits until the store has passed the startup checks.
     pub(crate) fn started(&self) -> impl Future<Output = ()> + use<> {
         self.start.opened()
     }
 }
 
-/// Lets tasks wait for something that happens once. A `watch` would wake them in a random order that no simulation could repeat.
+/// A one-time event that tasks can wait for. We avoid `watch` because it wakes tasks in random order, which would make
+/// simulations irreproducible.
 #[derive(Default)]
 struct Latch(CancellationToken);
 

@@ -1,4 +1,4 @@
-//! [`RateLimiter`]: what the workers need of rate limits.
+//! [`RateLimiter`]: the workers' interface to rate limits.
 
 use std::time::Duration;
 
@@ -10,13 +10,15 @@ use crate::engine::options::policy::Policy;
 
 #[async_trait]
 pub(crate) trait RateLimiter: Send + Sync {
-    /// Returns `None` if the message may run now, and otherwise how it waits.
+    /// Consumes a permit and returns `None` if the message may run now. Otherwise, returns how the message should wait.
     async fn decide(&self, job: &Job) -> Option<Decision>;
 
-    /// Takes back the runs of a message whose handler has not run, such as a duplicate, unless a step can have used them.
+    /// Refunds the permits of a message whose handler did not run, such as a duplicate. Permits that a pre-transaction
+    /// step may have used are not refunded.
     async fn refund(&self, policy: Option<&Policy>);
 
-    /// Holds back all messages under the limit of one with this policy, if it has one. Returns the reason and the fallback delay
-    /// with which that message then waits in the store.
+    /// Suspends the rate limit that applies to `policy` for `delay`, holding back all messages under that limit.
+    /// Returns the wait reason and fallback delay to store for the message that requested the hold, or `None` if no
+    /// limit applies.
     async fn hold(&self, policy: Option<&Policy>, delay: Duration, reason: &str) -> Option<(String, Duration)>;
 }

@@ -1,4 +1,4 @@
-//! [`ReusedIds`]: notices that a producer has given one id to different messages.
+//! [`ReusedIds`]: detects a producer using the same id for different messages.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,10 +12,11 @@ use crate::engine::job::log::WarningBudget;
 use crate::engine::job::{Job, Origin, PayloadMatch, Progress};
 use crate::engine::options::Comparison;
 
-/// What Java, JavaScript and Python make of a missing id when they convert it to text.
+/// The strings that Java, JavaScript and Python produce when they format a missing id.
 const PLACEHOLDERS: [&str; 3] = ["null", "undefined", "None"];
 
-/// Each shard has its own, because their tables can differ.
+/// Payload comparison state. Each shard has its own instance, because one shard's table may lack the `fingerprint`
+/// column.
 pub(crate) struct ReusedIds {
     setting: Comparison,
     keeps_dead_letters: bool,
@@ -33,7 +34,7 @@ impl ReusedIds {
         }
     }
 
-    /// Turns the comparison off, because the store accepts only records without a fingerprint.
+    /// Disables payload comparison, because the store rejects records that have a fingerprint.
     pub(crate) fn disable_fingerprints(&self, group: &ConsumerGroup, rejection: &Error) {
         self.stores_fingerprints.store(false, Ordering::Relaxed);
         tracing::warn!(
@@ -52,13 +53,14 @@ impl ReusedIds {
         }
     }
 
-    /// Returns whether a delivery may have become a dead letter under another id.
+    /// Returns whether an earlier delivery of this message may have been dead-lettered under a derived id, because its
+    /// own id was reused.
     pub(crate) fn may_have_collision_id(&self, job: &Job) -> bool {
         job.origin != Origin::Store && self.comparison(job.message()) == Comparison::DeadLetter
     }
 
-    /// Reports a skipped duplicate if something shows that it is no copy. Call this only after its transaction, because
-    /// its record can be that of a message in the same batch.
+    /// Warns about a skipped duplicate if there is evidence that it is really a different message. Call this only after
+    /// the transaction ends, because the matching record may come from the same batch.
     pub(crate) fn check_skipped(&self, job: &Job) {
         let group = &job.pending.group;
         let message = job.message();
@@ -88,13 +90,13 @@ impl ReusedIds {
     }
 }
 
-/// Returns whether the producer has sent a placeholder instead of an id. Such a message keeps its id, because released
-/// versions have recorded it, and would have its effect again under another one.
+/// Returns whether the producer sent a placeholder such as `null` instead of an id. We keep that id anyway: released
+/// versions have recorded such messages under it, so a new id would repeat their effects.
 fn has_placeholder_id(message: &Message) -> bool {
-    // `IdSource::from_fn` leaves no text.
+    // Compare the hashed ids too, because `IdSource::from_fn` does not keep the original text.
     static IDS: LazyLock<[Option<MessageId>; 3]> = LazyLock::new(|| PLACEHOLDERS.map(|text| MessageId::new(text).ok()));
     let text = message.original_id.as_str();
-    // Only a CloudEvent gets this far with the nil UUID.
+    // Only a CloudEvent can have the nil UUID as its id at this point.
     let is_nil = Uuid::try_parse(text).is_ok_and(|uuid| uuid.is_nil());
     is_nil || PLACEHOLDERS.contains(&text) || IDS.contains(&Some(message.id))
 }

@@ -1,32 +1,32 @@
-//! [`TakeLimit`]: keeps takes short on a slow store.
+//! [`TakeLimit`]: limits the dequeue size so that dequeues stay fast on a slow store.
 //!
-//! A take that runs into its time limit is undone, so all its work is lost. And a large one holds all ordering keys, while the
-//! takes of other processes search the backlog in vain. So takes grow only while they are quick.
+//! A dequeue that times out is rolled back, which wastes all its work. A large dequeue also holds all ordering keys, so
+//! other processes scan the pending messages without finding any. Dequeues therefore grow only while they stay fast.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use crate::engine::options::Options;
 
-/// With fewer messages, a take is hardly quicker.
+/// Below this size, a dequeue hardly gets any faster.
 const SMALL_TAKE: u32 = 8;
 
-/// A take that fails sooner has another problem than its size.
+/// A dequeue that fails faster than this did not fail because of its size.
 const SLOW_FAILURE_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Takes grow quickly until they need half of this, and then slowly until they need all. Their time limit is at least twice
-/// as long.
+/// Dequeues grow quickly until their latency reaches half of this, and then slowly until it reaches all of it. The
+/// request timeout is at least twice this long.
 const TARGET_LATENCY: Duration = Duration::from_secs(5);
 
-/// The most by which one quick answer raises the limit.
+/// The maximum factor by which one fast response raises the limit.
 const MAX_GROWTH_FACTOR: u32 = 8;
 
-/// The most messages in a take from one shard.
+/// The maximum number of messages per dequeue from one shard.
 pub(crate) struct TakeLimit(AtomicU32);
 
 impl TakeLimit {
     pub(crate) const fn new(options: &Options) -> Self {
-        // The takes of a relay are so large that the first one must not find out how slow the store is.
+        // A relay starts small, because its usual dequeues are so large that the first could time out on a slow store.
         let initial = if options.counts_crashes { u32::MAX } else { SMALL_TAKE };
         Self(AtomicU32::new(initial))
     }
@@ -35,7 +35,8 @@ impl TakeLimit {
         wanted.min(self.0.load(Ordering::Relaxed))
     }
 
-    /// Each further try would cost a whole time limit, so the next take is small at once.
+    /// Drops the limit straight to a small size after a slow failure. Shrinking gradually would cost a full timeout for
+    /// each try.
     pub(crate) fn record_failure(&self, limit: u32, elapsed: Duration) {
         if elapsed >= SLOW_FAILURE_THRESHOLD {
             self.0.store(limit.div_ceil(4).min(SMALL_TAKE), Ordering::Relaxed);
@@ -47,7 +48,7 @@ impl TakeLimit {
         let fits = |growth: &u32| elapsed * *growth <= TARGET_LATENCY / 2;
         let allowed = match (2..=MAX_GROWTH_FACTOR).rev().find(fits) {
             Some(growth) => messages.saturating_mul(growth),
-            // Its time may not depend on its size, as with a distant database.
+            // Keep growing slowly, because the latency may not depend on the size, as with a distant database.
             None if elapsed <= TARGET_LATENCY => messages.saturating_add(messages.div_ceil(8)),
             None => messages,
         };

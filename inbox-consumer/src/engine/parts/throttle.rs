@@ -2,11 +2,12 @@
 //!
 //! It uses additive increase and multiplicative decrease (AIMD), as TCP does.
 //!
-//! Transactions without a conflict earn time, and conflicts spend it. So rare conflicts change nothing. When the time is used
-//! up, each conflict halves the number of transactions, which then grows by one per round while there is time left. If even a
-//! single transaction conflicts, its rivals are in other processes, and the consumer leaves the rows to them for a moment.
+//! The throttle keeps a time budget. Conflict-free transactions add to it and conflicts draw from it, so rare conflicts
+//! change nothing. Once the budget is exhausted, each conflict halves the concurrency limit. While there is budget
+//! left, the limit grows by one after every `limit` conflict-free transactions. A conflict at a limit of one must be
+//! with another process, so the consumer backs off briefly to leave the rows to that process.
 //!
-//! Only transactions are limited. The steps before them still run on all workers.
+//! Only transactions are limited. Pre-transaction steps still run on all workers.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -17,23 +18,26 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::engine::options::Options;
 
-/// A conflict spends this many times the duration of its transaction, so conflicts get a fifth of the total time.
+/// A conflict costs this multiple of its transaction's duration, which limits conflicts to a fifth of the total time.
 const CONFLICT_COST_FACTOR: f64 = 4.0;
 
-/// Each transaction that may run saves up at most this many seconds. So contention is noticed soon after a long calm.
+/// The budget is capped at this many seconds per allowed concurrent transaction, so that we react quickly to contention
+/// after a long quiet period.
 const MAX_CREDIT_SECS: f64 = 2.0;
 
-/// The debt is at most this many seconds. So the workers return soon after a long contention.
+/// The budget can go negative by at most this many seconds, so that concurrency recovers quickly after long contention.
 const MAX_DEBT_SECS: f64 = 4.0;
 
-/// A single transaction rests for this many times the time that its conflict could not pay. That is enough for eight processes.
+/// At a limit of one, a conflict causes a backoff of this multiple of the cost that the budget could not cover. That is
+/// enough for eight competing processes.
 const BACKOFF_FACTOR: f64 = 8.0;
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// If no transaction has begun for this long while others wait, one more may run. Otherwise, a slow handler would stop them all.
+/// If transactions are waiting and none has started for this long, we raise the limit by one. Otherwise, one slow
+/// handler would block them all.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The limit of one shard.
+/// Limits the concurrent transactions of one shard.
 pub(crate) struct Throttle {
     permits: Semaphore,
     state: Mutex<State>,
@@ -44,13 +48,14 @@ struct State {
     workers: usize,
     /// From 1 to `workers`.
     limit: usize,
-    /// How many running transactions are above the limit. Their permits are not returned.
+    /// How many running transactions exceed a lowered limit. That many permits are discarded instead of returned to the
+    /// semaphore.
     excess: usize,
-    /// How often the limit was lowered. A conflict that began before says nothing about the new limit.
+    /// How often the limit was lowered. A transaction that began before the latest decrease cannot trigger another.
     decreases: u64,
-    /// The transactions without a conflict since the limit has changed.
+    /// The number of conflict-free transactions since the limit last changed.
     success_streak: usize,
-    /// The time that conflicts may still waste, in seconds.
+    /// The remaining time budget for conflicts, in seconds. Can be negative.
     balance: f64,
     last_start: Instant,
 }
@@ -135,7 +140,7 @@ impl Throttle {
 }
 
 impl ThrottlePermit<'_> {
-    /// Ends a transaction that no other one has disturbed.
+    /// Releases the permit of a conflict-free transaction, and adds its duration to the budget.
     pub(crate) fn end_without_conflict(self) {
         let mut state = self.throttle.state.lock();
         let max_credit = MAX_CREDIT_SECS * f64::from(u32::try_from(state.limit).unwrap_or(u32::MAX));
@@ -146,7 +151,8 @@ impl ThrottlePermit<'_> {
         }
     }
 
-    /// Ends a transaction that has conflicted. No other one takes its place while it rests.
+    /// Releases the permit of a transaction that conflicted. The permit is held during any backoff, so that no other
+    /// transaction starts in its place.
     pub(crate) async fn end_in_conflict(self) {
         let backoff = self.charge_conflict();
         if !backoff.is_zero() {
@@ -154,7 +160,7 @@ impl ThrottlePermit<'_> {
         }
     }
 
-    /// Returns how long to rest.
+    /// Charges the conflict to the budget, halving the limit if necessary. Returns how long to back off.
     fn charge_conflict(&self) -> Duration {
         let mut state = self.throttle.state.lock();
         let cost = CONFLICT_COST_FACTOR * self.started_at.elapsed().as_secs_f64();

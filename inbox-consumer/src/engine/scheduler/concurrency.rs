@@ -1,7 +1,8 @@
-//! [`ConcurrencyLimiter`]: lets only so many messages of a route run at once.
+//! [`ConcurrencyLimiter`]: limits how many messages of a route run at once.
 //!
-//! A job that finds its route full becomes a *waiter*: it is delayed until a permit is free, or for a second. If there are too many
-//! waiters, or that second has passed, it joins the route's [backlog](crate::engine::backlog) in the store.
+//! A job whose route is full becomes a *waiter*: it is delayed until a permit is free, for at most a second. If that
+//! second passes, or there are too many waiters, the job moves to the route's [backlog](crate::engine::backlog) in the
+//! store. A *refill* later makes backlog messages due again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,41 +16,43 @@ use crate::engine::options::policy::ConcurrencyLimit;
 const MAX_WAIT: Duration = Duration::from_secs(1);
 const MAX_WAITERS: usize = 500;
 
-/// A page from the backlog lasts a fast route this long. A slow one gets only as many messages as it has free permits.
+/// A refill from the backlog requests enough messages to keep a fast route busy for this long. A slow route gets only
+/// one message per free permit.
 const REFILL_WINDOW: Duration = Duration::from_millis(100);
 
-/// Messages that have not come this long after a refill may have gone to another process.
+/// How long we expect the messages that a refill made due. After that, another process has probably dequeued them.
 const REFILL_ARRIVAL_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) struct ConcurrencyLimiter {
     routes: Vec<LimitState>,
-    /// Without pending messages in the store, all jobs wait here.
+    /// Whether the store supports pending messages. If not, there is no backlog and all jobs wait in memory.
     pub(crate) has_store: bool,
 }
 
 struct LimitState {
     max_running: usize,
     reason: String,
-    /// Each [`Permit`] has a copy.
+    /// Each [`Permit`] holds a clone, so the reference count gives the number of running jobs.
     permits: Arc<()>,
-    /// When each wait ends, by the arrival of its job. That job may have left.
+    /// The deadline of each waiter, keyed by its job's arrival number. An entry can outlive its job.
     waiters: BTreeMap<u64, Instant>,
-    /// The recent time per run, or zero if that is unknown.
+    /// A moving estimate of the time per run, or zero if unknown.
     run_duration: Duration,
     /// Whether messages are thought to wait in the store.
     has_backlog: bool,
-    /// Whether the last message could have waited here. If not, more than the free permits would only go back.
+    /// Whether the route's latest message was allowed to wait in memory. If not, a refill requests only enough for the
+    /// free permits, because any surplus would go straight back to the store.
     can_wait: bool,
-    /// How many messages were made due and have not come yet, and until when they are expected.
+    /// How many messages refills have made due that have not arrived yet, and when we stop expecting them.
     expected: Option<(usize, Instant)>,
 }
 
-/// Counts towards a cap until it is dropped.
+/// Counts toward a route's concurrency limit until dropped.
 pub(crate) struct Permit {
     _ref: Arc<()>,
 }
 
-/// What a route can do with messages from its backlog.
+/// How many messages a route can accept from its backlog, and whether the backlog is thought to have any.
 pub(crate) struct SpareCapacity {
     pub(crate) messages: usize,
     pub(crate) has_backlog: bool,
@@ -85,7 +88,8 @@ impl ConcurrencyLimiter {
         }
     }
 
-    /// A job that runs alone waits for all others anyway, and would lose that mark in the backlog.
+    /// Returns whether the job's route is at its concurrency limit. A job that runs alone is exempt: it waits for all
+    /// other jobs anyway, and would lose its isolation flag in the backlog.
     pub(super) fn is_full(&self, job: &Job) -> bool {
         let limit_index = job.concurrency_limit().filter(|_| job.batch_limit != BatchLimit::Alone);
         limit_index
@@ -96,7 +100,8 @@ impl ConcurrencyLimiter {
         self.routes.iter().any(|route| route.running() >= route.max_running)
     }
 
-    /// Decides for a job whose route is full. Returns the end of its wait, or else gives it the task to join the backlog.
+    /// Handles a job whose route is full. Either registers the job as a waiter and returns its deadline, or sets its
+    /// task to [`Task::JoinBacklog`] and returns `None`.
     pub(super) fn wait_or_backlog(&mut self, job: &mut Job, now: Instant) -> Option<Instant> {
         let limit_index = job.concurrency_limit()?;
         let route = &mut self.routes[limit_index];
@@ -131,7 +136,7 @@ impl ConcurrencyLimiter {
         route.run_duration = elapsed.max((7 * route.run_duration + elapsed) / 8);
     }
 
-    /// Ends the oldest wait. Returns when it would have ended, and the arrival of its job.
+    /// Removes the oldest waiter, and returns its deadline and its job's arrival number.
     pub(super) fn next_waiter(&mut self, limit_index: usize) -> Option<(Instant, u64)> {
         let (arrival, end) = self.routes[limit_index].waiters.pop_first()?;
         Some((end, arrival))
@@ -154,14 +159,14 @@ impl ConcurrencyLimiter {
         }
     }
 
-    /// Notes a refill of so many messages.
+    /// Records that a refill has requested `messages` messages from the backlog.
     pub(crate) fn record_refill_start(&mut self, limit_index: usize, messages: usize, now: Instant) {
         let route = &mut self.routes[limit_index];
         let earlier = route.expected.map_or(0, |(count, _)| count);
         route.expected = Some((earlier + messages, now + REFILL_ARRIVAL_TIMEOUT));
     }
 
-    /// Notes how many fewer messages the backlog had.
+    /// Records that a refill found `shortfall` fewer messages than it requested.
     pub(crate) fn record_refill_end(&mut self, limit_index: usize, shortfall: usize) {
         let route = &mut self.routes[limit_index];
         route.has_backlog = shortfall == 0;
@@ -180,7 +185,8 @@ impl LimitState {
         }
     }
 
-    /// Returns the number of waiters at which this job goes to the backlog instead. A new one does not overtake the backlog.
+    /// Returns the number of waiters at which `job` goes to the backlog instead of waiting in memory. While a backlog
+    /// exists, this is zero for new messages, so that they cannot overtake the backlog.
     fn max_waiters_for(&self, job: &Job) -> usize {
         if job.stored_error().waits_for(&self.reason) || job.has_reserved_run() {
             MAX_WAITERS
@@ -191,7 +197,8 @@ impl LimitState {
         }
     }
 
-    /// Returns how many runs end within a time, if a single one is shorter.
+    /// Estimates how many runs the route can complete within `time`. Returns zero if a single run takes longer, or the
+    /// run time is unknown.
     fn runs_in(&self, time: Duration) -> usize {
         let rounds = time.as_micros().checked_div(self.run_duration.as_micros()).unwrap_or(0);
         self.max_running

@@ -1,7 +1,7 @@
-//! [`DuplicateGuard`]: keeps a second copy of a message out of other batches while the first one runs.
+//! [`DuplicateGuard`]: keeps a duplicate out of other batches while the first delivery of the message is running.
 //!
-//! Its claim would wait for the first one's commit, and so would its whole batch. With a few copies in each batch, the
-//! workers would run one after another.
+//! The duplicate's claim would block until the first delivery commits, stalling its whole batch. With a few duplicates
+//! in each batch, the workers would effectively run serially.
 
 use foldhash::HashSet;
 use inbox_core::MessageId;
@@ -23,7 +23,7 @@ impl DuplicateGuard {
         }
     }
 
-    /// Returns the job, unless it has to wait.
+    /// Returns the job, or holds it back if a running batch contains the same message id.
     pub(super) fn admit(&mut self, job: Job) -> Option<Job> {
         if self.running.contains(&job.message().id) {
             self.waiting.push(job);
@@ -32,7 +32,8 @@ impl DuplicateGuard {
         Some(job)
     }
 
-    /// Returns the ids for [`finish`](Self::finish). The store has no copies, and those with a key wait for that.
+    /// Marks the jobs' ids as running, and returns them for [`finish`](Self::finish). Skips jobs from the store, which
+    /// has no duplicates, and jobs with an ordering key, which already wait for that key.
     pub(super) fn start(&mut self, jobs: &[Job]) -> Vec<MessageId> {
         if !self.is_enabled {
             return Vec::new();
@@ -45,7 +46,7 @@ impl DuplicateGuard {
         ids
     }
 
-    /// Returns the jobs that have waited for these ids.
+    /// Marks `ids` as no longer running, and returns the duplicates that were waiting for them.
     pub(super) fn finish(&mut self, ids: &[MessageId]) -> Vec<Job> {
         for id in ids {
             self.running.remove(id);

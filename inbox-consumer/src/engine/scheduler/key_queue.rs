@@ -5,8 +5,9 @@ use std::collections::VecDeque;
 use super::load::{BySource, Load, Source};
 use crate::engine::job::Job;
 
-/// How many batches of a key come from the store before its new messages get a turn, in which they are parked. So the
-/// store's backlog shrinks, and the new messages do not fill the prefetch for long.
+/// How many consecutive batches of a key's pending messages run before its new broker deliveries get a batch, which
+/// parks them behind the pending ones. This lets the key's queue in the store shrink, without new deliveries filling
+/// the prefetch buffer for long.
 const MAX_STORE_STREAK: u32 = 4;
 
 #[derive(Default)]
@@ -15,7 +16,7 @@ pub(super) struct KeyQueue {
     load: BySource<Load>,
     /// The number of batches from the store since the last one from the broker.
     store_streak: u32,
-    /// When it has returned from its last turn, in the order of arrivals.
+    /// The scheduler's arrival counter at the time the key was requeued after its last batch.
     pub(super) requeued_at: u64,
 }
 
@@ -59,7 +60,8 @@ impl KeyQueue {
         later
     }
 
-    /// Counts a finished batch. Returns whether the key should wait for more jobs from the store.
+    /// Records a finished batch. Returns whether the key should wait for the next dequeue, which may return more of its
+    /// pending messages.
     pub(super) fn finish_batch(&mut self, source: Source) -> bool {
         self.store_streak = match source {
             Source::Store if self.first(Source::Broker).is_some() => self.store_streak.saturating_add(1),

@@ -68,7 +68,7 @@ impl AddAssign for Load {
     }
 }
 
-/// Stops at zero.
+/// Saturates at zero.
 impl SubAssign for Load {
     fn sub_assign(&mut self, other: Self) {
         self.messages = self.messages.saturating_sub(other.messages);

@@ -1,16 +1,17 @@
 //! [`Scheduler`]: owns the queue, and chooses the next batch. It does no I/O and reads no clock.
 //!
-//! It promises that:
+//! Invariants:
 //!
-//! - the jobs of an ordering key and source start in the order of their arrival;
-//! - a key is in at most one running batch, and then goes behind the other keys and jobs that wait;
-//! - no more jobs of a route run than its [cap](concurrency) allows, and the others hold up only their keys;
-//! - no batch has to wait for the claim of a [copy](duplicates) in another one;
-//! - a job that must run [alone](BatchLimit::Alone) does so;
-//! - the broker and the store share the workers evenly while both have jobs;
-//! - jobs that are [set aside](crate::engine::job::conflicts) or wait for space leave half of the time to the others;
-//! - a shard that is unavailable gets no new batch, and its running ones hold no other shard up;
-//! - the number and size of its jobs are limited, if the sources respect [`Scheduler::remaining_capacity`].
+//! - Jobs with the same ordering key and source start in arrival order.
+//! - A key is in at most one running batch. Afterwards, it queues behind the other waiting keys and jobs.
+//! - A route never exceeds its [concurrency limit](concurrency), and its excess jobs block only their own keys.
+//! - No batch has to wait for another batch's claim on a [duplicate](duplicates).
+//! - A job that must run [alone](BatchLimit::Alone) does so.
+//! - The broker and the store share the workers evenly while both have jobs.
+//! - Jobs that are [backing off from conflicts](crate::engine::job::conflicts) or waiting for free space leave half of
+//!   the time to other jobs.
+//! - An unavailable shard gets no new batches, and its running batches do not block other shards.
+//! - The number and total size of jobs are bounded, as long as the sources respect [`Scheduler::remaining_capacity`].
 
 mod concurrency;
 mod duplicates;
@@ -38,36 +39,40 @@ use self::running::Running;
 use crate::engine::job::{BatchLimit, Job, Prefetch, Task, WaitLocation, WaitingFor};
 use crate::engine::options::Options;
 
-/// Up to this many delayed jobs do not count as prefetched, so that other keys continue.
+/// Delayed jobs up to this load do not count toward the prefetch limit, so that other keys keep making progress.
 const DELAYED_ALLOWANCE: Load = Load {
     messages: 10_000,
     bytes: 256 << 20,
 };
 
-/// Fewer messages from the store, because a crash costs each of them an attempt.
+/// Replaces the message count of [`DELAYED_ALLOWANCE`] for jobs from the store. It is lower because a crash costs each
+/// leased message an attempt.
 const MAX_DELAYED_FROM_STORE: usize = 1_000;
 
-/// Each key of `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Reservation`], or a [`DrainingKeys`].
+/// Queues jobs and groups them into batches.
+///
+/// Each ordering key in `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Reservation`], or a
+/// [`DrainingKeys`] held by the caller.
 pub(crate) struct Scheduler {
     workers: usize,
     batch: usize,
     batch_bytes: usize,
     capacity: BySource<Load>,
-    /// The jobs that wait or run.
+    /// The load of all waiting and running jobs.
     held: BySource<Load>,
-    /// Counts the arrivals of jobs, and the returns of keys from their turns.
+    /// The sequence counter for queue order. Incremented whenever a job arrives or a key is requeued after a batch.
     arrivals: u64,
     keys: HashMap<Key, KeyQueue>,
-    /// For each shard that has any.
+    /// The ready queues by shard index. Only shards with ready jobs have an entry.
     ready: BySource<BTreeMap<usize, Ready>>,
     delayed: BTreeMap<(Instant, u64), Entry<Job>>,
-    /// No job that gives way starts before this time.
+    /// Jobs that keep hitting conflicts or a full disk (see `should_yield`) do not start before this time.
     yield_until: Option<Instant>,
     draining: DrainingKeys,
     running: Running,
     duplicates: DuplicateGuard,
     pub(crate) limiter: ConcurrencyLimiter,
-    /// How long each source has used workers while the other one waited.
+    /// How much worker time each source has used while the other source had jobs waiting.
     worker_time: BySource<Duration>,
     solo: Solo,
     holds_deliveries: bool,
@@ -76,14 +81,15 @@ pub(crate) struct Scheduler {
 /// The state of a batch that runs alone.
 enum Solo {
     None,
-    /// It waits until the running batches have finished.
+    /// The batch is waiting for all running batches to finish.
     Waiting(Batch),
-    /// It runs in this shard.
+    /// The batch is running in the shard with this index.
     Running(usize),
 }
 
-/// Keys that just had a batch from the store, and wait until the store says whether it has more. Otherwise, a busy key
-/// would park new messages as fast as it processes old ones, and never return to the direct path.
+/// Ordering keys that just ran a batch from the store, and are held until the next dequeue shows whether they have more
+/// pending messages. Otherwise, a busy key would park new deliveries as fast as it processes old ones, and never get
+/// back to processing deliveries directly.
 #[derive(Default)]
 #[must_use = "pass it to `Scheduler::resume`"]
 pub(crate) struct DrainingKeys(Vec<Key>);
@@ -94,7 +100,7 @@ pub(crate) struct Batch {
     pub(crate) reservation: Reservation,
 }
 
-/// What a running batch occupies.
+/// The scheduler resources that a running batch holds until [`Scheduler::finish`].
 pub(crate) struct Reservation {
     pub(crate) source: Source,
     pub(crate) shard: usize,
@@ -102,9 +108,10 @@ pub(crate) struct Reservation {
     ids: Vec<MessageId>,
     load: Load,
     batch_limit: BatchLimit,
-    /// The cap under which its only job has a permit.
+    /// The index of the concurrency limit that `permit` belongs to. If set, the batch has exactly one job.
     limit_index: Option<usize>,
-    /// The worker drops it before it waits for a shard, so that the route goes on in the others.
+    /// The route's concurrency permit. The worker drops it before waiting for an unavailable shard, so that the route
+    /// can continue in other shards.
     pub(crate) permit: Option<Permit>,
 }
 
@@ -120,13 +127,15 @@ pub(crate) struct FinishedBatch {
     pub(crate) elapsed: Duration,
     /// Jobs that need another transaction.
     pub(crate) requeued: Vec<Job>,
-    /// Jobs from the store that are not processed. Later jobs with their keys must go back there.
+    /// Jobs from the store that were left unprocessed. Later jobs with the same keys must be released to the store, to
+    /// keep their order.
     pub(crate) unsettled: Vec<KeyPosition>,
-    /// Set if a job gives way. Others have waited for its transaction, so they get the workers until this time.
+    /// Set if a job in the batch failed on a conflict or a full disk and must yield. Other jobs waited for its
+    /// transaction, so they have priority until this time.
     pub(crate) yield_until: Option<Instant>,
 }
 
-/// Where a job was among those of its ordering key.
+/// A job's position in the queue of its ordering key.
 pub(crate) struct KeyPosition {
     key: Key,
     arrival: u64,
@@ -188,7 +197,7 @@ impl Scheduler {
         }
     }
 
-    /// Returns how much a source may add, if it may have this many messages `extra` than usual. The limit of bytes stays.
+    /// Returns how much more load `source` may add. `extra` raises the message limit, but not the byte limit.
     pub(crate) fn remaining_capacity(&self, source: Source, extra: usize) -> Load {
         let mut remaining = self.capacity[source];
         remaining.messages = remaining.messages.saturating_add(extra);
@@ -197,7 +206,7 @@ impl Scheduler {
         remaining
     }
 
-    /// Returns the delayed jobs of a source that do not count as prefetched.
+    /// Returns the load of the delayed jobs from `source` that are exempt from the prefetch limit.
     fn delayed_allowance(&self, source: Source) -> Load {
         let frees_prefetch = |job: &Job| match job.waiting_for {
             _ if Source::of(job) != source => false,
@@ -248,7 +257,7 @@ impl Scheduler {
             .saturating_sub(self.running.of(Source::Broker) + self.running.of(Source::Store))
     }
 
-    /// Says whether the store of a shard works.
+    /// Sets whether a shard's store is available.
     pub(crate) fn set_available(&mut self, shard: usize, is_available: bool) {
         self.running.set_available(shard, is_available);
         if !is_available && matches!(self.solo, Solo::Running(solo_shard) if solo_shard == shard) {
@@ -256,7 +265,7 @@ impl Scheduler {
         }
     }
 
-    /// Says whether the jobs from the broker have to wait.
+    /// Sets whether jobs from the broker are held back, as they are while the group is paused.
     pub(crate) const fn hold_deliveries(&mut self, holds: bool) {
         self.holds_deliveries = holds;
     }
@@ -265,7 +274,7 @@ impl Scheduler {
         self.holds_deliveries && matches!(source, Source::Broker)
     }
 
-    /// Returns whether jobs wait only for a worker.
+    /// Returns whether any job could start as soon as a worker is free.
     pub(crate) fn has_ready_jobs(&self) -> bool {
         self.next_source().is_some()
     }
@@ -275,7 +284,7 @@ impl Scheduler {
         self.delayed.first_key_value().map(|((time, _), _)| *time)
     }
 
-    /// Adds a job after all others.
+    /// Adds a new job at the back of the queue.
     pub(crate) fn add(&mut self, mut job: Job) {
         self.arrivals += 1;
         job.arrival = self.arrivals;
@@ -305,7 +314,8 @@ impl Scheduler {
         Some(batch)
     }
 
-    /// Like [`next_batch`](Self::next_batch), but drops the jobs that no worker has begun. They are the last of their keys.
+    /// Like [`next_batch`](Self::next_batch), but for shutdown: drops jobs that no worker has started. This keeps the
+    /// order, because unstarted jobs come last within their keys.
     pub(crate) fn next_started_batch(&mut self, now: Instant) -> Option<Batch> {
         loop {
             let mut batch = self.next_batch(now)?;
@@ -317,7 +327,8 @@ impl Scheduler {
         }
     }
 
-    /// Frees the worker and the keys of a batch. Returns jobs that must go back to the store, to keep their order.
+    /// Frees a batch's worker and keys. Returns the jobs that the caller must release to the store, because an earlier
+    /// message with their key was left unprocessed.
     pub(crate) fn finish(&mut self, finished: FinishedBatch) -> Vec<Job> {
         let Reservation {
             source,
@@ -343,7 +354,8 @@ impl Scheduler {
         }
 
         for mut job in finished.requeued {
-            // It goes behind the others, as a key does. Otherwise, it would take each turn of the jobs that give way.
+            // Move a yielding job to the back of the queue, as we do for keys. Otherwise, it would always run first and
+            // starve the other yielding jobs.
             if job.should_yield() && job.key().is_none() {
                 self.arrivals += 1;
                 job.arrival = self.arrivals;
@@ -374,7 +386,8 @@ impl Scheduler {
         followers
     }
 
-    /// Removes the jobs from the store that wait for their first worker, and that another consumer could run as well.
+    /// Removes and returns the ready jobs from the store that no worker has started and that another consumer could run
+    /// instead.
     pub(crate) fn remove_unstarted(&mut self) -> Vec<Job> {
         let can_release = |job: &Job| !job.has_started && job.wait_location != WaitLocation::Process;
         let mut removed = Vec::new();
@@ -397,19 +410,20 @@ impl Scheduler {
         removed
     }
 
-    /// Returns the keys that wait for the answer to the next request to the store.
+    /// Removes and returns the keys that are waiting for the result of the next dequeue.
     pub(crate) fn draining(&mut self) -> DrainingKeys {
         mem::take(&mut self.draining)
     }
 
-    /// Lets keys run again, after the jobs of the store's answer were added.
+    /// Makes draining keys runnable again. Call this after adding the jobs that the dequeue returned.
     pub(crate) fn resume(&mut self, keys: DrainingKeys) {
         for key in keys.0 {
             self.requeue_key(key);
         }
     }
 
-    /// Lets the keys run that began to wait during a request, and have got jobs from it. The store has no more for them.
+    /// Resumes the keys that started draining while a dequeue was in flight and received jobs from it. Another dequeue
+    /// would return nothing more for those keys.
     pub(crate) fn resume_refilled(&mut self) {
         let is_refilled = |key: &Key| self.keys[key].first(Source::Store).is_some();
         let (refilled, waiting) = mem::take(&mut self.draining.0).into_iter().partition(is_refilled);
@@ -425,7 +439,8 @@ impl Scheduler {
         if let Some(queue) = self.keys.get_mut(key) {
             let delay = queue.next().and_then(|next| Some((next.not_before?, next.arrival)));
             queue.insert(job);
-            // A job from the store does not wait for a delayed one from the broker, which may be waiting for it.
+            // Re-evaluate the key's delay. A job from the store must not wait behind a delayed job from the broker,
+            // which may itself be waiting for the stored message.
             if let Some(entry) = delay.and_then(|delay| self.delayed.remove(&delay)) {
                 self.enqueue(entry);
             }
@@ -436,7 +451,7 @@ impl Scheduler {
         self.enqueue(Entry::Key(key));
     }
 
-    /// Lets the job that has waited longest have the permit that has become free.
+    /// Wakes the job that has waited longest for a permit of this concurrency limit.
     fn wake_waiter(&mut self, limit_index: usize) {
         while let Some(waiter) = self.limiter.next_waiter(limit_index) {
             let Some(mut entry) = self.delayed.remove(&waiter) else {
@@ -465,7 +480,8 @@ impl Scheduler {
         self.enqueue_at(entry, None);
     }
 
-    /// Makes an entry ready, or delays it if its next job is not known to be due. Forgets a key without jobs.
+    /// Puts an entry in the ready queue, or in the delayed queue if its next job has a `not_before` that is not known
+    /// to have passed. Removes a key that has no jobs left.
     fn enqueue_at(&mut self, entry: Entry<Job>, now: Option<Instant>) {
         let (job, rank) = match &entry {
             Entry::Job(job) => (job, job.arrival),
@@ -493,7 +509,7 @@ impl Scheduler {
         }
     }
 
-    /// Returns the source that has fewer workers, or that has had them for less time.
+    /// Picks the source of the next batch: the one with fewer running batches or, on a tie, less worker time used.
     fn next_source(&self) -> Option<Source> {
         let sources = [Source::Store, Source::Broker]
             .into_iter()
@@ -513,7 +529,7 @@ impl Scheduler {
             .iter_mut()
             .filter(|(shard, _)| self.running.is_available(**shard));
         let (&shard, ready) = shards.min_by_key(|(_, ready)| ready.first().map(|(rank, _)| rank))?;
-        // A batch blocks its keys, so it leaves some to the other workers.
+        // A batch locks its ordering keys, so take only a fair share and leave the rest to the other idle workers.
         let max_keys = ready.len().div_ceil(idle_workers);
         let mut batch = Batch::new(source, shard);
         batch.jobs.reserve(ready.len().min(self.batch));
@@ -582,14 +598,15 @@ impl Batch {
     }
 
     fn accepts(&self, job: &Job, max_bytes: usize, now: Instant) -> bool {
-        // A failed message is parked in a transaction of its own, so the next one finds its key blocked.
+        // Never mix parking and handling in a batch. A failed message must be stored first, so that the next message
+        // with its key finds the key blocked.
         let parks = |job: &Job| matches!(job.task, Task::Park(_));
         self.jobs.first().is_none_or(|first| {
             self.reservation.batch_limit.min(job.batch_limit) > BatchLimit::AtMost(self.jobs.len())
                 && self.reservation.load.bytes + job.bytes <= max_bytes
                 && job.shard == first.shard
                 && parks(job) == parks(first)
-                // A route has a cap because it is slow, so no other message waits for it in a batch.
+                // Routes with a concurrency limit tend to be slow, so their jobs never share a batch.
                 && job.concurrency_limit().or(first.concurrency_limit()).is_none()
                 && job.not_before.is_none_or(|time| time <= now)
         })

@@ -13,12 +13,14 @@ pub(super) enum Entry<J, K = Key> {
     Key(K),
 }
 
-/// Entries in the order of their *rank*. That is the arrival of a job, or the return of its key from a turn if that is later.
+/// A queue ordered by *rank*. An entry's rank is its next job's arrival number or, for a key, the number at which the
+/// key was last requeued if that is higher.
 #[derive(Default)]
 pub(super) struct Ready {
-    /// New jobs belong at the end, and those that run again near the start. Both are cheap in this queue.
+    /// Jobs without a key. New jobs go at the back and requeued jobs near the front, both of which are cheap in a
+    /// deque.
     jobs: VecDeque<Job>,
-    /// By their rank, which can be anywhere.
+    /// Keys by rank. This is a map because a key can be inserted at any position.
     keys: BTreeMap<u64, Key>,
 }
 

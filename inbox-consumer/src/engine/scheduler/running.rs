@@ -2,7 +2,8 @@
 
 use super::load::{BySource, Source};
 
-/// The running batches of each shard. Those of an unavailable shard only wait for it, so they occupy no worker.
+/// Counts running batches per shard. Batches of an unavailable shard are only waiting for it to recover, so they do not
+/// count as occupying a worker.
 #[derive(Default)]
 pub(super) struct Running(Vec<ShardBatches>);
 

@@ -1,4 +1,4 @@
-//! Runs the scheduler with random jobs and results, and checks its promises after each step.
+//! Runs the scheduler with random jobs and results, and checks its invariants after each action.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -12,7 +12,7 @@ use crate::engine::job::{DeliveryNumber, JobState, Origin, ParkReason};
 const MAX_PAYLOAD: usize = 40;
 
 fn job(source: Source, key: Option<usize>, bytes: usize, batch: usize) -> Job {
-    // Messages of the same size are copies.
+    // Messages with the same key and size get the same id, so they are duplicates.
     let id = MessageId::new(format!("{key:?} {bytes}")).unwrap();
     let message = Message::new(id, vec![0; bytes]);
     let mut pending = PendingMessage::new("billing".try_into().unwrap(), message, PendingState::Waiting);
@@ -70,7 +70,7 @@ struct Model {
     options: Options,
     now: Instant,
     running: Vec<Batch>,
-    /// The jobs that have not left, by their arrival.
+    /// The jobs still in the scheduler, by arrival number.
     inside: BTreeMap<u64, (Source, Option<String>, Load)>,
 }
 
@@ -228,7 +228,7 @@ fn invariants_hold_for_random_jobs_and_results() {
                 Action::RemoveUnstarted => model.remove_unstarted(),
             }
         }
-        // The remaining jobs leave although new ones keep coming from both sources.
+        // Check for starvation: the remaining jobs must finish even though both sources keep adding new ones.
         let last = model.scheduler.arrivals;
         for round in 0..20 * model.inside.len() + 100 {
             model.add(Source::Broker, Some(round % 5), 0);

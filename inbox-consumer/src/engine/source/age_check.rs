@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::{ConsumerGroup, Message};
 
-/// Warns once of a message that no checkpoint covers, and that is older than the records. Such a message
-/// still runs, because it looks the same as one from a long backlog.
+/// Warns once if a delivery that no checkpoint covers is older than the retention period, so that its record may have
+/// been purged. The message still runs, because we cannot tell it from an unprocessed message in a long backlog.
 pub(crate) struct AgeCheck(Option<Duration>);
 
 impl AgeCheck {

@@ -23,16 +23,17 @@ use crate::engine::source::sharding::{check_switch, shard_of};
 use crate::panics::catch_panic;
 use crate::stored_texts::StoredError;
 
-/// A message with more deliveries than this may have crashed its process each time.
+/// A message that was delivered more often than this is suspected of crashing the process.
 const MAX_TRUSTED_DELIVERIES: u32 = 2;
 
-/// The shortest time between two fetches if the broker has no messages.
+/// The minimum interval between fetches while the broker has no messages.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The time between two fetches if the broker is unavailable.
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A look ahead is filled in about this many requests.
+/// When idle workers make us prefetch extra messages to find other ordering keys, we spread that over about this many
+/// fetches.
 const LOOK_AHEAD_FETCHES: usize = 16;
 
 type Deliveries = Vec<Fetched<AnyReceipt>>;
@@ -42,14 +43,14 @@ pub(crate) struct BrokerSource<'p> {
     order: DeliveryOrder,
     age_check: AgeCheck,
     gate: Box<dyn Gate>,
-    /// At most one.
+    /// The fetch in flight. Holds at most one future.
     fetch: FuturesUnordered<BoxFuture<'p, Result<Deliveries>>>,
 }
 
 pub(crate) enum Event {
     Fetched(Deliveries),
     Gate(GateEvent),
-    /// There may be room for another fetch.
+    /// There may be capacity for another fetch.
     CapacityFreed,
 }
 
@@ -64,7 +65,7 @@ impl<'p> BrokerSource<'p> {
         }
     }
 
-    /// Asks the broker for messages if there is room.
+    /// Starts a fetch if there is capacity and none is in flight.
     pub(crate) fn start_fetch(&mut self, scheduler: &Scheduler, is_active: bool) {
         if self.parts.options.sources == Sources::Store || !self.fetch.is_empty() {
             return;
@@ -75,7 +76,7 @@ impl<'p> BrokerSource<'p> {
         }
     }
 
-    /// Waits for the next event. After the shutdown has begun, that is only the answer to an open fetch. Cancel safe.
+    /// Waits for the next event. During shutdown, only waits for a fetch that is already in flight. Cancel safe.
     pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event>> {
         tokio::select! {
             biased;
@@ -92,7 +93,7 @@ impl<'p> BrokerSource<'p> {
         match event {
             Event::Fetched(deliveries) => {
                 let checked = deliveries.iter().try_for_each(|fetched| self.check(fetched));
-                // After an error, the shutdown returns them to the broker.
+                // Register the deliveries even if the check failed, so that shutdown nacks them.
                 self.admit(deliveries, scheduler);
                 checked?;
             }
@@ -132,7 +133,8 @@ impl<'p> BrokerSource<'p> {
         self.schedule(passed, scheduler);
     }
 
-    /// Schedules deliveries that no checkpoint covers. So only their records could keep them from running twice.
+    /// Schedules deliveries that no checkpoint covers. Only their records deduplicate them, so we warn if they are
+    /// older than the retention period.
     fn schedule(&mut self, jobs: Vec<Job>, scheduler: &mut Scheduler) {
         for job in jobs {
             self.age_check.check(&job.pending.group, job.message());
@@ -140,7 +142,7 @@ impl<'p> BrokerSource<'p> {
         }
     }
 
-    /// Acknowledges the messages of a replay.
+    /// Acks deliveries without running them, because a checkpoint shows that they are already finished.
     fn skip(&self, jobs: Vec<Job>) {
         let acks = jobs.into_iter().filter_map(|job| {
             self.parts.counts.skipped(&job);
@@ -178,7 +180,8 @@ impl<'p> BrokerSource<'p> {
         let wanted = if capacity.messages >= min_fetch {
             capacity.messages.min(options.batch.max(options.prefetch()))
         } else {
-            // Only messages with other keys can give the idle workers something to do.
+            // The prefetch buffer is full. If workers are idle, fetch beyond it to find messages with other ordering
+            // keys.
             capacity_with(look_ahead).messages.min(look_ahead / LOOK_AHEAD_FETCHES)
         };
         let messages = wanted.max(self.gate.replay_capacity());
@@ -189,7 +192,7 @@ impl<'p> BrokerSource<'p> {
     }
 }
 
-/// Makes one request. Pauses if it has no messages, so that the caller does not poll in a tight loop.
+/// Fetches once. Sleeps after an empty or failed fetch, so that the caller does not poll in a tight loop.
 async fn fetch(parts: &Parts, limit: FetchLimit) -> Result<Deliveries> {
     let started = Instant::now();
     let delay = match parts
@@ -205,7 +208,7 @@ async fn fetch(parts: &Parts, limit: FetchLimit) -> Result<Deliveries> {
     Ok(Vec::new())
 }
 
-/// Turns a message into a job. `open` gives its receipt to the acknowledger.
+/// Turns a fetched message into a job. `open` registers the message's receipt with the acknowledger.
 fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl FnOnce(R) -> DeliveryNumber) -> Job {
     let options = &parts.options;
     let mut message = fetched.message;
@@ -222,7 +225,7 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
         .transpose();
     let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);
     let invalid = match (key.as_ref().err().or(shard.as_ref().err()), fetched.invalid) {
-        // The stored error must still show a missing id, or a retry would not look for copies.
+        // Keep both errors. The stored text must still show a missing id, or a retry would not check for duplicates.
         (Some(error), Some(invalid)) => Some(Error::new(error.kind(), error.details()).with_source(invalid)),
         (error, invalid) => error.cloned().or(invalid),
     };

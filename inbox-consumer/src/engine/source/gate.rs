@@ -1,4 +1,5 @@
-//! [`Gate`]: what the engine needs of checkpoints. Each delivery passes it on its way to the scheduler.
+//! [`Gate`]: the engine's interface to checkpoints. Every delivery goes through the gate before the scheduler, so that
+//! redeliveries of finished messages can be skipped.
 
 use std::task::{Context, Poll};
 
@@ -16,19 +17,21 @@ use crate::engine::source::standby::Role;
 pub(crate) type StartGate = fn(&Parts, &watch::Receiver<Result<Role>>, &mut Background) -> Box<dyn Gate>;
 
 pub(crate) trait Gate: Send {
-    /// Returns whether the consumer may fetch, as far as one shard is concerned.
+    /// Returns whether this shard's checkpoints are ready for the consumer to fetch.
     fn is_ready(&self, shard: usize) -> bool;
 
-    /// Returns whether it has to learn of the reply to each delivery.
+    /// Returns whether the gate needs to know if each delivery was acked or nacked.
     fn tracks_outcomes(&self) -> bool;
 
-    /// Returns what the deliveries that it holds take of the prefetch.
+    /// Returns the load of the deliveries that the gate is holding back. It counts toward the prefetch limit.
     fn load(&self) -> Load;
 
-    /// Returns how many messages the next fetch may get whatever the prefetch, because they will be skipped.
+    /// Returns how many messages the next fetch may request regardless of the prefetch limit, because they are replays
+    /// that will be skipped.
     fn replay_capacity(&self) -> usize;
 
-    /// Takes the deliveries of a fetch, and returns those that need not wait.
+    /// Accepts the deliveries of a fetch and returns those that can be scheduled now. The gate holds the rest until
+    /// [`GateEvent::Released`].
     fn admit(&mut self, deliveries: Vec<(Option<LogPosition>, Job)>) -> Vec<Job>;
 
     /// Returns `None` if there will be no more events. An error stops the consumer.
@@ -38,8 +41,10 @@ pub(crate) trait Gate: Send {
 pub(crate) enum GateEvent {
     /// A shard has become [ready](Gate::is_ready).
     Ready,
-    /// These deliveries have waited. The skipped ones are a replay of finished messages.
+    /// The gate has released deliveries that it held. Those in `passed` must run, and those in `skipped` are already
+    /// finished.
     Released { passed: Vec<Job>, skipped: Vec<Job> },
-    /// The database has lost these messages. Each sender learns of its message's ack, or is dropped.
+    /// Messages that were reread from the broker because the database lost their commits. Each sender is signaled when
+    /// its message is acked, and dropped otherwise.
     Lost(Vec<(Fetched<u64>, oneshot::Sender<()>)>),
 }

@@ -1,4 +1,4 @@
-//! Which inbox a message belongs to.
+//! Maps messages to shards.
 
 use inbox_core::{Error, ErrorKind, Message, Result};
 
@@ -6,7 +6,7 @@ use crate::broker::Fetched;
 use crate::engine::options::Selector;
 use crate::panics::catch_panic;
 
-/// Returns the position of a message's inbox, of which there are `shard_count`.
+/// Returns the index of a message's shard. Fails if the selector panics or returns an index out of range.
 pub(crate) fn shard_of(select: Option<&Selector<usize>>, shard_count: usize, message: &Message) -> Result<usize> {
     let Some(select) = select else {
         return Ok(0);

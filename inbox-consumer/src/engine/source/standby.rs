@@ -1,7 +1,8 @@
-//! [`Election`]: of the ordered consumers that share a subscription, one is active, and the others stand by.
+//! [`Election`]: uses a lease to elect one active consumer among the ordered consumers that share a subscription. The
+//! others stand by.
 //!
-//! The order does not depend on this lease, so a consumer that loses it can finish the messages that it has. The lease
-//! only stops consumers from waiting for each other's deliveries.
+//! Ordering does not depend on this lease, so a consumer that loses it can still finish the messages that it holds. The
+//! lease only keeps consumers from waiting for each other's deliveries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::engine::outage::{BrokerHealth, StoreHealth, is_fatal};
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, AnyTx, begin_own, with_store_timeout};
 
-/// How often a consumer that stands by asks for the lease.
+/// How often a standby consumer tries to acquire the lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const MIN_LEASE: Duration = Duration::from_secs(1);
@@ -24,7 +25,7 @@ const MAX_LEASE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// The store has not answered yet.
+    /// The store has not responded yet.
     Undecided,
     Active,
     StandingBy,
@@ -54,7 +55,8 @@ impl Election {
         })
     }
 
-    /// Keeps `role` up to date until `stop` or a permanent error, and then makes way for another consumer.
+    /// Keeps `role` up to date until `stop` is cancelled or a fatal error occurs, then gives up the lease so that
+    /// another consumer can take over.
     pub(crate) async fn run(
         mut self,
         role: watch::Sender<Result<Role>>,

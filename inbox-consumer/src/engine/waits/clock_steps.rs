@@ -1,7 +1,9 @@
-//! Warns when the store's clock has gone back, because all that was stored before then waits that much longer.
+//! Warns when the store's clock jumps backward (a *step*), which delays every message stored before the jump by that
+//! much.
 //!
-//! It changes nothing, because a date in the future may be a single wrong row, and other processes may have longer
-//! leases. Stores also keep only when a message is due, and not its delay. So an operator decides which run now.
+//! We only warn and never correct anything. A future timestamp may be a single bad row, and other processes may use
+//! longer leases. Stores also keep only a message's due time, not its original delay. An operator therefore has to
+//! decide which messages run now.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -16,23 +18,25 @@ use tokio::time::{Instant, sleep};
 use crate::engine::parts::Parts;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
-/// After a smaller step, the wait ends before an operator could end it.
+/// Smaller clock jumps are not reported, because the delay would be over before an operator could act.
 const MIN_REPORTED_STEP: Duration = Duration::from_secs(90);
 
-/// The warning also covers what would have been due this soon after the step, such as most retries.
+/// The warning also covers messages that would have been due within this time after the clock jump, which includes most
+/// retries.
 const DUE_MARGIN: Duration = Duration::from_secs(60);
 
-/// A look may pass over all pending messages, so the pause after it is so many times as long, within these limits.
+/// A check may scan all pending messages, so the interval until the next is this multiple of its duration, within the
+/// bounds below.
 const CHECK_INTERVAL_FACTOR: u32 = 50;
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(90);
 
-/// The shortest time between two warnings of one step.
+/// The minimum interval between warnings about the same clock jump.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 const PAGE_SIZE: u32 = 200;
 
-/// Only messages in these states can be late.
+/// Only messages in these states can be delayed by a clock jump.
 const ACTIVE_STATES: [PendingState; 2] = [PendingState::Waiting, PendingState::Running];
 
 /// Watches the clock of a shard, in an endless loop.
@@ -70,16 +74,17 @@ pub(crate) async fn watch_loop(parts: Arc<Parts>, shard: usize) {
 struct ClockMonitor<'p> {
     inbox: &'p AnyInbox,
     store: &'p dyn Pending<Tx = AnyTx>,
-    /// What the store's clock has shown, and when.
+    /// The last reading of the store's clock, and our own time at that reading.
     last_reading: Option<(SystemTime, Instant)>,
-    /// The last warning has covered the messages that are due before this time.
+    /// The last warning covered the messages that are due before this time.
     reported_until: SystemTime,
     delayed: Option<DelayedMessages>,
 }
 
-/// The messages that wait because of a step.
+/// The messages that are delayed by a backward clock jump.
 struct DelayedMessages {
-    /// Only this one is read again, and the others only after it has changed.
+    /// The most recently created delayed message. Each check rereads only this message, and rescans the others once it
+    /// changes or becomes due.
     newest: PendingMessage,
     counts: Counts,
     warned_at: Instant,
@@ -88,9 +93,9 @@ struct DelayedMessages {
 
 #[derive(Clone, Copy, Default)]
 struct Counts {
-    /// The messages that [wait because of the step](is_late).
+    /// The number of messages [delayed by the clock jump](is_late).
     late: u64,
-    /// The further messages that the advised command would run before they are due.
+    /// The number of other messages that the CLI command suggested in the warning would run early.
     others: u64,
 }
 
@@ -108,26 +113,27 @@ impl ClockMonitor<'_> {
         self.recheck_delayed(now).await
     }
 
-    /// Returns how far the clock had got, if it has gone back since the last warning.
+    /// If the store's clock has jumped backward since the last warning, returns the time that it had reached before the
+    /// jump.
     async fn time_before_step(&self, now: SystemTime) -> Result<Option<SystemTime>> {
         let future = now + MIN_REPORTED_STEP;
         if let Some((time, read_at)) = self.last_reading.filter(|(time, _)| future < *time) {
             return Ok(Some(time + read_at.elapsed()));
         }
-        // Only messages show a step from before this process began.
+        // A jump from before this process started shows up only as messages created in the future.
         if !self.has_active_message_from(future.max(self.reported_until)).await? {
             return Ok(None);
         }
         let mut newest = now;
         self.for_each_active(|pending| newest = newest.max(pending.created_at))
             .await?;
-        // The clock may also have jumped forward since it was read.
+        // Read the clock again, because it may have jumped forward since the first reading.
         let now = GroupState::of(self.inbox).now().await?;
         Ok((now + MIN_REPORTED_STEP < newest).then_some(newest))
     }
 
     async fn has_active_message_from(&self, time: SystemTime) -> Result<bool> {
-        // While all dates are right, this is the only request.
+        // Check all states at once first. Normally no message is dated in the future, so this is the only request.
         if !self.has_message_from(time, None).await? {
             return Ok(false);
         }
@@ -148,7 +154,7 @@ impl ClockMonitor<'_> {
         Ok(later.iter().any(|pending| time <= pending.created_at))
     }
 
-    /// Counts the messages, and begins or ends the [`DelayedMessages`].
+    /// Scans for delayed messages and returns their counts. Sets `self.delayed`, or clears it if there are none.
     async fn find_delayed(&mut self, now: SystemTime, until: SystemTime) -> Result<Counts> {
         let mut counts = Counts::default();
         let mut newest: Option<PendingMessage> = None;
@@ -179,7 +185,8 @@ impl ClockMonitor<'_> {
         let found = with_store_timeout(self.inbox, self.store.find_pending(&delayed.newest.key())).await?;
         let due = found.and_then(|pending| pending.available_at);
         if due != delayed.newest.available_at || due <= Some(now) {
-            // The command frees no message of a crashed process.
+            // Rescan instead of assuming that the delay is over. The suggested CLI command does not free messages
+            // leased by a crashed process.
             self.find_delayed(now, self.reported_until).await?;
         } else if delayed.warned_at.elapsed() >= WARNING_INTERVAL {
             delayed.warned_at = Instant::now();
@@ -211,10 +218,11 @@ impl ClockMonitor<'_> {
     }
 }
 
-/// Returns whether a message was created in the store's future, and still waits for a time of that clock.
+/// Returns whether a message was created before the clock jumped back (its creation time is in the future), and still
+/// has a due time or lease based on the old clock.
 fn is_late(pending: &PendingMessage, now: SystemTime, until: SystemTime) -> bool {
     let is_delayed = match pending.state {
-        // A process that lives renews its lease by today's clock.
+        // A live process renews its lease by the current clock, which moves the expiry before the creation time.
         PendingState::Running => pending.available_at > Some(pending.created_at),
         _ => is_due_between(pending, now + DUE_MARGIN, until),
     };

@@ -1,8 +1,9 @@
-//! Warns of a message whose lease has long expired, and that takes still skip because its row is locked.
+//! Warns about a message whose lease expired long ago, but which dequeues keep skipping because its row is locked.
 //!
-//! An expired lease alone means nothing. Nobody can renew it while a handler's transaction locks the row. And after a crash, the
-//! message can wait for a worker, for the end of a pause, or for an earlier one with its ordering key. So a message is only
-//! *stuck* if it is the first of its key, has not changed for longer than handlers may take, and a take has just skipped it.
+//! An expired lease alone is normal. It cannot be renewed while a handler's transaction locks the row, and after a
+//! crash the message may be waiting for a worker, for a pause to end, or for an earlier message with its ordering key.
+//! A message therefore counts as *stuck* only if it is first in its key, its lease has been unchanged for longer than
+//! handlers may run, and a dequeue has just skipped it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,16 +18,16 @@ use crate::engine::options::{GroupKind, Options};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyTx, with_store_timeout};
 
-/// The shortest time between two looks, and so between two warnings.
+/// The minimum interval between checks, and therefore between warnings.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A look may pass over all pending messages, so the pause after it is at least so many times as long.
+/// A check may scan all pending messages, so the interval until the next is at least this multiple of its duration.
 const CHECK_INTERVAL_FACTOR: u32 = 20;
 
-/// A look reads at most this many running messages, the oldest first.
+/// A check reads at most this many running messages, oldest first.
 const PAGE_SIZE: u32 = 1_000;
 
-/// Looks for stuck messages in a shard, in an endless loop.
+/// Periodically checks a shard for stuck messages.
 pub(crate) async fn watch_loop(parts: Arc<Parts>, shard: usize) {
     let shard = &parts.shards[shard];
     let Some(store) = shard.inbox.store().pending() else {
@@ -67,7 +68,7 @@ pub(crate) async fn watch_loop(parts: Arc<Parts>, shard: usize) {
     }
 }
 
-/// A lease with its end, which each renewal changes.
+/// A lease and its expiry time. Every renewal produces a new value.
 type LeaseVersion = (Lease, Option<SystemTime>);
 
 fn lease_version(pending: &PendingMessage) -> LeaseVersion {
@@ -78,7 +79,7 @@ struct StuckLeaseMonitor<'p> {
     options: &'p Options,
     shard: &'p Shard,
     store: &'p dyn Pending<Tx = AnyTx>,
-    /// By this process's clock, because the store's may differ.
+    /// When we first saw each lease with its current expiry. Uses our own clock, because the store's may differ.
     first_seen: HashMap<LeaseVersion, Instant>,
 }
 
@@ -118,7 +119,8 @@ impl StuckLeaseMonitor<'_> {
         Ok(running)
     }
 
-    /// Returns how long so many leases can stay unchanged without a fault. They may all belong to one batch.
+    /// Returns how long `leases` leases can legitimately go unrenewed. In the worst case they all belong to one batch,
+    /// whose transaction locks the rows until every handler has run.
     fn max_unchanged_time(&self, leases: usize) -> Duration {
         let calls = match self.options.group {
             GroupKind::Handlers => leases.min(self.options.store_batch()),
@@ -131,7 +133,7 @@ impl StuckLeaseMonitor<'_> {
         idle_limit(self.shard.inbox.store(), handler_time).saturating_add(self.options.lease)
     }
 
-    /// Returns `None` if the key has fewer than two messages.
+    /// Returns the id of the first pending message with this ordering key, or `None` if the key has fewer than two.
     async fn queue_head(&self, key: &str) -> Result<Option<MessageId>> {
         let queues = self.store.queues(self.shard.inbox.group(), Some(key), 1).await?;
         Ok(queues.first().map(|queue| queue.first))

@@ -1,6 +1,7 @@
-//! Names the waits that the consumer cannot end, because another session holds a lock, or the store's clock has gone back.
+//! Warnings about waits that the consumer cannot resolve itself: another session holds a lock, or the store's clock has
+//! jumped backward.
 //!
-//! They concern single messages and their ordering keys, so they leave the status as it is.
+//! These waits affect only individual messages and their ordering keys, so they do not change the consumer's status.
 
 pub(super) mod clock_steps;
 pub(super) mod expired_leases;

@@ -1,4 +1,4 @@
-//! Warns of messages that this consumer has, and whose transactions keep waiting for another.
+//! Warns about messages in this consumer whose transactions keep being blocked by another transaction.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use crate::engine::job::log::{self, WARN_THRESHOLD, warning_count};
 use crate::engine::job::{Job, Progress};
 use crate::engine::options::Options;
 
-/// Notes that a job was set aside once more. Until then, its conflicts had lasted for `before`.
+/// Warns if a job that is backing off from conflicts has crossed another warning threshold. `before` is its total
+/// backoff before the latest conflict.
 pub(crate) fn record_conflict(job: &Job, before: Duration) {
     let waited = job.conflicts.backoff_duration();
     if warning_count(waited) > warning_count(before) {
@@ -21,13 +22,14 @@ pub(crate) fn record_conflict(job: &Job, before: Duration) {
     }
 }
 
-/// Notes that a job runs again after `delay`. Some stores do not wait for a lock, but answer that the message is in flight.
+/// Tracks a job that reruns after `delay` because another transaction has claimed its message, and warns if that
+/// persists. Some stores report the message as in flight instead of waiting for the lock.
 pub(crate) fn record_delay(job: &mut Job, delay: Duration, options: &Options) {
     if !matches!(job.progress, Progress::InFlight(_)) {
         return;
     }
     meter::retry(&job.pending.group, ErrorKind::InFlight);
-    // Another consumer may take this long.
+    // The other consumer's handler may legitimately run for this long.
     let permitted = job.timeout(options.handler_timeout);
     let before = job.in_flight_for.saturating_sub(permitted);
     // A long delay is only the store's estimate, and must not cause a warning by itself.

@@ -1,4 +1,4 @@
-//! [`admit`]: takes the jobs out of a batch that have to wait for their route, or for their key.
+//! [`admit`]: removes the jobs from a batch that must wait for a rate limit, a concurrency limit or their ordering key.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -14,14 +14,16 @@ use crate::engine::parts::Shard;
 use crate::engine::parts::rate_limiter::RateLimiter;
 use crate::engine::store::{AnyInbox, begin_own, with_store_timeout};
 
-/// A message in the backlog of a cap is due after this time if no refill finds it, as after a deployment has removed the cap.
+/// A message in a concurrency limit's backlog becomes due after this delay if no consumer promotes it sooner, for
+/// example because a deployment removed the limit.
 const FALLBACK_DELAY: Duration = Duration::from_secs(10 * 60);
 
-/// The same for what the default of `Pending::bring_forward` does not find: a retry, and any message without checkpoints.
+/// Shorter fallback delays for backlog messages that the default `Pending::bring_forward` does not find: retries, and
+/// any message in a store without checkpoints.
 const RETRY_FALLBACK_DELAY: Duration = Duration::from_secs(60);
 const NO_CHECKPOINTS_FALLBACK_DELAY: Duration = Duration::from_secs(5);
 
-/// Removes the jobs of a shard's batch that have to wait, and returns what happens to them.
+/// Removes the jobs that must wait from `jobs`, and returns each with the decision on how it waits.
 pub(super) async fn admit(
     limiter: Option<&dyn RateLimiter>,
     shard: &Shard,
@@ -52,7 +54,8 @@ pub(super) async fn admit(
     waiting
 }
 
-/// A message can lose its lease while it waits for its turn. It must not use up a run, because none of a step is given back.
+/// Returns whether the job lost its lease before its step ran, as can happen while it waits for a rate limit. Such a
+/// job must not consume a rate limit permit, because permits for steps are never refunded.
 fn lost_lease_before_step(shard: &Shard, job: &Job) -> bool {
     let needs_step = job.prepared.is_none() && job.policy.as_ref().is_some_and(|policy| policy.has_step);
     needs_step
@@ -70,7 +73,8 @@ fn fallback_delay(shard: &AnyInbox, job: &Job) -> Duration {
     }
 }
 
-/// Returns the keys of deliveries whose route has a backlog. One that has to wait for its key must use no run, and no step.
+/// Returns the ordering keys of new deliveries on limited routes, whose earlier messages may be waiting in the store.
+/// We check these keys up front so that a blocked message neither consumes a rate limit permit nor runs its step.
 fn keys_to_check(jobs: &[Job]) -> Vec<String> {
     let is_new = |job: &&Job| job.origin != Origin::Store && matches!(job.task, Task::Handle) && job.prepared.is_none();
     let has_backlog = |job: &&Job| {

@@ -27,15 +27,15 @@ pub(crate) struct WorkerOutput {
     pub(crate) finished: FinishedBatch,
     pub(crate) due_times: DueTimes,
     pub(crate) postponed: Vec<Postponed>,
-    /// Work on unsettled messages that continues without a worker.
+    /// Remaining work on the batch's unsettled messages, which the main loop drives without occupying a worker.
     pub(crate) follow_up: Option<BoxFuture<'static, Result<DueTimes>>>,
 }
 
-/// A message that has not run, and goes back to the store together with others. Its lease is still renewed.
+/// A leased message that has not run and will be returned to the store in a batch. Its lease is renewed until then.
 pub(crate) struct Postponed {
     pub(crate) lease: Lease,
     pub(crate) reason: String,
-    /// It may wait longer, as the others do.
+    /// The minimum delay. All messages that are postponed together get the longest of their delays.
     pub(crate) delay: Duration,
     pub(crate) next_consumer: NextConsumer,
 }
@@ -47,12 +47,13 @@ pub(crate) enum NextConsumer {
     Another,
 }
 
-/// What a worker knows about the messages that it has left in the store.
+/// Polling hints about the messages that a worker has left in the store.
 #[derive(Debug, Default)]
 pub(crate) struct DueTimes {
-    /// Messages are due after these times.
+    /// The delays after which messages become due.
     pub(crate) due: Vec<Duration>,
-    /// Leaves due messages to other consumers for this long, instead of an earlier such time. Wake-ups still count.
+    /// Suspends polling for this long, leaving due messages to other consumers. Replaces any earlier quiet period.
+    /// Notifications and local enqueues still trigger a dequeue.
     pub(crate) quiet: Option<Duration>,
 }
 
@@ -65,7 +66,7 @@ impl DueTimes {
     }
 }
 
-/// Collects what the broker and the scheduler learn about a batch.
+/// Applies the decisions for a batch, and collects the replies for the broker and the results for the scheduler.
 pub(crate) struct ResultCollector<'p> {
     parts: &'p Parts,
     shard: &'p Shard,
@@ -114,7 +115,7 @@ impl<'p> ResultCollector<'p> {
     }
 
     pub(crate) async fn apply(&mut self, job: Job, decision: Decision) -> Result<()> {
-        // The rare cases are boxed, so that the future of each message stays small.
+        // Box the rare cases to keep this future small, since every message goes through it.
         match decision {
             Decision::Done(done @ Done::Parked(ParkReason::Dead)) => {
                 Box::pin(early_end::mark_aliases_processed(self.shard, job.aliases)).await?;
@@ -208,7 +209,8 @@ impl<'p> ResultCollector<'p> {
             Requeue::ConflictBackoff(elapsed) => self.back_off(&mut job, elapsed),
             Requeue::AfterInterruption => {
                 job.interruptions += 1;
-                // Once is an ordinary outage. If it happens again, the message may be the cause.
+                // One interruption is an ordinary outage. After a second, the message may be the cause, so run it
+                // alone.
                 if job.interruptions > 1 {
                     job.isolate();
                 }
@@ -218,7 +220,8 @@ impl<'p> ResultCollector<'p> {
         self.requeued.push(job);
     }
 
-    /// Lets other messages run before the job's next transaction, and keeps it from rolling their work back again.
+    /// Delays a conflicting job so that other messages run first. Also limits its batch size to one, so that another
+    /// conflict cannot roll back their work.
     fn back_off(&mut self, job: &mut Job, elapsed: Duration) {
         let (now, waited_before) = (Instant::now(), job.conflicts.backoff_duration());
         job.not_before = Some(now + job.conflicts.back_off(elapsed));
@@ -260,7 +263,7 @@ impl<'p> ResultCollector<'p> {
         Ok(())
     }
 
-    /// Ends a run that does not count as an attempt.
+    /// Postpones a message by `delay` without counting the run as an attempt.
     async fn postpone(&mut self, mut job: Job, reason: &Error, delay: Duration) -> Result<()> {
         job.pending.error = error_to_store(&job.pending, reason);
         self.parts.counts.postponed(&job, delay);
@@ -270,7 +273,8 @@ impl<'p> ResultCollector<'p> {
         }
         if let Some(Delay::HoldBack(_)) = reason.delay() {
             if let Some(limiter) = &self.parts.rate_limiter {
-                // It waits like the others, so that it comes back with them if an operator ends the hold.
+                // Put the message in the rate limit's backlog with the others that are held back, so that all of them
+                // resume together if an operator ends the hold.
                 if let Some((reason, fallback_delay)) =
                     limiter.hold(job.policy.as_deref(), delay, &job.pending.error).await
                 {
@@ -289,8 +293,9 @@ impl<'p> ResultCollector<'p> {
         self.defer(job, reason, delay).await
     }
 
-    /// Returns the text to store for a message that waits for a limit. It replaces the message's error, so it must keep the id
-    /// marker. In that case, this also resets the backoff of the searches for marked messages.
+    /// Returns the error text to store for a message that waits for a limit. The text replaces the message's error, so
+    /// it must keep any missing-id or likely-duplicate marker. If there is a marker, this also resets the backoff of
+    /// the backlog searches for marked messages.
     fn wait_reason(&self, job: &Job, reason: String) -> String {
         let Some(marker) = id_marker_to_keep(&job.pending) else {
             return reason;
@@ -299,7 +304,7 @@ impl<'p> ResultCollector<'p> {
         StoredError::marked(marker, &reason)
     }
 
-    /// Leaves it to the consumer's loop to postpone a message from the store.
+    /// Hands a leased message to the main loop, which postpones many messages with one request.
     fn postpone_in_batch(&mut self, job: &Job, reason: String, delay: Duration, next_consumer: NextConsumer) {
         self.unsettled.extend(KeyPosition::of(job));
         self.postponed.push(Postponed {
@@ -310,7 +315,10 @@ impl<'p> ResultCollector<'p> {
         });
     }
 
-    /// Prefers the store, where operators can discard a message that fills the disk by itself. But no step runs again.
+    /// Delays a message until the store may have free space.
+    ///
+    /// We prefer to store the message, so that operators can discard it if it fills the disk by itself. It stays in
+    /// memory if it cannot be stored, or if storing it would lose its step's result and make the step run again.
     async fn await_space(&mut self, mut job: Job, error: &Error, delay: Duration, elapsed: Duration) -> Result<()> {
         self.shard.health.space.warn(&job.pending, &job.span, error);
         let can_be_stored = self.parts.supports_pending() && !matches!(job.progress, Progress::Parked(_));
@@ -328,7 +336,8 @@ impl<'p> ResultCollector<'p> {
         Ok(())
     }
 
-    /// Lets a message wait outside the consumer, without using an attempt.
+    /// Delays a message in the store without using an attempt. Falls back to a nack if the store has no pending
+    /// messages.
     async fn defer(&mut self, mut job: Job, reason: String, delay: Duration) -> Result<()> {
         let inbox = &self.shard.inbox;
         job.pending.error = reason;
@@ -348,14 +357,15 @@ impl<'p> ResultCollector<'p> {
         Ok(())
     }
 
-    /// Lets the job's next transaction take it over from the broker.
+    /// Requeues the job so that its next transaction stores it as a pending message.
     fn park(&mut self, mut job: Job, reason: ParkReason) {
         (job.task, job.prepared, job.interruptions) = (Task::Park(reason), None, 0);
         job.conflicts = Conflicts::default();
         self.requeue(job, Requeue::Unchanged);
     }
 
-    /// Retries a message without the store. If it has an ordering key, it stays in the consumer and blocks that key.
+    /// Retries a message whose pending row the store rejected. A message with an ordering key cannot be nacked, so it
+    /// stays in memory and blocks that key.
     fn not_stored(&mut self, mut job: Job, error: &Error) {
         self.parts.counts.not_stored(&job, error);
         let options = &self.parts.options;
@@ -363,7 +373,8 @@ impl<'p> ResultCollector<'p> {
         (job.interruptions, job.conflicts) = (0, Conflicts::default());
         job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
         let delay = match job.task {
-            // Otherwise, it would never run again, because each redelivery is a suspect.
+            // Run the suspected crash cause directly, in isolation. After a nack it would never run, because every
+            // redelivery would be a suspect again and fail to be parked.
             Task::Park(ParkReason::Suspect) if !options.is_leased() => {
                 job.task = Task::Handle;
                 job.isolate();

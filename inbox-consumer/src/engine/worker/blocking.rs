@@ -1,6 +1,7 @@
-//! Handlers that block their thread beyond their time limit. They cannot be cancelled, but the server ends their transaction.
+//! Detects handlers that block their thread past their timeout. We cannot cancel such a handler, but the database
+//! server eventually aborts its idle transaction.
 //!
-//! One whose transaction still commits has done no harm.
+//! If the transaction still commits, no harm was done and the message counts as processed.
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -12,7 +13,8 @@ use tokio::time::Instant;
 use crate::engine::job::decision::TxOutcome;
 use crate::engine::job::{Job, Progress};
 
-/// Sets `exceeded` to `timeout` if that passes while `call` has the thread. A call that only waits for the thread is not to blame.
+/// Polls `call`, and sets `exceeded` if `timeout` expires during one of those polls. A timeout that expires between
+/// polls is ignored, because this call was not the one blocking the thread.
 pub(super) fn watch<F: Future + Unpin>(
     mut call: F,
     timeout: Duration,
@@ -29,14 +31,14 @@ pub(super) fn watch<F: Future + Unpin>(
     })
 }
 
-/// Turns the loss of a transaction into the time-out of the handler that has blocked beyond `timeout`.
+/// Reports a lost transaction as a timeout of the handler that blocked its thread past `timeout`.
 pub(super) fn fail_with_timeout(jobs: &mut [Job], timeout: Duration, cause: Error) -> TxOutcome {
     let text = format!(
         "the handler blocked its thread, took longer than {timeout:?}, and lost its transaction; move that work to \
          `spawn_blocking` in a step, or raise `handler_timeout`"
     );
     let error = Error::new(ErrorKind::Handler, text).with_source(cause);
-    // Later handlers have only failed because the transaction was gone.
+    // Clear the failures of later handlers, which failed only because the transaction was gone.
     for job in jobs
         .iter_mut()
         .filter(|job| matches!(job.progress, Progress::Failed(_)))

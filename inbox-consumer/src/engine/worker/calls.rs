@@ -1,4 +1,5 @@
-//! Calls the application's steps and handlers, with their time limits. Each closure compiles the generic functions here again.
+//! Calls the application's steps and handlers with their timeouts. The generic functions here are compiled again for
+//! every handler closure.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -17,15 +18,16 @@ use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, AnyTx};
 use crate::engine::worker::guard::{TIMEOUT_HINT, classify, guarded};
 
-/// The application's code. Its futures are `Send` if those of the application are, which a trait object could not express.
+/// The application's steps and handlers. This is a generic bound because a trait object could not express that the
+/// futures are `Send` only if the application's are.
 pub(crate) trait Application {
     /// Returns the maximum number of messages in one call of [`handle`](Self::handle).
     fn messages_per_call(&self) -> usize;
 
-    /// An application with steps passes them to [`run_steps`].
+    /// Runs the pre-transaction steps. An implementation that has steps passes the calls to [`run_steps`].
     async fn prepare(&self, _: Vec<StepCall<'_>>) {}
 
-    /// There is at least one message, and `stepped` belongs to the first.
+    /// Runs the handler. `messages` is never empty, and `stepped` is the step result of the first message.
     async fn handle(&self, tx: &mut AnyTx, messages: &[&Message], stepped: &Stepped) -> Result<(), BoxError>;
 }
 
@@ -34,7 +36,7 @@ pub(crate) trait Step {
     async fn run(&self, message: &Message) -> Result<Stepped, BoxError>;
 }
 
-/// A message that waits for its step.
+/// A job whose pre-transaction step has yet to run.
 pub(crate) struct StepCall<'w> {
     pub(super) parts: &'w Parts,
     pub(super) job: &'w mut Job,
@@ -49,7 +51,7 @@ pub(crate) async fn run_steps(step: &impl Step, calls: Vec<StepCall<'_>>) {
     join_all(running).await;
 }
 
-/// Runs the step for one message. For a message from the store, it runs only as long as the lease is valid.
+/// Runs the step for one message. For a message from the store, the step is cancelled if the lease is lost.
 async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
     let shard = &parts.shards[job.shard];
     let lease = job.message().lease();
@@ -75,7 +77,8 @@ async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
     }
 }
 
-/// Runs the handler for the claimed messages. It stops at its first error, and before a message that an earlier one has cancelled.
+/// Runs the handler for the claimed messages. Stops at the first error, or on reaching a message that an earlier
+/// handler in this transaction cancelled.
 pub(super) async fn run_handlers(
     application: &impl Application,
     parts: &Parts,
@@ -114,7 +117,7 @@ struct HandlerCall<'j> {
 }
 
 impl<'j> HandlerCall<'j> {
-    /// Also gives the call's time limit to the statements of `tx`.
+    /// Prepares a handler call, and applies its timeout to the statements in `tx`.
     fn new(
         parts: &Parts,
         inbox: &AnyInbox,
@@ -123,7 +126,8 @@ impl<'j> HandlerCall<'j> {
         jobs: &'j [&mut Job],
     ) -> Result<Self, Abort> {
         if cancels.any(|key| jobs.iter().any(|job| job.pending.key() == *key)) {
-            // Skipping it would lose it if a savepoint has undone the cancel. In separate transactions, the store decides.
+            // An earlier handler cancelled this message, but a savepoint rollback may have undone that, so skipping
+            // could lose the message. Abort and run them in separate transactions, where the store decides.
             return Err(Abort::Messages);
         }
         let span = if let [job] = jobs {
@@ -131,7 +135,7 @@ impl<'j> HandlerCall<'j> {
         } else {
             tracing::info_span!("batch", group = %inbox.group(), messages = jobs.len())
         };
-        // Only a call for a single message can have a route or a step.
+        // Using the first job is enough, because only single-message calls can have a route or a step.
         let timeout = jobs[0].timeout(parts.options.handler_timeout);
         inbox.store().limit_statements(tx, timeout);
         Ok(Self {

@@ -1,4 +1,4 @@
-//! Finds out why a transaction was not committed, and waits until another one can succeed.
+//! Diagnoses why a transaction did not commit, and waits until a rerun can succeed.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::engine::outage::{EffectSnapshot, Outage};
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, is_out_of_space, with_store_timeout};
 
-/// The pause after a conflict. Its jitter separates the transactions.
+/// The delay after a conflict. Its jitter keeps the competing transactions from colliding again.
 const CONFLICT_BACKOFF: RetryPolicy =
     RetryPolicy::never().with_pauses(Duration::from_millis(1), Duration::from_millis(1));
 
-/// The pause after an outage, in case the store answers probes but fails transactions.
+/// The delay after an outage. It prevents a busy loop if probes succeed while transactions keep failing.
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Returns an error if the consumer has to stop.
+/// Classifies a failed transaction, and waits out any store outage. Returns an error if the consumer must stop.
 pub(super) async fn diagnose(
     shard: &Shard,
     jobs: &mut [Job],
@@ -37,7 +37,7 @@ pub(super) async fn diagnose(
         Abort::Store(error) if is_early_end(&error) => early_end::inspect(shard, jobs, error).await?,
         Abort::Application(error) | Abort::Store(error) if is_conflict => TxOutcome::Conflict(error),
         Abort::Application(error) if !has_temporary_cause(&error) => failure_outcome(jobs, error),
-        // The application's error is the store's only if the store does not answer now.
+        // The handler's error may come from another service, so count it as a store outage only if a probe fails too.
         Abort::Application(error) | Abort::RollbackUnconfirmed(error) => {
             match with_store_timeout(inbox, inbox.probe()).await {
                 Ok(()) => failure_outcome(jobs, error),
@@ -48,16 +48,19 @@ pub(super) async fn diagnose(
     };
     let outcome = check_blocking_handler(inbox, jobs, outcome).await;
     for job in &mut *jobs {
-        // If the store has failed just now instead, a probe or a later transaction shows that.
+        // The store was working moments ago, so a message that ran may have caused the error itself. If the store
+        // really did just fail, a probe or a later transaction will show that.
         let may_be_cause = job.progress.has_run() && snapshot.has_recent_effect();
         job.outage = match &outcome {
             TxOutcome::Rejected(error) => Some(health.report(error)),
             TxOutcome::Busy(_) if may_be_cause => None,
-            // After the claim, it is not another consumer with the same message that is in the way.
+            // The claim succeeded, so the lock is not held by another consumer processing the same message. Report the
+            // repeated timeout as a store problem.
             TxOutcome::Busy(error) if was_run_or_parked(job) && job.conflicts.is_backing_off() => {
                 Some(health.report(error))
             }
-            // A single lost connection is no outage, and a probe finds most others.
+            // Report only a repeated failure. One lost connection is not an outage, and the probe detects most real
+            // outages.
             TxOutcome::Outage(error) if job.outage.is_some() && !may_be_cause => Some(health.report(error)),
             TxOutcome::Outage(_) => Some(Outage::gauge_only(meter::store_outage(inbox.group()))),
             _ => None,
@@ -82,9 +85,10 @@ pub(super) async fn diagnose(
         }
     }
     match (out_of_space_error, outcome) {
-        // The worker has waited for the store, which may have space again.
+        // The worker has just waited out the outage, so the store may have space again. Rerun first.
         (_, outcome @ TxOutcome::Outage(_)) if jobs.iter().all(|job| job.interruptions == 0) => Ok(outcome),
-        // A probe proves nothing here, because the inbox's tables can have free room while others cannot grow.
+        // A successful probe does not rule out a full disk: the inbox's tables can have free space while the
+        // application's cannot grow.
         (Some(error), TxOutcome::AbortedByMessage | TxOutcome::Failed(_) | TxOutcome::Outage(_))
             if jobs.iter().any(has_written) =>
         {
@@ -95,7 +99,8 @@ pub(super) async fn diagnose(
     }
 }
 
-/// A lost transaction is no outage if a handler has blocked beyond its time limit, and the store answers.
+/// Reclassifies an apparent outage as a handler timeout, if a handler blocked its thread past its timeout and the store
+/// responds to a probe.
 async fn check_blocking_handler(inbox: &AnyInbox, jobs: &mut [Job], outcome: TxOutcome) -> TxOutcome {
     match (outcome, jobs.iter().find_map(|job| job.exceeded_timeout)) {
         (TxOutcome::Outage(error), Some(timeout)) if !error.may_have_effects() => {
@@ -108,23 +113,25 @@ async fn check_blocking_handler(inbox: &AnyInbox, jobs: &mut [Job], outcome: TxO
     }
 }
 
-/// Notes which message has found no space. A batch has to be split first.
+/// Records which message ran out of space. Records nothing for a larger batch, which must be split first.
 fn record_out_of_space(shard: &Shard, jobs: &mut [Job], error: Error, snapshot: EffectSnapshot) -> TxOutcome {
     let [job] = jobs else {
         return TxOutcome::OutOfSpace(error);
     };
-    // Whether this is an outage depends on the other messages.
+    // The space monitor decides whether this is an outage, based on how other messages fare.
     job.outage = None;
     shard.health.space.record_out_of_space(&job.pending, snapshot);
     TxOutcome::OutOfSpace(error)
 }
 
-/// A step runs outside the transaction, so its errors are those of another service.
+/// Returns whether the job may have written to the store. A failed step does not count: it runs outside the
+/// transaction, so its errors come from another service.
 fn has_written(job: &Job) -> bool {
     was_run_or_parked(job) && (job.prepared.is_some() || matches!(job.progress, Progress::Parked(_)))
 }
 
-/// Returns the error if the store had no space, unless the application has said what should happen to the message.
+/// Returns the abort's error if it means that the store is out of space, unless the error also requests a delay or may
+/// have left effects.
 fn out_of_space_error<'a>(inbox: &AnyInbox, abort: &'a Abort) -> Option<&'a Error> {
     let error = match abort {
         Abort::Store(error) => error,
@@ -135,7 +142,7 @@ fn out_of_space_error<'a>(inbox: &AnyInbox, abort: &'a Abort) -> Option<&'a Erro
     (is_full && error.delay().is_none() && !error.may_have_effects()).then_some(error)
 }
 
-/// Finds out whether an error of the store is about the store, or may be about a message.
+/// Determines whether a store error is a problem with the store itself, or may have been caused by a message.
 async fn diagnose_store_error(shard: &Shard, jobs: &[Job], error: Error) -> Result<TxOutcome> {
     let has_run = jobs.iter().any(|job| job.progress.has_run());
     let is_untouched = jobs.iter().all(|job| matches!(job.progress, Progress::Untouched));
@@ -144,16 +151,17 @@ async fn diagnose_store_error(shard: &Shard, jobs: &[Job], error: Error) -> Resu
         kind if kind.is_retryable() => TxOutcome::Outage(error),
         _ if !has_run && shard.health.is_fatal(&error) => return Err(error),
         _ if with_store_timeout(&shard.inbox, shard.inbox.probe()).await.is_err() => TxOutcome::Outage(error),
-        // Nothing that a message contains can have caused these.
+        // No message's content can have caused these two errors, because they occurred too early in the transaction.
         ErrorKind::Denied if !has_run => TxOutcome::Rejected(error),
         ErrorKind::Store if is_untouched => TxOutcome::Rejected(error),
-        // The privilege may be back already. If the message is the cause, its interruptions add up.
+        // The probe succeeded, so the privilege may have been restored. If the message itself causes the error, its
+        // repeated interruptions eventually fail the attempt.
         ErrorKind::Denied => TxOutcome::Outage(error),
         _ => TxOutcome::Failed(error),
     })
 }
 
-/// Finds out whether the whole store is locked or out of connections, and waits for it as in an outage.
+/// Probes whether the whole store is locked or out of connections and, if so, waits for it as in an outage.
 async fn diagnose_busy(Shard { inbox, health, .. }: &Shard, error: Error) -> Result<TxOutcome> {
     meter::retry(inbox.group(), error.kind());
     let probes = AtomicUsize::new(0);
@@ -162,7 +170,7 @@ async fn diagnose_busy(Shard { inbox, health, .. }: &Shard, error: Error) -> Res
         with_store_timeout(inbox, inbox.probe())
     };
     match health.retry_until_shutdown(probe).await? {
-        // Each further transaction could make the shutdown wait for the lock again.
+        // Give up during shutdown, because each rerun could block on the lock again and delay the exit.
         None => Err(error),
         Some(()) if probes.into_inner() > 1 => Ok(TxOutcome::Locked),
         Some(()) => Ok(TxOutcome::Busy(error)),

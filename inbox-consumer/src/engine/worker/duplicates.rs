@@ -1,4 +1,5 @@
-//! Finds the likely copies among stored messages, by their [`LateId`].
+//! Detects likely duplicates among messages that were stored without an id, by claiming the id that the current id
+//! source derives for them (their [`LateId`]).
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use crate::engine::job::{BatchLimit, Job, Progress, Task, log};
 use crate::engine::options::Comparison;
 use crate::engine::parts::{Parts, Shard};
 
-/// What the claims of a late id have found. If its two forms differ, the later variant counts.
+/// The result of claiming a late id. If its ordered and unordered forms give different results, the variant declared
+/// later wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LateIdStatus {
     New,
@@ -25,14 +27,15 @@ impl LateIdStatus {
         let statuses = claims.into_iter().map(|claim| match claim {
             Ok(Claim::New) => Self::New,
             Ok(Claim::InFlight(in_flight)) => Self::InFlight(in_flight.retry_after),
-            // The error of a single claim means a record that has another payload, or is unfinished.
+            // A per-claim error also means that a record exists: one with a different payload, or an unfinished one.
             Ok(Claim::Duplicate(_)) | Err(_) => Self::Recorded,
         });
         statuses.max().unwrap_or(Self::New)
     }
 }
 
-/// Gives a message that was just taken its late id, if it has to claim one. Warns where that leaves a risk.
+/// Derives the [`LateId`] of a dequeued message that was stored without an id. Warns if the message could still repeat
+/// an effect, or cause an unrelated message to be skipped.
 pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut WarningBudget) {
     if !lacks_id(&job.pending) {
         if may_have_had_blank_id(&job.pending) {
@@ -46,7 +49,8 @@ pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut WarningB
         return;
     };
     let comparison = parts.shards[job.shard].reused_ids.comparison(&current.message);
-    // With a fingerprint, the message that really has this id is reported when it comes.
+    // If the late id really belongs to another message, fingerprints report that when the other message arrives.
+    // Without fingerprints, all we can do is warn now.
     if comparison == Comparison::Off && warnings.try_acquire() {
         log::warn!(
             job,
@@ -72,7 +76,8 @@ fn warn_unchecked_duplicates(job: &Job, warnings: &mut WarningBudget) {
     );
 }
 
-/// Keeps likely copies from their steps, which come before the claims.
+/// Fails likely duplicates before their pre-transaction step runs. The transaction's claims would detect them only
+/// after the step.
 pub(super) async fn fail_before_steps(shard: &Shard, jobs: &mut [Job]) {
     for job in jobs {
         let needs_step = matches!(job.task, Task::Handle) && job.prepared.is_none();
@@ -80,7 +85,7 @@ pub(super) async fn fail_before_steps(shard: &Shard, jobs: &mut [Job]) {
         let Some(late_id) = job.late_id.as_ref().filter(|_| needs_check) else {
             continue;
         };
-        // After an error, the claim decides.
+        // If the probe fails, leave the decision to the transaction's claim.
         if matches!(probe(shard, late_id).await, Ok(LateIdStatus::Recorded)) {
             job.task = Task::Fail(late_id.likely_duplicate_error(false));
         }
@@ -99,20 +104,22 @@ pub(super) async fn fail_before_waiting(shard: &Shard, job: &Job, decision: Deci
     decision
 }
 
-/// Tries the claims that follow the step, so that the record of a pending message counts too.
+/// Claims the late id and rolls back. We use real claims so that the result matches the later transaction's, which also
+/// counts the record of a pending message.
 async fn probe(shard: &Shard, late_id: &LateId) -> Result<LateIdStatus> {
     let (tx, claims) = for_consumers::begin_limited(&shard.inbox, &late_id.deliveries, Duration::ZERO).await?;
     for_consumers::roll_back(&shard.inbox, tx).await?;
     Ok(LateIdStatus::from_claims(claims))
 }
 
-/// Returns what a batch claims for its late ids.
+/// Returns the additional deliveries that a batch must claim for its jobs' late ids.
 pub(super) fn deliveries(jobs: &[Job]) -> Vec<Delivery> {
     let late_ids = jobs.iter().filter_map(|job| job.late_id.as_ref());
     late_ids.flat_map(|late_id| &late_id.deliveries).copied().collect()
 }
 
-/// Stops the claimed messages whose late id is not new. The `claims` are those of [`deliveries`].
+/// Stops claimed messages from running if their late id is in flight or already has a record. `claims` are the results
+/// for [`deliveries`], in order.
 pub(super) fn apply_claims(jobs: &mut [Job], mut claims: impl Iterator<Item = Result<Claim>>) {
     let is_alone = jobs.len() == 1;
     for job in jobs {
@@ -128,7 +135,8 @@ pub(super) fn apply_claims(jobs: &mut [Job], mut claims: impl Iterator<Item = Re
             LateIdStatus::Recorded if is_alone => {
                 Progress::Mismatch(late_id.likely_duplicate_error(job.has_step_result()))
             }
-            // The record may be one of this transaction, which is about to be undone.
+            // This transaction may have written the record itself and is about to roll back. Rerun the message in its
+            // own batch to find out.
             LateIdStatus::Recorded => {
                 job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
                 Progress::Untouched

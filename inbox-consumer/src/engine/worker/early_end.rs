@@ -1,4 +1,5 @@
-//! Transactions that a handler has ended itself: finds out what is stored of their messages.
+//! Handles a transaction that a handler committed or rolled back itself, by determining what was stored for each
+//! message.
 
 use inbox_core::for_consumers::Remains;
 use inbox_core::store::internal::cut_text;
@@ -12,7 +13,7 @@ use crate::engine::options::Comparison;
 use crate::engine::parts::Shard;
 use crate::engine::store::with_store_timeout;
 
-/// Notes in each job what the transaction has left of it.
+/// Updates each job's progress according to what the prematurely ended transaction stored for it.
 pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Result<TxOutcome> {
     let (end, supports_pending) = (error.early_end(), shard.inbox.store().pending().is_some());
     let mut processed = Vec::new();
@@ -20,7 +21,8 @@ pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Re
         let Some(progress) = job.progress.handler_progress() else {
             continue;
         };
-        // If the store cannot tell what it has committed, only the messages with a record need an operator.
+        // If the store cannot tell what was committed, check for a record. Only messages that have one need an
+        // operator's attention.
         if end.is_none() && !(supports_pending && is_processed(shard, job).await?) {
             continue;
         }
@@ -34,7 +36,7 @@ pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Re
             }
             Remains::NotRun if error.has_traces() => Progress::Stranded(not_run_error().with_traces()),
             Remains::NotRun => Progress::Stranded(not_run_error()),
-            // Its pending row is still there.
+            // The pending row still exists, so the normal failure path can dead-letter it.
             Remains::MayHaveEffects { has_record: false } if job.origin == Origin::Store => {
                 Progress::Failed(with_effects())
             }
@@ -56,7 +58,8 @@ pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Re
     })
 }
 
-/// Once a message is a dead letter, the records of its other ids are no longer unfinished. They would make a second one.
+/// Clears the unfinished flag on the records of a stored message's alias ids. Otherwise, a delivery under an alias
+/// would create a second dead letter.
 pub(super) async fn mark_aliases_processed(shard: &Shard, aliases: Aliases) -> Result<()> {
     let deliveries: Vec<_> = aliases.deliveries(Delivery::new).collect();
     mark_processed(shard, &deliveries).await

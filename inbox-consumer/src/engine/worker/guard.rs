@@ -1,4 +1,4 @@
-//! Runs the application's code with a time limit, and turns its panics into errors.
+//! Runs application code with a timeout, and converts its panics into errors.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::engine::job::conflicts::is_contention;
 use crate::engine::store::AnyInbox;
 use crate::panics::panic_error;
 
-/// Ends the error of a step or a handler that has timed out.
+/// Appended to the error of a step or handler that timed out.
 pub(super) const TIMEOUT_HINT: &str = "; if it needs that long, raise `handler_timeout`";
 
 /// Runs a step, a handler or a publisher in `span`.
@@ -34,8 +34,8 @@ pub(crate) async fn guarded<R>(
     }
 }
 
-/// Converts the error of a step or a handler. A temporary error becomes the cause of the result, because it may be from
-/// another service than the store. Only a conflict or a lock timeout stays retryable.
+/// Converts a step's or handler's error into an inbox error. A retryable error is wrapped as a handler failure, because
+/// it may come from a service other than the store. Only conflicts and lock timeouts stay retryable.
 pub(crate) fn classify(inbox: &AnyInbox, error: BoxError) -> Error {
     let error = inbox.handler_error(error);
     if error.is_retryable() && !is_contention(&error) {

@@ -1,4 +1,5 @@
-//! The id of a message whose producer has given its id to another message too.
+//! Handles a producer reusing one id for different payloads. The later message is dead-lettered under a *collision id*,
+//! derived from the reused id and the payload's fingerprint.
 
 use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, MessageId, Result, Transactions, for_consumers};
 
@@ -8,8 +9,8 @@ use crate::engine::parts::Shard;
 use crate::engine::parts::commits::NextTransactions;
 use crate::engine::store::{AnyInbox, AnyTx, begin_own, may_have_records};
 
-/// Gives a message whose id is taken an id of its own, which is the same for all its deliveries. This is part of the stored
-/// format.
+/// Replaces the message's reused id with its collision id, which is the same for every delivery of the message. The
+/// derivation is part of the stored format.
 pub(super) fn assign_collision_id(job: &mut Job) -> Result<()> {
     let message = &mut job.pending.message;
     let fingerprint = Fingerprint::of(&message.payload);
@@ -20,7 +21,8 @@ pub(super) fn assign_collision_id(job: &mut Job) -> Result<()> {
     Ok(())
 }
 
-/// Returns the error of a separated message's dead letter. Only a consumer that compares payloads calls [`restore_collision_ids`].
+/// Returns the dead letter's error for a message with a reused id. The text tells operators to keep comparing payloads,
+/// because [`restore_collision_ids`] runs only while that is enabled.
 pub(super) fn dead_letter_error(mismatch: &Error) -> Error {
     let text = format!(
         "{mismatch}. While a copy of this message can still arrive, neither remove `compare_payloads` nor add \
@@ -29,8 +31,10 @@ pub(super) fn dead_letter_error(mismatch: &Error) -> Error {
     Error::new(mismatch.kind(), text)
 }
 
-/// Separates the messages that an earlier delivery has separated. Their plain id no longer shows that once its record,
-/// which is older than theirs, is purged.
+/// Switches a job to its collision id if an earlier delivery was already recorded under that id.
+///
+/// Claiming the original id is not enough to detect this. Its record is older and is purged first, after which the
+/// redelivery would count as new.
 pub(super) async fn restore_collision_ids(
     shard: &Shard,
     options: &Options,
@@ -63,7 +67,8 @@ pub(super) async fn restore_collision_ids(
 async fn look_up(shard: &Shard, ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
     let inbox = &shard.inbox;
     let query = |ids: Vec<MessageId>| async move { may_have_records(inbox, inbox.group(), &ids).await };
-    // Such a store pays round trips for each transaction. Others can need one for each id, and would lose by sharing.
+    // Batch lookups across workers only if the store pays round trips per transaction, as `can_begin_early` indicates.
+    // Other stores may need a round trip per id, so batching would slow them down.
     if inbox.store().can_begin_early() {
         shard.lookup_batcher.find(ids, query).await
     } else {
@@ -71,13 +76,15 @@ async fn look_up(shard: &Shard, ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
     }
 }
 
-/// Uses up the empty transaction `tx`, because a claim that is rolled back is the one exact look that every store has.
+/// Returns the `ids` that have a record, by claiming them in the empty transaction `tx` and rolling back. That is the
+/// only exact lookup that every store supports.
 async fn find_recorded(inbox: &AnyInbox, tx: AnyTx, mut ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
     // A second claim of an id would find this transaction's own record.
     ids.sort_unstable();
     ids.dedup();
     let deliveries: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
-    // This one has its own counts, so the application does not see these claims as messages.
+    // Use a new inbox handle with separate counters, so that these claims do not show up in the application's
+    // statistics.
     let uncounted = inbox.for_group(inbox.group().clone())?;
     let (tx, claims) = for_consumers::claim(&uncounted, tx, &deliveries).await?;
     for_consumers::roll_back(inbox, tx).await?;
@@ -93,7 +100,7 @@ async fn find_recorded(inbox: &AnyInbox, tx: AnyTx, mut ids: Vec<MessageId>) -> 
                 ));
             }
             Ok(Claim::Duplicate(_)) => recorded.push(id),
-            // Its record is unfinished.
+            // The id has an unfinished record.
             Err(error) if error.may_have_effects() => recorded.push(id),
             Err(error) => return Err(error),
         }
@@ -101,7 +108,8 @@ async fn find_recorded(inbox: &AnyInbox, tx: AnyTx, mut ids: Vec<MessageId>) -> 
     Ok(recorded)
 }
 
-/// Returns the ids that [`assign_collision_id`] would give. A process from before a switch to ordered ids has recorded only one of them.
+/// Returns the ids that [`assign_collision_id`] would assign. During a switch to ordered ids there are two, and a
+/// process from before the switch will have recorded only one.
 fn collision_ids(job: &Job) -> Result<Vec<MessageId>> {
     let message = job.message();
     let fingerprint = Fingerprint::of(&message.payload);

@@ -1,7 +1,7 @@
-//! [`IdleTime`]: keeps the server from ending the transaction of a slow batch.
+//! [`IdleTime`]: sends keepalives so that the server does not abort a slow batch's transaction as idle.
 //!
-//! The [idle limit](Transactions::begin_limited) has room for one call of a handler, and handlers need not send a statement.
-//! With room for all calls, a frozen process could keep its locks for hours.
+//! The [idle timeout](Transactions::begin_limited) covers only one handler call, and handlers need not send any
+//! statement. A timeout that covered every call in the batch would let a frozen process hold its locks for hours.
 
 use futures_util::future::BoxFuture;
 use inbox_core::Transactions;
@@ -12,14 +12,14 @@ use super::guard::classify;
 use super::transaction::Abort;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
-/// For how long the server may not have heard of a transaction. It counts from the first handler on.
+/// Tracks how long the transaction may have been idle on the server, starting at the first handler call.
 #[derive(Default)]
 pub(super) struct IdleTime {
     since: Option<Instant>,
 }
 
 impl IdleTime {
-    /// Returns whether the next handler could come close to the idle limit.
+    /// Returns whether a keepalive is needed because the next handler call could come close to the idle timeout.
     pub(super) fn needs_reset(&mut self) -> bool {
         let now = Instant::now();
         now - *self.since.get_or_insert(now) > IDLE_MARGIN / 2
@@ -29,7 +29,8 @@ impl IdleTime {
         self.since = Some(Instant::now());
         Box::pin(async move {
             let result = with_store_timeout(inbox, inbox.store().keep_open(tx)).await;
-            // Handlers have run, so the rollback must find out whether one of them has ended the transaction.
+            // Report this as an application abort: handlers have run, so the rollback must check whether one of them
+            // ended the transaction.
             result.map_err(|error| Abort::Application(classify(inbox, error.into())))
         })
     }

@@ -1,4 +1,4 @@
-//! [`process`]: the path of a batch from its claims to its acks.
+//! [`process`]: runs a batch from its claims to its acks.
 
 mod admission;
 mod apply;

@@ -1,6 +1,6 @@
-//! [`Worker`]: all that happens to a batch before, between and after the calls of the application's code.
+//! [`Worker`]: the phases of a batch before, between and after the calls into application code.
 //!
-//! The methods return boxed futures, because the caller of an `async fn` would compile its body again.
+//! The methods return boxed futures, because each generic caller of an `async fn` would compile its body again.
 
 use futures_util::future::BoxFuture;
 use inbox_core::{ErrorKind, Result};
@@ -23,18 +23,18 @@ pub(super) struct Worker<'p> {
     parts: &'p Parts,
     pub(super) shard: &'p Shard,
     pub(super) jobs: Vec<Job>,
-    /// The jobs that were not admitted.
+    /// The jobs that must wait for a limit or their ordering key instead of running in this transaction.
     waiting: Vec<(Job, Decision)>,
     reservation: Reservation,
     /// Set when the transaction begins.
     throttle_permit: Option<ThrottlePermit<'p>>,
-    /// Renewed when the transaction begins.
+    /// When this process last committed a handler's effects. Refreshed when the transaction begins.
     snapshot: EffectSnapshot,
     started: Instant,
 }
 
 impl<'p> Worker<'p> {
-    /// Takes a batch, except for the jobs that have to wait for a limit or a cap.
+    /// Creates the worker for a batch, and separates out the jobs that must wait for a rate or concurrency limit.
     pub(super) fn admit(parts: &'p Parts, Batch { mut jobs, reservation }: Batch) -> BoxFuture<'p, Self> {
         Box::pin(async move {
             let started = Instant::now();
@@ -60,7 +60,7 @@ impl<'p> Worker<'p> {
         })
     }
 
-    /// Resets the progress of the jobs, and returns those that need their step.
+    /// Resets each job's progress, and returns the jobs whose pre-transaction step still has to run.
     pub(super) fn step_calls(&mut self) -> Vec<StepCall<'_>> {
         let parts = self.parts;
         let mut calls = Vec::new();
@@ -78,7 +78,8 @@ impl<'p> Worker<'p> {
         calls
     }
 
-    /// Begins the transaction, and runs all statements of the inbox. Handlers may change the connection's settings afterwards.
+    /// Begins the transaction and runs all of the inbox's own statements. They come first because handlers may change
+    /// the connection's settings.
     pub(super) fn begin(&mut self) -> BoxFuture<'_, Result<AnyTx, Abort>> {
         Box::pin(async move {
             self.check_progress()?;
@@ -150,7 +151,8 @@ impl<'p> Worker<'p> {
         })
     }
 
-    /// Returns whether the commit of a job shows that the store takes effects. So does one for which it had no space before.
+    /// Returns whether committing this job is evidence that the store accepts handlers' writes. That requires a real
+    /// handler to have run, or the job to have previously failed for lack of space.
     fn has_effect(&self, job: &Job) -> bool {
         let selector = self.parts.options.has_handler.as_ref();
         let has_handler = || selector.is_none_or(|has_handler| has_handler.0(job.message()));
@@ -169,7 +171,8 @@ impl<'p> Worker<'p> {
             {
                 permit.end_in_conflict().await;
             }
-            // Something holds a row, so fewer transactions would only slow the other messages down.
+            // A lock timeout or repeated conflicts mean that a row is held for long. Throttling would not help, and
+            // would only slow down other messages.
             Some(_) => drop(permit),
         }
     }
@@ -197,7 +200,8 @@ impl<'p> Worker<'p> {
             if let Some(limiter) = parts.rate_limiter.as_ref().filter(|_| has_not_run(&job)) {
                 limiter.refund(job.policy.as_deref()).await;
             }
-            // Continue after an error, because later messages may have a record and need a pending message.
+            // Keep going after an error, because later messages may already have a record and would be lost without a
+            // pending row.
             applied = applied.and(results.apply(job, decision).await);
         }
         for (job, decision) in self.waiting {
@@ -208,7 +212,7 @@ impl<'p> Worker<'p> {
     }
 }
 
-/// Returns whether a job was admitted by its rate limits, but its handler has not run.
+/// Returns whether a job passed its rate limits but its handler never ran, so that its permit can be refunded.
 const fn has_not_run(job: &Job) -> bool {
     matches!(job.task, Task::Handle) && !job.progress.has_run()
 }

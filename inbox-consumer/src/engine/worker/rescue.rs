@@ -1,4 +1,5 @@
-//! Saves a message whose transaction has [ended early](super::early_end), so that no redelivery can help it.
+//! Stores a message whose transaction [ended early](super::early_end), when a redelivery would lose the message or
+//! repeat its effects.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,8 +16,8 @@ use crate::engine::job::{Job, Origin, ParkReason};
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
-/// Stores a [stranded](crate::engine::job::Progress::Stranded) message: as a dead letter if it may have effects, and
-/// otherwise to run next.
+/// Stores a [stranded](crate::engine::job::Progress::Stranded) message as a dead letter. If the message cannot have had
+/// any effects, the dead letter is then retried immediately.
 pub(super) async fn rescue(
     shard: &Shard,
     store: &dyn Pending<Tx = AnyTx>,
@@ -52,16 +53,18 @@ pub(super) async fn rescue(
 
 enum ParkResult {
     Stored,
-    /// The dead letter would call a retry safe, but nothing proves that any more.
+    /// Not stored, because the error says that a retry is safe, and we can no longer prove that the message has not
+    /// run.
     MayHaveRun,
-    /// The store works, but refuses this message.
+    /// The store is healthy, but rejects this message.
     Rejected(Error),
 }
 
-/// Parks a message whether it has a record or not. The broker cannot help it any more, so this outlasts the shutdown.
+/// Writes the message's pending row, whether or not it has a record. A redelivery cannot recover the message, so this
+/// keeps retrying even during shutdown.
 async fn park(shard: &Shard, store: &dyn Pending<Tx = AnyTx>, job: &mut Job, cause: &Error) -> Result<ParkResult> {
-    // As a dead letter, because that can be repeated if the commit has no answer. Another consumer could process a waiting
-    // message in between.
+    // Store it as a dead letter, which is safe to write again if the commit's response is lost. If we stored it as
+    // waiting, another consumer could process it between our two writes.
     job.pending.state = PendingState::Dead;
     job.pending.error = error_to_store(&job.pending, cause);
     let may_be_visible = AtomicBool::new(cause.has_traces());
@@ -94,7 +97,8 @@ async fn try_to_park(
     }
     let is_unfinished = claims[0].as_ref().is_err_and(Error::may_have_effects);
     if needs_proof && !is_unfinished {
-        // Only `replace` keeps a retry away until the commit, so `find_pending` would prove nothing.
+        // Read the existing row with `replace`, which blocks an operator's retry until we commit. The result of
+        // `find_pending` could be stale by then.
         let previous = if store.can_replace() {
             with_store_timeout(inbox, store.replace(&mut tx, &key, None)).await?
         } else {
@@ -123,7 +127,8 @@ async fn try_to_park(
     }
 }
 
-/// An earlier call or an operator may have retried the dead letter, and that run may have left effects.
+/// Retries the dead letter only if it is still the row that we wrote. An earlier call or an operator may already have
+/// retried it, and that run may have left effects.
 async fn retry_unchanged(store: &dyn Pending<Tx = AnyTx>, parked: &PendingMessage) -> Result<()> {
     let found = store.find_pending(&parked.key()).await?;
     if let Some(found) = found.filter(|found| is_unchanged(found, parked)) {
@@ -139,7 +144,8 @@ fn is_unchanged(found: &PendingMessage, parked: &PendingMessage) -> bool {
     found.state == parked.state && found.error == parked.error
 }
 
-/// Returns whether this is the dead letter that the job's own transaction [has left](Error::with_traces).
+/// Returns whether `found` is the dead letter that the store [leaves behind](Error::with_traces) when a handler commits
+/// this job's transaction early.
 fn is_early_commit_marker(found: &PendingMessage, job: &Job) -> bool {
     let changes = found.message.token.wrapping_sub(job.message().token);
     job.origin == Origin::Store && found.state == PendingState::Dead && matches!(changes, 0 | 1)

@@ -1,7 +1,8 @@
-//! Runs a transaction again if its handler has failed on a stale connection, which is not the fault of a message.
+//! Reruns a transaction whose handler failed on a *stale* connection, one whose prepared statements a migration has
+//! outdated. That is not the message's fault.
 //!
-//! The store closes each such connection, so a message meets at most as many as the pool has. If it meets more, closing them does
-//! not help, and the attempt fails.
+//! The store closes each stale connection, so a message should hit at most as many as the pool holds. If it hits more,
+//! closing connections is not helping, and the attempt fails.
 
 use std::error::Error as _;
 use std::iter::successors;
@@ -13,7 +14,8 @@ use super::transaction::{self, Abort};
 use crate::engine::job::{Job, Progress};
 use crate::engine::store::{AnyInbox, AnyTx};
 
-/// Rolls back after the handlers have stopped. Returns `abort`, unless there is a deeper cause.
+/// Rolls back after the handlers were aborted. Returns `abort`, unless a stale connection or the rollback reveals a
+/// different cause.
 pub(super) async fn roll_back(inbox: &AnyInbox, mut tx: AnyTx, jobs: &mut [Job], abort: Abort) -> Abort {
     let is_stale = match &abort {
         Abort::Application(error) => close_if_stale(inbox, &mut tx, error),
@@ -29,7 +31,7 @@ fn close_if_stale(inbox: &AnyInbox, tx: &mut AnyTx, error: &Error) -> bool {
     successors(error.source(), |&cause| cause.source()).any(|cause| inbox.store().close_if_stale(tx, cause))
 }
 
-/// Takes back the failure of the handler's messages, if they may run again.
+/// Clears the handler's failure so that its messages rerun, unless the error is final or they have run out of reruns.
 fn rerun_if_allowed(inbox: &AnyInbox, jobs: &mut [Job], error: Error) -> Abort {
     let max_reruns = inbox.store().pool_size().unwrap_or(1);
     let has_failed = |job: &&mut Job| matches!(job.progress, Progress::Started | Progress::Failed(_));

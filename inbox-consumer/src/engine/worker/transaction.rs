@@ -1,4 +1,5 @@
-//! The inbox's statements in a batch's transaction. Each notes in the jobs how far they have come.
+//! The inbox's own statements in a batch's transaction: claim, park, commit and rollback. Claiming and parking record
+//! their results in each job's [`Progress`].
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -25,13 +26,13 @@ pub(super) enum Abort {
     Messages,
     /// A step or a handler failed.
     Application(Error),
-    /// A handler failed, for example at its time limit, and the store did not confirm the rollback.
+    /// A handler failed, for example by timing out, and the store did not confirm the rollback.
     RollbackUnconfirmed(Error),
     Store(Error),
 }
 
 impl Abort {
-    /// Returns the error if another transaction was in the way of this one, which can simply run again.
+    /// Returns the error if the abort was caused by contention with another transaction, and a rerun is safe.
     pub(super) fn conflict(&self) -> Option<&Error> {
         match self {
             Self::Application(error) if is_contention(error) && !error.may_have_effects() => Some(error),
@@ -47,7 +48,8 @@ impl From<Error> for Abort {
     }
 }
 
-/// Claims messages from the broker, and settles messages from the store. From then on, the transaction guards them.
+/// Begins the transaction, claims the messages from the broker, and deletes the pending rows of messages from the
+/// store. From then on, the transaction keeps other consumers from processing them.
 pub(super) async fn begin_and_claim(
     shard: &Shard,
     options: &Options,
@@ -81,12 +83,14 @@ pub(super) async fn begin_and_claim(
             Ok(Claim::Duplicate(record)) => Progress::Duplicate(PayloadMatch::of(deliveries[index], record)),
             Ok(Claim::InFlight(_)) if job.origin == Origin::Store => Progress::LeaseLost,
             Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
-            // Its record is unfinished, so this transaction makes it a dead letter.
+            // The message has an unfinished record from a handler's own commit, so dead-letter it in this transaction.
             Err(error) if error.may_have_effects() => {
                 (job.task, job.pending.error) = (Task::Park(ParkReason::Dead), error_to_store(&job.pending, &error));
                 Progress::Claimed
             }
-            // The other payload may be that of a claim which is about to be undone. A copy of this message could then get the id.
+            // The mismatch may be with an earlier claim in this batch, which is about to be rolled back. A duplicate of
+            // this message could then claim the original id, so rerun it in its own batch instead of assigning a
+            // collision id.
             Err(error) if error.kind() == ErrorKind::PayloadMismatch && repeats_id() => {
                 job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
                 Progress::Untouched
@@ -101,7 +105,8 @@ pub(super) async fn begin_and_claim(
     duplicates::apply_claims(jobs, alias_claims);
     let can_proceed = |job: &Job| match job.progress {
         Progress::Claimed | Progress::Duplicate(_) => true,
-        // The commit would store the claims of its other ids.
+        // The batch can continue without this message only if it has no alias ids, because the commit would store their
+        // claims.
         Progress::InFlight(_) => job.can_nack() && job.aliases.count() == 0,
         _ => false,
     };
@@ -127,7 +132,7 @@ fn deliveries(reused_ids: &ReusedIds, jobs: &[Job]) -> Vec<Delivery> {
     deliveries
 }
 
-/// Returns the longest time limit of the handlers that can run in the transaction.
+/// Returns the longest timeout of the handlers that may run in the transaction.
 fn max_handler_timeout(options: &Options, jobs: &[Job]) -> Duration {
     let to_handle = jobs.iter().filter(|job| matches!(job.task, Task::Handle));
     to_handle
@@ -136,7 +141,8 @@ fn max_handler_timeout(options: &Options, jobs: &[Job]) -> Duration {
         .unwrap_or_default()
 }
 
-/// Lets the store take over the messages whose task that is, and those that have to wait for an earlier one.
+/// Writes pending rows for the jobs with [`Task::Park`], and for new deliveries whose ordering key is blocked by an
+/// earlier pending message.
 pub(super) async fn park(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> Result<(), Abort> {
     let Some(store) = inbox.store().pending() else {
         return Ok(());
@@ -185,7 +191,7 @@ fn keys_to_check(jobs: &[Job]) -> Vec<String> {
     keys.into_iter().map(str::to_owned).collect()
 }
 
-/// Returns a message as the store keeps it, and the time until it is due.
+/// Returns the pending row to store for a message, and the delay until it is due.
 fn row(message: &PendingMessage, reason: ParkReason) -> (PendingMessage, Duration) {
     let attempts = message.message.attempt;
     let (state, attempts, delay) = match reason {
@@ -214,12 +220,13 @@ pub(super) async fn commit(inbox: &AnyInbox, next: &NextTransactions, tx: AnyTx,
     {
         return Ok(next.commit(inbox, tx).await?);
     }
-    // Nothing was written, so the records of the duplicates were committed before.
+    // No message was handled or parked, so every duplicate's record comes from an earlier commit and a rollback is
+    // enough.
     let _ = next.roll_back(inbox, tx).await;
     Ok(())
 }
 
-/// Rolls back. Returns `abort`, unless the rollback shows a deeper cause.
+/// Rolls back. Returns `abort`, unless the rollback's error reveals the real cause, such as a broken connection.
 pub(super) async fn roll_back(inbox: &AnyInbox, tx: AnyTx, abort: Abort) -> Abort {
     match (for_consumers::roll_back(inbox, tx).await, abort) {
         (Err(ended), Abort::Application(cause))
@@ -236,7 +243,8 @@ pub(super) async fn roll_back(inbox: &AnyInbox, tx: AnyTx, abort: Abort) -> Abor
     }
 }
 
-/// An error type of the application can hide the driver's. Timeouts and panics have no source.
+/// Returns whether a handler's error could be wrapping a driver error in an application type. Timeouts and panics
+/// cannot, and have no source.
 fn may_hide_outage(error: &Error) -> bool {
     error.kind() == ErrorKind::Handler && std::error::Error::source(error).is_some()
 }

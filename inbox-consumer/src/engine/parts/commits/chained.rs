@@ -1,4 +1,4 @@
-//! [`Chained`]: the transactions that commits have begun, until the next workers take them.
+//! [`Chained`]: holds the transactions that were opened as part of a commit, until workers pick them up.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::engine::store::{AnyInbox, AnyTx};
 
-/// The next worker comes at once, unless others have got all ready messages, or it has to wait for something itself.
-/// An unused transaction is rolled back within twice this time.
+/// An unused transaction is rolled back within twice this time. A worker normally picks it up immediately, unless other
+/// workers got all the ready messages or the worker has to wait for something else.
 const UNUSED_TTL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct Chained {
-    /// With the times at which they were added, the oldest first.
+    /// The open transactions and when each was added, oldest first.
     unused: Mutex<Vec<(Instant, AnyTx)>>,
     added: Notify,
 }
@@ -27,7 +27,7 @@ impl Chained {
         self.added.notify_one();
     }
 
-    /// Returns the newest, so that those which nobody needs expire.
+    /// Removes and returns the newest transaction, so that surplus older ones expire.
     pub(super) fn take(&self) -> Option<AnyTx> {
         self.unused.lock().pop().map(|(_, tx)| tx)
     }
@@ -36,7 +36,7 @@ impl Chained {
         self.unused.lock().clear();
     }
 
-    /// Rolls back those that no worker has taken, in an endless loop.
+    /// Rolls back transactions that no worker picks up in time. Never returns.
     pub(super) async fn expire_loop(&self, inbox: &AnyInbox) {
         loop {
             self.added.notified().await;

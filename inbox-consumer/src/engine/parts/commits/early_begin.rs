@@ -13,23 +13,23 @@ use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 /// A transaction that no worker takes in this time is rolled back, because others may need its connection.
 const UNUSED_TTL: Duration = Duration::from_millis(50);
 
-/// Where a worker waits for the transaction.
+/// Sends the opened transaction to the worker that asked for it.
 type TxSender = oneshot::Sender<Result<AnyTx>>;
 
 #[derive(Default)]
 pub(super) struct EarlyBegin {
     start_requested: Notify,
-    /// Is there from the moment that the transaction begins.
+    /// The channel through which a worker asks for the transaction. Set as soon as the transaction starts to open.
     offer: Mutex<Option<oneshot::Sender<TxSender>>>,
 }
 
 impl EarlyBegin {
-    /// Lets a transaction begin, unless one is on offer.
+    /// Starts opening a transaction, unless one is already opening or waiting for a worker.
     pub(super) fn start(&self) {
         self.start_requested.notify_waiters();
     }
 
-    /// Returns the transaction that has begun early, if there is one.
+    /// Returns the transaction that was opened early, if any, waiting for it to finish opening.
     pub(super) async fn take(&self) -> Option<Result<AnyTx>> {
         let offer = self.offer.lock().take()?;
         let (tx_sender, tx) = oneshot::channel();

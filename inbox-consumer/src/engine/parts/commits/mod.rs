@@ -1,7 +1,7 @@
-//! [`Commits`]: uses the time in which a commit waits for the disk.
+//! [`Commits`]: overlaps other work with the time that a commit spends waiting for the disk.
 //!
-//! That is the cheapest time to fetch, because later the request would compete with the next batch's statements. It is also
-//! when the [next] transaction begins.
+//! That is the cheapest time to fetch from the broker, because a later fetch would compete with the next batch's
+//! statements. We also open the [next] transaction then.
 
 mod chained;
 mod early_begin;
@@ -30,7 +30,8 @@ impl Commits {
         }
     }
 
-    /// Runs the commit of this many messages from the broker. Only the end of the consumer cancels it.
+    /// Awaits `commit`, and meanwhile counts its `messages` broker deliveries as committing so that their replacements
+    /// can be fetched. Not cancel safe, but only cancelled when the consumer exits.
     pub(crate) async fn run<T>(&self, messages: usize, commit: impl Future<Output = T>) -> T {
         if messages > 0 {
             self.messages.fetch_add(messages, Ordering::Relaxed);

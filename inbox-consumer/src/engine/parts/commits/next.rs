@@ -1,8 +1,8 @@
 //! [`NextTransactions`]: opens the next transaction of a busy consumer while the previous one commits.
 //!
-//! Getting a connection and beginning take two of a message's five round trips. A store saves them if it chains the
-//! transaction to the commit. Otherwise, one begins early on another connection, which hides them. Nothing is claimed
-//! early, so handlers still see all earlier commits.
+//! Acquiring a connection and beginning a transaction account for two of a message's five round trips. A store that can
+//! chain a new transaction to the commit avoids both. Otherwise, we hide their latency by beginning early on another
+//! connection. Nothing is claimed early, so handlers still see all earlier commits.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,8 @@ use crate::engine::options::{Options, StepMode};
 use crate::engine::store::{AnyInbox, AnyTx};
 
 pub(crate) struct NextTransactions {
-    /// It has room for any route. It is `None` if each worker must begin its own transaction.
+    /// The idle timeout for transactions that are opened ahead, long enough for any route. `None` if each worker must
+    /// begin its own transaction.
     idle_limit: Option<Duration>,
     is_wanted: AtomicBool,
     /// Whether the store has ever chained a transaction.
@@ -29,8 +30,9 @@ pub(crate) struct NextTransactions {
 
 impl NextTransactions {
     pub(super) fn new(shards: &[&AnyInbox], options: &Options) -> Self {
-        // With shards, it is unknown whose transaction is next. With a step, the transaction would wait for it.
-        // A look would need another connection beside it, and a pooler may have none left.
+        // Do not open transactions ahead with several shards (we cannot know which is next), with a step (the
+        // transaction would sit idle during it), or with a lookup before the claim (it needs a second connection, and a
+        // pooler may have none left).
         let is_used_at_once = options.step == StepMode::None && !options.looks_up_before_claim();
         let idle_limit = match shards {
             [only] if is_used_at_once && only.store().can_begin_early() => {
@@ -47,12 +49,12 @@ impl NextTransactions {
         }
     }
 
-    /// Says whether a batch starts as soon as a worker has finished.
+    /// Sets whether another batch is ready to start as soon as a worker finishes.
     pub(crate) fn set_wanted(&self, is_wanted: bool) {
         self.is_wanted.store(is_wanted, Ordering::Relaxed);
     }
 
-    /// Returns the idle limit of the next transaction, if one is wanted.
+    /// Returns the idle timeout for the next transaction, or `None` if none should be opened ahead.
     fn wanted(&self) -> Option<Duration> {
         self.idle_limit.filter(|_| self.is_wanted.load(Ordering::Relaxed))
     }

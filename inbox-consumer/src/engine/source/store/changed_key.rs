@@ -1,4 +1,5 @@
-//! Warns of a stored message whose ordering key a deployment has changed. Later messages do not wait for it.
+//! Warns if a deployment has changed the ordering key of a pending message. Later messages use the new key, so they do
+//! not wait for the pending message.
 
 use inbox_core::store::internal::cut_text;
 use inbox_core::stored_ordering_key;
@@ -22,21 +23,23 @@ pub(super) fn warn_if_changed(options: &Options, job: &Job) {
     );
 }
 
-/// Returns the key that the message would get if the broker delivered it now, unless it has that key.
+/// Returns the ordering key that the message would get if it were delivered now, if that differs from its stored key.
 fn new_key(options: &Options, job: &Job) -> Option<String> {
     let select = options.ordering_key.as_ref()?;
     let will_run = matches!(job.task, Task::Handle);
-    // If panics abort the process, the key function may be what this message has crashed in.
+    // Do not call the key function for a message suspected of causing crashes. With `panic = "abort"`, that function
+    // may be what crashed.
     let is_suspect = job.batch_limit == BatchLimit::Alone;
     if !will_run || is_suspect || is_enqueued(options, job.message()) {
         return None;
     }
     let derive = || catch_panic(|| select.0(job.message())).ok().flatten();
-    // Each store has its own replacement for NUL.
+    // Keys that contain NUL cannot be compared, because each store replaces NUL differently.
     let key = derive().filter(|key| !key.contains('\0'))?;
     if job.key().map(stored_ordering_key) == Some(stored_ordering_key(&key)) {
         return None;
     }
-    // An application can give random keys to the messages that need no order.
+    // Derive the key twice and ignore it if it changes. An application may give random keys to messages that need no
+    // ordering.
     derive().filter(|again| *again == key)
 }

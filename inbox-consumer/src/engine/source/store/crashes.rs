@@ -1,11 +1,14 @@
-//! [`crash_verdict`]: what earlier crashes mean for a message that was just taken. A pure function.
+//! [`crash_verdict`]: a pure function that decides how to run a dequeued message, given the crashes it was involved in.
 //!
-//! An attempt is *interrupted* if its lease has expired. It stays counted, because nobody knows whether it had begun. One
-//! interruption is an ordinary crash or deployment. After a second, the message may be the cause, so it runs alone. Only if that
-//! is interrupted too can it become a dead letter, so the neighbours of such a message survive.
+//! An attempt is *interrupted* if its lease expires. It still counts, because we cannot know whether it had started.
+//! One interruption is an ordinary crash or deployment. After a second, the message may be the cause, so it runs alone.
+//! It can become a dead letter only if that isolated run is interrupted too, which protects the messages that merely
+//! ran alongside it.
 //!
-//! A leased step never begins more often than it has attempts, so one crash can leave it only its last. It then waits for a turn
-//! alone, and a second crash during that wait would cost it that attempt. So the other leased messages of the crash let it go first.
+//! A leased step (a pre-transaction hook that runs under a lease) never starts more often than the attempt limit
+//! allows, so one crash can leave a message with only its last attempt. That message waits to run alone, and a second
+//! crash during the wait would use up the attempt. The other leased messages from the same crash are therefore delayed
+//! so that it runs first.
 
 use inbox_core::{PendingMessage, PendingState};
 
@@ -18,15 +21,16 @@ const THIRD_ATTEMPT: u32 = 3;
 pub(super) enum Verdict {
     /// No interruption is known.
     Run,
-    /// It was interrupted once, and runs beside others.
+    /// The message was interrupted once. Run it alongside other messages.
     RunAgain,
-    /// The same, but it returns to the store first, with an error that tells this interruption from earlier failures.
+    /// The message was interrupted once. Before running it again, return it to the store with an interruption marker in
+    /// its error, to distinguish this interruption from earlier failures.
     MarkInterrupted,
     RunAlone,
     Dead,
 }
 
-/// `attempts` is the limit of the message's route.
+/// Decides how to run a dequeued message. `attempts` is the attempt limit of the message's route.
 pub(super) fn crash_verdict(pending: &PendingMessage, attempts: u32, is_leased: bool) -> Verdict {
     let attempt = pending.message.attempt;
     let error = StoredError::new(&pending.error);
@@ -42,13 +46,14 @@ pub(super) fn crash_verdict(pending: &PendingMessage, attempts: u32, is_leased: 
         };
     }
 
-    // Older versions park a suspect without an error.
+    // Older versions stored suspected crash causes without an error text. They are `Running` on their first attempt.
     let is_suspect = error.is_suspect() || attempt == 1;
     let has_only_crashed = pending.error.is_empty();
     let last_attempt = if is_leased {
         attempts
     } else if is_suspect {
-        // It may only have waited for its turn when another suspect crashed the process.
+        // Allow at least two attempts. The message may have been merely waiting to run when another suspect crashed the
+        // process.
         attempts.max(2)
     } else if has_only_crashed {
         attempts.max(THIRD_ATTEMPT)
@@ -74,7 +79,7 @@ mod tests {
     use super::Verdict::{Dead, MarkInterrupted, Run, RunAgain, RunAlone};
     use super::*;
 
-    /// Returns the verdicts on a message that fails so often, and then always crashes its process.
+    /// Returns the verdicts for a message that fails `failures` times, and then crashes the process on every attempt.
     fn verdict_sequence(failures: u32, attempts: u32, is_leased: bool) -> Vec<Verdict> {
         let message = Message::new(MessageId::new("killer").unwrap(), "");
         let mut pending = PendingMessage::new("billing".try_into().unwrap(), message, PendingState::Waiting);

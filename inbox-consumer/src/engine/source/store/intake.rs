@@ -1,4 +1,4 @@
-//! [`Intake`]: turns a taken message into a job.
+//! [`Intake`]: turns a message dequeued from the store into a job.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ pub(super) struct Intake<'p> {
 
 pub(super) enum IntakeResult {
     Job(Job),
-    /// It goes back at once. It was interrupted, so the take had no other message with its key.
+    /// The message goes straight back to the store with an interruption marker. Interrupted messages are dequeued
+    /// alone, so no later message with its ordering key has to be released.
     Interrupted(Postponed),
 }
 
@@ -87,10 +88,11 @@ impl<'p> Intake<'p> {
         IntakeResult::Job(job)
     }
 
-    /// In the wrong shard, a redelivery would not find the message's record.
+    /// Fails if the message is stored in the wrong shard. Processing it there would write a record that a redelivery
+    /// could not find.
     fn check_shard(&self, job: &Job) -> Result<(), Error> {
         let Parts { options, shards, .. } = self.parts;
-        // An enqueued message belongs to the shard of its transaction, and so does that of a timer.
+        // Enqueued messages and timers belong to the shard whose transaction created them, whatever the selector says.
         let is_from_timer = || job.message().origin.is_empty() && job.message().due_at().is_some();
         if options.sources == Sources::Store || is_from_timer() {
             return Ok(());

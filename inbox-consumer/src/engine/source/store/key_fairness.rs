@@ -1,14 +1,16 @@
-//! [`KeyFairness`]: keeps a few ordering keys from having all workers for ever.
+//! [`KeyFairness`]: keeps a few busy ordering keys from occupying all workers indefinitely.
 //!
-//! A consumer with steps takes only what it can start, and a store may hand out its oldest messages first. So the scheduler would
-//! never see another key. Instead, a key goes behind the others in the store now and then: its next message is released.
+//! A consumer with pre-transaction steps dequeues only as many messages as it can start, and a store may return its
+//! oldest messages first, so the scheduler might never see other keys. To prevent that, we periodically release a busy
+//! key's next message, which moves the key behind the others in the store.
 
 use std::collections::HashMap;
 
-/// A release costs two requests, and so a few percent of this many messages.
+/// A key yields once per this many messages. Each release costs two requests, so the overhead is a few percent.
 const MAX_STREAK: u32 = 32;
 
-/// If more keys come by, they already take turns.
+/// If we see more distinct keys per worker than this, the store is already rotating through keys, and none has to
+/// yield.
 const KEYS_PER_WORKER: usize = 4;
 
 pub(super) struct KeyFairness {
@@ -24,7 +26,8 @@ impl KeyFairness {
         }
     }
 
-    /// Counts a message of a take that may have left others behind. Returns whether its key has to give way.
+    /// Counts a message from a full dequeue, which may have left other keys waiting. Returns whether to release the
+    /// message so that those keys can run.
     pub(super) fn should_yield(&mut self, key: Option<&str>) -> bool {
         let Some(key) = key.filter(|_| self.streaks.len() <= self.max_keys) else {
             self.streaks.clear();

@@ -1,4 +1,5 @@
-//! [`StoreSource`]: takes due messages from the store, and turns them into jobs.
+//! [`StoreSource`]: dequeues due messages from the store and turns them into jobs. A *take* is one dequeue request,
+//! which leases the messages that it returns.
 
 mod changed_key;
 mod crashes;
@@ -41,13 +42,15 @@ use crate::engine::scheduler::{
 };
 use crate::engine::worker::{DueTimes, NextConsumer, WorkerOutput};
 
-/// One take gets at most this share of the bytes, so that the next can run while its messages do.
+/// One dequeue gets at most the prefetch byte limit divided by this, so that the next dequeue can overlap with
+/// processing.
 const TAKES_PER_BYTE_LIMIT: usize = 4;
 
-/// The last page of a flood can have more slow messages than there are workers. They go back after this time.
+/// Dequeues grow beyond the workers' capacity while most messages are just being postponed. If such a dequeue returns
+/// slow, runnable messages instead, we release those that have not started after this time.
 const OVERSIZED_TAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A store may end a take early after a larger payload.
+/// A store may cut a dequeue short after a payload larger than this, even if more messages are due.
 const SMALL_PAYLOAD: usize = 64 << 10;
 
 pub(crate) struct StoreSource<'p> {
@@ -56,32 +59,33 @@ pub(crate) struct StoreSource<'p> {
     take_size: TakeSize,
     intake: Intake<'p>,
     postponements: PostponeBatcher,
-    /// When the workers should have got through a take that was larger than their room.
+    /// When to release the unstarted messages of a dequeue that exceeded the scheduler's capacity.
     oversized_take_deadline: Option<Instant>,
     key_fairness: KeyFairness,
     /// The number of messages that are being released, for each shard.
     releasing: Vec<usize>,
-    /// The last message that had to run alone, and its shard.
+    /// The shard and lease of the latest message that had to run alone because it may cause crashes.
     suspect: Option<(usize, Lease)>,
     requests: FuturesUnordered<BoxFuture<'p, Result<Event<'p>>>>,
-    /// The refills that are idle.
+    /// The backlog refills, one per concurrency limit, that have no request in flight.
     refills: Vec<Refill<'p>>,
     wakeups: SelectAll<BoxStream<'static, Wakeup>>,
-    /// There is one take at a time, because its answer can be a message that has to run alone.
+    /// Whether a dequeue is in flight. We send one at a time, because any dequeue can return a message that must run
+    /// alone.
     is_taking: bool,
-    /// The shard that the next take asks first.
+    /// The shard that the next dequeue tries first.
     next_shard: usize,
-    /// The shards that have failed a take, which waits for them while the others continue.
+    /// The shards whose dequeue failed. Each is retried in a separate request while the other shards continue.
     stalled: BTreeSet<usize>,
 }
 
 pub(crate) enum Event<'p> {
     Taken(Take, TakeTrigger, Taken, DrainingKeys),
-    /// A stalled shard has answered.
+    /// A shard whose dequeue had failed has responded again.
     Recovered(Taken),
     /// Messages are back in the store.
     Returned(DueTimes),
-    /// A page is back in this shard.
+    /// A batch of postponed messages was returned to the shard with this index.
     Postponed(usize, DueTimes),
     Released {
         shard: usize,
@@ -89,9 +93,9 @@ pub(crate) enum Event<'p> {
     },
     /// This process has enqueued a message.
     LocalWakeup(Wakeup),
-    /// The store has announced a message.
+    /// The store sent a notification about a new message.
     Notified,
-    /// A refill has ended, and has found this many fewer messages than it wanted.
+    /// A backlog refill finished, and found this many fewer messages than it requested.
     Refilled(Refill<'p>, usize),
 }
 
@@ -127,7 +131,7 @@ impl<'p> StoreSource<'p> {
         self.requests.is_empty() && self.polling.is_idle(now)
     }
 
-    /// Asks the store for messages if there is room. If it is too early for that, returns the right time.
+    /// Starts a dequeue if there is capacity. If it is too early to poll, returns when to try again.
     pub(crate) fn start_take(&mut self, scheduler: &mut Scheduler, is_active: bool, now: Instant) -> Option<Instant> {
         if self.is_taking {
             return None;
@@ -155,7 +159,7 @@ impl<'p> StoreSource<'p> {
         }
     }
 
-    /// Makes messages due in the backlog of each route that has room for them.
+    /// Makes backlog messages due for each route whose concurrency limit has spare capacity.
     pub(crate) fn refill(&mut self, limiter: &mut ConcurrencyLimiter, now: Instant) {
         for mut refill in mem::take(&mut self.refills) {
             let capacity = limiter.spare_capacity(refill.limit_index, now);
@@ -171,7 +175,7 @@ impl<'p> StoreSource<'p> {
         }
     }
 
-    /// Waits for the next event. After the shutdown has begun, that is only the end of an open request. Cancel safe.
+    /// Waits for the next event. During shutdown, only waits for requests that are already in flight. Cancel safe.
     pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event<'p>>> {
         tokio::select! {
             biased;
@@ -226,7 +230,8 @@ impl<'p> StoreSource<'p> {
         }
     }
 
-    /// Ends a batch of either source, because any can leave messages in the store.
+    /// Handles a worker's output. Batches from the broker come here too, because any batch can leave messages in the
+    /// store.
     pub(crate) fn finish(&mut self, output: WorkerOutput, scheduler: &mut Scheduler) {
         let WorkerOutput {
             finished,
@@ -235,12 +240,13 @@ impl<'p> StoreSource<'p> {
             follow_up,
         } = output;
         if finished.reservation.source == Source::Store {
-            // The next messages of its keys are due now, and others may have come without a wake-up.
+            // Dequeue again right away. The next messages of this batch's keys are now due, and others may have arrived
+            // without a notification.
             if finished.reservation.has_keys() || !postponed.is_empty() || !self.polling.has_won_race() {
                 due_times.due.push(Duration::ZERO);
             }
-            // Ignore this batch's duration after a conflict, because it includes the backoff. Smaller takes would add
-            // requests while the store is contended.
+            // Ignore this batch's duration after a conflict, because it includes the backoff. Smaller dequeues would
+            // add requests while the store is contended.
             if postponed.is_empty() && !finished.requeued.iter().any(|job| job.conflicts.has_any()) {
                 self.take_size.record_batch_duration(finished.elapsed);
                 self.postponements.record_run();
@@ -260,7 +266,8 @@ impl<'p> StoreSource<'p> {
         self.release_all(scheduler.finish(finished));
     }
 
-    /// Returns a batch to the store instead of running it, with the later messages of its keys. That is no attempt.
+    /// Releases a batch to the store instead of running it, along with the later messages of its keys. Does not count
+    /// as an attempt.
     pub(crate) fn release_batch(&mut self, Batch { jobs, reservation }: Batch, scheduler: &mut Scheduler) {
         let mut finished = FinishedBatch::new(reservation, Duration::ZERO);
         finished.unsettled = jobs.iter().filter_map(KeyPosition::of).collect();
@@ -296,7 +303,8 @@ impl<'p> StoreSource<'p> {
         capacity
     }
 
-    /// Returns how much to take now, or `None` if a request is not worth its round trips yet.
+    /// Returns the parameters of the next dequeue, or `None` if there is too little capacity to justify the round
+    /// trips.
     fn limit(&self, scheduler: &Scheduler) -> Option<Take> {
         let options = &self.parts.options;
         let capacity = self.capacity(scheduler);
@@ -307,7 +315,7 @@ impl<'p> StoreSource<'p> {
             1
         };
         let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
-        // Takes run one after another, so workers would starve if each got a take of its own.
+        // Request enough for all idle workers. Dequeues run one at a time, so one dequeue per worker would starve them.
         let for_idle_workers = scheduler.idle_workers().saturating_mul(options.store_batch());
         let to_run = capacity.messages.min(size.max(for_idle_workers));
         let to_postpone = if options.has_single_attempt_leases() {
@@ -343,7 +351,8 @@ impl<'p> StoreSource<'p> {
         };
         let has_capacity = self.parts.shards[taken.shard].take_limit.limit(take.limit) > 1;
         let is_small = pending.message.payload.len() < take.bytes.min(SMALL_PAYLOAD);
-        // An interrupted message comes alone, and a take ends at the first shard that has messages.
+        // Other messages may still be due if this one was interrupted (those are returned alone), or if there are
+        // several shards (a dequeue stops at the first that has messages).
         let has_seen_all = pending.state == PendingState::Waiting && self.parts.shards.len() == 1;
         if has_capacity && is_small && has_seen_all {
             TakeResult::OnlyDueMessage
@@ -352,7 +361,8 @@ impl<'p> StoreSource<'p> {
         }
     }
 
-    /// `is_full` says whether the take has got all that it has asked for.
+    /// Turns dequeued messages into jobs and schedules them. `is_full` is whether the dequeue returned as many messages
+    /// as requested.
     fn add(&mut self, Taken { shard, messages, .. }: Taken, is_full: bool, scheduler: &mut Scheduler) {
         if self.postponements.take_size() > 0 && messages.len() > self.capacity(scheduler).messages {
             self.oversized_take_deadline = Some(Instant::now() + OVERSIZED_TAKE_TIMEOUT);
@@ -391,7 +401,7 @@ impl<'p> StoreSource<'p> {
         }
     }
 
-    /// Returns the number of messages that are on their way back to a shard that works.
+    /// Returns the number of messages that are being released or postponed, not counting unavailable shards.
     fn returning_count(&self) -> usize {
         let shards = self.parts.shards.iter().enumerate();
         let available = shards.filter(|(_, shard)| shard.health.is_available());
@@ -400,7 +410,8 @@ impl<'p> StoreSource<'p> {
             .sum()
     }
 
-    /// If a suspect crashes the process, other taken messages would lose an attempt.
+    /// Returns whether we still hold a message suspected of causing crashes. We stop dequeuing meanwhile, because a
+    /// crash would cost every leased message an attempt.
     fn has_suspect(&self, now: Instant) -> bool {
         self.suspect
             .is_some_and(|(shard, lease)| self.parts.shards[shard].leases.expires_at(lease, now).is_some())

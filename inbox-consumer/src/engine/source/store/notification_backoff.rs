@@ -1,7 +1,8 @@
-//! [`NotificationBackoff`]: when to answer a *notification*, which is a wake-up from the store. It does no I/O and reads no clock.
+//! [`NotificationBackoff`]: decides when to dequeue after a store notification, such as PostgreSQL's `NOTIFY`. It does
+//! no I/O and reads no clock.
 //!
-//! A notification reaches all replicas, but only one gets the message. So a consumer that has lost such a race pauses,
-//! and answers all notifications of that time with one take. The last winner keeps answering at once.
+//! A notification reaches every instance, but only one wins the race for the message. An instance that loses backs off,
+//! and serves all notifications from that period with a single dequeue. The latest winner keeps dequeuing immediately.
 
 use std::time::Duration;
 
@@ -9,37 +10,40 @@ use tokio::time::Instant;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(8);
 
-/// A message waits at most this long if the last winner no longer answers.
+/// Bounds how long a message waits if the instance that has been winning the dequeue races stops responding to
+/// notifications.
 pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
-/// A find only divides the next pause by this. Otherwise, each find by chance would cost a series of lost races.
+/// A successful dequeue divides the backoff by this instead of resetting it. Otherwise, each lucky win would be
+/// followed by another series of empty dequeues.
 const BACKOFF_DIVISOR_PER_HIT: u32 = 4;
 
-/// For this long after a lost race, a consumer assumes that it has *rivals*: other replicas that take messages.
+/// For this long after losing a race for a message, we assume that other instances (*peers*) are dequeuing too.
 const PEER_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WorkerState {
     SomeIdle,
-    /// Some are idle, but the cap of a route is full.
+    /// Some workers are idle, but a route is at its concurrency limit.
     AtConcurrencyLimit,
     AllBusy,
 }
 
 #[derive(Default)]
 pub(super) struct NotificationBackoff {
-    /// The first notification since the last take began.
+    /// When the first notification since the start of the last dequeue arrived.
     notified_at: Option<Instant>,
-    /// When the last take began, if it answers a notification.
+    /// When the last dequeue started, if it followed a notification.
     racing_since: Option<Instant>,
-    /// Each lost race doubles it.
+    /// Doubles whenever a dequeue after a notification comes back empty.
     backoff: Duration,
     backoff_until: Option<Instant>,
-    /// Until this time, a notification may tell of a commit of this process.
+    /// Until this time, a notification may be for a message that this process enqueued itself.
     own_commit_until: Option<Instant>,
     has_peers_until: Option<Instant>,
-    /// Whether there was a race, and no find since. Otherwise, this consumer may itself have taken a message before its
-    /// notification came.
+    /// Whether an empty dequeue after a notification is evidence of another instance. False until the first race, and
+    /// after a plain poll finds messages, because we may have dequeued a message ourselves before its notification
+    /// arrived.
     empty_take_implies_peer: bool,
 }
 
@@ -52,20 +56,22 @@ impl NotificationBackoff {
         self.notified_at.is_some()
     }
 
-    /// Returns whether the last take answers a notification.
+    /// Returns whether the last dequeue followed a notification.
     pub(super) const fn is_racing(&self) -> bool {
         self.racing_since.is_some()
     }
 
-    /// Returns when to answer the notifications, if there are any.
+    /// Returns when to dequeue in response to outstanding notifications, or `None` if there are none.
     pub(super) fn next_take(&self, workers: WorkerState) -> Option<Instant> {
         let notified_at = self.notified_at?;
-        // The last winner would otherwise lease each message that an idle replica could start.
+        // Delay dequeuing when we have no capacity. Otherwise, the instance that dequeued last would keep leasing
+        // messages that an idle instance could run.
         let should_yield = match workers {
             _ if self.expects_own_commit(notified_at) => false,
             WorkerState::SomeIdle => false,
             WorkerState::AtConcurrencyLimit => self.has_peers(notified_at),
-            // A winner may never have lost. If it is alone, the wait costs it only the prefetch.
+            // Yield even without evidence of peers, since an instance that always wins never sees any. If there are
+            // none, the delay costs only the prefetch.
             WorkerState::AllBusy => true,
         };
         Some(if should_yield {
@@ -75,7 +81,7 @@ impl NotificationBackoff {
         })
     }
 
-    /// Notes that a take begins. Whatever its cause, it answers the notifications so far.
+    /// Records the start of a dequeue. Whatever triggered it, the dequeue serves all notifications received so far.
     pub(super) fn record_take_start(&mut self, now: Instant) {
         self.racing_since = self.notified_at.take().map(|_| now);
     }
@@ -92,7 +98,8 @@ impl NotificationBackoff {
         };
         self.backoff = (2 * self.backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
         self.backoff_until = Some(started_at + self.backoff);
-        // An early poll may have taken our own message before its notification arrived, which is no sign of a rival.
+        // An early poll may have dequeued our own message before its notification arrived, so this is no evidence of
+        // another instance.
         if self.expects_own_commit(started_at) {
             return;
         }
@@ -102,7 +109,7 @@ impl NotificationBackoff {
         self.empty_take_implies_peer = true;
     }
 
-    /// Lets a rival become the winner, because this consumer could not process what it has taken.
+    /// Backs off so that another instance wins the next race, because this one could not process what it dequeued.
     pub(super) fn yield_to_peers(&mut self, now: Instant) {
         if self.has_peers(now) && !self.expects_own_commit(now) {
             self.backoff = MAX_BACKOFF;
@@ -110,11 +117,11 @@ impl NotificationBackoff {
         }
     }
 
-    /// Stops giving way to other instances until this time, so that a saturated route or an unknown message type does
-    /// not delay locally enqueued messages for other routes.
+    /// Stops yielding to other instances until `until`, so that a saturated route or an unknown message type does not
+    /// delay locally enqueued messages for other routes.
     ///
-    /// The backoff after empty takes still applies. Otherwise, if all instances enqueue, each notification would cost
-    /// one take per instance.
+    /// The backoff after empty dequeues still applies. Otherwise, if all instances enqueue, each notification would
+    /// cost one dequeue per instance.
     pub(super) const fn expect_own_commit(&mut self, until: Instant) {
         self.own_commit_until = Some(until);
     }

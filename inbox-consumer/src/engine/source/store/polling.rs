@@ -1,4 +1,4 @@
-//! [`Polling`]: when it is worth asking the store for messages. It does no I/O and reads no clock.
+//! [`Polling`]: decides when to send the next dequeue (*take*) to the store. It does no I/O and reads no clock.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,45 +11,48 @@ use super::notification_backoff::{MAX_BACKOFF, NotificationBackoff, WorkerState}
 use crate::engine::options::YEAR;
 use crate::engine::worker::DueTimes;
 
-/// About the time from an enqueued message to its commit, if nothing else happens in between.
+/// Roughly the time from enqueuing a message to its commit, if the transaction does nothing else.
 const MIN_POLL_DELAY: Duration = Duration::from_millis(3);
 
-/// If only polls find the messages, there are this many between two finds. So they cost nothing when nothing comes.
+/// When messages arrive without notifications, we aim for this many polls per arrival. The poll rate thus follows the
+/// traffic, and adds no load when nothing arrives.
 const POLLS_PER_HIT: u32 = 10;
 
 const MAX_DUE_TIMES: usize = 256;
 
-/// Why the store is asked.
+/// What triggered a dequeue: a routine poll, or a hint (such as a notification) that a message is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TakeTrigger {
     Poll,
     Hint,
 }
 
-/// What a take has returned.
+/// What a dequeue returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TakeResult {
     Empty,
-    /// Nothing, but a message may wait behind a key that this consumer holds. So that is no lost race.
+    /// No messages, but one may be queued behind an ordering key that this consumer holds. This does not count as
+    /// losing a race to another instance.
     EmptyWhileHoldingKeys,
-    /// One message, and the store would have returned any other that was due.
+    /// One message, and we know that no other was due, because the store would have returned it too.
     OnlyDueMessage,
     OneMessage,
     SeveralMessages,
 }
 
-/// What follows from the last take.
+/// When to dequeue next, based on the result of the last dequeue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NextTake {
-    /// It was empty. The next is at this time, or earlier after a hint.
+    /// The last dequeue was empty. Poll at this time, or earlier on a hint that a message is due.
     Poll(Instant),
-    /// It has answered a notification, and got the only message. The store will tell of the next one too, so this is
-    /// the time of a poll. It is an early one, for a message that the handler enqueues without a wake-up.
+    /// The last dequeue followed a notification and returned the only due message. We expect a notification for the
+    /// next message too, so just poll at this time. The poll comes early, in case the handler enqueues a message
+    /// without a notification.
     AfterWonRace(Instant),
-    /// It had one message, after an empty take. Most likely there is no other, and a take beside it would delay its
-    /// handler. So the next is at this time, or earlier after a hint.
+    /// The last dequeue returned one message after an idle period. There is probably no other, and an immediate dequeue
+    /// would slow down that message's handler. Dequeue at this time, or earlier on a hint.
     AfterSingleMessage(Instant),
-    /// It had some messages, so there may be more.
+    /// The last dequeue returned messages, so there may be more.
     Now,
 }
 
@@ -60,12 +63,12 @@ pub(super) struct Polling {
     quiet_until: Option<Instant>,
     /// A random time for the next poll.
     jittered_poll: Option<Instant>,
-    /// The take that the last wake-up from this process has asked for.
+    /// When to dequeue in response to a message that this process enqueued.
     wakeup_take_at: Option<Instant>,
     last_wakeup: Option<Instant>,
-    /// When the answer to a notification has last found nothing.
+    /// When a dequeue that followed a notification last came back empty.
     last_lost_race: Option<Instant>,
-    /// When a poll has last found messages, and how long after the find before it.
+    /// When a poll last found messages, and the interval since the successful poll before that.
     last_hit: Option<(Instant, Duration)>,
     backoff: NotificationBackoff,
 }
@@ -86,9 +89,9 @@ impl Polling {
         }
     }
 
-    /// Returns whether nothing says that a message is due.
+    /// Returns whether there is no sign of a due message in the store.
     pub(super) fn is_idle(&self, now: Instant) -> bool {
-        // During its pause, a loser expects another replica to have the message.
+        // Ignore notifications while backing off after a lost race. Another instance probably has the message.
         let is_notified = self
             .backoff
             .next_take(WorkerState::SomeIdle)
@@ -98,7 +101,7 @@ impl Polling {
         matches!(self.next, NextTake::Poll(_) | NextTake::AfterWonRace(_)) && !is_woken && !is_due
     }
 
-    /// Returns the time of the next take.
+    /// Returns the time and trigger of the next dequeue.
     pub(super) fn next_take(&self, workers: WorkerState, now: Instant) -> (Instant, TakeTrigger) {
         let after_quiet = |time: Instant| self.quiet_until.map_or(time, |end| end.max(time));
         let (latest, trigger) = match self.next {
@@ -124,14 +127,14 @@ impl Polling {
         }
     }
 
-    /// Notes that a take begins.
+    /// Records the start of a dequeue, which serves all hints that are due by `now`.
     pub(super) fn record_take_start(&mut self, now: Instant) {
         self.due.retain(|time| now < *time);
         self.wakeup_take_at.take_if(|time| *time <= now);
         self.backoff.record_take_start(now);
     }
 
-    /// Notes the answer to a take.
+    /// Schedules the next dequeue based on the result of the one that just finished.
     pub(super) fn record_take_result(&mut self, trigger: TakeTrigger, result: TakeResult, now: Instant) {
         let is_empty = matches!(result, TakeResult::Empty | TakeResult::EmptyWhileHoldingKeys);
         if trigger == TakeTrigger::Poll && !is_empty {
@@ -163,12 +166,14 @@ impl Polling {
         }
     }
 
-    /// Returns whether the last take has shown that the store tells of new messages, and that no other was due.
+    /// Returns whether the last dequeue followed a notification and returned the only due message. If so, notifications
+    /// work and there is no need to dequeue again right away.
     pub(super) const fn has_won_race(&self) -> bool {
         matches!(self.next, NextTake::AfterWonRace(_))
     }
 
-    /// Notes that a message was for another consumer, whose polls may always come just after those of this one.
+    /// Randomizes the next poll after we hand a message back for another instance. If that instance always polled just
+    /// after us, it would never get the message.
     pub(super) fn jitter_next_poll(&mut self, now: Instant) {
         let half = self.interval / 2;
         self.jittered_poll = Some(now + RetryPolicy::never().with_pauses(half, half).pause_after(1));
@@ -191,8 +196,8 @@ impl Polling {
         }
     }
 
-    /// Notes a wake-up from this process. Further takes follow either kind, because a `Committed` can have replaced an
-    /// `Enqueued` of another transaction.
+    /// Schedules a dequeue for a message that this process enqueued. Both kinds of `Wakeup` also shorten the following
+    /// polls, because a `Committed` may have overwritten another transaction's `Enqueued` in the channel.
     pub(super) fn wake(&mut self, wakeup: Wakeup, now: Instant) {
         let time = match wakeup {
             Wakeup::Enqueued => now + MIN_POLL_DELAY,
@@ -201,20 +206,22 @@ impl Polling {
         self.wakeup_take_at = Some(self.wakeup_take_at.map_or(time, |earlier| earlier.min(time)));
         self.last_wakeup = Some(now);
         self.jittered_poll = None;
-        // If the application commits with its driver, only a notification tells of that.
+        // If the application commits directly through its driver, we learn of the commit only from the store's
+        // notification.
         self.backoff.expect_own_commit(now + self.interval);
     }
 
-    /// Notes a wake-up from the store. It follows a commit, so one take shows the message, unless another replica has it.
+    /// Records a notification from the store. Notifications follow the commit, so one dequeue finds the message unless
+    /// another instance got it first.
     pub(super) fn notify(&mut self, now: Instant) {
         self.backoff.notify(now);
     }
 
-    /// Returns the pause after the store had nothing. It is short after a wake-up from this process, because the commit
-    /// may still follow, and while messages keep arriving without any wake-up.
+    /// Returns the delay until the next poll after an empty dequeue. The delay is short after a local enqueue, whose
+    /// commit may still be coming, and while messages keep arriving without notifications.
     ///
-    /// After a lost race, it grows from [`MAX_BACKOFF`], because the winner may return the message without a wake-up.
-    /// While notifications keep coming, their answers replace these polls.
+    /// After losing a race to another instance, the delay starts at [`MAX_BACKOFF`] and grows, because the winner may
+    /// release the message without a notification. While notifications keep coming, their dequeues replace these polls.
     fn poll_delay(&self, now: Instant) -> Duration {
         let after_wakeup = self.last_wakeup.map(|wakeup| 3 * (now - wakeup));
         let after_hit = self.last_hit.map(|(last, gap)| gap.max(now - last) / POLLS_PER_HIT);

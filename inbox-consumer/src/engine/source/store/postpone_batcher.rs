@@ -1,6 +1,8 @@
-//! [`PostponeBatcher`]: passes over messages that cannot run yet, many with one take and one postponement. It does no I/O.
+//! [`PostponeBatcher`]: postpones messages that cannot run yet in bulk, with one dequeue and one update for many
+//! messages. It does no I/O.
 //!
-//! A take does not know routes, so the only way to a message behind a flood is through that flood.
+//! A dequeue cannot filter by route. To reach a message behind many throttled ones, we have to dequeue and postpone
+//! them all.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,13 +11,13 @@ use inbox_core::Lease;
 
 use crate::engine::worker::{NextConsumer, Postponed};
 
-/// A crash costs each message of a take an attempt.
+/// Bounds the enlarged dequeues, because a crash costs every leased message an attempt.
 const MAX_TAKE_SIZE: usize = 256;
 
-/// Takes grow only while more than this many messages are passed over for each one that runs.
+/// Dequeues grow only while we postpone more than this many messages for each one that runs.
 const POSTPONED_PER_RUN: usize = 3;
 
-/// The messages of one request. They have the same reason.
+/// Messages with the same wait reason, which are postponed in one request.
 pub(super) struct PostponeBatch {
     pub(super) leases: Vec<Lease>,
     pub(super) delay: Duration,
@@ -29,9 +31,9 @@ pub(super) struct PostponeBatcher {
 
 #[derive(Default)]
 struct ShardBatches {
-    /// By their reason. They grow while a request is open.
+    /// Unsent batches by wait reason. They accumulate messages while a request is in flight.
     waiting: BTreeMap<String, PostponeBatch>,
-    /// The number of messages in the open request.
+    /// The number of messages in the request that is in flight.
     in_flight: usize,
 }
 
@@ -64,7 +66,8 @@ impl PostponeBatcher {
         self.take_size = MAX_TAKE_SIZE.min(self.take_size + 1);
     }
 
-    /// Returns a page and its reason, unless a request is open. Call [`record_response`](Self::record_response) after its request.
+    /// Returns the next batch and its wait reason, unless the shard has a request in flight. Call
+    /// [`record_response`](Self::record_response) when the batch's request completes.
     pub(super) fn next(&mut self, shard: usize) -> Option<(String, PostponeBatch)> {
         let shard = &mut self.shards[shard];
         if shard.in_flight > 0 {
@@ -79,13 +82,13 @@ impl PostponeBatcher {
         self.shards[shard].in_flight = 0;
     }
 
-    /// Returns the number of messages that are not back in a shard yet.
+    /// Returns the number of messages that have yet to be written back to `shard`.
     pub(super) fn held(&self, shard: usize) -> usize {
         let ShardBatches { waiting, in_flight } = &self.shards[shard];
         in_flight + waiting.values().map(|batch| batch.leases.len()).sum::<usize>()
     }
 
-    /// Returns how many of the next messages will probably be passed over too.
+    /// Estimates how many of the next due messages will have to be postponed too, for sizing the next dequeue.
     pub(super) const fn take_size(&self) -> usize {
         self.take_size
     }

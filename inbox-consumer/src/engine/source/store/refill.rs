@@ -1,4 +1,4 @@
-//! [`Refill`]: brings messages forward from the backlog of a route, when its cap has room for them.
+//! [`Refill`]: makes messages in a route's backlog due when the route's concurrency limit has spare capacity.
 
 use tokio::time::Instant;
 
@@ -6,17 +6,18 @@ use crate::engine::backlog::Backlog;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::SpareCapacity;
 
-/// A cap is local, so nothing tells this process that a full one has left messages in the backlog. It has to look.
+/// An empty backlog is searched once per this many poll intervals. Concurrency limits are per process, so only polling
+/// reveals messages that another process left in the backlog.
 const POLLS_PER_SEARCH: u32 = 2;
 
 pub(crate) struct Refill<'p> {
-    /// The position of its cap.
+    /// The index of the route's concurrency limit.
     pub(super) limit_index: usize,
     backlogs: Vec<(&'p Shard, Backlog<'p>)>,
 }
 
 impl<'p> Refill<'p> {
-    /// Returns one for each cap.
+    /// Returns one `Refill` per concurrency limit.
     pub(super) fn all(parts: &'p Parts) -> Vec<Self> {
         let interval = parts.options.poll_interval.saturating_mul(POLLS_PER_SEARCH);
         let mut refills = Vec::new();
@@ -41,7 +42,7 @@ impl<'p> Refill<'p> {
         can_search && capacity.messages > 0
     }
 
-    /// Returns itself, and how many fewer messages it has found.
+    /// Makes up to `wanted` backlog messages due. Returns `self` for reuse, and the shortfall.
     pub(super) async fn run(mut self, wanted: usize) -> (Self, usize) {
         let mut remaining = wanted;
         for (shard, backlog) in &mut self.backlogs {
@@ -50,7 +51,7 @@ impl<'p> Refill<'p> {
                 remaining -= backlog.promote(count).await as usize;
             }
         }
-        // No shard has to wait until another is empty.
+        // Rotate the backlogs, so that no shard has to wait until another's backlog is empty.
         self.backlogs.rotate_left(1);
         (self, remaining)
     }

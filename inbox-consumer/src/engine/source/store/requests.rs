@@ -11,7 +11,7 @@ use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::with_store_timeout;
 use crate::engine::worker::{DueTimes, NextConsumer};
 
-/// The pause before listening again grows between these limits.
+/// Bounds of the backoff before reconnecting the notification listener.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -20,11 +20,11 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 pub(crate) struct Taken {
     pub(super) shard: usize,
     pub(super) messages: Vec<PendingMessage>,
-    /// The shards that have failed. Nobody waits for them yet.
+    /// The shards whose dequeue failed. The caller is responsible for retrying them.
     pub(super) failed: Vec<usize>,
 }
 
-/// Asks one shard after another until one has due messages.
+/// Dequeues from each shard in turn, until one returns messages.
 pub(super) async fn take(parts: &Parts, shards: Vec<usize>, take: Take) -> Result<Taken> {
     let mut taken = Taken::default();
     for shard in shards {
@@ -40,10 +40,10 @@ pub(super) async fn take(parts: &Parts, shards: Vec<usize>, take: Take) -> Resul
     Ok(taken)
 }
 
-/// Asks one shard until it answers.
+/// Retries a dequeue on one shard until the shard responds.
 pub(super) async fn take_after_outage(parts: &Parts, shard: usize, take: Take) -> Result<Taken> {
     let store = &parts.shards[shard];
-    // A pause can begin during the outage.
+    // An operator may pause the group during the outage, so check before each retry.
     let request = || async move {
         if store.pause.is_on() {
             Ok(Vec::new())
@@ -84,13 +84,15 @@ async fn request(shard: &Shard, mut take: Take) -> Result<Vec<PendingMessage>> {
     result
 }
 
-/// Interrupted messages only come first if the take isolates them.
+/// Returns whether a dequeue's result shows that no message with an expired lease was available. A non-empty result
+/// shows that only with `isolates_interrupted`, which makes the store return such messages first.
 fn finds_no_expired_lease(take: Take, messages: &[PendingMessage]) -> bool {
     let first = messages.first();
     first.is_none_or(|first| take.isolates_interrupted && first.state == PendingState::Waiting)
 }
 
-/// Keeps the leases of taken messages. If they belong to a relay, the error stops the consumer, which releases them.
+/// Starts renewing the leases of dequeued messages. Fails if the messages belong to an outbox relay, which stops the
+/// consumer and releases the leases.
 fn hold_leases(parts: &Parts, shard: usize, messages: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
     let leases = messages.iter().map(|pending| pending.message.lease());
     parts.shards[shard].leases.hold(leases);
@@ -110,7 +112,7 @@ pub(crate) async fn release(shard: &Shard, leases: Vec<Lease>) -> Result<()> {
     Ok(())
 }
 
-/// Like [`release`], but the messages wait for a reason.
+/// Like [`release`], but delays the messages and stores `reason` as their error.
 pub(super) async fn postpone(shard: &Shard, reason: String, batch: PostponeBatch) -> Result<DueTimes> {
     let request = || for_consumers::postpone(&shard.inbox, &batch.leases, &reason, batch.delay);
     shard.health.retry(request).await?;
@@ -118,14 +120,16 @@ pub(super) async fn postpone(shard: &Shard, reason: String, batch: PostponeBatch
         shard.leases.forget(lease);
     }
     let mut due_times = DueTimes::default();
-    // If this consumer asked at the right moment, it would always get the messages back.
+    // Do not schedule a poll for messages meant for another instance. By polling exactly when they are due, we would
+    // always get them back.
     if batch.next_consumer == NextConsumer::Any {
         due_times.due.push(batch.delay);
     }
     Ok(due_times)
 }
 
-/// Passes on the notifications of a shard, for as long as its store can listen.
+/// Forwards a shard's store notifications to the main loop, reconnecting after errors. Returns if the store does not
+/// support listening.
 pub(crate) async fn listen_loop(parts: Arc<Parts>, shard: usize) {
     let inbox = &parts.shards[shard].inbox;
     let Some(store) = inbox.store().pending() else { return };

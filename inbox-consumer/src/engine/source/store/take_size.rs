@@ -1,30 +1,33 @@
-//! [`TakeSize`]: fast workers get larger takes. A take costs almost the same whatever its size, but the messages that wait in
-//! one consumer are lost to the others, so slow workers get small ones.
+//! [`TakeSize`]: adapts the dequeue size to the workers' speed.
+//!
+//! A dequeue costs almost the same whatever its size, so fast workers get large ones. Slow workers get small ones,
+//! because messages that wait in one consumer are unavailable to the others.
 
 use std::time::Duration;
 
 use crate::engine::options::{Options, StepMode};
 
-/// A take for handlers lasts them about this long.
+/// One dequeue should keep the handlers busy for about this long.
 const TARGET_DURATION: Duration = Duration::from_millis(40);
 
-/// Speed lets no take for handlers grow beyond this, because a crash costs each of its messages an attempt.
+/// Dequeues for handlers never grow beyond this size, because a crash costs every leased message an attempt.
 const MAX_TAKE_SIZE: usize = 128;
 
-/// Where a crash costs no attempts, a take grows to this many times its usual size.
+/// A relay's dequeues may grow to this multiple of their usual size, because a crash costs its messages no attempts.
 const RELAY_GROWTH_FACTOR: usize = 3;
 
-/// Such a take lasts this long. Its batches are large, so that even a nearby broker can need all of [`TARGET_DURATION`] for one.
+/// One dequeue should keep a relay busy for about this long. Relay batches are large, so publishing one can take all of
+/// [`TARGET_DURATION`] even with a nearby broker.
 const RELAY_TARGET_DURATION: Duration = Duration::from_millis(200);
 
 pub(super) struct TakeSize {
-    /// How many messages the workers have at a time.
+    /// How many messages the workers can process at once.
     worker_capacity: usize,
     min_size: usize,
     max_size: usize,
-    /// How long a take should last the workers.
+    /// How long one dequeue should keep the workers busy.
     target_duration: Duration,
-    /// The recent time per batch, or zero if that is unknown.
+    /// A moving average of the time per batch, or zero if unknown.
     batch_duration: Duration,
 }
 
@@ -36,7 +39,7 @@ impl TakeSize {
             let grown = options.take_size().saturating_mul(RELAY_GROWTH_FACTOR);
             (MAX_TAKE_SIZE.max(grown), RELAY_TARGET_DURATION)
         };
-        // The extra messages of two takes can wait at a time.
+        // The extra messages of two dequeues can be waiting at once, so each gets half of an explicit prefetch limit.
         let allowed =
             (options.prefetch).map_or(usize::MAX, |messages| options.take_size().saturating_add(messages / 2));
         Self {
@@ -60,7 +63,7 @@ impl TakeSize {
         };
     }
 
-    /// Returns how many messages a take may have beyond its usual size.
+    /// Returns how many messages a dequeue may request beyond its usual size.
     pub(super) fn extra(&self) -> usize {
         let rounds = self
             .target_duration

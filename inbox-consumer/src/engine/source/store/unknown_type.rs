@@ -1,9 +1,11 @@
 //! Stored messages that match no route.
 //!
-//! In a rolling deployment, a new replica enqueues a new type while old ones still take messages. So such a message goes back
-//! to the store without using an attempt, and becomes a dead letter only if no replica has known it for an hour.
+//! During a rolling deployment, a new instance can enqueue a new message type while old instances are still dequeuing.
+//! We return such a message to the store without using an attempt, and dead-letter it only if no instance has
+//! recognized its type for an hour.
 //!
-//! A broker's message does not wait. If it is ignored although it has failed before, its route was probably removed.
+//! Messages that came from a broker do not get this grace period. If one is ignored even though it failed earlier, its
+//! route was probably removed, so we log a warning.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,17 +25,20 @@ const UNKNOWN_TYPE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
-/// At first, a message is due again almost at once. So the next poll of each replica finds it, also if only one knows its type.
+/// The initial delay for a message of unknown type. It is short so that every instance's next poll can find the
+/// message, even if only one instance knows the type.
 const FAST_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// A consumer does that for this long after it has first seen the message, and for only so many at a time.
+/// A consumer uses [`FAST_RETRY_DELAY`] for this long after it first sees a message, and for at most
+/// [`MAX_FAST_RETRIES`] messages at a time.
 const FAST_RETRY_WINDOW: Duration = Duration::from_secs(5);
 const MAX_FAST_RETRIES: usize = 32;
 
-/// A message gets a warning after this time, and a consumer logs one this often.
+/// We warn once a message has waited this long for a route. This is also the minimum interval between those warnings.
 const WARN_THRESHOLD: Duration = Duration::from_secs(60);
 
-/// Each reason costs a write per page, and subjects can be as many as messages. So only this many reasons name their type.
+/// Only this many distinct message types are named in stored wait reasons. Each distinct reason needs its own write
+/// when postponing a batch, and every message could have a different subject.
 const MAX_NAMED_TYPES: usize = 4;
 
 const NO_ROUTE: &str = "no route matches this enqueued message";
@@ -73,7 +78,7 @@ impl UnknownTypes {
         } else {
             (waited / 4).clamp(MIN_BACKOFF, MAX_BACKOFF)
         };
-        // Without jitter, it would always be due just before this consumer's next poll.
+        // Add jitter. Otherwise, the message would always become due just before this same consumer's next poll.
         let delay = RetryPolicy::never().with_pauses(delay, delay).pause_after(1);
         let problem = if self.may_name_type(&problem) {
             &problem
