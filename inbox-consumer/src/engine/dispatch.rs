@@ -115,7 +115,8 @@ impl<'p> Dispatcher<'p> {
         self.scheduler.hold_deliveries(is_paused);
         while let Some(batch) = self.scheduler.next_batch(now) {
             // Finish a job even during a pause if its pre-transaction step has already run on the last attempt.
-            // Releasing the job would discard the step's result.
+            // Releasing the job would discard the step's result and let the step run more often than the attempt limit
+            // allows.
             let must_finish = |job: &Job| job.wait_location == WaitLocation::Store && job.has_step_result();
             if is_paused && !batch.jobs.iter().any(must_finish) {
                 self.store.release_batch(batch, &mut self.scheduler);

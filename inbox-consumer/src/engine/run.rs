@@ -73,8 +73,8 @@ impl Engine {
             };
             let role = start::election(&parts, &order, &mut background)?;
             let gate = start_gate(&parts, &role, &mut background);
-            // Yield so that the background tasks start. Tokio keeps the most recently spawned task in this thread's
-            // LIFO slot, from which other threads cannot steal it.
+            // Yield so that the background tasks start before a handler can block this thread. Tokio keeps the most
+            // recently spawned task in this thread's LIFO slot, from which other threads cannot steal it.
             tokio::task::yield_now().await;
             let dispatcher = Dispatcher::new(&parts, role, BrokerSource::new(&parts, order, gate));
             join(other_shards, dispatcher.run(start_worker, &stop)).await;

@@ -113,8 +113,9 @@ async fn startup_probe(inbox: &AnyInbox) -> Result<()> {
 
 /// Verifies that a rollback undoes a claim.
 ///
-/// Payload fingerprints are stored by default, so the test claim includes one. If the store accepts the claim only
-/// without a fingerprint, we disable fingerprints instead of failing to start.
+/// With the default payload comparison (`Comparison::Warn`) and a broker, the test claim includes a fingerprint. The
+/// application did not ask for fingerprints in that case, so if the store accepts the claim only without one, we
+/// disable them instead of failing to start.
 async fn verify_rollback(shard: &Shard, options: &Options) -> Result<()> {
     let Shard { inbox, health, .. } = shard;
     let plain = || with_store_timeout(inbox, try_rollback(inbox.store(), inbox.group()));

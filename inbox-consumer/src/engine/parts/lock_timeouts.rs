@@ -53,8 +53,8 @@ impl LockTimeouts {
     /// Adds a timeout to the streak, and returns the streak's total wait before and after.
     fn add(&self, elapsed: Duration) -> (Duration, Duration) {
         let (mut streak, now) = (self.0.lock(), Instant::now());
-        // The streak tolerates a gap of twice `elapsed`, because after each timeout other messages get to run for as
-        // long as the timeout took.
+        // The streak tolerates a gap of twice `elapsed` plus a margin, because after each timeout other messages get to
+        // run for as long as the timeout took.
         let (before, waited) = match streak.filter(|streak| now - streak.last_at <= 2 * elapsed + WARN_THRESHOLD) {
             Some(Streak { last_at, waited }) => (waited, waited + elapsed.min(now - last_at)),
             None => (Duration::ZERO, Duration::ZERO),

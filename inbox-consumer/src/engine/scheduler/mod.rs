@@ -422,8 +422,8 @@ impl Scheduler {
         }
     }
 
-    /// Resumes the keys that started draining while a dequeue was in flight and received jobs from it. Another dequeue
-    /// would return nothing more for those keys.
+    /// Resumes the keys that started draining while a dequeue was in flight and received jobs from it. Waiting for
+    /// another dequeue is pointless, because the store skips a key while any of its messages is leased.
     pub(crate) fn resume_refilled(&mut self) {
         let is_refilled = |key: &Key| self.keys[key].first(Source::Store).is_some();
         let (refilled, waiting) = mem::take(&mut self.draining.0).into_iter().partition(is_refilled);

@@ -180,8 +180,8 @@ impl<'p> BrokerSource<'p> {
         let wanted = if capacity.messages >= min_fetch {
             capacity.messages.min(options.batch.max(options.prefetch()))
         } else {
-            // The prefetch buffer is full. If workers are idle, fetch beyond it to find messages with other ordering
-            // keys.
+            // The prefetch buffer has too little room. If workers are idle, fetch beyond it to find messages with other
+            // ordering keys.
             capacity_with(look_ahead).messages.min(look_ahead / LOOK_AHEAD_FETCHES)
         };
         let messages = wanted.max(self.gate.replay_capacity());

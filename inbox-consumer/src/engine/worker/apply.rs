@@ -336,8 +336,8 @@ impl<'p> ResultCollector<'p> {
         Ok(())
     }
 
-    /// Delays a message in the store without using an attempt. Falls back to a nack if the store has no pending
-    /// messages.
+    /// Delays a message in the store without using an attempt. Falls back to a nack if the store does not support
+    /// pending messages.
     async fn defer(&mut self, mut job: Job, reason: String, delay: Duration) -> Result<()> {
         let inbox = &self.shard.inbox;
         job.pending.error = reason;

@@ -59,8 +59,8 @@ pub(super) async fn diagnose(
             TxOutcome::Busy(error) if was_run_or_parked(job) && job.conflicts.is_backing_off() => {
                 Some(health.report(error))
             }
-            // Report only a repeated failure. One lost connection is not an outage, and the probe detects most real
-            // outages.
+            // Mark the store as down only after a repeated failure. One lost connection is not an outage, and the probe
+            // detects most real outages.
             TxOutcome::Outage(error) if job.outage.is_some() && !may_be_cause => Some(health.report(error)),
             TxOutcome::Outage(_) => Some(Outage::gauge_only(meter::store_outage(inbox.group()))),
             _ => None,
@@ -151,7 +151,8 @@ async fn diagnose_store_error(shard: &Shard, jobs: &[Job], error: Error) -> Resu
         kind if kind.is_retryable() => TxOutcome::Outage(error),
         _ if !has_run && shard.health.is_fatal(&error) => return Err(error),
         _ if with_store_timeout(&shard.inbox, shard.inbox.probe()).await.is_err() => TxOutcome::Outage(error),
-        // No message's content can have caused these two errors, because they occurred too early in the transaction.
+        // A message's content cannot cause a privilege error before any handler has run, or a driver error before the
+        // messages are claimed.
         ErrorKind::Denied if !has_run => TxOutcome::Rejected(error),
         ErrorKind::Store if is_untouched => TxOutcome::Rejected(error),
         // The probe succeeded, so the privilege may have been restored. If the message itself causes the error, its

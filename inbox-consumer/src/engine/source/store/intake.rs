@@ -88,8 +88,8 @@ impl<'p> Intake<'p> {
         IntakeResult::Job(job)
     }
 
-    /// Fails if the message is stored in the wrong shard. Processing it there would write a record that a redelivery
-    /// could not find.
+    /// Fails if the message is stored in the wrong shard. A redelivery would go to the right shard, find no record
+    /// there and be processed again.
     fn check_shard(&self, job: &Job) -> Result<(), Error> {
         let Parts { options, shards, .. } = self.parts;
         // Enqueued messages and timers belong to the shard whose transaction created them, whatever the selector says.

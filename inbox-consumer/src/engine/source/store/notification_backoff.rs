@@ -42,8 +42,8 @@ pub(super) struct NotificationBackoff {
     own_commit_until: Option<Instant>,
     has_peers_until: Option<Instant>,
     /// Whether an empty dequeue after a notification is evidence of another instance. False until the first race, and
-    /// after a plain poll finds messages, because we may have dequeued a message ourselves before its notification
-    /// arrived.
+    /// whenever a dequeue that followed no notification finds messages, because we may then have dequeued a message
+    /// ourselves before its notification arrived.
     empty_take_implies_peer: bool,
 }
 

@@ -91,8 +91,8 @@ fn finds_no_expired_lease(take: Take, messages: &[PendingMessage]) -> bool {
     first.is_none_or(|first| take.isolates_interrupted && first.state == PendingState::Waiting)
 }
 
-/// Starts renewing the leases of dequeued messages. Fails if the messages belong to an outbox relay, which stops the
-/// consumer and releases the leases.
+/// Starts renewing the leases of dequeued messages. Fails if the messages belong to an outbox relay. That error stops
+/// the consumer, and the shutdown releases the leases.
 fn hold_leases(parts: &Parts, shard: usize, messages: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
     let leases = messages.iter().map(|pending| pending.message.lease());
     parts.shards[shard].leases.hold(leases);

@@ -10,7 +10,8 @@ use crate::engine::options::{Options, StepMode};
 /// One dequeue should keep the handlers busy for about this long.
 const TARGET_DURATION: Duration = Duration::from_millis(40);
 
-/// Dequeues for handlers never grow beyond this size, because a crash costs every leased message an attempt.
+/// Fast handlers do not grow a dequeue beyond this size, because a crash costs every leased message an attempt. A
+/// dequeue can still be larger for other reasons, such as a large configured batch size.
 const MAX_TAKE_SIZE: usize = 128;
 
 /// A relay's dequeues may grow to this multiple of their usual size, because a crash costs its messages no attempts.
