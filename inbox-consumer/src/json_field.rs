@@ -1,4 +1,4 @@
-//! [`Field`]: a place in a JSON payload, which has a message's type or id.
+//! [`Field`]: the path to a message's type or id in a JSON payload.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use inbox_core::reading::{json_problem, unmarked};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-/// The name of a member. It is `None` if it has half a surrogate pair, which JSON allows, but no `String` can hold.
+/// A JSON object key. `None` if it contains an unpaired surrogate, which JSON allows but a `String` cannot hold.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Name(Option<String>);
 
@@ -24,13 +24,14 @@ impl<'j> Deserialize<'j> for Name {
     }
 }
 
-/// The members of an object, or the elements of an array by their index. They are not parsed, so that a number of any size stays
-/// exact, and a strange name or value elsewhere does not hide the field.
+/// The members of a JSON object, or the elements of an array keyed by index. Values stay unparsed, so that large
+/// numbers keep their precision, and an unusual key or value elsewhere does not prevent reading the field that we need.
 #[derive(Default)]
 pub(crate) struct Members(BTreeMap<Name, Box<RawValue>>);
 
 impl Members {
-    /// A payload in another format has no members. Returns the problem of one that only begins like an object.
+    /// Parses the top level of a payload. A non-JSON payload has no members, but one that starts with `{` and is
+    /// malformed returns an error.
     pub(crate) fn of_payload(payload: &[u8]) -> Result<Self, String> {
         let json = unmarked(payload);
         Self::parse(&json).map_err(|error| json_problem(&json, &error, None))
@@ -45,7 +46,7 @@ impl Members {
         Ok(Self(indexes.zip(elements).collect()))
     }
 
-    /// Passes the JSON at a path to `read`.
+    /// Calls `read` with the raw JSON value at `path`.
     fn read_at(&self, path: &[Name], read: fn(&str) -> Option<String>) -> Option<String> {
         let (name, rest) = path.split_first()?;
         let json = self.0.get(name)?.get();
@@ -58,13 +59,13 @@ impl Members {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Field {
-    /// As the application has written it.
+    /// The key or JSON Pointer as the application wrote it.
     pub(crate) name: String,
     path: Vec<Name>,
 }
 
 impl Field {
-    /// Takes the name of a member, or a JSON Pointer.
+    /// Creates a field from a top-level key, or from a JSON Pointer if `name` starts with `/`.
     pub(crate) fn new(name: String) -> Self {
         let unescape = |part: &str| part.replace("~1", "/").replace("~0", "~");
         let path = match name.strip_prefix('/') {
@@ -74,7 +75,7 @@ impl Field {
         Self { name, path }
     }
 
-    /// Returns `None` unless the field is a text, a number or a boolean.
+    /// Returns the field's value as text, or `None` unless it is a string, number or boolean.
     pub(crate) fn value_in(&self, payload: &Members) -> Option<String> {
         payload.read_at(&self.path, |json| match json.as_bytes() {
             [b'"', ..] => serde_json::from_str(json).ok(),
@@ -83,7 +84,8 @@ impl Field {
         })
     }
 
-    /// Ids derive from this, so it is stored format. Other numbers have several spellings, and may be rounded.
+    /// Returns the field's value if it is a string or an integer. Other numbers are excluded because they have several
+    /// spellings and may be rounded. Message ids derive from the result, so this behavior must never change.
     pub(crate) fn text_or_integer_in(&self, payload: &Members) -> Option<String> {
         payload.read_at(&self.path, |json| match json.as_bytes() {
             [b'"', ..] => serde_json::from_str(json).ok(),

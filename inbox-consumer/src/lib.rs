@@ -21,15 +21,15 @@
 //! | for | see |
 //! | --- | --- |
 //! | applications | [`Consumer`], [`ConsumerCounts`], [`Status`] |
-//! | one handler per type of message | [`Routes`], and `Json` with the feature `json` |
+//! | one handler per message type | [`Routes`], and `Json` with the `json` feature |
 //! | recurring messages | [`Schedule`] |
-//! | one start and stop for a whole program | `Service`, with the feature `service` |
+//! | starting and stopping a whole application | `Service`, with the `service` feature |
 //! | handlers that run on all cores | [`handler_fn`], [`Handler`], [`BatchHandler`] |
 //! | sending messages in a transaction | [`Outbox`], [`Relay`] |
 //! | tests | [`TestKit`], [`MemoryBroker`] |
 //! | authors of broker crates | [`broker`], [`IdSource`], [`Publisher`] |
 
-// `INTERNALS.md` has the plan of these modules.
+// See `INTERNALS.md` for how these modules fit together.
 pub mod broker;
 mod checkpoints;
 mod consumer;

@@ -1,11 +1,11 @@
-//! Turns panics of the application's code into errors.
+//! Converts panics in application code into errors.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use inbox_core::{Error, ErrorKind, Result};
 
-/// Runs a function that derives an ordering key or a shard.
+/// Runs an application callback, such as an id, ordering key or shard function, and converts a panic into an error.
 pub(crate) fn catch_panic<R>(call: impl FnOnce() -> R) -> Result<R> {
     catch_unwind(AssertUnwindSafe(call)).map_err(|panic| panic_error(&*panic))
 }

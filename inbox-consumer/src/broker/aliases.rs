@@ -1,13 +1,16 @@
-//! [`Aliases`]: the other ids of a message.
+//! [`Aliases`]: additional ids that are claimed together with a message's primary id.
 
 use inbox_core::{Claim, Delivery, MessageId, Result};
 
-/// The ids that a process with another [source](crate::IdSource) gives to a message. They are claimed together with its own.
+/// The ids that a process with a different [id source](crate::IdSource) would derive for a message. We claim them
+/// together with the primary id, so that both configurations recognize the message as a duplicate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Aliases {
-    /// Without the [fallback](crate::IdSource::or), it becomes a dead letter with this id.
+    /// Set if the primary id came from a [fallback](crate::IdSource::or). A process without that fallback dead-letters
+    /// the message under this id, which is derived from its broker position.
     pub(crate) position: Option<MessageId>,
-    /// If the message is part of the group's [switch](crate::OrderedIds::switching_at) to ordered ids, its id of the other kind.
+    /// During the group's [switch](crate::OrderedIds::switching_at) to ordered ids: the unordered id if the primary id
+    /// is ordered, and vice versa.
     pub(crate) alternate_id: Option<MessageId>,
 }
 
@@ -21,14 +24,15 @@ impl Aliases {
         self.deliveries(Delivery::new).count()
     }
 
-    /// Returns what the other process claims, if it makes the same `delivery` of a valid id.
+    /// Returns one [`Delivery`] to claim for each alias. `delivery` builds the entry for the alternate id. The position
+    /// id is claimed without a payload fingerprint.
     pub(crate) fn deliveries(self, delivery: impl FnOnce(MessageId) -> Delivery) -> impl Iterator<Item = Delivery> {
         let alternate_id = self.alternate_id.map(delivery);
         self.position.map(Delivery::new).into_iter().chain(alternate_id)
     }
 }
 
-/// Combines the claims of two ids of one message. It is new only if both are.
+/// Combines the claim results for a message's primary id and an alias. The message is new only if both claims are new.
 pub(crate) fn combine(primary: Result<Claim>, alias: Result<Claim>) -> Result<Claim> {
     match primary {
         Ok(Claim::New) => alias,

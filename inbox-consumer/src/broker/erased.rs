@@ -1,4 +1,4 @@
-//! [`AnyBroker`]: a broker without its type.
+//! [`AnyBroker`]: a type-erased broker.
 
 #![deny(
     clippy::missing_trait_methods,

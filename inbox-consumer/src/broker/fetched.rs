@@ -1,4 +1,4 @@
-//! [`Fetched`]: one delivery of a message, and the other types of a fetch.
+//! [`Fetched`], one delivery of a message, and related types.
 
 use std::sync::Arc;
 
@@ -18,22 +18,25 @@ pub struct Fetched<R> {
     pub receipt: R,
     /// The number of deliveries so far, including this one. 1 if the broker does not count them.
     pub deliveries: u32,
-    /// The reason why the message cannot be processed, such as a missing id. The message then becomes a dead letter. If
-    /// it has no id, derive its [`id`](Message::id) from its position at the broker.
+    /// Why the message cannot be processed, such as a missing id. If set, the message becomes a dead letter. For a
+    /// message without an id, derive [`id`](Message::id) from its position at the broker.
     pub invalid: Option<Error>,
-    /// Whether the message may have crashed a process. For brokers that do not count deliveries: the store then takes the
-    /// message over and counts its attempts.
+    /// Whether the message may have crashed a process. Set this if the broker does not count deliveries. The consumer
+    /// then moves the message to the store and counts its attempts there.
     pub is_suspect: bool,
-    /// Whether the broker could not [keep the order](Broker::keep_order) at this message. The consumer reports that.
+    /// Whether the broker failed to [preserve ordering](Broker::keep_order) for this message, which the consumer
+    /// reports.
     pub is_out_of_order: bool,
     /// Where the message is in the broker's [log](Broker::log). `None` unless [`Log::progress`] reports its partition.
     pub position: Option<LogPosition>,
-    /// The number of this delivery, if several clients share its partition, and the broker numbers all deliveries to them
-    /// from 1 without a gap. Consumers pool their numbers, to know that no other client has acknowledged a message. Without
-    /// numbers, they have to read the log wherever they have acknowledged nothing.
+    /// The delivery's sequence number, if several clients share the partition and the broker numbers deliveries
+    /// consecutively from 1 across all of them.
+    ///
+    /// Consumers combine the numbers that they have seen to prove that no other client has acked a message. Without
+    /// sequence numbers, they have to read every part of the log in which they have acked nothing.
     pub number: Option<u64>,
     pub(crate) aliases: Aliases,
-    /// Whether its id is from the first deployment of a switch to ordered ids.
+    /// Whether the id source is in the first phase of a switch to ordered ids (`OrderedIds::switching_at`).
     pub(crate) is_switching: bool,
 }
 
@@ -73,9 +76,9 @@ impl<R> Fetched<R> {
 /// Where a delivery is in a [`Log`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogPosition {
-    /// The [name](LogProgress::partition) of its partition.
+    /// The [name](LogProgress::partition) of the partition.
     pub partition: Arc<str>,
-    /// Its position there.
+    /// The message's position in the partition.
     pub position: u64,
 }
 
@@ -85,8 +88,8 @@ pub struct LogPosition {
 pub struct FetchLimit {
     /// The maximum number of messages.
     pub messages: usize,
-    /// The maximum size of their payloads and headers. The first message may be larger, so that it does not block the
-    /// others.
+    /// The maximum total size of payloads and headers. The first message of a fetch may exceed this limit, so that an
+    /// oversized message does not block those behind it.
     pub bytes: usize,
 }
 

@@ -24,7 +24,7 @@ const ID_HEADER: &str = "Message-Id";
 pub struct MemoryBroker {
     stream: Arc<Mutex<Stream>>,
     ack_deadline: Option<Duration>,
-    /// Identifies this clone, if it keeps the order.
+    /// Identifies this clone as a client. Set once it has been asked to deliver in order.
     ordered_client: OnceLock<Arc<()>>,
 }
 
@@ -41,7 +41,7 @@ impl Clone for MemoryBroker {
 #[derive(Debug, Default)]
 struct Stream {
     published: usize,
-    /// By their positions.
+    /// Keyed by stream position.
     unacknowledged: BTreeMap<usize, Unacknowledged>,
     events: Vec<(usize, BrokerEvent)>,
     ids: Option<IdSource>,
@@ -52,7 +52,8 @@ struct Stream {
 struct Unacknowledged {
     last_delivery: Fetched<usize>,
     due: Instant,
-    /// The ordered client that has the message. If that is dropped, the message is due, so that it does not block others.
+    /// The ordered client that the message was delivered to. If that client is dropped, the message becomes deliverable
+    /// at once, so that it does not block later messages.
     holder: Option<Weak<()>>,
 }
 
@@ -60,18 +61,18 @@ struct Unacknowledged {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BrokerEvent {
-    /// The broker delivered it. Contains the number of deliveries so far.
+    /// The broker delivered the message. Contains the delivery count so far.
     Delivered(u32),
-    /// A consumer acknowledged it.
+    /// A consumer acknowledged the message.
     Acked,
-    /// A consumer returned it. The broker redelivers it after this time.
+    /// A consumer nacked the message. The broker redelivers it after this delay.
     Nacked(Duration),
-    /// A consumer extended its deadline.
+    /// A consumer extended the message's ack deadline.
     Extended,
 }
 
 impl MemoryBroker {
-    /// Creates an empty broker that waits for acknowledgements without a time limit.
+    /// Creates an empty broker without an ack deadline.
     pub fn new() -> Self {
         Self::default()
     }
@@ -83,20 +84,20 @@ impl MemoryBroker {
         broker
     }
 
-    /// Sets where message ids come from, for all clones. The default is the header `Message-Id`.
+    /// Sets the id source for all clones. The default is the `Message-Id` header.
     #[must_use]
     pub fn ids(self, source: impl Into<IdSource>) -> Self {
         self.lock().ids = Some(source.into());
         self
     }
 
-    /// Begins or ends an outage, for all clones. During it, requests through [`Broker`] and [`Publisher`] fail with
-    /// [`ErrorKind::Unavailable`]. The test itself can still [`publish`](Self::publish).
+    /// Starts or ends a simulated outage for all clones. During an outage, [`Broker`] and [`Publisher`] calls fail with
+    /// [`ErrorKind::Unavailable`], but the test can still call [`publish`](Self::publish).
     pub fn set_available(&self, is_available: bool) {
         self.lock().is_down = !is_available;
     }
 
-    /// Publishes a message with this id in the header `Message-Id`.
+    /// Publishes a message with `id` in its `Message-Id` header.
     pub fn publish(&self, subject: &str, id: &str, payload: impl Into<Vec<u8>>) {
         self.publish_with_headers(subject, Headers::from_iter([(ID_HEADER, id)]), payload);
     }
@@ -150,7 +151,7 @@ impl MemoryBroker {
         self.stream.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns when the broker redelivers a message if no consumer acknowledges it from now on.
+    /// Returns the ack deadline for a message that is delivered or extended now.
     fn deadline(&self) -> Instant {
         instant_after(self.ack_deadline.unwrap_or(Duration::MAX))
     }
@@ -184,7 +185,7 @@ impl MemoryBroker {
         Ok(())
     }
 
-    /// Publishes a message with its original id in the header.
+    /// Publishes a message with its original id in the `Message-Id` header.
     pub(crate) fn publish_message(&self, message: &Message) {
         let others = message
             .headers
@@ -207,7 +208,8 @@ impl Broker for MemoryBroker {
     type Receipt = usize;
 
     async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<usize>>> {
-        // So that a loop of fetches lets other tasks run. The consumer does that itself.
+        // Yield, so that a caller that fetches in a loop does not starve other tasks. The consumer calls `fetch_within`
+        // and yields by itself.
         tokio::task::yield_now().await;
         self.fetch_within(FetchLimit::new(limit, usize::MAX)).await
     }
@@ -294,7 +296,7 @@ impl Broker for MemoryBroker {
     }
 }
 
-/// Returns the time after a pause of any length.
+/// Returns the instant `delay` from now, limited to a century to avoid overflow.
 fn instant_after(delay: Duration) -> Instant {
     const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
     Instant::now() + delay.min(CENTURY)

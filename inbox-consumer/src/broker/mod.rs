@@ -1,4 +1,4 @@
-//! For authors of brokers: the traits to implement, and their types. Applications use [`Consumer`](crate::Consumer) instead.
+//! Traits and types for implementing a broker. Applications use [`Consumer`](crate::Consumer) instead.
 //!
 //! | for | implement |
 //! | --- | --- |
@@ -35,37 +35,38 @@ pub use crate::broker::publisher::is_named_follow_up;
 
 /// A message broker that delivers each message at least once.
 ///
-/// Implement this trait to connect a broker, as the crate `inbox-nats` does for JetStream. The consumer limits the
-/// attempts itself, so the broker must redeliver a message **without limit** until it is acknowledged.
+/// Implement this trait to connect a broker, as the `inbox-nats` crate does for JetStream. The consumer limits attempts
+/// itself, so the broker must redeliver a message **without limit** until it is acknowledged.
 #[async_trait]
 pub trait Broker: Send + Sync + 'static {
     /// Identifies a delivery when it is acknowledged.
     type Receipt: Clone + Send + Sync + 'static;
 
-    /// Waits briefly for messages, and returns at most `limit` of them. Returns an empty list only if the broker works and
-    /// has none, because that ends an outage.
+    /// Waits briefly for messages, and returns at most `limit` of them. Return an empty list only if the broker is
+    /// healthy and has no messages, because the consumer treats any successful fetch as the end of an outage.
     ///
     /// The consumer always awaits the result, unless the shutdown times out.
     ///
     /// # Errors
     ///
-    /// Implementations return the error for as long as the failure lasts, and create their client again if it is dead:
+    /// Keep returning the error for as long as the failure lasts, and recreate the client if it is dead:
     ///
-    /// - [`ErrorKind::Broker`] if the broker answers that the subscription is gone or unsuitable. This stops the consumer.
-    /// - [`ErrorKind::Denied`] if it refuses the login or a permission. This stops the consumer only if no fetch has worked
-    ///   yet, as does any other error that is not [retryable](Error::is_retryable).
-    /// - [`ErrorKind::Unavailable`] for any other failure, whatever its code. The consumer tries again after a pause.
+    /// - [`ErrorKind::Broker`] if the broker reports that the subscription is missing or unsuitable. This stops the
+    ///   consumer.
+    /// - [`ErrorKind::Denied`] if the broker rejects the credentials or denies a permission. Like any other error that
+    ///   is not [retryable](Error::is_retryable), this stops the consumer only if no fetch has succeeded yet.
+    /// - [`ErrorKind::Unavailable`] for any other failure, whatever its code. The consumer retries with backoff.
     async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<Self::Receipt>>>;
 
     /// Acknowledges a message, and waits for the broker's confirmation if it sends one.
     ///
-    /// Acknowledgements come in any order. A broker that commits offsets may do so later, at the latest in
+    /// Acks can arrive in any order. A broker that commits offsets may defer the commit, at the latest until
     /// [`close`](Self::close).
     ///
     /// # Errors
     ///
-    /// Implementations return an error if the broker did not confirm. It then redelivers the message, which is a
-    /// duplicate.
+    /// Returns an error if the broker did not confirm the ack. The broker then redelivers the message, and the consumer
+    /// skips it as a duplicate.
     async fn ack(&self, delivery: Committed<Self::Receipt>) -> Result<()>;
 
     /// Tells the broker to redeliver a message after `delay`.
@@ -76,19 +77,19 @@ pub trait Broker: Send + Sync + 'static {
     /// deadline.
     async fn nack(&self, delivery: &Self::Receipt, delay: Duration) -> Result<()>;
 
-    /// Tells the broker that a message is still being processed, which restarts its deadline.
+    /// Tells the broker that a message is still being processed, which resets its ack deadline.
     ///
     /// # Errors
     ///
     /// Implementations return an error if the request failed.
     async fn extend(&self, delivery: &Self::Receipt) -> Result<()>;
 
-    /// Returns how long the broker waits for an acknowledgement before it redelivers a message. [`extend`](Self::extend)
-    /// restarts this time. Returns `None` if the broker waits as long as this client is connected.
+    /// Returns how long the broker waits for an ack before it redelivers a message, or `None` if it waits for as long
+    /// as this client is connected. [`extend`](Self::extend) resets the deadline.
     fn ack_deadline(&self) -> Option<Duration>;
 
-    /// Like [`fetch`](Self::fetch), but also limits the bytes. The consumer calls this method, one call at a time. The
-    /// default implementation ignores the bytes.
+    /// Like [`fetch`](Self::fetch), but also limits the total size. This is the method that the consumer calls, and it
+    /// never makes concurrent calls. The default implementation ignores the byte limit.
     ///
     /// # Errors
     ///
@@ -103,42 +104,47 @@ pub trait Broker: Send + Sync + 'static {
         join_all(deliveries.into_iter().map(|delivery| self.ack(delivery))).await
     }
 
-    /// Asks the broker to deliver messages in order from now on, and returns what it promises. A consumer with
-    /// [ordering keys](crate::Consumer::in_order_of) calls this once, before its first fetch.
+    /// Asks the broker to deliver messages in order from now on, and returns the guarantee that it can give. A consumer
+    /// with [ordering keys](crate::Consumer::in_order_of) calls this once, before its first fetch.
     fn keep_order(&self) -> DeliveryOrder {
         DeliveryOrder::Unknown
     }
 
-    /// Returns `false` if the broker has taken a delivery back, for example with its partition or channel. The consumer
-    /// then skips the message, unless it has begun to process it. The default implementation returns `true`.
+    /// Returns `false` if the broker has revoked a delivery, for example because its partition was reassigned or its
+    /// channel closed. The consumer then skips the message, unless processing has already started. The default
+    /// implementation returns `true`.
     fn is_current(&self, delivery: &Self::Receipt) -> bool {
         let _ = delivery;
         true
     }
 
-    /// Names what this client reads, such as its topics or its queue, in the same words for all clients that share the work.
-    /// `check` warns if the sources of one group differ. The default implementation returns `None`, for unknown.
+    /// Describes what this client consumes, such as its topics or queue. All clients that share the work must return
+    /// the same string, because `check` warns if a group's sources differ. The default implementation returns `None`,
+    /// meaning unknown.
     fn source(&self) -> Option<String> {
         None
     }
 
-    /// Returns the source with which it [identifies](IdSource::identify) messages. With it, the consumer refuses to start if its
-    /// ids are not [ordered](crate::OrderedIds) like the group's records. The default implementation returns `None`, which
-    /// counts as unordered.
+    /// Returns the id source that this broker uses to [identify](IdSource::identify) messages.
+    ///
+    /// The consumer uses it to check at startup that the [ordered ids](crate::OrderedIds) setting matches the group's
+    /// records, and fails to start otherwise. The default implementation returns `None`, which counts as unordered.
     fn id_source(&self) -> Option<IdSource> {
         None
     }
 
-    /// Checks that the broker can be reached, without subscribing or taking a message. The consumer calls this every two seconds,
-    /// also during a fetch, so that its [status](crate::Status) is right while it stands by, is paused or has no room for
-    /// messages. The default implementation returns `Ok`, and only fetches then show an outage.
+    /// Checks that the broker is reachable, without subscribing or consuming a message.
+    ///
+    /// The consumer calls this every two seconds, even during a fetch, so that its [status](crate::Status) stays
+    /// accurate while it is on standby, paused or at capacity. The default implementation returns `Ok`, in which case
+    /// only fetches reveal an outage.
     ///
     /// The future is dropped when the shutdown begins.
     ///
     /// # Errors
     ///
-    /// Implementations return an error for as long as the broker cannot be reached, and connect again if necessary. No error of
-    /// this method stops the consumer. Five seconds without an answer count as an outage too.
+    /// Implementations return an error for as long as the broker is unreachable, and reconnect if necessary. Errors
+    /// from this method never stop the consumer. Five seconds without a response also count as an outage.
     async fn ping(&self) -> Result<()> {
         Ok(())
     }
@@ -150,12 +156,12 @@ pub trait Broker: Send + Sync + 'static {
         None
     }
 
-    /// Ends the subscription, after the consumer has acknowledged or returned all its messages. The default
-    /// implementation does nothing.
+    /// Ends the subscription, after the consumer has acked or nacked all its messages. The default implementation does
+    /// nothing.
     ///
     /// # Errors
     ///
-    /// Implementations return an error if the broker did not answer. The consumer logs it.
+    /// Implementations return an error if the broker did not respond. The consumer logs it.
     async fn close(&self) -> Result<()> {
         Ok(())
     }
@@ -167,21 +173,22 @@ pub trait Broker: Send + Sync + 'static {
 pub enum DeliveryOrder {
     /// Later messages may overtake a lost delivery. The consumer reports each redelivery as out of order.
     Unknown,
-    /// A fetch returns a message only if each earlier one of its stream or partition is acknowledged, or was returned
-    /// by this client before.
+    /// A fetch returns a message only if every earlier message in its stream or partition has been acked, or was
+    /// already returned by a fetch of this client.
     Kept,
-    /// Like [`Kept`](Self::Kept), but clients that share the subscription would hold each other up. So consumers take a
-    /// lease in the store, and only its holder fetches.
+    /// Like [`Kept`](Self::Kept), but clients that share the subscription would block each other. Consumers therefore
+    /// compete for a lease in the store, and only the holder fetches.
     KeptForOneClient {
-        /// The name of the subscription, which is the same in all processes that share it. Not blank.
+        /// The subscription's name. Must not be blank, and must be the same in all processes that share the
+        /// subscription.
         subscription: String,
     },
 }
 
-/// Proves that a delivery can be acknowledged, because the store has committed the message or taken it over.
+/// Proof that a delivery is safe to ack: the store has committed either the message's effects or the message itself, as
+/// a pending message.
 ///
-/// Only the consumer can create this type, after the commit. So **an acknowledgement before the commit does not
-/// compile**:
+/// Only the consumer can create this type, and only after the commit, so **acking before the commit does not compile**:
 ///
 /// ```compile_fail,E0423
 /// use inbox_consumer::{Broker, Committed};
@@ -200,7 +207,7 @@ impl<R> Committed<R> {
         Self(receipt)
     }
 
-    /// Creates the proof without a commit, to test a broker. In an application, this would lose messages.
+    /// Creates a `Committed` without a commit, for testing a broker. Using this in an application would lose messages.
     #[cfg(feature = "test-util")]
     pub const fn for_tests(receipt: R) -> Self {
         Self(receipt)

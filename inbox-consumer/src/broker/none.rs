@@ -8,7 +8,7 @@ use inbox_core::Result;
 
 use crate::broker::{Broker, Committed, Fetched};
 
-/// The broker of [`Consumer::from_store`](crate::Consumer::from_store). It has no messages.
+/// The placeholder broker of [`Consumer::from_store`](crate::Consumer::from_store). It never delivers a message.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct NoBroker;

@@ -7,13 +7,16 @@ use inbox_core::{Message, Result};
 
 use crate::stored_texts::FOLLOW_UP_ORIGIN;
 
-/// Returns `true` for a [named follow-up](crate::Outbox::follow_up_as). After a restore, its copies can have different
-/// payloads. So if the broker knows its id, a [`Publisher`] counts it as published without comparing them.
+/// Returns `true` for a [named follow-up](crate::Outbox::follow_up_as).
+///
+/// After a database restore, such a message can be sent again with the same id but a different payload. If the broker
+/// already knows the id, a [`Publisher`] treats the message as published without comparing payloads.
 pub fn is_named_follow_up(message: &Message) -> bool {
     message.origin.starts_with(FOLLOW_UP_ORIGIN)
 }
 
-/// Returns whether a message seems to be the application's own. Brokers give theirs a position or a time.
+/// Returns whether a message appears to have been enqueued by the application. Messages from a broker have a position
+/// or a timestamp.
 pub(crate) fn looks_enqueued(message: &Message) -> bool {
     (message.origin.is_empty() && message.published_at.is_none()) || is_named_follow_up(message)
 }
@@ -24,31 +27,32 @@ pub trait Publisher: Send + Sync + 'static {
     /// Publishes all messages at once, and waits for the broker's confirmations. Returns one result per message, in the
     /// same order. `Ok` means that the broker has **stored** the message, because the relay then deletes it.
     ///
-    /// Each message goes to its [`subject`](Message::subject) with its headers and payload. Its
-    /// [`original_id`](Message::original_id) goes where the broker's consumer looks for an id by default, and replaces
-    /// a header of that name.
+    /// Publish each message to its [`subject`](Message::subject) with its headers and payload. Put its
+    /// [`original_id`](Message::original_id) where consumers of this broker read the id by default, replacing any
+    /// existing header of that name.
     ///
-    /// A relay makes one call per subject, and many at the same time. A subject whose destination is full or silent should
-    /// not delay the other calls. The order within and between them does not matter: the relay passes a
-    /// message only after the previous one with its ordering key is confirmed. A call should return within 15 seconds,
-    /// also if the broker is silent.
+    /// A relay makes one call per subject, and many calls concurrently. A full or unresponsive destination should not
+    /// delay the other calls. Order does not matter within or between calls, because the relay submits a message only
+    /// after the previous message with its ordering key is confirmed. A call should return within 15 seconds, even if
+    /// the broker does not respond.
     ///
     /// # Errors
     ///
-    /// The error of a message decides what the relay does with it:
+    /// The error kind determines what the relay does with a message:
     ///
     /// - [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput): the broker will never accept **this**
-    ///   message, for example because it is too large or unroutable. It becomes a dead letter. It must not make the other
-    ///   messages fail in this way.
-    /// - Any other error: the broker is unavailable or full, or its answer was lost. The relay publishes the message
-    ///   again after a pause, and counts no attempt.
+    ///   message, for example because it is too large or unroutable. The message becomes a dead letter. One bad message
+    ///   must not cause this error for the others.
+    /// - Any other error: the broker is unavailable or full, or its response was lost. The relay retries with backoff,
+    ///   without counting an attempt.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, any of the messages may have been published. Later calls must still work.
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>>;
 
-    /// Returns the same text for subjects that are known to share a destination. They then share a call, and its backoff.
+    /// Maps a subject to its destination. The relay publishes subjects with the same destination in one call, and backs
+    /// off for them together.
     #[doc(hidden)]
     fn destination<'s>(&self, subject: &'s str) -> &'s str {
         subject

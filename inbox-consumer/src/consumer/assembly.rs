@@ -1,4 +1,4 @@
-//! The one place that knows all features, and plugs them into the engine.
+//! Wires all features into the engine. No other module depends on all of them.
 
 use std::sync::Arc;
 
@@ -29,8 +29,8 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
     if parts.options.group == GroupKind::Handlers {
         parts.check_taken = outbox_mark::reject_outbox_message;
     }
-    // They check each shard in this order. The retention must hold before a relay writes its mark, and the idle time from which
-    // purges count must be read last.
+    // Extensions run their startup checks on each shard in this order. `KeepRecords` must apply the retention before
+    // `OutboxGuard` writes the relay's marker record, and `PurgeTasks` must read the group's idle time last.
     let extensions: Vec<Box<dyn Extension>> = vec![
         Box::new(KeepRecords::new(&parts)),
         Box::new(TimerTasks {

@@ -65,29 +65,29 @@ type EraseUpkeep<S> = fn(&Inbox<S>) -> Inbox<AnyUpkeep>;
 /// | --- | --- |
 /// | the handler succeeds | the consumer commits the handler's effects and the message's record, then acknowledges the message |
 /// | the message was already processed | the consumer acknowledges it |
-/// | another consumer is processing it | the broker redelivers it after a moment |
-/// | the transaction conflicts with another one, or does not get a lock in time | it runs again, and other messages continue meanwhile. This counts as an attempt only after two minutes without success |
-/// | the handler fails, panics, or takes too long | the store takes the message over from the broker, and a consumer retries it after a [pause](Self::backoff) |
-/// | the handler returns [`Error::retry_after`](inbox_core::Error::retry_after) or [`Error::postpone`](inbox_core::Error::postpone) | the same, but after the time that it names. Postponing is no attempt |
+/// | another consumer is processing it | the broker redelivers it shortly |
+/// | the transaction conflicts with another one, or times out waiting for a lock | the transaction is retried while other messages continue. This counts as an attempt only after two minutes without success |
+/// | the handler fails, panics or times out | the message moves from the broker to the store, and is retried with [backoff](Self::backoff) |
+/// | the handler returns [`Error::retry_after`](inbox_core::Error::retry_after) or [`Error::postpone`](inbox_core::Error::postpone) | the message moves to the store, and is retried after the given delay. Postponing does not count as an attempt |
 /// | it has no [attempts](Self::attempts) left, or the handler returns [`Error::poison`](inbox_core::Error::poison) | it becomes a dead letter: see [`Inbox::list_pending`], [`Inbox::retry_checked`] and [`Inbox::discard`] |
-/// | the broker has delivered it more than twice | it may have crashed its process. The store takes it over and counts its attempts, and it runs alone |
+/// | the broker has delivered it more than twice | it may have crashed a process, so it moves to the store, which counts its attempts, and runs in isolation |
 /// | the store is unavailable | the consumer waits and fetches nothing. This counts as an attempt only if it interrupts the same message five times |
 /// | the database has lost its commit, or the broker replays it | see [`checkpoints`](Self::checkpoints) |
 /// | the tables or the subscription are gone | [`run`](Self::run) returns the error |
 ///
 /// This requires a store that keeps [pending messages](inbox_core::Pending). With any other store, the broker
-/// redelivers failed messages after a pause, and they never become dead letters.
+/// redelivers failed messages after a delay, and they never become dead letters.
 ///
-/// The consumers of a group share the work, and any of them can retry a message that failed in another one. So they
-/// must all have **the same handler**, and consumers of different streams need different groups.
+/// A group's consumers share the work, and any of them can retry a message that failed in another. They must therefore
+/// all run **the same handler**, and consumers of different streams need different groups.
 ///
 /// # Logs
 ///
-/// The consumer logs with [`tracing`]. Events about a message are in its [span](Message::span), which contains the id
-/// as the producer wrote it. Failed attempts are warnings, and dead letters are errors. These also have the id and the
-/// group as fields of their own, because the span has the level `info`.
+/// The consumer logs with [`tracing`]. Events about a message are emitted in its [span](Message::span), which contains
+/// the id as the producer wrote it. Failed attempts are logged as warnings, and dead letters as errors. Both repeat the
+/// id and group as event fields, because the span is at `info` level and may be filtered out.
 ///
-/// With the feature `metrics`, it also reports metrics. The page *Monitoring* of the guide explains them.
+/// With the `metrics` feature, the consumer also reports metrics. See *Monitoring* in the guide.
 #[must_use = "a consumer does nothing until it runs"]
 pub struct Consumer<B, S> {
     broker: B,
@@ -97,7 +97,7 @@ pub struct Consumer<B, S> {
     pub(crate) schedules: Vec<Schedule>,
     /// Never locked. The mutex makes the consumer `Sync`, although the future need not be.
     pub(crate) shutdown: Mutex<BoxFuture<'static, ()>>,
-    /// Set with the retention, because only that requires [`Upkeep`] of the store.
+    /// Set by `retention`, the only option that requires the store to implement [`Upkeep`].
     erase_upkeep: Option<EraseUpkeep<S>>,
     counts: LiveCounts,
     status: LiveStatus,
@@ -105,7 +105,7 @@ pub struct Consumer<B, S> {
 
 impl<S: Transactions> Consumer<NoBroker, S> {
     /// Creates a consumer without a broker. It processes the messages that were [enqueued](Inbox::enqueue) for the
-    /// inbox's group, in the order of the keys that they got there.
+    /// inbox's group, using the ordering keys that they were enqueued with.
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn from_store(inbox: Inbox<S>) -> Self {
@@ -118,8 +118,8 @@ impl<S: Transactions> Consumer<NoBroker, S> {
 impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Creates a consumer of `broker` for the inbox's group, with the default options.
     ///
-    /// The consumer has its own [attempts](Self::attempts) and [time limit](Self::handler_timeout), and does not use
-    /// those of the inbox.
+    /// The consumer uses its own [attempts](Self::attempts) and [handler timeout](Self::handler_timeout), and ignores
+    /// the inbox's settings for these.
     pub fn new(broker: B, inbox: Inbox<S>) -> Self {
         Self {
             broker,
@@ -139,47 +139,50 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Processes up to this many messages in one transaction, if [they fit](Transactions::largest_batch). The default is 1.
+    /// Processes up to `size` messages per transaction, within the store's [batch limit](Transactions::largest_batch).
+    /// The default is 1.
     ///
-    /// The handler still gets one message at a time, unless you call [`run_batches`](Self::run_batches). If it fails for
-    /// a message, the others are processed without that message.
+    /// The handler still receives one message at a time, unless you call [`run_batches`](Self::run_batches). If it
+    /// fails for one message, the rest of the batch is processed without that message.
     pub fn batch(mut self, size: usize) -> Self {
         self.options.batch = size.max(1);
         self
     }
 
-    /// Runs up to this many transactions at the same time. The default is 1.
+    /// Runs up to this many transactions concurrently. The default is 1.
     ///
-    /// New messages and retries share these workers evenly. Give the pool one more connection than this, so that the
-    /// consumer can ask for due retries, or open its next transaction, meanwhile. If the pool is larger, a busy consumer on
-    /// PostgreSQL opens up to a third of this number in advance.
+    /// New messages and retries share the workers evenly. Make the connection pool one larger than this number, so that
+    /// the consumer can poll for due retries or open its next transaction while all workers are busy. With a larger
+    /// pool, a busy consumer on PostgreSQL opens up to a third of this many transactions in advance.
     ///
-    /// While many transactions conflict, the consumer runs fewer of them at once.
+    /// The consumer lowers its concurrency while many transactions conflict.
     ///
-    /// All handlers run in the consumer's task. To use several processor cores, call
-    /// [`run_parallel`](Self::run_parallel).
+    /// All handlers run in the consumer's task. To use several CPU cores, call [`run_parallel`](Self::run_parallel).
     pub fn concurrency(mut self, transactions: usize) -> Self {
         self.options.concurrency = transactions.max(1);
         self
     }
 
-    /// Fetches up to this many messages more than the workers can process at the same time. The default is one
-    /// [batch](Self::batch), and a commit already fetches the next. While workers are idle because all
-    /// [ordering keys](Self::in_order_of) are busy, the default grows to 64 messages per worker. From the store, fast
-    /// workers get up to 256 more, or as many as you set here if that is less.
+    /// Sets how many messages to fetch beyond what the workers can process concurrently.
     ///
-    /// A larger prefetch needs fewer requests, and lets other [ordering keys](Self::in_order_of) pass a busy one. But
-    /// other consumers cannot process these messages, and a crash raises the delivery count of each.
+    /// The default is one [batch](Self::batch), and the next fetch overlaps with the current commit. While workers are
+    /// idle because all [ordering keys](Self::in_order_of) are busy, the default grows to 64 messages per worker. If
+    /// workers are fast, the consumer also prefetches up to 256 extra messages from the store, or the number that you
+    /// set here if that is lower.
+    ///
+    /// A larger prefetch needs fewer requests, and lets other [ordering keys](Self::in_order_of) overtake a busy one.
+    /// However, other consumers cannot process prefetched messages, and a crash raises the delivery count of all of
+    /// them.
     pub fn prefetch(mut self, messages: usize) -> Self {
         self.options.prefetch = Some(messages);
         self
     }
 
-    /// Fetches nothing while the payloads and headers of the unfinished messages have this many bytes. The default is
-    /// 64 MiB. A larger message is still processed.
+    /// Stops fetching while the payloads and headers of unfinished messages total at least this many bytes. The default
+    /// is 64 MiB. A single larger message is still processed.
     ///
-    /// Messages from the store have a separate limit of the same size. A [batch](Self::batch) ends at 8 MiB, or at an
-    /// eighth of this limit if that is more.
+    /// Messages from the store have a separate limit of the same size. A [batch](Self::batch) is limited to 8 MiB or an
+    /// eighth of this limit, whichever is larger.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
         self.options.prefetch_bytes = bytes.max(1);
         self
@@ -187,23 +190,23 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Makes a message a dead letter after this many failed attempts. The default is 10.
     ///
-    /// If a message crashes its process, its first two deliveries may not count. Unless its step is leased, it runs alone before
-    /// a crash can make it a dead letter, even if that takes further attempts. The attempt that finds the last crash counts,
-    /// although it does not run the handler.
+    /// If a message crashes the process, its first two deliveries may not count as attempts. Unless its step is leased,
+    /// the message runs in isolation before a crash can dead-letter it, even if that takes extra attempts. The attempt
+    /// that detects the last crash also counts, although it does not run the handler.
     pub fn attempts(mut self, attempts: u32) -> Self {
         let attempts = NonZeroU32::new(attempts).unwrap_or(NonZeroU32::MIN);
         self.options.retry = self.options.retry.with_attempts(attempts);
         self
     }
 
-    /// Sets the pause after a failed attempt. It doubles with each attempt from `first` to `longest`, and random jitter
-    /// can make it up to twice as long. The default is 500 ms to 60 s.
+    /// Sets the exponential backoff between attempts. The delay doubles from `first` up to `longest`, and jitter adds
+    /// up to 100%. The default is 500 ms to 60 s.
     pub fn backoff(mut self, first: Duration, longest: Duration) -> Self {
         self.options.retry = self.options.retry.with_pauses(first, longest);
         self
     }
 
-    /// Cancels a handler that takes longer than this for one call. The default is 60 s.
+    /// Sets the timeout for one handler call, after which the handler is cancelled. The default is 60 s.
     pub fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.options.handler_timeout = timeout;
         self
@@ -220,15 +223,16 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Processes messages with the same key in the order of their delivery.
     ///
-    /// If a message fails, later messages with its key wait in the store until it is processed or becomes a dead
-    /// letter. Messages with other keys continue. If `key` panics, the message becomes a dead letter.
+    /// If a message fails, later messages with its key wait in the store until it succeeds or becomes a dead letter.
+    /// Messages with other keys continue. If `key` panics, the message becomes a dead letter.
     ///
-    /// Different keys use all [workers](Self::concurrency). With a broker that [keeps its order](Broker::keep_order),
-    /// the order also survives crashes and lost deliveries, and several processes can share the subscription. Otherwise,
-    /// the consumer [reports](ConsumerCounts::out_of_order) messages that may have been overtaken.
+    /// Different keys run concurrently on all [workers](Self::concurrency). If the broker [preserves
+    /// order](Broker::keep_order), ordering also survives crashes and lost deliveries, and several processes can share
+    /// the subscription. Otherwise, the consumer [reports](ConsumerCounts::out_of_order) messages that may have been
+    /// overtaken.
     ///
-    /// A message keeps its key while it waits in the store. Before it runs from there, `key` is called again, and the
-    /// consumer warns if the result differs.
+    /// A message keeps its key while it waits in the store. Before running a stored message, the consumer calls `key`
+    /// again and warns if the result has changed.
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn in_order_of(mut self, key: impl Fn(&Message) -> String + Send + Sync + 'static) -> Self {
@@ -243,23 +247,27 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Lets a dead letter hold back the later messages with its ordering key, until an operator retries or discards it. Use
-    /// this if no message may be left out, as in a ledger. By default, they continue without it.
+    /// Makes a dead letter block later messages with its ordering key until an operator retries or discards it. Use
+    /// this if no message may be skipped, as in a ledger. By default, later messages continue.
     ///
-    /// This requires a store that [can block keys](inbox_core::Pending::can_block_keys), as all included ones can.
+    /// This requires a store that [can block keys](inbox_core::Pending::can_block_keys), which all built-in stores can.
     pub fn dead_letters_block_keys(mut self) -> Self {
         self.options.blocks_keys = true;
         self
     }
 
-    /// Makes a dead letter of a delivery whose id was processed with another payload. By default, it is skipped as a
-    /// duplicate, with a warning and the metric `inbox.differing_duplicates`, unless its id is a placeholder such as `null`.
+    /// Dead-letters a delivery whose id was already processed with a different payload.
     ///
-    /// Records without a [fingerprint](inbox_core::Fingerprint) are not compared. The dead letter keeps
-    /// its [`original_id`](Message::original_id) but gets a new [`id`](Message::id), so a retry applies its effect once,
-    /// beside that of the first message. To find its record after the first one is purged, each batch costs one more
-    /// look at the records. A consumer without this option does not find it, so keep the option while a copy of
-    /// such a message can still arrive.
+    /// By default, such a delivery is skipped as a duplicate, logged as a warning and counted in the
+    /// `inbox.differing_duplicates` metric, unless its id is a placeholder such as `null`.
+    ///
+    /// Records without a [fingerprint](inbox_core::Fingerprint) are not compared. The dead letter keeps its
+    /// [`original_id`](Message::original_id) but gets a new [`id`](Message::id), so retrying it applies its effect
+    /// once, in addition to the first message's effect.
+    ///
+    /// Each batch costs one extra lookup, which finds the record under the new id even after the first message's record
+    /// is purged. A consumer without this option skips that lookup, so keep the option enabled for as long as a
+    /// duplicate of such a message can arrive.
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn compare_payloads(mut self) -> Self {
@@ -267,39 +275,41 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Skips duplicates without looking at their payloads, and stores no [fingerprints](inbox_core::Fingerprint). Use this
-    /// if the copies of one message differ, for example in the time at which they were sent.
+    /// Skips duplicates without comparing payloads, and stores no [fingerprints](inbox_core::Fingerprint). Use this if
+    /// duplicates of a message can differ, for example in a send timestamp.
     ///
-    /// If the producer then gives one id to two messages, the second is lost without a warning. Of this method and
-    /// [`compare_payloads`](Self::compare_payloads), the last call counts.
+    /// If the producer then reuses an id for a different message, that message is lost without a warning. If you call
+    /// both this method and [`compare_payloads`](Self::compare_payloads), the last call wins.
     pub fn ignore_payloads(mut self) -> Self {
         self.options.comparison = Comparison::Off;
         self
     }
 
-    /// Sets the longest time between two looks of an idle consumer for due messages in the store. The default is 500 ms, and
-    /// the minimum 1 ms.
+    /// Sets the maximum interval at which an idle consumer polls the store for due messages. The default is 500 ms, and
+    /// the minimum is 1 ms.
     ///
-    /// Messages that this process enqueues wake the consumer. Without a broker, so do those of other processes, if the store
-    /// can [listen](inbox_core::Pending::listen). While only its polls find messages, it polls more often.
-    /// While other replicas are quicker, or it has no room for a message, it answers the store up to 250 ms later.
+    /// Messages enqueued by this process wake the consumer. For a consumer without a broker, so do messages enqueued by
+    /// other processes, if the store supports [notifications](inbox_core::Pending::listen). The consumer polls more
+    /// often while it finds messages only by polling. It delays its reaction to a notification by up to 250 ms while
+    /// other instances dequeue faster, or while it is at capacity.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.options.poll_interval = interval.clamp(Duration::from_millis(1), YEAR);
         self
     }
 
-    /// Processes each message in one of several inboxes, instead of the one that was passed to [`new`](Self::new). Use
-    /// this for the shards of a database, or of a Redis cluster.
+    /// Distributes messages across several inboxes, which replace the one passed to [`new`](Self::new). Use this for a
+    /// sharded database or a Redis cluster.
     ///
-    /// `shard` returns the position of a message's inbox. It must return **the same position for every delivery** of a
-    /// message, because the other inboxes do not have its record, and for all messages of an ordering key. If it panics
-    /// or there is no such inbox, the message becomes a dead letter in the first inbox. When you move messages to
-    /// another inbox, copy their records, and raise the [`shard_version`](Self::shard_version).
+    /// `shard` returns the index of a message's inbox. It must return **the same index for every delivery** of a
+    /// message, because only that inbox has the message's record, and for all messages with the same ordering key. If
+    /// it panics or the index is out of range, the message becomes a dead letter in the first inbox. When you move
+    /// messages to another inbox, copy their records and increase the [`shard_version`](Self::shard_version).
     ///
-    /// [Enqueue](Inbox::enqueue) messages for a group of their own. Its consumer [without a broker](Self::from_store)
-    /// processes them in the shard where they are, and does not call `shard`.
+    /// Use a separate group for [enqueued](Inbox::enqueue) messages. That group's [store-only
+    /// consumer](Self::from_store) processes each message in the shard where it was enqueued, without calling `shard`.
     ///
-    /// While one shard is unavailable, the others continue until its messages fill the [prefetch](Self::prefetch).
+    /// While one shard is unavailable, the others continue until that shard's messages fill the
+    /// [prefetch](Self::prefetch).
     /// [`run`](Self::run) returns an error if there are no inboxes.
     pub fn sharded(
         mut self,
@@ -311,42 +321,48 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Promises that the function of [`sharded`](Self::sharded) keeps each message in its inbox for as long as this number
-    /// stays. Begin with zero, and **raise it whenever a message gets another inbox.**
+    /// Declares the version of the shard function passed to [`sharded`](Self::sharded). You promise that no message
+    /// changes shards while the version stays the same. Start at zero, and **increase it whenever any message maps to a
+    /// different inbox.**
     ///
-    /// After a change, a [checkpoint](Self::checkpoints) skips only what all shards had finished. So a message that a
-    /// restored shard has lost is not skipped in its new one. All shards must be available for that first start.
+    /// After a version change, a [checkpoint](Self::checkpoints) skips only messages that all shards had finished, so a
+    /// message that one shard lost in a restore is not skipped in its new shard. All shards must be available for the
+    /// first start with a new version.
     ///
-    /// Without a version, messages may have moved at any start. A restored shard then catches up by itself only while the
-    /// others still have their records from the time of its backup. A replay needs all shards, and ends [`run`](Self::run) with
-    /// an error if they disagree on a message without a record.
+    /// Without a version, the consumer assumes that messages may have moved at any start. A restored shard then
+    /// recovers automatically only while the other shards still have their records from the time of its backup.
+    /// Handling a replay then needs all shards, and [`run`](Self::run) returns an error if they disagree about a
+    /// message without a record.
     pub fn shard_version(mut self, version: u32) -> Self {
         self.options.shard_version = Some(version);
         self
     }
 
-    /// Sets what the consumer does with checkpoints. They are on by default, if both the broker and the store have them.
+    /// Sets how the consumer uses checkpoints. They are on by default if both the broker and the store support them.
     ///
-    /// About once a second, the consumer notes in the store how far the group has got in the broker's log. With that:
+    /// About once a second, the consumer saves the group's progress through the broker's log in the store. This
+    /// protects against two failures:
     ///
-    /// - If the database **loses commits**, in a restore or a failover, the consumer reads the missing messages again, and
-    ///   processes them before newer ones. If it cannot, it logs how many they are, and from which time.
-    /// - If the broker **replays** finished messages, the consumer skips them, even if their records are purged. See
-    ///   [`Inbox::reset_checkpoints`] to process them again on purpose.
+    /// - If the database **loses commits** in a restore or failover, the consumer rereads the missing messages and
+    ///   processes them before newer ones. If it cannot, it logs how many are missing and when they date from.
+    /// - If the broker **replays** finished messages, the consumer skips them, even if their records have been purged.
+    ///   See [`Inbox::reset_checkpoints`] to reprocess them on purpose.
     ///
-    /// Without the table or a permission for checkpoints, it warns once and works without them.
+    /// If the checkpoints table is missing or inaccessible, the consumer warns once and runs without checkpoints.
     pub fn checkpoints(mut self, checkpointing: Checkpointing) -> Self {
         self.options.checkpointing = checkpointing;
         self
     }
 
-    /// Deletes the group's records that are older than `retention`, in the background: at the start, and then at least every
-    /// ten minutes. By default, the consumer deletes nothing. A store whose records expire, such as Redis, keeps them at
-    /// least this long.
+    /// Deletes the group's records once they are older than `retention`. By default, the consumer deletes nothing.
     ///
-    /// **Keep records for longer than a message can arrive again.** With [checkpoints](Self::checkpoints), that is a
-    /// producer's second copy. Without them, it is also every replay. [`run`](Self::run) returns an error if `retention` is
-    /// zero. All consumers of a group can do this at the same time; see [`Inbox::purge_every`].
+    /// The purge runs in the background, at startup and then at least every ten minutes. A store whose records expire,
+    /// such as Redis, keeps them for at least `retention`.
+    ///
+    /// **Keep records for longer than a duplicate can take to arrive.** With [checkpoints](Self::checkpoints), only
+    /// duplicates published by the producer matter. Without checkpoints, broker replays matter too. [`run`](Self::run)
+    /// returns an error if `retention` is zero. All consumers of a group can purge concurrently; see
+    /// [`Inbox::purge_every`].
     pub fn retention(mut self, retention: Duration) -> Self
     where
         S: Upkeep,
@@ -356,18 +372,19 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Begins at most `runs` steps or handlers per `period`, in all processes of the group together. It works like
-    /// [`Route::rate_limit`](crate::Route::rate_limit), but messages wait in the consumer, which fetches no more meanwhile.
+    /// Starts at most `runs` steps or handlers per `period`, across all processes of the group. This works like
+    /// [`Route::rate_limit`](crate::Route::rate_limit), except that throttled messages wait in the consumer, which
+    /// stops fetching in the meantime.
     pub const fn rate_limit(mut self, runs: u32, period: Duration) -> Self {
         self.options.rate = Some(Rate { runs, period });
         self
     }
 
-    /// Adds a recurring message. The handler gets it with the schedule's name as its subject, and with a
-    /// [due time](Message::due_at). With routes, call [`Routes::schedule`] instead.
+    /// Adds a recurring message. Each run reaches the handler with the schedule's name as its subject, and with a [due
+    /// time](Message::due_at). If you use routes, call [`Routes::schedule`] instead.
     ///
-    /// This requires a store that [has timers](inbox_core::Pending::can_replace). With shards, one of them keeps the schedule:
-    /// the one that was first in the list when the group began to have schedules.
+    /// This requires a store that [supports timers](inbox_core::Pending::can_replace). With shards, all schedules live
+    /// in the shard that was first in the list when the group first declared a schedule.
     pub fn schedule(mut self, schedule: Schedule) -> Self {
         self.schedules.push(schedule);
         self
@@ -399,13 +416,14 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// # Errors
     ///
-    /// Until the store and the broker have worked, returns their errors that are not
-    /// [retryable](inbox_core::Error::is_retryable). After that, every failure is an outage that the consumer waits out,
-    /// unless the server answers that the tables ([`Schema`](inbox_core::ErrorKind::Schema)) or the subscription
-    /// ([`Broker`](inbox_core::ErrorKind::Broker)) are gone or unsuitable.
+    /// Until the store and the broker have each worked once, returns any of their errors that is not
+    /// [retryable](inbox_core::Error::is_retryable). After that, the consumer treats every failure as an outage and
+    /// waits for recovery, unless the server reports that the tables ([`Schema`](inbox_core::ErrorKind::Schema)) or the
+    /// subscription ([`Broker`](inbox_core::ErrorKind::Broker)) are missing or unsuitable.
     ///
-    /// Returns [`InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the group is that of an [`Outbox`](crate::Outbox), and
-    /// [`Store`](inbox_core::ErrorKind::Store) after lost commits with [`Checkpointing::StopAtLoss`].
+    /// Returns [`InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the group belongs to an
+    /// [`Outbox`](crate::Outbox). With [`Checkpointing::StopAtLoss`], returns [`Store`](inbox_core::ErrorKind::Store)
+    /// if the database has lost commits.
     pub async fn run<H, E>(self, handler: H) -> Result<ConsumerCounts>
     where
         H: AsyncFnOnce(&mut S::Tx, &Message) -> Result<(), E> + Clone,
@@ -424,8 +442,9 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Runs the consumer like [`run`](Self::run), with a handler `async |tx, messages| { .. }` that gets all new messages
     /// of a [batch](Self::batch). It can write their effects in one statement, which is much faster.
     ///
-    /// If the handler knows which messages failed, it returns [`FailedAt`](inbox_core::FailedAt), and the others run
-    /// again without them. After any other error, the consumer halves the batch until it has found the cause.
+    /// If the handler knows which messages failed, it should return [`FailedAt`](inbox_core::FailedAt), and the rest of
+    /// the batch is retried without them. After any other error, the consumer bisects the batch to find the failing
+    /// message.
     ///
     /// ```
     /// # use inbox_consumer::{Consumer, MemoryBroker};
@@ -452,7 +471,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`run`](Self::run), and is as cancel safe.
+    /// Errors and cancel safety are the same as for [`run`](Self::run).
     pub async fn run_batches<H, E>(self, handler: H) -> Result<ConsumerCounts>
     where
         H: AsyncFnOnce(&mut S::Tx, &[&Message]) -> Result<(), E> + Clone,
@@ -468,13 +487,13 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         closures::run(self.start()?, &application).await
     }
 
-    /// Runs the consumer like [`run`](Self::run), but each [transaction](Self::concurrency) in a task of its own. On a
-    /// multi-threaded runtime, handlers then use all processor cores. The handler can be [`Routes`], the result of
-    /// [`handler_fn`](crate::handler_fn), or a [`Handler`] of your own.
+    /// Like [`run`](Self::run), but spawns a task for each [transaction](Self::concurrency), so that handlers use all
+    /// CPU cores on a multi-threaded runtime. The handler can be [`Routes`], the result of
+    /// [`handler_fn`](crate::handler_fn), or your own [`Handler`].
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`run`](Self::run), and is as cancel safe. A mistake in [`Routes`] is
+    /// Errors and cancel safety are the same as for [`run`](Self::run). Misconfigured [`Routes`] cause
     /// [`InvalidInput`](inbox_core::ErrorKind::InvalidInput).
     pub async fn run_parallel(self, handler: impl Handler<S::Tx>) -> Result<ConsumerCounts> {
         let engine = self.start_for(&handler)?;
@@ -485,7 +504,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`run`](Self::run), and is as cancel safe.
+    /// Errors and cancel safety are the same as for [`run`](Self::run).
     pub async fn run_batches_parallel(self, handler: impl BatchHandler<S::Tx>) -> Result<ConsumerCounts> {
         erased::run(self.start()?, erased::batches(handler), Workers::Spawned).await
     }

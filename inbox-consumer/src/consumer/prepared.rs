@@ -1,4 +1,4 @@
-//! [`Prepared`] and [`Routed`]: consumers that only wait for their `run`.
+//! [`Prepared`] and [`Routed`]: the final builder stages of a consumer with a step or with routes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use crate::handler::routes::Routes;
 use crate::handler::step_results::StepResults;
 
 impl<B: Broker, S: Transactions> Consumer<B, S> {
-    /// Sets the routes, to run them in the consumer's own task. To use all cores, pass them to
+    /// Sets routes whose handlers run in the consumer's own task. To use all CPU cores, pass the routes to
     /// [`run_parallel`](Self::run_parallel) instead.
     pub fn routes<State>(self, routes: Routes<S::Tx, State>) -> Routed<B, S, State> {
         Routed { consumer: self, routes }
     }
 
-    /// Adds a step that runs before the transaction. Use it for slow work, such as computations or calls to other
-    /// services.
+    /// Adds a *step*: a function that runs before the transaction opens. Use it for slow work, such as computations or
+    /// calls to other services.
     ///
     /// The handler receives the step's result. The step runs again in each attempt, and also for duplicates.
     ///
@@ -69,13 +69,12 @@ impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
     /// outside the database, such as payments.
     ///
     /// The consumer renews the lease while the step runs. If the process is frozen or the store is unavailable for
-    /// longer than `lease`, the lease is lost, and the step is cancelled. If a process crashes, other consumers can
-    /// process its messages after `lease`, and a third of it more.
+    /// longer than `lease`, the lease is lost and the step is cancelled. If a process crashes, other consumers can
+    /// process its messages after four thirds of `lease`.
     ///
-    /// The store first takes each message over from the broker. The consumers of the group then take the messages from
-    /// the store.
+    /// Each message first moves from the broker to the store, from which the group's consumers then dequeue it.
     ///
-    /// The step can still run **more than once** if the process crashes before the commit. So pass the message's
+    /// The step can still run **more than once** if the process crashes before the commit, so pass the message's
     /// [`id`](Message::id) to the payment service as an idempotency key. If the service can reject calls from consumers
     /// that have lost their lease, also pass the fencing [`token`](Message::token).
     ///

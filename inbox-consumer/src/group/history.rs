@@ -1,4 +1,6 @@
-//! [`GroupHistory`]: whether a group has run before. An enqueued message has a record too, but is no evidence until a consumer takes it.
+//! [`GroupHistory`]: detects whether a consumer group has run before.
+//!
+//! A record alone does not prove that, because enqueuing a message writes its record before any consumer has run it.
 
 use std::time::Duration;
 
@@ -11,10 +13,10 @@ use crate::broker::publisher::looks_enqueued;
 use crate::engine::store::{AnyInbox, with_store_timeout};
 use crate::group::retention::Retention;
 
-/// So many of the oldest pending messages are read.
+/// How many of the oldest pending messages to inspect.
 const SAMPLE_SIZE: u32 = 1_000;
 
-/// The store gets this long to find a processed message among the records of a larger backlog.
+/// The timeout for searching the records for a processed message. Applies only if the backlog fills the whole sample.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,7 +27,7 @@ pub(super) enum GroupHistory {
 }
 
 impl GroupHistory {
-    /// Reads one shard, and writes nothing.
+    /// Determines the group's history in one shard. Read-only.
     pub(super) async fn load(inbox: &AnyInbox, retention: Option<&Retention<'_>>) -> Result<Self> {
         let Some(store) = inbox.store().checkpoints() else {
             return Ok(Self::Unknown);
@@ -41,7 +43,8 @@ impl GroupHistory {
         } else {
             search.await?
         };
-        // Any other may be a delivery that was parked, or a copy of another group's message.
+        // The group counts as new only if the application enqueued all its pending messages. Any other pending message
+        // could be either a broker delivery that this group parked, or a copy of another group's message.
         let are_all_enqueued = !has_backlog && pending.iter().all(|pending| looks_enqueued(&pending.message));
         Ok(match has_processed {
             Some(true) => Self::HasRun,
@@ -58,7 +61,7 @@ async fn oldest_pending(inbox: &AnyInbox) -> Result<Vec<PendingMessage>> {
     }
 }
 
-/// A postponement leaves only its reason.
+/// Returns whether a consumer has handled this message. Postponing counts no attempt, but leaves its reason in `error`.
 fn was_attempted(pending: &PendingMessage) -> bool {
     pending.message.attempt > 0 || !pending.error.is_empty()
 }
@@ -68,7 +71,7 @@ async fn has_read_log(inbox: &AnyInbox, store: &dyn Checkpoints) -> Result<bool>
     Ok(!table.checkpoints()?.is_empty() || !table.notes()?.sources.is_empty())
 }
 
-/// Returns `None` if the store cannot tell.
+/// Returns whether the group has finished any message, or `None` if the store cannot tell.
 async fn has_processed_messages(
     inbox: &AnyInbox,
     store: &dyn Checkpoints,

@@ -1,13 +1,14 @@
-//! Keeps a process from starting with ids by which it would not recognize the group's records.
+//! Prevents a consumer from starting with message ids that would not match the group's existing records.
 //!
-//! Two processes agree on a message if they claim one of its ids in common. That fails only if one claims just the unordered id,
-//! and the other just the ordered one. So a group passes through a switch, in which it claims both.
+//! Two processes deduplicate against each other if they claim at least one common id for each message. That fails only
+//! if one claims just the unordered id and the other just the ordered id. A group therefore migrates through a
+//! *switching* phase, in which it claims both.
 //!
-//! | the group is | an unordered process | a switching one | an ordered one |
+//! | group's stored setting | unordered consumer | switching consumer | ordered consumer |
 //! | --- | --- | --- | --- |
 //! | unordered | starts | begins the switch | starts if the group is new |
-//! | switching | ends the switch | begins it again if its first number differs | starts after a retention, with the same one |
-//! | ordered | is refused | starts with the same first number | starts with the same numbers, or notes a later end |
+//! | switching | aborts the switch | restarts the switch if `first` differs | starts after one retention period, if `first` matches |
+//! | ordered | is rejected | starts if `first` matches | starts if the range matches, or stores a later `end` |
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
@@ -31,11 +32,11 @@ const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.s
 /// How many pending messages are read at once.
 const PAGE_SIZE: u32 = 1_000;
 
-/// Refuses a consumer whose ids do not fit those of its group, and otherwise notes them.
+/// Rejects a consumer whose id ordering is incompatible with its group's. Otherwise, stores the consumer's setting.
 pub(crate) struct IdGuard {
     /// `None` for a consumer without a broker.
     ids: Option<Ids>,
-    /// Whether any of several shards was found to have run with unordered ids.
+    /// Caches whether any shard of a sharded consumer has already run with unordered ids.
     has_used_shard: OnceCell<bool>,
 }
 
@@ -107,7 +108,7 @@ impl IdGuard {
 
 #[async_trait]
 impl Extension for IdGuard {
-    /// A check fails with a conflict, and so runs again, if another process has changed the row meanwhile.
+    /// If another process changes the stored id setting concurrently, the check fails with a conflict and is retried.
     async fn check_shard(&self, parts: &Parts, shard_index: usize) -> Result<()> {
         let shard @ Shard { inbox, health, .. } = &parts.shards[shard_index];
         if let GroupKind::Outbox(follow_ups) = parts.options.group {
@@ -121,7 +122,7 @@ impl Extension for IdGuard {
     }
 }
 
-/// The ids that a consumer gives to the messages of its broker.
+/// The kind of ids that a consumer derives for broker messages.
 enum Ids {
     Unordered,
     Ordered(OrderedIds),
@@ -152,7 +153,7 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
             );
             return Ok(());
         }
-        // Without the table, no consumer with ordered ids has started.
+        // Ordered ids require the checkpoints table. If it is missing, no consumer with ordered ids can have started.
         Err(error) if is_refusal(&error) => return Ok(()),
         read => read?,
     };
@@ -167,7 +168,8 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
     }
 }
 
-/// Warns if the ids of an outbox's follow-ups have changed. A refusal would not help, because consumers create them.
+/// Warns if an outbox's `ordered_ids_from` setting has changed. Stopping the relay would not help, because consumers,
+/// not relays, create the follow-up ids.
 async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
     let group = inbox.group();
     let read = match GroupState::of(inbox).ids().await {
@@ -192,16 +194,18 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
          receivers process them again after a restore. All processes need the same setting before causes reach its number"
     );
     match store_order(inbox, &read, configured).await {
-        // It then warns at each start.
+        // If the new setting cannot be stored, the warning just repeats at each start.
         Err(error) if is_refusal(&error) || is_out_of_space(inbox, &error) => Ok(()),
         result => result,
     }
 }
 
-/// Fails with a conflict if the shard has other than unordered ids by now.
+/// Loads the group's history in a shard that was using unordered ids. Fails with a conflict if the shard's stored
+/// setting has changed in the meantime.
 async fn unordered_history(parts: &Parts, shard: &Shard) -> Result<GroupHistory> {
     let history = GroupHistory::load(&shard.inbox, Retention::of(&parts.options, shard).as_ref()).await?;
-    // The evidence may be from a process that has started beside this one.
+    // Reread the setting: the activity that we found may come from a process with ordered ids that started
+    // concurrently.
     let read = GroupState::of(&shard.inbox).ids().await?;
     if read.get()?.order != IdOrder::Unordered {
         return Err(conflict_error());
@@ -209,8 +213,11 @@ async fn unordered_history(parts: &Parts, shard: &Shard) -> Result<GroupHistory>
     Ok(history)
 }
 
-/// If an empty shard noted ordered ids before another one refuses them, it would refuse the rollback. A shard that does not
-/// answer now is checked when it does.
+/// Returns whether any shard of a sharded consumer has run with unordered ids. Unreachable shards are checked later,
+/// when they respond.
+///
+/// Without this check, an empty shard could store the ordered setting before another shard rejects it. The empty shard
+/// would then reject the rollback to unordered ids.
 async fn any_shard_has_run(parts: &Parts) -> bool {
     if parts.shards.len() == 1 {
         return false;
@@ -232,7 +239,8 @@ fn check_numbers(inbox: &AnyInbox, first: u64, configured: IdOrder) -> Result<()
     )))
 }
 
-/// A message from before the switch has only an unordered record, even if its number is far ahead of the others.
+/// Checks that the switching phase has lasted a full retention period. Until then, messages from before the switch
+/// still have only an unordered record, and their numbers may lie beyond the range that is recorded under both ids.
 fn check_switch_age(
     inbox: &AnyInbox,
     read: &Rows<IdOrderRow>,
@@ -264,7 +272,7 @@ fn check_switch_age(
 
 async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> {
     check_pending_messages(inbox, ids, end).await?;
-    // A released version leaves no trace in the row.
+    // Versions up to 0.1.4 do not update the stored id setting, so we cannot detect them and can only warn.
     tracing::warn!(
         group = %inbox.group(), end,
         "the group ends its switch to ordered ids; version 0.1.4 and earlier must get no message from this number on. If \
@@ -273,7 +281,8 @@ async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> 
     Ok(())
 }
 
-/// The record of a pending message outlasts the retention. Its copy would not see it, and so run beside its retry.
+/// Fails if a pending message has an unordered id and a number at or above `end`. Pending messages outlive the
+/// retention period, and a duplicate would claim only the ordered id, so both it and the retry would run.
 async fn check_pending_messages(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> {
     let group = inbox.group();
     let Some(store) = inbox.store().pending() else {

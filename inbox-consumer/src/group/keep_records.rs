@@ -1,8 +1,8 @@
-//! [`KeepRecords`]: stops a store whose records expire from deleting them before the retention is over.
+//! [`KeepRecords`]: applies the consumer's retention to stores whose records expire by TTL.
 //!
-//! New records need the retention from the first claim, but extending the existing ones can take minutes. So the consumer
-//! asks twice at once, and starts with the first answer. A store can leave the existing records to one of the calls, as
-//! Redis does. That call continues in the background.
+//! New records need the right TTL from the first claim, but extending existing records can take minutes. The consumer
+//! therefore makes two concurrent `keep_records_for` calls, and starts as soon as either returns. A store such as Redis
+//! lets only one of the calls extend the existing records, and that call continues in the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +20,15 @@ use crate::group::retention::Retention;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// How long a consumer that ends waits for its call, so that short jobs extend records too.
+/// How long shutdown waits for the background `keep_records_for` call, so that short-lived processes extend records
+/// too.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A call of [`Upkeep::keep_records_for`].
 type RetentionCall = BoxFuture<'static, Result<()>>;
 
 pub(crate) struct KeepRecords {
-    /// For each shard, the call that the start has not waited for.
+    /// For each shard, the `keep_records_for` call that was still running when the startup check finished.
     unfinished: Vec<Arc<Mutex<Option<RetentionCall>>>>,
 }
 
@@ -90,7 +91,8 @@ fn apply_retention(retention: &Retention<'_>) -> RetentionCall {
     Box::pin(async move { upkeep.store().keep_records_for(upkeep.group(), duration).await })
 }
 
-/// Waits for a call, and repeats it after temporary errors. After others, the next purge tries again.
+/// Drives a `keep_records_for` call to completion, retrying transient errors. After a permanent error, the next purge
+/// tries again.
 async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &CancellationToken) {
     let group = retention.upkeep.group();
     let extend = async {

@@ -1,4 +1,4 @@
-//! What all processes of a consumer group have to agree on. `GroupState` in `inbox-core` owns the stored rows.
+//! State that all processes of a consumer group must agree on. `GroupState` in `inbox-core` owns the stored rows.
 
 mod history;
 pub(crate) mod home;

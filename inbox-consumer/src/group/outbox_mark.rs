@@ -1,8 +1,8 @@
-//! Marks that keep consumers away from the messages of an outbox. A consumer would process them, and nobody would
-//! publish them.
+//! Markers that stop a consumer from running on an outbox's group. The consumer would process the outgoing messages,
+//! and they would never be published.
 //!
-//! Each message has a header, and a relay leaves a record for the times when there is no message. Both are part of the
-//! stored format.
+//! Every outbox message carries a marker header. A relay also writes a marker record, which identifies the group while
+//! the outbox is empty. Both are part of the stored format.
 
 use async_trait::async_trait;
 use inbox_core::for_consumers::{self};
@@ -15,16 +15,17 @@ use crate::engine::options::GroupKind;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, begin_own, is_out_of_space, with_store_timeout};
 
-/// The end of the name of an outbox's group.
+/// The suffix of an outbox's group name.
 pub(crate) const SUFFIX: &str = "-outbox";
 
-/// Its value is the group, so it means nothing to the receivers of an earlier relay, which publishes it.
+/// The marker header. Older relays publish it instead of removing it, so its value is the outbox's group name, which
+/// keeps it from matching in a receiver's group.
 const HEADER: &str = "Inbox-Outbox";
 
-/// How many of the oldest messages a consumer looks at before it starts.
+/// How many of the oldest pending messages a consumer checks for the marker header at startup.
 const SAMPLE_SIZE: u32 = 10;
 
-/// Marks the group of a relay, and refuses a consumer for such a group.
+/// At startup, marks a relay's group as an outbox, and rejects a consumer whose group is an outbox.
 pub(crate) struct OutboxGuard;
 
 #[async_trait]
@@ -51,7 +52,8 @@ pub(crate) fn remove(message: &mut Message) {
     message.headers.remove(HEADER);
 }
 
-/// A relay has to start on a full store, to free its space. The headers of its backlog still keep consumers away.
+/// Writes the marker record, but ignores a full store: the relay must still start, because publishing frees space. The
+/// marker headers on the backlog keep consumers away in the meantime.
 async fn mark_group_unless_full(inbox: &AnyInbox) -> Result<()> {
     match mark_group(inbox).await {
         Err(error) if is_out_of_space(inbox, &error) => Ok(()),
@@ -59,10 +61,10 @@ async fn mark_group_unless_full(inbox: &AnyInbox) -> Result<()> {
     }
 }
 
-/// Records that the inbox's group is that of an outbox.
+/// Writes the marker record that identifies this group as an outbox.
 async fn mark_group(inbox: &AnyInbox) -> Result<()> {
     let mut tx = begin_own(inbox).await?;
-    // Not through the inbox, which would count it as a message.
+    // Claim directly on the store, because `Inbox` would count the marker as a message.
     match with_store_timeout(
         inbox,
         inbox.store().try_claim(&mut tx, inbox.group(), marker_id()?.into()),
@@ -74,7 +76,7 @@ async fn mark_group(inbox: &AnyInbox) -> Result<()> {
     }
 }
 
-/// Fails if an outbox has used the inbox's group, and warns if one could.
+/// Fails if an outbox has used this group. Warns if the group is merely named like an outbox.
 async fn reject_outbox_group(inbox: &AnyInbox) -> Result<()> {
     let group = inbox.group();
     let Some(store) = inbox.store().pending().filter(|_| group.as_str().ends_with(SUFFIX)) else {
@@ -96,7 +98,7 @@ async fn reject_outbox_group(inbox: &AnyInbox) -> Result<()> {
     Ok(())
 }
 
-/// Fails if an outbox has sent the message.
+/// Fails if the pending message belongs to an outbox.
 pub(crate) fn reject_outbox_message(pending: &PendingMessage) -> Result<()> {
     if pending.message.headers.get(HEADER) == Some(pending.group.as_str()) {
         return Err(outbox_group_error(&pending.group));

@@ -1,4 +1,4 @@
-//! [`PauseWatcher`]: follows an operator's [pause](inbox_core::Inbox::pause) of the group.
+//! [`PauseWatcher`]: polls whether an operator has [paused](inbox_core::Inbox::pause) the group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +42,8 @@ async fn poll_loop(shard: &Shard) {
     }
 }
 
-/// Asks the store, and returns when to do so again. Without an answer, everything stays as it is.
+/// Refreshes the shard's pause flag from the store, and returns the delay until the next poll. An error leaves the flag
+/// unchanged.
 async fn poll(
     Shard {
         inbox, health, pause, ..

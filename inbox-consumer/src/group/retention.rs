@@ -15,15 +15,16 @@ use crate::engine::options::{Checkpointing, Options};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, with_store_timeout};
 
-/// The longest time between two purges.
+/// The maximum interval between purges.
 const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// The processes of a group that return from a pause begin within this time of each other.
+/// After downtime, we assume that all of a group's processes restart within this window. More recent activity may
+/// belong to the same restart, so it does not shorten the measured idle time.
 const RESTART_WINDOW: Duration = Duration::from_secs(10 * 60);
 
 /// Deletes old records.
 pub(crate) struct PurgeTasks {
-    /// For how long the group had not worked in each shard at the start, if the store has told that.
+    /// For each shard, how long the group had been idle at startup. Unset if the query failed.
     idle: Vec<Arc<OnceLock<Duration>>>,
 }
 
@@ -81,7 +82,7 @@ impl<'s> Retention<'s> {
         self.duration
     }
 
-    /// Returns whether the group has a record without a pending message, if the store tells that.
+    /// Returns whether the group has a record without a pending message, or `None` if the store rejects the query.
     pub(crate) async fn has_processed_messages(&self, inbox: &AnyInbox) -> Result<Option<bool>> {
         match with_store_timeout(inbox, self.upkeep.store().record_ages(inbox.group())).await {
             Err(error) if is_refusal(&error) => Ok(None),
@@ -89,7 +90,8 @@ impl<'s> Retention<'s> {
         }
     }
 
-    /// Returns for how long the group has not worked. Purges count back from then until this process has caught up.
+    /// Returns how long the group has been idle. Until this process has caught up, purges measure record age from the
+    /// start of the idle period, because the broker may still redeliver messages processed just before it.
     async fn idle_time(&self, inbox: &AnyInbox, has_log: bool) -> Result<Duration> {
         let newest = self.upkeep.store().newest_record_age(inbox.group()).await?;
         let Some(store) = inbox.store().checkpoints().filter(|_| has_log) else {
@@ -106,8 +108,11 @@ impl<'s> Retention<'s> {
     }
 }
 
-/// Returns for how long a closed checkpoint has waited for a consumer. The newest record does not tell that, because another process
-/// may have just begun. A checkpoint that consumers have left closed while they wrote canaries is not in use.
+/// Returns how long the group has been idle, judging by its closed checkpoints (those that no consumer is updating).
+/// The age of the newest record can understate this, because another process may have just started.
+///
+/// Running consumers write canaries (marker records). A checkpoint that stayed closed while they did so is no longer in
+/// use, so the result is limited to the age of the last canary before this restart.
 fn checkpoint_idle_time(table: &CheckpointTable<'_>) -> Result<Duration> {
     let age = |time| table.now().duration_since(time).unwrap_or_default();
     let checkpoints = table.checkpoints()?;

@@ -1,6 +1,7 @@
-//! The generic shell for closures. They may borrow and need not be `Send`, so the engine cannot own them.
+//! Runs closure handlers. Closures may borrow and need not be `Send`, so the engine cannot own them.
 //!
-//! The engine sends each batch to the shell, which runs beside it in the caller's task.
+//! Instead, the engine sends each batch over a channel to a small generic loop, which runs alongside the engine in the
+//! caller's task.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use crate::engine::store::AnyTx;
 use crate::engine::worker::calls::{Application, Step, StepCall, run_steps};
 use crate::engine::worker::{WorkerOutput, process};
 
-/// A batch, and where the engine waits for its result.
+/// A batch, and the channel on which to send its result to the engine.
 type Assignment = (Batch, oneshot::Sender<Result<WorkerOutput>>);
 
 /// Runs the engine and all its workers in the caller's task.
@@ -63,8 +64,8 @@ fn serve(
     (engine.serve(Box::new(start_worker)).boxed(), assignments)
 }
 
-/// The error of a closure. With a generic type or a plain [`BoxError`] in the bounds below, the compiler cannot prove that
-/// a consumer's future is `Send`.
+/// Wraps a closure's error. If the bounds in this module used a generic error type or a plain [`BoxError`], the
+/// compiler could not prove that the consumer's future is `Send`.
 pub(crate) struct AnyError(BoxError);
 
 impl AnyError {
@@ -73,7 +74,7 @@ impl AnyError {
     }
 }
 
-/// A closure without a step.
+/// A handler closure without a pre-transaction step.
 pub(crate) struct Closure<H> {
     pub(crate) handler: H,
     pub(crate) messages_per_call: usize,
@@ -92,7 +93,7 @@ where
     }
 }
 
-/// A step, and a closure that takes its result.
+/// A pre-transaction step, and a handler closure that receives the step's result.
 pub(crate) struct ClosureWithStep<P, H, T> {
     pub(crate) step: P,
     pub(crate) handler: H,
@@ -104,7 +105,7 @@ where
     P: AsyncFnOnce(&Message) -> Result<T, AnyError> + Clone,
 {
     async fn run(&self, message: &Message) -> Result<Stepped, BoxError> {
-        // An earlier result may hold a lock that this step needs.
+        // Drop results that are no longer needed first, because one of them may hold a lock that this step needs.
         self.results.drop_unused();
         let result = self.step.clone()(message).await.map_err(|error| error.0)?;
         Ok(self.results.insert(result))

@@ -1,4 +1,4 @@
-//! [`AnyHandler`]: routes and other handlers that are `Send` and `'static`, without their type.
+//! [`AnyHandler`]: type erasure for routes and other handlers that are `Send` and `'static`.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub(crate) trait AnyHandler: Send + Sync {
     async fn call(&self, tx: &mut AnyTx, messages: &[&Message], stepped: &Stepped) -> Result<(), BoxError>;
 }
 
-/// Where the workers run.
+/// Whether workers run in the consumer's task or in spawned tasks.
 #[derive(Clone, Copy)]
 pub(crate) enum Workers {
     Inline,

@@ -1,4 +1,4 @@
-//! What a [`Handler`](super::Handler) that consists of routes tells its consumer.
+//! [`Plan`]: the settings that a route-based [`Handler`](super::Handler) passes to its consumer.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -8,15 +8,15 @@ use inbox_core::{ConsumerGroup, Message};
 use crate::engine::options::{Options, Policies, Selector, StepMode};
 use crate::timers::schedule::Schedule;
 
-/// What routes need of their consumer.
+/// The settings that `Routes` needs its consumer to apply, such as ordering keys, limits and schedules.
 #[derive(Debug, Default)]
 pub struct Plan {
     pub(crate) has_steps: bool,
     pub(crate) lease: Option<Duration>,
-    /// Set if a route has its own ordering key, or none.
+    /// Set if the routes define ordering keys, or if a route opts out of ordering.
     pub(crate) order: Option<Selector<Order>>,
     pub(crate) has_keys: bool,
-    /// Describes a message if it matches no route.
+    /// Returns a description of a message that matches no route, and otherwise `None`.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
     pub(crate) ignores_unknown: bool,
     pub(crate) has_handler: Option<Selector<bool>>,
@@ -25,7 +25,8 @@ pub struct Plan {
     pub(crate) group: GroupName,
 }
 
-/// The group that routes name in their warnings. They learn it from their consumer. Clones share it.
+/// The consumer group to include in the routes' warnings. The consumer sets it at startup, and all clones share the
+/// value.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct GroupName(Arc<OnceLock<ConsumerGroup>>);
 
@@ -39,7 +40,7 @@ impl GroupName {
     }
 }
 
-/// The ordering key of a message, as its route sees it.
+/// A route's choice of ordering key for a message: the consumer's key, no key, or the route's own.
 #[derive(Clone)]
 pub(crate) enum Order {
     Inherit,

@@ -1,4 +1,5 @@
-//! [`StepResults`]: keeps the results of a closure's steps, which may borrow and need not be `Send`. Jobs only get a handle.
+//! [`StepResults`]: stores the values returned by a closure's pre-transaction step. They may borrow and need not be
+//! `Send`, so the engine's jobs hold only a handle to them.
 
 use std::convert::Infallible;
 use std::mem;
@@ -15,7 +16,7 @@ pub(crate) struct StepResults<T> {
     unused: Arc<Unused>,
 }
 
-/// The results whose handles are dropped.
+/// The indexes of step results whose handles have been dropped, and which can therefore be freed.
 #[derive(Default)]
 struct Unused {
     indexes: Mutex<Vec<usize>>,

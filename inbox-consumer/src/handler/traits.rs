@@ -49,15 +49,16 @@ pub trait Handler<Tx>: Send + Sync + 'static {
     /// The error of a failed attempt.
     type Error: Into<BoxError> + 'static;
 
-    /// Writes the effects of a message through `tx`. Must not commit or roll back. The consumer drops the future after
-    /// its [time limit](crate::Consumer::handler_timeout).
+    /// Writes the effects of a message through `tx`. Must not commit or roll back. The consumer drops the future when
+    /// the [handler timeout](crate::Consumer::handler_timeout) expires.
     ///
     /// # Errors
     ///
     /// After an error, the consumer rolls back and retries the message later.
     fn handle(&self, tx: &mut Tx, message: &Message) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// Returns what routes need of their consumer, or the mistake in them. Only they override this and the next two methods.
+    /// Returns the settings that the consumer must apply for `Routes`, or an error if the routes are misconfigured.
+    /// Only `Routes` overrides the `route_*` methods.
     #[doc(hidden)]
     fn route_plan(&self) -> inbox_core::Result<Plan> {
         Ok(Plan::default())

@@ -1,4 +1,5 @@
-//! The work for rate limits that no message sets off: it follows their rows, and refills from their backlogs.
+//! Background tasks for rate limits: syncing their shared state, making throttled messages due again, and cleaning up
+//! removed limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,21 +22,24 @@ use crate::engine::parts::{Parts, Shard};
 use crate::group::home::Home;
 use crate::stored_texts::{LEGACY_WAIT_REASON, limit_reason};
 
-/// How soon a process notices that a hold has begun or ended elsewhere.
+/// How often to reread the limits' shared state, and so how soon we notice that another process has started or ended a
+/// hold (a suspension by `Error::hold_back`).
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A longer hold is probably a mistake, such as a time that was taken for a delay.
+/// We warn about holds longer than this. They are probably a bug, such as a timestamp passed where a delay was
+/// expected.
 const LONG_HOLD_THRESHOLD: Duration = Duration::from_secs(10 * 60);
 
 const MIN_TICK: Duration = Duration::from_millis(10);
 
-/// A limit is gone if its row has stayed the same for this long.
+/// A rate limit counts as removed from all processes if its row has not changed for this long.
 const HEARTBEAT_TIMEOUT: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 
-/// So many messages of a limit that is gone become due at a time.
+/// How many of a removed limit's waiting messages to make due per request.
 const PAGE_SIZE: u32 = 500;
 
-/// Every consumer has these tasks, because it may have to clean up after a limit that a deployment has removed.
+/// The background tasks for rate limits. They run even in a consumer without limits, which may have to clean up after a
+/// limit that a deployment removed.
 pub(crate) struct LimitTasks {
     pub(crate) home: Arc<Home>,
     pub(crate) limits: Option<Arc<RateLimits>>,
@@ -78,12 +82,13 @@ async fn run(parts: Arc<Parts>, home: Arc<Home>, limits: Option<Arc<RateLimits>>
     .await;
 }
 
-/// Reads the rows of the limits that this consumer declares.
+/// Periodically syncs this consumer's rate limits with their rows in the store, sends heartbeats, and reports holds.
 async fn sync_loop(home: &Home, limits: &[&RateLimit], is_working: &(impl Fn(usize) -> bool + Sync)) {
-    // The end of the last long hold of each limit.
+    // For each limit, the end time of the last long hold that we warned about.
     let mut reported = vec![None; limits.len()];
     while !limits.is_empty() {
-        // Unlike a schedule, a limit goes on while another shard is down. The draws report errors.
+        // Ignore lookup failures and use the last known home shard: unlike schedules, rate limits keep working while
+        // another shard is down. Store errors are logged when a message tries to acquire permits.
         let _ = home.find(is_working).await;
         let Some(shard_index) = home.known() else {
             sleep(ERROR_RETRY_DELAY / 4).await;
@@ -115,7 +120,7 @@ async fn sync_loop(home: &Home, limits: &[&RateLimit], is_working: &(impl Fn(usi
     }
 }
 
-/// Makes a page of messages due whenever the limit has room for them.
+/// Whenever the rate limit has spare capacity, makes the next page of its throttled messages in the store due.
 async fn refill_loop(shards: &[Shard], limit: &RateLimit, is_working: &(impl Fn(usize) -> bool + Sync)) {
     let mut backlogs = Vec::new();
     for (shard_index, shard) in shards.iter().enumerate() {
@@ -135,13 +140,15 @@ async fn refill_loop(shards: &[Shard], limit: &RateLimit, is_working: &(impl Fn(
             }
         }
         limit.set_has_backlog(remaining == 0).await;
-        // No shard has to wait until another is empty.
+        // Rotate, so that one shard's backlog cannot starve the others.
         backlogs.rotate_left(1);
     }
 }
 
-/// Frees the messages of limits that a deployment has removed. Every consumer does this, because none may have a limit anymore.
-/// It goes on in a pause, as do the signs of life of the limits that remain.
+/// Releases messages that wait for a rate limit that a deployment has removed, and deletes the limit's row.
+///
+/// Every consumer runs this loop, because there may be no consumer with a limit left. It continues while the group is
+/// paused, which is safe because heartbeats continue too.
 async fn sweep_loop(
     shards: &[Shard],
     shard_index: usize,
@@ -159,7 +166,8 @@ async fn sweep_loop(
         let read = match GroupState::of(inbox).limits().await {
             Ok(read) => read,
             Err(error) if error.is_retryable() => continue,
-            // Without the table or the privilege, each look leaves an error in the server's log.
+            // The table or privilege is missing. Poll rarely, because each failed query adds an error to the database
+            // server's log.
             Err(_) => {
                 sleep(20 * HEARTBEAT_TIMEOUT).await;
                 continue;
@@ -168,7 +176,7 @@ async fn sweep_loop(
         before = read.all();
         for (id, state) in &before {
             let is_removed = earlier.get(id) == Some(state) && declared.iter().all(|limit| limit.bucket.id != *id);
-            // A hold stays, in case the limit comes back.
+            // Keep the row while it has an active hold, in case a later deployment restores the limit.
             if is_removed && release_backlog(shards, state).await.is_ok() && state.hold(read.now()).is_none() {
                 let _ = GroupState::of(inbox).set_limit(&read, id, None).await;
             }

@@ -1,7 +1,8 @@
-//! [`SharedBucket`]: reads and changes what the processes of a group share of a rate limit.
+//! [`SharedBucket`]: the rate limit state that a group's processes share through a row in the store.
 //!
-//! A process *draws* some runs at once. The next draw is possible when these runs would be over at the limit's rate. So nobody
-//! has to give anything back, and a process that dies keeps nothing.
+//! A process *acquires* permits for several runs at once, by compare-and-swap. Nobody can acquire more until those runs
+//! would have been used up at the limit's rate. Permits therefore never need to be returned, and a crashed process
+//! holds nothing.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,37 +11,38 @@ use inbox_core::{Error, ErrorKind, Result, duration_to_micros, to_ticks};
 
 use crate::engine::store::AnyInbox;
 
-/// A process draws at most the runs of this time, but at least one.
+/// A process acquires at most this much time's worth of permits at once, but always at least one permit.
 const MAX_SHARE_WINDOW: Duration = Duration::from_millis(100);
 
-/// A draw counts from up to this long ago, so that the time between two draws is not lost.
+/// An acquisition is backdated by up to this much, so that short gaps between acquisitions do not reduce throughput.
 const MAX_CREDIT: Duration = Duration::from_millis(50);
 
-/// A draw that is further in the future shows that the clock has gone back. It must not stop the route for that long.
+/// If the last acquisition is dated further in the future than this, the store's clock has stepped back. We then ignore
+/// that acquisition instead of stalling the route until the clock catches up.
 const CLOCK_STEP_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// The row changes at least this often while a process declares the limit.
+/// A process that declares a rate limit updates its row at least this often, to show that the limit is still in use.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often a hold is tried beside the draws of other processes.
+/// How many times to try the compare-and-swap that stores a hold, which races with other processes acquiring permits.
 const MAX_HOLD_ATTEMPTS: usize = 10;
 
-/// The most characters of a handler's reason that the row keeps.
+/// The maximum stored length of the reason that a handler gives for a hold.
 const MAX_REASON_CHARS: usize = 500;
 
 pub(super) struct SharedBucket {
     pub(super) id: String,
-    /// What is limited, in the same words in all processes.
+    /// Describes what is limited, such as a route. Must be identical in all processes, because `id` derives from it.
     pub(super) scope: String,
-    /// The time that one run uses up.
+    /// The interval between runs at the limit's rate.
     pub(super) interval: Duration,
 }
 
-/// The answer to a draw.
+/// The result of trying to acquire permits.
 pub(super) enum AcquireResult {
-    /// The next one is possible after this time.
+    /// The permits were granted. More can be acquired after this delay.
     Granted(Duration),
-    /// Try again after this time.
+    /// No permits were granted. Retry after this delay.
     Denied(Duration),
 }
 
@@ -53,7 +55,7 @@ impl SharedBucket {
         })
     }
 
-    /// Returns how many runs the limit allows in a time, but at least one.
+    /// Returns how many runs the limit allows in `time`, but at least one.
     pub(super) fn runs_in(&self, time: Duration) -> u32 {
         u32::try_from(time.as_nanos() / self.interval.as_nanos()).map_or(u32::MAX, |runs| runs.max(1))
     }
@@ -75,11 +77,11 @@ impl SharedBucket {
         if self.write(inbox, &read, state).await? {
             return Ok(AcquireResult::Granted(delay));
         }
-        // Another process was faster, and has probably drawn a run.
+        // We lost the compare-and-swap, probably to another process that acquired permits.
         Ok(AcquireResult::Denied(self.interval.min(MAX_CREDIT)))
     }
 
-    /// Lets no process draw for this long.
+    /// Stores a hold, which prevents all processes from acquiring permits for `delay`. Never shortens an existing hold.
     pub(super) async fn hold(&self, inbox: &AnyInbox, delay: Duration, reason: &str) -> Result<()> {
         for _ in 0..MAX_HOLD_ATTEMPTS {
             let read = GroupState::of(inbox).limit(&self.id).await?;
@@ -100,7 +102,8 @@ impl SharedBucket {
         ))
     }
 
-    /// Shows the other processes that this one declares the limit, unless the row says that already.
+    /// Updates the row's timestamp to show that the limit is still in use, unless it was updated within
+    /// [`HEARTBEAT_INTERVAL`].
     pub(super) async fn heartbeat(&self, inbox: &AnyInbox, read: &Rows<LimitRow>) -> Result<()> {
         let state = self.state(read);
         if micros(read.now()).abs_diff(state.declared_at) < duration_to_micros(HEARTBEAT_INTERVAL).unsigned_abs() {
@@ -109,7 +112,7 @@ impl SharedBucket {
         self.write(inbox, read, state).await.map(drop)
     }
 
-    /// Returns the time until the next draw is possible.
+    /// Returns the time until permits can next be acquired.
     pub(super) fn time_until_available(&self, read: &Rows<LimitRow>) -> Duration {
         let now = micros(read.now());
         between(now, self.available_at(&self.state(read), now))
@@ -120,7 +123,8 @@ impl SharedBucket {
     }
 
     fn available_at(&self, state: &LimitRow, now: i64) -> i64 {
-        // At a higher rate, the last draw can have been larger than any at this one.
+        // Clamp the stored permit count. It may have been acquired under a higher rate, and would block for too long at
+        // the current one.
         let length = self.interval.saturating_mul(state.runs.min(self.max_share()));
         let has_clock_gone_back = state.drawn_at > now + duration_to_micros(CLOCK_STEP_THRESHOLD);
         let end = if has_clock_gone_back {
@@ -131,7 +135,7 @@ impl SharedBucket {
         end.max(state.held_until)
     }
 
-    /// Returns `false` if the row has changed since it was `read`.
+    /// Writes the row by compare-and-swap. Returns `false` if it has changed since `read`.
     async fn write(&self, inbox: &AnyInbox, read: &Rows<LimitRow>, mut state: LimitRow) -> Result<bool> {
         state.scope.clone_from(&self.scope);
         state.declared_at = micros(read.now());

@@ -1,4 +1,4 @@
-//! [`RateLimit`]: one rate limit, as one process sees it.
+//! [`RateLimit`]: one process's local state for a rate limit.
 
 use std::time::Duration;
 
@@ -12,71 +12,77 @@ use crate::engine::options::rate::Rate;
 use crate::engine::store::AnyInbox;
 use crate::stored_texts::limit_reason;
 
-/// Runs that have not begun this long after their draw are lost. This, the largest share and the row's credit are the burst.
+/// Unused permits expire this long after they were acquired. Together with the bucket's `MAX_SHARE_WINDOW` and
+/// `MAX_CREDIT`, this makes up the documented burst of 0.3 seconds.
 const GRANT_TTL: Duration = Duration::from_millis(150);
 
-/// Messages wait in the process for about this long at most, and only so many of them. Others go to the store.
+/// Roughly how long throttled messages may wait in memory, and how many of them. The rest wait in the store.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 const MAX_WAITERS: u32 = 500;
 
-/// A message from the backlog may wait so many times as long, because it would return to the end of the backlog.
+/// A message from the store's backlog may wait in memory this many times longer, because sending it back would put it
+/// at the end of the backlog.
 const BACKLOG_WAIT_FACTOR: u32 = 3;
 
-/// A hold adds at most this to the fallback delay of a message, so that a far too long hold cannot hide the message.
+/// The most that a hold adds to a stored message's fallback delay, after which the message becomes due by itself. This
+/// keeps an excessively long hold from hiding the message.
 pub(super) const MAX_HOLD_FALLBACK: Duration = Duration::from_secs(60 * 60);
 
-/// Operators can neither see nor end a hold that could not be stored. After this time, a handler has to ask for it again.
+/// The maximum duration of a hold that could not be written to the store. Operators can neither see nor end such a
+/// hold, so it expires early and a handler has to request it again.
 const MAX_LOCAL_HOLD: Duration = Duration::from_secs(60);
 
-/// The pause after a draw has failed.
+/// The delay before trying to acquire permits again after a store error.
 pub(super) const ERROR_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Where a message has waited for its limit so far.
+/// Where a message has already waited for its rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Waited {
-    /// It has not waited yet.
+    /// The message has not waited yet.
     NotYet,
-    /// It has waited for its turn already, usually in this process.
+    /// The message has waited for a reserved run time, usually in this process.
     InProcess,
-    /// It has waited in the store.
+    /// The message has waited in the store's backlog.
     InBacklog,
 }
 
-/// Where and how long a message waits for its turn.
+/// Where and how long a throttled message must wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
     InProcess(Instant),
-    /// With its fallback delay.
+    /// Wait in the store's backlog. The message becomes due after this fallback delay unless a consumer promotes it
+    /// sooner.
     InStore(Duration),
 }
 
 pub(super) struct RateLimit {
     pub(super) bucket: SharedBucket,
-    /// The reason of its [backlog](crate::engine::backlog).
+    /// The wait reason that identifies this limit's [backlog](crate::engine::backlog) in the store.
     pub(super) reason: String,
     state: Mutex<State>,
 }
 
 struct State {
-    /// How many runs the last draw had, how many are left, and until when.
+    /// The number of permits last acquired. `remaining` of them are unused, and those expire at `valid_until`.
     granted: u32,
     remaining: u32,
     valid_until: Instant,
     next_acquire: Instant,
-    /// The end of a hold that the row does not know of.
+    /// The end of a hold that could not be written to the store, and so applies only to this process.
     local_hold_until: Instant,
-    /// When the last message that waits here comes back. They come at the limit's rate.
+    /// The latest run time reserved for a message waiting in this process. Reservations are spaced at the limit's rate.
     last_reserved_run: Option<Instant>,
-    /// The same for the fallback times of those that this process has sent to the store.
+    /// The latest fallback due time given to a message that this process sent to the backlog. These times are also
+    /// spaced at the limit's rate.
     last_fallback: Option<Instant>,
-    /// Whether messages are thought to wait in the store.
+    /// Whether we believe that messages are waiting for this limit in the store.
     has_backlog: bool,
-    /// Whether a message has joined the backlog, or come from there, since [`RateLimit::spare_capacity`] has last said so.
+    /// Whether a message has entered or left the backlog since [`RateLimit::spare_capacity`] last reported this flag.
     has_seen_backlog: bool,
     has_warned: bool,
 }
 
-/// What a process can do with messages from the store.
+/// How many backlog messages this process can accept now, and whether it has recently seen backlog activity.
 pub(super) struct SpareCapacity {
     pub(super) messages: u32,
     pub(super) has_seen_backlog: bool,
@@ -103,7 +109,8 @@ impl RateLimit {
         })
     }
 
-    /// Uses up a run of a route's limit, or says how the message waits. A new one does not overtake the backlog.
+    /// Consumes a permit and returns `None`, or returns how the message must wait. While there is a backlog, new
+    /// messages join it instead of overtaking it.
     pub(super) async fn check(&self, home: Option<&AnyInbox>, waited: Waited) -> Option<Wait> {
         let mut state = self.state.lock().await;
         state.has_seen_backlog |= waited == Waited::InBacklog;
@@ -132,7 +139,7 @@ impl RateLimit {
         Some(Wait::InStore(fallback - now))
     }
 
-    /// Like [`check`](Self::check), for a message that must stay in this process. Returns when it asks again.
+    /// Like [`check`](Self::check), for a message that cannot wait in the store. Returns when it should try again.
     pub(super) async fn check_in_process(&self, home: Option<&AnyInbox>) -> Option<Instant> {
         let mut state = self.state.lock().await;
         if self.try_consume(&mut state, home).await {
@@ -140,7 +147,8 @@ impl RateLimit {
         }
         let now = Instant::now();
         let run_at = self.next_free_run(&state, now);
-        // A later turn would not follow a change, such as the end of a hold.
+        // Do not reserve a run that far ahead, because the reservation would not adapt to changes such as a hold ending
+        // early.
         if now + MAX_WAIT < run_at {
             return Some(now + MAX_WAIT);
         }
@@ -148,13 +156,13 @@ impl RateLimit {
         Some(run_at)
     }
 
-    /// Takes back a run that has not happened.
+    /// Returns an unused permit to this process's local supply.
     pub(super) async fn refund(&self) {
         let mut state = self.state.lock().await;
         state.remaining = state.granted.min(state.remaining + 1);
     }
 
-    /// Lets no process run anything for this long. The caller sends its message to the backlog.
+    /// Suspends the limit in all processes for `delay`. The caller must send its own message to the backlog.
     pub(super) async fn hold(&self, home: &AnyInbox, delay: Duration, reason: &str) {
         let mut state = self.state.lock().await;
         let (now, delay) = (Instant::now(), delay.min(YEAR));
@@ -168,19 +176,20 @@ impl RateLimit {
         }
     }
 
-    /// Notes the time until the next draw, as the row says it now.
+    /// Updates when permits can next be acquired, from the `delay` just read from the shared row.
     pub(super) async fn sync_next_acquire(&self, delay: Duration) {
         let next_acquire = Instant::now() + delay.min(YEAR);
         let mut state = self.state.lock().await;
         state.next_acquire = next_acquire.max(state.local_hold_until);
     }
 
-    /// Returns the time that a page of messages from the store lasts. The next is made due when as much is left.
+    /// Returns how much time's worth of backlog messages one refill makes due. The next refill happens once no more
+    /// than this much reserved work remains.
     pub(super) fn refill_window(&self) -> Duration {
         self.max_wait() / 2
     }
 
-    /// Returns `None` unless the limit is about to have a run for which no message waits here.
+    /// Returns the capacity for backlog messages, or `None` if no unreserved run is available within the refill window.
     pub(super) async fn spare_capacity(&self) -> Option<SpareCapacity> {
         let mut state = self.state.lock().await;
         let now = Instant::now();
@@ -190,7 +199,8 @@ impl RateLimit {
         })
     }
 
-    /// Notes whether the backlog had enough messages for the room.
+    /// Records whether the last refill found all the messages that it asked for, in which case more are probably
+    /// waiting.
     pub(super) async fn set_has_backlog(&self, has_backlog: bool) {
         let mut state = self.state.lock().await;
         state.has_backlog = has_backlog;
@@ -199,7 +209,8 @@ impl RateLimit {
         }
     }
 
-    /// Uses up one run if there is one. Without an answer of the store, there is none.
+    /// Consumes a permit, acquiring more from the store if needed. Returns `false` if none is available, including when
+    /// the store is unreachable.
     async fn try_consume(&self, state: &mut State, home: Option<&AnyInbox>) -> bool {
         let now = Instant::now();
         if state.remaining > 0 && now < state.valid_until {
@@ -213,7 +224,8 @@ impl RateLimit {
             state.next_acquire = now + ERROR_RETRY_DELAY;
             return false;
         };
-        // Runs that this process does not use are lost to the others, so the share follows its demand.
+        // Size the request by recent demand, because permits that this process acquires but does not use are lost to
+        // the other processes.
         let wanted = if state.remaining == 0 {
             2 * state.granted
         } else {
@@ -242,7 +254,7 @@ impl RateLimit {
         matches!(result, Ok(AcquireResult::Granted(_)))
     }
 
-    /// Returns the first time at which no message that waits here is going to ask for a run.
+    /// Returns the earliest run time that is not reserved for a message waiting in this process.
     fn next_free_run(&self, state: &State, now: Instant) -> Instant {
         let after_last = state
             .last_reserved_run

@@ -1,7 +1,8 @@
 //! [`RateLimits`]: the rate limits of a consumer and its routes.
 //!
-//! A message under the consumer's limit waits in the process, so that the consumer stops fetching. One under the limit of a
-//! route must let other routes pass: it waits here briefly, and otherwise in the store's [backlog](crate::engine::backlog).
+//! A message throttled by the consumer-wide limit waits in memory, which makes the consumer stop fetching. A message
+//! throttled by a route's limit must not block other routes, so it waits in memory only briefly, and otherwise in the
+//! store's [backlog](crate::engine::backlog).
 
 mod background;
 mod bucket;
@@ -34,7 +35,7 @@ pub(crate) struct RateLimits {
 }
 
 impl RateLimits {
-    /// Returns `None` if nothing is limited.
+    /// Returns `None` if no rate limits apply.
     pub(crate) fn new(home: &Arc<Home>, options: &Options) -> Result<Option<Self>> {
         let consumer_limit = options
             .rate
@@ -62,7 +63,7 @@ impl RateLimits {
         }))
     }
 
-    /// Fails if the first shard cannot keep the rows of limits, so that nothing under them would ever run.
+    /// Fails if the first shard cannot store rate limit state, in which case rate-limited messages would never run.
     pub(crate) async fn check(&self) -> Result<()> {
         match GroupState::of(&self.home.shards[0]).check_limits().await {
             Err(error) if !error.is_retryable() => {
@@ -81,7 +82,7 @@ impl RateLimits {
         self.route_limits.get(policy?.rate_limit?)
     }
 
-    /// Uses up a run of a limit, or says how the message waits so that others can pass.
+    /// Consumes a permit and returns `None`, or decides how the job waits without blocking other routes.
     async fn check_route_limit(&self, limit: &RateLimit, job: &Job) -> Option<Decision> {
         let wait = match self.home.shards[0].store().pending() {
             Some(_) => limit.check(self.inbox(), waited(limit, job)).await?,
@@ -96,7 +97,8 @@ impl RateLimits {
         })
     }
 
-    /// The same for the consumer's limit, which no message can pass.
+    /// Consumes a permit of the consumer-wide limit and returns `None`, or decides how the job waits. The limit applies
+    /// to every message, so the job waits in memory unless it is required to wait in the store.
     async fn check_consumer_limit(&self, limit: &RateLimit, job: &Job) -> Option<Decision> {
         if job.effective_wait_location() == WaitLocation::Store {
             return self.check_route_limit(limit, job).await;
@@ -105,7 +107,7 @@ impl RateLimits {
         Some(Decision::Requeue(Requeue::After(time_until(run_at))))
     }
 
-    /// Returns the shard that has the rows, once that is known.
+    /// Returns the home shard, which stores the rate limit state, or `None` if it is not known yet.
     fn inbox(&self) -> Option<&AnyInbox> {
         self.home.known().map(|shard_index| &self.home.shards[shard_index])
     }
@@ -154,7 +156,8 @@ fn waited(limit: &RateLimit, job: &Job) -> Waited {
     let has_waited = match job.wait_location {
         WaitLocation::Any => job.has_reserved_run(),
         WaitLocation::Process => true,
-        // Otherwise, it would move between the backlogs of its cap and its limits.
+        // Count a wait for any limit. Otherwise, the message would bounce between the backlogs of its concurrency limit
+        // and its rate limits.
         WaitLocation::Store => error.wait_reason().is_some(),
     };
     if error.waits_for(&limit.reason) || error.waits_for(LEGACY_WAIT_REASON) {

@@ -1,4 +1,7 @@
-//! [`Destinations`]: the relay's backoff, for each subject that fails or is slow. It does no I/O and reads no clock.
+//! [`Destinations`]: the relay's per-subject circuit breaker. Does no I/O and reads no clock.
+//!
+//! While a subject is failing or slow, its messages are postponed, except for an occasional *probe*: a single message
+//! that is published to test whether the subject has recovered.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,32 +13,36 @@ use super::families::Families;
 use super::sampler::ProbeSampler;
 use crate::engine::outage::{BrokerHealth, OUTAGE_THRESHOLD, Outage};
 
-/// The pause between two probes grows between these limits.
+/// The bounds of the backoff between probes (test publishes) to a failing subject.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// A worker waits for the broker a few times as long as its confirmations take, within these limits.
+/// The bounds of how long a worker waits for the broker's confirmations. Within them, the timeout is a multiple of the
+/// observed latency.
 const MIN_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MIN_POSTPONE_DELAY: Duration = Duration::from_millis(200);
 
-/// Postponed messages come back this far apart, so that a backlog of any size leaves the store to the other messages.
+/// The spacing between the due times of postponed messages, so that retrying a large backlog cannot monopolize the
+/// store.
 const POSTPONE_SPACING: Duration = Duration::from_micros(500);
 
-/// A destination is forgotten if it had no probe for this long.
+/// A failing destination's state is evicted once its next probe is overdue by this long.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
 
-/// If postponed messages have not come back to an idle relay this long after they were due, they are no longer its concern.
+/// If the relay is still idle this long after its postponed messages became due, it assumes that they are gone, and
+/// stops reporting an outage for them.
 const REDELIVERY_GRACE: Duration = Duration::from_secs(3);
 
 const SLOW_REASON: &str = "the broker is slow to confirm messages with this subject";
 
-/// What happens to the messages for one destination.
+/// Whether the messages for one destination are published or postponed.
 #[derive(Debug)]
 pub(super) enum Admission {
     All,
-    /// They are postponed for this reason, except the one at the place of the probe.
+    /// Postpone the messages with this reason. If `probe` is set, publish the message at that index to test the
+    /// destination.
     Postpone {
         reason: Arc<str>,
         probe: Option<usize>,
@@ -45,7 +52,8 @@ pub(super) enum Admission {
 pub(super) struct Destinations {
     failing: HashMap<String, FailureState>,
     families: Families,
-    /// Among the subjects of failing families, those that have not failed themselves do not compete with the others.
+    /// Picks probes in failing families (groups of similar subjects) among subjects that have not failed themselves.
+    /// They have their own sampler so that they do not compete with subjects that are known to fail.
     first_probes: ProbeSampler,
     later_probes: ProbeSampler,
     wait_timeout: Duration,
@@ -56,10 +64,10 @@ pub(super) struct Destinations {
 
 struct FailureState {
     since: Instant,
-    /// `None` while a call is on its way.
+    /// When the next probe may be published. `None` while a publish call is in flight.
     next_probe: Option<Instant>,
     probes: usize,
-    /// Whether messages are known to wait for it.
+    /// Whether messages are known to be waiting for this destination.
     has_messages: bool,
     reason: Arc<str>,
 }
@@ -77,12 +85,13 @@ impl Destinations {
         }
     }
 
-    /// Returns how long a worker waits for a call.
+    /// Returns how long a worker waits for a publish call before letting it continue in the background.
     pub(super) const fn wait_timeout(&self) -> Duration {
         self.wait_timeout
     }
 
-    /// Decides about at least one message. The caller must report the answer to what it publishes.
+    /// Decides whether to publish or postpone a subject's messages. `messages` must be at least 1, and the caller must
+    /// record the result of whatever it publishes.
     pub(super) fn admit(&mut self, subject: &str, messages: usize, now: Instant) -> Admission {
         let family_reason = self.families.reason(subject);
         let Some(failing) = self.failing.get_mut(subject) else {
@@ -92,7 +101,7 @@ impl Destinations {
             });
         };
         failing.has_messages = true;
-        // The probes take turns, in case the cause is one message.
+        // Use a different message for each probe, in case one particular message causes the failure.
         let probe = failing
             .next_probe
             .take_if(|time| *time <= now && (family_reason.is_none() || self.later_probes.sample(now)))
@@ -103,22 +112,24 @@ impl Destinations {
         }
     }
 
-    /// Notes that the broker has confirmed or rejected a message.
+    /// Records that the broker responded for this subject, by either confirming or permanently rejecting a message.
     pub(super) fn record_success(&mut self, subject: &str) {
         self.failing.remove(subject);
         self.families.record_success(subject);
     }
 
-    /// Notes how long a confirmation has taken.
+    /// Adapts the wait timeout to the latency of a confirmation.
     pub(super) fn record_latency(&mut self, elapsed: Duration) {
         self.wait_timeout = (3 * elapsed)
             .max(self.wait_timeout / 10 * 9)
             .clamp(MIN_WAIT_TIMEOUT, MAX_WAIT_TIMEOUT);
     }
 
-    /// Notes that all messages of a call have failed, after it `elapsed` this long.
+    /// Records that every message of a publish call failed, and schedules the next probe. `elapsed` is the call's
+    /// duration.
     pub(super) fn record_failure(&mut self, subject: &str, reason: Arc<str>, elapsed: Duration, now: Instant) {
-        // No worker waits for a probe, so only its end shows that it was slow.
+        // Count a slow failure against the subject's families here. Probes run in the background, so no worker times
+        // out on them and calls `record_slow`.
         if elapsed >= self.wait_timeout {
             self.families.record_failure(subject, &reason, now);
         }
@@ -127,7 +138,7 @@ impl Destinations {
         (failing.next_probe, failing.probes, failing.reason) = (Some(now + backoff), failing.probes + 1, reason);
     }
 
-    /// Notes that a call has no answer yet.
+    /// Records that a publish call is still unconfirmed after the wait timeout.
     pub(super) fn record_slow(&mut self, subject: &str, now: Instant) {
         self.families.record_failure(subject, SLOW_REASON, now);
         self.entry(subject, now).next_probe = None;
@@ -140,8 +151,8 @@ impl Destinations {
         first - now
     }
 
-    /// Forgets the destinations that get no more messages. Another relay may have published them, and subjects can be as many
-    /// as messages.
+    /// Evicts failing destinations that no longer get messages, for example because another relay published them. This
+    /// bounds memory use, since every message can have its own subject.
     pub(super) fn evict_expired(&mut self, now: Instant) {
         self.failing
             .retain(|_, failing| failing.next_probe.is_none_or(|time| now < time + FAILURE_TTL));
@@ -149,7 +160,7 @@ impl Destinations {
         self.families.evict_expired(now);
     }
 
-    /// Notes that the relay has no message, and that none is due.
+    /// Records that the relay holds no messages and that none are due in the store.
     pub(super) fn record_idle(&mut self, now: Instant) {
         if self.last_due_at + REDELIVERY_GRACE <= now {
             for failing in self.failing.values_mut() {
@@ -158,7 +169,8 @@ impl Destinations {
         }
     }
 
-    /// Keeps up an outage while any destination with messages fails or is overdue, even if others work.
+    /// Reports a broker outage while any destination with waiting messages is failing or unresponsive, even if other
+    /// destinations work.
     pub(super) fn report(&mut self, health: &BrokerHealth, now: Instant) {
         let is_down = |failing: &FailureState| failing.probes > 0 || now >= failing.since + OUTAGE_THRESHOLD;
         let is_down = self

@@ -1,10 +1,12 @@
-//! [`Families`]: finds out that many similar subjects fail, so that the relay need not try each of them. It does no I/O and
-//! reads no clock.
+//! [`Families`]: detects that many similar subjects are failing, so that the relay need not time out on each of them.
+//! Does no I/O and reads no clock.
 //!
-//! Subjects such as `orders.17.paid` can be as many as messages, and only the broker knows which share a stream. So a family
-//! is a guess: each of its subjects keeps a chance of a probe, and a single answer ends its failure.
+//! With subjects such as `orders.17.paid`, every message can have its own subject, and only the broker knows which ones
+//! share a stream. Grouping them into a *family* is therefore a guess: every subject in a failing family can still be
+//! picked for a test publish, and a single response clears the family's failure.
 //!
-//! Only slow calls count as failures here. A quick refusal says nothing of other subjects, and keeps no worker waiting.
+//! Only slow calls count as failures here. A fast error says nothing about other subjects, and does not tie up a
+//! worker.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -13,16 +15,17 @@ use std::time::Duration;
 use inbox_core::store::internal::cut_error;
 use tokio::time::Instant;
 
-/// A family fails if this many of its members have failed since any has worked.
+/// A family of similar subjects counts as failing once this many distinct members have failed with no success in
+/// between.
 const FAILURE_THRESHOLD: usize = 32;
 
-/// A family is forgotten if none of its calls has failed for this long.
+/// A family's failure state is evicted after this long without a failed publish call.
 const FAILURE_TTL: Duration = Duration::from_secs(30);
 
 /// At most this many subjects are remembered as healthy.
 const MAX_HEALTHY: usize = 1_024;
 
-/// What the subjects of a family have in common.
+/// Identifies a family of subjects by their first segment (prefix), their words without ids (pattern), or both.
 #[derive(PartialEq, Eq, Hash)]
 enum FamilyKey {
     /// Such as `orders.17.paid` and `orders.18.paid`.
@@ -34,22 +37,23 @@ enum FamilyKey {
 }
 
 struct Failures {
-    /// At most [`FAILURE_THRESHOLD`].
+    /// The members that have failed, up to [`FAILURE_THRESHOLD`] of them.
     members: HashSet<String>,
     latest: Instant,
-    /// Set if the family fails.
+    /// The reason for postponing the family's messages. Set once the family counts as failing.
     reason: Option<Arc<str>>,
 }
 
 #[derive(Default)]
 pub(super) struct Families {
     failures: HashMap<FamilyKey, Failures>,
-    /// Subjects that have worked while others failed. They belong to no family until they fail.
+    /// Subjects that succeeded while others were failing. They are exempt from their families' backoff until they fail
+    /// themselves.
     healthy: HashSet<String>,
 }
 
 impl Families {
-    /// Returns why the messages of a subject should wait, if one of its families fails.
+    /// Returns the reason for postponing a subject's messages, if the subject belongs to a failing family.
     pub(super) fn reason(&self, subject: &str) -> Option<Arc<str>> {
         if self.excludes(subject) {
             return None;
@@ -101,7 +105,10 @@ impl Families {
     }
 }
 
-/// Returns each family of a subject, and what it counts as there. All subjects of the first are one member of the others.
+/// Returns the three families that a subject belongs to, each with the subject's member name in that family.
+///
+/// Subjects that share both prefix and pattern count as a single member of the two broader families, so they cannot
+/// make those fail on their own.
 fn families_of(subject: &str) -> [(FamilyKey, String); 3] {
     let prefix = subject.split(['.', '/', ':']).next().unwrap_or_default();
     let pattern = pattern_of(subject);
@@ -115,7 +122,8 @@ fn families_of(subject: &str) -> [(FamilyKey, String); 3] {
     ]
 }
 
-/// Returns the words of a subject that look like no id, and like no part of a UUID.
+/// Returns the subject without words that look like ids or UUID segments. For example, `orders.17.paid` becomes
+/// `orders.paid`.
 fn pattern_of(subject: &str) -> String {
     let is_id = |word: &str| word.contains(char::is_numeric) || word.bytes().all(|byte| byte.is_ascii_hexdigit());
     let words = subject.split(|character: char| !character.is_alphanumeric());

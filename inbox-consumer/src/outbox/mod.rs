@@ -1,6 +1,6 @@
 //! [`Outbox`]: sends messages in a transaction of the store.
 //!
-//! A message to send is a pending message, and the [`Relay`] is a consumer whose only source is the store.
+//! Outgoing messages are stored as pending messages, and the [`Relay`] is a consumer whose only source is the store.
 
 mod destinations;
 mod families;
@@ -25,13 +25,12 @@ use crate::engine::store::{AnyInbox, with_store_timeout};
 use crate::group::outbox_mark;
 use crate::stored_texts::FOLLOW_UP_ORIGIN;
 
-/// The longest id that all brokers can carry, in bytes. A longer one is sent as its UUID.
+/// The maximum id length that all brokers support, in bytes. A longer id is replaced by its UUID form.
 const MAX_ID_BYTES: usize = 255;
 
 /// Sends messages in a transaction of the store. A [`Relay`] publishes them if, and only if, the transaction commits.
 ///
-/// **Publishing is at least once.** Every copy of a message has the same id, so the receiver's inbox applies its effect
-/// once.
+/// **Publishing is at least once.** Duplicates have the same id, so the receiver's inbox applies the effect once.
 ///
 /// ```
 /// use inbox_consumer::{Consumer, MemoryBroker, Outbox};
@@ -64,11 +63,13 @@ pub struct Outbox<S> {
 }
 
 impl<S: Transactions> Outbox<S> {
-    /// Creates the outbox of an inbox. Its messages are in the same store, in a group of their own: that of `billing` is
-    /// `billing-outbox`. A [`Consumer`](crate::Consumer) refuses to run for that group.
+    /// Creates the outbox for an inbox.
     ///
-    /// With the feature `metrics`, and inside a tokio runtime, the numbers and ages of the unpublished messages are reported
-    /// from now on, even if no relay runs. That ends when the outbox is dropped and has no messages.
+    /// Outgoing messages are kept in the same store, in a separate group: the outbox of `billing` uses
+    /// `billing-outbox`. A [`Consumer`](crate::Consumer) fails to start on that group.
+    ///
+    /// With the `metrics` feature, and if called inside a tokio runtime, this starts reporting the number and age of
+    /// unpublished messages, even if no relay runs. Reporting stops once the outbox is both dropped and empty.
     ///
     /// # Errors
     ///
@@ -82,14 +83,17 @@ impl<S: Transactions> Outbox<S> {
         })
     }
 
-    /// Gives [ordered ids](MessageId::ordered) to follow-ups, and to timers without an [id](Timer::id), so that large tables
-    /// stay fast here and at the receivers. They take the time or number of their cause, if that has a UUIDv7 or an ordered id.
+    /// Gives [ordered ids](MessageId::ordered) to follow-ups and to timers without an explicit [id](Timer::id), which
+    /// keeps large tables fast here and at the receivers.
     ///
-    /// This applies to causes from the number `first` on, which is 0 for a new outbox. **Otherwise, choose a constant that
-    /// causes reach only after the deployment**, and keep it. If an earlier cause runs again after a restore, its follow-ups
-    /// then get the ids that receivers know. Times are in milliseconds since 1970.
+    /// A message inherits the timestamp or number of its *cause*, the message that triggered it, if the cause has a
+    /// UUIDv7 or an ordered id. Timestamps are in milliseconds since 1970.
     ///
-    /// All processes need the same setting. A relay warns at its start if the setting has changed.
+    /// This applies to causes whose number is at least `first`. Use 0 for a new outbox. **For an existing outbox,
+    /// choose a constant that causes reach only after the deployment**, and never change it. If an older cause is
+    /// reprocessed after a restore, its follow-ups then get the ids that receivers already know.
+    ///
+    /// All processes need the same setting. A relay warns at startup if the setting has changed.
     #[must_use]
     pub const fn ordered_ids_from(mut self, first: u64) -> Self {
         self.order = IdOrder::Ordered { first, end: first };
@@ -101,11 +105,12 @@ impl<S: Transactions> Outbox<S> {
         &self.inbox
     }
 
-    /// Creates a message that results from `cause`, and continues its trace. Give it a [subject](NewMessage::subject).
+    /// Creates a *follow-up*: a message that results from `cause` and continues its trace. Give it a
+    /// [subject](NewMessage::subject).
     ///
-    /// The id is derived from the outbox's group, the id of `cause`, and `name`. So if `cause` runs again after a restore,
-    /// receivers recognize the message, even if its payload has another timestamp. **Give each follow-up of one cause its own
-    /// name**, such as `invoice` or `item-3`.
+    /// The id is derived from the outbox's group, the id of `cause`, and `name`. If `cause` is reprocessed after a
+    /// restore, receivers therefore recognize the follow-up as a duplicate, even if its payload differs, for example in
+    /// a timestamp. **Give each follow-up of one cause its own name**, such as `invoice` or `item-3`.
     pub fn follow_up_as(&self, cause: &Message, name: &str, payload: impl Into<Vec<u8>>) -> NewMessage {
         let mut follow_up = self.derive_follow_up(cause, [format!("name:{name}").into_bytes()], payload.into());
         follow_up.message.origin = format!("{FOLLOW_UP_ORIGIN}{}", cause.id);
@@ -118,7 +123,7 @@ impl<S: Transactions> Outbox<S> {
         labelled: [Vec<u8>; N],
         payload: Vec<u8>,
     ) -> NewMessage {
-        // The labels keep each part from being blank.
+        // `from_parts` rejects blank parts. Callers prefix each part with a label such as `name:`, so none is blank.
         let origin = format!("{}/{}", self.inbox.group().as_str(), cause.id).into_bytes();
         let id = MessageId::from_parts([origin].into_iter().chain(labelled));
         let mut message = Message::new(id.unwrap_or_else(|_| unreachable!("no part is blank")), payload);
@@ -134,8 +139,8 @@ impl<S: Transactions> Outbox<S> {
         }
     }
 
-    /// Like [`follow_up_as`](Self::follow_up_as), but the id is derived from the subject and the payload instead of a name. So
-    /// [`send`](Self::send) refuses a second follow-up that differs only in headers, key or delay.
+    /// Like [`follow_up_as`](Self::follow_up_as), but derives the id from the subject and payload instead of a name.
+    /// [`send`](Self::send) therefore rejects a second follow-up that differs only in its headers, key or delay.
     #[deprecated(
         note = "use `follow_up_as`; after a restore, a payload that differs would reach receivers under a new id"
     )]
@@ -158,13 +163,15 @@ impl<S: Transactions> Outbox<S> {
             .with_derived_id()
     }
 
-    /// Stores a message in `tx`, which is a transaction of the store, or of your driver for PostgreSQL or MySQL.
-    /// An id is sent once, for as long as its record is [kept](Relay::retention). If the id belongs to a different
-    /// message, the result is still [`Enqueued::Duplicate`], with a warning and the metric `inbox.id_conflicts`.
-    /// [`send_checked`](Self::send_checked) fails instead.
+    /// Stores an outgoing message in `tx`, which can be a store transaction or, for PostgreSQL and MySQL, your driver's
+    /// own transaction.
+    ///
+    /// Each id is sent only once while its record is [retained](Relay::retention). If the id was already used for a
+    /// different message, the result is still [`Enqueued::Duplicate`], and the conflict is logged and counted in the
+    /// `inbox.id_conflicts` metric. Use [`send_checked`](Self::send_checked) to get an error instead.
     ///
     /// The [ordering key](NewMessage::ordering_key()) is also published as the message's [key](Message::key). With the
-    /// feature `opentelemetry`, the message continues the current trace.
+    /// `opentelemetry` feature, the message continues the current trace.
     ///
     /// # Errors
     ///
@@ -191,8 +198,8 @@ impl<S: Transactions> Outbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::PayloadMismatch`] in that case, after which `tx` is unchanged and still works. Otherwise, it has
-    /// the same errors as [`send`](Self::send), and is as cancel safe.
+    /// Returns [`ErrorKind::PayloadMismatch`] if the id belongs to a different message. `tx` is then unchanged and
+    /// still usable. Other errors and cancel safety are the same as for [`send`](Self::send).
     pub async fn send_checked<T: Send>(&self, tx: &mut T, outgoing: NewMessage) -> Result<Enqueued>
     where
         S: EnqueueIn<T>,
@@ -200,12 +207,12 @@ impl<S: Transactions> Outbox<S> {
         self.inbox.enqueue_checked(tx, self.prepare(outgoing)?).await
     }
 
-    /// Like [`send`](Self::send) for many messages, but in few round trips. Returns one answer per message. Messages with the
-    /// same ordering key keep their order.
+    /// Like [`send`](Self::send), but stores many messages in a few round trips. Returns one result per message.
+    /// Messages with the same ordering key keep their order.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`send`](Self::send), and is as cancel safe. After an error, `tx` may contain some of the
+    /// Errors and cancel safety are the same as for [`send`](Self::send). After an error, `tx` may contain some of the
     /// messages, so roll it back.
     pub async fn send_batch<T: Send>(&self, tx: &mut T, outgoing: impl Into<Vec<NewMessage>>) -> Result<Vec<Enqueued>>
     where
@@ -223,12 +230,13 @@ impl<S: Transactions> Outbox<S> {
         Ok(sent)
     }
 
-    /// Like [`send_batch`](Self::send_batch), but a message whose id belongs to a different one gets the error of
-    /// [`send_checked`](Self::send_checked) as its answer. The other messages are sent, and `tx` still works.
+    /// Like [`send_batch`](Self::send_batch), but the result for a message whose id belongs to a different message is
+    /// the error that [`send_checked`](Self::send_checked) would return. The other messages are sent, and `tx` remains
+    /// usable.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`send_batch`](Self::send_batch), and is as cancel safe.
+    /// Errors and cancel safety are the same as for [`send_batch`](Self::send_batch).
     pub async fn send_batch_checked<T: Send>(
         &self,
         tx: &mut T,
@@ -242,13 +250,13 @@ impl<S: Transactions> Outbox<S> {
             .await
     }
 
-    /// Sets a timer whose message a relay publishes when it is due. It works like [`Inbox::set_timer`], and its names are
-    /// separate from those of the inbox. Receivers get its [due time](Message::due_at).
+    /// Sets a timer whose message a relay publishes when it is due. Works like [`Inbox::set_timer`], but timer names
+    /// are separate from the inbox's. Receivers can read the [due time](Message::due_at).
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if the timer has no subject. Otherwise, it has the same errors as
-    /// [`Inbox::set_timer`], and is as cancel safe.
+    /// Returns [`ErrorKind::InvalidInput`] if the timer has no subject. Other errors and cancel safety are the same as
+    /// for [`Inbox::set_timer`].
     pub async fn set_timer<T: Send>(&self, tx: &mut T, timer: Timer) -> Result<()>
     where
         S: EnqueueIn<T>,
@@ -263,12 +271,12 @@ impl<S: Transactions> Outbox<S> {
         self.inbox.set_timer(tx, timer).await
     }
 
-    /// Cancels a timer of this outbox, like [`Inbox::cancel_timer`]. A publication that has begun cannot be recalled, and the
-    /// answer is then [`Cancellation::Interrupted`].
+    /// Cancels one of this outbox's timers, like [`Inbox::cancel_timer`]. If publishing has already started, the
+    /// message cannot be recalled, and the result is [`Cancellation::Interrupted`].
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Inbox::cancel_timer`], and is as cancel safe.
+    /// Errors and cancel safety are the same as for [`Inbox::cancel_timer`].
     pub async fn cancel_timer<T: Send>(&self, tx: &mut T, name: &str) -> Result<Cancellation>
     where
         S: EnqueueIn<T>,
@@ -280,7 +288,7 @@ impl<S: Transactions> Outbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Inbox::cancel`], and is as cancel safe.
+    /// Errors and cancel safety are the same as for [`Inbox::cancel`].
     pub async fn cancel<T: Send>(&self, tx: &mut T, id: MessageId) -> Result<Cancellation>
     where
         S: EnqueueIn<T>,
@@ -292,14 +300,15 @@ impl<S: Transactions> Outbox<S> {
         outgoing.into_iter().map(|message| self.prepare(message)).collect()
     }
 
-    /// Returns a message as the relay needs it.
+    /// Validates an outgoing message, and sets the original id and headers that the relay will publish.
     fn prepare(&self, mut outgoing: NewMessage) -> Result<NewMessage> {
         let message = &mut outgoing.message;
         if message.subject.trim().is_empty() {
             let text = "cannot send a message without a subject; set its subject, topic or routing key with `subject`";
             return Err(Error::new(ErrorKind::InvalidInput, text));
         }
-        // Receivers derive the id from this text. That of a forwarded message may be only a part of its id.
+        // Receivers derive the message id from `original_id`, so fall back to the UUID if that would give a different
+        // id. This can happen with a forwarded message, whose `original_id` may be only one component of its id.
         if message.original_id.len() > MAX_ID_BYTES || MessageId::new(&message.original_id).ok() != Some(message.id) {
             message.original_id = message.id.to_string();
         }
@@ -318,8 +327,10 @@ impl<S: Transactions> Outbox<S> {
         Relay::new(publisher, self.inbox.clone(), self.order)
     }
 
-    /// Waits until each committed message is confirmed by the broker or a dead letter, and returns the counts. This
-    /// includes delayed messages, and outlasts outages. A relay must be running. Cancel safe.
+    /// Waits until every committed message has been confirmed by the broker or dead-lettered, and returns the final
+    /// counts.
+    ///
+    /// This also waits for delayed messages, and keeps waiting through outages. A relay must be running. Cancel safe.
     ///
     /// # Errors
     ///
@@ -340,7 +351,8 @@ pub(crate) async fn drained(inbox: &AnyInbox) -> Result<PendingCounts> {
         match with_store_timeout(inbox, store.count_pending(inbox.group())).await {
             Ok(counts) if counts.waiting + counts.running == 0 => return Ok(counts),
             Err(error) if !error.is_retryable() => return Err(error),
-            // Counting a large backlog is slow, and should leave the store to the relay.
+            // Counting a large backlog is slow, so scale the poll interval with the query's duration to avoid slowing
+            // down the relay.
             _ => sleep((10 * started.elapsed()).clamp(Duration::from_millis(20), Duration::from_secs(5))).await,
         }
     }

@@ -1,7 +1,8 @@
-//! [`Sender`]: the path of a batch through a relay.
+//! [`Sender`]: publishes a relay's batches.
 //!
-//! Each destination gets a call of its own. If that takes long, it continues without the worker, so that it holds no
-//! other up. The leases in the store keep the order of keys meanwhile.
+//! Each destination gets its own publish call. A slow call is *detached*: it continues in the background, so that it
+//! does not block the worker or other destinations. Meanwhile, the messages' leases in the store preserve per-key
+//! ordering.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::convert::Infallible;
@@ -28,11 +29,12 @@ use crate::engine::worker::guard::guarded;
 use crate::engine::worker::{DueTimes, WorkerOutput};
 use crate::group::outbox_mark;
 
-/// Calls without a worker can have the messages of this many batches, and this many probes. That limits the memory.
+/// Limits the memory held by detached (background) publish calls: together, they may hold this many batches' worth of
+/// messages, plus this many single-message probes.
 const MAX_DETACHED_BATCHES: usize = 4;
 const MAX_DETACHED_PROBES: usize = 500;
 
-/// They can have this many times the bytes of the prefetch.
+/// The byte limit for detached (background) publish calls, as a multiple of `prefetch_bytes`.
 const DETACHED_BYTES_FACTOR: usize = 2;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,24 +43,25 @@ pub(super) struct Sender {
     parts: Arc<Parts>,
     publisher: Box<dyn Publisher>,
     destinations: Mutex<Destinations>,
-    /// The messages of the calls without a worker.
+    /// The number and total size of the messages in detached (background) publish calls.
     detached_load: Mutex<Load>,
 }
 
-/// The answer to one call.
+/// The per-message results of one publish call.
 struct Confirmations {
     subject: String,
     results: Vec<(Job, Result<()>)>,
 }
 
-/// What has become of the messages of a batch so far.
+/// The progress of a batch that is being published.
 #[derive(Default)]
 struct BatchState {
     outcomes: Outcomes,
-    /// The calls that the worker does not wait for.
+    /// Slow publish calls and probes, which continue in the background.
     detached: JoinSet<Confirmations>,
     detached_load: Load,
-    /// The first message of each key that has no confirmation. The later ones are not published.
+    /// For each ordering key, the first message that the broker has not confirmed. Later messages with that key must
+    /// not be published.
     unsettled: Vec<KeyPosition>,
     blocked_keys: HashSet<String>,
 }
@@ -100,7 +103,7 @@ impl Sender {
         }
     }
 
-    /// Keeps the status up to date while no call ends, in an endless loop.
+    /// Periodically refreshes the broker health status, so that it stays current even when no publish call completes.
     pub(super) async fn report_loop(&self) -> Infallible {
         loop {
             sleep(REPORT_INTERVAL).await;
@@ -113,8 +116,8 @@ impl Sender {
         }
     }
 
-    /// Publishes outside any transaction, in rounds with one message per ordering key, so that none can overtake one that
-    /// fails. Then settles the batch.
+    /// Publishes a batch outside any transaction, then writes the results to the store. Each round publishes at most
+    /// one message per ordering key, so that a message cannot overtake an earlier one that fails.
     pub(super) async fn send(self: Arc<Self>, Batch { jobs, reservation }: Batch) -> Result<WorkerOutput> {
         let (started, mut state) = (Instant::now(), BatchState::default());
         for round in rounds(jobs) {
@@ -141,7 +144,8 @@ impl Sender {
         Ok(output)
     }
 
-    /// Returns whether calls with these messages may continue without their worker.
+    /// Reserves capacity for publish calls to continue in the background. Returns `false` if the limit is reached, in
+    /// which case the worker must wait for them.
     fn reserve_detached(&self, load: Load) -> bool {
         let options = &self.parts.options;
         let max_messages = options
@@ -150,7 +154,7 @@ impl Sender {
             .saturating_add(MAX_DETACHED_PROBES);
         let max_bytes = options.prefetch_bytes.saturating_mul(DETACHED_BYTES_FACTOR);
         let mut detached = self.detached_load.lock();
-        // A few messages of any size fit, so that a large one does not keep a worker.
+        // Always admit a few messages regardless of size, so that one large message cannot tie up a worker.
         let has_capacity = detached.messages < MAX_DETACHED_BATCHES
             || (detached.messages < max_messages && detached.bytes < max_bytes);
         if has_capacity {
@@ -159,13 +163,14 @@ impl Sender {
         has_capacity
     }
 
-    /// Returns the jobs that may be published, as the broker gets them. Subjects that are known to share a
-    /// destination are in one entry.
+    /// Groups the publishable jobs by destination, and strips their internal headers. Jobs that must not be published
+    /// now are moved to the batch's `unsent` list.
     fn by_subject(&self, round: Vec<Job>, state: &mut BatchState) -> BTreeMap<String, Vec<Job>> {
         let mut subjects: BTreeMap<String, Vec<Job>> = BTreeMap::new();
         let (now, is_running) = (Instant::now(), !self.parts.shutdown.is_cancelled());
         for mut job in round {
-            // After a lost lease, another relay may be publishing the same key.
+            // Do not publish if the lease has expired, because another relay may already be publishing the same
+            // ordering key.
             let is_leased = self.parts.shards[0]
                 .leases
                 .expires_at(job.message().lease(), now)
@@ -228,7 +233,7 @@ impl Sender {
         }
     }
 
-    /// Publishes the messages of one subject, and notes how its destination has done.
+    /// Publishes one subject's messages, and records the outcome and latency for the destination's backoff.
     fn call(self: &Arc<Self>, subject: String, jobs: Vec<Job>) -> BoxFuture<'static, Confirmations> {
         let this = Arc::clone(self);
         Box::pin(async move {
@@ -256,7 +261,8 @@ impl Sender {
         })
     }
 
-    /// Returns one result per message, even if the publisher hangs, panics or miscounts.
+    /// Calls the publisher and returns exactly one result per message, even if it hangs, panics or returns the wrong
+    /// number of results.
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
         let _time = meter::time(self.parts.shards[0].inbox.group(), "prepare");
         let call = async { Ok(self.publisher.publish(messages).await) };
@@ -268,12 +274,13 @@ impl Sender {
         vec![Err(Error::new(ErrorKind::Broker, "the publisher failed").with_source(cause)); messages.len()]
     }
 
-    /// Settles the messages of late calls as their answers arrive.
+    /// Writes the results of detached (background) publish calls to the store as they complete.
     async fn settle_detached(self: Arc<Self>, mut detached: JoinSet<Confirmations>) -> Result<DueTimes> {
         let mut due_times = DueTimes::default();
         while let Some(first) = detached.join_next().await {
             let mut state = BatchState::default();
-            // A call catches its panics, and only the end of the runtime cancels it.
+            // Join errors can be ignored: `publish` catches the publisher's panics, and only runtime shutdown cancels
+            // these tasks.
             for reply in [first]
                 .into_iter()
                 .chain(std::iter::from_fn(|| detached.try_join_next()))
@@ -293,7 +300,8 @@ fn is_rejection(error: &Error) -> bool {
     error.kind() == ErrorKind::InvalidInput
 }
 
-/// The first round has the first job of each key and those without a key, the next one the second jobs, and so on.
+/// Splits jobs into rounds with at most one job per ordering key. Round `n` holds each key's `n`th job, and jobs
+/// without a key go in the first round.
 fn rounds(jobs: Vec<Job>) -> Vec<Vec<Job>> {
     let mut rounds = Vec::new();
     let mut last_rounds = HashMap::new();

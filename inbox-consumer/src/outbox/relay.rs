@@ -24,9 +24,9 @@ use crate::engine::status::LiveStatus;
 /// | if | then |
 /// | --- | --- |
 /// | the broker confirms a message | the relay deletes it from the store, and counts it as [processed](ConsumerCounts::processed) |
-/// | the broker is unavailable, or a subject's destination is full, missing or silent | the message stays in the store for as long as that lasts, and other subjects continue. This is no attempt |
-/// | the broker rejects it for good | it becomes a dead letter, and all other messages continue |
-/// | the relay crashes | another one publishes the message after the [lease](Self::lease), perhaps for the second time |
+/// | the broker is unavailable, or a subject's destination is full, missing or unresponsive | the message stays in the store until that is resolved, and other subjects continue. This does not count as an attempt |
+/// | the broker permanently rejects a message | it becomes a dead letter, and all other messages continue |
+/// | the relay crashes | another relay publishes the message when the [lease](Self::lease) expires, possibly as a duplicate |
 ///
 /// A message is published only after the previous one with its ordering key is confirmed or a dead letter.
 #[must_use = "a relay does nothing until it runs"]
@@ -42,13 +42,13 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
             .concurrency(2)
             .prefetch_bytes(16 << 20);
         consumer.options.group = GroupKind::Outbox(follow_ups);
-        // No handler runs, so a message is never to blame if the process crashes.
+        // A relay runs no handlers, so a crash is never a message's fault.
         consumer.options.counts_crashes = false;
         Self { publisher, consumer }
     }
 
-    /// Stops the relay when `shutdown` completes. It waits for the messages that are on their way, and leaves the others
-    /// in the store. By default, the relay never stops.
+    /// Stops the relay when `shutdown` completes. The relay waits for in-flight messages and leaves the rest in the
+    /// store. By default, it never stops.
     pub fn until(mut self, shutdown: impl Future<Output = ()> + Send + 'static) -> Self {
         self.consumer = self.consumer.until(shutdown);
         self
@@ -62,28 +62,29 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
 
     /// Works on up to this many batches at the same time. The default is 2.
     ///
-    /// The relay takes as many more in advance, and up to five times as many while the broker confirms quickly. It
-    /// begins with a few messages, and takes more only while the store answers in time.
+    /// The relay prefetches the same number of batches again, or up to five times as many while the broker confirms
+    /// quickly. It starts by dequeuing a few messages, and dequeues more only while the store responds promptly.
     pub fn concurrency(mut self, batches: usize) -> Self {
         self.consumer = self.consumer.concurrency(batches);
         self
     }
 
-    /// Takes no more messages while the payloads of those that it has reach this many bytes. The default is 16 MiB. A larger
-    /// message is still published.
+    /// Stops dequeuing while the payloads that the relay holds total at least this many bytes. The default is 16 MiB. A
+    /// single larger message is still published.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
         self.consumer = self.consumer.prefetch_bytes(bytes);
         self
     }
 
-    /// Sets how long other relays wait for the messages of this one if it crashes. The default is 30 s, and the minimum
-    /// 1 s. The relay renews its leases while it runs.
+    /// Sets the lease on dequeued messages, which is how long other relays wait before taking them over after a crash.
+    /// The default is 30 s, and the minimum is 1 s. A running relay renews its leases.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.consumer.options.lease = lease.clamp(Duration::from_secs(1), YEAR);
         self
     }
 
-    /// Sets the longest time between two looks of an idle relay, like [`Consumer::poll_interval`]. The default is 500 ms.
+    /// Sets the maximum interval at which an idle relay polls the store, like [`Consumer::poll_interval`]. The default
+    /// is 500 ms.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.consumer = self.consumer.poll_interval(interval);
         self
@@ -119,11 +120,11 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
     ///
     /// # Cancel safety
     ///
-    /// If you drop the future, no message is lost. Those that were on their way are published again.
+    /// If you drop the future, no message is lost. In-flight messages are published again.
     ///
     /// # Errors
     ///
-    /// Returns the errors of the store that [end a consumer](Consumer::run). No error of the broker ends a relay.
+    /// Returns the store errors that would also [stop a consumer](Consumer::run). Broker errors never stop a relay.
     pub async fn run(self) -> Result<ConsumerCounts> {
         run(self.consumer.start()?, Box::new(self.publisher)).await
     }
@@ -134,7 +135,7 @@ fn run(engine: Engine, publisher: Box<dyn Publisher>) -> BoxFuture<'static, Resu
         let _running = meter::relay(engine.parts.shards[0].inbox.group());
         let sender = Arc::new(Sender::new(Arc::clone(&engine.parts), publisher));
         let reporter = Arc::clone(&sender);
-        // In tasks, so that the round trips of the next take do not wait while a batch is encoded.
+        // Spawn a task per batch, so that encoding a batch does not stall the round trips of the next dequeue.
         let send = move |batch| spawn_abort_on_drop(Box::pin(Arc::clone(&sender).send(batch).in_current_span()));
         tokio::select! {
             biased;

@@ -1,19 +1,22 @@
-//! [`ProbeSampler`]: chooses a few of any number of subjects for a probe. It does no I/O and reads no clock.
+//! [`ProbeSampler`]: picks a few of arbitrarily many subjects for a test publish (a probe). Does no I/O and reads no
+//! clock.
 //!
-//! The choice is random, because messages come back in the same order each time. A fixed rule could miss one for good.
+//! The choice is pseudorandom because postponed messages return in the same order each time, so a fixed rule could skip
+//! the same subject forever.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// In each period, this many candidates are chosen for certain. The chance of the others falls with their number.
+/// The first this many candidates of each period are always picked. After that, the `n`th candidate is picked with
+/// probability `GUARANTEED_PER_PERIOD / n`.
 const GUARANTEED_PER_PERIOD: u64 = 3;
 const PERIOD: Duration = Duration::from_secs(2);
 
 pub(super) struct ProbeSampler {
     period_end: Instant,
-    /// Those of this period.
+    /// The number of candidates seen in the current period.
     candidates: u64,
     counter: u64,
 }

@@ -1,4 +1,4 @@
-//! [`Outcomes`]: what the broker has said about the messages of a batch, and what follows from that in the store.
+//! [`Outcomes`]: collects the publish results of a batch, and applies them to the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,22 +14,25 @@ use crate::engine::parts::Parts;
 use crate::engine::source::store;
 use crate::engine::worker::{DueTimes, ResultCollector};
 
-/// A relay that has published nothing leaves postponed messages to the others for this long, which is enough for one of
-/// their polls. They may be able to reach the broker.
+/// After a batch gets no response from the broker, the relay holds off dequeuing for this long. That gives other
+/// relays, which may be able to reach the broker, time to poll for the postponed messages.
 const QUIET_PERIOD: Duration = Duration::from_millis(750);
 
-/// Each reason for postponing costs a request to the store. Further messages get a general one.
+/// The maximum number of distinct postponement reasons per batch, since each costs a store request. Messages with
+/// further reasons share a generic one.
 const MAX_REASONS: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Outcomes {
     pub(super) confirmed: Vec<Job>,
     pub(super) rejected: Vec<(Job, Error)>,
-    /// These were not published, because an earlier message was not, or because the relay stops.
+    /// Messages that were not published because an earlier message with their key is unconfirmed, their lease has
+    /// expired, or the relay is stopping.
     pub(super) unsent: Vec<Job>,
-    /// These have no confirmation, or their destination is failing.
+    /// Messages to retry later, grouped by reason. Either their publish call failed, or their destination is backing
+    /// off.
     postponed: Vec<(Arc<str>, Vec<Job>)>,
-    /// The last reason for a missing confirmation.
+    /// The most recent transient publish error.
     pub(super) outage: Option<Error>,
 }
 
@@ -47,7 +50,7 @@ impl Outcomes {
         }
     }
 
-    /// Deletes what the broker has confirmed, makes dead letters of what it has rejected, and returns the rest to the store.
+    /// Deletes confirmed messages, dead-letters rejected ones, and postpones or releases the rest.
     pub(super) async fn settle(self, parts: &Parts, destinations: &Mutex<Destinations>) -> Result<DueTimes> {
         let (shard, mut due_times) = (&parts.shards[0], DueTimes::now());
         let has_response = !self.confirmed.is_empty() || !self.rejected.is_empty();

@@ -1,4 +1,4 @@
-//! [`Service`]: one start and one stop for the parts of a program.
+//! [`Service`]: starts and stops an application's consumers, relays, servers and tasks together.
 
 mod probes;
 mod signals;
@@ -28,7 +28,8 @@ use crate::engine::store::AnyInbox;
 use crate::handler::Handler;
 use crate::outbox::{self, Relay};
 
-/// Kubernetes usually needs a second or two to stop sending requests to a pod.
+/// The default time for which servers keep accepting requests after SIGTERM. Kubernetes usually needs a second or two
+/// to stop routing requests to a pod.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
 
 /// Completes when a [server](Service::server) should stop.
@@ -37,11 +38,11 @@ pub type Stop = WaitForCancellationFutureOwned;
 struct Part {
     name: String,
     kind: Kind,
-    /// Takes the time limit for a server's shutdown.
+    /// Starts the part. The argument is the shutdown timeout, which only servers use.
     start: Box<dyn FnOnce(Duration) -> BoxFuture<'static, Result<()>> + Send>,
 }
 
-/// Runs the consumers, relays, servers and background tasks of a program, and stops them together.
+/// Runs an application's consumers, relays, servers and background tasks (its *parts*), and stops them together.
 ///
 /// ```
 /// use inbox_consumer::{Consumer, MemoryBroker, Outbox, Service, handler_fn};
@@ -61,20 +62,20 @@ struct Part {
 /// # }
 /// ```
 ///
-/// The shutdown begins with SIGTERM or Ctrl-C, or when any part ends:
+/// Shutdown begins on SIGTERM or Ctrl-C, or when any part exits:
 ///
-/// 1. The service is no longer [ready](Probes), and consumers finish their messages. Servers still take requests for the
-///    [drain time](Self::drain_time), and then finish them.
-/// 2. Relays get up to two seconds to publish what these have sent, and stop.
-/// 3. Tasks are dropped.
+/// 1. The [readiness probe](Probes) starts failing, and consumers finish their current messages. Servers keep accepting
+///    requests for the [drain time](Self::drain_time), and then finish those in flight.
+/// 2. Relays get up to two seconds to publish what the consumers and servers have sent, and then stop.
+/// 3. Background tasks are dropped.
 ///
-/// All of this has **one deadline**: two seconds more than the longest of the [`server_timeout`](Self::server_timeout) and the
-/// `shutdown_timeout`s of the consumers and relays, which makes 32 s by default. The deadline or a second signal cancels whatever
-/// still runs. That loses no message, but leases then have to expire.
+/// All steps share **one deadline**: the longest of the [`server_timeout`](Self::server_timeout) and each consumer's
+/// and relay's `shutdown_timeout`, plus two seconds. That is 32 s by default. The deadline or a second signal cancels
+/// whatever is still running. No message is lost, but leased messages must wait for their leases to expire.
 ///
-/// Code that blocks its thread cannot be cancelled. So unless you call [`until`](Self::until), the service **ends the process**
-/// if it still runs one second after a second signal, with the exit code 130 or 143. It does so with the code 1 if a part or a
-/// handler still blocks one second after the deadline.
+/// Code that blocks its thread cannot be cancelled. Unless you call [`until`](Self::until), the service therefore
+/// **exits the process** with code 130 or 143 if it is still running one second after a second signal. It exits with
+/// code 1 if a part or a handler is still blocking one second after the deadline.
 #[must_use = "a service does nothing until it runs"]
 pub struct Service {
     parts: Vec<Part>,
@@ -109,8 +110,8 @@ impl Service {
         self.consumer_with(consumer, |consumer| consumer.run_parallel(handler))
     }
 
-    /// Adds a consumer with another way to run it, such as `|consumer| consumer.run_batches(..)`. Do not call
-    /// [`until`](Consumer::until) in `run`, because the service could then not stop the consumer.
+    /// Adds a consumer that is started by a custom function, such as `|consumer| consumer.run_batches(..)`. Do not call
+    /// [`until`](Consumer::until) in `run`, or the service cannot stop the consumer.
     pub fn consumer_with<B: Broker, S: Transactions, F>(
         mut self,
         mut consumer: Consumer<B, S>,
@@ -133,7 +134,8 @@ impl Service {
         self
     }
 
-    /// Completes in the shutdown, when the outbox is empty or the relay's time is up.
+    /// Returns a relay's stop signal, which completes during shutdown once the outbox is empty or the flush timeout
+    /// expires.
     fn relay_stop_signal(&self, outbox: AnyInbox) -> BoxFuture<'static, ()> {
         let if_idle = self.stops.idle_relays.clone();
         let stop = self.stops.relays.clone();
@@ -166,7 +168,8 @@ impl Service {
         self
     }
 
-    /// Adds an endless task that can be dropped at any time, such as [`Inbox::purge_every`](inbox_core::Inbox::purge_every).
+    /// Adds a background task that runs forever and is safe to drop at any time, such as
+    /// [`Inbox::purge_every`](inbox_core::Inbox::purge_every).
     ///
     /// **If it returns, the service stops**, with a warning that names the task by the file and line of this call.
     #[track_caller]
@@ -183,12 +186,14 @@ impl Service {
         self
     }
 
-    /// Sets how long servers still take requests after the shutdown has begun, while the readiness probe fails. That gives load
-    /// balancers the time to send requests elsewhere. It is a part of the [`server_timeout`](Self::server_timeout), and must be
-    /// shorter.
+    /// Sets how long servers keep accepting requests after shutdown begins and the readiness probe starts failing.
     ///
-    /// By default, only SIGTERM has a drain time: 5 s, or half of the `server_timeout` if that is less. One that you set holds
-    /// for every shutdown, also after Ctrl-C or [`until`](Self::until). A service without a server never waits.
+    /// This gives load balancers time to route requests elsewhere. The drain time counts toward the
+    /// [`server_timeout`](Self::server_timeout), and must be shorter than it.
+    ///
+    /// By default, servers drain only after SIGTERM, for 5 s or half the `server_timeout`, whichever is less. An
+    /// explicit drain time applies to every shutdown, including after Ctrl-C or [`until`](Self::until). A service
+    /// without a server never drains.
     pub const fn drain_time(mut self, time: Duration) -> Self {
         self.drain_time = Some(time);
         self
@@ -209,14 +214,15 @@ impl Service {
     ///
     /// # Errors
     ///
-    /// Returns the first error of a part, after all have stopped. A server's error, a panic and a second signal have the kind
-    /// [`ErrorKind::Handler`]. Returns [`ErrorKind::InvalidInput`] if there is no part, or if the
-    /// [drain time](Self::drain_time) is too long.
+    /// Returns the first error from any part, after all parts have stopped. Server errors, panics and a second signal
+    /// are reported as [`ErrorKind::Handler`]. Returns [`ErrorKind::InvalidInput`] if the service has no parts, or if
+    /// the [drain time](Self::drain_time) is too long.
     pub async fn run(self) -> Result<()> {
         self.run_boxed().await
     }
 
-    /// The caller of an `async fn` would compile its body again.
+    /// Boxes the future so that it is compiled once in this crate. An `async fn` body would be recompiled in every
+    /// application that awaits it.
     fn run_boxed(self) -> BoxFuture<'static, Result<()>> {
         Box::pin(self.run_parts())
     }
@@ -283,7 +289,8 @@ impl Service {
         running.error.map_or(Ok(()), Err)
     }
 
-    /// Lets the probes see a consumer, and `stop` end it beside its own shutdown. Returns its name.
+    /// Registers a consumer with the probes, and makes it stop on `stop` as well as on its own shutdown future. Returns
+    /// the consumer's name for logs and probes.
     fn watch<B: Broker, S: Transactions>(
         &self,
         kind: &str,
@@ -295,7 +302,8 @@ impl Service {
         *shutdown = select(previous, stop.boxed()).map(drop).boxed();
         let group = consumer.inboxes.first().map(|inbox| inbox.group().as_str());
         let name = format!("{kind} {}", group.unwrap_or_default());
-        // In case the shutdown begins before the consumer runs.
+        // Publish the timeout now, because shutdown may begin, and compute its deadline, before the consumer starts
+        // running.
         consumer
             .status()
             .set_shutdown_timeout(consumer.options.shutdown_timeout);
@@ -328,7 +336,7 @@ impl fmt::Debug for Service {
     }
 }
 
-/// Servers and tasks have no name of their own.
+/// Names a server or task after the file and line that added it, since it has no other name.
 #[track_caller]
 fn name_from_caller(kind: &str) -> String {
     let caller = Location::caller();

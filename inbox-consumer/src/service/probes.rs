@@ -11,11 +11,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::engine::status::{LiveStatus, Status};
 
-/// Says whether a part with this name and status leaves the service ready.
+/// A readiness rule: returns whether the consumer or relay with this name and status counts as ready.
 type Rule = dyn Fn(&str, Status) -> bool + Send + Sync;
 
-/// The readiness and liveness of a [`Service`](crate::Service), from the [`Status`] of its consumers and relays. A look sends
-/// no request to a server.
+/// Readiness and liveness probes for a [`Service`](crate::Service), based on the [`Status`] of its consumers and
+/// relays. Checking a probe sends no request to the database or broker.
 ///
 /// With axum, write `.route("/ready", get(probes.readiness()))` and `.route("/live", get(probes.liveness()))`.
 #[derive(Clone)]
@@ -48,8 +48,10 @@ impl Probes {
         self.parts.lock().iter().any(|(_, status)| status.has_calls())
     }
 
-    /// Returns probes with your own rule for readiness, instead of [`Status::is_ready`]. They are ready if `rule` accepts the
-    /// [name and status](Self::statuses) of each consumer and relay, and the shutdown has not begun. Liveness stays the same.
+    /// Returns probes that use your own readiness rule instead of [`Status::is_ready`].
+    ///
+    /// The service is ready if shutdown has not begun and `rule` accepts the [name and status](Self::statuses) of every
+    /// consumer and relay. Liveness is unaffected.
     ///
     /// A server that only writes to the database and its outbox can take requests while the broker is down:
     ///
@@ -86,15 +88,15 @@ impl Probes {
                 .all(|(name, status)| (self.is_ready)(name, *status))
     }
 
-    /// Returns whether all parts are [alive](Status::is_alive), or have stopped in the shutdown.
+    /// Returns whether every consumer and relay is [alive](Status::is_alive), or has stopped as part of the shutdown.
     pub fn is_alive(&self) -> bool {
         let is_healthy =
             |status: Status| status.is_alive() || (status == Status::Stopped && self.shutdown.is_cancelled());
         self.parts.lock().iter().all(|(_, status)| is_healthy(status.get()))
     }
 
-    /// Returns a handler for HTTP that answers 200 if the service [is ready](Self::is_ready), and otherwise 503. The text has a
-    /// line for each part.
+    /// Returns an HTTP handler that responds with 200 if the service [is ready](Self::is_ready), and 503 otherwise. The
+    /// body has one status line per consumer and relay.
     pub fn readiness(&self) -> impl Fn() -> Ready<(StatusCode, String)> + Clone + Send + Sync + use<> {
         self.handler(Self::is_ready)
     }

@@ -10,7 +10,7 @@ pub(super) enum Signal {
     Interrupt,
     #[cfg_attr(windows, allow(dead_code, reason = "Windows has no SIGTERM"))]
     Terminate,
-    /// The application's own.
+    /// The future passed to `Service::until` completed.
     Until,
 }
 
@@ -21,12 +21,12 @@ impl Signals {
         Self(signals.fuse().boxed())
     }
 
-    /// Has one request.
+    /// Yields a single [`Signal::Until`] when `shutdown` completes.
     pub(super) fn from_future(shutdown: BoxFuture<'static, ()>) -> Self {
         Self::new(shutdown.map(|()| Signal::Until).into_stream())
     }
 
-    /// From now on, Ctrl-C and SIGTERM no longer end the process by themselves.
+    /// Installs handlers for Ctrl-C and SIGTERM, which then no longer terminate the process.
     #[cfg(unix)]
     pub(super) fn from_os() -> std::io::Result<Self> {
         use tokio::signal::unix::{SignalKind, signal};
@@ -40,7 +40,7 @@ impl Signals {
         )))
     }
 
-    /// From now on, Ctrl-C no longer ends the process by itself.
+    /// Installs a handler for Ctrl-C, which then no longer terminates the process.
     #[cfg(windows)]
     pub(super) fn from_os() -> std::io::Result<Self> {
         let mut signal = tokio::signal::windows::ctrl_c()?;

@@ -1,4 +1,4 @@
-//! [`Running`]: the tasks of a service's parts, and the order and the deadline of their stop.
+//! [`Running`]: tracks a service's spawned tasks, and stops them in order within a deadline.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,15 +11,18 @@ use tokio_util::sync::CancellationToken;
 use super::probes::Probes;
 use crate::engine::options::YEAR;
 
-/// How long relays may publish what the last requests and messages have sent. The next process publishes the rest.
+/// How long relays may keep publishing after servers and consumers have stopped. Anything left stays in the outbox for
+/// the next process.
 const RELAY_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns how long the whole stop may take. Each part has the time that it was given, but these times do not add up.
+/// Returns the timeout for the whole shutdown. The individual timeouts run concurrently, so we use their maximum, not
+/// their sum.
 pub(super) fn total_shutdown_timeout(probes: &Probes, server_timeout: Duration) -> Duration {
     probes.max_shutdown_timeout().max(server_timeout).min(YEAR) + RELAY_FLUSH_TIMEOUT
 }
 
-/// The parts stop in this order, so that those which create work end before those which do it.
+/// The kinds of service parts, in shutdown order. Consumers and servers stop first, so that relays can still publish
+/// what they have sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Consumer,
@@ -28,13 +31,13 @@ pub(super) enum Kind {
     Task,
 }
 
-/// What the parts wait for.
+/// The cancellation tokens that trigger each shutdown phase.
 #[derive(Default)]
 pub(super) struct StopTokens {
-    /// The shutdown has begun, and consumers stop.
+    /// Cancelled when shutdown begins. Stops the consumers.
     pub(super) shutdown: CancellationToken,
     pub(super) servers: CancellationToken,
-    /// Relays stop when their outbox is empty.
+    /// Tells relays to stop as soon as their outbox is empty.
     pub(super) idle_relays: CancellationToken,
     pub(super) relays: CancellationToken,
     pub(super) tasks: CancellationToken,
@@ -52,9 +55,10 @@ impl Running {
         self.parts.insert(self.tasks.spawn(part).id(), (name, kind));
     }
 
-    /// Waits until a part ends by itself. Cancel safe.
+    /// Waits until any part of the service exits without being asked to. Cancel safe.
     pub(super) async fn wait_for_first_exit(&mut self) {
-        // Consumers and relays end without an error only if their own `until` says so.
+        // Warn only for servers and tasks. A consumer or relay exits cleanly only if its own `until` future completed,
+        // which is intentional.
         if let Some((part, Kind::Server | Kind::Task)) = self.join_one().await {
             tracing::warn!(
                 part,
@@ -63,7 +67,7 @@ impl Running {
         }
     }
 
-    /// Stops the parts in order. Those that still run after `limit` end when this value is dropped.
+    /// Stops the service's parts in order. Any that are still running after `limit` are aborted when `self` is dropped.
     pub(super) async fn stop(&mut self, stops: &StopTokens, drain_time: Duration, limit: Duration) {
         let deadline = Instant::now() + limit;
         let in_order = async {
@@ -74,7 +78,8 @@ impl Running {
             self.join_all(Kind::Consumer).await;
 
             stops.idle_relays.cancel();
-            // They also need time to return the other messages to the store.
+            // Use at most half of the remaining time for publishing, because relays also need time to release their
+            // unpublished messages.
             let publishing = RELAY_FLUSH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
             let _ = timeout(publishing, self.join_all(Kind::Relay)).await;
             stops.relays.cancel();
@@ -101,7 +106,7 @@ impl Running {
         }
     }
 
-    /// Waits until a part has ended, and returns it unless it has failed. Cancel safe.
+    /// Waits for the next part to exit and returns its name and kind, or `None` if it failed. Cancel safe.
     async fn join_one(&mut self) -> Option<(String, Kind)> {
         let joined = self.tasks.join_next_with_id().await?;
         let id = joined.as_ref().map_or_else(JoinError::id, |(id, _)| *id);

@@ -1,7 +1,7 @@
-//! [`Watchdog`]: receives the signals of the process, and ends it if the service cannot.
+//! [`Watchdog`]: receives OS signals, and exits the process if graceful shutdown hangs.
 //!
-//! Code that blocks its thread cannot be cancelled. It can keep the application's runtime from seeing signals, and that runtime
-//! waits for it when `main` returns. So the watchdog has a thread and a runtime of its own.
+//! Code that blocks its thread cannot be cancelled. It can prevent the application's runtime from handling signals, and
+//! the runtime waits for it when `main` returns. The watchdog therefore has its own thread and runtime.
 
 use std::io;
 use std::process::exit;
@@ -18,7 +18,7 @@ use super::probes::Probes;
 use super::signals::{Signal, Signals};
 use super::stopping::total_shutdown_timeout;
 
-/// How long the program has to end by itself, after the deadline or a second signal.
+/// How long the process has to exit by itself after the shutdown deadline or a second signal.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 const TICK: Duration = Duration::from_millis(100);
@@ -27,12 +27,13 @@ pub(super) struct Watchdog {
     pub(super) probes: Probes,
     /// Zero without a server.
     pub(super) server_timeout: Duration,
-    /// Alive until the service and the tasks of its parts are dropped.
+    /// Has a nonzero strong count until the service and all its spawned tasks are dropped.
     pub(super) service: Weak<()>,
 }
 
 impl Watchdog {
-    /// Returns the signals for the service, once the thread listens for them.
+    /// Spawns the watchdog thread, waits until its signal handlers are installed, and returns the signals that it
+    /// forwards.
     pub(super) fn start(self) -> Result<Signals> {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let (report, started) = std::sync::mpsc::channel();
@@ -63,7 +64,8 @@ impl Watchdog {
         })))
     }
 
-    /// Returns if the service has ended without a signal, because the program may then continue with other work.
+    /// Forwards signals to the service and enforces the shutdown deadline. Returns if the service stops without a
+    /// signal, because the application may then go on to other work.
     async fn watch(&self, mut signals: Signals, service: &mpsc::UnboundedSender<Signal>) {
         let (has_signal, first_signal) = (AtomicBool::new(false), tokio::sync::Notify::new());
         let second_signal = async {
@@ -74,7 +76,7 @@ impl Watchdog {
             let _ = service.send(second);
             sleep(GRACE_PERIOD).await;
             tracing::error!("the program has not ended after a second signal; ending the process");
-            // As if the signal had ended it.
+            // Use the conventional exit code for the signal: 128 plus its number.
             exit(if second == Signal::Terminate { 143 } else { 130 })
         };
         let deadline = async {
@@ -94,7 +96,8 @@ impl Watchdog {
                 }
                 sleep(TICK).await;
             }
-            // The runtime may still wait for other blocking work.
+            // Keep listening for a second signal, because the application's runtime may still hang on other blocking
+            // work.
             if has_signal.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }

@@ -15,14 +15,14 @@ pub(crate) const LEGACY_WAIT_REASON: &str = "it waits for the rate limit of its 
 /// The wait reason of a message for which a rate limit has already scheduled a run.
 pub(crate) const WAITS_FOR_RESERVED_RUN: &str = "it waits for its turn under a rate limit";
 
-/// Followed by a number. The message's age cannot replace that number, because the age includes the message's delay and
-/// the time before an operator retried it.
+/// Marks a message that has no route, and is followed by the seconds that it has waited for one. We cannot use the
+/// message's age instead, because that includes its initial delay and any time before an operator retried it.
 const UNKNOWN_TYPE_SUFFIX: &str = "; it waits for a consumer that knows its type. Seconds so far: ";
 
 const WAS_INTERRUPTED: &str = "an attempt was interrupted, perhaps by a crash. ";
 const IS_SUSPECT: &str = "the broker has delivered it several times, so it may crash its process";
 
-/// Part of the first error of a message without an id, since version 0.1.4.
+/// A substring of the first error stored for a message without an id. Written since version 0.1.4.
 const MISSING_ID_ERROR: &str = "nothing links this message to a copy";
 
 /// What versions before 0.1.4 stored for a missing id.
@@ -37,12 +37,13 @@ const LEGACY_MISSING_ID_ERRORS: [&str; 5] = [
 /// What versions before 0.1.4 stored for a blank id.
 const LEGACY_BLANK_ID_ERROR: &str = "; change the producer to set an id, or create one from fields";
 
-/// Marks a message that arrived without an id. Each later error of that message must carry the marker on.
+/// Marks a message that arrived without an id. Every later error stored for that message must preserve the marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IdMarker {
     /// A retry must claim the id that the current id source derives.
     Missing,
-    /// A retry found a record of that id. If an operator retries the message again, it runs anyway.
+    /// A retry found that the newly derived id already has a record. If an operator retries the message again, it runs
+    /// anyway.
     LikelyDuplicate,
 }
 
@@ -59,7 +60,8 @@ impl IdMarker {
 
 /// A view of a pending message's error text, which has the form `[interruption marker][id marker]detail`.
 ///
-/// The detail is a failure or a wait reason. A failure can wrap an earlier error, so an id marker counts wherever it appears.
+/// The detail is a failure or a wait reason. A failure can wrap an earlier error, so an id marker is recognized
+/// anywhere in the text.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StoredError<'a>(&'a str);
 
@@ -117,7 +119,8 @@ impl<'a> StoredError<'a> {
         seconds.parse().ok().map(Duration::from_secs)
     }
 
-    /// Returns whether the consumer could have stored this text for a message that never failed and never had a route.
+    /// Returns whether this text is consistent with a message that has never failed or matched a route. Any other text
+    /// suggests that the message's route has been removed.
     pub(crate) fn is_routine(self) -> bool {
         let text = self.without_interruption();
         matches!(text, "" | IS_SUSPECT | WAITS_FOR_RESERVED_RUN) || text == limit_reason(CONSUMER_SCOPE)
@@ -134,7 +137,7 @@ impl StoredError<'_> {
         IS_SUSPECT.into()
     }
 
-    /// Returns the advice in the first error of a message without an id. It parses as [`IdMarker::Missing`].
+    /// Returns the advice to append to the first error of a message without an id. It parses as [`IdMarker::Missing`].
     pub(crate) fn missing_id_advice() -> String {
         format!("{MISSING_ID_ERROR}, so retry it only if no copy has run or will run")
     }

@@ -1,7 +1,8 @@
 //! English texts that are part of the stored format. **Never reword them.**
 //!
-//! A rate limit's row is named by a hash of its scope, and waiting messages are found by their exact wait reason. After a
-//! rewording, each version in a deployment would have its own limit, and would not find the other version's messages.
+//! A rate limit's row id is a hash of its scope text, and throttled messages are looked up by their exact wait reason.
+//! If either changed, old and new versions in a rolling deployment would each enforce a separate limit, and would not
+//! find each other's messages.
 //!
 //! The public items are only for the crates of this project.
 

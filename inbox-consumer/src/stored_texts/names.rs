@@ -3,7 +3,7 @@
 /// The scope of the consumer's own rate limit.
 pub const CONSUMER_SCOPE: &str = "the consumer";
 
-/// How the origin of a named follow-up begins.
+/// The prefix of `Message::origin` for messages created by `Outbox::follow_up_as`.
 pub(crate) const FOLLOW_UP_ORIGIN: &str = "follow-up of ";
 
 /// The stored name of a route.
@@ -35,7 +35,7 @@ impl RouteName {
         format!("the route {}", self.0)
     }
 
-    /// Returns the reason of the messages that wait for the route's cap.
+    /// Returns the wait reason stored on messages that are throttled by the route's concurrency limit.
     pub(crate) fn concurrency_reason(&self) -> String {
         format!("it waits until fewer messages of the route {} are running", self.0)
     }
@@ -46,7 +46,7 @@ pub(crate) fn shared_scope(name: &str) -> String {
     format!("the routes that share {name:?}")
 }
 
-/// Returns the reason of the messages that wait for a rate limit.
+/// Returns the wait reason stored on messages that are throttled by a rate limit.
 pub(crate) fn limit_reason(scope: &str) -> String {
     format!("it waits for the rate limit of {scope}")
 }
@@ -88,7 +88,7 @@ mod tests {
         }
     }
 
-    /// Rust does not promise to keep the output of `Debug`.
+    /// Route names are escaped with `Debug`, whose output Rust does not guarantee to keep stable.
     #[test]
     fn special_characters_are_escaped_as_in_the_released_versions() {
         let name = RouteName::subject("ä'\"\\\n\0\u{7f}e\u{301}📦");

@@ -13,10 +13,11 @@ use crate::engine::parts::Parts;
 use crate::engine::store::AnyTx;
 use crate::handler::erased::AnyHandler;
 
-/// A delivery ends with an error after this many skipped delays, or runs of one message.
+/// `TestKit::deliver` fails after skipping this many delays, or running one message this many times, to catch endless
+/// loops.
 pub(super) const MAX_ITERATIONS: usize = 1_000;
 
-/// The runs of each message in one delivery.
+/// Counts each message's step and handler runs during one test kit call.
 pub(super) struct RunTracker {
     is_hostile: bool,
     /// The original ids of the messages that come from the broker.
@@ -64,7 +65,8 @@ pub(super) struct FaultInjector {
 }
 
 impl FaultInjector {
-    /// Returns whether production can repeat the step, although the kit's duplicate will not.
+    /// Returns whether the kit must force a second run of the step. That is the case if the step could run twice in
+    /// production, but the kit's duplicate delivery will not rerun it.
     fn needs_second_step(&self, message: &Message) -> bool {
         let options = &self.parts.options;
         if options.is_leased() {
@@ -97,7 +99,7 @@ impl AnyHandler for FaultInjector {
     }
 }
 
-/// A conflict runs again at once, and is no attempt.
+/// Injected faults are conflicts, because the consumer retries those immediately without counting an attempt.
 fn conflict_error(reason: &'static str) -> BoxError {
     Error::new(ErrorKind::Conflict, reason).into()
 }

@@ -29,7 +29,8 @@ use crate::timers::schedule::Schedule;
 
 type Configure<S> = dyn Fn(Consumer<MemoryBroker, S>) -> Consumer<MemoryBroker, S> + Send + Sync;
 
-/// Tests a handler on any store, with the real consumer and relay. One call returns when all work is over.
+/// Tests a handler against any store, using the real consumer and relay. Each call returns once all resulting work has
+/// finished.
 ///
 /// ```
 /// use inbox_consumer::{Routes, TestKit};
@@ -52,11 +53,13 @@ type Configure<S> = dyn Fn(Consumer<MemoryBroker, S>) -> Consumer<MemoryBroker, 
 /// # Ok(()) }
 /// ```
 ///
-/// **The kit is hostile**, as production is. It delivers each message twice, and rolls back the first transaction in which its
-/// handler succeeds. So an effect that is not written through the transaction happens twice, and your assertion fails. Each step
-/// also runs twice, as it does if a process ends before its commit, unless it has a lease and only one attempt.
+/// **The kit injects the faults that occur in production.** It delivers each message twice, and rolls back the first
+/// transaction in which the handler succeeds. An effect that bypasses the transaction therefore happens twice and fails
+/// your assertion. Each pre-transaction step also runs twice, as it would after a crash before the commit, unless it is
+/// leased and has only one attempt.
 ///
-/// Give each test a group or a database of its own, because the kit works off all pending messages of the group and its outbox.
+/// Give each test its own group or database, because the kit processes all pending messages of the group and its
+/// outbox.
 #[must_use = "a kit does nothing until it delivers"]
 pub struct TestKit<S, H> {
     inbox: Inbox<S>,
@@ -73,13 +76,13 @@ pub struct TestKit<S, H> {
 pub struct Delivered {
     /// How many messages were processed, including those that handlers have enqueued.
     pub processed: u64,
-    /// How many attempts have failed. The kit's own rollbacks and second deliveries do not count.
+    /// How many attempts failed, excluding the kit's injected rollbacks and duplicate deliveries.
     pub failed: u64,
-    /// All dead letters of the group, with their errors, in the order in which the store took them over.
+    /// All of the group's dead letters with their errors, in the order in which they entered the store.
     pub dead_letters: Vec<PendingMessage>,
     /// What the inbox's [`Outbox`] has published, in order.
     pub sent: Vec<Message>,
-    /// About how long the delays and postponements would have taken, without the pauses between attempts.
+    /// Roughly how much time the kit skipped for delays and postponements, excluding retry backoff.
     pub skipped: Duration,
 }
 
@@ -95,8 +98,8 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         }
     }
 
-    /// Sets the consumer's options, such as `|consumer| consumer.attempts(3).in_order_of_keys()`. It still processes one message
-    /// at a time, and does not pause between attempts.
+    /// Configures the consumer, as in `|consumer| consumer.attempts(3).in_order_of_keys()`. The kit still processes one
+    /// message at a time, and retries without backoff.
     pub fn consumer(
         mut self,
         configure: impl Fn(Consumer<MemoryBroker, S>) -> Consumer<MemoryBroker, S> + Send + Sync + 'static,
@@ -105,22 +108,25 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         self
     }
 
-    /// Delivers each message once, repeats no step, and rolls nothing back.
+    /// Disables fault injection: no duplicate deliveries, repeated steps or forced rollbacks.
     pub const fn friendly(mut self) -> Self {
         self.is_hostile = false;
         self
     }
 
-    /// Sets the time at which the kit's clock starts, for schedules and for timers [at a time](inbox_core::Timer::at). By
-    /// default, it starts at the present. Handlers see that clock only as their message's [due time](Message::due_at).
+    /// Sets the start time of the kit's virtual clock, which drives schedules and [absolute
+    /// timers](inbox_core::Timer::at). The default is the current time. Handlers see this clock only through a
+    /// message's [due time](Message::due_at).
     pub fn starting_at(mut self, time: SystemTime) -> Self {
         self.timeline.get_mut().start = Some(time);
         self
     }
 
-    /// Delivers messages in this order, and returns when each is processed or a dead letter, as is all that their handlers have
-    /// enqueued or sent. Whenever nothing else is left, time skips to the next delayed message or timer. Schedules
-    /// run only when you [advance](Self::advance) the time, and no rate limit applies.
+    /// Delivers the messages in order, and returns once they and everything that their handlers enqueue or send have
+    /// been processed or dead-lettered.
+    ///
+    /// Whenever nothing is due, the virtual clock skips ahead to the next delayed message or timer. Schedules run only
+    /// when you call [`advance`](Self::advance), and rate limits do not apply.
     ///
     /// A message's [ordering key](NewMessage::ordering_key()) arrives as its [key](Message::key). If you drop the future,
     /// messages may remain pending.
@@ -133,18 +139,18 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         self.work(messages.into_iter().collect(), None).await
     }
 
-    /// Like [`deliver`](Self::deliver), but no time passes. Delayed messages and timers wait until you
-    /// [advance](Self::advance) it.
+    /// Like [`deliver`](Self::deliver), but does not move the virtual clock. Delayed messages and timers wait until you
+    /// call [`advance`](Self::advance).
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`deliver`](Self::deliver), and is as cancel safe.
+    /// Errors and cancel safety are the same as for [`deliver`](Self::deliver).
     pub async fn deliver_now(&self, messages: impl IntoIterator<Item = NewMessage>) -> Result<Delivered> {
         self.work(messages.into_iter().collect(), Some(Duration::ZERO)).await
     }
 
-    /// Lets this much time pass, at most 100 years. Delayed messages, timers and schedules run in the order of their times,
-    /// including those that they set in turn.
+    /// Advances the virtual clock by `time`, up to 100 years. Delayed messages, timers and schedules run in due-time
+    /// order, including any that their handlers create along the way.
     ///
     /// ```
     /// # use std::time::{Duration, SystemTime};
@@ -167,13 +173,14 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`deliver`](Self::deliver), and is as cancel safe. Only skips that let no time pass count
-    /// towards its limit.
+    /// Errors and cancel safety are the same as for [`deliver`](Self::deliver), except that only delays that do not
+    /// move the clock count toward the limit of 1,000.
     pub async fn advance(&self, time: Duration) -> Result<Delivered> {
         self.work(Vec::new(), Some(time.min(100 * YEAR))).await
     }
 
-    /// Without a `time`, as much passes as the work needs.
+    /// Delivers `messages` and advances the virtual clock by `time`, or as far as the remaining work needs if `time` is
+    /// `None`.
     async fn work(&self, messages: Vec<NewMessage>, time: Option<Duration>) -> Result<Delivered> {
         if messages.iter().any(|message| !message.delay.is_zero()) {
             return Err(invalid(
@@ -284,7 +291,7 @@ async fn relay<S: Transactions>(outbox: &Outbox<S>) -> Result<Vec<Message>> {
         return Ok(Vec::new());
     }
     let recorder = Arc::new(Recorder::default());
-    // One at a time, so that the order is that of the store.
+    // Publish one message at a time, so that the recorded order matches the order in the store.
     let mut relay = outbox.relay(Arc::clone(&recorder)).batch(1).concurrency(1);
     relay.consumer.options.time = TimeSource::Manual;
     let status = relay.status();

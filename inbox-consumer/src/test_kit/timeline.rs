@@ -1,4 +1,5 @@
-//! [`Timeline`]: lets time pass on any store, by making the next delayed message due, or by firing the next timer.
+//! [`Timeline`]: the test kit's virtual clock. It simulates the passage of time on any store by making the next delayed
+//! message due or firing the next timer.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, SystemTime};
@@ -15,35 +16,37 @@ const PAGE_SIZE: u32 = 1_000;
 
 const SAME_TIME_TOLERANCE: Duration = Duration::from_millis(500);
 
-/// How far time may pass.
+/// How far the virtual clock may advance.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Horizon {
-    /// Until nothing is left. Schedules never end, so they do not run.
+    /// Until no delayed messages or timers remain. Schedules recur forever, so they do not run in this mode.
     UntilIdle,
     Until(Duration),
 }
 
 #[derive(Default)]
 pub(super) struct Timeline {
-    /// The time at which nothing was skipped. Without it, that is the present.
+    /// The wall-clock time at which the virtual clock starts. `None` means the current time.
     pub(super) start: Option<SystemTime>,
-    /// The time that was skipped.
+    /// The virtual time elapsed since `start`.
     now: Duration,
-    /// When each waiting message is due on this timeline. Its token changes with each run, and with each setting.
+    /// The virtual due time of each waiting message or timer. The map key includes the fencing token, which changes
+    /// whenever the message runs or the timer is set again.
     due: HashMap<(Key, i64), Duration>,
 }
 
-/// Something that waits only for its time.
+/// A message, timer or schedule that is waiting for its due time.
 enum Waiting {
     Message(Key),
-    /// With the position of its inbox.
+    /// The index of the timer's inbox, and the timer's row.
     Timer(usize, Box<PendingMessage>),
-    /// With its place among the schedules.
+    /// An index into the list of schedules.
     Schedule(usize),
 }
 
 impl Waiting {
-    /// Timers for the past are all due at once, and still fire in the order of their times.
+    /// Returns a timer's absolute due time, if it has one. Timers set in the past are all due immediately, so this
+    /// breaks the tie between them.
     fn time(&self) -> Option<SystemTime> {
         match self {
             Self::Timer(_, row) => row.message.published_at,
@@ -57,10 +60,10 @@ impl Timeline {
         self.now
     }
 
-    /// Skips to the next message or timer. Returns `false` if there is none before the horizon. No consumer may be running.
-    /// The schedules belong to the first inbox.
+    /// Advances the clock to the next delayed message, timer or schedule, and triggers it. Returns `false` if nothing
+    /// is due before the horizon. No consumer may be running. `schedules` belong to the first inbox.
     ///
-    /// It is boxed, because each application's tests would compile an `async fn` again.
+    /// The future is boxed, because an `async fn` would be recompiled in every application's tests.
     pub(super) fn skip<'a>(
         &'a mut self,
         inboxes: &'a [&AnyInbox],
@@ -103,7 +106,8 @@ impl Timeline {
         self.now = self.now.max(next);
         for (due, waiting) in waiting {
             match (waiting, inboxes[0].store().pending()) {
-                // Messages that were enqueued together are due together.
+                // The tolerance makes messages that were enqueued together become due together, despite slightly
+                // different timestamps.
                 (Waiting::Message(key), Some(store)) if due < self.now + SAME_TIME_TOLERANCE => {
                     store.retry(&key).await?;
                 }
@@ -125,7 +129,7 @@ impl Timeline {
         Ok(true)
     }
 
-    /// Declares the schedules, and returns when they are due.
+    /// Registers the schedules in the store without enqueuing runs, and returns their virtual due times.
     async fn schedules(
         &self,
         slots: &Slots<'_>,
@@ -146,7 +150,8 @@ impl Timeline {
         Ok(waiting)
     }
 
-    /// A visit during a pause fires nothing.
+    /// Returns the context for evaluating a schedule at the virtual time. With `is_paused`, the evaluation enqueues no
+    /// runs.
     fn evaluation_context(&self, is_paused: bool) -> EvaluationContext {
         EvaluationContext::new(self.time(), is_paused)
     }
@@ -155,7 +160,8 @@ impl Timeline {
         self.start.unwrap_or_else(SystemTime::now) + self.now
     }
 
-    /// Returns the waiting messages that are the first of their ordering keys, and when they are due.
+    /// Returns the waiting messages that are not queued behind another message with their ordering key, with their
+    /// virtual due times.
     async fn messages(&mut self, inbox: &AnyInbox) -> Result<Vec<(Duration, Waiting)>> {
         let mut queued = scan(inbox, inbox.group(), PendingState::Waiting).await?;
         let dead = scan(inbox, inbox.group(), PendingState::Dead).await?;
@@ -173,7 +179,8 @@ impl Timeline {
         Ok(heads)
     }
 
-    /// Returns the slots of timers, and when they are due. Removes those that point to processed messages.
+    /// Returns the rows of unfired timers with their virtual due times. Also deletes the rows of fired timers whose
+    /// messages have been processed.
     async fn timers(&mut self, inbox: &AnyInbox, slots: &Slots<'_>) -> Result<Vec<(Duration, PendingMessage)>> {
         let mut timers = Vec::new();
         let Some(store) = inbox.store().pending() else {
@@ -201,7 +208,7 @@ impl Timeline {
         Ok(timers)
     }
 
-    /// Gathers requests as if they had been made on this timeline.
+    /// Coalesces `Inbox::request_run` requests, treating them as made at the current virtual time.
     async fn coalesce_requests(&self, inbox: &AnyInbox, slots: &Slots<'_>) -> Result<()> {
         let Some(store) = inbox.store().pending() else {
             return Ok(());
@@ -218,7 +225,7 @@ impl Timeline {
         Ok(())
     }
 
-    /// Fires a slot as if it had been written on this timeline.
+    /// Fires a timer at the virtual time, adjusting its creation time as if it had been set on the virtual clock.
     async fn fire(&self, slots: &Slots<'_>, mut row: PendingMessage) -> Result<()> {
         let (now, slot) = (self.time(), Slot::read(&row)?);
         row.created_at = match &slot.content {

@@ -1,4 +1,5 @@
-//! A *round*: the leader takes the slots that are due first, and fires them in the order of their times.
+//! Fires due timers in batches. The leader dequeues the earliest due slots (the rows that store timers and schedules),
+//! and fires them in due-time order.
 
 use std::slice;
 use std::time::{Duration, SystemTime};
@@ -15,36 +16,41 @@ use super::slots::{CommitResult, Slots};
 use crate::engine::store::with_store_timeout;
 use crate::timers::schedule::Times;
 
-/// It is shorter than the leadership's, so after a crash, the next process finds these slots again before it goes on.
+/// The lease on dequeued timer slots. It is shorter than the leader lease, so that after a crash the next leader finds
+/// these slots again before it fires later timers.
 const LEASE: Duration = Duration::from_secs(3);
 const BATCH_SIZE: u32 = 100;
 
-/// So many pointers are followed at the same time.
+/// How many concurrent lookups check whether the messages of already fired timers are still pending.
 const LOOKUP_CONCURRENCY: usize = 2;
 
-/// A schedule is deleted when no visit has come while it was passed on this often, for about an hour.
+/// A schedule is deleted after the leader has dequeued and released its slot this many times (about an hour) without
+/// any consumer evaluating it.
 const MAX_UNDECLARED_RELEASES: u32 = 2_400;
-/// These take longer than a process needs to notice that a shard has become the home.
+/// How many times the leader releases a schedule's slot in a former home shard before deleting it. This takes longer
+/// than a process needs to notice that a shard has become the home.
 const MAX_MOVED_RELEASES: u32 = 10;
 const RELEASE_DELAY: RetryPolicy = RetryPolicy::never().with_pauses(Duration::from_secs(1), Duration::from_secs(1));
 
-/// The pause after an error that does not pass by itself.
+/// The retry delay after a non-retryable error.
 pub(super) const PERMANENT_ERROR_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct FiredBatch {
     pub(super) taken: usize,
     pub(super) lateness: Duration,
-    /// Whether it has met a schedule that this consumer declares, for example with an operator's request.
+    /// Whether the batch contained a schedule that this consumer declares and should evaluate now, for example because
+    /// an operator requested a run.
     pub(super) needs_evaluation: bool,
 }
 
-/// Where the schedules are visited.
+/// Which shard holds the group's schedules, relative to the shard whose timers are being fired.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ScheduleLocation {
     ThisShard,
     OtherShard,
-    /// A shard is down, so a slot without visits may still be declared.
+    /// A shard is down, which stops schedule evaluation. An overdue schedule may therefore still be declared by a
+    /// consumer, and must not be deleted.
     Unknown,
 }
 
@@ -80,17 +86,18 @@ impl Slots<'_> {
         Ok(batch)
     }
 
-    /// Returns the other slots.
+    /// Coalesces the `Inbox::request_run` requests among `rows`, and returns the remaining rows.
     async fn coalesce_requests(&self, mut rows: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
         let mut requests = Vec::new();
         rows.retain(|row| RunRequest::of(row).map(|request| requests.push(request)).is_none());
-        // A request for now must not count as one for later, even if the clock has stepped back.
+        // Never use a time before the request's creation. If the clock has stepped back, a request to run immediately
+        // would otherwise look like a request for a future time.
         let time = |request: &RunRequest| taken_at(&request.snapshot).max(request.snapshot.created_at);
         let Some(now) = requests.iter().map(time).max() else {
             return Ok(rows);
         };
         if self.coalesce(&requests, now).await.is_err() {
-            // One at a time, so that one job holds no other up.
+            // Retry the requests individually, so that one failing job does not block the others.
             for request in &requests {
                 if let Err(error) = self.coalesce(slice::from_ref(request), now).await {
                     self.fail(&request.snapshot, &error).await?;
@@ -105,7 +112,7 @@ impl Slots<'_> {
             match self.commit(&firings).await {
                 Ok(CommitResult::Committed) => break,
                 Ok(CommitResult::Conflict(index)) => drop(firings.remove(index)),
-                // One at a time, so that one slot holds no other up.
+                // Retry the timers individually, so that one failing timer does not block the others.
                 Err(_) => {
                     for firing in firings.drain(..) {
                         if let Err(error) = self.commit(slice::from_ref(&firing)).await {
@@ -131,7 +138,8 @@ impl Slots<'_> {
         with_store_timeout(self.inbox, postpone).await.map(drop)
     }
 
-    /// Operators would otherwise see a schedule here that is always late.
+    /// Releases a schedule's slot in a shard that no longer holds the schedules, and eventually deletes it. Otherwise,
+    /// operators would see a permanently overdue schedule in that shard.
     async fn release_moved(&self, row: &PendingMessage) -> Result<()> {
         if row.message.attempt <= MAX_MOVED_RELEASES {
             let reason = "another shard keeps the schedules";

@@ -30,7 +30,8 @@ impl StoreClock {
         }
     }
 
-    /// Returns `None` if the store has no checkpoints. Timers and schedules work without them.
+    /// Reads the store's time and the timers' pause flag from the checkpoints table. Returns `None` if that table
+    /// cannot be used, because timers and schedules must also work without it.
     async fn read(&mut self, Slots { inbox, .. }: &Slots<'_>) -> Result<Option<EvaluationContext>> {
         let is_rejected = self
             .rejected_at
@@ -49,7 +50,8 @@ impl StoreClock {
     }
 }
 
-/// The end of a new lease also tells the time.
+/// Reads the store's clock without the checkpoints table, by acquiring a temporary lease and subtracting its duration
+/// from its expiry time.
 async fn time_from_lease(slots: &Slots<'_>) -> Result<SystemTime> {
     let failed = || {
         Error::new(

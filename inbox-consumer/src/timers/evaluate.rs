@@ -1,4 +1,5 @@
-//! A *visit*: a process that declares a schedule reads its slot, and carries out the [`RunPlan`] unless the slot has changed.
+//! Schedule evaluation. A process that declares a schedule reads the schedule's slot (its row in the store), computes a
+//! [`RunPlan`], and applies the plan unless the slot has changed in the meantime.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,22 +16,24 @@ use super::schedule::plan::{PlanInput, RunPlan, Skip};
 use super::slots::Slots;
 use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
 
-/// A take finds the slot this long after its time, and so only if no visit has come. Version 0.1.4 fires it then.
+/// A schedule's slot becomes due this long after its next occurrence, so the timer leader dequeues it only if no
+/// process has evaluated it in time. Version 0.1.4 fires the schedule at that point.
 const TAKE_DELAY: Duration = Duration::from_secs(3);
 
-/// The most runs that one transaction enqueues.
+/// The maximum number of scheduled runs to enqueue in one transaction.
 const MAX_RUNS: usize = 100;
 
-/// Beside its runs, a visit writes the slot, a pointer, and perhaps a run that an operator has requested.
+/// The rows that an evaluation may write in addition to the scheduled runs: the schedule's slot, a pointer to the first
+/// run, and a run requested by an operator.
 const RESERVED_MESSAGES: usize = 3;
 
-/// When a visit happens.
+/// The time and state under which a schedule is evaluated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EvaluationContext {
-    /// By the store's clock, and not in the future.
+    /// The current time by the store's clock. May lag behind that clock, but is never ahead of it.
     pub(crate) now: SystemTime,
     pub(crate) is_paused: bool,
-    /// When this shard has taken the schedules over from another.
+    /// When this shard took over the schedules from another shard, if it did.
     pub(crate) home_since: Option<SystemTime>,
 }
 
@@ -44,18 +47,19 @@ impl EvaluationContext {
     }
 }
 
-/// The result of a visit that no other process has got in the way of.
+/// The result of a schedule evaluation that did not conflict with another process.
 pub(crate) struct Evaluation {
-    /// When the next time is to be dealt with.
+    /// The next occurrence that has been neither enqueued nor skipped.
     pub(crate) due: SystemTime,
-    /// Whether an operator's request waits for the end of a pause.
+    /// Whether an operator's run or cancel request is deferred because the schedule is paused.
     pub(crate) has_request: bool,
-    /// How late the first run was that it has enqueued.
+    /// How overdue the first enqueued run was.
     pub(super) lateness: Duration,
 }
 
 impl Slots<'_> {
-    /// Returns `None` if the slot has changed meanwhile.
+    /// Enqueues a schedule's due runs and updates its slot in one transaction. Returns `None` if another process
+    /// changed the slot concurrently.
     pub(crate) async fn evaluate(
         &self,
         schedule: &Schedule,
@@ -92,7 +96,8 @@ impl Slots<'_> {
             has_request: is_paused && request.is_some(),
             lateness: since(plan.runs.first().copied().unwrap_or(now), now),
         };
-        // A slot that is taken again and again counts as undeclared. An older program can also have discarded it.
+        // Rewrite the slot to reset its attempt count, because the timer leader deletes a schedule that it has dequeued
+        // too often. Also restore a slot that an older version has discarded.
         let needs_reset = |row: &PendingMessage| row.message.attempt > 0 || row.state != PendingState::Waiting;
         let has_work = !is_paused && (request.is_some() || snapshot.as_ref().is_some_and(needs_reset));
         if !plan.needs_write && !has_work {
@@ -135,7 +140,8 @@ impl Slots<'_> {
         Ok(self.state_of(id).await? == Some(PendingState::Waiting))
     }
 
-    /// Returns `false` if the slot has changed. A take is no change.
+    /// Replaces the schedule's slot and enqueues its runs. Returns `false` if the slot's content differs from
+    /// `snapshot`. Being dequeued by the timer leader does not count as a change.
     async fn write_runs(
         &self,
         tx: &mut AnyTx,
@@ -149,7 +155,8 @@ impl Slots<'_> {
             return Ok(false);
         }
         if let Some((first, _)) = self.enqueue(tx, runs).await?.first() {
-            // By this pointer, a consumer notices that the run is late.
+            // Write a pointer slot for the first run. The timer leader rechecks it to report lateness while the run is
+            // unprocessed.
             let (message, key) = (&first.message, Slot::of_run(self.inbox.group(), first.message.id)?);
             let slot = pointer(
                 &message.subject,

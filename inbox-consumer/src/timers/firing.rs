@@ -1,4 +1,7 @@
-//! [`Firing`]: what becomes of a due timer, or of a pointer to its message. It does no I/O and reads no clock.
+//! [`Firing`]: decides what to do with a due timer slot. Does no I/O and reads no clock.
+//!
+//! Firing a timer enqueues its message and turns the slot into a *pointer* to that message. The pointer is rechecked,
+//! to measure lateness, until the message is no longer pending.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,24 +10,26 @@ use inbox_core::operators::TimerRequest;
 use inbox_core::store::Due;
 use inbox_core::{Message, MessageId, NewMessage, PendingMessage, PendingState};
 
-/// The time until a consumer looks again whether a message is processed grows between these limits.
+/// The bounds of the backoff between checks of whether a fired timer's message has been processed.
 pub(super) const MIN_RECHECK_DELAY: Duration = Duration::from_secs(5);
 pub(super) const MAX_RECHECK_DELAY: Duration = Duration::from_secs(5 * 60);
 
-/// A dead letter waits for an operator, which takes longer. Even a discarded one can be retried, and then cancelled.
+/// The recheck interval if a fired timer's message is a dead letter, which waits for an operator. We keep tracking even
+/// a discarded message, because it can still be retried and then cancelled.
 const DEAD_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
 
-/// A timer that is taken earlier than this waits again. "Retry all" of an older program makes all slots due.
+/// A timer that is dequeued more than this long before its due time is rescheduled instead of fired. This happens
+/// because "retry all" in older versions makes every timer slot due.
 const EARLY_TOLERANCE: Duration = Duration::from_secs(1);
 
-/// The changes for one slot, which are committed together.
+/// The changes to commit atomically for one timer slot.
 pub(super) struct Firing {
-    /// The slot as it was read. If it has changed since, nothing must happen.
+    /// The slot as it was read. The changes are dropped if the slot has been modified since.
     pub(super) snapshot: PendingMessage,
     pub(super) next: Option<(Slot, Due)>,
     /// The message to enqueue.
     pub(super) message: Option<NewMessage>,
-    /// How long one of its messages has been due without being processed.
+    /// How long the timer's message has been due without being processed.
     pub(super) lateness: Duration,
 }
 
@@ -38,7 +43,7 @@ impl Firing {
         }
     }
 
-    /// `at` is the timer's time, unless it has a delay.
+    /// Plans the firing of a timer. `at` is its absolute due time, or `None` if it was set with a delay.
     pub(super) fn for_timer(
         snapshot: PendingMessage,
         request: Option<TimerRequest>,
@@ -48,7 +53,8 @@ impl Firing {
         let due = match request {
             Some(TimerRequest::Cancel) => return Self::delete(snapshot),
             Some(_) => now,
-            // After its clock has gone back, Redis dates new slots behind the earlier ones. Only their due time is right.
+            // A creation time in the future is unusable: after its clock steps back, Redis still dates new slots later
+            // than existing ones. Only the slot's due time in the store is reliable.
             None if now + EARLY_TOLERANCE < snapshot.created_at => at.unwrap_or(now),
             None => at.unwrap_or(snapshot.created_at + message.delay),
         };
@@ -63,7 +69,7 @@ impl Firing {
                 ..Self::delete(snapshot)
             };
         }
-        // A timer for the past is not late before it is set.
+        // For a timer set in the past, measure lateness from when it was set.
         let late_from = due.max(snapshot.created_at);
         let lateness = since(late_from, now);
         let pointer = pointer(&snapshot.message.original_id, message.message.id, late_from);
@@ -75,7 +81,8 @@ impl Firing {
         }
     }
 
-    /// `state` is that of the message to which the slot points, if it is still pending.
+    /// Plans the recheck of a fired timer's slot, which points to the enqueued message. `state` is that message's
+    /// state, or `None` if it is no longer pending.
     pub(super) fn for_pointer(
         snapshot: PendingMessage,
         slot: Slot,
@@ -97,14 +104,14 @@ impl Firing {
         }
     }
 
-    /// Returns its position in the order in which timers fire: by their times, and then as they were set.
+    /// Returns the key for the firing order: by due time, then by when the timer was set.
     pub(super) fn sort_key(&self) -> (Option<SystemTime>, SystemTime) {
         let due = self.message.as_ref().and_then(|message| message.message.due_at());
         (due, self.snapshot.created_at)
     }
 }
 
-/// Returns a slot that points to a message.
+/// Returns a pointer slot, which tracks an enqueued message until it has been processed.
 pub(super) fn pointer(name: &str, id: MessageId, due: SystemTime) -> Slot {
     Slot::new(name.into(), Content::Fired { id, due })
 }

@@ -1,4 +1,4 @@
-//! [`Lateness`]: the value of the metric for late timers.
+//! [`Lateness`]: computes the timer lateness metric.
 
 use std::time::Duration;
 
@@ -7,10 +7,11 @@ use tokio::time::Instant;
 
 use super::firing::{MAX_RECHECK_DELAY, MIN_RECHECK_DELAY};
 
-/// A look at a slot can be this much later than it was planned.
+/// Extra time before a lateness value expires, because the recheck that renews it can run late.
 const MARGIN: Duration = Duration::from_secs(10);
 
-/// The greatest lateness that a consumer has seen, for as long as no later look at its slot would have renewed it.
+/// The highest timer lateness that this consumer has recently seen. The value expires if the next recheck of that timer
+/// does not renew it.
 #[derive(Default)]
 pub(super) struct Lateness(Mutex<Option<(Duration, Instant)>>);
 

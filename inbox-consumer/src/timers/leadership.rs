@@ -1,6 +1,6 @@
-//! [`Leadership`]: the lease under which one process at a time fires the timers of a shard, so that they keep their order.
+//! [`Leadership`]: a lease that elects one process to fire a shard's timers, so that they fire in order.
 //!
-//! That a timer fires only once does not depend on it.
+//! Only the order depends on this lease. A timer fires at most once even if two processes both act as leader.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::slots::Slots;
 use crate::engine::candidate::Candidate;
 use crate::engine::store::{begin_own, with_store_timeout};
 
-/// If its process crashes, timers wait this long.
+/// The duration of the leader lease, and so how long timers can stall after the leader crashes.
 const LEASE: Duration = Duration::from_secs(6);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -37,7 +37,8 @@ impl<'a> Leadership<'a> {
         })
     }
 
-    /// Returns whether this process is the leader, for most of a lease from now.
+    /// Acquires or renews the leader lease. If this returns `true`, the process is the leader for at least most of
+    /// [`LEASE`].
     pub(super) async fn acquire_or_renew(&mut self) -> Result<bool> {
         let (Slots { inbox, store, .. }, requested_at) = (self.slots, Instant::now());
         let token = match self.held {
@@ -51,7 +52,7 @@ impl<'a> Leadership<'a> {
         Ok(token.is_some())
     }
 
-    /// Keeps the leadership during a slow transaction.
+    /// Keeps renewing the leader lease, so that it does not expire during a slow transaction.
     pub(super) async fn renew_loop(&mut self) -> Infallible {
         loop {
             sleep(RENEWAL_INTERVAL / 2).await;
@@ -61,7 +62,8 @@ impl<'a> Leadership<'a> {
         }
     }
 
-    /// Makes way for another process. If that fails, the lease expires.
+    /// Releases the leader lease so that another process can take over. Errors are ignored, because the lease expires
+    /// anyway.
     pub(super) async fn resign(&mut self) {
         if let Some((token, _)) = self.held.take() {
             let _ = self.slots.end_lease(&self.key, token).await;
@@ -70,7 +72,7 @@ impl<'a> Leadership<'a> {
 }
 
 impl Slots<'_> {
-    /// Deletes a lease that stands for no message.
+    /// Deletes an internal lease, such as the leader lease, without writing a record for it.
     pub(super) async fn end_lease(&self, key: &Key, token: i64) -> Result<()> {
         let mut tx = begin_own(self.inbox).await?;
         with_store_timeout(self.inbox, self.store.settle(&mut tx, key, token)).await?;

@@ -1,8 +1,10 @@
-//! Fires timers and schedules. Each waits in a [slot](inbox_core::for_consumers::timers::Slot), and its messages are enqueued in
-//! the transaction that changes the slot. So none can fire twice.
+//! Fires timers and schedules.
 //!
-//! Timers keep their order, because one consumer or relay, the [leader](leadership), fires them in [rounds](batch). Schedules do
-//! not queue behind them, because each process [visits](evaluate) those that it declares.
+//! Each timer or schedule is stored in a [slot](inbox_core::for_consumers::timers::Slot), a pending row in a separate
+//! group. Its messages are enqueued in the transaction that updates the slot, so nothing can fire twice.
+//!
+//! Timers fire in order because a single consumer or relay, the [leader](leadership), fires them in [batches](batch).
+//! Schedules do not queue behind timers, because each process [evaluates](evaluate) the schedules that it declares.
 
 mod batch;
 mod clock;
@@ -39,23 +41,25 @@ use crate::engine::parts::Parts;
 use crate::engine::store::with_store_timeout;
 use crate::group::home::{Home, HomeLookup, HomeShard};
 
-/// Most groups have no timers, so a consumer asks this rarely until it has seen one.
+/// The minimum poll interval until the consumer has seen a timer. It is long because most groups have no timers.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The leader polls for all, so it does so at least this often. The others ask for the leadership as often.
+/// The maximum interval at which the leader polls for due timers, since it does so for the whole group. Other processes
+/// try to acquire the leader lease at this interval.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A schedule is visited at its times, and this often in between.
+/// A schedule is evaluated at each occurrence, and at least this often in between.
 const MAX_EVALUATION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The shortest time between two visits, unless runs are left over. So the runs of a very fast schedule come in batches.
+/// The minimum interval between evaluations of a schedule, unless due runs remain. A very frequent schedule therefore
+/// enqueues its runs in batches.
 const MIN_EVALUATION_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The pause after a visit has failed. Its jitter separates the processes.
+/// The delay after a failed schedule evaluation. Jitter keeps processes from retrying in lockstep.
 const EVALUATION_BACKOFF: RetryPolicy =
     RetryPolicy::never().with_pauses(Duration::from_millis(100), Duration::from_millis(100));
 
-/// A warning says that schedules wait for a shard after this time. Shards also need some to start.
+/// How long an unreachable shard may block schedules before we warn. This allows for shards that are still starting.
 const SHARD_WARN_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// Fires the group's timers, and the schedules that this consumer declares.
@@ -119,12 +123,13 @@ struct Timers {
     parts: Arc<Parts>,
     lateness: Lateness,
     evaluation_requested: Notify,
-    /// Held while a visit can commit.
+    /// Held during a schedule evaluation, so that shutdown can wait for the evaluation to finish.
     evaluation_lock: Mutex<()>,
     unreachable_shard: parking_lot::Mutex<UnreachableShard>,
 }
 
-/// Whether a shard keeps the schedules waiting, because it does not say which one is the home.
+/// Tracks whether schedules are blocked by an unreachable shard, and whether we have warned about it. Schedules run
+/// only if all shards confirm which one holds them.
 #[derive(Clone, Copy)]
 enum UnreachableShard {
     None,
@@ -132,31 +137,33 @@ enum UnreachableShard {
     Reported,
 }
 
-/// What a process knows of the timers of one shard.
+/// This process's state for firing one shard's timers.
 struct ShardTimerState<'a> {
     leadership: Leadership<'a>,
     clock: StoreClock,
     has_timers: bool,
-    /// Reports an operator's pause for as long as it is kept.
+    /// A guard that reports the timers as paused in the metrics until it is dropped.
     paused_gauge: Option<meter::Outage>,
 }
 
-/// What a process knows of a schedule that it declares.
+/// This process's state for a schedule that it declares.
 struct ScheduleState<'a> {
     schedule: &'a Schedule,
     next_evaluation: Instant,
-    /// By the store's clock, and only if the process could work all the time since then.
+    /// The time of the last evaluation, by the store's clock. Reset to `None` by a pause or a store outage, so that
+    /// occurrences in that period count as missed.
     last_evaluated: Option<SystemTime>,
 }
 
 enum NextEvaluation {
     After(Duration),
-    /// Another shard keeps the schedules now.
+    /// The schedules have moved to another shard.
     HomeMoved,
 }
 
 impl Timers {
-    /// Fires the timers of one shard until `stop`. It finishes its round first, or the next process would overtake those timers.
+    /// Fires one shard's timers until `stop` is cancelled. The current batch is finished first, because the next leader
+    /// would otherwise fire later timers ahead of it.
     async fn fire_loop(self: Arc<Self>, shard_index: usize, stop: CancellationToken) {
         let (shard, poll_interval) = (&self.parts.shards[shard_index], self.parts.options.poll_interval);
         let Some(slots) = Slots::of(&shard.inbox, &self.schedules) else {
@@ -191,7 +198,8 @@ impl Timers {
             meter::lateness(shard.inbox.group(), self.lateness.current());
             let delay = delay.unwrap_or_else(|error| delay_after_error(shard.inbox.group(), &error, MAX_POLL_INTERVAL));
             if delay.is_zero() {
-                // A store that never waits would otherwise keep the thread.
+                // Yield, because with a store whose futures are always ready, this loop would otherwise starve other
+                // tasks.
                 tokio::task::yield_now().await;
             } else if state.has_timers {
                 stop.run_until_cancelled(sleep(delay)).await;
@@ -226,7 +234,7 @@ impl Timers {
         Ok(!is_paused)
     }
 
-    /// Fires some due timers, and returns the pause until the next round.
+    /// Fires one batch of due timers, and returns the delay before the next batch.
     async fn fire(&self, shard_index: usize, slots: &Slots<'_>) -> Result<Duration> {
         let Parts { options, shards, .. } = &*self.parts;
         let location = match self.home.known() {
@@ -246,8 +254,8 @@ impl Timers {
         })
     }
 
-    /// Visits the schedules that the consumer declares until `stop`. It finishes its visit first, or nobody would report the runs
-    /// that this has skipped.
+    /// Evaluates this consumer's schedules until `stop` is cancelled. An evaluation in progress is finished first,
+    /// because it could otherwise commit skipped runs without logging them.
     async fn run_schedules(self: Arc<Self>, stop: CancellationToken) {
         let stopped = async {
             stop.cancelled().await;
@@ -295,7 +303,7 @@ impl Timers {
         }
     }
 
-    /// Returns `None` unless all shards agree on the home.
+    /// Returns the home shard, which holds the schedules, or `None` unless all shards agree on it.
     async fn find_home(&self) -> Result<Option<HomeShard>> {
         let Parts { shards, .. } = &*self.parts;
         match self
@@ -326,7 +334,7 @@ impl Timers {
         }
     }
 
-    /// Visits the schedules in a shard, until another one keeps them.
+    /// Evaluates the schedules in this shard until they move to another shard.
     async fn evaluate_while_home(&self, shard_index: usize, slots: &Slots<'_>, states: &mut [ScheduleState<'_>]) {
         let (shard, group) = (&self.parts.shards[shard_index], slots.inbox.group());
         let mut clock = StoreClock::default();
@@ -391,7 +399,7 @@ impl Timers {
     }
 }
 
-/// Returns the `default` pause, unless the error does not pass by itself.
+/// Returns `default` for a retryable error. For any other error, logs a warning and returns a much longer delay.
 fn delay_after_error(group: &ConsumerGroup, error: &Error, default: Duration) -> Duration {
     if error.is_retryable() {
         return default;

@@ -1,10 +1,12 @@
-//! Gathers the [requests](inbox_core::Inbox::request_run) for a job into one run.
+//! Coalesces the [run requests](inbox_core::Inbox::request_run) for a named job into one run.
 //!
-//! Each request has a slot of its own, which is due at once. In a shared one, requests would wait for each other, and a take would
-//! pass over it for as long as they keep it locked. A round deletes them, and sets the timer in the job's slot, unless a run is
-//! waiting. It looks for that run after the requests have committed, so the run starts after them.
+//! Each request is written to its own slot (timer row), which is due immediately. If requests shared a slot, they would
+//! block on its row lock, and dequeuing would skip the slot for as long as they kept it locked.
 //!
-//! The job's slot has room for one timer. A request that this timer cannot serve is dropped, with a warning.
+//! The timer leader deletes the requests and sets a timer in the job's slot, unless a run is already waiting. It checks
+//! for that run only after the requests have committed, so the run is guaranteed to start after them.
+//!
+//! A job's slot holds one timer. A request that this timer cannot satisfy is dropped with a warning.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -22,25 +24,26 @@ pub(crate) struct RunRequest {
     run: Run,
 }
 
-/// The run that a request asks for, or that the timer of a job will start.
+/// A run of a job, either requested or already set as the job's timer.
 #[derive(Clone)]
 struct Run {
-    /// With a delay, an earlier run will do. Without one, `due` is also the earliest time.
+    /// The message to enqueue. If it has a delay, an earlier run also satisfies the request. Otherwise, the run must
+    /// not start before `due`.
     message: Box<NewMessage>,
     due: SystemTime,
 }
 
-/// What the slot of a job holds for new requests.
+/// The job's upcoming run, if any, which may already satisfy new requests.
 enum NextRun {
     Nothing,
     Timer(Run),
-    /// A message that waits for its first attempt.
+    /// The job's timer has fired, and its message is waiting for its first attempt.
     Waiting {
         subject: String,
     },
 }
 
-/// What a round changes, besides deleting the requests.
+/// The result of coalescing run requests: the job timers to set, and the requests that must be dropped.
 #[derive(Default)]
 struct Changes<'r> {
     updates: Vec<TimerUpdate>,
@@ -56,13 +59,13 @@ struct DroppedRequest<'r> {
 /// A new timer for a job.
 struct TimerUpdate {
     key: Key,
-    /// The slot as it was read. If it has changed since, nothing must happen.
+    /// The job's slot as it was read. The transaction is rolled back if the slot has been modified since.
     snapshot: Option<PendingMessage>,
     slot: Slot,
 }
 
 impl RunRequest {
-    /// Returns `None` for any other slot.
+    /// Parses a timer slot as a run request. Returns `None` if it is any other kind of slot.
     pub(crate) fn of(row: &PendingMessage) -> Option<Self> {
         let Content::Timer { mut message, at } = Slot::read(row).ok()?.content else {
             return None;
@@ -88,19 +91,22 @@ impl Run {
         &self.message.message.subject
     }
 
-    /// Returns whether a run with this subject, which does not begin before `start`, makes this one needless.
+    /// Returns whether this requested run is satisfied by another run that has `subject` and starts at or after
+    /// `start`.
     fn is_served_by(&self, subject: &str, start: SystemTime) -> bool {
         self.subject() == subject && (self.due <= whole(start) || !self.message.delay.is_zero())
     }
 
-    /// Of two runs that are due together, the timer keeps the one that must not be brought forward.
+    /// Returns the sort key for choosing a job's next run. Among runs with the same due time, one without a delay wins,
+    /// because it must not be moved earlier.
     const fn rank(&self) -> (SystemTime, Duration) {
         (self.due, self.message.delay)
     }
 }
 
 impl Slots<'_> {
-    /// Gathers requests in one transaction. It does nothing if one of the slots has changed meanwhile.
+    /// Merges run requests into their jobs' timers and deletes the requests, in one transaction. Does nothing if any of
+    /// the slots has changed concurrently.
     pub(crate) async fn coalesce(&self, requests: &[RunRequest], now: SystemTime) -> Result<()> {
         let mut jobs: BTreeMap<&str, Vec<&Run>> = BTreeMap::new();
         for request in requests {
@@ -116,7 +122,8 @@ impl Slots<'_> {
             let _ = for_consumers::roll_back(self.inbox, tx).await;
             return written.map(drop);
         }
-        // Before the commit, because a crash or a lost answer would leave no trace of them.
+        // Log dropped requests before the commit. If we logged afterward, a crash or a lost commit response would drop
+        // them silently.
         for DroppedRequest {
             name,
             run,
@@ -133,7 +140,7 @@ impl Slots<'_> {
         for_consumers::commit(self.inbox, tx).await
     }
 
-    /// Makes the earliest run that is still wanted the job's timer.
+    /// Plans one job's timer: the earliest of the existing timer and the requests that no waiting run satisfies.
     async fn plan_job<'r>(
         &self,
         name: &'r str,
@@ -171,7 +178,7 @@ impl Slots<'_> {
     }
 
     async fn next_run(&self, row: Option<&PendingMessage>) -> Result<NextRun> {
-        // No round takes a slot that somebody has discarded.
+        // Treat a discarded slot as empty, because it is never dequeued and so never fires.
         let Some(row) = row.filter(|row| matches!(row.state, PendingState::Waiting | PendingState::Running)) else {
             return Ok(NextRun::Nothing);
         };
@@ -179,13 +186,14 @@ impl Slots<'_> {
         Ok(match (slot.content, slot.request) {
             (Content::Timer { .. }, Some(TimerRequest::Cancel)) | (Content::Schedule(_), _) => NextRun::Nothing,
             (Content::Timer { message, at }, request) => {
-                // One that an operator has asked to run is due already.
+                // If an operator has asked to fire the timer now, it is already due.
                 let due = at.filter(|_| request.is_none()).unwrap_or(row.created_at);
                 NextRun::Timer(Run { message, due })
             }
             (Content::Fired { id, .. }, _) => {
                 match with_store_timeout(self.inbox, self.store.find_pending(&self.inbox.key(id))).await? {
-                    // An operator who discards a failed run does not know of requests that came after its failure.
+                    // Only a run that has never been attempted satisfies new requests. An operator might discard a
+                    // failed run without knowing that later requests depend on it.
                     Some(run) if run.state == PendingState::Waiting && run.message.attempt == 0 => NextRun::Waiting {
                         subject: run.message.subject,
                     },
@@ -195,7 +203,7 @@ impl Slots<'_> {
         })
     }
 
-    /// Returns `false` if a slot has changed.
+    /// Deletes the requests and writes the job timers. Returns `false` if any slot has changed since it was read.
     async fn write_coalesced(
         &self,
         tx: &mut AnyTx,
@@ -219,7 +227,7 @@ impl Slots<'_> {
     }
 }
 
-/// The headers have the kind of a slot, and the id of its message.
+/// Compares two slots by their headers, which contain the slot's kind and its message's id.
 fn has_same_content(row: Option<&PendingMessage>, other: Option<&PendingMessage>) -> bool {
     row.map(|row| &row.message.headers) == other.map(|row| &row.message.headers)
 }

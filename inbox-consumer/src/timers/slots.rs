@@ -1,4 +1,4 @@
-//! [`Slots`]: reads and changes the slots of one shard.
+//! [`Slots`]: reads and writes one shard's *slots*, the pending rows that store timers and schedules.
 
 use std::time::{Duration, SystemTime};
 
@@ -17,7 +17,7 @@ use crate::timers::schedule::Schedule;
 pub(crate) struct Slots<'a> {
     pub(super) inbox: &'a AnyInbox,
     pub(super) store: &'a dyn Pending<Tx = AnyTx>,
-    /// The group that has the slots.
+    /// The separate consumer group under which the timer and schedule rows are stored.
     pub(crate) group: ConsumerGroup,
     /// The schedules that this consumer declares.
     pub(super) schedules: &'a [Schedule],
@@ -27,12 +27,12 @@ pub(crate) struct Slots<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommitResult {
     Committed,
-    /// The slot at this position has changed since it was read.
+    /// The slot of the firing at this index has changed since it was read, so nothing was committed.
     Conflict(usize),
 }
 
 impl<'a> Slots<'a> {
-    /// Returns `None` if the group cannot have timers.
+    /// Returns `None` if the store does not support timers, or if the group's name is too long for the timer suffix.
     pub(crate) fn of(inbox: &'a AnyInbox, schedules: &'a [Schedule]) -> Option<Self> {
         Some(Self {
             inbox,
@@ -42,7 +42,7 @@ impl<'a> Slots<'a> {
         })
     }
 
-    /// Decides about a due slot. Returns `None` for a schedule.
+    /// Decides what to do with a due timer slot. Returns `None` for a schedule, which is evaluated separately.
     pub(super) async fn plan(&self, row: &PendingMessage, now: SystemTime) -> Result<Option<Firing>> {
         let slot = Slot::read(row)?;
         Ok(match slot.content {
@@ -52,19 +52,19 @@ impl<'a> Slots<'a> {
         })
     }
 
-    /// Returns the state of a message of the group, if that is pending.
+    /// Returns the state of one of the group's messages, or `None` if the message is not pending.
     pub(super) async fn state_of(&self, id: MessageId) -> Result<Option<PendingState>> {
         let pending = with_store_timeout(self.inbox, self.store.find_pending(&self.inbox.key(id))).await?;
         Ok(pending.map(|pending| pending.state))
     }
 
-    /// Fires a timer at the time of a test.
+    /// Fires a timer at the test kit's virtual time.
     pub(crate) async fn fire_at(&self, row: &PendingMessage, now: SystemTime) -> Result<()> {
         let firing = self.plan(row, now).await?;
         self.commit(firing.as_slice()).await.map(drop)
     }
 
-    /// Carries the firings out in one transaction, in this order.
+    /// Applies the firings in order, in one transaction.
     pub(super) async fn commit(&self, firings: &[Firing]) -> Result<CommitResult> {
         let mut tx = begin_own(self.inbox).await?;
         let mut dead_letters = Vec::new();
@@ -112,7 +112,7 @@ impl<'a> Slots<'a> {
         Ok(CommitResult::Committed)
     }
 
-    /// Enqueues messages for the group. Returns each with its answer.
+    /// Enqueues messages for the consumer's group, and returns each with its enqueue result.
     pub(super) async fn enqueue(
         &self,
         tx: &mut AnyTx,
@@ -129,8 +129,8 @@ impl<'a> Slots<'a> {
         Ok(messages.into_iter().zip(results).collect())
     }
 
-    /// Keeps the message of a timer whose id is taken, as a dead letter with another id. Only a person can tell whether it is a
-    /// copy.
+    /// Stores a timer's message as a dead letter under a new id, because its own id has already been used. Only an
+    /// operator can tell whether it is a duplicate or a different message.
     async fn dead_letter(
         &self,
         tx: &mut AnyTx,

@@ -6,7 +6,7 @@ use inbox_core::{Message, MessageId, Result};
 
 use super::header::{IdError, header, invalid};
 
-/// The headers for `source` and `id` in the bindings for Kafka, NATS and AMQP, which has two spellings.
+/// The header names for the `source` and `id` attributes in the Kafka, NATS and AMQP bindings. AMQP has two spellings.
 const BINDINGS: [[&str; 2]; 4] = [
     ["ce_source", "ce_id"],
     ["ce-source", "ce-id"],
@@ -14,7 +14,7 @@ const BINDINGS: [[&str; 2]; 4] = [
     ["cloudEvents:source", "cloudEvents:id"],
 ];
 
-/// Returns the message id, and the event's attribute `id`.
+/// Returns the derived message id and the text of the event's `id` attribute.
 pub(super) fn read(message: &Message) -> Result<(MessageId, String), IdError> {
     let headers = &message.headers;
     let is_set = |wanted: &&str| headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted));
@@ -29,7 +29,8 @@ pub(super) fn read(message: &Message) -> Result<(MessageId, String), IdError> {
              send CloudEvents, or read the id from another place"
         ))
     };
-    // In other JSON, `id` is often that of an entity, whose later messages would be skipped as duplicates.
+    // Require a real CloudEvents envelope. In arbitrary JSON, `id` often identifies an entity such as an order, and
+    // later messages about that entity would be skipped as duplicates.
     let envelope = Envelope::parse(&message.payload).map_err(|error| {
         if error.resembles_event {
             IdError::Malformed(invalid(format!(
@@ -40,8 +41,8 @@ pub(super) fn read(message: &Message) -> Result<(MessageId, String), IdError> {
             IdError::Absent(not_cloud_event(&error.problem))
         }
     })?;
-    // Released versions store such an event as a dead letter with another id. If it had its own now, a retry and a redelivery
-    // would both run.
+    // Keep rejecting payloads with a byte order mark. Released versions dead-letter these events under a position-based
+    // id. If we now derived the real id, the dead letter's retry and a redelivery would both run.
     if unmarked(&message.payload) != message.payload {
         return Err(IdError::Absent(invalid(
             "cannot read the id of this CloudEvent: its payload begins with a byte order mark; let the producer send UTF-8 \
@@ -56,7 +57,8 @@ pub(super) fn read(message: &Message) -> Result<(MessageId, String), IdError> {
 }
 
 fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String), IdError> {
-    // Released versions have recorded this id. As a dead letter with another one, a redelivery could run a second time.
+    // Only warn about a nil UUID, because released versions have already recorded such events. Rejecting it would
+    // dead-letter a redelivery under a different id, and the message could then run twice.
     if Uuid::try_parse_ascii(id).is_ok_and(|uuid| uuid.is_nil()) {
         tracing::warn!(
             message_id = &*String::from_utf8_lossy(id),

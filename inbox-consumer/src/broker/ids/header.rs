@@ -5,11 +5,11 @@ use inbox_core::{Error, ErrorKind, Headers, Result};
 
 use crate::stored_texts::StoredError;
 
-/// Why a source has no id for a message.
+/// Why an id source could not derive an id for a message.
 pub(super) enum IdError {
-    /// The producer has put none there, so another source may have one.
+    /// The message has no id where this source looks for it, so a fallback source may be tried.
     Absent(Error),
-    /// The producer has put one there, but it cannot be used.
+    /// The id is present but unusable. No fallback source is tried.
     Malformed(Error),
 }
 
@@ -19,7 +19,8 @@ impl IdError {
         error
     }
 
-    /// The error of the dead letter. It warns the operator, because without an id, the inbox cannot recognize a copy.
+    /// Builds the error to store on the dead letter. It warns the operator to retry with care, because the inbox cannot
+    /// detect duplicates of a message without an id.
     pub(super) fn into_dead_letter_error(self, headers: &Headers) -> Error {
         let error = match self {
             Self::Absent(error) => invalid(format!(
@@ -37,7 +38,7 @@ impl IdError {
     }
 }
 
-/// Returns the only value of a header.
+/// Returns a header's value. Fails if the header is missing, or repeated with different values.
 pub(super) fn header<'h>(headers: &'h Headers, name: &str) -> Result<&'h [u8], IdError> {
     let mut values = headers
         .iter()

@@ -1,4 +1,4 @@
-//! [`IdSource`]: where a broker finds the id of a message.
+//! [`IdSource`]: how a broker derives message ids.
 
 mod cloud_events;
 mod field;
@@ -20,17 +20,18 @@ use crate::broker::aliases::Aliases;
 use crate::json_field::Field;
 use crate::panics::catch_panic;
 
-/// Says where a broker finds the id of a message. A message without a usable id becomes a dead letter that says why.
+/// Tells a broker how to derive message ids. A message without a usable id becomes a dead letter whose error explains
+/// the problem.
 ///
-/// **Do not change the source of a group that has records.** Redelivered messages would get other ids, and be processed
-/// again. You can only add a [fallback](Self::or), or switch to [ordered ids](OrderedIds).
+/// **Do not change the id source of a group that has records.** Redelivered messages would get different ids and be
+/// processed again. The only safe changes are adding a [fallback](Self::or) and switching to [ordered ids](OrderedIds).
 #[derive(Clone)]
 pub struct IdSource(Method);
 
-/// An [`IdSource`] whose ids [sort by a number](inbox_core::MessageId::ordered), so that a large table of records stays fast.
-/// Create it with [`IdSource::ordered`], and pass it to the broker's `ids`.
+/// An [`IdSource`] whose ids [sort by a number](inbox_core::MessageId::ordered), which keeps a large records table
+/// fast. Create it with [`IdSource::ordered`] and pass it to the broker's `ids` method.
 ///
-/// A new group can use it as it is. A group that has run before needs two deployments:
+/// A new group can use ordered ids directly. An existing group must switch in two deployments:
 ///
 /// ```
 /// use inbox_consumer::{IdSource, MemoryBroker};
@@ -44,14 +45,15 @@ pub struct IdSource(Method);
 /// let one_retention_later = MemoryBroker::new().ids(IdSource::position().ordered().switched_during(FIRST..END));
 /// ```
 ///
-/// The group's consumers note their setting in the table of checkpoints, and do not start without it. One that would not
-/// recognize the group's records refuses to start. If it cannot tell, it warns.
+/// Consumers store this setting in the checkpoints table, and fail to start without that table. A consumer also fails
+/// to start if its ids would not match the group's existing records, and logs a warning if it cannot tell.
 #[derive(Clone)]
 #[must_use = "pass it to the broker's `ids`"]
 pub struct OrderedIds {
     source: IdSource,
     order: IdOrder,
-    /// Completed by the start of a consumer, or else by a warning.
+    /// Completed when a starting consumer checks these ids against its group. If an id is read before that, the first
+    /// read completes it by logging a warning.
     guard: Arc<Once>,
 }
 
@@ -82,12 +84,15 @@ impl IdSource {
         Self(Method::Header(name.into()))
     }
 
-    /// Reads the id from a field of a JSON payload. As in [`Route::json_field`](crate::Route::json_field), `field` is a name
-    /// in the outermost object, or a JSON Pointer if it begins with `/`. **Choose the id of the event**, not that of an order or
-    /// a customer, whose later events would be skipped.
+    /// Reads the id from a field of a JSON payload. As in [`Route::json_field`](crate::Route::json_field), `field` is a
+    /// top-level key, or a JSON Pointer if it begins with `/`.
     ///
-    /// A text gives `MessageId::new(text)`, as with [`from_text_fn`](Self::from_text_fn). An integer of any size counts as its
-    /// text, so `17` and `"17"` are one id. Anything else is a missing id, such as `null`, `17.0` or a payload that is not JSON.
+    /// **Choose the event's id**, not an order or customer id. Otherwise, later events for that order or customer are
+    /// skipped as duplicates.
+    ///
+    /// A string becomes `MessageId::new(text)`, as with [`from_text_fn`](Self::from_text_fn). An integer of any size is
+    /// treated as its decimal text, so `17` and `"17"` are the same id. Anything else counts as a missing id, such as
+    /// `null`, `17.0` or a payload that is not JSON.
     ///
     /// ```
     /// use inbox_consumer::IdSource;
@@ -98,10 +103,10 @@ impl IdSource {
         Self(Method::Field(Field::new(field.into())))
     }
 
-    /// Reads the attributes `source` and `id` of a CloudEvent. The id is `MessageId::from_parts([source, id])`.
+    /// Derives the id from a CloudEvent's `source` and `id` attributes, as `MessageId::from_parts([source, id])`.
     ///
-    /// In binary mode, they are headers with the prefix `ce_`, `ce-`, `cloudEvents_` or `cloudEvents:`. Otherwise, the
-    /// payload must be one event in JSON, in UTF-8 without a byte order mark.
+    /// In binary mode, the attributes are headers with the prefix `ce_`, `ce-`, `cloudEvents_` or `cloudEvents:`.
+    /// Otherwise, the payload must be a single JSON event, in UTF-8 without a byte order mark.
     pub const fn cloud_events() -> Self {
         Self(Method::CloudEvents)
     }
@@ -114,8 +119,8 @@ impl IdSource {
         Self(Method::Position)
     }
 
-    /// Returns `true` for [`position`](Self::position), also as a [fallback](Self::or). A broker without positions must refuse
-    /// it.
+    /// Returns `true` if this source uses [`position`](Self::position), directly or as a [fallback](Self::or). A broker
+    /// without positions must reject such a source.
     pub const fn is_position(&self) -> bool {
         matches!(
             self.0,
@@ -126,10 +131,12 @@ impl IdSource {
     /// Derives the id with a function, for example from the payload. The function must not read the message's own `id`
     /// and `original_id`, which are not set yet. A panic counts as an error.
     ///
-    /// Logs and the page then show only a UUID. If the producer's id is a text, prefer [`from_text_fn`](Self::from_text_fn).
+    /// Logs and the web UI then show only a UUID. If the producer's id is a string, prefer
+    /// [`from_text_fn`](Self::from_text_fn).
     ///
-    /// For ordered ids, use that with [`ordered`](Self::ordered). If this function returns a UUIDv8, as
-    /// [`MessageId::ordered`] does, the source warns once, because no start can check it against the group's records.
+    /// For ordered ids, use `from_text_fn` with [`ordered`](Self::ordered). If the function returns a UUIDv8, as
+    /// [`MessageId::ordered`] does, the source warns once, because a consumer cannot check at startup that such ids
+    /// match the group's existing records.
     pub fn from_fn<E: Into<BoxError>>(read: impl Fn(&Message) -> Result<MessageId, E> + Send + Sync + 'static) -> Self {
         let warning = Once::new();
         Self(Method::Function(Arc::new(move |message| {
@@ -141,10 +148,10 @@ impl IdSource {
         })))
     }
 
-    /// Like [`from_fn`](Self::from_fn), with a function that returns the id as the producer wrote it. This text becomes the
-    /// [`original_id`](Message::original_id), which logs and the page show.
+    /// Like [`from_fn`](Self::from_fn), but the function returns the id as the producer wrote it. That string becomes
+    /// the [`original_id`](Message::original_id), which appears in logs and the web UI.
     ///
-    /// The id is `MessageId::new(text)`. So this can replace a `from_fn` that calls that function, and the ids stay the same.
+    /// The id is `MessageId::new(text)`, so replacing a `from_fn` that calls `MessageId::new` does not change any ids.
     pub fn from_text_fn<E: Into<BoxError>>(
         read: impl Fn(&Message) -> Result<String, E> + Send + Sync + 'static,
     ) -> Self {
@@ -154,17 +161,18 @@ impl IdSource {
         })))
     }
 
-    /// Reads the id from `fallback` if this source finds none. Use it if the producers of a topic put their ids in different
-    /// places. Messages for which this source finds an id keep it.
+    /// Reads the id from `fallback` if this source finds none. Use this if a topic's producers put their ids in
+    /// different places. Messages for which this source finds an id are unaffected.
     ///
-    /// A source finds none if its header or field is missing or blank, or if the message is no CloudEvent. A malformed id still
-    /// makes a dead letter, such as a header with several values or an incomplete CloudEvent. So does the error of a function,
-    /// because it may work for the next delivery, which would then get another id. Put a function last.
+    /// The fallback applies if the header or field is missing or blank, or if the message is not a CloudEvent. A
+    /// malformed id, such as a header with several values or an incomplete CloudEvent, still makes the message a dead
+    /// letter. An error from a function source does too, because the function might succeed on redelivery and give the
+    /// message a different id. Put function sources last.
     ///
-    /// Before you added the fallback, its messages became dead letters with an id from their position. So the consumer also
-    /// records that id, and skips a redelivery of such a dead letter. A retry of the dead letter also records the id
-    /// from the fallback. If that has a record already, the message may be a copy, and runs only after a further retry.
-    /// "Missing ids" in the guide has the limits of this check.
+    /// Before you added the fallback, the messages that need it became dead letters with position-based ids. The
+    /// consumer therefore also records the position-based id, and skips redeliveries of those dead letters. Retrying
+    /// such a dead letter also records the fallback id. If that id already has a record, the message may be a duplicate
+    /// and runs only if you retry it again. See "Missing ids" in the guide for the limits of this check.
     ///
     /// ```
     /// use inbox_consumer::IdSource;
@@ -179,10 +187,10 @@ impl IdSource {
         })
     }
 
-    /// Creates a message without an id. For brokers, which set its other fields and then call
+    /// Creates a message without an id. A broker implementation fills in the other fields and then calls
     /// [`identify`](Self::identify).
     pub fn unidentified(payload: impl Into<Vec<u8>>) -> Message {
-        // A clone of this allocates nothing, whereas `Message::new` formats the id.
+        // Cloning this template does not allocate, whereas `Message::new` formats the id as a string.
         static EMPTY: LazyLock<Message> = LazyLock::new(|| {
             let id = MessageId::from_uuid(Uuid::max()).unwrap_or_else(|_| unreachable!("only zero is invalid"));
             let mut message = Message::new(id, []);
@@ -194,10 +202,10 @@ impl IdSource {
         message
     }
 
-    /// Sets the id of a message, and returns its first delivery. For brokers.
+    /// Sets the message's id and wraps the message as a first delivery. For broker implementations.
     ///
-    /// Without a usable id, the delivery is [invalid](Fetched::invalid), and gets an id from its
-    /// [`origin`](Message::origin) and [`published_at`](Message::published_at). Together, these must be unique.
+    /// If the message has no usable id, the delivery is marked [invalid](Fetched::invalid), and its id is derived from
+    /// [`origin`](Message::origin) and [`published_at`](Message::published_at). That pair must be unique.
     pub fn identify<R>(&self, message: Message, receipt: R) -> Fetched<R> {
         let mut fetched = Fetched::new(message, receipt);
         let message = &mut fetched.message;
@@ -205,7 +213,8 @@ impl IdSource {
             fetched.invalid = Some(error.into_dead_letter_error(&message.headers));
             with_uuid_text(position(message)).into()
         });
-        // Without a time, a position may repeat, or differ in each delivery.
+        // Use the position as an alias only if the message has a timestamp. Otherwise, the position may be reused by
+        // another message, or differ between deliveries.
         let has_position = message.published_at.is_some() && !message.origin.is_empty();
         let position = (extracted.is_fallback && has_position).then(|| position(message));
         fetched.aliases = Aliases {
@@ -265,10 +274,10 @@ impl IdSource {
 
 struct ExtractedId {
     id: MessageId,
-    /// As the producer wrote it.
+    /// The id as the producer wrote it.
     text: String,
     is_fallback: bool,
-    /// The time that is part of an id by position.
+    /// For a position-based id, the message's timestamp in milliseconds since 1970.
     position_millis: Option<u64>,
     /// See [`Aliases::alternate_id`].
     alternate_id: Option<MessageId>,
@@ -306,7 +315,8 @@ impl fmt::Debug for IdSource {
     }
 }
 
-/// The id includes the time, because a stream that is created again repeats its positions.
+/// Derives an id from the message's broker position. It includes the timestamp because a recreated stream reuses
+/// positions.
 fn position(message: &Message) -> MessageId {
     let nanos = since_epoch(message).as_nanos().to_string();
     let id = MessageId::from_parts([&message.origin, &nanos]).or_else(|_| MessageId::new(&nanos));

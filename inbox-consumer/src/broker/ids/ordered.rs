@@ -1,9 +1,11 @@
-//! [`OrderedIds`]: a source whose ids sort by a number.
+//! [`OrderedIds`]: an id source whose ids sort by a number.
 //!
-//! Anchors of checkpoints, follow-ups and keys for other services all derive from a message's id. So a group that switches
-//! changes no message's id: the message's own number decides which kind it gets, and whether it has a second record.
+//! Checkpoint anchors, follow-up ids and idempotency keys for other services all derive from a message's id, so
+//! switching a group to ordered ids must not change the id of any existing message. The number in each message's id
+//! therefore decides whether it gets an ordered or an unordered id, and whether it is recorded under both.
 //!
-//! Only this library finds that number. A start could not notice that a function of the application finds another one.
+//! The library extracts that number itself. If the application supplied a function for it, the startup check could not
+//! detect a change to that function.
 
 use std::fmt;
 use std::ops::Range;
@@ -16,7 +18,7 @@ use super::header::{IdError, invalid};
 use super::{ExtractedId, IdSource, Method, OrderedIds, epoch_millis};
 
 impl IdSource {
-    /// Makes the ids sort by the number that they contain. See [`OrderedIds`] for a group that has run before.
+    /// Makes ids sort by the number that they contain. See [`OrderedIds`] for how to switch an existing group.
     ///
     /// | the id | its number |
     /// | --- | --- |
@@ -25,10 +27,11 @@ impl IdSource {
     /// | ends in a ULID | its time, in milliseconds since 1970 |
     /// | is a UUID, or any other text | none, so the id stays as it is |
     ///
-    /// No ASCII letter or digit may stand directly before the number or the ULID.
+    /// The number or ULID must not directly follow an ASCII letter or digit.
     ///
-    /// Call it once, after the last [`or`](Self::or). Use [`from_text_fn`](Self::from_text_fn) instead of
-    /// [`from_fn`](Self::from_fn), which gives no text. Otherwise, the consumer refuses to start.
+    /// Call this once, after the last [`or`](Self::or), and use [`from_text_fn`](Self::from_text_fn) instead of
+    /// [`from_fn`](Self::from_fn), which provides no text to take the number from. Otherwise, the consumer fails to
+    /// start.
     pub fn ordered(self) -> OrderedIds {
         OrderedIds {
             source: self,
@@ -37,9 +40,10 @@ impl IdSource {
         }
     }
 
-    /// Returns the ordered source that this is, for a consumer that is about to check it against its group.
+    /// Returns this source's ordered-id configuration, if any, and marks it as checked. The caller must then validate
+    /// it against the group's stored setting.
     ///
-    /// Refuses a source whose ids could later change although its [`IdOrder`] stays.
+    /// Rejects sources whose ids could change without a change in [`IdOrder`], which the startup check would miss.
     pub(crate) fn ordered_to_check(&self) -> Result<Option<OrderedIds>> {
         let is_ordered = |method: &Method| matches!(method, Method::Ordered { .. });
         let misplaced = || {
@@ -73,23 +77,30 @@ impl IdSource {
 }
 
 impl OrderedIds {
-    /// The first of two deployments. Messages whose number is below `first` keep their ids. The others get ordered ids. All
-    /// are recorded under both kinds of id, so this consumer agrees with a process that has any other setting.
+    /// Configures the first of the two deployments that switch an existing group to ordered ids.
     ///
-    /// **Choose a constant that messages reach only after the deployment.** Otherwise, the second record still prevents a
-    /// second effect. But checkpoints no longer recognize their log, and after a restore, follow-ups get other ids.
+    /// Messages whose number is below `first` keep their unordered ids, and the rest get ordered ids. Every message is
+    /// recorded under both ids, so this consumer and a process with any other setting recognize each other's records.
+    ///
+    /// **Choose a constant that message numbers reach only after the deployment.** If they reach it earlier, the second
+    /// record still prevents duplicate effects, but checkpoints no longer recognize their log, and follow-ups get
+    /// different ids after a restore.
     pub const fn switching_at(mut self, first: u64) -> Self {
         self.order = IdOrder::Switching { first };
         self
     }
 
-    /// The second deployment, after which only the messages with these `numbers` have a second record. It replaces
-    /// [`switching_at`](Self::switching_at) once all processes have had that for one [retention](crate::Consumer::retention).
+    /// Configures the second of the two deployments that switch an existing group to ordered ids.
     ///
-    /// The range begins at the same number. **Let it end at a constant that messages reach only after this deployment.** Then
-    /// it includes whatever a process without ordered ids has recorded, for example during a rollback.
+    /// Only messages whose number is in `numbers` are still recorded under both ids. Replace
+    /// [`switching_at`](Self::switching_at) with this method once all processes have run with `switching_at` for one
+    /// [retention period](crate::Consumer::retention).
     ///
-    /// Keep this setting for good. The group cannot return to unordered ids.
+    /// The range starts at the number that you passed to `switching_at`. **End it at a constant that message numbers
+    /// reach only after this deployment.** It then covers everything that a process with unordered ids has recorded,
+    /// for example during a rollback.
+    ///
+    /// Keep this setting permanently. The group cannot return to unordered ids.
     pub const fn switched_during(mut self, numbers: Range<u64>) -> Self {
         self.order = IdOrder::Ordered {
             first: numbers.start,
@@ -102,8 +113,8 @@ impl OrderedIds {
         self.order
     }
 
-    /// Returns the number of a message that a broker has delivered, if the store keeps it under an unordered id. It needs no
-    /// headers or payload.
+    /// Returns the ordering number of a pending message that came from a broker and is stored under an unordered id,
+    /// and `None` for any other message. Does not need the headers or payload.
     pub(crate) fn unordered_id_number(&self, stored: &Message) -> Option<u64> {
         let is_hashed = stored.id.as_uuid().get_version_num() == 5;
         let is_from_broker = !stored.origin.is_empty() || stored.published_at.is_some();

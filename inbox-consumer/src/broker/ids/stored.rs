@@ -1,4 +1,4 @@
-//! Reads the id of a message that the store has kept.
+//! Derives the id of a pending message again, using the current id source.
 
 use std::time::Duration;
 
@@ -7,11 +7,14 @@ use inbox_core::Message;
 use super::IdSource;
 use crate::broker::Fetched;
 
-/// Stores may round the time of a message down by this much.
+/// The most by which a store may round down a message's timestamp.
 const TIMESTAMP_ROUNDING: Duration = Duration::from_nanos(999_999);
 
 impl IdSource {
-    /// Returns the delivery that a stored message would be today, if that has a usable id, and another one than it had.
+    /// Runs the current id source on a stored message, as if the broker had just delivered it.
+    ///
+    /// Returns `None` if the source finds no usable id, finds the id that the message is already stored under, or
+    /// derives an id that depends on timestamp precision that the store may have lost.
     pub(crate) fn reidentify(&self, stored: &Message) -> Option<Fetched<()>> {
         let current = self.identify(as_delivered(stored), ());
         let has_same_id = current.message.id == stored.id || current.aliases.alternate_id == Some(stored.id);

@@ -1,19 +1,19 @@
-//! [`Comparison`]: what happens to a duplicate whose payload is not that of its record.
+//! [`Comparison`]: how to handle a duplicate whose payload differs from that of the recorded message.
 
 use inbox_core::{Delivery, Fingerprint, MessageId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Comparison {
-    /// Nobody notices it, and records get no fingerprint.
+    /// Payloads are not compared, and records store no fingerprint.
     Off,
-    /// It is skipped like any duplicate, but counted and logged.
+    /// A differing duplicate is skipped like any other, but counted and logged.
     Warn,
-    /// It becomes a dead letter with an id of its own.
+    /// A differing duplicate becomes a dead letter under a new id.
     DeadLetter,
 }
 
 impl Comparison {
-    /// Returns what to claim for a message from the broker.
+    /// Builds the [`Delivery`] to claim for a broker message, with the payload fingerprint that this mode needs.
     pub(crate) fn delivery(self, id: MessageId, payload: &[u8]) -> Delivery {
         match self {
             Self::Off => Delivery::new(id),

@@ -1,6 +1,6 @@
-//! Durations that several parts share.
+//! Duration constants shared across modules.
 
 use std::time::Duration;
 
-/// Used instead of longer durations, because `Duration::MAX` cannot be added to the current time.
+/// The upper bound for configured durations, because adding `Duration::MAX` to the current time overflows.
 pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);

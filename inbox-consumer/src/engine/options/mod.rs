@@ -1,4 +1,4 @@
-//! The settings of a consumer, and the limits that follow from them.
+//! A consumer's settings, and the limits derived from them.
 
 mod checkpointing;
 mod comparison;
@@ -19,16 +19,16 @@ pub(crate) use self::durations::YEAR;
 use crate::engine::options::policy::{ConcurrencyLimit, Policy};
 use crate::engine::options::rate::Rate;
 
-/// What routes have of their own.
+/// The per-route settings that override or add to the consumer's options.
 #[derive(Debug, Default)]
 pub(crate) struct Policies {
-    /// `None` if all routes are like their consumer.
+    /// Finds the policy for a message. `None` if no route has settings of its own.
     pub(crate) selector: Option<Selector<Option<Arc<Policy>>>>,
-    /// Each with the words for what it limits.
+    /// The routes' rate limits, each with its scope: the stored text that identifies what is limited.
     pub(crate) rate_limits: Vec<(String, Rate)>,
     pub(crate) concurrency_limits: Vec<ConcurrencyLimit>,
     pub(crate) max_timeout: Option<Duration>,
-    /// Whether a route has only one attempt.
+    /// Whether any route allows only one attempt.
     pub(crate) has_single_attempt_route: bool,
 }
 
@@ -42,18 +42,19 @@ pub(crate) struct Options {
     pub(crate) prefetch_bytes: usize,
     /// The retry policy for failed messages.
     pub(crate) retry: RetryPolicy,
-    /// Shortens the pauses after failed attempts, also those that a handler names.
+    /// The upper bound on the delay before a retry, including delays requested by a handler.
     pub(crate) max_retry_delay: Duration,
     pub(crate) wait_mode: WaitMode,
-    /// Whether a message that was interrupted may have crashed the process, so that it uses up its attempts.
+    /// Whether an interrupted attempt is treated as a possible crash and counts against the message's attempts. `false`
+    /// for relays, which run no handler.
     pub(crate) counts_crashes: bool,
-    /// Whether a dead letter holds back the later messages with its ordering key.
+    /// Whether a dead letter blocks later messages with its ordering key.
     pub(crate) blocks_keys: bool,
     pub(crate) handler_timeout: Duration,
     pub(crate) shutdown_timeout: Duration,
-    /// How often an idle consumer asks the store for due messages.
+    /// How often an idle consumer polls the store for due messages.
     pub(crate) poll_interval: Duration,
-    /// The duration of the leases on messages from the store.
+    /// The lease duration for messages dequeued from the store.
     pub(crate) lease: Duration,
     pub(crate) step: StepMode,
     pub(crate) comparison: Comparison,
@@ -61,11 +62,12 @@ pub(crate) struct Options {
     /// How long this consumer's purge keeps records.
     pub(crate) retention: Option<Duration>,
     pub(crate) ordering_key: Option<Selector<Option<String>>>,
-    /// If the handler consists of routes, this describes a message that matches none.
+    /// Set if the handler is `Routes`. Returns a description of a message that matches no route, and otherwise `None`.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
-    /// Whether such a message counts as processed, if it is from the broker.
+    /// Whether a broker message that matches no route counts as processed (`Routes::ignore_unknown`).
     pub(crate) ignores_unknown: bool,
-    /// Set if routes ignore some messages, or have only a step for them.
+    /// Returns whether a handler runs in a message's transaction. Set only if some messages have no handler, because
+    /// they are ignored or their route has only a step.
     pub(crate) has_handler: Option<Selector<bool>>,
     pub(crate) shard: Option<Selector<usize>>,
     pub(crate) shard_version: Option<u32>,
@@ -74,11 +76,11 @@ pub(crate) struct Options {
     pub(crate) time: TimeSource,
 }
 
-/// What decides when timers fire and limited messages run.
+/// The clock that drives timers and rate limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TimeSource {
     Store,
-    /// The caller fires the timers, as the test kit does, and nothing is limited.
+    /// The test kit fires timers itself, and rate limits are disabled.
     Manual,
 }
 
@@ -98,11 +100,11 @@ pub(crate) enum StepMode {
     Leased,
 }
 
-/// Whether a message waits for other transactions and consumers before it fails.
+/// Whether a message waits for competing transactions and consumers before its attempt fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitMode {
     Normal,
-    /// In a test, there is nobody to wait for.
+    /// Sets those timeouts to zero. For the test kit, which has no competitors to wait for.
     Immediate,
 }
 
@@ -115,15 +117,15 @@ impl WaitMode {
     }
 }
 
-/// What the messages of the group are for.
+/// Whether the group's messages are processed by handlers or published by a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GroupKind {
     Handlers,
-    /// With the order of its follow-ups.
+    /// An outbox, with the id ordering that it uses for follow-up messages.
     Outbox(IdOrder),
 }
 
-/// A function of the application that derives a value from a message.
+/// An application-supplied function that derives a value, such as an ordering key, from a message.
 #[derive(Clone)]
 pub(crate) struct Selector<T>(pub(crate) Arc<dyn Fn(&Message) -> T + Send + Sync>);
 
@@ -169,7 +171,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns whether each batch from the broker first asks for records outside its transaction.
+    /// Returns whether each broker batch needs a record lookup outside its transaction, before the claim.
     pub(crate) fn looks_up_before_claim(&self) -> bool {
         self.comparison == Comparison::DeadLetter && self.sources != Sources::Store
     }
@@ -178,7 +180,7 @@ impl Options {
         self.policies.selector.as_ref()?.0(message)
     }
 
-    /// Returns the longest time limit of any step or handler.
+    /// Returns the longest timeout of any step or handler.
     pub(crate) fn max_timeout(&self) -> Duration {
         self.handler_timeout.max(self.policies.max_timeout.unwrap_or_default())
     }
@@ -187,12 +189,14 @@ impl Options {
         matches!(self.step, StepMode::Leased)
     }
 
-    /// Returns whether a crash can make a dead letter of a message that was taken for the first time.
+    /// Returns whether some messages run under a lease with only one attempt. A crash can dead-letter such a message as
+    /// soon as it has been dequeued.
     pub(crate) const fn has_single_attempt_leases(&self) -> bool {
         self.is_leased() && (self.retry.attempts() == 1 || self.policies.has_single_attempt_route)
     }
 
-    /// Returns whether the step of a message with this policy must not begin twice.
+    /// Returns whether a step under this route policy must start at most once, which is the case if it is leased and
+    /// has only one attempt.
     pub(crate) fn is_step_at_most_once(&self, policy: Option<&Policy>) -> bool {
         let retry = policy.map_or(self.retry, |policy| policy.overrides.retry(self.retry));
         self.is_leased() && retry.attempts() == 1
@@ -203,19 +207,22 @@ impl Options {
         self.prefetch.unwrap_or(self.batch)
     }
 
-    /// Returns the most bytes in a batch of several messages. Drivers copy what a transaction writes several times.
+    /// Returns the byte limit for a batch of several messages. It bounds memory use, because drivers make several
+    /// copies of the data that a transaction writes.
     pub(crate) fn batch_bytes(&self) -> usize {
         const BATCHES_PER_PREFETCH: usize = 8;
         const MIN_BYTE_LIMIT: usize = 8 << 20;
         MIN_BYTE_LIMIT.max(self.prefetch_bytes / BATCHES_PER_PREFETCH)
     }
 
-    /// Returns how many messages may be replaced while they are still being committed. An explicit prefetch is exact.
+    /// Returns how many extra messages may be fetched to replace those whose commit is still in progress. Zero if the
+    /// application set a prefetch, which is a strict limit.
     pub(crate) const fn commit_overlap(&self) -> usize {
         if self.prefetch.is_some() { 0 } else { self.batch }
     }
 
-    /// Returns how many more messages may wait if workers are idle because all keys are busy. An explicit prefetch is exact.
+    /// Returns how many extra messages may be prefetched while workers are idle because all ordering keys are busy.
+    /// Zero if the application set a prefetch, which is a strict limit.
     pub(crate) const fn look_ahead(&self) -> usize {
         const PER_WORKER: usize = 64;
         match (&self.ordering_key, self.prefetch) {
@@ -224,27 +231,31 @@ impl Options {
         }
     }
 
-    /// Lets the step before each transaction run under a lease.
+    /// Makes steps run under a lease of this duration.
     pub(crate) fn lease_steps(&mut self, lease: Duration) {
         (self.step, self.lease) = (StepMode::Leased, lease.min(YEAR));
     }
 
-    /// Returns the batch size for messages from the store. A step can be slow, and must not delay other retries.
+    /// Returns the batch size for messages from the store. It is 1 if there is a step, so that a slow step does not
+    /// delay other retries in its batch.
     pub(crate) fn store_batch(&self) -> usize {
         if self.step == StepMode::None { self.batch } else { 1 }
     }
 
-    /// Returns the most messages in one request to the store, unless the workers are idle or turn out to be fast.
+    /// Returns the base number of messages to dequeue per request. The store source asks for more if workers are idle
+    /// or fast.
     pub(crate) fn take_size(&self) -> usize {
         if self.counts_crashes {
             self.batch.max(self.concurrency)
         } else {
-            // A crash costs these messages nothing, and one request is cheaper than several that pass over each other.
+            // In a relay, a crash costs leased messages no attempt, so dequeue for all workers at once. One request is
+            // cheaper than several that must skip each other's rows.
             self.batch.saturating_mul(self.concurrency)
         }
     }
 
-    /// Returns how many messages from the store may wait for a worker. Another consumer could start a slow step sooner.
+    /// Returns how many dequeued messages may wait for a worker. Zero if there is a step: steps can be slow, and
+    /// another consumer could start the message sooner.
     pub(crate) fn store_prefetch(&self) -> usize {
         if self.step == StepMode::None {
             self.take_size()

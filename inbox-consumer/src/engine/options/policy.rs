@@ -1,15 +1,15 @@
-//! [`Policy`]: what the messages of a route get instead of the consumer's settings.
+//! [`Policy`]: a route's overrides of the consumer's settings, and its limits.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 use inbox_core::RetryPolicy;
 
-/// The settings that a route can have as well as a consumer.
+/// The consumer settings that a route can override.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Overrides {
     pub(crate) attempts: Option<NonZeroU32>,
-    /// The first and the longest pause.
+    /// The initial and maximum retry delay.
     pub(crate) backoff: Option<(Duration, Duration)>,
     pub(crate) handler_timeout: Option<Duration>,
 }
@@ -17,19 +17,21 @@ pub(crate) struct Overrides {
 #[derive(Debug)]
 pub(crate) struct Policy {
     pub(crate) overrides: Overrides,
-    /// The position of its cap among those of all routes.
+    /// An index into `Policies::concurrency_limits`.
     pub(crate) concurrency_limit: Option<usize>,
-    /// The same for its rate limit.
+    /// An index into `Policies::rate_limits`.
     pub(crate) rate_limit: Option<usize>,
-    /// Whether its limit counts the step. The handler is then free, so that no result of a step is thrown away.
+    /// Whether the route has a step. Its rate limit then applies to the step instead of the handler, so that a finished
+    /// step's result is never discarded because of the limit.
     pub(crate) has_step: bool,
 }
 
-/// The most messages of a route that run at once in one process.
+/// The maximum number of a route's messages that run concurrently in one process.
 #[derive(Debug)]
 pub(crate) struct ConcurrencyLimit {
     pub(crate) max_running: usize,
-    /// The error of the messages that wait for it in the store. It is part of the stored format.
+    /// The wait reason, stored as the error text of messages that wait in the store for this limit. Part of the stored
+    /// format.
     pub(crate) reason: String,
 }
 

@@ -14,7 +14,8 @@ pub(crate) struct Rate {
 }
 
 impl Rate {
-    /// Returns the time that one run uses up. `scope` says what is limited.
+    /// Returns the interval between runs at this rate, or an error if the rate is out of range. `scope` names the limit
+    /// in that error.
     pub(crate) fn interval(self, scope: &str) -> Result<Duration> {
         let Self { runs, period } = self;
         let is_allowed = |interval: &Duration| (Duration::from_micros(1)..=YEAR).contains(interval);

@@ -1,27 +1,30 @@
-//! [`next_change`]: makes the rows of all shards name the same home. It does no I/O.
+//! The election of the home shard, which stores a group's schedules and rate limits. [`next_change`] computes the
+//! writes that make all shards agree on it. Does no I/O.
 
 use std::time::SystemTime;
 
 use inbox_core::for_consumers::state::{HomeRole, HomeRow, Term};
 
-/// The home of a consumer.
+/// The shard that stores the group's schedules and rate limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HomeShard {
     pub(crate) shard_index: usize,
-    /// A former home may have enqueued the runs up to this time.
+    /// When this shard took over as home. The previous home may have enqueued scheduled runs up to this time.
     pub(crate) since: Option<SystemTime>,
 }
 
 pub(super) enum Change {
-    /// All shards name this home.
+    /// All shards agree on this home.
     Settled(HomeShard),
-    /// Write these rows, and look again.
+    /// Write each row to the shard with that index, then read all rows again.
     Write(Vec<(usize, HomeRow)>),
-    /// No shard of this process is the home, so the one at this position gets this row.
+    /// The current home is not among this process's shards. Write this row to the shard with that index to start a new
+    /// term.
     TakeOver(usize, HomeRow),
 }
 
-/// Decides by the rows of all shards. If none has any, the `preferred` one becomes the home.
+/// Computes the next election step from each shard's home row. If no shard has a row yet, the `preferred` shard becomes
+/// the home.
 pub(super) fn next_change(rows: &[Option<HomeRow>], preferred: usize, now: SystemTime) -> Change {
     let Some(term) = rows.iter().flatten().map(|row| &row.term).max() else {
         return Change::Write(vec![(preferred, Term::new(1).row(HomeRole::Home(None)))]);
@@ -33,7 +36,8 @@ pub(super) fn next_change(rows: &[Option<HomeRow>], preferred: usize, now: Syste
         .iter()
         .find(|shard_index| role_at(**shard_index) != Some(HomeRole::Witness))
     else {
-        // The processes that still use the former home list a witness too, so they can follow.
+        // All our shards in this term are witnesses (they only point to the home). Promote one of them: processes that
+        // still use the old home also list a witness, so they can see the new term.
         return Change::TakeOver(informed[0], Term::new(term.number + 1).row(HomeRole::Successor));
     };
     if !uninformed.is_empty() {
@@ -49,7 +53,8 @@ pub(super) fn next_change(rows: &[Option<HomeRow>], preferred: usize, now: Syste
     }
 }
 
-/// Returns the home that the newest of some rows name, if it is among them.
+/// Returns the shard that is the home in the newest term found in `rows`, or `None` if none of these shards has that
+/// role.
 pub(super) fn newest_home(rows: &[Option<HomeRow>]) -> Option<HomeShard> {
     let term = rows.iter().flatten().map(|row| &row.term).max()?;
     let home = |(shard_index, row): (usize, &Option<HomeRow>)| match row.as_ref()?.role_in(term)? {

@@ -1,12 +1,13 @@
-//! [`Home`]: the shard that keeps a group's schedules and rate limits.
+//! [`Home`]: finds the *home* shard, which stores a group's schedules and rate limits.
 //!
-//! Processes can list their shards in different orders, and deployments add and remove shards. So each shard has a row
-//! that names the home. No run is enqueued in two shards, because:
+//! Processes can list their shards in different orders, and deployments add and remove shards, so every shard has a row
+//! that identifies the home. Two rules prevent a scheduled run from being enqueued in two shards:
 //!
-//! 1. A visit reads the time, and then enqueues runs only if *all* shards of its process name the same home.
-//! 2. A new home has only the times after the moment at which all shards of a process have named it.
+//! 1. A process that evaluates a schedule reads the time first, and then enqueues runs only if *all* its shards agree
+//!    on the home.
+//! 2. A new home handles only occurrences after the time at which all of a process's shards agreed on it.
 //!
-//! So it is enough that two processes have one shard in common.
+//! Two processes therefore need only one shard in common.
 
 mod election;
 
@@ -20,7 +21,8 @@ use self::election::Change;
 pub(crate) use self::election::HomeShard;
 use crate::engine::store::AnyInbox;
 
-/// A takeover needs the most: for the successor, the witnesses, the home, and the result.
+/// The maximum number of read-then-write rounds per search. A takeover needs all four: nominate the successor, tell the
+/// other shards, promote the successor, and read the result.
 const MAX_ELECTION_ROUNDS: usize = 4;
 
 const FIRST_SHARD: HomeShard = HomeShard {
@@ -29,19 +31,20 @@ const FIRST_SHARD: HomeShard = HomeShard {
 };
 
 pub(crate) struct Home {
-    /// At least one.
+    /// Never empty.
     pub(crate) shards: Vec<AnyInbox>,
     known: Mutex<Option<HomeShard>>,
-    /// When a shard has last refused the row. It is locked during a search, so that no older result replaces a newer one.
+    /// When a shard last rejected access to the home row, for example for lack of a privilege. The lock also serializes
+    /// searches, so that a stale result cannot overwrite a newer one.
     rejected_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
 /// The result of [`Home::find`].
 pub(crate) enum HomeLookup {
     Home(HomeShard),
-    /// The shard at this position may know of another home.
+    /// The shard with this index did not respond, and might know of a different home.
     Unreachable(usize),
-    /// Another process is changing the rows.
+    /// Another process is updating the home rows concurrently.
     Unsettled,
 }
 
@@ -54,12 +57,13 @@ impl Home {
         }
     }
 
-    /// Returns the position that was last seen, even if not all shards have confirmed it.
+    /// Returns the index of the last known home shard, even if not all shards have confirmed it.
     pub(crate) fn known(&self) -> Option<usize> {
         self.known.lock().map(|home| home.shard_index)
     }
 
-    /// Looks at the rows, and completes them. Once a home is known, it does not ask a shard that is known to be down.
+    /// Reads each shard's home row, and writes any rows needed to complete the election. Once a home is known,
+    /// unavailable shards are not queried.
     pub(crate) async fn find(&self, is_available: impl Fn(usize) -> bool + Send + Sync) -> Result<HomeLookup> {
         let mut rejected_at = self.rejected_at.lock().await;
         if rejected_at.is_none_or(|time| time.elapsed() >= INTERVAL_AFTER_REFUSAL) {
@@ -100,7 +104,7 @@ impl Home {
         Ok(HomeLookup::Unsettled)
     }
 
-    /// Returns the row of each shard that answers.
+    /// Reads each shard's home row. The entry is `None` for a shard that is unavailable.
     async fn read_rows(&self, is_available: &(impl Fn(usize) -> bool + Sync)) -> Result<Vec<Option<Rows<HomeRow>>>> {
         let reads_all = self.known().is_none();
         let reads = (0..self.shards.len()).map(|shard_index| async move {
@@ -115,7 +119,7 @@ impl Home {
         join_all(reads).await.into_iter().collect()
     }
 
-    /// Returns `false` if one of the rows has changed since it was read.
+    /// Writes the home rows by compare-and-swap. Returns `false` if any of them has changed since it was read.
     async fn write(&self, reads: &[Rows<HomeRow>], rows: &[(usize, HomeRow)]) -> Result<bool> {
         let mut swaps = Vec::new();
         for (shard_index, row) in rows {

@@ -1,4 +1,4 @@
-//! [`BypassWarning`]: notices a consumer that reaches routes only through `Handler::handle`.
+//! [`BypassWarning`]: detects a custom handler that wraps `Routes` and calls `Handler::handle` on them.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,15 +12,17 @@ use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::policy::Overrides;
 use crate::handler::plan::GroupName;
 
-/// Such a consumer never gets the routes' plan, so all that it would do for them is missing.
+/// Reports `Routes` that are wrapped in a custom handler. The consumer never sees the settings of such routes, so their
+/// ordering keys, limits and schedules would silently have no effect.
 #[derive(Default)]
 pub(super) struct BypassWarning {
     has_warned: AtomicBool,
-    /// After that, only an enqueued message can show a loss.
+    /// Whether the routes' settings have been checked once. After that, only enqueued messages need checking, because
+    /// one without a route should have waited for a consumer that knows its type.
     has_seen_settings: AtomicBool,
 }
 
-/// What routes have for all of them together.
+/// Which settings are configured on `Routes` as a whole instead of on a single route.
 #[derive(Clone, Copy)]
 pub(super) struct SharedSettings {
     pub(super) has_key: bool,
@@ -29,7 +31,8 @@ pub(super) struct SharedSettings {
 }
 
 impl BypassWarning {
-    /// Logs one error if a consumer is running this message, and the routes lose something. Also tells them their group.
+    /// Logs an error, at most once, if a consumer is running this message through a wrapping handler and therefore
+    /// ignores route settings. Also stores the consumer's group in `name`.
     pub(super) fn check(
         &self,
         routes: &mut dyn Iterator<Item = &Route>,

@@ -1,4 +1,4 @@
-//! [`Candidate`]: a message for which a route is being chosen.
+//! [`Candidate`]: a message that is being matched against routes.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -8,7 +8,7 @@ use inbox_core::{Error, Message, Result};
 
 use crate::json_field::{Field, Members};
 
-/// A message that is read as a CloudEvent, and as JSON, at most once, however many routes look at it.
+/// A message being routed. Caches its parsed CloudEvent and JSON forms, so each is parsed at most once for all routes.
 pub(super) struct Candidate<'m> {
     pub(super) message: &'m Message,
     event: OnceCell<Result<Option<CloudEvent<'m>>>>,
@@ -29,7 +29,7 @@ impl<'m> Candidate<'m> {
         event.as_ref().ok()?.as_ref()
     }
 
-    /// Returns the message with an event's data as its payload. Any other message stays as it is.
+    /// For a CloudEvent, returns the message with the event's data as its payload. Returns other messages unchanged.
     pub(super) fn unwrapped(&self) -> Result<Cow<'m, Message>> {
         let unwrapped = self.event().map(CloudEvent::in_binary_mode);
         unwrapped
@@ -42,7 +42,8 @@ impl<'m> Candidate<'m> {
         field.value_in(json.as_ref().ok()?)
     }
 
-    /// Fails if a route has asked for the type of an event or for a field, which could not be read. That route may be the right one.
+    /// Fails if a route tried to read the CloudEvent type or a JSON field and parsing failed. The message may have been
+    /// meant for that route, so it must not be treated as an unknown type.
     pub(super) fn require_readable(&self) -> Result<()> {
         match (self.event.get(), self.json.get()) {
             (Some(Err(error)), _) => Err(Error::poison(error.clone())),
@@ -53,7 +54,8 @@ impl<'m> Candidate<'m> {
         }
     }
 
-    /// Names all by which a route could match: the subject, the type of an event, and these further facts.
+    /// Describes the values that routes match on, for error messages: the subject, the CloudEvent type and
+    /// `extra_facts`.
     pub(super) fn describe(&self, extra_facts: impl Iterator<Item = String>) -> String {
         let mut facts = vec![format!("the subject {:?}", self.message.subject)];
         let event_type = self.event().and_then(|event| event.attribute("type"));
@@ -66,7 +68,7 @@ impl<'m> Candidate<'m> {
         facts.join(" and ")
     }
 
-    /// Names the places in which a route could look.
+    /// Summarizes the message's headers and payload structure, to show what a route could match on.
     pub(super) fn outline(&self) -> String {
         let payload = unmarked(&self.message.payload);
         let mut facts = vec![outline_of_headers(&self.message.headers)];
@@ -74,7 +76,7 @@ impl<'m> Candidate<'m> {
         facts.join("; ")
     }
 
-    /// Includes the name in another case, which may be why no route matches.
+    /// Describes the headers named `wanted`. Ignores case, because a case mismatch may be why no route matched.
     pub(super) fn describe_headers(&self, wanted: &str) -> Vec<String> {
         let headers = self.message.headers.iter();
         let named = headers.filter(|(name, _)| name.eq_ignore_ascii_case(wanted));

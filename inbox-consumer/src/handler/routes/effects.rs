@@ -1,4 +1,5 @@
-//! Tells the engine which messages have no handler, so that their commits do not show that effects can be stored.
+//! Tells the engine which messages run no handler. Committing such a message is no evidence that the store accepts
+//! handlers' writes.
 
 use std::sync::Arc;
 
@@ -8,7 +9,8 @@ use super::candidate::Candidate;
 use super::route::Route;
 use crate::engine::options::Selector;
 
-/// Takes each route, and whether it ignores its messages. Returns `None` if each message that commits has a handler.
+/// Builds a function that returns whether a message has a handler. `routes` pairs each route with whether it ignores
+/// its messages. Returns `None` if every message that can commit has a handler.
 pub(super) fn has_handler(routes: &[(Route, bool)], ignores_unknown: bool) -> Option<Selector<bool>> {
     let mut table = Vec::new();
     for (route, is_ignored) in routes {

@@ -1,4 +1,4 @@
-//! [`Endpoint`]: the functions of a route, without their types. [`Next`] leads through the wrappers to them.
+//! [`Endpoint`]: a route's type-erased step and handler. [`Next`] calls the handler through the chain of wrappers.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -78,14 +78,14 @@ where
     }
 
     fn handle<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, stepped: &Stepped) -> Result<Call<'a>, BoxError> {
-        // It is cloned, because the transaction may have to run again.
+        // Clone the step's result, because the transaction may be retried and need it again.
         let prepared = stepped.0.as_ref().and_then(|result| result.downcast_ref::<T>());
         let prepared = prepared.ok_or("the step of this route has not run")?.clone();
         Ok(self.handler.start(tx, prepared, &self.state, message))
     }
 }
 
-/// The handler inside a [wrapper](super::Routes::around).
+/// The rest of the chain inside a [wrapper](super::Routes::around): any inner wrappers, then the handler.
 #[must_use = "unless it runs, the message counts as processed without its handler"]
 pub struct Next<'a, Tx> {
     pub(super) wrappers: &'a [Box<dyn Wrapper<Tx>>],
@@ -95,11 +95,12 @@ pub struct Next<'a, Tx> {
 }
 
 impl<Tx: 'static> Next<'_, Tx> {
-    /// Runs the inner wrappers and the handler. As cancel safe as these are.
+    /// Runs the inner wrappers and the handler. This is cancel safe if they are.
     ///
     /// # Errors
     ///
-    /// Returns their error. Return it too, or the transaction commits whatever the handler has written so far.
+    /// Returns the error of an inner wrapper or the handler. Propagate it, or the transaction commits whatever the
+    /// handler has written so far.
     pub async fn run(mut self, tx: &mut Tx) -> Result<(), BoxError> {
         let call = match self.wrappers.split_first() {
             Some((wrapper, inner)) => {
@@ -167,7 +168,7 @@ where
     }
 }
 
-/// A wrapper of either kind, without its type. Unlike a [`WrapperFn`], its future can borrow from it.
+/// A type-erased wrapper, with or without state. Unlike with [`WrapperFn`], the returned future can borrow from `self`.
 pub(super) trait Wrapper<Tx>: Send + Sync {
     fn run<'a>(&'a self, tx: &'a mut Tx, message: &'a Message, next: Next<'a, Tx>) -> Call<'a>;
 }

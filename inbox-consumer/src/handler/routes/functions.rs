@@ -1,10 +1,11 @@
 //! The signatures of the functions that [`Routes`](super::Routes) take.
 //!
-//! Each trait has the lifetime of the arguments as a parameter, because only then can it say that the future is `Send`. `Shape`
-//! keeps the implementations for different numbers of arguments apart.
+//! Each trait takes the arguments' lifetime as a parameter, because that is the only way to require a `Send` future.
+//! The `Shape` parameter keeps the impls for different arities from overlapping.
 //!
-//! If a future is not `Send`, no shape fits, so the compiler names the value only once the caller has named the shape. The
-//! attribute `do_not_recommend` would hide that message, and the one about a closure that captures.
+//! If a future is not `Send`, no impl matches, and the compiler points to the offending value only if the caller
+//! specifies `Shape`. We avoid `#[diagnostic::do_not_recommend]` here because it would hide that diagnostic, and the
+//! one about capturing closures.
 
 use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
@@ -44,7 +45,8 @@ pub trait StepFn<'a, P, State, T, Shape>: Send + Sync + 'static {
     fn start(&self, payload: P, state: &'a State, message: &'a Message) -> Call<'a, T>;
 }
 
-/// Implements both traits for functions that take the arguments in brackets, of those before them.
+/// Implements `RouteFn` and `StepFn` for one arity. The brackets list which of the optional `state` and `message`
+/// arguments the function takes.
 macro_rules! shape {
     ($shape:ty: $state:pat, $message:pat => [$($argument:ident: $type:ty),*]) => {
         impl<'a, F, R, E, Tx: 'a, P, State: 'a> RouteFn<'a, Tx, P, State, $shape> for F

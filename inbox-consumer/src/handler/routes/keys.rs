@@ -11,7 +11,8 @@ use super::route::{KeyFn, Ordering, Route};
 use crate::engine::options::Selector;
 use crate::handler::plan::{GroupName, Order};
 
-/// The key of a message is that of its route, or else the one that all routes share, or else the consumer's.
+/// Resolves a message's ordering key. The route's own key function takes precedence, then the one shared by all routes,
+/// then the consumer's.
 pub(super) struct Keys {
     /// Each route, and whether it ignores its messages.
     pub(super) routes: Vec<(Route, bool)>,
@@ -25,7 +26,7 @@ impl Keys {
         self.shared.is_some() || self.any_route(|route| matches!(route.ordering, Ordering::By(_)))
     }
 
-    /// Returns `None` if every message has the consumer's key.
+    /// Returns the key function to install in the consumer, or `None` if the routes never override the consumer's key.
     pub(super) fn into_selector(self) -> Option<Selector<Order>> {
         let has_order = self.has_keys() || self.any_route(|route| matches!(route.ordering, Ordering::None));
         has_order.then(|| Selector(Arc::new(move |message| self.order_of(message))))
@@ -53,7 +54,7 @@ impl Keys {
         if let Some(key) = route_key.or_else(|| self.shared_key(&candidate)) {
             return Order::Key(key);
         }
-        // Only a message from the store has a token, and it has had its warning when it was delivered.
+        // A fencing token means that the message came from the store. We already warned when the broker delivered it.
         if message.token != 0 {
             return Order::Inherit;
         }

@@ -40,7 +40,7 @@ use crate::timers::schedule::Schedule;
 /// A route without an endpoint ignores its messages.
 type Entry<Tx> = (Route, Option<Box<dyn Endpoint<Tx>>>);
 
-/// The endpoint for a message, and the message as that endpoint gets it.
+/// The endpoint that matches a message, and the message to pass to it (unwrapped, for a CloudEvent route).
 type SelectedEndpoint<'a, Tx> = (&'a dyn Endpoint<Tx>, Cow<'a, Message>);
 
 /// One `async fn` for each type of message. Run them with [`Consumer::run_parallel`](crate::Consumer::run_parallel), or in
@@ -84,9 +84,9 @@ type SelectedEndpoint<'a, Tx> = (&'a dyn Endpoint<Tx>, Cow<'a, Message>);
 /// # Ok(()) }
 /// ```
 ///
-/// The first route that [matches](Route) gets the message. A message becomes a dead letter at once if there is no such route,
-/// or if its payload cannot be decoded. A consumer refuses to start with a route that can never match. An
-/// [enqueued](inbox_core::Inbox::enqueue) message without a route first waits an hour for a consumer that has one.
+/// The first [matching](Route) route gets the message. A message becomes a dead letter immediately if no route matches
+/// or its payload cannot be decoded. As an exception, an [enqueued](inbox_core::Inbox::enqueue) message without a route
+/// first waits an hour for a consumer that has one. A consumer fails to start if a route can never match.
 #[must_use = "routes do nothing until a consumer runs them"]
 pub struct Routes<Tx, State = ()> {
     state: Arc<State>,
@@ -131,11 +131,13 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self
     }
 
-    /// Adds a handler with a step that runs **before** its transaction. Use it for slow work, such as a call to another
-    /// service. The step takes the payload, and the handler takes the step's result in its place.
+    /// Adds a handler with a *step*: a function that runs **before** the transaction opens. Use it for slow work, such
+    /// as a call to another service. The step receives the payload, and the handler receives the step's result instead
+    /// of the payload.
     ///
-    /// As with [`Consumer::prepare`](crate::Consumer::prepare), the step runs again in each attempt. Without a
-    /// [lease](Self::leased), it also runs for duplicates, and before its ordering key is free.
+    /// As with [`Consumer::prepare`](crate::Consumer::prepare), the step runs again on each attempt. Without a
+    /// [lease](Self::leased), it also runs for duplicates, and can run before earlier messages with the same ordering
+    /// key have finished.
     ///
     /// ```
     /// # use inbox_consumer::Routes;
@@ -165,12 +167,13 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self
     }
 
-    /// Adds a route that is only a [step](Self::on_prepared), for work that writes nothing to your database. Afterwards, a
-    /// transaction records the message, and runs the [wrappers](Self::around).
+    /// Adds a route with only a [step](Self::on_prepared), for work that writes nothing to your database. After the
+    /// step, a transaction records the message and runs the [wrappers](Self::around).
     ///
-    /// **The step runs at least once, not exactly once.** It runs again if it fails, or if its process ends before that commit.
-    /// Without a [lease](Self::leased), it also runs for each duplicate from a broker, and before its ordering key is free. So
-    /// give the other service the message's [id](Message::id) as an idempotency key, if it takes one.
+    /// **The step runs at least once, not exactly once.** It runs again if it fails, or if the process exits before the
+    /// commit. Without a [lease](Self::leased), it also runs for each duplicate from a broker, and can run before
+    /// earlier messages with the same ordering key have finished. If the service that you call accepts an idempotency
+    /// key, pass the message's [id](Message::id).
     ///
     /// ```
     /// # use inbox_consumer::Routes;
@@ -191,7 +194,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self.on_prepared(route, step, |_: &mut Tx, (): ()| ready(Ok::<(), BoxError>(())))
     }
 
-    /// Adds a recurring message, and its handler. As its payload, the handler can take the time that its run stands for.
+    /// Adds a recurring message and its handler. The handler can take the run's scheduled time as its payload.
     ///
     /// ```
     /// # use std::time::{Duration, SystemTime};
@@ -218,20 +221,23 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self.on(route, handler)
     }
 
-    /// Runs all routes under a lease, like [`Prepared::leased`](crate::Prepared::leased). A step then runs in one consumer at a
-    /// time, not for duplicates, and only when its message has its turn. Each message costs two more transactions.
+    /// Runs all routes under a lease, like [`Prepared::leased`](crate::Prepared::leased). A message's step then runs in
+    /// one consumer at a time, never for duplicates, and only after earlier messages with its ordering key. This costs
+    /// two extra transactions per message.
     pub const fn leased(mut self, lease: Duration) -> Self {
         self.lease = Some(lease);
         self
     }
 
-    /// Takes the [ordering key](crate::Consumer::in_order_of) of all messages from their payload, also of those that match no
-    /// route. So the dead letter of an unknown type can [block its key](crate::Consumer::dead_letters_block_keys).
+    /// Derives the [ordering key](crate::Consumer::in_order_of) of every message from its payload.
     ///
-    /// Give the function a type with only the key's field, which every type of message has. If a route is for
-    /// [CloudEvents](Route::cloud_event), the function gets the data of every event. A route's [own key](Route::in_order_of)
-    /// comes first. If the payload cannot be decoded, the consumer warns, and the message has the consumer's key, or none.
-    /// Enqueued messages keep the key that they were given there.
+    /// This includes messages that match no route, so a dead letter of an unknown type can [block its
+    /// key](crate::Consumer::dead_letters_block_keys).
+    ///
+    /// Have the function take a type that contains only the key field, which all message types must share. If any route
+    /// matches [CloudEvents](Route::cloud_event), the function receives the data of every event. A route's [own
+    /// key](Route::in_order_of) takes precedence. If the payload cannot be decoded, the consumer warns and falls back
+    /// to its own key function, if it has one. Enqueued messages keep the key that they were enqueued with.
     ///
     /// ```
     /// # use inbox_consumer::Routes;
@@ -244,27 +250,30 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self
     }
 
-    /// Lets the messages of a route count as processed, without an effect.
+    /// Marks messages that match `route` as processed, without running a handler.
     pub fn ignore(mut self, route: impl Into<Route>) -> Self {
         self.table.push((route.into(), None));
         self
     }
 
-    /// [Ignores](Self::ignore) all messages that match no route. A route that you add later does not get them again.
-    /// That includes the stored retries of a route that you have removed. A warning names each of those.
+    /// [Ignores](Self::ignore) all messages that match no route.
     ///
-    /// If a route is for [CloudEvents](Route::cloud_event), an event whose type cannot be read still becomes a dead letter. So does
-    /// a malformed JSON object, if a route is for a [field](Route::json_field). If routes look for a header, a field or a
-    /// CloudEvent's type, and an ignored message has none of these, the consumer warns once.
+    /// Ignored messages count as processed, so a route that you add later does not receive them. This also applies to
+    /// pending retries of a route that you have removed, each of which is logged as a warning.
+    ///
+    /// If any route matches [CloudEvents](Route::cloud_event), an event whose type cannot be read still becomes a dead
+    /// letter. So does a malformed JSON object if any route matches on a [field](Route::json_field). If routes match on
+    /// a header, a field or a CloudEvent type, and an ignored message has none of these, the consumer warns once.
     ///
     /// [Enqueued](inbox_core::Inbox::enqueue) messages are not ignored. They wait for a consumer that knows their type,
-    /// as in a rolling deployment, and become dead letters after an hour.
+    /// which supports rolling deployments, and become dead letters after an hour.
     pub const fn ignore_unknown(mut self) -> Self {
         self.ignores_unknown = true;
         self
     }
 
-    /// Runs a wrapper around all handlers, inside their transaction. Of several wrappers, the first is the outermost.
+    /// Adds a wrapper (middleware) around all handlers, inside their transaction. The first wrapper added is the
+    /// outermost.
     ///
     /// ```
     /// # use inbox_consumer::{Next, Routes};
@@ -283,7 +292,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self
     }
 
-    /// Like [`around`](Self::around), for a wrapper with a state of its own, which it takes before `next`.
+    /// Like [`around`](Self::around), for a wrapper with its own state, which it receives as the argument before
+    /// `next`.
     ///
     /// ```
     /// # use std::collections::HashSet;
@@ -310,7 +320,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self
     }
 
-    /// Returns `None` for a message that is ignored.
+    /// Selects the endpoint for a message. Returns `None` if the message is ignored.
     fn endpoint<'a>(&'a self, message: &'a Message) -> Result<Option<SelectedEndpoint<'a, Tx>>> {
         let candidate = Candidate::new(message);
         let mut entries = self.table.iter();
@@ -325,7 +335,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         }
     }
 
-    /// Fails for a message that matches no route, unless it is ignored.
+    /// Handles a message that matches no route. Returns a poison error unless the message can be ignored.
     fn unknown(&self, candidate: &Candidate<'_>) -> Result<()> {
         candidate.require_readable()?;
         if self.ignores_unknown {
@@ -344,7 +354,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         let routes: Vec<Route> = self.table.iter().map(|(route, _)| route.clone()).collect();
         Selector(Arc::new(move |message: &Message| {
             let candidate = Candidate::new(message);
-            // No deployment helps an event that cannot be read.
+            // An unparsable message does not count as an unknown type, because waiting for a newer consumer would not
+            // help.
             let is_unknown =
                 !routes.iter().any(|route| route.matches(&candidate)) && candidate.require_readable().is_ok();
             is_unknown.then(|| candidate.describe(routes.iter().flat_map(|route| route.facts(&candidate))))
@@ -378,10 +389,11 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
 impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx, State> {
     type Error = BoxError;
 
-    /// For tests. A consumer runs the step before the transaction, but this method runs it inside.
+    /// Runs the matching route directly, for tests. Unlike a consumer, this runs the step inside the transaction.
     ///
-    /// **Do not call this from a handler of your own.** Its consumer would not know the routes' ordering keys, steps, lease,
-    /// limits, attempts and schedules, and the log has one error if they have any. Use [`Routes::around_with`] instead.
+    /// **Do not call this from your own handler.** The consumer would not see the routes' ordering keys, steps, lease,
+    /// limits, attempts or schedules. An error is logged once if the routes use any of these. Use
+    /// [`Routes::around_with`] instead.
     async fn handle(&self, tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
         self.check_bypass(message);
         let stepped = self.route_step(message).await?;
@@ -417,7 +429,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
     }
 
     async fn route_step(&self, message: &Message) -> Result<Stepped, BoxError> {
-        // The handler reports an unknown message, so that its duplicates fail nothing.
+        // Ignore routing errors here, and let `route_handle` report them after the claim. That way, a duplicate of an
+        // unroutable message is skipped instead of failing.
         let endpoint = self.has_steps.then(|| self.endpoint(message).ok()).flatten().flatten();
         let step = endpoint.as_ref().and_then(|(endpoint, message)| endpoint.step(message));
         match step {

@@ -1,13 +1,13 @@
-//! [`Payload`]: what the handler of a route gets of a message.
+//! [`Payload`]: decodes a message into the argument of a route's handler.
 
 use std::time::SystemTime;
 
 use inbox_core::reading::{other_format, unmarked};
 use inbox_core::{BoxError, Error, Message};
 
-/// A decoded payload, as the handler of a [route](crate::Routes) takes it.
+/// A type that a [route's](crate::Routes) handler can take as its decoded payload.
 ///
-/// With the feature `json`, there is `Json<T>`. Another format takes a few lines:
+/// The `json` feature provides `Json<T>`. Adding another format takes a few lines:
 ///
 /// ```
 /// use inbox_consumer::Payload;
@@ -35,7 +35,7 @@ pub trait Payload: Sized + Send + 'static {
     ///
     /// # Errors
     ///
-    /// After an error, the message becomes a dead letter at once. The error should name what is wrong.
+    /// An error makes the message a dead letter immediately, so it should say what is wrong.
     fn decode(message: &Message) -> Result<Self, BoxError>;
 }
 
@@ -50,7 +50,7 @@ impl Payload for () {
     }
 }
 
-/// The [time](Message::due_at) that the message of a schedule or a timer stands for.
+/// The [due time](Message::due_at) of a message from a schedule or a timer.
 impl Payload for SystemTime {
     fn decode(message: &Message) -> Result<Self, BoxError> {
         Ok(message
@@ -86,7 +86,8 @@ impl<P: Payload> Payload for Option<P> {
     }
 }
 
-/// A payload wins over the header, which may have been copied from another message.
+/// Ignores the tombstone header on a message that has a payload, because the header may have been copied from another
+/// message.
 fn is_tombstone(message: &Message) -> bool {
     message.payload.is_empty() && message.is_tombstone()
 }
@@ -98,8 +99,10 @@ impl Payload for Message {
     }
 }
 
-/// A payload in JSON. Take it as `Json(order): Json<Order>`. If it does not fit `T`, the dead letter's error names the field.
-/// If it is not JSON, the error says what it seems to be. It must be in UTF-8, or in UTF-16 with a byte order mark.
+/// A JSON payload, used as `Json(order): Json<Order>`.
+///
+/// The payload must be UTF-8, or UTF-16 with a byte order mark. If it does not deserialize into `T`, the dead letter's
+/// error names the offending field. If it is not JSON, the error names the format that it appears to have.
 ///
 /// [`NewMessage::json`](inbox_core::NewMessage::json) writes such payloads.
 #[cfg(feature = "json")]
@@ -115,7 +118,7 @@ impl<T: serde::de::DeserializeOwned + Send + 'static> Payload for Json<T> {
             return Err(problem.into());
         }
         let json = unmarked(&message.payload);
-        // Following the path is slower, so only a payload that has failed is read in that way.
+        // Tracking the field path slows down parsing, so we only parse with `serde_path_to_error` after a failure.
         serde_json::from_slice(&json).map(Self).map_err(|error| {
             let traced_result =
                 serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(&json));
@@ -125,7 +128,8 @@ impl<T: serde::de::DeserializeOwned + Send + 'static> Payload for Json<T> {
     }
 }
 
-/// Says why a message's JSON does not fit a type. `field` is where the parser has stopped.
+/// Builds the error text for a JSON payload that failed to deserialize. `field` is the path at which the parser
+/// stopped.
 #[cfg(feature = "json")]
 fn explain(message: &Message, json: &[u8], error: &serde_json::Error, field: Option<&str>) -> String {
     use inbox_core::reading::{CloudEvent, json_problem, outline_of_json};
@@ -136,7 +140,8 @@ fn explain(message: &Message, json: &[u8], error: &serde_json::Error, field: Opt
             "{problem}; the payload is the envelope of a CloudEvent, and only `Route::cloud_event` with its type gets the data"
         );
     }
-    // serde also reads a struct from an array, and then blames an element.
+    // Show the payload's outline if its top level has the wrong shape. That includes arrays: serde accepts an array for
+    // a struct, and then reports the error at an element.
     let may_be_envelope = field.is_none() || json.trim_ascii_start().starts_with(b"[");
     match outline_of_json(json) {
         Some(outline) if may_be_envelope => format!("{problem}; {outline}"),
@@ -144,12 +149,12 @@ fn explain(message: &Message, json: &[u8], error: &serde_json::Error, field: Opt
     }
 }
 
-/// Returns `None` for the whole payload.
+/// Returns the path of the field that failed to deserialize, or `None` if the error is at the top level.
 #[cfg(feature = "json")]
 fn field_at(path: &serde_path_to_error::Path) -> Option<String> {
     let text = path.to_string();
     match path.iter().next_back()? {
-        // The error is in place of a field's name, so it belongs to the object around it.
+        // The parser failed where it expected a field name, so report the enclosing object.
         serde_path_to_error::Segment::Unknown => text.strip_suffix(".?").map(Into::into),
         _ => Some(text),
     }

@@ -12,7 +12,7 @@ use crate::engine::options::rate::Rate;
 use crate::engine::options::{Policies, Selector};
 use crate::stored_texts::shared_scope;
 
-/// Returns the mistake if two routes disagree on a limit that they share.
+/// Collects the routes' policies. Fails if two routes share a rate limit but specify different rates.
 pub(super) fn of<'r>(routes: impl Iterator<Item = &'r Route>) -> Result<Policies, String> {
     let mut policies = Policies::default();
     let mut table = Vec::new();
@@ -28,7 +28,7 @@ pub(super) fn of<'r>(routes: impl Iterator<Item = &'r Route>) -> Result<Policies
     Ok(policies)
 }
 
-/// Returns `None` for a route that is like its consumer.
+/// Registers a route's limits and returns its policy, or `None` if the route only uses the consumer's settings.
 fn add(policies: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, String> {
     let mut policy = Policy {
         overrides: route.overrides,

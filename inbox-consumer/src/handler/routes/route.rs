@@ -28,7 +28,8 @@ pub(super) fn key_fn<P: Payload, K: ToString>(key: impl Fn(P) -> K + Send + Sync
     Selector(Arc::new(move |message| Some(key(P::decode(message).ok()?).to_string())))
 }
 
-/// Says which messages a handler gets, in which order, and under which policy. A plain text stands for [`Route::subject`].
+/// Specifies which messages a handler receives, in which order, and under which policy. A plain string converts to
+/// [`Route::subject`].
 ///
 /// ```
 /// use inbox_consumer::Route;
@@ -46,13 +47,13 @@ pub struct Route {
     pub(super) overrides: Overrides,
     pub(super) concurrency: Option<usize>,
     pub(super) rate: Option<Rate>,
-    /// Set if other routes can share its rate limit.
+    /// The name under which routes share a rate limit, if this route's limit is shared.
     pub(super) limit_name: Option<String>,
     pub(super) has_step: bool,
     pub(super) is_step_only: bool,
-    /// Whether the log has said that this route gets envelopes of CloudEvents.
+    /// Whether we have warned that this route receives whole CloudEvent envelopes.
     has_warned: Arc<AtomicBool>,
-    /// Whether the log has said that an earlier route takes messages with this route's subject.
+    /// Whether we have warned that an earlier route intercepts messages with this route's subject.
     has_warned_shadowed: Arc<AtomicBool>,
 }
 
@@ -73,8 +74,8 @@ pub(super) enum Ordering {
 }
 
 impl Route {
-    /// Matches the subject, topic or routing key. Between dots, `*` stands for any one part. As the last part, `>` stands for
-    /// one or more.
+    /// Matches the subject, topic or routing key. In a dot-separated pattern, `*` matches exactly one segment, and a
+    /// trailing `>` matches one or more.
     pub fn subject(pattern: impl Into<String>) -> Self {
         let pattern = pattern.into();
         Self::new(if pattern.contains(['*', '>']) {
@@ -92,14 +93,15 @@ impl Route {
         })
     }
 
-    /// Matches messages whose payload is JSON, and has this value in a field. The handler gets the whole payload.
+    /// Matches messages whose JSON payload has `value` in `field`. The handler receives the whole payload.
     ///
-    /// `field` is a name in the outermost object. If it begins with `/`, it is a
-    /// [JSON Pointer](https://www.rfc-editor.org/rfc/rfc6901). Names and values are case-sensitive. A number or a boolean is
-    /// compared as the producer wrote it, and `null` matches nothing.
+    /// `field` is a top-level key, or a [JSON Pointer](https://www.rfc-editor.org/rfc/rfc6901) if it begins with `/`.
+    /// Keys and values are case-sensitive. Numbers and booleans are compared as the producer wrote them, and `null`
+    /// matches nothing.
     ///
-    /// It also matches timers and enqueued messages, whatever their subject. **So put the routes for their subjects first.** If one
-    /// comes later, other than `">"`, the consumer warns once. The same holds for routes by a header or a CloudEvent's type.
+    /// This route also matches timers and enqueued messages, whatever their subject, so **put the routes for their
+    /// subjects first**. The consumer warns once if this route intercepts such a message from a later subject route
+    /// other than `">"`. The same applies to routes that match on a header or a CloudEvent type.
     ///
     /// ```
     /// # use inbox_consumer::{Route, Routes};
@@ -117,20 +119,21 @@ impl Route {
         })
     }
 
-    /// Matches CloudEvents of this type, in the binary mode of any broker, and in structured mode with JSON.
+    /// Matches CloudEvents of this type, in any broker's binary mode or in structured JSON mode.
     ///
-    /// The route's functions and the wrappers get every event in binary mode: the payload is the event's `data`, or its decoded
-    /// `data_base64`. [`Message::cloud_event_attribute`] returns the attributes. The store keeps what the broker has delivered.
+    /// The route's functions and the wrappers always receive the event in binary mode: the payload is the event's
+    /// `data` or its decoded `data_base64`, and [`Message::cloud_event_attribute`] returns the attributes. The store
+    /// keeps the message as the broker delivered it.
     ///
-    /// Other kinds of routes get the whole envelope of a structured event, and warn of that once.
+    /// Other kinds of routes receive the whole envelope of a structured event, and warn about that once.
     pub fn cloud_event(event_type: impl Into<String>) -> Self {
         Self::new(Matcher::CloudEvent(event_type.into()))
     }
 
-    /// Takes the [ordering key](crate::Consumer::in_order_of) of this route's messages from their payload, instead of using the
-    /// [shared one](super::Routes::in_order_of) or the consumer's. Equal keys of different routes are one key.
+    /// Derives the [ordering key](crate::Consumer::in_order_of) of this route's messages from their payload.
     ///
-    /// Enqueued messages keep the key that they were given there.
+    /// This overrides the [shared key function](super::Routes::in_order_of) and the consumer's. Messages with equal
+    /// keys are ordered together, even across routes. Enqueued messages keep the key that they were enqueued with.
     pub fn in_order_of<P: Payload, K: ToString>(mut self, key: impl Fn(P) -> K + Send + Sync + 'static) -> Self {
         self.ordering = Ordering::By(key_fn(key));
         self
@@ -154,41 +157,47 @@ impl Route {
         self
     }
 
-    /// Replaces the consumer's [time limit](crate::Consumer::handler_timeout) for this route's step, and for its handler.
+    /// Replaces the consumer's [handler timeout](crate::Consumer::handler_timeout) for this route's step and handler.
     pub const fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.overrides.handler_timeout = Some(timeout);
         self
     }
 
-    /// Runs at most this many of the route's messages at once in one process, from the step to the commit. Zero counts as one. Give
-    /// the consumer a higher [concurrency](crate::Consumer::concurrency), so that other routes have workers left.
+    /// Limits how many of this route's messages run concurrently in one process, counting from the step to the commit.
     ///
-    /// Further messages wait as under a [rate limit](Self::rate_limit): they use no attempt and no worker, and hold up only later
-    /// messages with their ordering key. Each message of the route runs in a batch of its own.
+    /// Zero counts as one. Give the consumer a higher [concurrency](crate::Consumer::concurrency), so that workers
+    /// remain for other routes.
+    ///
+    /// Messages over the limit wait as they do under a [rate limit](Self::rate_limit): they use no attempt or worker,
+    /// and block only later messages with their ordering key. The route's messages are never batched.
     pub fn concurrency(mut self, messages: usize) -> Self {
         self.concurrency = Some(messages.max(1));
         self
     }
 
-    /// Begins at most `runs` of this route's step per `period`, in all processes of the group together. Retries count. Without a
-    /// step, it limits the handler, but handlers that have waited for the database can then begin together.
+    /// Starts this route's step at most `runs` times per `period`, across all processes of the group.
     ///
-    /// The runs are spread evenly, so 600 per minute are ten per second. No span of time has more runs than its share, plus a
-    /// burst of what the limit allows in 0.3 seconds, plus one.
+    /// Retries count toward the limit. If the route has no step, the limit applies to the handler, although handlers
+    /// that were delayed by the database can then start together.
     ///
-    /// A message that has to wait uses no attempt and no worker, and holds up only later messages with its ordering key. After
-    /// about a second, it waits in the store, until the limit has room. A handler can stop the whole route with
-    /// [`Error::hold_back`](inbox_core::Error::hold_back).
+    /// Runs are spread evenly, so 600 per minute means ten per second. In any time window, the number of runs exceeds
+    /// the rate by at most 0.3 seconds' worth of runs, plus one.
     ///
-    /// This requires a store with [checkpoints](inbox_core::Checkpoints). The consumer refuses to start without their table, and
-    /// unless the rate is from one per year to a million per second.
+    /// A throttled message uses no attempt or worker, and blocks only later messages with its ordering key. It waits in
+    /// the process for up to about a second, and otherwise in the store until the limit has capacity. A handler can
+    /// suspend the whole route with [`Error::hold_back`](inbox_core::Error::hold_back).
+    ///
+    /// This requires a store with [checkpoints](inbox_core::Checkpoints). The consumer fails to start if the
+    /// checkpoints table is missing, or if the rate is not between one per year and a million per second.
     pub const fn rate_limit(mut self, runs: u32, period: Duration) -> Self {
         self.rate = Some(Rate { runs, period });
         self
     }
 
-    /// Like [`rate_limit`](Self::rate_limit), but all routes of the group that give the same `name` share the limit, and its holds.
-    /// The consumer refuses to start if two of them have different rates.
+    /// Like [`rate_limit`](Self::rate_limit), but all of the group's routes with the same `name` share one limit.
+    ///
+    /// [`Error::hold_back`](inbox_core::Error::hold_back) suspends all of these routes. The consumer fails to start if
+    /// they specify different rates.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -241,7 +250,8 @@ impl Route {
         }
     }
 
-    /// Returns whether the message has any value in the place that this route compares.
+    /// Returns whether the message has the header, field or CloudEvent type that this route matches on, whatever its
+    /// value.
     pub(super) fn has_value(&self, candidate: &Candidate<'_>) -> bool {
         match &self.matcher {
             Matcher::Subject(_) | Matcher::Pattern(_) => true,
@@ -251,7 +261,8 @@ impl Route {
         }
     }
 
-    /// Returns a message that matches as the functions of this route get it.
+    /// Returns the message to pass to this route's functions. A CloudEvent route gets the unwrapped event, and any
+    /// other route gets the message unchanged.
     pub(super) fn read<'m>(&self, candidate: &Candidate<'m>, group: &GroupName) -> Result<Cow<'m, Message>> {
         if self.is_for_cloud_events() {
             return candidate.unwrapped();
@@ -267,8 +278,9 @@ impl Route {
         Ok(Cow::Borrowed(message))
     }
 
-    /// Warns if this route takes a message by its content, although the application has given it the subject of a `later` route.
-    /// A handler that passes its payload on would get it back, again and again.
+    /// Warns once if this route matched an enqueued message by its content although a `later` route matches its
+    /// subject. A handler that enqueues its own payload under another subject would otherwise receive it again in an
+    /// endless loop.
     pub(super) fn warn_if_shadowing(
         &self,
         mut later: &mut dyn Iterator<Item = &Self>,
@@ -303,7 +315,7 @@ impl Route {
         matches!(self.matcher, Matcher::CloudEvent(_))
     }
 
-    /// Describes the header or field of a message by which this route matches.
+    /// Describes the message's value for the header or field that this route matches on, for error messages.
     pub(super) fn facts(&self, candidate: &Candidate<'_>) -> Vec<String> {
         match &self.matcher {
             Matcher::Header { name, .. } => candidate.describe_headers(name),
@@ -312,7 +324,7 @@ impl Route {
         }
     }
 
-    /// Returns whether this route matches every message of the other.
+    /// Returns whether this route matches every message that `other` matches.
     pub(super) fn covers(&self, other: &Self) -> bool {
         match (&self.matcher, &other.matcher) {
             (Matcher::Pattern(wide), Matcher::Subject(subject)) => matches_pattern(wide, subject),

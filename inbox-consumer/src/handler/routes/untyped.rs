@@ -1,4 +1,4 @@
-//! [`UntypedWarning`]: notices that `ignore_unknown` drops messages whose type no route can read.
+//! [`UntypedWarning`]: detects that `ignore_unknown` is dropping messages whose type no route can read.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -7,14 +7,16 @@ use super::candidate::Candidate;
 use super::route::Route;
 use crate::handler::plan::GroupName;
 
-/// Routes that look for the type in the wrong place match nothing, so every message would be dropped in silence.
+/// Warns about routes that read the message type from the wrong header or field. Such routes match nothing, so
+/// `ignore_unknown` would silently drop every message.
 #[derive(Default)]
 pub(super) struct UntypedWarning {
     has_warned: AtomicBool,
 }
 
 impl UntypedWarning {
-    /// Warns once if there are routes by content, and none of them finds a value in this ignored message.
+    /// Warns once if some routes match on content (a header, field or CloudEvent type), but the ignored message has
+    /// none of the values that they read.
     pub(super) fn check(&self, routes: &mut dyn Iterator<Item = &Route>, ignored: &Candidate<'_>, group: &GroupName) {
         let mut by_content = routes.filter(|route| route.subject_pattern().is_none()).peekable();
         let Some(&first) = by_content.peek() else {

@@ -8,7 +8,7 @@ use inbox_core::{Error, Result, from_ticks, to_ticks};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 
-/// Counting more times than this would keep the thread for too long.
+/// The maximum number of occurrences that `span` counts, so that it does not block the thread for too long.
 const MAX_COUNTED: u64 = 100_000;
 
 const ADVICE: &str =
@@ -33,7 +33,7 @@ const FIELDS: [Field; 6] = [
 pub(crate) struct Cron {
     expression: croner::Cron,
     zone: TimeZone,
-    /// Both, as the application has written them.
+    /// The expression and time zone as the application wrote them.
     text: String,
     pub(super) ambiguity: Option<String>,
 }
@@ -54,7 +54,7 @@ impl Cron {
         }
     }
 
-    /// Returns the first time after `time`.
+    /// Returns the first occurrence after `time`.
     pub(super) fn after(&self, time: SystemTime) -> Option<SystemTime> {
         to_system_time(
             &self
@@ -64,7 +64,8 @@ impl Cron {
         )
     }
 
-    /// Returns the last of the times from `first` to `end`, and how many they are.
+    /// Returns the last occurrence in `first..=end`, and the number of occurrences in that range (at most
+    /// [`MAX_COUNTED`]).
     pub(super) fn span(&self, first: SystemTime, end: SystemTime) -> (SystemTime, u64) {
         let (mut last, mut count) = (first, 1);
         while let Some(time) = self.after(last).filter(|time| *time <= end) {
@@ -98,10 +99,12 @@ impl fmt::Display for Cron {
     }
 }
 
-/// Programs rely on the times of a standard expression, so a doubt about that is only a warning. Others are refused for it.
+/// Parses a cron expression. An ambiguous expression is rejected only if it needs our extended syntax. Applications
+/// already rely on standard expressions, so ambiguous ones are accepted and cause a warning at startup.
 fn parse(expression: &str) -> Result<croner::Cron, String> {
     let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
-    // As in cron itself, a list such as `30 2,14 * * *` names fixed times, so that none of them is lost in spring.
+    // Like classic cron, treat a list such as `30 2,14 * * *` as fixed times, so that no run is lost when daylight
+    // saving time skips an hour.
     let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard);
     if let Ok(standard) = parser.build().parse(expression) {
         return Ok(standard);
@@ -121,7 +124,7 @@ fn parse(expression: &str) -> Result<croner::Cron, String> {
     ambiguity(expression).map_or(Ok(parsed), Err)
 }
 
-/// Says why an expression probably does not mean what its writer thinks, and what to write.
+/// If the expression probably does not mean what its author intended, returns an explanation and a suggested fix.
 fn ambiguity(expression: &str) -> Option<String> {
     let fields = fields(expression);
     let [.., (_, day), _, (_, weekday)] = &fields[..] else {
@@ -141,7 +144,8 @@ fn ambiguity(expression: &str) -> Option<String> {
     fields.iter().find_map(field_ambiguity)
 }
 
-/// Returns the fields with their texts in upper case, or none unless there are five or six.
+/// Pairs each field definition with its uppercased text. Returns an empty list unless the expression has five or six
+/// fields.
 fn fields(expression: &str) -> Vec<(&'static Field, String)> {
     let texts: Vec<String> = expression.split_whitespace().map(str::to_uppercase).collect();
     match texts.len() {
@@ -155,7 +159,7 @@ struct Field {
     name: &'static str,
     first: usize,
     last: usize,
-    /// The names of its values, if they have any.
+    /// The names of the field's values, such as `JAN` or `SUN`. Empty for purely numeric fields.
     names: &'static [&'static str],
 }
 
@@ -174,7 +178,7 @@ impl Field {
         named.map(|index| self.first + index).or_else(|| text.parse().ok())
     }
 
-    /// Splits a range that wraps around, for which the library has no option.
+    /// Splits a wrap-around range such as `22-2` into two ranges, because `croner` does not support wrapping.
     fn rewrite(&self, entry: &str) -> Result<String, String> {
         if entry.starts_with("L-") {
             return Err(format!(
@@ -198,7 +202,8 @@ impl Field {
     fn ambiguity(&self, entry: &str) -> Option<String> {
         let (start, step) = entry.split_once('/')?;
         let (step, size): (usize, _) = (step.parse().ok()?, self.last - self.first + 1);
-        // Days and weekdays have hardly any even steps, and people know that.
+        // Warn if the step exceeds the field's size or does not divide it evenly. Days (31) and weekdays (7) are exempt
+        // from the second check, because almost no step divides them and users expect that.
         let is_uneven = step > size || (size % 2 == 0 && size.checked_rem(step)? != 0);
         (is_uneven && !start.contains('-')).then(|| {
             format!(

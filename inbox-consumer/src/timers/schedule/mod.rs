@@ -1,4 +1,4 @@
-//! [`Schedule`]: the times of a recurring message. It does no I/O and reads no clock.
+//! [`Schedule`]: defines when a recurring message is due. Does no I/O and reads no clock.
 
 #[cfg(feature = "cron")]
 mod cron;
@@ -14,7 +14,7 @@ use inbox_core::for_consumers::timers::check_timer_name;
 
 pub(crate) use self::times::Times;
 
-/// The times of a recurring message. Declare it with [`Routes::schedule`](crate::Routes::schedule).
+/// Defines when a recurring message is due. Declare it with [`Routes::schedule`](crate::Routes::schedule).
 ///
 /// ```
 /// use std::time::Duration;
@@ -24,11 +24,13 @@ pub(crate) use self::times::Times;
 /// # Ok::<_, inbox_core::Error>(())
 /// ```
 ///
-/// The effect of each run happens once, however many processes declare the schedule. Its runs keep their order and do not
-/// overlap, but a dead letter holds none back. The first is the next time after a consumer has started with the schedule.
+/// Each run's effect happens once, however many processes declare the schedule. Runs execute in order and never
+/// overlap, but a dead letter does not block later runs. The first run is the first occurrence after a consumer starts
+/// with the schedule.
 ///
-/// To change a schedule, deploy other times under the same name. Each version's times count while a process of it runs, and
-/// those of the last one also during an outage. To remove a schedule, deploy without it.
+/// To change a schedule, deploy the new definition under the same name. Each version's occurrences count while a
+/// process with that version is running. During downtime, the version that ran last applies. To remove a schedule,
+/// deploy without it.
 #[derive(Debug, Clone)]
 #[must_use = "a schedule does nothing until a consumer has it"]
 pub struct Schedule {
@@ -38,41 +40,46 @@ pub struct Schedule {
     pub(crate) at_most_one_waiting: bool,
 }
 
-/// What a [`Schedule`] does with the times that it has missed, because no consumer that declares it could work then: none ran,
-/// the store was down, or an operator had paused them. Each time that gets no run is logged and counted.
+/// How a [`Schedule`] handles missed occurrences.
+///
+/// An occurrence is missed if no consumer that declares the schedule could work at the time: none was running, the
+/// store was down, or an operator had paused them. Every skipped occurrence is logged and counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum Missed {
-    /// All of them run, in order. Use this if each period counts, as for invoices.
+    /// Runs every missed occurrence, in order. Use this if each period matters, as with invoices.
     #[default]
     RunAll,
-    /// Only the latest time runs. Use this if one run makes up for the others, as for a refresh.
+    /// Runs only the latest missed occurrence. Use this if one run makes up for the others, as with a refresh.
     RunLast,
-    /// None of them runs, except that the latest does if it is less than a minute ago. Use this if a late run does harm, as for a morning mail.
+    /// Skips all missed occurrences, except the latest if it is less than a minute old. Use this if a late run does
+    /// harm, as with a morning email.
     Skip,
 }
 
 impl Schedule {
-    /// Creates a schedule whose times are the multiples of `interval` since 1970-01-01 (UTC). So an hourly one runs on the hour,
-    /// and a restart does not shift it. Its messages have `name` as their subject.
+    /// Creates a schedule that runs at every multiple of `interval` since 1970-01-01 (UTC). An hourly schedule
+    /// therefore runs on the hour, and restarts do not shift it. Its messages have `name` as their subject.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] unless `interval` is a whole number of milliseconds, from 1 ms to ten years. Also if
-    /// `name` is blank, has more than 255 bytes, or contains a control character.
+    /// Returns [`ErrorKind::InvalidInput`] if `interval` is not a whole number of milliseconds between 1 ms and ten
+    /// years, or if `name` is blank, is longer than 255 bytes or contains a control character.
     pub fn every(name: impl Into<String>, interval: Duration) -> Result<Self> {
         Self::new(name.into(), Times::every(interval)?)
     }
 
     /// Creates a schedule from a cron expression, in a time zone such as `Europe/Berlin` or `UTC`.
     ///
-    /// The fields are minute, hour, day of the month, month and day of the week, with optional seconds in front. The day `31`
-    /// leaves shorter months out, and `L` is the last day of each month. A range can wrap around, as `22-2` and `FRI-MON` do.
-    /// With both a day and a weekday, either is enough, unless the weekday begins with `+`. A consumer warns at its start if
-    /// the expression probably does not mean what it seems to, such as `*/90` for the minute.
+    /// The fields are minute, hour, day of the month, month and day of the week, optionally preceded by seconds. Day
+    /// `31` skips shorter months, and `L` means the last day of each month. Ranges can wrap around, as in `22-2` and
+    /// `FRI-MON`. If both a day and a weekday are given, the schedule runs when either matches, unless the weekday
+    /// begins with `+`. The consumer warns at startup about expressions that are probably mistakes, such as `*/90` in
+    /// the minute field.
     ///
-    /// When the clocks change, a fixed time such as `30 2 * * *` runs once: at the end of a skipped hour, or in the first pass of
-    /// a repeated one. With `*` or a step in the time, such as `30 * * * *`, it runs whenever the clock shows such a time.
+    /// At a daylight saving time change, a fixed time such as `30 2 * * *` runs once: at the end of a skipped hour, or
+    /// during the first pass of a repeated hour. A time with `*` or a step, such as `30 * * * *`, runs whenever the
+    /// local clock matches.
     ///
     /// ```
     /// let monthly = inbox_consumer::Schedule::cron("invoices", "0 3 L * *", "Europe/Berlin")?;
@@ -88,14 +95,14 @@ impl Schedule {
         Self::new(name.into(), Times::cron(expression, time_zone)?)
     }
 
-    /// Sets what happens after an outage. The default is [`Missed::RunAll`].
+    /// Sets how to handle occurrences that were missed during an outage. The default is [`Missed::RunAll`].
     pub const fn missed(mut self, missed: Missed) -> Self {
         self.missed = missed;
         self
     }
 
-    /// Skips each time at which the last run still waits, for its turn or for a retry. So a handler that is slow, or keeps
-    /// failing, leaves no pile of stale runs. Of several times that are due together, only the latest can run.
+    /// Skips an occurrence if the previous run is still waiting to start or to be retried, so that a slow or failing
+    /// handler does not build up stale runs. If several occurrences are due at once, only the latest can run.
     pub const fn at_most_one_waiting(mut self) -> Self {
         self.at_most_one_waiting = true;
         self

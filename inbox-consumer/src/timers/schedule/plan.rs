@@ -1,10 +1,12 @@
-//! [`RunPlan`]: which times of a schedule get a run now.
+//! [`RunPlan`]: decides which occurrences of a schedule to enqueue or skip.
 //!
-//! Each [`Version`] of a schedule has its own next time. Whoever visits the slot deals with the times of each version up to the
-//! moment until which that is known to have been in force. A version is in force
+//! During a deployment, processes can declare different [`Version`]s of a schedule. The schedule's slot (its row in the
+//! store) tracks the next occurrence of each version. Any process that evaluates the slot handles every version's
+//! occurrences, up to the time until which that version is known to have been active. A version is active:
 //!
-//! 1. from the first visit of one of its processes, for as long as they visit the slot;
-//! 2. and after that, if it was the last to do so, until anybody visits it again. The slot's rule is that of its last visitor.
+//! 1. from the first evaluation by one of its processes, for as long as they keep evaluating the slot;
+//! 2. after that, if it was the last to evaluate the slot, until the next evaluation by any process. The slot's `rule`
+//!    identifies that version.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,33 +14,36 @@ use inbox_core::for_consumers::timers::{Recurrence, Version};
 
 use super::{Missed, Schedule, Times};
 
-/// The processes of a version are gone if they have not written the slot for this long.
+/// A schedule version counts as no longer deployed if none of its processes has written the slot for this long.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// While there are several versions, each writes the slot this often.
+/// While several versions of a schedule are deployed, each writes the slot this often to show that it is still active.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(8);
 
-/// A process that has not visited for this long could not work. And a time is not missed yet if it is less than this ago.
+/// A process that has not evaluated a schedule for this long is assumed to have been unable to work. Also,
+/// `Missed::Skip` still runs the latest occurrence if it is no older than this.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// What a process knows when it visits a schedule's slot.
+/// The inputs for planning one evaluation of a schedule.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PlanInput {
     pub(crate) now: SystemTime,
-    /// When it has last visited, if it could work all the time since then.
+    /// When this process last evaluated the schedule. `None` if it has not yet, or if a pause or an outage has
+    /// intervened.
     pub(crate) last_evaluated: Option<SystemTime>,
-    /// The times up to this one are another shard's. This slot can be left from an earlier time as the home.
+    /// When this shard took over the schedules. Earlier occurrences belong to the previous shard, and are ignored even
+    /// if this shard still has an old slot that lists them.
     pub(crate) home_since: Option<SystemTime>,
-    /// During a pause, versions come and go, but all times wait.
+    /// While paused, schedule versions are still registered and expired, but no occurrence is enqueued or skipped.
     pub(crate) is_paused: bool,
     pub(crate) is_run_waiting: bool,
-    /// Whether an operator wants the next time skipped.
+    /// Whether an operator has asked to skip the next occurrence.
     pub(crate) skips_next: bool,
-    /// How many runs its transaction can enqueue. At least 1.
+    /// The maximum number of runs that fit in the transaction. At least 1.
     pub(crate) max_runs: usize,
 }
 
-/// Why a time gets no run.
+/// Why an occurrence is skipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Skip {
     Missed,
@@ -50,26 +55,28 @@ pub(crate) enum Skip {
 pub(crate) struct RunPlan {
     /// The new content of the slot.
     pub(crate) recurrence: Recurrence,
-    /// The times to enqueue, in order.
+    /// The occurrences to enqueue, in order.
     pub(crate) runs: Vec<SystemTime>,
-    /// With the number of times.
+    /// The number of skipped occurrences for each reason.
     pub(crate) skipped: Vec<(Skip, u64)>,
-    /// The rules that could not be read. Only the first time of each was known.
+    /// Other versions' rules that this process cannot parse. Only the stored next occurrence of each can be handled.
     pub(crate) unknown: Vec<String>,
-    /// When the next time is to be dealt with.
+    /// The next occurrence that has been neither enqueued nor skipped.
     pub(crate) due: SystemTime,
     /// Whether the slot has to be written.
     pub(crate) needs_write: bool,
 }
 
-/// A version, and its times.
+/// A stored schedule version with its parsed rule.
 struct VersionTimes {
     version: Version,
     times: Times,
 }
 
 impl VersionTimes {
-    /// If the clock has gone back, the times that a pause has held up wait until they come again.
+    /// Returns whether the next occurrence is due and falls within this version's active period. `until` can be later
+    /// than `now` if the clock has stepped back. Occurrences deferred by a pause then wait until the clock reaches them
+    /// again.
     fn is_due(&self, now: SystemTime) -> bool {
         self.version.next <= self.version.until.min(now)
     }
@@ -161,7 +168,7 @@ impl RunPlan {
     }
 }
 
-/// Returns the versions in a slot.
+/// Loads the schedule versions from a slot and parses their rules.
 fn load_versions(schedule: &Schedule, stored: &Recurrence, now: SystemTime) -> Vec<VersionTimes> {
     let mut versions = stored.versions.clone();
     if let Some(next) = stored.next.filter(|_| versions.is_empty()) {
@@ -180,7 +187,8 @@ fn load_versions(schedule: &Schedule, stored: &Recurrence, now: SystemTime) -> V
     versions.into_iter().map(with_times).collect()
 }
 
-/// Notes that the version of this process is in force, and returns its place. If it is new, its times begin after `start`.
+/// Marks this process's schedule version as active until `now`, and returns its index in `entries`. A new version
+/// begins with its first occurrence after `start`.
 fn register_version(
     entries: &mut Vec<VersionTimes>,
     last_rule: Option<&str>,
@@ -212,7 +220,8 @@ fn register_version(
     entries.len() - 1
 }
 
-/// Passes the times of which at most the latest may run. Returns that one if it does, and what is skipped.
+/// Applies the `Missed` and `at_most_one_waiting` policies by advancing past the occurrences of which at most the
+/// latest may run. Returns that occurrence if it should run, and the reason and count for the skipped ones.
 fn apply_policy(
     entries: &mut [VersionTimes],
     schedule: &Schedule,
@@ -222,7 +231,7 @@ fn apply_policy(
     let end = match schedule.missed {
         _ if schedule.at_most_one_waiting => input.now,
         Missed::RunAll => return (None, None),
-        // The later times have come while this process was at work, however slowly.
+        // Occurrences after our last evaluation were not missed: this process was running, even if it fell behind.
         Missed::RunLast | Missed::Skip => last_evaluated.unwrap_or(input.now),
     };
     let (mut latest, mut count) = (None, 0);
@@ -232,7 +241,7 @@ fn apply_policy(
     {
         let (last, times) = entry.times.span(entry.version.next, end.min(entry.version.until));
         entry.advance_past(last);
-        // Versions can share a time.
+        // Do not count an occurrence twice if two versions share it.
         count += times - u64::from(latest == Some(last));
         latest = latest.max(Some(last));
     }
@@ -252,7 +261,7 @@ fn first_due(entries: &[VersionTimes], now: SystemTime) -> Option<SystemTime> {
     due.map(|entry| entry.version.next).min()
 }
 
-/// Passes a time in all versions that have it next.
+/// Advances every version whose next occurrence is `time`.
 fn advance_all_past(entries: &mut [VersionTimes], time: SystemTime) {
     for entry in entries.iter_mut().filter(|entry| entry.version.next == time) {
         entry.advance_past(time);

@@ -15,7 +15,7 @@ pub(crate) enum Times {
     Every(Duration),
     #[cfg(feature = "cron")]
     Cron(Box<Cron>),
-    /// Those of another version, which this program cannot read.
+    /// A rule that another version stored and this build cannot parse.
     Unknown,
 }
 
@@ -33,7 +33,7 @@ impl Times {
         Ok(Self::Cron(Box::new(Cron::new(expression, time_zone)?)))
     }
 
-    /// The reverse of `to_string`.
+    /// Parses a stored rule, as formatted by `to_string`. Returns [`Self::Unknown`] if that fails.
     pub(crate) fn read(rule: &str) -> Self {
         #[cfg(feature = "cron")]
         if let Some((expression, time_zone)) = rule.rsplit_once(" in ") {
@@ -47,7 +47,7 @@ impl Times {
             .unwrap_or(Self::Unknown)
     }
 
-    /// Says why these are probably not the times that their writer means.
+    /// If this is a cron expression that probably does not mean what its author intended, returns the explanation.
     pub(crate) fn ambiguity(&self) -> Option<&str> {
         match self {
             Self::Every(_) | Self::Unknown => None,
@@ -56,7 +56,7 @@ impl Times {
         }
     }
 
-    /// Returns the first time after `time`, or one that never comes.
+    /// Returns the first occurrence after `time`, or a time in the far future if there is none.
     pub(super) fn after(&self, time: SystemTime) -> SystemTime {
         let next = match self {
             Self::Every(interval) => from_ticks(to_ticks(time, *interval) + 1, *interval),
@@ -67,7 +67,8 @@ impl Times {
         next.unwrap_or(SystemTime::UNIX_EPOCH + 7_000 * YEAR)
     }
 
-    /// Returns the last of the times from `first`, which is one of them, to `end`. Also returns how many they are.
+    /// Returns the last occurrence in `first..=end`, and the number of occurrences in that range. `first` must itself
+    /// be an occurrence.
     pub(crate) fn span(&self, first: SystemTime, end: SystemTime) -> (SystemTime, u64) {
         match self {
             Self::Every(interval) => {
@@ -82,7 +83,8 @@ impl Times {
     }
 }
 
-/// Consumers notice a change by this text, and operators read it. It is part of the stored format.
+/// Formats the rule that is stored in the schedule's slot. Consumers compare this text to detect a changed schedule,
+/// and operators read it. It is part of the stored format.
 impl fmt::Display for Times {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
