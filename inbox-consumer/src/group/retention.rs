@@ -90,8 +90,8 @@ impl<'s> Retention<'s> {
         }
     }
 
-    /// Returns how long the group has been idle. Until this process has caught up, purges measure record age from the
-    /// start of the idle period, because the broker may still redeliver messages processed just before it.
+    /// Returns how long the group has been idle. For up to ten minutes after startup, purges measure record age from
+    /// the start of the idle period, because the broker may still redeliver messages processed just before it.
     async fn idle_time(&self, inbox: &AnyInbox, has_log: bool) -> Result<Duration> {
         let newest = self.upkeep.store().newest_record_age(inbox.group()).await?;
         let Some(store) = inbox.store().checkpoints().filter(|_| has_log) else {
@@ -108,8 +108,9 @@ impl<'s> Retention<'s> {
     }
 }
 
-/// Returns how long the group has been idle, judging by its closed checkpoints (those that no consumer is updating).
-/// The age of the newest record can understate this, because another process may have just started.
+/// Returns how long the group has been idle, judging by its closed checkpoints (those with no running consumer and no
+/// unfinished deliveries). The age of the newest record can understate this, because another process may have just
+/// started.
 ///
 /// Running consumers write canaries (marker records). A checkpoint that stayed closed while they did so is no longer in
 /// use, so the result is limited to the age of the last canary before this restart.

@@ -1,7 +1,7 @@
 //! [`OrderedIds`]: an id source whose ids sort by a number.
 //!
 //! Checkpoint anchors, follow-up ids and idempotency keys for other services all derive from a message's id, so
-//! switching a group to ordered ids must not change the id of any existing message. The number in each message's id
+//! switching a group to ordered ids must not change the id of any existing message. Each message's own ordering number
 //! therefore decides whether it gets an ordered or an unordered id, and whether it is recorded under both.
 //!
 //! The library extracts that number itself. If the application supplied a function for it, the startup check could not

@@ -31,8 +31,8 @@ pub(crate) struct PlanInput {
     /// When this process last evaluated the schedule. `None` if it has not yet, or if a pause or an outage has
     /// intervened.
     pub(crate) last_evaluated: Option<SystemTime>,
-    /// When this shard took over the schedules. Earlier occurrences belong to the previous shard, and are ignored even
-    /// if this shard still has an old slot that lists them.
+    /// When this shard took over the schedules. Occurrences up to and including this time belong to the previous shard,
+    /// and are ignored even if this shard still has an old slot that lists them.
     pub(crate) home_since: Option<SystemTime>,
     /// While paused, schedule versions are still registered and expired, but no occurrence is enqueued or skipped.
     pub(crate) is_paused: bool,
