@@ -78,12 +78,12 @@ impl<S: Transactions> Inbox<S> {
         };
         match self.process(delivery, run).await? {
             Outcome::Processed(answer) => Ok(Answer::New(answer)),
-            Outcome::Duplicate(processed) => self.repeat(delivery.id(), processed).await,
+            Outcome::Duplicate(processed) => self.answer_for_duplicate(delivery.id(), processed).await,
             Outcome::InFlight(in_flight) => Ok(Answer::InFlight(in_flight)),
         }
     }
 
-    async fn repeat(&self, id: MessageId, processed: Processed) -> Result<Answer> {
+    async fn answer_for_duplicate(&self, id: MessageId, processed: Processed) -> Result<Answer> {
         if let Some(answer) = self.find_answer(id).await? {
             return Ok(Answer::Repeated(answer));
         }
@@ -91,7 +91,7 @@ impl<S: Transactions> Inbox<S> {
         if let Some(store) = self.store.pending() {
             let key = self.key(id);
             let deadline = self.attempts().deadline;
-            let pending = deadline.answer(store.find_pending(&key), ErrorKind::Busy).await?;
+            let pending = deadline.await_store(store.find_pending(&key), ErrorKind::Busy).await?;
             if pending.is_some_and(|pending| pending.state != PendingState::Discarded) {
                 return Ok(Answer::InFlight(InFlight::new()));
             }
@@ -131,6 +131,8 @@ impl<S: Transactions> Inbox<S> {
     pub async fn find_answer(&self, id: MessageId) -> Result<Option<Vec<u8>>> {
         let key = self.key(id);
         let deadline = self.attempts().deadline;
-        deadline.answer(self.store.find_answer(&key), ErrorKind::Busy).await
+        deadline
+            .await_store(self.store.find_answer(&key), ErrorKind::Busy)
+            .await
     }
 }

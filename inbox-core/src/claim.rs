@@ -114,8 +114,8 @@ impl InFlight {
 
     /// Sets how long to wait before the next attempt.
     #[must_use]
-    pub const fn retry_after(mut self, pause: Duration) -> Self {
-        self.retry_after = Some(pause);
+    pub const fn retry_after(mut self, delay: Duration) -> Self {
+        self.retry_after = Some(delay);
         self
     }
 }

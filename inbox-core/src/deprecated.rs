@@ -368,18 +368,17 @@ impl<T> TurnQueue<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Busy`] if one task keeps the value for longer than `patience`.
-    pub async fn turn(&self, patience: Duration) -> Result<Turn<T>> {
+    /// Returns [`ErrorKind::Busy`] if one task keeps the value for longer than `timeout`.
+    pub async fn turn(&self, timeout: Duration) -> Result<Turn<T>> {
         let mut queued = pin!(Arc::clone(&self.value).lock_owned());
         loop {
             let turns_before = self.turns.load(Ordering::Relaxed);
-            if let Ok(guard) = tokio::time::timeout(patience, &mut queued).await {
+            if let Ok(guard) = tokio::time::timeout(timeout, &mut queued).await {
                 self.turns.fetch_add(1, Ordering::Relaxed);
                 return Ok(Turn(guard));
             }
             if self.turns.load(Ordering::Relaxed) == turns_before {
-                let message =
-                    format!("another transaction is open for more than {patience:?}; keep transactions short");
+                let message = format!("another transaction is open for more than {timeout:?}; keep transactions short");
                 return Err(Error::new(ErrorKind::Busy, message));
             }
         }

@@ -216,10 +216,10 @@ impl Checkpoint {
         passed.add(other.passed.clone());
         let former = other.former.iter().map(|former| (&former.filter, &former.finished));
         for (filter, finished) in former.chain([(&other.filter, &passed)]) {
-            let is_same = |one: &FormerFilter| one.filter == *filter && one.recognized_until == 0;
+            let is_same = |former: &FormerFilter| former.filter == *filter && former.recognized_until == 0;
             let mut finished = finished.clone();
-            if let Some(at) = self.former.iter().position(is_same) {
-                finished.extend(self.former.remove(at).finished.iter());
+            if let Some(index) = self.former.iter().position(is_same) {
+                finished.extend(self.former.remove(index).finished.iter());
             }
             self.add_former(FormerFilter {
                 filter: filter.clone(),
@@ -257,27 +257,28 @@ impl Checkpoint {
         if positions.is_empty() {
             return;
         }
-        let all = self.unsurveyed.get_or_insert_with(|| Unsurveyed {
+        let unsurveyed = self.unsurveyed.get_or_insert_with(|| Unsurveyed {
             positions: positions.clone(),
             since,
             later: None,
         });
-        let (from, time) = all.later.unwrap_or((all.positions.end, since));
-        all.positions = all.positions.start.min(positions.start)..all.positions.end.max(positions.end);
-        all.since = all.since.min(since);
-        all.later = (from < all.positions.end).then_some((from, time.min(since)));
+        let (from, time) = unsurveyed.later.unwrap_or((unsurveyed.positions.end, since));
+        unsurveyed.positions =
+            unsurveyed.positions.start.min(positions.start)..unsurveyed.positions.end.max(positions.end);
+        unsurveyed.since = unsurveyed.since.min(since);
+        unsurveyed.later = (from < unsurveyed.positions.end).then_some((from, time.min(since)));
     }
 
     /// Takes what is finished off the start of the [unsurveyed](Self::unsurveyed) positions.
     pub fn trim_unsurveyed(&mut self) {
-        let Some(left) = &mut self.unsurveyed else { return };
-        if let Some(finished) = self.finished.around(left.positions.start) {
-            left.positions.start = finished.end;
+        let Some(remaining) = &mut self.unsurveyed else { return };
+        if let Some(finished) = self.finished.around(remaining.positions.start) {
+            remaining.positions.start = finished.end;
         }
-        if let Some((_, time)) = left.later.take_if(|(from, _)| *from <= left.positions.start) {
-            left.since = time;
+        if let Some((_, time)) = remaining.later.take_if(|(from, _)| *from <= remaining.positions.start) {
+            remaining.since = time;
         }
-        self.unsurveyed.take_if(|left| left.positions.is_empty());
+        self.unsurveyed.take_if(|remaining| remaining.positions.is_empty());
     }
 
     /// Returns a word for operators: `open`, `closed` or `released`.
@@ -297,7 +298,7 @@ impl Checkpoint {
     }
 
     /// Returns the last sign of a consumer.
-    pub(crate) fn continued_at(&self) -> SystemTime {
+    pub(crate) fn last_active_at(&self) -> SystemTime {
         self.written_at.max(self.complete_at)
     }
 

@@ -19,7 +19,7 @@ const ABANDONED_REMEDY: &str = "start its consumer, and let it catch up. If you 
 impl<S: InboxStore> Inbox<S> {
     /// Warns if an abandoned checkpoint makes a group's records pile up. It ignores errors, which the purge itself
     /// reports.
-    pub(crate) async fn warn_of_abandoned_checkpoint(&self, group: &ConsumerGroup) {
+    pub(crate) async fn warn_if_checkpoint_abandoned(&self, group: &ConsumerGroup) {
         let shards = Shards::of(self.store());
         if let Some(problem) = describe_abandoned(&shards.tables(group).await.unwrap_or_default(), group) {
             tracing::warn!(%group, "{problem}; {ABANDONED_REMEDY}");
@@ -51,12 +51,12 @@ pub(crate) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, heal
 
 /// Describes the oldest checkpoint that purges wait for, if nobody has continued it for [`ABANDONED_AFTER`].
 fn describe_abandoned(tables: &[CheckpointTable<'_>], group: &ConsumerGroup) -> Option<String> {
-    let awaited = tables
+    let blocking_purge = tables
         .iter()
-        .flat_map(|table| table.awaited().map(move |(_, one)| (table, one)));
-    let (table, oldest) = awaited.min_by_key(|(_, one)| one.continued_at())?;
-    let since = humantime::format_rfc3339_seconds(oldest.continued_at());
-    (table.age_of(oldest.continued_at()) > ABANDONED_AFTER).then(|| {
+        .flat_map(|table| table.blocking_purge().map(move |(_, checkpoint)| (table, checkpoint)));
+    let (table, oldest) = blocking_purge.min_by_key(|(_, checkpoint)| checkpoint.last_active_at())?;
+    let since = humantime::format_rfc3339_seconds(oldest.last_active_at());
+    (table.age_of(oldest.last_active_at()) > ABANDONED_AFTER).then(|| {
         format!(
             "purges keep all newer records of the group {group}, because no consumer has continued the unfinished checkpoint \
              of {} in {} since {since}",

@@ -20,8 +20,8 @@ impl Checkpoint {
         };
         let mut only_left_out = self.left_out.clone();
         only_left_out.remove(self.finished.iter());
-        let unexplained = self.evidence.unexplained.iter().map(|one| &one.positions);
-        let mut work = unexplained.chain(self.unsurveyed.iter().map(|one| &one.positions));
+        let unexplained = self.evidence.unexplained.iter().map(|work| &work.positions);
+        let mut pending_ranges = unexplained.chain(self.unsurveyed.iter().map(|work| &work.positions));
         [
             (self.next <= self.reached, "the next position was reached"),
             (
@@ -30,7 +30,10 @@ impl Checkpoint {
             ),
             (only_left_out == self.left_out, "nothing is both finished and left out"),
             (self.passed.start <= self.passed.end, "the passed positions are a range"),
-            (work.all(|range| !range.is_empty()), "no work is left that is empty"),
+            (
+                pending_ranges.all(|range| !range.is_empty()),
+                "no work is left that is empty",
+            ),
         ]
     }
 
@@ -38,19 +41,19 @@ impl Checkpoint {
         let earlier = &self.evidence.earlier_anchors;
         let end = self.recognized_until();
         let all = earlier.iter().chain(&self.anchor);
-        let has_further = !earlier.is_empty() || self.checked_anchor.is_some();
+        let has_other_anchors = !earlier.is_empty() || self.checked_anchor.is_some();
         [
             (all.is_sorted_by(|a, b| a.position < b.position), "the anchors ascend"),
             (
-                self.anchor.is_some() || !has_further,
+                self.anchor.is_some() || !has_other_anchors,
                 "only a checkpoint with an anchor has further ones",
             ),
             (
-                self.checked_anchor.is_none_or(|one| one.position < end),
+                self.checked_anchor.is_none_or(|anchor| anchor.position < end),
                 "the checked anchor is not beyond the newest",
             ),
             (
-                self.former.iter().all(|one| one.recognized_until <= end),
+                self.former.iter().all(|former| former.recognized_until <= end),
                 "the newest anchor recognizes all that former filters skip",
             ),
         ]

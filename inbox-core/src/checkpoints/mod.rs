@@ -23,6 +23,6 @@ pub use self::notes::{Canary, GroupNotes};
 pub use self::numbers::Numbers;
 pub use self::parts::CheckpointParts;
 pub use self::ranges::Ranges;
-pub(crate) use self::stalls::Obstacle;
+pub(crate) use self::stalls::StallReason;
 pub use self::stalls::heartbeat;
 pub use self::table::CheckpointTable;

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Ranges;
 
-const WORD: u64 = u64::BITS as u64;
+const WORD_BITS: u64 = u64::BITS as u64;
 
 /// These limits keep the row small.
-const MOST_RUNS: usize = 100;
-const MOST_WORDS: usize = 2_000;
+const MAX_FULL_RUNS: usize = 100;
+const MAX_PARTIAL_WORDS: usize = 2_000;
 
 /// A broker deals its deliveries out to the waiting processes one by one. So the set is a bitmap until all have added
 /// theirs.
@@ -32,21 +32,21 @@ impl Numbers {
 
     pub fn last(&self) -> Option<u64> {
         let full = self.full.iter().next_back().map(|run| (run.end - 1, u64::MAX));
-        let partial = self.partial.last_key_value().map(|(place, bits)| (*place, *bits));
-        let (place, bits) = full.max(partial)?;
-        place.checked_mul(WORD)?.checked_add(bits.checked_ilog2()?.into())
+        let partial = self.partial.last_key_value().map(|(index, bits)| (*index, *bits));
+        let (index, bits) = full.max(partial)?;
+        index.checked_mul(WORD_BITS)?.checked_add(bits.checked_ilog2()?.into())
     }
 
     pub fn contains_all(&self, Range { mut start, end }: Range<u64>) -> bool {
         while start < end {
-            let place = start / WORD;
-            let offset = start % WORD;
-            let next = match self.partial.get(&place) {
+            let index = start / WORD_BITS;
+            let offset = start % WORD_BITS;
+            let next = match self.partial.get(&index) {
                 Some(bits) => start.saturating_add((bits >> offset).trailing_ones().into()),
                 None => self
                     .full
-                    .around(place)
-                    .map_or(start, |run| run.end.saturating_mul(WORD)),
+                    .around(index)
+                    .map_or(start, |run| run.end.saturating_mul(WORD_BITS)),
             };
             if next == start {
                 return false;
@@ -59,23 +59,24 @@ impl Numbers {
     /// Adds the numbers of another set, and forgets the lowest if there are too many.
     pub fn merge(&mut self, other: &Self) {
         self.full.extend(other.full.iter());
-        for (place, bits) in &other.partial {
-            *self.partial.entry(*place).or_default() |= bits;
+        for (index, bits) in &other.partial {
+            *self.partial.entry(*index).or_default() |= bits;
         }
-        self.tidy();
+        self.compact();
     }
 
-    fn tidy(&mut self) {
+    fn compact(&mut self) {
         let filled = self.partial.iter().filter(|(_, bits)| **bits == u64::MAX);
         self.full
-            .extend(filled.map(|(place, _)| *place..place.saturating_add(1)));
+            .extend(filled.map(|(index, _)| *index..index.saturating_add(1)));
         let runs: Vec<_> = self.full.iter().collect();
-        self.partial.retain(|place, _| {
-            let around = runs.get(runs.partition_point(|run| run.end <= *place));
-            !around.is_some_and(|run| run.contains(place))
+        self.partial.retain(|index, _| {
+            let around = runs.get(runs.partition_point(|run| run.end <= *index));
+            !around.is_some_and(|run| run.contains(index))
         });
-        self.full.remove(runs.iter().nth_back(MOST_RUNS).map(|run| 0..run.end));
-        while self.partial.len() > MOST_WORDS {
+        self.full
+            .remove(runs.iter().nth_back(MAX_FULL_RUNS).map(|run| 0..run.end));
+        while self.partial.len() > MAX_PARTIAL_WORDS {
             self.partial.pop_first();
         }
     }
@@ -84,9 +85,9 @@ impl Numbers {
 impl Extend<u64> for Numbers {
     fn extend<I: IntoIterator<Item = u64>>(&mut self, numbers: I) {
         for number in numbers {
-            *self.partial.entry(number / WORD).or_default() |= 1 << (number % WORD);
+            *self.partial.entry(number / WORD_BITS).or_default() |= 1 << (number % WORD_BITS);
         }
-        self.tidy();
+        self.compact();
     }
 }
 
@@ -109,7 +110,7 @@ mod tests {
             assert_eq!(numbers.contains_all(start..end), expected, "{start}..{end}");
         }
         assert_eq!(
-            [numbers, of(0..128), of(0..0)].map(|one| one.last()),
+            [numbers, of(0..128), of(0..0)].map(|numbers| numbers.last()),
             [Some(259), Some(127), None]
         );
     }

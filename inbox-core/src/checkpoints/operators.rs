@@ -3,7 +3,7 @@
 use std::mem;
 use std::time::Duration;
 
-use super::shards::{Shards, read_table, unless_missing};
+use super::shards::{Shards, none_if_missing, read_table};
 use super::{Checkpoint, CheckpointTable};
 use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::Inbox;
@@ -24,8 +24,8 @@ impl<S: InboxStore> Inbox<S> {
     pub async fn checkpoints(&self) -> Result<Vec<Checkpoint>> {
         let shards = Shards::of(self.store());
         let mut all = Vec::new();
-        for shard in shards.each() {
-            if let Some(table) = unless_missing(CheckpointTable::read(shard, &self.group).await)? {
+        for shard in shards.all() {
+            if let Some(table) = none_if_missing(CheckpointTable::read(shard, &self.group).await)? {
                 all.extend(table.checkpoints()?);
             }
         }
@@ -47,7 +47,7 @@ impl<S: InboxStore> Inbox<S> {
     pub async fn release_checkpoints(&self, older_than: Duration) -> Result<usize> {
         let shards = Shards::of(self.store());
         let mut released = 0;
-        for shard in shards.each() {
+        for shard in shards.all() {
             released += release(shard, &self.group, older_than).await?;
         }
         Ok(released)
@@ -71,7 +71,7 @@ impl<S: InboxStore> Inbox<S> {
         let mut count = 0;
         // A shard that is down should stop the reset before it has changed the others.
         shards.tables(group).await?;
-        for shard in shards.each() {
+        for shard in shards.all() {
             count += reset(shard, group).await?;
         }
         Ok(count)
@@ -97,18 +97,18 @@ async fn release(shard: &dyn Checkpoints, group: &ConsumerGroup, older_than: Dur
         let Some(mut table) = read_table(shard, group).await? else {
             return Ok(released);
         };
-        let left = table
-            .awaited()
-            .filter(|(_, one)| table.age_of(one.continued_at()) >= older_than);
-        let left: Vec<String> = left.map(|(name, _)| name.clone()).collect();
-        if left.is_empty() {
+        let stale = table
+            .blocking_purge()
+            .filter(|(_, checkpoint)| table.age_of(checkpoint.last_active_at()) >= older_than);
+        let stale: Vec<String> = stale.map(|(name, _)| name.clone()).collect();
+        if stale.is_empty() {
             return Ok(released);
         }
-        for name in left {
+        for name in stale {
             released += usize::from(table.release(name).await?);
         }
     }
-    Err(keeps_changing())
+    Err(contention_error())
 }
 
 async fn reset(shard: &dyn Checkpoints, group: &ConsumerGroup) -> Result<usize> {
@@ -117,22 +117,22 @@ async fn reset(shard: &dyn Checkpoints, group: &ConsumerGroup) -> Result<usize> 
     };
     // List the parts now, because those that appear later may belong to new checkpoints, and must stay.
     let parts = first.all_parts().await?;
-    let mut left = first.checkpoint_names();
-    let count = left.len();
+    let mut remaining = first.checkpoint_names();
+    let count = remaining.len();
     for _ in 0..ATTEMPTS {
         let Some(mut table) = read_table(shard, group).await? else {
             return Ok(0);
         };
-        for name in mem::take(&mut left) {
+        for name in mem::take(&mut remaining) {
             if !table.reset(name.clone()).await? {
-                left.push(name);
+                remaining.push(name);
             }
         }
-        if left.is_empty() {
+        if remaining.is_empty() {
             return table.delete_parts(&parts).await.map(|()| count);
         }
     }
-    Err(keeps_changing())
+    Err(contention_error())
 }
 
 async fn mark_forgotten(table: &CheckpointTable<'_>, id: MessageId) -> Result<()> {
@@ -141,7 +141,7 @@ async fn mark_forgotten(table: &CheckpointTable<'_>, id: MessageId) -> Result<()
             return Ok(());
         }
     }
-    Err(keeps_changing())
+    Err(contention_error())
 }
 
 /// Lets a user without the privileges for checkpoints do what it could do without them.
@@ -159,7 +159,7 @@ pub(crate) fn warn_if_denied<T>(result: Result<T>) -> Result<()> {
     }
 }
 
-fn keeps_changing() -> Error {
+fn contention_error() -> Error {
     Error::new(
         ErrorKind::Conflict,
         "the checkpoints keep changing; try again, or stop the group's consumers",

@@ -20,10 +20,10 @@ use crate::error::Result;
 pub(super) const PREFIX: &str = "part/";
 
 /// The most bytes in a row that names no parts. A row has less than 64 KiB.
-const LONGEST_ROW: usize = 60 << 10;
+const MAX_ROW_BYTES: usize = 60 << 10;
 
 /// The most bytes in a piece of an index. Quoting can double them.
-const LONGEST_PIECE: usize = 30 << 10;
+const MAX_INDEX_CHUNK_BYTES: usize = 30 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct PartId(u64);
@@ -72,14 +72,14 @@ pub(super) struct Split {
 
 impl CheckpointParts {
     /// Returns the parts that a row needs, as far as those that are here tell.
-    pub(super) fn named_by(&self, row: Option<&str>) -> HashSet<PartId> {
+    pub(super) fn referenced_by(&self, row: Option<&str>) -> HashSet<PartId> {
         let root: Root = row.and_then(|row| serde_json::from_str(row).ok()).unwrap_or_default();
         let pages = self.index(&root).into_iter().flat_map(|index| index.pages).flatten();
         pages.map(|(id, _)| id).chain(root.index).collect()
     }
 
     /// Adds to the checkpoint from a row what that row's parts have. Returns `None` if one is missing or damaged.
-    pub(super) fn complete(&self, mut checkpoint: Checkpoint, row: &str) -> Option<Checkpoint> {
+    pub(super) fn assemble(&self, mut checkpoint: Checkpoint, row: &str) -> Option<Checkpoint> {
         let root: Root = serde_json::from_str(row).ok()?;
         if root.index.is_empty() {
             return Some(checkpoint);
@@ -90,7 +90,7 @@ impl CheckpointParts {
             let page = |(id, span)| {
                 Some(Page {
                     span,
-                    steps: Arc::clone(self.0.get(&id)?),
+                    deltas: Arc::clone(self.0.get(&id)?),
                 })
             };
             ranges
@@ -106,7 +106,7 @@ impl CheckpointParts {
         let mut checkpoint = checkpoint.clone();
         if all_ranges(&mut checkpoint).all(|ranges| ranges.pages.len() <= 1) {
             let row = to_json(&checkpoint)?;
-            if row.len() <= LONGEST_ROW {
+            if row.len() <= MAX_ROW_BYTES {
                 return Ok(Split { row, new: Vec::new() });
             }
         }
@@ -123,15 +123,18 @@ impl CheckpointParts {
         let last = checkpoint.finished.pages.pop();
         let pages = all_ranges(&mut checkpoint).map(|ranges| {
             let pages = mem::take(&mut ranges.pages).into_iter();
-            pages.map(|page| (part(page.steps), page.span)).collect()
+            pages.map(|page| (part(page.deltas), page.span)).collect()
         });
         let pages = pages.collect();
         checkpoint.finished.pages.extend(last);
         let former = mem::take(&mut checkpoint.former);
         let text = to_json(&Index { former, pages })?;
         // The text is ASCII, so a cut between any two bytes is valid.
-        let pieces = text.as_bytes().chunks(LONGEST_PIECE).map(String::from_utf8_lossy);
-        let index = pieces.map(|piece| Ok(part(to_json(&piece)?.into())));
+        let chunks = text
+            .as_bytes()
+            .chunks(MAX_INDEX_CHUNK_BYTES)
+            .map(String::from_utf8_lossy);
+        let index = chunks.map(|chunk| Ok(part(to_json(&chunk)?.into())));
         let root = Root {
             index: index.collect::<Result<_>>()?,
         };
@@ -142,8 +145,8 @@ impl CheckpointParts {
     }
 
     fn index(&self, root: &Root) -> Option<Index> {
-        let piece = |id| serde_json::from_str::<String>(self.0.get(id)?).ok();
-        serde_json::from_str(&root.index.iter().map(piece).collect::<Option<String>>()?).ok()
+        let chunk = |id| serde_json::from_str::<String>(self.0.get(id)?).ok();
+        serde_json::from_str(&root.index.iter().map(chunk).collect::<Option<String>>()?).ok()
     }
 }
 

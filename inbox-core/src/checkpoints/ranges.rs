@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The most ranges in a page, so that it fits into a row in either of its forms.
-const PAGE: usize = 1_000;
+const MAX_RANGES_PER_PAGE: usize = 1_000;
 
 /// A set of positions in a log. It takes about four bytes per range, which its clones share.
 #[derive(Clone, Default)]
@@ -22,29 +22,29 @@ pub(super) struct Page {
     /// From the start of the first to the end of the last.
     pub(super) span: Range<u64>,
     /// A JSON array with the distance of each start and end from the one before it, or from zero.
-    pub(super) steps: Arc<str>,
+    pub(super) deltas: Arc<str>,
 }
 
 impl Page {
     fn pack(ranges: &[Range<u64>]) -> Option<Self> {
         let span = ranges.first()?.start..ranges.last()?.end;
         let bounds = ranges.iter().flat_map(|range| [range.start, range.end]);
-        let steps = bounds.scan(0, |before, bound| Some(bound - std::mem::replace(before, bound)));
-        let steps = serde_json::to_string(&steps.collect::<Vec<u64>>()).ok()?.into();
-        Some(Self { span, steps })
+        let deltas = bounds.scan(0, |before, bound| Some(bound - std::mem::replace(before, bound)));
+        let deltas = serde_json::to_string(&deltas.collect::<Vec<u64>>()).ok()?.into();
+        Some(Self { span, deltas })
     }
 
     /// A damaged page has no ranges, so that nothing is skipped because of it.
     fn unpack(&self) -> Vec<Range<u64>> {
-        let steps: Vec<u64> = serde_json::from_str(&self.steps).unwrap_or_default();
-        let ranges = steps.chunks_exact(2).scan(0_u64, |end, step| {
-            let start = end.checked_add(step[0])?;
-            *end = start.checked_add(step[1])?;
+        let deltas: Vec<u64> = serde_json::from_str(&self.deltas).unwrap_or_default();
+        let ranges = deltas.chunks_exact(2).scan(0_u64, |end, pair| {
+            let start = end.checked_add(pair[0])?;
+            *end = start.checked_add(pair[1])?;
             Some(start..*end)
         });
         let ranges: Vec<_> = ranges.collect();
-        let is_whole = ranges.last().is_some_and(|last| last.end == self.span.end);
-        if is_whole { ranges } else { Vec::new() }
+        let is_intact = ranges.last().is_some_and(|last| last.end == self.span.end);
+        if is_intact { ranges } else { Vec::new() }
     }
 }
 
@@ -92,19 +92,22 @@ impl Ranges {
     fn change(&mut self, change: Change, ranges: impl IntoIterator<Item = Range<u64>>) {
         let mut ranges = ranges.into_iter().filter(|range| !range.is_empty()).peekable();
         while let Some(first) = ranges.peek() {
-            let places = self.pages_for(first);
-            let before: Vec<_> = self.pages[places.clone()].iter().flat_map(Page::unpack).collect();
+            let indexes = self.pages_for(first);
+            let before: Vec<_> = self.pages[indexes.clone()].iter().flat_map(Page::unpack).collect();
             let mut after = before.clone();
-            while let Some(range) = ranges.next_if(|range| self.pages_for(range) == places) {
+            while let Some(range) = ranges.next_if(|range| self.pages_for(range) == indexes) {
                 change.apply(&mut after, range);
-                if after.len() > before.len() + PAGE {
+                if after.len() > before.len() + MAX_RANGES_PER_PAGE {
                     break;
                 }
             }
             if after != before {
                 // Fill the pages evenly, so that each has room for more ranges.
-                let length = after.len().div_ceil(after.len().div_ceil(PAGE).max(1)).max(1);
-                self.pages.splice(places, after.chunks(length).filter_map(Page::pack));
+                let length = after
+                    .len()
+                    .div_ceil(after.len().div_ceil(MAX_RANGES_PER_PAGE).max(1))
+                    .max(1);
+                self.pages.splice(indexes, after.chunks(length).filter_map(Page::pack));
             }
         }
     }
@@ -123,15 +126,16 @@ impl Ranges {
 
 impl Change {
     fn apply(self, ranges: &mut Vec<Range<u64>>, Range { start, end }: Range<u64>) {
-        let places = ranges.partition_point(|one| one.end < start)..ranges.partition_point(|one| one.start <= end);
-        let touched = &ranges[places.clone()];
+        let indexes =
+            ranges.partition_point(|range| range.end < start)..ranges.partition_point(|range| range.start <= end);
+        let touched = &ranges[indexes.clone()];
         let low = touched.first().map_or(start, |first| first.start.min(start));
         let high = touched.last().map_or(end, |last| last.end.max(end));
         let new = match self {
             Self::Add => [low..high, high..high],
             Self::Remove => [low..start, end..high],
         };
-        ranges.splice(places, new.into_iter().filter(|range| !range.is_empty()));
+        ranges.splice(indexes, new.into_iter().filter(|range| !range.is_empty()));
     }
 }
 
@@ -235,7 +239,12 @@ mod tests {
             start = end;
         }
         assert_eq!(ranges.iter().collect::<Vec<_>>(), expected);
-        assert!(ranges.pages.iter().all(|page| page.unpack().len() <= PAGE));
+        assert!(
+            ranges
+                .pages
+                .iter()
+                .all(|page| page.unpack().len() <= MAX_RANGES_PER_PAGE)
+        );
         for page in &ranges.pages {
             for position in [page.span.start, page.span.end - 1, page.span.end] {
                 let around = expected.iter().find(|range| range.contains(&position));

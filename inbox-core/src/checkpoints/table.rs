@@ -9,24 +9,24 @@ use uuid::Uuid;
 
 use super::json::to_json;
 use super::parts::{self, CheckpointParts, PartId};
-use super::stalls::{Clock, Obstacle};
+use super::stalls::{StallContext, StallReason};
 use super::{Checkpoint, DatabaseName, GroupNotes};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{ConsumerGroup, MessageId};
 use crate::store::{CheckpointRows, Checkpoints};
 
 /// The prefix of the rows that are read together.
-const STATE: &str = "state/";
-const CHECKPOINT: &str = "state/log/";
-const NOTES: &str = "state/notes";
-const NAME: &str = "state/name";
-const RESET: &str = "state/reset/";
-const FORGOTTEN: &str = "forgotten/";
+const STATE_PREFIX: &str = "state/";
+const CHECKPOINT_PREFIX: &str = "state/log/";
+const NOTES_ROW: &str = "state/notes";
+const DATABASE_NAME_ROW: &str = "state/name";
+const RESET_PREFIX: &str = "state/reset/";
+const FORGOTTEN_PREFIX: &str = "forgotten/";
 
 /// How often the rows are read beside consumers that replace their parts.
 const ATTEMPTS: usize = 20;
 
-const SEAL: Uuid = Uuid::from_u128(0x5d0c_7a1e_93b4_4f6a_8c27_e1b0_6f4d_92a4);
+const SEAL_ID: Uuid = Uuid::from_u128(0x5d0c_7a1e_93b4_4f6a_8c27_e1b0_6f4d_92a4);
 
 /// The rows of a group as they were read, with the changes that were made through this value.
 ///
@@ -62,7 +62,7 @@ impl<'s> CheckpointTable<'s> {
             if table.read_parts().await? {
                 return Ok(table);
             }
-            let read = store.read_checkpoints(group, STATE).await?;
+            let read = store.read_checkpoints(group, STATE_PREFIX).await?;
             // If no row has changed, the missing part was not replaced: its checkpoint is damaged, and reading again is
             // useless.
             if read.rows == table.read.rows {
@@ -78,7 +78,7 @@ impl<'s> CheckpointTable<'s> {
 
     /// Reads the table without the parts of large checkpoints, so their ranges are incomplete.
     pub(crate) async fn read_without_parts(store: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Result<Self> {
-        let read = store.read_checkpoints(group, STATE).await?;
+        let read = store.read_checkpoints(group, STATE_PREFIX).await?;
         let parts = CheckpointParts::default();
         Ok(Self {
             store,
@@ -89,11 +89,11 @@ impl<'s> CheckpointTable<'s> {
     }
 
     /// Like [`read_without_parts`](Self::read_without_parts), but takes the rows from a read of the whole group.
-    pub(crate) fn within(store: &'s dyn Checkpoints, group: &'s ConsumerGroup, all: &CheckpointRows) -> Self {
+    pub(crate) fn from_rows(store: &'s dyn Checkpoints, group: &'s ConsumerGroup, all: &CheckpointRows) -> Self {
         Self {
             store,
             group,
-            read: all.starting_with(STATE),
+            read: all.starting_with(STATE_PREFIX),
             parts: CheckpointParts::default(),
         }
     }
@@ -102,10 +102,10 @@ impl<'s> CheckpointTable<'s> {
     async fn read_parts(&mut self) -> Result<bool> {
         loop {
             let rows = self.checkpoint_rows();
-            let named: HashSet<_> = rows.flat_map(|(_, row)| self.parts.named_by(Some(row))).collect();
-            let unread: Vec<_> = named.iter().filter(|id| !self.parts.0.contains_key(id)).collect();
+            let referenced: HashSet<_> = rows.flat_map(|(_, row)| self.parts.referenced_by(Some(row))).collect();
+            let unread: Vec<_> = referenced.iter().filter(|id| !self.parts.0.contains_key(id)).collect();
             if unread.is_empty() {
-                self.parts.0.retain(|id, _| named.contains(id));
+                self.parts.0.retain(|id, _| referenced.contains(id));
                 return Ok(true);
             }
             for &id in unread {
@@ -125,7 +125,7 @@ impl<'s> CheckpointTable<'s> {
 
     /// Returns the id of each group's [seal](Checkpoint::sealed_at).
     pub fn seal_id() -> MessageId {
-        MessageId::from_uuid(SEAL).unwrap_or_else(|_| unreachable!("only zero is invalid"))
+        MessageId::from_uuid(SEAL_ID).unwrap_or_else(|_| unreachable!("only zero is invalid"))
     }
 
     /// Returns the store's time at the read.
@@ -147,7 +147,7 @@ impl<'s> CheckpointTable<'s> {
     pub fn checkpoints(&self) -> Result<Vec<Checkpoint>> {
         let parsed = self
             .checkpoint_rows()
-            .filter_map(|(name, _)| self.whole(name).transpose());
+            .filter_map(|(name, _)| self.load_with_parts(name).transpose());
         let mut all: Vec<Checkpoint> = parsed.collect::<Result<_>>()?;
         all.sort_by(|a, b| (&a.subscription, &a.partition).cmp(&(&b.subscription, &b.partition)));
         Ok(all)
@@ -155,12 +155,12 @@ impl<'s> CheckpointTable<'s> {
 
     /// Returns one checkpoint.
     pub fn checkpoint(&self, subscription: &str, partition: &str) -> Result<Option<Checkpoint>> {
-        self.whole(&name_of(subscription, partition))
+        self.load_with_parts(&checkpoint_row_name(subscription, partition))
     }
 
     /// Creates or replaces a checkpoint.
     pub async fn write(&mut self, checkpoint: &Checkpoint) -> Result<bool> {
-        let name = name_of(&checkpoint.subscription, &checkpoint.partition);
+        let name = checkpoint_row_name(&checkpoint.subscription, &checkpoint.partition);
         let before = self.parts_of(&name);
         let parts::Split { row, new } = self.parts.split(checkpoint, &before)?;
         let mut touched = before;
@@ -187,61 +187,70 @@ impl<'s> CheckpointTable<'s> {
     /// Deletes a checkpoint. Its parts stay until the next reset.
     #[doc(hidden)]
     pub async fn remove(&mut self, checkpoint: &Checkpoint) -> Result<bool> {
-        self.swap(name_of(&checkpoint.subscription, &checkpoint.partition), None)
-            .await
+        self.swap(
+            checkpoint_row_name(&checkpoint.subscription, &checkpoint.partition),
+            None,
+        )
+        .await
     }
 
     #[doc(hidden)]
     pub fn database_name(&self) -> Result<Option<DatabaseName>> {
-        self.parse(NAME)
+        self.parse(DATABASE_NAME_ROW)
     }
 
     #[doc(hidden)]
     pub async fn write_database_name(&mut self, name: &DatabaseName) -> Result<bool> {
-        self.swap(NAME.into(), Some(to_json(name)?)).await
+        self.swap(DATABASE_NAME_ROW.into(), Some(to_json(name)?)).await
     }
 
     /// Returns the partitions of the checkpoints that keep purges waiting, and may not advance by themselves.
     #[doc(hidden)]
     pub fn stalled_partitions(&self) -> BTreeSet<String> {
-        let clock = self.clock();
-        let stalled = self.awaited().filter(|(_, one)| clock.obstacle(one).is_some());
+        let context = self.stall_context();
+        let stalled = self
+            .blocking_purge()
+            .filter(|(_, checkpoint)| context.stall_reason(checkpoint).is_some());
         stalled.map(|(_, checkpoint)| checkpoint.partition).collect()
     }
 
     /// Notes which checkpoints have not advanced, although the caller has been at work for this long.
     #[doc(hidden)]
-    pub fn count_stalls(&self, notes: &mut GroupNotes, at_work_for: Duration) {
-        notes.stalls.count(self.awaited(), self.clock(), at_work_for);
+    pub fn count_stalls(&self, notes: &mut GroupNotes, active_for: Duration) {
+        notes
+            .stalls
+            .count(self.blocking_purge(), self.stall_context(), active_for);
     }
 
     /// Ends the wait for the checkpoints that have not advanced for too long, and returns them.
-    pub(crate) async fn release_stalled(&mut self, retention: Duration) -> Result<Vec<(Checkpoint, Obstacle)>> {
+    pub(crate) async fn release_stalled(&mut self, retention: Duration) -> Result<Vec<(Checkpoint, StallReason)>> {
         let stalls = self.notes().unwrap_or_default().stalls;
-        let clock = self.clock();
-        let overdue = self.awaited().filter_map(|(name, checkpoint)| {
-            let obstacle = stalls.overdue(name, &checkpoint, clock, retention)?;
-            Some((name.clone(), checkpoint, obstacle))
+        let context = self.stall_context();
+        let overdue = self.blocking_purge().filter_map(|(name, checkpoint)| {
+            let stall_reason = stalls.overdue(name, &checkpoint, context, retention)?;
+            Some((name.clone(), checkpoint, stall_reason))
         });
         let mut released = Vec::new();
-        for (name, checkpoint, obstacle) in overdue.collect::<Vec<_>>() {
-            let is_released = match obstacle {
-                Obstacle::NoConsumer | Obstacle::Gap => self.release(name).await?,
-                Obstacle::Survey => self.end_survey(name, &checkpoint).await?,
+        for (name, checkpoint, stall_reason) in overdue.collect::<Vec<_>>() {
+            let is_released = match stall_reason {
+                StallReason::NoConsumer | StallReason::Gap => self.release(name).await?,
+                StallReason::Survey => self.end_survey(name, &checkpoint).await?,
             };
-            released.extend(is_released.then_some((checkpoint, obstacle)));
+            released.extend(is_released.then_some((checkpoint, stall_reason)));
         }
         Ok(released)
     }
 
     /// Leaves the positions that the survey has not reached in doubt.
     async fn end_survey(&mut self, name: String, checkpoint: &Checkpoint) -> Result<bool> {
-        let (Some(mut row), Some(left)) = (self.parse::<serde_json::Map<_, _>>(&name)?, &checkpoint.unsurveyed) else {
+        let (Some(mut row), Some(unsurveyed)) = (self.parse::<serde_json::Map<_, _>>(&name)?, &checkpoint.unsurveyed)
+        else {
             return Ok(false);
         };
         let passed = &checkpoint.passed;
-        let left = &left.positions;
-        let passed = serde_json::json!({"start": passed.start.min(left.start), "end": passed.end.max(left.end)});
+        let unsurveyed = &unsurveyed.positions;
+        let passed =
+            serde_json::json!({"start": passed.start.min(unsurveyed.start), "end": passed.end.max(unsurveyed.end)});
         row.extend([
             ("passed".into(), passed),
             ("unsurveyed".into(), serde_json::Value::Null),
@@ -249,33 +258,33 @@ impl<'s> CheckpointTable<'s> {
         self.swap(name, Some(to_json(&row)?)).await
     }
 
-    fn clock(&self) -> Clock {
-        Clock {
+    fn stall_context(&self) -> StallContext {
+        StallContext {
             now: self.now(),
-            checkpoints: self.checkpoint_rows().count(),
+            checkpoint_count: self.checkpoint_rows().count(),
         }
     }
 
     /// Returns the notes, which are empty if there is no row.
     pub fn notes(&self) -> Result<GroupNotes> {
-        self.parse(NOTES).map(Option::unwrap_or_default)
+        self.parse(NOTES_ROW).map(Option::unwrap_or_default)
     }
 
     /// Creates or replaces the notes.
     pub async fn write_notes(&mut self, notes: &GroupNotes) -> Result<bool> {
-        self.swap(NOTES.into(), Some(to_json(notes)?)).await
+        self.swap(NOTES_ROW.into(), Some(to_json(notes)?)).await
     }
 
     /// Reads the ids of the messages that were [forgotten](crate::Inbox::forget), and that no checkpoint skips.
     pub async fn forgotten(&self) -> Result<HashSet<MessageId>> {
-        let marks = self.store.read_checkpoints(self.group, FORGOTTEN).await?;
-        let id = |name: &String| name.strip_prefix(FORGOTTEN)?.parse().ok();
+        let marks = self.store.read_checkpoints(self.group, FORGOTTEN_PREFIX).await?;
+        let id = |name: &String| name.strip_prefix(FORGOTTEN_PREFIX)?.parse().ok();
         Ok(marks.rows.keys().filter_map(id).collect())
     }
 
     /// Adds or removes the mark of a forgotten message.
     pub async fn set_forgotten(&self, id: MessageId, is_forgotten: bool) -> Result<bool> {
-        let name = format!("{FORGOTTEN}{id}");
+        let name = format!("{FORGOTTEN_PREFIX}{id}");
         let mark = self.store.read_checkpoints(self.group, &name).await?;
         if mark.rows.contains_key(&name) == is_forgotten {
             return Ok(true);
@@ -287,7 +296,7 @@ impl<'s> CheckpointTable<'s> {
     /// Returns how far the group may have got in a partition at the last [reset](crate::Inbox::reset_checkpoints). A
     /// new checkpoint says nothing about the messages before that.
     pub fn reset_at(&self, partition: &str) -> Option<u64> {
-        self.parse(&name_of_reset(partition)).ok().flatten()
+        self.parse(&reset_row_name(partition)).ok().flatten()
     }
 
     /// Notes how far a checkpoint has got, and deletes it.
@@ -301,7 +310,10 @@ impl<'s> CheckpointTable<'s> {
             };
             let partition = checkpoint.partition;
             let position = reached.max(self.reset_at(&partition).unwrap_or(0));
-            if !self.swap(name_of_reset(&partition), Some(position.to_string())).await? {
+            if !self
+                .swap(reset_row_name(&partition), Some(position.to_string()))
+                .await?
+            {
                 return Ok(false);
             }
         }
@@ -336,7 +348,7 @@ impl<'s> CheckpointTable<'s> {
 
     /// Returns the checkpoints that purges wait for, with their rows' names but without their parts. Consumers cannot
     /// use rows that cannot be parsed.
-    pub(crate) fn awaited(&self) -> impl Iterator<Item = (&String, Checkpoint)> {
+    pub(crate) fn blocking_purge(&self) -> impl Iterator<Item = (&String, Checkpoint)> {
         let parsed = self
             .checkpoint_rows()
             .filter_map(|(name, _)| Some((name, self.parse::<Checkpoint>(name).ok()??)));
@@ -349,21 +361,24 @@ impl<'s> CheckpointTable<'s> {
     }
 
     fn checkpoint_rows(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.read.rows.iter().filter(|(name, _)| name.starts_with(CHECKPOINT))
+        self.read
+            .rows
+            .iter()
+            .filter(|(name, _)| name.starts_with(CHECKPOINT_PREFIX))
     }
 
-    fn whole(&self, name: &str) -> Result<Option<Checkpoint>> {
+    fn load_with_parts(&self, name: &str) -> Result<Option<Checkpoint>> {
         let Some((checkpoint, row)) = self.parse(name)?.zip(self.read.rows.get(name)) else {
             return Ok(None);
         };
         self.parts
-            .complete(checkpoint, row)
+            .assemble(checkpoint, row)
             .map(Some)
-            .ok_or_else(|| self.damaged(name))
+            .ok_or_else(|| self.corrupt_row_error(name))
     }
 
     fn parts_of(&self, name: &str) -> HashSet<PartId> {
-        self.parts.named_by(self.read.rows.get(name).map(String::as_str))
+        self.parts.referenced_by(self.read.rows.get(name).map(String::as_str))
     }
 
     async fn swap_part(&self, id: PartId, expected: Option<&str>, new: Option<&str>) -> Result<bool> {
@@ -389,10 +404,10 @@ impl<'s> CheckpointTable<'s> {
         let parsed = self.read.rows.get(name).map(|text| serde_json::from_str(text));
         parsed
             .transpose()
-            .map_err(|error| self.damaged(name).with_source(error))
+            .map_err(|error| self.corrupt_row_error(name).with_source(error))
     }
 
-    fn damaged(&self, name: &str) -> Error {
+    fn corrupt_row_error(&self, name: &str) -> Error {
         let group = self.group;
         let text = format!("cannot read the row {name} of the checkpoints of {group}; delete it, or reset them");
         Error::new(ErrorKind::Schema, text)
@@ -408,11 +423,17 @@ impl fmt::Debug for CheckpointTable<'_> {
     }
 }
 
-fn name_of(subscription: &str, partition: &str) -> String {
+fn checkpoint_row_name(subscription: &str, partition: &str) -> String {
     let both = format!("{}/{subscription}/{partition}", subscription.len());
-    format!("{CHECKPOINT}{}", Uuid::new_v5(&MessageId::NAMESPACE, both.as_bytes()))
+    format!(
+        "{CHECKPOINT_PREFIX}{}",
+        Uuid::new_v5(&MessageId::NAMESPACE, both.as_bytes())
+    )
 }
 
-fn name_of_reset(partition: &str) -> String {
-    format!("{RESET}{}", Uuid::new_v5(&MessageId::NAMESPACE, partition.as_bytes()))
+fn reset_row_name(partition: &str) -> String {
+    format!(
+        "{RESET_PREFIX}{}",
+        Uuid::new_v5(&MessageId::NAMESPACE, partition.as_bytes())
+    )
 }

@@ -7,7 +7,7 @@ pub(crate) const POISON: &str = "the message can never be processed";
 pub(crate) const CHECK_EFFECTS: &str = "effects of this message may be stored, so check them before you retry it";
 
 /// That marker, and what the rows of earlier versions have instead. No new text needs to be added here.
-pub(crate) const OF_EFFECTS: [&str; 6] = [
+pub(crate) const EFFECT_MARKERS: [&str; 6] = [
     CHECK_EFFECTS,
     "do not retry, because a later delivery was processed",
     "; the other commands ran",

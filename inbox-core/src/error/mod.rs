@@ -81,7 +81,7 @@ impl ErrorKind {
     }
 
     /// Returns `true` if the next message would fail for the same reason.
-    pub(crate) const fn concerns_the_store(self) -> bool {
+    pub(crate) const fn is_store_wide(self) -> bool {
         matches!(
             self,
             Self::Schema | Self::Denied | Self::Unavailable | Self::OutcomeUnknown | Self::TimedOut
@@ -255,8 +255,8 @@ impl Error {
     }
 
     /// Appends `text` to the message.
-    pub(crate) fn and(mut self, text: fmt::Arguments<'_>) -> Self {
-        let message = self.message.take().unwrap_or_else(|| self.whole_details().into());
+    pub(crate) fn append(mut self, text: fmt::Arguments<'_>) -> Self {
+        let message = self.message.take().unwrap_or_else(|| self.full_details().into());
         self.message = Some(format!("{message}{text}").into());
         self
     }
@@ -279,22 +279,22 @@ impl Error {
     /// A text with more than 4,096 bytes is cut, and keeps its beginning, its root cause and its end. `{:#}` cuts
     /// nothing.
     pub fn details(&self) -> String {
-        self.truncate(self.whole_details())
+        self.truncate(self.full_details())
     }
 
     /// Limits the length of a text that contains this error with its causes.
     pub(crate) fn truncate(&self, text: String) -> String {
-        if text.len() <= truncate::LONGEST {
+        if text.len() <= truncate::MAX_BYTES {
             return text;
         }
         let root = chain(self).last().and_then(|root| text.find(&root.to_string()));
         truncate::around_root_cause(&text, root.unwrap_or(0))
     }
 
-    pub(crate) fn whole_details(&self) -> String {
+    pub(crate) fn full_details(&self) -> String {
         let links = chain(self).filter(|link| {
-            let own = link.downcast_ref::<Self>();
-            own.is_none_or(|error| error.message.is_some())
+            let inbox_error = link.downcast_ref::<Self>();
+            inbox_error.is_none_or(|error| error.message.is_some())
         });
         let details = join(links);
         if details.is_empty() { self.to_string() } else { details }
@@ -313,16 +313,16 @@ pub(crate) fn chain<'e>(error: &'e (dyn StdError + 'static)) -> impl Iterator<It
 
 thread_local! {
     /// The kind of the last [`Error`] that was asked for its source.
-    static LAST_ASKED_KIND: Cell<Option<ErrorKind>> = const { Cell::new(None) };
+    static LAST_SOURCE_CALL_KIND: Cell<Option<ErrorKind>> = const { Cell::new(None) };
 }
 
 /// Returns the kind of `error` if it is an [`Error`], or wraps one with `#[error(transparent)]`.
 ///
 /// Such a wrapper cannot be downcast, and leaves our error out of its causes. But it forwards the call of `source`.
-pub(crate) fn own_kind(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
-    LAST_ASKED_KIND.set(None);
+pub(crate) fn inbox_error_kind(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+    LAST_SOURCE_CALL_KIND.set(None);
     let _ = error.source();
-    LAST_ASKED_KIND.take()
+    LAST_SOURCE_CALL_KIND.take()
 }
 
 /// Joins the messages of errors with colons. Skips a message that the previous one already contains.
@@ -383,7 +383,7 @@ impl fmt::Debug for Error {
 
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        LAST_ASKED_KIND.set(Some(self.kind));
+        LAST_SOURCE_CALL_KIND.set(Some(self.kind));
         self.source.as_deref().map(|source| source as &(dyn StdError + 'static))
     }
 }

@@ -21,8 +21,8 @@ use crate::inbox::Inbox;
 use crate::inbox::deadline::Deadline;
 #[doc(hidden)]
 pub use crate::inbox::erase::{erase, erase_upkeep};
-pub use crate::inbox::relatives::Reading;
-pub use crate::inbox::relatives::wakeups::Wakeup;
+pub use crate::inbox::registry::Reading;
+pub use crate::inbox::registry::wakeups::Wakeup;
 use crate::message::{Delivery, Lease};
 pub use crate::pending::id_conflicts::{Enqueuing, OnConflict};
 #[doc(hidden)]
@@ -127,7 +127,7 @@ pub async fn roll_back<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx) -> Result<(
 ///
 /// Returns the error of `call`, or [`ErrorKind::Unavailable`] if the store does not answer.
 pub async fn answer<S: Transactions, T>(inbox: &Inbox<S>, call: impl Future<Output = Result<T>>) -> Result<T> {
-    deadline(inbox).answer(call, ErrorKind::Unavailable).await
+    deadline(inbox).await_store(call, ErrorKind::Unavailable).await
 }
 
 /// Returns the record of a message if the message is not pending.
@@ -210,7 +210,7 @@ pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
 /// Notes that a consumer of the inbox reads `source`. Warns if another consumer of its group, on a clone of the inbox,
 /// reads something else.
 pub fn reading<S: Transactions>(inbox: &Inbox<S>, source: &str) -> Reading {
-    inbox.relatives.read(inbox.group(), source)
+    inbox.registry.register_source(inbox.group(), source)
 }
 
 fn deadline<S: Transactions>(inbox: &Inbox<S>) -> Deadline {

@@ -57,7 +57,7 @@ impl<S: InboxStore> Inbox<S> {
     pub async fn holds(&self) -> Result<Vec<Hold>> {
         let shards = Shards::of(self.store());
         let mut holds = Vec::new();
-        for shard in shards.each() {
+        for shard in shards.all() {
             let read = match GroupState::in_table(shard, self.group()).limits().await {
                 Err(error) if error.kind() == ErrorKind::Schema => continue,
                 read => read?,
@@ -76,7 +76,7 @@ impl<S: InboxStore> Inbox<S> {
     pub async fn end_hold(&self, id: &str) -> Result<bool> {
         let shards = Shards::of(self.store());
         let mut has_ended = false;
-        for shard in shards.each() {
+        for shard in shards.all() {
             has_ended |= match end_hold(GroupState::in_table(shard, self.group()), id).await {
                 Err(error) if error.kind() == ErrorKind::Schema => continue,
                 ended => ended?,

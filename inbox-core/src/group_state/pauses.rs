@@ -89,7 +89,7 @@ impl<S: InboxStore> Inbox<S> {
         let was_paused = self.read_pause(pause).await?.is_some();
         let shards = Shards::of(self.store());
         let mut has_changed = false;
-        for shard in shards.each() {
+        for shard in shards.all() {
             has_changed |= GroupState::in_table(shard, &self.group)
                 .set_paused(pause, is_paused)
                 .await?;
@@ -105,7 +105,7 @@ impl<S: InboxStore> Inbox<S> {
         }
         let shards = Shards::of(self.store());
         let mut times = Vec::new();
-        for shard in shards.each() {
+        for shard in shards.all() {
             times.extend(GroupState::in_table(shard, &self.group).pause(pause).await?.since());
         }
         Ok(times.into_iter().min())

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::relatives::wakeups::Wakeup;
+use super::registry::wakeups::Wakeup;
 use super::{Inbox, RetryPolicy};
 #[cfg(doc)]
 use crate::ErrorKind;
@@ -33,7 +33,7 @@ impl<S: InboxStore> Inbox<S> {
             time_limit: Duration::from_secs(60),
             counters: Arc::default(),
             wakeups: Arc::default(),
-            relatives: Arc::default(),
+            registry: Arc::default(),
         })
     }
 

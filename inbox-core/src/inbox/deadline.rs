@@ -15,7 +15,7 @@ pub(crate) struct Deadline {
     at: Instant,
     limit: Duration,
     /// The time limit for each call of the store.
-    longest_call: Duration,
+    call_timeout: Duration,
 }
 
 impl Deadline {
@@ -23,22 +23,30 @@ impl Deadline {
         Self {
             at: Instant::now() + limit.min(YEAR),
             limit,
-            longest_call: longest_wait.saturating_add(Duration::from_secs(10)),
+            call_timeout: longest_wait.saturating_add(Duration::from_secs(10)),
         }
     }
 
     /// Waits for one call of the store. If there is no answer for a long time, the connection is probably dead, and the
-    /// error has the kind `late`. The next attempt gets another connection.
-    pub(crate) async fn answer<T>(self, call: impl Future<Output = Result<T>>, late: ErrorKind) -> Result<T> {
-        let longest = self.longest_call;
-        let patience = Instant::now() + longest.min(YEAR);
-        if patience < self.at {
-            let answer = tokio::time::timeout_at(patience, call).await;
-            return answer
-                .unwrap_or_else(|_| Err(Error::new(late, format!("the store did not answer within {longest:?}"))));
+    /// error has the kind `timeout_kind`. The next attempt gets another connection.
+    pub(crate) async fn await_store<T>(
+        self,
+        call: impl Future<Output = Result<T>>,
+        timeout_kind: ErrorKind,
+    ) -> Result<T> {
+        let call_timeout = self.call_timeout;
+        let call_deadline = Instant::now() + call_timeout.min(YEAR);
+        if call_deadline < self.at {
+            let result = tokio::time::timeout_at(call_deadline, call).await;
+            return result.unwrap_or_else(|_| {
+                Err(Error::new(
+                    timeout_kind,
+                    format!("the store did not answer within {call_timeout:?}"),
+                ))
+            });
         }
         let advice = "check that the database is running, and that it has free connections and no long transactions";
-        self.limit(call, "the store did not answer", advice).await
+        self.enforce(call, "the store did not answer", advice).await
     }
 
     pub(crate) fn time_left(self) -> Duration {
@@ -52,10 +60,10 @@ impl Deadline {
     /// Waits for `step`. Returns [`ErrorKind::TimedOut`] if it does not finish by the deadline.
     pub(crate) async fn wait<T>(self, step: impl Future<Output = Result<T>>) -> Result<T> {
         let advice = "if this happens often, do less in the handler or raise the limit";
-        self.limit(step, "processing did not finish", advice).await
+        self.enforce(step, "processing did not finish", advice).await
     }
 
-    async fn limit<T>(self, step: impl Future<Output = Result<T>>, problem: &str, advice: &str) -> Result<T> {
+    async fn enforce<T>(self, step: impl Future<Output = Result<T>>, problem: &str, advice: &str) -> Result<T> {
         let result = tokio::time::timeout_at(self.at, step).await;
         result.unwrap_or_else(|_| {
             let message = format!("{problem} within the time limit of {:?}; {advice}", self.limit);

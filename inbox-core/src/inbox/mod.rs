@@ -12,7 +12,7 @@ mod create;
 // These add no methods.
 pub(crate) mod deadline;
 pub(crate) mod erase;
-pub(crate) mod relatives;
+pub(crate) mod registry;
 mod retry;
 
 use std::fmt;
@@ -21,8 +21,8 @@ use std::time::Duration;
 
 pub use self::process::batch::{BatchOptions, BatchResult, FailedAt};
 pub use self::process::handler_error::boxed;
-use self::relatives::Relatives;
-use self::relatives::wakeups::Wakeups;
+use self::registry::Registry;
+use self::registry::wakeups::Wakeups;
 pub use self::retry::RetryPolicy;
 use crate::message::ConsumerGroup;
 use crate::telemetry::counts::Counters;
@@ -50,7 +50,7 @@ pub struct Inbox<S> {
     /// Tells the consumers in this process about enqueued messages.
     pub(crate) wakeups: Arc<Wakeups>,
     /// What else runs on the clones of this inbox, and on those for other groups.
-    pub(crate) relatives: Arc<Relatives>,
+    pub(crate) registry: Arc<Registry>,
 }
 
 impl<S> Inbox<S> {
@@ -62,7 +62,7 @@ impl<S> Inbox<S> {
             time_limit: self.time_limit,
             counters: Arc::clone(&self.counters),
             wakeups: Arc::clone(&self.wakeups),
-            relatives: Arc::clone(&self.relatives),
+            registry: Arc::clone(&self.registry),
         }
     }
 }

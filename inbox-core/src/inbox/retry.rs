@@ -52,14 +52,14 @@ impl RetryPolicy {
     /// Returns the pause after this many failures, with jitter.
     pub fn pause_after(&self, failures: u32) -> Duration {
         let nth = failures.saturating_sub(1).min(64) as usize;
-        self.pauses()
+        self.backoff_builder()
             .without_max_times()
             .build()
             .nth(nth)
             .unwrap_or(self.longest_pause)
     }
 
-    fn pauses(&self) -> ExponentialBuilder {
+    fn backoff_builder(&self) -> ExponentialBuilder {
         ExponentialBuilder::default()
             .with_jitter()
             .with_min_delay(self.first_pause.min(self.longest_pause))
@@ -67,8 +67,10 @@ impl RetryPolicy {
     }
 
     /// Returns the pauses between all attempts.
-    pub(crate) fn all_pauses(&self) -> ExponentialBackoff {
-        self.pauses().with_max_times(self.attempts.get() as usize - 1).build()
+    pub(crate) fn backoff(&self) -> ExponentialBackoff {
+        self.backoff_builder()
+            .with_max_times(self.attempts.get() as usize - 1)
+            .build()
     }
 }
 

@@ -96,7 +96,7 @@ impl<S: InboxStore> Inbox<S> {
         let (distinct, indexes) = sorted_and_distinct(deliveries);
         let claims = self.claim_distinct(tx, &distinct).await;
         let mut claims = claims.inspect_err(|_| self.counters.add_errors(deliveries.len()))?;
-        let answers = deliveries.iter().zip(indexes).map(|(delivery, index)| {
+        let results = deliveries.iter().zip(indexes).map(|(delivery, index)| {
             // A later occurrence of this id in the batch is a duplicate.
             let next = match &claims[index] {
                 Claim::New => Claim::Duplicate(Processed::new(None, distinct[index].fingerprint())),
@@ -104,7 +104,7 @@ impl<S: InboxStore> Inbox<S> {
             };
             self.verify(Ok(std::mem::replace(&mut claims[index], next)), delivery)
         });
-        Ok(answers.collect())
+        Ok(results.collect())
     }
 
     async fn claim_distinct<T>(&self, tx: &mut T, deliveries: &[Delivery]) -> Result<Vec<Claim>>
@@ -168,13 +168,13 @@ impl<S: InboxStore> Inbox<S> {
     pub(crate) fn verify(&self, claim: Result<Claim>, delivery: &Delivery) -> Result<Claim> {
         let claim = claim.and_then(|claim| claim.verified(delivery));
         self.counters.count(&claim);
-        let answer = match &claim {
+        let label = match &claim {
             Ok(Claim::New) => "new",
             Ok(Claim::Duplicate(_)) => "duplicate",
             Ok(Claim::InFlight(_)) => "in flight",
             Err(_) => "error",
         };
-        tracing::debug!(group = %self.group, message_id = %delivery.id(), claim = answer, "claimed");
+        tracing::debug!(group = %self.group, message_id = %delivery.id(), claim = label, "claimed");
         claim
     }
 }
@@ -190,7 +190,7 @@ fn sorted_and_distinct(deliveries: &[Delivery]) -> (Vec<Delivery>, Vec<usize>) {
     order.sort_unstable();
     let mut distinct = Vec::with_capacity(deliveries.len());
     let mut indexes = vec![0; deliveries.len()];
-    for same_id in order.chunk_by(|one, next| one.0 == next.0) {
+    for same_id in order.chunk_by(|a, b| a.0 == b.0) {
         for (_, position) in same_id {
             indexes[*position] = distinct.len();
         }

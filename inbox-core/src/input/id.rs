@@ -43,28 +43,30 @@ pub fn ids(text: &str) -> Result<Vec<MessageId>> {
     let bare = unquoted(trimmed);
     let mut ids = vec![exact];
     ids.extend([trimmed, bare, &*unescaped(bare)].into_iter().flat_map(MessageId::new));
-    ids.extend(uuid(bare));
-    ids.extend(requests(bare).into_iter().flatten());
-    ids.extend(parts(bare).into_iter().flatten());
+    ids.extend(parse_uuid(bare));
+    ids.extend(http_request_ids(bare).into_iter().flatten());
+    ids.extend(multi_part_ids(bare).into_iter().flatten());
     ids.dedup();
     let ordered: Vec<MessageId> = ids.iter().filter_map(|id| ordered_form(text, *id)).collect();
     ids.extend(ordered);
-    ids.extend(numbered(bare).into_iter().flatten());
+    ids.extend(numbered_ids(bare).into_iter().flatten());
     Ok(ids)
 }
 
-/// Returns what a `reading` of `text` is in a group with ordered ids. While a group switches, a message has records
+/// Returns what a `candidate` of `text` is in a group with ordered ids. While a group switches, a message has records
 /// under both, and can be pending under either.
 #[doc(hidden)]
-pub fn ordered_form(text: &str, reading: MessageId) -> Option<MessageId> {
-    number_in(unquoted(trim(text))).map(|number| with_number(reading, number))
+pub fn ordered_form(text: &str, candidate: MessageId) -> Option<MessageId> {
+    number_in(unquoted(trim(text))).map(|number| with_number(candidate, number))
 }
 
-fn numbered(text: &str) -> Option<Vec<MessageId>> {
+fn numbered_ids(text: &str) -> Option<Vec<MessageId>> {
     let (number, id) = text.split_once(' ')?;
     let number = number.parse().ok()?;
-    let readings = MessageId::new(id).into_iter().chain(parts(id).into_iter().flatten());
-    Some(readings.map(|id| with_number(id, number)).collect())
+    let candidates = MessageId::new(id)
+        .into_iter()
+        .chain(multi_part_ids(id).into_iter().flatten());
+    Some(candidates.map(|id| with_number(id, number)).collect())
 }
 
 /// Returns the id under which the HTTP layer records a request. This is part of the stored format.
@@ -82,7 +84,7 @@ fn unquoted(text: &str) -> &str {
     ['"', '\'', '`'].into_iter().find_map(inside).unwrap_or(text)
 }
 
-fn uuid(text: &str) -> Option<MessageId> {
+fn parse_uuid(text: &str) -> Option<MessageId> {
     let digits = text
         .to_ascii_lowercase()
         .replace(|c: char| c.is_whitespace() || "{}-".contains(c), "");
@@ -90,14 +92,14 @@ fn uuid(text: &str) -> Option<MessageId> {
     MessageId::from_uuid(Uuid::try_parse(digits).ok()?).ok()
 }
 
-fn parts(text: &str) -> Option<Vec<MessageId>> {
+fn multi_part_ids(text: &str) -> Option<Vec<MessageId>> {
     // A space can also belong to the first or the last part.
     let pairs = [text.split_once(' ')?, text.rsplit_once(' ')?].map(|(first, last)| vec![first.trim(), last.trim()]);
-    let readings = pairs.into_iter().chain([text.split_whitespace().collect()]);
-    Some(readings.flat_map(MessageId::from_parts).collect())
+    let candidates = pairs.into_iter().chain([text.split_whitespace().collect()]);
+    Some(candidates.flat_map(MessageId::from_parts).collect())
 }
 
-fn requests(text: &str) -> Option<Vec<MessageId>> {
+fn http_request_ids(text: &str) -> Option<Vec<MessageId>> {
     let (method, rest) = text.split_once(' ')?;
     let (path, rest) = rest
         .trim_start()
@@ -108,11 +110,11 @@ fn requests(text: &str) -> Option<Vec<MessageId>> {
     let path = path.split('?').next()?;
     // A space can also belong to the key or to the caller.
     let splits = [rest.split_once(' '), rest.rsplit_once(' ')].into_iter().flatten();
-    let readings = [(rest, None)]
+    let candidates = [(rest, None)]
         .into_iter()
         .chain(splits.map(|(key, caller)| (key, Some(caller))));
     Some(
-        readings
+        candidates
             .flat_map(|(key, caller)| http_id(&method, path, caller, unquoted(key)))
             .collect(),
     )

@@ -5,7 +5,7 @@ use serde::de::IgnoredAny;
 use super::encoding::{decode, require_utf_8};
 use super::text::{check_size, invalid};
 use crate::error::Result;
-use crate::reading::encoding::{UTF_8_MARK, has_mark, is_narrow_text, wide_encoding};
+use crate::reading::encoding::{UTF_8_MARK, has_byte_order_mark, is_narrow_text, wide_encoding};
 
 /// The most bytes in a corrected payload.
 pub const MAX_PAYLOAD: usize = 4 * 1024 * 1024;
@@ -23,7 +23,7 @@ const NAME: &str = "the payload";
 /// Returns the errors of [`decode`] and [`check_payload`].
 pub fn payload(mut file: Vec<u8>, previous: &[u8]) -> Result<Vec<u8>> {
     check_size(NAME, file.len(), MAX_PAYLOAD)?;
-    if has_mark(&file) && is_narrow_text(previous) && !has_mark(previous) {
+    if has_byte_order_mark(&file) && is_narrow_text(previous) && !has_byte_order_mark(previous) {
         file = decode(NAME, &file)?.into();
     }
     check_payload(&file, previous)?;

@@ -64,8 +64,8 @@ pub fn printable_lines(text: &str) -> String {
 
 /// Returns at most the first 300 characters, for a list or an error. `…` marks a cut.
 pub fn short(text: &str) -> String {
-    const LONGEST: usize = 300;
-    match text.char_indices().nth(LONGEST) {
+    const MAX_CHARS: usize = 300;
+    match text.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.into(),
     }

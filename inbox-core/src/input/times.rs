@@ -18,7 +18,7 @@ pub fn duration(text: &str) -> Result<Duration> {
         let lowered =
             humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|_| invalid(short(&error.to_string())))?;
         // In `1H 30M`, either reading could be meant.
-        refuse_capital_m(text)?;
+        reject_ambiguous_m(text)?;
         Ok(lowered)
     })
 }
@@ -33,14 +33,14 @@ pub fn time(text: &str, now: SystemTime) -> Result<SystemTime> {
     check_size("the time", text.len(), MAX_TEXT)?;
     let text = trim(text);
     if let Ok(age) = duration(text.trim_end_matches(" ago")) {
-        refuse_capital_m(text)?;
+        reject_ambiguous_m(text)?;
         return Ok(now.checked_sub(age).unwrap_or(UNIX_EPOCH).max(UNIX_EPOCH));
     }
     timestamp(&text.to_ascii_uppercase())
         .ok_or_else(|| invalid("this is not a time; write one in UTC such as 2026-12-01T14:30, or an age such as 2h"))
 }
 
-fn refuse_capital_m(text: &str) -> Result<()> {
+fn reject_ambiguous_m(text: &str) -> Result<()> {
     if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
         return Err(invalid(
             "`M` could mean minutes or months here; write `min` or `months`",
@@ -53,11 +53,11 @@ fn timestamp(text: &str) -> Option<SystemTime> {
     let text = text.trim_end_matches(" UTC").trim_end_matches('Z');
     let (date, clock) = text.split_once(['T', ' ']).unwrap_or((text, "00:00"));
     let (clock, offset) = clock.split_at(clock.find(['+', '-']).unwrap_or(clock.len()));
-    let local = in_utc(date, clock.trim_end())?;
+    let local = parse_utc(date, clock.trim_end())?;
     let Some((sign, offset)) = offset.split_at_checked(1) else {
         return Some(local);
     };
-    let offset = in_utc("1970-01-01", offset)?.duration_since(UNIX_EPOCH).ok()?;
+    let offset = parse_utc("1970-01-01", offset)?.duration_since(UNIX_EPOCH).ok()?;
     let time = if sign == "+" {
         local.checked_sub(offset)
     } else {
@@ -67,7 +67,7 @@ fn timestamp(text: &str) -> Option<SystemTime> {
 }
 
 /// The minutes and seconds of `clock` are optional.
-fn in_utc(date: &str, clock: &str) -> Option<SystemTime> {
+fn parse_utc(date: &str, clock: &str) -> Option<SystemTime> {
     let missing = "00:00:00".get(clock.len()..).unwrap_or_default();
     if missing.starts_with('0') {
         return None;

@@ -53,7 +53,7 @@ struct Shared<W> {
     /// second.
     value: Mutex<W>,
     /// Wakes those that wait for a transaction when one ends.
-    ended: Notify,
+    tx_ended: Notify,
 }
 
 #[derive(Clone)]
@@ -116,7 +116,7 @@ impl<W: Send + 'static> MemoryInbox<W> {
                     clock_ahead: Duration::ZERO,
                 }),
                 value: Mutex::new(state),
-                ended: Notify::new(),
+                tx_ended: Notify::new(),
             }),
             wait: WaitPolicy::Wait,
         }
@@ -130,9 +130,9 @@ impl<W: Send + 'static> MemoryInbox<W> {
         self
     }
 
-    /// Passes the committed value to `look`, and returns the result.
-    pub fn state<T>(&self, look: impl FnOnce(&W) -> T) -> T {
-        look(&self.shared.value())
+    /// Passes the committed value to `inspect`, and returns the result.
+    pub fn state<T>(&self, inspect: impl FnOnce(&W) -> T) -> T {
+        inspect(&self.shared.value())
     }
 
     /// Moves the store's clock forward, so that tests of retention do not need to wait.
@@ -154,9 +154,9 @@ impl<W: Send + 'static> MemoryInbox<W> {
         (state.in_flight, state.replacing, state.waiting) = Default::default();
         state.pending.values_mut().for_each(|row| row.locked_by = None);
         let state = Mutex::new(state);
-        let ended = Notify::new();
+        let tx_ended = Notify::new();
         Self {
-            shared: Arc::new(Shared { state, value, ended }),
+            shared: Arc::new(Shared { state, value, tx_ended }),
             wait: self.wait,
         }
     }
@@ -184,28 +184,28 @@ impl<W: Send + 'static> MemoryInbox<W> {
         state.clock_ahead = Duration::ZERO;
     }
 
-    /// Calls `look` until it returns an answer instead of a transaction to wait for.
+    /// Calls `attempt` until it returns an answer instead of a transaction to wait for.
     async fn wait_for<T>(
         &self,
         waiter: TxNumber,
-        mut look: impl FnMut(&mut State) -> Result<T, TxNumber>,
+        mut attempt: impl FnMut(&mut State) -> Result<T, TxNumber>,
     ) -> Result<T> {
         loop {
             // Subscribe before checking, so that no notification is missed.
-            let ended = self.shared.ended.notified();
+            let tx_ended = self.shared.tx_ended.notified();
             let _waiting = {
                 let mut state = self.shared.lock();
-                match look(&mut state) {
-                    Ok(answer) => return Ok(answer),
+                match attempt(&mut state) {
+                    Ok(value) => return Ok(value),
                     Err(holder) => state.wait(&self.shared, waiter, holder)?,
                 }
             };
-            ended.await;
+            tx_ended.await;
         }
     }
 
     /// Returns an error if another store began `tx`.
-    fn own(&self, tx: &MemoryTx<W>) -> Result<()> {
+    fn check_owner(&self, tx: &MemoryTx<W>) -> Result<()> {
         if Arc::ptr_eq(&self.shared, &tx.shared) {
             return Ok(());
         }
@@ -216,7 +216,7 @@ impl<W: Send + 'static> MemoryInbox<W> {
     }
 
     async fn claim(&self, tx: &mut MemoryTx<W>, key: &Key, fingerprint: Option<Fingerprint>) -> Result<Claim> {
-        self.own(tx)?;
+        self.check_owner(tx)?;
         let in_flight = Claim::InFlight(InFlight::new());
         let claim = self.wait_for(tx.number, |state| match state.claim(tx, key, fingerprint) {
             Err(_) if self.wait == WaitPolicy::DontWait => Ok(in_flight.clone()),
@@ -224,8 +224,8 @@ impl<W: Send + 'static> MemoryInbox<W> {
         });
         match self.wait {
             WaitPolicy::Wait | WaitPolicy::DontWait => claim.await,
-            WaitPolicy::AtMost(longest) => {
-                let claim = tokio::time::timeout(longest, claim).await;
+            WaitPolicy::AtMost(max_wait) => {
+                let claim = tokio::time::timeout(max_wait, claim).await;
                 claim.unwrap_or(Ok(in_flight))
             }
         }
@@ -334,7 +334,7 @@ impl<W> Drop for MemoryTx<W> {
         }
         state.replacing.retain(|_, holder| *holder != self.number);
         drop(state);
-        self.shared.ended.notify_waiters();
+        self.shared.tx_ended.notify_waiters();
     }
 }
 
@@ -348,7 +348,7 @@ impl<W: Send + 'static> InboxStore for MemoryInbox<W> {
     }
 
     async fn write_answer(&self, tx: &mut Self::Tx, key: &Key, answer: &[u8]) -> Result<()> {
-        self.own(tx)?;
+        self.check_owner(tx)?;
         tx.answers.insert(key.clone(), answer.to_vec());
         Ok(())
     }
@@ -379,7 +379,7 @@ impl<W: Send + 'static> Transactions for MemoryInbox<W> {
     }
 
     async fn commit(&self, mut tx: Self::Tx) -> Result<()> {
-        self.own(&tx)?;
+        self.check_owner(&tx)?;
         tx.enqueues.check()?;
         let mut state = self.shared.lock();
         let mut value = self.shared.value();

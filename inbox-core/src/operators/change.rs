@@ -12,7 +12,7 @@ use crate::store::Pending;
 use crate::store::types::{PendingChange, PendingState, Revision};
 
 /// The most messages that one transaction changes. Consumers may have to wait for it.
-const LARGEST_BATCH: usize = 1_000;
+const MAX_BATCH_SIZE: usize = 1_000;
 
 /// # For operators: changing many messages
 impl<S: Pending> Inbox<S> {
@@ -102,22 +102,22 @@ impl<S: Pending> Inbox<S> {
         Ok(Selection(restored))
     }
 
-    /// Applies a change, and logs what the operator has `asked` for.
+    /// Applies a change, and logs what the operator has `requested` for.
     async fn apply_as(
         &self,
-        asked: PendingChange,
+        requested: PendingChange,
         change: PendingChange,
         selection: &Selection,
         mut progress: impl FnMut(&[MessageId]),
     ) -> Result<Selection> {
         let mut changed = Vec::new();
-        for batch in batches(&in_safe_order(selection.0.clone(), change)) {
+        for batch in batches(&reverse_if_discard(selection.0.clone(), change)) {
             let batch = self.apply_batch(change, batch).await?;
             let ids = batch.ids();
             if !ids.is_empty() {
                 tracing::info!(
                     group = %printable(self.group().as_str()),
-                    change = asked.as_str(),
+                    change = requested.as_str(),
                     count = ids.len(),
                     message_ids = ?ids.iter().map(MessageId::as_uuid).collect::<Vec<_>>(),
                     "an operator changed messages"
@@ -126,15 +126,15 @@ impl<S: Pending> Inbox<S> {
             progress(&ids);
             changed.extend(batch.0);
         }
-        Ok(Selection(in_safe_order(changed, change)))
+        Ok(Selection(reverse_if_discard(changed, change)))
     }
 
     async fn apply_batch(&self, change: PendingChange, batch: &[Selected]) -> Result<Selection> {
         let mut batch = batch.to_vec();
         batch.retain(|selected| selected.allows(change));
         let revisions: Vec<Revision> = batch.iter().map(|selected| selected.revision).collect();
-        let answers = self.store.change_batch(self.group(), change, &revisions).await?;
-        let changed = batch.into_iter().zip(answers).filter_map(|(mut selected, is_changed)| {
+        let results = self.store.change_batch(self.group(), change, &revisions).await?;
+        let changed = batch.into_iter().zip(results).filter_map(|(mut selected, is_changed)| {
             selected.revision.state = change.result();
             is_changed.then_some(selected)
         });
@@ -143,7 +143,7 @@ impl<S: Pending> Inbox<S> {
 }
 
 /// Reverses the messages of a discard. A second call brings back their order.
-fn in_safe_order(mut messages: Vec<Selected>, change: PendingChange) -> Vec<Selected> {
+fn reverse_if_discard(mut messages: Vec<Selected>, change: PendingChange) -> Vec<Selected> {
     if change == PendingChange::Discard {
         messages.reverse();
     }
@@ -155,12 +155,12 @@ fn in_safe_order(mut messages: Vec<Selected>, change: PendingChange) -> Vec<Sele
 fn batches(mut rest: &[Selected]) -> Vec<&[Selected]> {
     let has_order = rest.iter().any(|selected| selected.has_ordering_key);
     let mut batches = Vec::new();
-    let mut size = if has_order { LARGEST_BATCH } else { 1 };
+    let mut size = if has_order { MAX_BATCH_SIZE } else { 1 };
     while !rest.is_empty() {
         let (batch, later) = rest.split_at(size.min(rest.len()));
         batches.push(batch);
         rest = later;
-        size = LARGEST_BATCH.min(10 * size);
+        size = MAX_BATCH_SIZE.min(10 * size);
     }
     batches
 }

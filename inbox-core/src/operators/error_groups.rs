@@ -12,7 +12,7 @@ use crate::store::Pending;
 use crate::store::types::{PendingMessage, PendingState};
 
 /// The number of patterns to keep in memory, unless the caller asks for more.
-const MOST_PATTERNS: usize = 5_000;
+const MAX_PATTERNS: usize = 5_000;
 
 /// Dead letters with similar errors.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl<S: Pending> Inbox<S> {
         let mut tally = Tally::default();
         let mut is_exact = true;
         while let Some(pending) = scan.next().await? {
-            if tally.groups.len() > limit.max(MOST_PATTERNS) {
+            if tally.groups.len() > limit.max(MAX_PATTERNS) {
                 tally.drop_rare();
                 is_exact = false;
             }

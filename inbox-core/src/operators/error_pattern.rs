@@ -6,16 +6,16 @@ use crate::error::truncate;
 use crate::store::types::PendingMessage;
 
 /// The length after which a pattern is cut, in bytes. It must fit into a URL.
-const LONGEST: usize = 300;
+const MAX_PATTERN_BYTES: usize = 300;
 
 /// Only this many bytes at each end of a line are read. Earlier versions have stored errors of any length.
 const BYTES_PER_END: usize = 8_192;
 
 /// After these words, a short number is a part of the cause.
-const BEFORE_CODES: [&str; 5] = ["http", "status", "code", "error", "errno"];
+const CODE_KEYWORDS: [&str; 5] = ["http", "status", "code", "error", "errno"];
 
 /// After these words, a quoted name is a part of the cause.
-const BEFORE_NAMES: [&str; 5] = ["field", "column", "constraint", "relation", "table"];
+const NAME_KEYWORDS: [&str; 5] = ["field", "column", "constraint", "relation", "table"];
 
 impl PendingMessage {
     /// Returns the first line of the error, with `*` instead of what varies between messages: quoted text, words that
@@ -24,15 +24,15 @@ impl PendingMessage {
     /// A value stays if the word before it says that it names the cause, as in `HTTP 503` or `column "amount"`. Long
     /// patterns are cut after about 300 bytes.
     pub fn error_pattern(&self) -> String {
-        let line = without_quoted(&both_ends(self.error_line()));
-        let is_value = |before: &str, word: &str| word.len() > 3 || !ends_with_one_of(before, &BEFORE_CODES);
+        let line = without_quoted(&head_and_tail(self.error_line()));
+        let is_value = |before: &str, word: &str| word.len() > 3 || !ends_with_one_of(before, &CODE_KEYWORDS);
         without_lists(&without_numbers(&without_addresses(&line), is_value))
     }
 
     /// Returns the error's pattern, and then those of earlier versions, which kept more. Scripts may still contain
     /// them.
     pub(super) fn error_patterns(&self) -> impl Iterator<Item = String> {
-        let line = both_ends(self.error_line());
+        let line = head_and_tail(self.error_line());
         let earlier = [without_addresses(&line).into_owned(), line.into_owned()].into_iter();
         std::iter::once(self.error_pattern())
             .chain(earlier.map(|line| without_numbers(&line, |_, word| word.len() > 3)))
@@ -41,13 +41,13 @@ impl PendingMessage {
 
 /// Cuts the middle out of a long line. Its end must stay, because that closes the quote of a long value, and often
 /// names the cause.
-fn both_ends(line: &str) -> Cow<'_, str> {
+fn head_and_tail(line: &str) -> Cow<'_, str> {
     if line.len() <= 2 * BYTES_PER_END {
         return line.into();
     }
     [
-        truncate::part(line, 0..BYTES_PER_END),
-        truncate::end(line, BYTES_PER_END),
+        truncate::slice(line, 0..BYTES_PER_END),
+        truncate::tail(line, BYTES_PER_END),
     ]
     .concat()
     .into()
@@ -71,7 +71,7 @@ fn without_quoted(line: &str) -> String {
         let quote = closing_quote(first).filter(|_| may_begin);
         let end = quote.and_then(|quote| end_of_quoted(rest, quote));
         open_quotes += usize::from(quote.is_some() && end.is_none());
-        let is_name = end.is_some() && ends_with_one_of(&pattern, &BEFORE_NAMES);
+        let is_name = end.is_some() && ends_with_one_of(&pattern, &NAME_KEYWORDS);
         pattern.push(first);
         if let Some((quote, end)) = quote.zip(end) {
             pattern.push_str(if is_name { &rest[..end] } else { "*" });
@@ -137,12 +137,13 @@ fn without_numbers(line: &str, is_value: impl Fn(&str, &str) -> bool) -> String 
     let in_word = |c: char| c.is_alphanumeric() || c == '-';
     let mut pattern = String::new();
     for part in line.split_inclusive(|c| !in_word(c)) {
-        if pattern.len() > LONGEST {
+        if pattern.len() > MAX_PATTERN_BYTES {
             pattern.push('…');
             break;
         }
         let word = part.trim_end_matches(|c| !in_word(c));
-        let varies = word.contains(|c: char| c.is_ascii_digit()) && is_value(&pattern, word) || word.len() > LONGEST;
+        let varies =
+            word.contains(|c: char| c.is_ascii_digit()) && is_value(&pattern, word) || word.len() > MAX_PATTERN_BYTES;
         pattern.push_str(if varies { "*" } else { word });
         pattern.push_str(&part[word.len()..]);
     }
@@ -152,7 +153,7 @@ fn without_numbers(line: &str, is_value: impl Fn(&str, &str) -> bool) -> String 
 /// Makes one value of those with a varying number of parts, such as `12.50`, `10:30:05` and `1, 2, 3`.
 fn without_lists(pattern: &str) -> String {
     let mut pattern = pattern.to_owned();
-    for (list, one) in [
+    for (list, collapsed) in [
         ("*.*", "*"),
         ("*:*", "*"),
         ("*,*", "*"),
@@ -160,7 +161,7 @@ fn without_lists(pattern: &str) -> String {
         (r#""*", "*""#, r#""*""#),
     ] {
         while pattern.contains(list) {
-            pattern = pattern.replace(list, one);
+            pattern = pattern.replace(list, collapsed);
         }
     }
     pattern

@@ -145,10 +145,10 @@ impl PendingFilter {
     pub(super) fn matches_summary(&self, pending: &PendingMessage) -> bool {
         let has_key = |key| {
             let stored = pending.ordering_key.as_deref().map(stored_ordering_key);
-            readings(key).any(|key| stored == Some(stored_ordering_key(&key)))
+            interpretations(key).any(|key| stored == Some(stored_ordering_key(&key)))
         };
-        let has_subject = |subject| readings(subject).any(|subject| subject == pending.message.subject);
-        let has_id = |id| readings(id).any(|id| id == pending.message.original_id);
+        let has_subject = |subject| interpretations(subject).any(|subject| subject == pending.message.subject);
+        let has_id = |id| interpretations(id).any(|id| id == pending.message.original_id);
         let is_in_group = |group| patterns(pending).any(|pattern| pattern == printable(group));
         let was_discarded = |period: &Range<SystemTime>| {
             pending.state == PendingState::Discarded && pending.available_at.is_some_and(|at| period.contains(&at))
@@ -173,7 +173,7 @@ impl PendingFilter {
             return true;
         };
         // Unlike its lower case, the upper case of a letter does not depend on its neighbours.
-        let texts: Vec<String> = readings(text).map(|text| text.to_uppercase()).collect();
+        let texts: Vec<String> = interpretations(text).map(|text| text.to_uppercase()).collect();
         let is_in = |field: &str| {
             let field = field.to_uppercase();
             texts.iter().any(|text| field.contains(text.as_str()))
@@ -207,7 +207,7 @@ fn patterns(pending: &PendingMessage) -> impl Iterator<Item = String> {
 }
 
 /// Returns what a text can mean: itself, and if it has escapes, the invisible characters that they stand for.
-fn readings(text: &str) -> impl Iterator<Item = Cow<'_, str>> {
+fn interpretations(text: &str) -> impl Iterator<Item = Cow<'_, str>> {
     let plain = Some(unescaped(text)).filter(|plain| plain != text);
     std::iter::once(text.into()).chain(plain)
 }

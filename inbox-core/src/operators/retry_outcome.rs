@@ -78,9 +78,9 @@ impl<S: Pending> Inbox<S> {
     /// Returns the errors of [`Pending::find_pending`] and [`Pending::scan_pending`].
     pub async fn retry_outcome(&self, ids: &[MessageId]) -> Result<RetryOutcome> {
         /// Up to this number, looking messages up is cheaper than reading the whole group.
-        const MOST_LOOKUPS: usize = 100;
+        const MAX_LOOKUPS: usize = 100;
         let mut outcome = RetryOutcome::default();
-        if ids.len() <= MOST_LOOKUPS {
+        if ids.len() <= MAX_LOOKUPS {
             for id in ids {
                 if let Some(pending) = self.find_pending(*id).await? {
                     outcome.add(&pending);
@@ -95,8 +95,8 @@ impl<S: Pending> Inbox<S> {
                 }
             }
         }
-        let left = outcome.running + outcome.waiting + outcome.discarded + outcome.failed;
-        outcome.processed = (ids.len() as u64).saturating_sub(left);
+        let unprocessed = outcome.running + outcome.waiting + outcome.discarded + outcome.failed;
+        outcome.processed = (ids.len() as u64).saturating_sub(unprocessed);
         Ok(outcome)
     }
 }

@@ -11,16 +11,16 @@ use crate::store::Pending;
 use crate::store::types::{PendingMessage, PendingState, ScanPage, Scanned};
 
 /// The most messages to read at once.
-const PAGE: u32 = 1_000;
+const MAX_PAGE_SIZE: u32 = 1_000;
 
 /// The size of a page while the length of the texts is unknown, and if they are very long.
-const SMALL_PAGE: u32 = 50;
+const MIN_PAGE_SIZE: u32 = 50;
 
 /// About the most bytes in the texts of a page. Earlier versions have stored errors of any length.
-const TEXT_PER_PAGE: usize = 8 << 20;
+const TEXT_BYTES_PER_PAGE: usize = 8 << 20;
 
 /// Messages with this many bytes are read one at a time, which limits the payloads of a page to 16 MiB.
-const LARGE: u32 = 16 * 1024;
+const LARGE_MESSAGE_BYTES: u32 = 16 * 1024;
 
 /// Reads the pending messages that match a filter, in the order in which they were parked, with one page in memory.
 ///
@@ -53,7 +53,7 @@ impl<S: Pending> Scan<S> {
             content,
             page: vec::IntoIter::default(),
             last: None,
-            page_size: SMALL_PAGE,
+            page_size: MIN_PAGE_SIZE,
             is_last_page: false,
         }
     }
@@ -100,11 +100,11 @@ impl<S: Pending> Scan<S> {
     async fn read_page(&mut self) -> Result<()> {
         let mut request = ScanPage::new(self.filter.only_state(), self.last.as_ref(), self.page_size);
         if self.content != Content::Ignored {
-            request = request.whole_below(LARGE);
+            request = request.whole_below(LARGE_MESSAGE_BYTES);
         }
         let mut page = self.inbox.store.scan_pending(self.inbox.group(), request).await?;
         self.is_last_page = page.len() < self.page_size as usize;
-        self.page_size = size_after(&page);
+        self.page_size = next_page_size(&page);
         self.last = page.last().cloned();
         page.retain(|scanned| self.filter.matches_summary(&scanned.pending));
         self.page = page.into_iter();
@@ -113,13 +113,14 @@ impl<S: Pending> Scan<S> {
 }
 
 /// Returns the size of the next page, whose texts are probably as long as those of this one.
-fn size_after(page: &[Scanned]) -> u32 {
+fn next_page_size(page: &[Scanned]) -> u32 {
     let texts = page.iter().map(|scanned| {
         let PendingMessage { message, error, .. } = &scanned.pending;
         error.len() + message.original_id.len() + message.subject.len()
     });
     let average = texts.sum::<usize>() / page.len().max(1);
-    u32::try_from(TEXT_PER_PAGE / average.max(1)).map_or(PAGE, |size| size.clamp(SMALL_PAGE, PAGE))
+    u32::try_from(TEXT_BYTES_PER_PAGE / average.max(1))
+        .map_or(MAX_PAGE_SIZE, |size| size.clamp(MIN_PAGE_SIZE, MAX_PAGE_SIZE))
 }
 
 impl<S> fmt::Debug for Scan<S> {
@@ -159,8 +160,8 @@ impl<S: Pending> Inbox<S> {
         limit: u32,
     ) -> Result<Vec<PendingMessage>> {
         // If many messages match, the next ones in the list already fill the page.
-        if filter.text.is_none() && limit <= PAGE {
-            for size in [limit, PAGE.min(10 * limit)] {
+        if filter.text.is_none() && limit <= MAX_PAGE_SIZE {
+            for size in [limit, MAX_PAGE_SIZE.min(10 * limit)] {
                 let listed = self.list_pending(filter.only_state(), after, size).await?;
                 let has_more = listed.len() == size as usize;
                 let matching = listed.into_iter().filter(|pending| filter.matches_summary(pending));

@@ -47,7 +47,7 @@ impl Selected {
         }
     }
 
-    pub(super) const fn waits_again(&self) -> bool {
+    pub(super) const fn restores_to_waiting(&self) -> bool {
         self.was_waiting && !self.may_have_effects
     }
 
@@ -104,7 +104,7 @@ impl Selection {
     /// Counts the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again. The others become dead
     /// letters.
     pub fn count_waiting(&self) -> usize {
-        self.0.iter().filter(|selected| selected.waits_again()).count()
+        self.0.iter().filter(|selected| selected.restores_to_waiting()).count()
     }
 
     /// Counts the dead letters that blocked their ordering key when they were selected. A discard lets the later
@@ -116,7 +116,7 @@ impl Selection {
     /// Returns the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again, and those that it makes
     /// dead letters.
     pub fn split_by_earlier_state(&self) -> (Self, Self) {
-        let (waiting, dead) = self.0.iter().copied().partition(Selected::waits_again);
+        let (waiting, dead) = self.0.iter().copied().partition(Selected::restores_to_waiting);
         (Self(waiting), Self(dead))
     }
 

@@ -13,7 +13,7 @@ use crate::store::{Pending, Upkeep};
 use crate::timers::slot::Slot;
 
 /// The number of messages to read at once.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 /// The numbers of records and pending messages of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl<S: Upkeep + Pending> Inbox<S> {
             done_per_minute: Vec::new(),
             failed_per_minute: Vec::new(),
         };
-        for age in self.ages_without_message().await? {
+        for age in self.marker_record_ages().await? {
             let records = &mut stats.records;
             records.total = records.total.saturating_sub(1);
             let minute = usize::try_from(age.as_secs() / 60).unwrap_or(usize::MAX);
@@ -104,7 +104,7 @@ impl<S: Upkeep + Pending> Inbox<S> {
         let mut failed = RecordCounts::default();
         if minutes > 0 && stats.done() < stats.records.total {
             let start = now - Duration::from_secs(60 * u64::from(minutes.min(60)));
-            self.each_pending_since(start, |pending| {
+            self.for_each_pending_since(start, |pending| {
                 unfinished.add(pending.created_at, now);
                 if pending.state == PendingState::Dead || !pending.error.is_empty() {
                     failed.add(pending.created_at, now);
@@ -128,10 +128,10 @@ impl<S: Upkeep + Pending> Inbox<S> {
 
     /// Returns the ages of the records that checkpoints have added: the canaries and the seal. Statistics also work
     /// where checkpoints cannot be read.
-    async fn ages_without_message(&self) -> Result<Vec<Duration>> {
+    async fn marker_record_ages(&self) -> Result<Vec<Duration>> {
         let shards = Shards::of(self.store());
         let mut ages = Vec::new();
-        let shards = shards.each();
+        let shards = shards.all();
         for &shard in &shards {
             let Ok(Some(table)) = read_table(shard, self.group()).await else {
                 continue;
@@ -152,7 +152,11 @@ impl<S: Upkeep + Pending> Inbox<S> {
     }
 
     /// Visits the pending messages that have a record, and were created since `start`.
-    async fn each_pending_since(&self, start: SystemTime, mut visit: impl FnMut(&PendingMessage) + Send) -> Result<()> {
+    async fn for_each_pending_since(
+        &self,
+        start: SystemTime,
+        mut visit: impl FnMut(&PendingMessage) + Send,
+    ) -> Result<()> {
         let mut visit = |pending: &PendingMessage| {
             if pending.state != PendingState::Leased {
                 visit(pending);
@@ -165,8 +169,8 @@ impl<S: Upkeep + Pending> Inbox<S> {
         let any = Message::new(MessageId::new("any")?, []);
         let mut after = PendingMessage::new(self.group().clone(), any, PendingState::Dead);
         after.created_at = start;
-        let page = self.list_pending(None::<PendingState>, Some(&after), PAGE).await?;
-        if page.len() < PAGE as usize {
+        let page = self.list_pending(None::<PendingState>, Some(&after), PAGE_SIZE).await?;
+        if page.len() < PAGE_SIZE as usize {
             page.iter().for_each(visit);
             return Ok(());
         }

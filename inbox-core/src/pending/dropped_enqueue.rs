@@ -8,9 +8,9 @@ use crate::telemetry::meter;
 /// Runs a store's `enqueue`, and warns if it is dropped before it has finished. `first` is the id of its first message.
 pub(crate) async fn warn_if_dropped<F: Future>(group: &ConsumerGroup, first: MessageId, enqueue: F) -> F::Output {
     let warning = WarnOnDrop(group, first);
-    let answer = enqueue.await;
+    let result = enqueue.await;
     mem::forget(warning);
-    answer
+    result
 }
 
 struct WarnOnDrop<'g>(&'g ConsumerGroup, MessageId);

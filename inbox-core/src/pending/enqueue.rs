@@ -6,7 +6,7 @@ use super::dropped_enqueue::warn_if_dropped;
 use super::id_conflicts::{Enqueuing, OnConflict};
 use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::Inbox;
-use crate::inbox::relatives::wakeups::Wakeup;
+use crate::inbox::registry::wakeups::Wakeup;
 use crate::store::types::{Enqueued, NewMessage};
 use crate::store::{EnqueueIn, InboxStore};
 
@@ -104,8 +104,8 @@ impl<S: InboxStore> Inbox<S> {
         T: Send,
         S: EnqueueIn<T>,
     {
-        let answers = self.enqueue_batch_with(tx, messages.into(), OnConflict::Warn).await?;
-        answers.into_iter().collect()
+        let results = self.enqueue_batch_with(tx, messages.into(), OnConflict::Warn).await?;
+        results.into_iter().collect()
     }
 
     /// Like [`enqueue_batch`](Self::enqueue_batch), but a message whose id belongs to a different one gets the error of
@@ -153,11 +153,11 @@ impl<S: InboxStore> Inbox<S> {
     {
         let enqueuing = |message| Enqueuing::new(message, self.group.clone(), on_conflict);
         let batch: Vec<Enqueuing> = messages.into_iter().map(enqueuing).collect();
-        let mut answers = vec![Ok(Enqueued::Duplicate); batch.len()];
+        let mut results = vec![Ok(Enqueued::Duplicate); batch.len()];
         let mut has_due_message = false;
-        for places in places_of_distinct_ids(&batch) {
-            let row = |&place: &usize| (&batch[place].pending, batch[place].delay);
-            let rows: Vec<_> = places.iter().map(row).collect();
+        for indexes in split_by_id_occurrence(&batch) {
+            let row = |&index: &usize| (&batch[index].pending, batch[index].delay);
+            let rows: Vec<_> = indexes.iter().map(row).collect();
             let stored = warn_if_dropped(
                 &self.group,
                 rows[0].0.message.id,
@@ -172,30 +172,30 @@ impl<S: InboxStore> Inbox<S> {
                 );
                 return Err(Error::new(ErrorKind::Store, text));
             }
-            for (place, answer) in places.into_iter().zip(stored) {
-                has_due_message |= matches!(answer, Ok(Enqueued::New)) && batch[place].delay.is_zero();
-                answers[place] = batch[place].finish(answer);
+            for (index, result) in indexes.into_iter().zip(stored) {
+                has_due_message |= matches!(result, Ok(Enqueued::New)) && batch[index].delay.is_zero();
+                results[index] = batch[index].finish(result);
             }
         }
         tracing::debug!(group = %self.group, messages = batch.len(), "enqueued");
         if has_due_message {
             self.wakeups.send(&self.group, Wakeup::Enqueued);
         }
-        Ok(answers)
+        Ok(results)
     }
 }
 
 /// Returns the places of the first message with each id, then those of the second ones, and so on. Only the first can
 /// be stored, so the order of keys is kept.
-fn places_of_distinct_ids(batch: &[Enqueuing]) -> Vec<Vec<usize>> {
+fn split_by_id_occurrence(batch: &[Enqueuing]) -> Vec<Vec<usize>> {
     let mut calls: Vec<Vec<usize>> = Vec::new();
-    let mut copies = HashMap::with_capacity(batch.len());
-    for (place, new) in batch.iter().enumerate() {
-        let earlier = copies.entry(new.pending.message.id).or_insert(0);
+    let mut occurrences = HashMap::with_capacity(batch.len());
+    for (index, new) in batch.iter().enumerate() {
+        let earlier = occurrences.entry(new.pending.message.id).or_insert(0);
         if *earlier == calls.len() {
             calls.push(Vec::new());
         }
-        calls[*earlier].push(place);
+        calls[*earlier].push(index);
         *earlier += 1;
     }
     calls

@@ -31,8 +31,8 @@ pub async fn keep_recording_shards<S: Transactions>(inboxes: Vec<Inbox<S>>) {
     meter::start(group);
     let stores: Vec<Arc<S>> = inboxes.iter().map(|inbox| Arc::clone(&inbox.store)).collect();
     loop {
-        let pause = try_recording(group, &stores).await.pause;
-        sleep(pause).await;
+        let delay = update_gauges(group, &stores).await.delay;
+        sleep(delay).await;
     }
 }
 
@@ -42,46 +42,46 @@ pub async fn keep_recording_shards<S: Transactions>(inboxes: Vec<Inbox<S>>) {
 pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
     let Ok(runtime) = Handle::try_current() else { return };
     let group = inbox.group().clone();
-    let relatives = Arc::clone(&inbox.relatives);
-    if !relatives.recordings.join(&group, &inbox.counters) {
+    let registry = Arc::clone(&inbox.registry);
+    if !registry.gauge_tasks.register(&group, &inbox.counters) {
         return;
     }
     meter::start(&group);
     let store = Arc::downgrade(&inbox.store);
     runtime.spawn(async move {
-        let mut pause = INTERVAL;
+        let mut delay = INTERVAL;
         loop {
             // Forget dropped users before the pause, so that one more count follows: a transaction can commit after its
             // outbox was dropped.
-            relatives.recordings.forget_dropped_users(&group);
-            sleep(pause).await;
+            registry.gauge_tasks.forget_dropped_users(&group);
+            sleep(delay).await;
             let Some(store) = store.upgrade() else { return };
-            let recorded = try_recording(&group, &[store]).await;
-            if recorded.is_empty && relatives.recordings.end_if_unused(&group) {
+            let update = update_gauges(&group, &[store]).await;
+            if update.is_empty && registry.gauge_tasks.end_if_unused(&group) {
                 return;
             }
-            pause = recorded.pause;
+            delay = update.delay;
         }
     });
 }
 
-struct Recorded {
+struct GaugeUpdate {
     /// Whether the stores have said that they have no messages.
     is_empty: bool,
     /// The pause until the next count. It grows with the time of a count: every process counts the whole backlog, which
     /// could keep a slow server busy.
-    pause: Duration,
+    delay: Duration,
 }
 
-async fn try_recording<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) -> Recorded {
+async fn update_gauges<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) -> GaugeUpdate {
     let began = Instant::now();
     let messages = timeout(INTERVAL, record_pending(group, stores)).await;
     if let Ok(Err(error)) = &messages {
         tracing::debug!(%error, "cannot count the pending messages; trying again");
     }
-    Recorded {
+    GaugeUpdate {
         is_empty: matches!(messages, Ok(Ok(0))),
-        pause: INTERVAL.max(10 * began.elapsed().min(INTERVAL)),
+        delay: INTERVAL.max(10 * began.elapsed().min(INTERVAL)),
     }
 }
 
@@ -117,9 +117,9 @@ async fn record_pending<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>
             (PendingState::Leased, counts.leased, None),
         ] {
             let age = oldest.and_then(|oldest| SystemTime::now().duration_since(oldest).ok());
-            let (total, greatest_age) = totals.entry(state).or_default();
+            let (total, max_age) = totals.entry(state).or_default();
             *total += count;
-            *greatest_age = age.unwrap_or_default().max(*greatest_age);
+            *max_age = age.unwrap_or_default().max(*max_age);
         }
     }
     for (state, &(count, age)) in &totals {

@@ -51,10 +51,10 @@ impl Enqueuing {
     /// # Errors
     ///
     /// Returns the store's error, unless it is a conflict that only needs a warning.
-    pub fn finish(&self, answer: Result<Enqueued>) -> Result<Enqueued> {
+    pub fn finish(&self, result: Result<Enqueued>) -> Result<Enqueued> {
         let group = &self.pending.group;
         let message = &self.pending.message;
-        let conflict = match answer {
+        let conflict = match result {
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => error,
             Ok(Enqueued::Duplicate) if is_handled(group, message.id) => {
                 let text = format!(
@@ -64,7 +64,7 @@ impl Enqueuing {
                 );
                 Error::new(ErrorKind::PayloadMismatch, text)
             }
-            answer => return answer,
+            result => return result,
         };
         meter::id_conflict(group);
         if self.on_conflict == OnConflict::Fail {

@@ -102,7 +102,7 @@ impl<S: Transactions> Inbox<S> {
             Acquired::InFlight(in_flight) => return Ok(Outcome::InFlight(in_flight)),
         };
         // `done` lives until the end of this function, so the lease is released if the caller drops the future.
-        let (done, lost) = self.keep_renewing(&[leased], lease);
+        let (done, lost) = self.spawn_renewal(&[leased], lease);
         let work = async {
             let _time = meter::time(self.group(), "prepare");
             work(leased).await
@@ -128,7 +128,7 @@ impl<S: Transactions> Inbox<S> {
         if let Err(error) = &outcome {
             let text = error.details();
             let failed = store.fail(&key, leased.token, &text, Some(Duration::ZERO));
-            if let Err(error) = self.attempts().deadline.answer(failed, ErrorKind::Busy).await {
+            if let Err(error) = self.attempts().deadline.await_store(failed, ErrorKind::Busy).await {
                 tracing::debug!(%error, "cannot end a lease; trying again in the background");
                 return outcome;
             }
@@ -143,8 +143,8 @@ impl<S: Transactions> Inbox<S> {
         let mut attempts = self.attempts();
         loop {
             let acquired = store.acquire(key, lease);
-            match attempts.deadline.answer(acquired, ErrorKind::Busy).await {
-                Err(error) => attempts.pause_after(Failure::of_the_store(error)).await?,
+            match attempts.deadline.await_store(acquired, ErrorKind::Busy).await {
+                Err(error) => attempts.back_off_after(Failure::from_store_error(error)).await?,
                 acquired => return acquired,
             }
         }
@@ -156,7 +156,7 @@ impl<S: Transactions> Inbox<S> {
         duration: Duration,
         work: impl Future<Output = T>,
     ) -> Option<T> {
-        let (done, lost) = self.keep_renewing(leases, duration);
+        let (done, lost) = self.spawn_renewal(leases, duration);
         tokio::select! {
             biased;
             result = work => {
@@ -175,7 +175,7 @@ impl<S: Transactions> Inbox<S> {
 
     /// Renews leases in a separate task, so that this continues if the caller blocks its thread. The task ends when all
     /// leases are lost. If the sender is dropped before it sends, the task releases the leases.
-    fn keep_renewing(&self, leases: &[Lease], duration: Duration) -> (oneshot::Sender<()>, JoinHandle<()>) {
+    fn spawn_renewal(&self, leases: &[Lease], duration: Duration) -> (oneshot::Sender<()>, JoinHandle<()>) {
         let (done, is_done) = oneshot::channel();
         let inbox = self.clone();
         let leases = leases.to_vec();
@@ -193,13 +193,13 @@ impl<S: Transactions> Inbox<S> {
     async fn renew(&self, leases: &[Lease], duration: Duration) {
         let Ok(store) = self.pending() else { return };
         let duration = duration.min(YEAR);
-        let mut ends = Instant::now() + duration;
+        let mut expires_at = Instant::now() + duration;
         loop {
             tokio::time::sleep(duration / 3).await;
-            let asked = Instant::now();
-            match tokio::time::timeout_at(ends, store.renew_batch(self.group(), leases, duration)).await {
-                Ok(Ok(valid)) if valid.contains(&true) => ends = asked + duration,
-                Ok(Err(error)) if asked < ends => tracing::debug!(%error, "cannot renew leases; trying again"),
+            let sent_at = Instant::now();
+            match tokio::time::timeout_at(expires_at, store.renew_batch(self.group(), leases, duration)).await {
+                Ok(Ok(valid)) if valid.contains(&true) => expires_at = sent_at + duration,
+                Ok(Err(error)) if sent_at < expires_at => tracing::debug!(%error, "cannot renew leases; trying again"),
                 _ => return,
             }
         }

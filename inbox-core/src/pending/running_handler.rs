@@ -39,5 +39,5 @@ pub(crate) fn handled_batch() -> Option<ConsumerGroup> {
 
 /// Returns whether the running handler has this message.
 pub(super) fn is_handled(group: &ConsumerGroup, id: MessageId) -> bool {
-    HANDLED.try_with(|(own, ids)| own == group && ids.contains(&id)) == Ok(true)
+    HANDLED.try_with(|(handler_group, ids)| handler_group == group && ids.contains(&id)) == Ok(true)
 }

@@ -58,7 +58,7 @@ impl<'m> CloudEvent<'m> {
             Ok(envelope) if envelope.text("type").is_some() => return found(Some(envelope)),
             _ if has_type => return found(None),
             Ok(_) => "its payload has no text field `type`; correct the producer".into(),
-            Err(not) if is_declared || not.resembles_event => not.problem,
+            Err(error) if is_declared || error.resembles_event => error.problem,
             Err(_) if values(&message.headers, VERSION).next().is_some() => {
                 "it has no header such as ce_type; correct the producer".into()
             }
@@ -93,8 +93,9 @@ impl<'m> CloudEvent<'m> {
 
     /// Returns whether the envelope or any header gives the event this type.
     pub fn has_type(&self, wanted: &str) -> bool {
-        let own = self.envelope.as_ref().and_then(|envelope| envelope.text("type"));
-        own.as_deref() == Some(wanted) || values(&self.message.headers, "type").any(|value| value == wanted.as_bytes())
+        let envelope_type = self.envelope.as_ref().and_then(|envelope| envelope.text("type"));
+        envelope_type.as_deref() == Some(wanted)
+            || values(&self.message.headers, "type").any(|value| value == wanted.as_bytes())
     }
 
     /// Returns the message as its producer would have sent it in binary mode.
@@ -237,9 +238,9 @@ impl Envelope {
 /// Returns the values of an attribute's headers. Their case does not matter, because bridges from HTTP write `Ce-Type`.
 fn values<'h>(headers: &'h Headers, attribute: &'h str) -> impl Iterator<Item = &'h [u8]> {
     headers.iter().filter_map(move |(name, value)| {
-        let (prefix, own) = name.split_at_checked(name.len().checked_sub(attribute.len())?)?;
+        let (prefix, suffix) = name.split_at_checked(name.len().checked_sub(attribute.len())?)?;
         let is_known = PREFIXES.iter().any(|known| known.eq_ignore_ascii_case(prefix));
-        (is_known && own.eq_ignore_ascii_case(attribute)).then_some(value)
+        (is_known && suffix.eq_ignore_ascii_case(attribute)).then_some(value)
     })
 }
 

@@ -19,7 +19,7 @@ fn utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
 }
 
 /// Returns whether the bytes begin with a byte order mark.
-pub(crate) fn has_mark(bytes: &[u8]) -> bool {
+pub(crate) fn has_byte_order_mark(bytes: &[u8]) -> bool {
     let marks: [&[u8]; 4] = [UTF_8_MARK, b"\xff\xfe", b"\xfe\xff", b"\0\0\xfe\xff"];
     marks.iter().any(|mark| bytes.starts_with(mark))
 }

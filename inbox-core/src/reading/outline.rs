@@ -9,15 +9,15 @@ use crate::error::Quoted;
 use crate::message::{Headers, Message};
 
 /// The producer chooses the names, and the error is stored and logged.
-const MOST_NAMES: usize = 30;
+const MAX_NAMES: usize = 30;
 
 /// These headers are not the producer's.
-const OWN_HEADERS: [&str; 3] = [Message::KEY_HEADER, Message::TOMBSTONE_HEADER, Message::REREAD_HEADER];
+const INTERNAL_HEADERS: [&str; 3] = [Message::KEY_HEADER, Message::TOMBSTONE_HEADER, Message::REREAD_HEADER];
 
 /// Returns a sentence with the names of a message's headers.
 pub fn outline_of_headers(headers: &Headers) -> String {
     let names = headers.iter().map(|(name, _)| name);
-    match list(names.filter(|name| !OWN_HEADERS.contains(name))) {
+    match list(names.filter(|name| !INTERNAL_HEADERS.contains(name))) {
         Some(names) => format!("the message has the headers {names}"),
         None => "the message has no headers".into(),
     }
@@ -41,12 +41,12 @@ fn list<'n>(names: impl Iterator<Item = &'n str>) -> Option<String> {
     let names: BTreeSet<&str> = names.collect();
     let shown: Vec<String> = names
         .iter()
-        .take(MOST_NAMES)
+        .take(MAX_NAMES)
         .map(|name| Quoted(name).to_string())
         .collect();
     match names.len() {
         0 => None,
-        1..=MOST_NAMES => Some(shown.join(", ")),
-        count => Some(format!("{} and {} more", shown.join(", "), count - MOST_NAMES)),
+        1..=MAX_NAMES => Some(shown.join(", ")),
+        count => Some(format!("{} and {} more", shown.join(", "), count - MAX_NAMES)),
     }
 }

@@ -11,7 +11,7 @@ use crate::message::{ConsumerGroup, Key, MessageId};
 use crate::{Checkpoint, Inbox, InboxStore, Upkeep};
 
 /// A prefix that no row has. A read of it returns only the store's time.
-pub(crate) const CLOCK: &str = "clock";
+pub(crate) const CLOCK_PREFIX: &str = "clock";
 
 /// A store that keeps [checkpoints](Checkpoint). Return it from [`InboxStore::checkpoints`].
 ///

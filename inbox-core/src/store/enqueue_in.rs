@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::defaults::enqueue::{note, one_by_one};
-use super::types::due::cannot_replace;
+use super::defaults::enqueue::{one_by_one, track_enqueue};
+use super::types::due::replace_unsupported;
 use super::types::{Due, Enqueued, PendingMessage, UnfinishedEnqueues};
 use super::{InboxStore, Transactions};
 #[cfg(doc)]
@@ -58,7 +58,7 @@ pub trait EnqueueIn<T: Send>: InboxStore {
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
         let _ = (tx, key, new);
-        Err(cannot_replace("EnqueueIn::replace_in"))
+        Err(replace_unsupported("EnqueueIn::replace_in"))
     }
 }
 
@@ -66,10 +66,10 @@ pub trait EnqueueIn<T: Send>: InboxStore {
 #[async_trait]
 impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
     async fn enqueue_in(&self, tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        note(self, tx, UnfinishedEnqueues::begin);
-        let answer = self.enqueue(tx, message, delay).await;
-        note(self, tx, UnfinishedEnqueues::finish);
-        answer
+        track_enqueue(self, tx, UnfinishedEnqueues::begin);
+        let result = self.enqueue(tx, message, delay).await;
+        track_enqueue(self, tx, UnfinishedEnqueues::finish);
+        result
     }
 
     async fn enqueue_batch_in(
@@ -77,10 +77,10 @@ impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
         tx: &mut S::Tx,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        note(self, tx, UnfinishedEnqueues::begin);
-        let answers = self.enqueue_batch(tx, messages).await;
-        note(self, tx, UnfinishedEnqueues::finish);
-        answers
+        track_enqueue(self, tx, UnfinishedEnqueues::begin);
+        let results = self.enqueue_batch(tx, messages).await;
+        track_enqueue(self, tx, UnfinishedEnqueues::finish);
+        results
     }
 
     async fn replace_in(
@@ -89,10 +89,10 @@ impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
         key: &Key,
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
-        let pending = self.pending().ok_or_else(|| cannot_replace("Pending::replace"))?;
-        note(self, tx, UnfinishedEnqueues::begin);
+        let pending = self.pending().ok_or_else(|| replace_unsupported("Pending::replace"))?;
+        track_enqueue(self, tx, UnfinishedEnqueues::begin);
         let previous = pending.replace(tx, key, new).await;
-        note(self, tx, UnfinishedEnqueues::finish);
+        track_enqueue(self, tx, UnfinishedEnqueues::finish);
         previous
     }
 }

@@ -151,7 +151,7 @@ pub trait InboxStore: Send + Sync + 'static {
     /// Implementations return the same errors as [`try_claim`](Self::try_claim).
     async fn write_answer(&self, tx: &mut Self::Tx, key: &Key, answer: &[u8]) -> Result<()> {
         let _ = (tx, key, answer);
-        Err(no_answers())
+        Err(answers_unsupported())
     }
 
     /// Returns the answer in the committed record of `key`, or `None` if there is no answer.
@@ -161,7 +161,7 @@ pub trait InboxStore: Send + Sync + 'static {
     /// Returns driver errors.
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         let _ = key;
-        Err(no_answers())
+        Err(answers_unsupported())
     }
 
     /// Returns `self` if the store also keeps [checkpoints](Checkpoints).
@@ -172,6 +172,6 @@ pub trait InboxStore: Send + Sync + 'static {
     }
 }
 
-fn no_answers() -> Error {
+fn answers_unsupported() -> Error {
     Error::new(ErrorKind::Unsupported, "this store cannot store answers")
 }

@@ -38,7 +38,7 @@ pub mod internal;
 pub(crate) mod types;
 
 pub use self::blocking::blocking;
-pub(crate) use self::checkpoints::CLOCK;
+pub(crate) use self::checkpoints::CLOCK_PREFIX;
 pub use self::checkpoints::{CheckpointRows, CheckpointSwap, Checkpoints};
 pub use self::claim_in::ClaimIn;
 pub use self::enqueue_in::EnqueueIn;

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 
-use super::types::due::cannot_replace;
+use super::types::due::replace_unsupported;
 use super::types::{
     Due, KeyQueue, PendingChange, PendingCounts, PendingMessage, PendingState, Revision, ScanPage, Scanned,
 };
@@ -398,7 +398,7 @@ pub trait Pending: InboxStore {
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
         let _ = (tx, key, new);
-        Err(cannot_replace("Pending::replace"))
+        Err(replace_unsupported("Pending::replace"))
     }
 
     /// Calls `wake` soon after another process has committed a due message for `group`, until the future is dropped.

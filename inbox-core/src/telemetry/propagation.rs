@@ -16,7 +16,7 @@ pub(super) struct Propagation {
     pub(super) inject: fn(&Span, &mut Fields),
 }
 
-static CHOSEN: OnceLock<Propagation> = OnceLock::new();
+static CUSTOM: OnceLock<Propagation> = OnceLock::new();
 
 /// Continues traces across messages with your own version of OpenTelemetry. Call it once, when your program starts. It
 /// takes the place of the feature `opentelemetry`, which works with only one version.
@@ -46,14 +46,14 @@ pub fn propagate_traces(
     adopt: fn(&Span, &HashMap<String, String>),
     inject: fn(&Span, &mut HashMap<String, String>),
 ) -> Result<()> {
-    CHOSEN.set(Propagation { adopt, inject }).map_err(|_| {
+    CUSTOM.set(Propagation { adopt, inject }).map_err(|_| {
         let message = "`propagate_traces` was called twice; call it once, when the program starts";
         Error::new(ErrorKind::InvalidInput, message)
     })
 }
 
 pub(super) fn current() -> Option<Propagation> {
-    CHOSEN.get().copied().or(BUILT_IN)
+    CUSTOM.get().copied().or(BUILT_IN)
 }
 
 #[cfg(not(feature = "opentelemetry"))]

@@ -85,6 +85,8 @@ fn add(headers: &mut Headers, fields: &Fields) {
 
 /// The first value of a header that is text. The specification allows its name in any case.
 fn text<'h>(headers: &'h Headers, name: &str) -> Option<&'h str> {
-    let mut named = headers.iter().filter(|(own, _)| own.eq_ignore_ascii_case(name));
+    let mut named = headers
+        .iter()
+        .filter(|(header_name, _)| header_name.eq_ignore_ascii_case(name));
     named.find_map(|(_, value)| std::str::from_utf8(value).ok())
 }

@@ -28,7 +28,7 @@ impl Cancels {
     }
 
     /// Does nothing outside a handler.
-    pub(super) fn note(key: Key) {
+    pub(super) fn record(key: Key) {
         let _ = CURRENT.try_with(|cancels| cancels.keys().push(key));
     }
 

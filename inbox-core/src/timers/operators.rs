@@ -11,7 +11,7 @@ use crate::message::Key;
 use crate::store::Pending;
 use crate::store::types::{PendingMessage, PendingState, ScanPage};
 
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 /// A timer or a schedule, as an operator sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl TimerInfo {
     }
 
     /// Returns what a row without its headers tells.
-    fn as_listed(row: PendingMessage) -> Self {
+    fn from_listed_row(row: PendingMessage) -> Self {
         let name = row.message.original_id;
         let is_schedule = row.message.origin == SCHEDULE;
         Self {
@@ -111,24 +111,24 @@ impl ScheduleRuns {
 /// # For operators: timers and schedules
 impl<S: Pending> Inbox<S> {
     /// Returns the group's schedules and then its timers, each with the next one first, and at most `limit` in all. To
-    /// find them, it reads the names and times of all timers, or of the `look_at` that were set first. One that fires
+    /// find them, it reads the names and times of all timers, or of the `scan_limit` that were set first. One that fires
     /// or is removed during the call may still be listed, with fewer details. Cancel safe.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Pending::list_pending`], and [`ErrorKind::Store`] if a newer version has written a
     /// timer.
-    pub async fn timers(&self, limit: usize, look_at: usize) -> Result<Vec<TimerInfo>> {
-        Ok(self.search_timers("", 0..limit, look_at).await?.timers)
+    pub async fn timers(&self, limit: usize, scan_limit: usize) -> Result<Vec<TimerInfo>> {
+        Ok(self.search_timers("", 0..limit, scan_limit).await?.timers)
     }
 
     /// Like [`timers`](Self::timers), for those whose name contains `text`, in upper or lower case. It counts them, and
-    /// returns those at some `places` of the list.
+    /// returns those at some `range` of the list.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`timers`](Self::timers).
-    pub async fn search_timers(&self, text: &str, places: Range<usize>, look_at: usize) -> Result<TimerPage> {
+    pub async fn search_timers(&self, text: &str, range: Range<usize>, scan_limit: usize) -> Result<TimerPage> {
         let mut result = TimerPage::default();
         let Ok(group) = Slot::group(self.group()) else {
             result.is_complete = true;
@@ -141,8 +141,8 @@ impl<S: Pending> Inbox<S> {
         let mut first = Vec::new();
         let mut last = None;
         let mut seen = 0;
-        while seen < look_at && !result.is_complete {
-            let size = u32::try_from(look_at - seen).map_or(PAGE, |left| left.min(PAGE));
+        while seen < scan_limit && !result.is_complete {
+            let size = u32::try_from(scan_limit - seen).map_or(PAGE_SIZE, |left| left.min(PAGE_SIZE));
             let mut page = self.store.list_pending(&group, None, last.as_ref(), size).await?;
             seen += page.len();
             last = page.last().cloned();
@@ -156,39 +156,41 @@ impl<S: Pending> Inbox<S> {
                     row.message.published_at.or(row.available_at),
                 )
             });
-            first.truncate(places.end);
+            first.truncate(range.end);
         }
-        for row in first.into_iter().skip(places.start) {
+        for row in first.into_iter().skip(range.start) {
             let whole = self.store.find_pending(&row.key()).await?;
             let current = whole.as_ref().map(TimerInfo::of).transpose()?.flatten();
             // List a timer even if it has fired since. Otherwise, the page would be short, as if there were no further
             // timers.
-            result.timers.push(current.unwrap_or_else(|| TimerInfo::as_listed(row)));
+            result
+                .timers
+                .push(current.unwrap_or_else(|| TimerInfo::from_listed_row(row)));
         }
         Ok(result)
     }
 
-    /// Returns how the runs of some schedules fare, in the order of their `names`. It reads at most about `look_at` of
+    /// Returns how the runs of some schedules fare, in the order of their `names`. It reads at most about `scan_limit` of
     /// the group's pending messages in each state. Cancel safe.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Pending::scan_pending`].
-    pub async fn schedule_runs(&self, names: &[&str], look_at: usize) -> Result<Vec<ScheduleRuns>> {
+    pub async fn schedule_runs(&self, names: &[&str], scan_limit: usize) -> Result<Vec<ScheduleRuns>> {
         let keys: Vec<String> = names.iter().map(|name| Slot::runs_key(name)).collect();
         let mut found = vec![Vec::new(); names.len()];
         for state in [PendingState::Dead, PendingState::Running, PendingState::Waiting] {
             let mut last = None;
             let mut seen = 0;
-            while !names.is_empty() && seen < look_at {
-                let page = ScanPage::new(Some(state), last.as_ref(), PAGE);
+            while !names.is_empty() && seen < scan_limit {
+                let page = ScanPage::new(Some(state), last.as_ref(), PAGE_SIZE);
                 let page = self.store.scan_pending(self.group(), page).await?;
                 seen += page.len();
-                last = page.get(PAGE as usize - 1).cloned();
+                last = page.get(PAGE_SIZE as usize - 1).cloned();
                 for scanned in page {
                     let key = scanned.pending.ordering_key.as_ref();
-                    if let Some(place) = keys.iter().position(|own| Some(own) == key) {
-                        found[place].push(scanned.pending);
+                    if let Some(index) = keys.iter().position(|runs_key| Some(runs_key) == key) {
+                        found[index].push(scanned.pending);
                     }
                 }
                 if last.is_none() {

@@ -7,7 +7,7 @@ use super::{Cancellation, Timer};
 use crate::ErrorKind;
 use crate::error::Result;
 use crate::inbox::Inbox;
-use crate::inbox::relatives::wakeups::Wakeup;
+use crate::inbox::registry::wakeups::Wakeup;
 use crate::message::{Key, MessageId};
 use crate::pending::dropped_enqueue::warn_if_dropped;
 use crate::store::types::{Due, PendingMessage};
@@ -125,7 +125,7 @@ impl<S: InboxStore> Inbox<S> {
     {
         let key = self.key(id);
         let deleted = self.replace(tx, &key, None).await?;
-        Cancels::note(key);
+        Cancels::record(key);
         Ok(Cancellation::of(deleted.as_ref()))
     }
 
@@ -135,7 +135,7 @@ impl<S: InboxStore> Inbox<S> {
     {
         let previous = self.replace(tx, &change.slot, change.replacement()).await?;
         match change.next(previous.as_ref())? {
-            Rest::Nothing(answer) => Ok(answer),
+            Rest::Nothing(cancellation) => Ok(cancellation),
             Rest::Delete(key) => self.cancel(tx, key.id()).await,
         }
     }

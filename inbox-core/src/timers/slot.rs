@@ -31,7 +31,7 @@ pub const FIRED: &str = "fired";
 pub const TICK: Duration = Duration::from_millis(1);
 
 /// The end of the year 9999.
-const LAST_TICK: i64 = 253_402_300_799_999;
+const MAX_TICK: i64 = 253_402_300_799_999;
 
 /// A timer or a schedule.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -338,7 +338,7 @@ fn key(group: &ConsumerGroup, namespace: &str, name: &str) -> Result<Key> {
 /// Rounds a time up to a whole [`TICK`], so that nothing is early, and limits it to the years 1970 to 9999.
 pub fn whole(time: SystemTime) -> SystemTime {
     let later = time.checked_add(TICK.saturating_sub(Duration::from_nanos(1)));
-    let ticks = to_ticks(later.unwrap_or(time), TICK).clamp(0, LAST_TICK);
+    let ticks = to_ticks(later.unwrap_or(time), TICK).clamp(0, MAX_TICK);
     from_ticks(ticks, TICK).unwrap_or(time)
 }
 

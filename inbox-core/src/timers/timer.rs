@@ -10,7 +10,7 @@ use crate::message::{Message, MessageId, check_name};
 use crate::pending::running_handler::{handled_batch, handled_message};
 use crate::store::types::{NewMessage, PendingMessage, PendingState};
 
-const LONGEST_NAME: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 
 /// A message for later, with a name by which it can be moved or cancelled. See
 /// [`Inbox::set_timer`](crate::Inbox::set_timer).
@@ -147,7 +147,7 @@ impl Timer {
 /// would repeat the message's follow-ups after a restore.
 fn derived_id(name: &str) -> Result<String> {
     let Some((group, cause)) = handled_message() else {
-        warn_of_batch(name);
+        warn_if_batch_handler(name);
         let text = format!(
             "the timer {name:?} needs an id, because no consumer's handler for one message sets it; call `Timer::id` with \
              a text that differs each time you set this name"
@@ -159,7 +159,7 @@ fn derived_id(name: &str) -> Result<String> {
 
 /// Warns once if a handler for batches sets a timer without an id. The consumer halves a batch until its handler
 /// succeeds, so nobody would see the error.
-fn warn_of_batch(timer: &str) {
+fn warn_if_batch_handler(timer: &str) {
     static ONCE: Once = Once::new();
     if let Some(group) = handled_batch() {
         ONCE.call_once(|| {
@@ -179,7 +179,7 @@ fn warn_of_batch(timer: &str) {
 ///
 /// Returns the same errors as [`Timer::new`].
 pub fn check_timer_name(name: &str) -> Result<()> {
-    check_name("name", name, LONGEST_NAME)?;
+    check_name("name", name, MAX_NAME_BYTES)?;
     if name.trim().is_empty() {
         return Err(Error::invalid("name", name, "it is blank"));
     }

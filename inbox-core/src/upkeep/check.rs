@@ -16,10 +16,10 @@ use crate::message::ConsumerGroup;
 use crate::store::types::Health;
 use crate::store::{InboxStore, Upkeep};
 
-const TIME_LIMIT: Duration = Duration::from_millis(1_900);
+const CHECK_TIMEOUT: Duration = Duration::from_millis(1_900);
 
 /// With less time left, the clock's speed is not measured, because a request that is cut off costs a connection.
-const TIME_FOR_SPEED: Duration = Duration::from_millis(500);
+const MIN_TIME_FOR_SPEED_CHECK: Duration = Duration::from_millis(500);
 
 /// # For health checks: the store
 impl<S: Upkeep> Inbox<S> {
@@ -36,20 +36,20 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Returns [`ErrorKind::Unavailable`] if the store does not answer, and the errors of [`Upkeep::check`].
     pub async fn check(&self) -> Result<Health> {
-        let deadline = Instant::now() + TIME_LIMIT;
+        let deadline = Instant::now() + CHECK_TIMEOUT;
         let shards = Shards::of(self.store());
-        let of_store = async {
+        let check_store = async {
             timeout_at(deadline, self.store.check()).await.unwrap_or_else(|_| {
                 let message =
-                    format!("the store did not answer within {TIME_LIMIT:?}; check that the database is running");
+                    format!("the store did not answer within {CHECK_TIMEOUT:?}; check that the database is running");
                 Err(Error::new(ErrorKind::Unavailable, message))
             })
         };
-        let of_group = || timeout_at(deadline, read_group(&shards, &self.group));
-        let (mut health, mut reads) = tokio::try_join!(of_store, async { Ok(of_group().await) })?;
+        let read_group_state = || timeout_at(deadline, read_group(&shards, &self.group));
+        let (mut health, mut reads) = tokio::try_join!(check_store, async { Ok(read_group_state().await) })?;
         // Read the group again, because the server may have had no second connection during the store's own check.
         if reads.as_deref().is_ok_and(has_outage) {
-            reads = of_group().await;
+            reads = read_group_state().await;
         }
         // The store has answered, so running out of time here is a warning and no outage.
         let Ok(reads) = reads else {
@@ -61,7 +61,7 @@ impl<S: Upkeep> Inbox<S> {
         };
         let readings = report_group(reads, &self.group, &mut health)?;
         clock::report_offset(&readings, &mut health);
-        if Instant::now() + TIME_FOR_SPEED < deadline {
+        if Instant::now() + MIN_TIME_FOR_SPEED_CHECK < deadline {
             let _ = timeout_at(deadline, clock::check_speed(readings, &self.group, &mut health)).await;
         }
         Ok(health)
@@ -98,7 +98,7 @@ impl<S: InboxStore> Inbox<S> {
 /// Reads all rows of the group, with one call for each shard.
 async fn read_group<'s>(shards: &'s Shards<'_>, group: &ConsumerGroup) -> Vec<Result<ClockReading<'s>>> {
     let mut reads = Vec::new();
-    for shard in shards.each() {
+    for shard in shards.all() {
         reads.push(ClockReading::of(shard, group, "").await);
     }
     reads
@@ -121,21 +121,21 @@ fn report_group<'s>(
             // The store's own check has already reported the cause.
             Err(error) if is_refusal(&error) || !health.is_healthy() => {}
             Err(error) if error.is_retryable() => return Err(error),
-            Err(error) => report_refused_start(&error, group, health),
+            Err(error) => report_startup_fault(&error, group, health),
         }
     }
-    let states = readings.iter().map(|reading| Overview::within(&reading.rows));
+    let states = readings.iter().map(|reading| Overview::from_rows(&reading.rows));
     report_state(&states.collect::<Vec<_>>(), group, health);
     let tables = readings
         .iter()
-        .map(|reading| CheckpointTable::within(reading.shard, group, &reading.rows));
+        .map(|reading| CheckpointTable::from_rows(reading.shard, group, &reading.rows));
     checkpoints::health::report(&tables.collect::<Vec<_>>(), group, health);
     Ok(readings)
 }
 
 fn report_state(shards: &[Overview], group: &ConsumerGroup, health: &mut Health) {
     if let Some(error) = shards.iter().find_map(|shard| shard.ids.get().err()) {
-        report_refused_start(&error, group, health);
+        report_startup_fault(&error, group, health);
     }
     if let Some(since) = shards.iter().filter_map(|shard| shard.pause.since()).min() {
         let since = format_rfc3339_seconds(since);
@@ -151,7 +151,7 @@ fn report_state(shards: &[Overview], group: &ConsumerGroup, health: &mut Health)
             "if that is too long, `inbox holds` says how to end it",
         );
     }
-    if let Some(since) = shards.iter().filter_map(|shard| shard.pause_of_timers.since()).min() {
+    if let Some(since) = shards.iter().filter_map(|shard| shard.timer_pause.since()).min() {
         let since = format_rfc3339_seconds(since);
         health.warning(
             format!("the timers and schedules of the group {group} are paused since {since}"),
@@ -161,7 +161,7 @@ fn report_state(shards: &[Overview], group: &ConsumerGroup, health: &mut Health)
 }
 
 /// Reports a fault, because no consumer starts unless it can read which kind of ids its group uses.
-fn report_refused_start(error: &Error, group: &ConsumerGroup, health: &mut Health) {
+fn report_startup_fault(error: &Error, group: &ConsumerGroup, health: &mut Health) {
     let remedy = format!("no consumer of a broker starts in the group {group} until this is fixed");
     health.fault(error.to_string(), remedy);
 }

@@ -6,13 +6,13 @@ use crate::checkpoints::CheckpointTable;
 use crate::error::Result;
 use crate::message::ConsumerGroup;
 use crate::store::types::Health;
-use crate::store::{CLOCK, CheckpointRows, Checkpoints};
+use crate::store::{CLOCK_PREFIX, CheckpointRows, Checkpoints};
 
 /// A larger offset is a warning. Synchronized clocks differ by far less.
-const NOTABLE_OFFSET: Duration = Duration::from_secs(60);
+const WARNING_OFFSET: Duration = Duration::from_secs(60);
 
 /// A larger offset is a fault. Every time zone but UTC has one, so this finds a store that uses local time.
-const WRONG_OFFSET: Duration = Duration::from_secs(10 * 60);
+const FAULT_OFFSET: Duration = Duration::from_secs(10 * 60);
 
 /// The time between two readings.
 const READING_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,10 +21,10 @@ const READING_INTERVAL: Duration = Duration::from_millis(100);
 const TICK_TOLERANCE: Duration = Duration::from_millis(20);
 
 /// Returns how far the store's clock was ahead in these reads, if a check calls that a fault.
-pub(super) fn faulty_lead(tables: &[CheckpointTable<'_>]) -> Option<Duration> {
+pub(super) fn excessive_clock_lead(tables: &[CheckpointTable<'_>]) -> Option<Duration> {
     let latest = tables.iter().filter_map(CheckpointTable::real_time).max()?;
     let lead = latest.duration_since(SystemTime::now()).ok()?;
-    (lead > WRONG_OFFSET).then_some(lead)
+    (lead > FAULT_OFFSET).then_some(lead)
 }
 
 /// Reports the shard whose clock differs most.
@@ -55,8 +55,8 @@ pub(super) async fn check_speed(readings: Vec<ClockReading<'_>>, group: &Consume
 pub(super) struct ClockReading<'s> {
     pub(super) shard: &'s dyn Checkpoints,
     pub(super) rows: CheckpointRows,
-    asked: Instant,
-    answered: Instant,
+    requested_at: Instant,
+    responded_at: Instant,
     /// The least by which the clocks differ.
     offset: Duration,
     is_ahead: bool,
@@ -64,7 +64,7 @@ pub(super) struct ClockReading<'s> {
 
 impl<'s> ClockReading<'s> {
     pub(super) async fn of(shard: &'s dyn Checkpoints, group: &ConsumerGroup, prefix: &str) -> Result<Self> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let before = SystemTime::now();
         let rows = shard.read_checkpoints(group, prefix).await?;
         let ahead = rows.now.duration_since(SystemTime::now()).ok();
@@ -72,8 +72,8 @@ impl<'s> ClockReading<'s> {
         Ok(Self {
             shard,
             rows,
-            asked,
-            answered: Instant::now(),
+            requested_at,
+            responded_at: Instant::now(),
             offset: ahead.or(behind).unwrap_or_default(),
             is_ahead: ahead.is_some(),
         })
@@ -94,9 +94,9 @@ impl<'s> ClockReading<'s> {
             "the store's clock is {minutes} min {side} this machine's, so a timer for a given time fires that much too {result}"
         );
         let remedy = "synchronize both clocks, and let the store use UTC instead of local time";
-        if self.offset > WRONG_OFFSET {
+        if self.offset > FAULT_OFFSET {
             health.fault(problem, remedy);
-        } else if self.offset > NOTABLE_OFFSET {
+        } else if self.offset > WARNING_OFFSET {
             health.warning(problem, remedy);
         }
     }
@@ -105,14 +105,14 @@ impl<'s> ClockReading<'s> {
     /// may just have set the clock.
     async fn has_wrong_speed(mut self, group: &ConsumerGroup) -> bool {
         for _ in 0..3 {
-            tokio::time::sleep(READING_INTERVAL.saturating_sub(self.answered.elapsed())).await;
-            let Ok(next) = Self::of(self.shard, group, CLOCK).await else {
+            tokio::time::sleep(READING_INTERVAL.saturating_sub(self.responded_at.elapsed())).await;
+            let Ok(next) = Self::of(self.shard, group, CLOCK_PREFIX).await else {
                 return false;
             };
-            let passed = next.rows.now.duration_since(self.rows.now).unwrap_or_default();
-            let least = (next.asked - self.answered).saturating_sub(TICK_TOLERANCE);
-            let most = next.answered - self.asked + TICK_TOLERANCE;
-            if (least..=most).contains(&passed) {
+            let store_elapsed = next.rows.now.duration_since(self.rows.now).unwrap_or_default();
+            let min_elapsed = (next.requested_at - self.responded_at).saturating_sub(TICK_TOLERANCE);
+            let max_elapsed = next.responded_at - self.requested_at + TICK_TOLERANCE;
+            if (min_elapsed..=max_elapsed).contains(&store_elapsed) {
                 return false;
             }
             self = next;

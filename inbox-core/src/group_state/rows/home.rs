@@ -46,14 +46,14 @@ impl GroupState<'_> {
 
     /// Gives this shard another role or term.
     pub async fn set_home(self, old: &Rows<HomeRow>, new: &HomeRow) -> Result<bool> {
-        self.swap(&old.read, HOME, Some(&new.text())).await
+        self.swap(&old.read, HOME, Some(&new.to_json())).await
     }
 }
 
 impl Rows<HomeRow> {
     /// Returns the row if there is one, or [`ErrorKind::Schema`] if its text is unknown.
     pub fn get(&self) -> Result<Option<HomeRow>> {
-        self.read.rows.get(HOME).map(|text| HomeRow::read(text)).transpose()
+        self.read.rows.get(HOME).map(|text| HomeRow::parse(text)).transpose()
     }
 }
 
@@ -77,7 +77,7 @@ impl HomeRow {
         (self.term == *term).then_some(self.role)
     }
 
-    fn text(&self) -> String {
+    fn to_json(&self) -> String {
         let (role, since) = match self.role {
             HomeRole::Home(since) => ("home", since.map(|time| to_ticks(time, TICK))),
             HomeRole::Successor => ("successor", None),
@@ -86,17 +86,17 @@ impl HomeRow {
         json!({ "term": self.term.number, "id": self.term.id, "role": role, "since": since }).to_string()
     }
 
-    /// The reverse of [`text`](Self::text).
-    fn read(text: &str) -> Result<Self> {
+    /// The reverse of [`to_json`](Self::to_json).
+    fn parse(text: &str) -> Result<Self> {
         let row = serde_json::from_str(text).unwrap_or_default();
-        Self::of_row(&row).ok_or_else(|| {
+        Self::from_value(&row).ok_or_else(|| {
             let text = "cannot read which shard keeps schedules and rate limits; a newer version of the inbox, or another \
                         program, has written the row `home` among the checkpoints";
             Error::new(ErrorKind::Schema, text)
         })
     }
 
-    fn of_row(row: &Value) -> Option<Self> {
+    fn from_value(row: &Value) -> Option<Self> {
         let role = match row["role"].as_str()? {
             "home" => HomeRole::Home(row["since"].as_i64().and_then(|ticks| from_ticks(ticks, TICK))),
             "successor" => HomeRole::Successor,

@@ -84,7 +84,7 @@ impl GroupState<'_> {
             order,
             since: old.now(),
         }
-        .text();
+        .to_json();
         self.swap(&old.read, IDS, text.as_deref()).await
     }
 }
@@ -121,7 +121,7 @@ impl IdOrderRow {
     }
 
     /// Returns the row's text, or `None` if the group needs no row.
-    fn text(self) -> Option<String> {
+    fn to_json(self) -> Option<String> {
         let end = match self.order {
             IdOrder::Ordered { end, .. } => Some(end),
             IdOrder::Unordered | IdOrder::Switching { .. } => None,

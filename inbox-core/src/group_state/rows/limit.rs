@@ -37,31 +37,31 @@ impl GroupState<'_> {
 
     /// Reads the limit with an [id](LimitRow::id).
     pub async fn limit(self, id: &str) -> Result<Rows<LimitRow>> {
-        self.read(&name(id)).await
+        self.read(&row_name(id)).await
     }
 
     /// Writes or deletes a limit.
     pub async fn set_limit(self, old: &Rows<LimitRow>, id: &str, new: Option<&LimitRow>) -> Result<bool> {
-        self.swap(&old.read, &name(id), new.map(LimitRow::text).as_deref())
+        self.swap(&old.read, &row_name(id), new.map(LimitRow::to_json).as_deref())
             .await
     }
 
     /// Fails unless limits can be read and changed. It changes none.
     pub async fn check_limits(self) -> Result<()> {
-        let mut wrong = self.limit("check").await?.read;
-        wrong.rows.insert(name("check"), "0".into());
-        self.swap(&wrong, &name("check"), Some("1")).await.map(drop)
+        let mut mismatched = self.limit("check").await?.read;
+        mismatched.rows.insert(row_name("check"), "0".into());
+        self.swap(&mismatched, &row_name("check"), Some("1")).await.map(drop)
     }
 }
 
-fn name(id: &str) -> String {
+fn row_name(id: &str) -> String {
     format!("{LIMITS}{id}")
 }
 
 impl Rows<LimitRow> {
     /// Returns a limit. A missing or damaged row counts as a new one.
     pub fn get(&self, id: &str) -> LimitRow {
-        let text = self.read.rows.get(&name(id));
+        let text = self.read.rows.get(&row_name(id));
         text.and_then(|text| serde_json::from_str(text).ok())
             .unwrap_or_default()
     }
@@ -84,7 +84,7 @@ impl LimitRow {
     }
 
     /// Returns JSON in ASCII, as stores demand it.
-    fn text(&self) -> String {
+    fn to_json(&self) -> String {
         let json = serde_json::to_string(self).unwrap_or_else(|_| unreachable!("all its keys are text"));
         let mut text = String::with_capacity(json.len());
         for unit in json.encode_utf16() {

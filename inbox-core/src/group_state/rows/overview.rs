@@ -7,19 +7,19 @@ use crate::store::CheckpointRows;
 /// The rows that can keep a group from working.
 pub(crate) struct Overview {
     pub(crate) pause: Rows<Pause>,
-    pub(crate) pause_of_timers: Rows<Pause>,
+    pub(crate) timer_pause: Rows<Pause>,
     pub(crate) limits: Rows<LimitRow>,
     pub(crate) ids: Rows<IdOrderRow>,
 }
 
 impl Overview {
     /// Finds these rows in a read of the whole group.
-    pub(crate) fn within(all: &CheckpointRows) -> Self {
+    pub(crate) fn from_rows(all: &CheckpointRows) -> Self {
         Self {
-            pause: Rows::within(all, PAUSED),
-            pause_of_timers: Rows::within(all, TIMERS_PAUSED),
-            limits: Rows::within(all, LIMITS),
-            ids: Rows::within(all, IDS),
+            pause: Rows::from_rows(all, PAUSED),
+            timer_pause: Rows::from_rows(all, TIMERS_PAUSED),
+            limits: Rows::from_rows(all, LIMITS),
+            ids: Rows::from_rows(all, IDS),
         }
     }
 }

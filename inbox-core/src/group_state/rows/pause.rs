@@ -47,8 +47,8 @@ impl GroupState<'_> {
     /// Returns whether this call has made the change.
     pub(crate) async fn set_paused(self, pause: Pause, is_paused: bool) -> Result<bool> {
         let mut has_changed = false;
-        let mut refusals = 0;
-        while refusals < ATTEMPTS {
+        let mut conflicts = 0;
+        while conflicts < ATTEMPTS {
             let found = self.pause(pause).await?;
             let since = to_ticks(found.since().unwrap_or(found.now()), SECOND);
             let text = format!(r#"{{"since":{since},"id":"{}"}}"#, MessageId::random());
@@ -62,7 +62,7 @@ impl GroupState<'_> {
             match self.swap(&found.read, name, is_paused.then_some(&text)).await? {
                 true if is_paused => return Ok(found.since().is_none()),
                 true => has_changed = true,
-                false => refusals += 1,
+                false => conflicts += 1,
             }
         }
         Err(Error::new(

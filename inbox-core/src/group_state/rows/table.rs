@@ -7,7 +7,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::Inbox;
 use crate::inbox::deadline::Deadline;
 use crate::message::ConsumerGroup;
-use crate::store::{CLOCK, CheckpointRows, Checkpoints, Transactions};
+use crate::store::{CLOCK_PREFIX, CheckpointRows, Checkpoints, Transactions};
 
 // Stores read by prefix, so no name may begin with another one.
 pub(super) const PAUSED: &str = "paused";
@@ -40,7 +40,7 @@ pub struct Rows<R> {
 }
 
 impl<R> Rows<R> {
-    pub(super) fn within(all: &CheckpointRows, prefix: &str) -> Self {
+    pub(super) fn from_rows(all: &CheckpointRows, prefix: &str) -> Self {
         Self {
             read: all.starting_with(prefix),
             kind: PhantomData,
@@ -74,11 +74,13 @@ impl<'s> GroupState<'s> {
 
     /// Returns the time by the store's clock.
     pub async fn now(self) -> Result<SystemTime> {
-        Ok(self.read::<()>(CLOCK).await?.now())
+        Ok(self.read::<()>(CLOCK_PREFIX).await?.now())
     }
 
     pub(super) async fn read<R>(self, prefix: &str) -> Result<Rows<R>> {
-        let read = self.in_time(self.table()?.read_checkpoints(self.group, prefix)).await?;
+        let read = self
+            .with_timeout(self.table()?.read_checkpoints(self.group, prefix))
+            .await?;
         Ok(Rows {
             read,
             kind: PhantomData,
@@ -86,7 +88,7 @@ impl<'s> GroupState<'s> {
     }
 
     pub(super) async fn swap(self, read: &CheckpointRows, name: &str, new: Option<&str>) -> Result<bool> {
-        self.in_time(self.table()?.swap_checkpoint(self.group, read.swap(name, new)))
+        self.with_timeout(self.table()?.swap_checkpoint(self.group, read.swap(name, new)))
             .await
     }
 
@@ -95,12 +97,12 @@ impl<'s> GroupState<'s> {
             .ok_or_else(|| Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints"))
     }
 
-    async fn in_time<T>(self, request: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn with_timeout<T>(self, request: impl Future<Output = Result<T>>) -> Result<T> {
         let Some(longest_wait) = self.longest_wait else {
             return request.await;
         };
         let deadline = Deadline::after(Duration::MAX, longest_wait);
-        deadline.answer(request, ErrorKind::Unavailable).await
+        deadline.await_store(request, ErrorKind::Unavailable).await
     }
 }
 
@@ -119,7 +121,11 @@ mod tests {
     #[test]
     fn no_name_begins_with_another() {
         let of_checkpoints = ["state/", "part/", "forgotten/"];
-        let names = [&[PAUSED, TIMERS_PAUSED, LIMITS, HOME, IDS, CLOCK][..], &of_checkpoints].concat();
+        let names = [
+            &[PAUSED, TIMERS_PAUSED, LIMITS, HOME, IDS, CLOCK_PREFIX][..],
+            &of_checkpoints,
+        ]
+        .concat();
         for prefix in &names {
             let found = names.iter().filter(|name| name.starts_with(prefix));
             assert_eq!(found.count(), 1, "{prefix}");

@@ -14,15 +14,15 @@ use crate::telemetry::meter;
 /// Decides whether and when a call makes another attempt.
 pub(crate) struct Attempts<'g> {
     group: &'g ConsumerGroup,
-    pauses: ExponentialBackoff,
-    made: u32,
+    backoff: ExponentialBackoff,
+    attempt_count: u32,
     /// The transactions that have met a stale connection. They are no attempts.
-    stale: usize,
+    stale_retries: usize,
     pub(crate) deadline: Deadline,
     /// The error of the previous attempt.
-    last: Option<Error>,
+    last_error: Option<Error>,
     /// The error of a commit whose outcome is unknown. Removed when a later claim reveals the outcome.
-    unknown: Option<Error>,
+    unknown_commit: Option<Error>,
 }
 
 impl<'g> Attempts<'g> {
@@ -35,65 +35,71 @@ impl<'g> Attempts<'g> {
     ) -> Self {
         Self {
             group,
-            pauses: retry.all_pauses(),
-            made: 1,
-            stale: 0,
+            backoff: retry.backoff(),
+            attempt_count: 1,
+            stale_retries: 0,
             deadline: Deadline::after(time_limit, longest_wait),
-            last: None,
-            unknown: None,
+            last_error: None,
+            unknown_commit: None,
         }
     }
 
     /// Notes that the outcome of all earlier commits is known.
     pub(crate) fn succeeded(&mut self) {
-        self.last = None;
-        self.unknown = None;
+        self.last_error = None;
+        self.unknown_commit = None;
     }
 
     /// Pauses before the next attempt. Returns `failure` if there is no next attempt.
-    pub(crate) async fn pause_after(&mut self, mut failure: Failure) -> Result<(), Failure> {
+    pub(crate) async fn back_off_after(&mut self, mut failure: Failure) -> Result<(), Failure> {
         let error = &failure.error;
         if failure.claimed {
-            self.unknown = None;
+            self.unknown_commit = None;
         }
         if error.kind() == ErrorKind::OutcomeUnknown {
-            self.unknown = Some(error.clone());
+            self.unknown_commit = Some(error.clone());
         }
-        if self.stale < failure.most_stale {
-            self.stale += 1;
+        if self.stale_retries < failure.max_stale_retries {
+            self.stale_retries += 1;
             meter::retry(self.group, ErrorKind::Conflict);
             return Ok(());
         }
         let time_left = self.deadline.time_left();
-        let pause = if error.is_retryable() { self.pauses.next() } else { None };
+        let pause = if error.is_retryable() {
+            self.backoff.next()
+        } else {
+            None
+        };
         let Some(pause) = pause.filter(|pause| *pause < time_left) else {
-            failure.error = self.explain(failure.error);
+            failure.error = self.add_context(failure.error);
             return Err(failure);
         };
         tracing::debug!(
-            attempt = self.made, ?pause, kind = %error.kind(), error = error.details(),
+            attempt = self.attempt_count, ?pause, kind = %error.kind(), error = error.details(),
             "running the transaction again"
         );
         meter::retry(self.group, error.kind());
         tokio::time::sleep(pause).await;
-        self.made += 1;
-        self.last = Some(failure.error);
+        self.attempt_count += 1;
+        self.last_error = Some(failure.error);
         Ok(())
     }
 
     /// Adds to the last error what is known from earlier attempts.
-    fn explain(&mut self, mut error: Error) -> Error {
-        let is_late = error.kind() == ErrorKind::TimedOut && self.deadline.has_passed();
-        if let Some(last) = self.last.take().filter(|_| is_late) {
+    fn add_context(&mut self, mut error: Error) -> Error {
+        let hit_deadline = error.kind() == ErrorKind::TimedOut && self.deadline.has_passed();
+        if let Some(last_error) = self.last_error.take().filter(|_| hit_deadline) {
             // This attempt was interrupted, so the previous error says more about the cause.
-            error = error.with_source(last);
+            error = error.with_source(last_error);
         }
-        if error.is_retryable() && self.made > 1 {
-            error = error.and(format_args!(" (gave up after {} attempts)", self.made));
+        if error.is_retryable() && self.attempt_count > 1 {
+            error = error.append(format_args!(" (gave up after {} attempts)", self.attempt_count));
         }
-        match self.unknown.take() {
+        match self.unknown_commit.take() {
             // An earlier commit may have succeeded, so the caller must learn that the outcome is unknown.
-            Some(unknown) if error.kind() != ErrorKind::OutcomeUnknown => unknown.and(format_args!("; then: {error}")),
+            Some(unknown_commit) if error.kind() != ErrorKind::OutcomeUnknown => {
+                unknown_commit.append(format_args!("; then: {error}"))
+            }
             _ => error,
         }
     }

@@ -163,25 +163,25 @@ impl<S: Transactions> Inbox<S> {
                 }
                 Err(failure) => failure,
             };
-            let Err(mut failure) = attempts.pause_after(failure).await else {
+            let Err(mut failure) = attempts.back_off_after(failure).await else {
                 parts.push(part);
                 continue;
             };
             if let [(position, _)] = part[..] {
-                failure.failed = vec![position];
+                failure.failed_positions = vec![position];
             }
-            for &position in &failure.failed {
+            for &position in &failure.failed_positions {
                 set_outcome(&mut outcomes[position], Err(failure.error.clone()));
             }
-            if failure.of_the_store {
+            if failure.caused_by_store {
                 // The other messages get the store's error, not the handler's.
-                let error = failure.rollback.unwrap_or(failure.error);
+                let error = failure.rollback_error.unwrap_or(failure.error);
                 for (position, _) in part.into_iter().chain(parts.into_iter().flatten()) {
                     set_outcome(&mut outcomes[position], Err(error.clone()));
                 }
                 break;
             }
-            for &position in &failure.recorded {
+            for &position in &failure.recorded_positions {
                 outcomes[position] = Some(Err(failure.error.clone()));
             }
             tracing::debug!(
@@ -190,13 +190,18 @@ impl<S: Transactions> Inbox<S> {
                 "the batch failed; processing it in parts"
             );
             // Split the part at the first message that failed, or in the middle if that is unknown.
-            let middle = failure.failed.first().map_or(part[part.len() / 2].0, |first| *first);
-            part.retain(|(position, _)| !failure.failed.contains(position));
+            let middle = failure
+                .failed_positions
+                .first()
+                .map_or(part[part.len() / 2].0, |first| *first);
+            part.retain(|(position, _)| !failure.failed_positions.contains(position));
             let mut after = part.split_off(part.partition_point(|(position, _)| *position < middle));
-            if options.stops_at_failure && !(failure.failed.is_empty() && failure.recorded.is_empty()) {
+            if options.stops_at_failure
+                && !(failure.failed_positions.is_empty() && failure.recorded_positions.is_empty())
+            {
                 // Leave the later messages to the caller, except those that may have a record now.
                 parts.clear();
-                if failure.recorded.is_empty() {
+                if failure.recorded_positions.is_empty() {
                     after.clear();
                 }
             }
@@ -244,14 +249,14 @@ impl<S: Transactions> Inbox<S> {
             };
             let result = deadline.wait(run).await;
             if let Err(mut failure) = self.commit_or_roll_back(tx, result, deadline).await {
-                failure.failed = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
+                failure.failed_positions = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
                 match failure.remains {
                     Remains::Undone => {}
                     // Running parts of the batch again would repeat the effects that were committed by themselves.
-                    Remains::MayHaveEffects { has_record: false } => failure.failed = new,
+                    Remains::MayHaveEffects { has_record: false } => failure.failed_positions = new,
                     // As in `process`, the caller learns of the handler's commit even if everything is stored.
                     Remains::MayHaveEffects { has_record: true } | Remains::Processed | Remains::NotRun => {
-                        failure.recorded = new;
+                        failure.recorded_positions = new;
                     }
                 }
                 return Err(failure);
@@ -262,7 +267,7 @@ impl<S: Transactions> Inbox<S> {
             outcomes.push(match claim {
                 Ok(Claim::New) => Ok(Outcome::Processed(())),
                 Ok(Claim::Duplicate(processed)) => Ok(Outcome::Duplicate(processed)),
-                Ok(Claim::InFlight(in_flight)) => Ok(self.in_flight(delivery, in_flight, deadline).await),
+                Ok(Claim::InFlight(in_flight)) => Ok(self.resolve_in_flight(delivery, in_flight, deadline).await),
                 Err(error) => Err(error),
             });
         }

@@ -1,6 +1,6 @@
 //! Converts a handler's error to an [`Error`].
 
-use crate::error::{BoxError, Error, ErrorKind, chain, own_kind};
+use crate::error::{BoxError, Error, ErrorKind, chain, inbox_error_kind};
 use crate::inbox::Inbox;
 use crate::store::Transactions;
 
@@ -13,11 +13,11 @@ impl<S: Transactions> Inbox<S> {
     /// For consumers that run handlers themselves.
     pub fn handler_error<E: Into<BoxError> + 'static>(&self, error: E) -> Error {
         let error = match boxed(error).downcast::<Error>() {
-            Ok(own) => return *own,
+            Ok(inbox_error) => return *inbox_error,
             Err(error) => error,
         };
         let kind = chain(&*error).find_map(|cause| {
-            own_kind(cause).or_else(|| {
+            inbox_error_kind(cause).or_else(|| {
                 self.store
                     .classify(cause)
                     .map(|kind| if kind.is_retryable() { kind } else { ErrorKind::Handler })

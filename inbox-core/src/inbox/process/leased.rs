@@ -49,10 +49,17 @@ impl<S: Transactions> Inbox<S> {
 
     /// Returns the outcome of a message that is in flight. If this is because its lease is lost, the message may be
     /// processed. For example, an earlier attempt may have committed without getting an answer.
-    pub(super) async fn in_flight<T>(&self, delivery: Delivery, in_flight: InFlight, deadline: Deadline) -> Outcome<T> {
+    pub(super) async fn resolve_in_flight<T>(
+        &self,
+        delivery: Delivery,
+        in_flight: InFlight,
+        deadline: Deadline,
+    ) -> Outcome<T> {
         if delivery.token().is_some() {
             meter::lost_leases(self.group(), 1);
-            let processed = deadline.answer(self.find_processed(delivery), ErrorKind::Busy).await;
+            let processed = deadline
+                .await_store(self.find_processed(delivery), ErrorKind::Busy)
+                .await;
             if let Ok(Some(processed)) = processed {
                 return Outcome::Duplicate(processed);
             }

@@ -99,7 +99,7 @@ impl<S: Transactions> Inbox<S> {
         loop {
             match self.attempt(delivery, handler.clone(), attempts.deadline).await {
                 Ok(outcome) => return Ok(outcome),
-                Err(failure) => attempts.pause_after(failure).await?,
+                Err(failure) => attempts.back_off_after(failure).await?,
             }
         }
     }
@@ -132,9 +132,9 @@ impl<S: Transactions> Inbox<S> {
             Ok(Claim::InFlight(in_flight)) => {
                 let _ = deadline.wait(self.roll_back(tx)).await;
                 // This is `Outcome::InFlight`, unless the delivery has lost its lease and the message is processed by now.
-                Ok(self.in_flight(delivery, in_flight, deadline).await)
+                Ok(self.resolve_in_flight(delivery, in_flight, deadline).await)
             }
-            Err(error) => Err(self.abort(tx, Failure::of_the_claim(error), deadline).await),
+            Err(error) => Err(self.abort(tx, Failure::from_claim_error(error), deadline).await),
         }
     }
 

@@ -31,8 +31,8 @@ impl<S: Transactions> Inbox<S> {
                 (None, None) => Ok((self.store.begin().await?, false)),
             }
         };
-        let answer = deadline.answer(begin, ErrorKind::Busy).await;
-        let (tx, is_new) = answer.map_err(Failure::of_the_store)?;
+        let result = deadline.await_store(begin, ErrorKind::Busy).await;
+        let (tx, is_new) = result.map_err(Failure::from_store_error)?;
         if is_new {
             return Ok((tx, vec![self.verify(Ok(Claim::New), &deliveries[0])]));
         }
@@ -47,9 +47,9 @@ impl<S: Transactions> Inbox<S> {
         deadline: Deadline,
     ) -> Result<(S::Tx, Vec<Result<Claim>>), Failure> {
         let claims = self.claim_or_settle_all(&mut tx, deliveries);
-        match deadline.answer(claims, ErrorKind::Busy).await {
+        match deadline.await_store(claims, ErrorKind::Busy).await {
             Ok(claims) => Ok((tx, claims)),
-            Err(error) => Err(self.abort(tx, Failure::of_the_claim(error), deadline).await),
+            Err(error) => Err(self.abort(tx, Failure::from_claim_error(error), deadline).await),
         }
     }
 
@@ -63,15 +63,15 @@ impl<S: Transactions> Inbox<S> {
         match result {
             Ok(value) => match self.commit(tx, deadline).await {
                 Ok(()) => Ok(value),
-                Err(failure) => Err(failure.after(HandlerProgress::Succeeded)),
+                Err(failure) => Err(failure.with_progress(HandlerProgress::Succeeded)),
             },
             Err(error) => {
                 let is_stale = chain(&error).any(|cause| self.store.close_if_stale(&mut tx, cause));
-                let mut failure = self.abort(tx, Failure::of_the_message(error), deadline).await;
+                let mut failure = self.abort(tx, Failure::from_message_error(error), deadline).await;
                 if is_stale {
                     failure = failure.on_stale_connection(self.retry, self.store.pool_size());
                 }
-                Err(failure.after(HandlerProgress::Started))
+                Err(failure.with_progress(HandlerProgress::Started))
             }
         }
     }
@@ -87,7 +87,7 @@ impl<S: Transactions> Inbox<S> {
         deadline: Deadline,
     ) -> Result<T, Failure> {
         let _time = meter::time_commit(self.group());
-        let committed = deadline.answer(commit, ErrorKind::TimedOut).await;
+        let committed = deadline.await_store(commit, ErrorKind::TimedOut).await;
         self.wakeups.committed();
         committed.map_err(|error| {
             let error = match error.kind() {
@@ -98,7 +98,7 @@ impl<S: Transactions> Inbox<S> {
                 ),
                 _ => error,
             };
-            Failure::of_the_end(error)
+            Failure::from_tx_end_error(error)
         })
     }
 
@@ -107,26 +107,27 @@ impl<S: Transactions> Inbox<S> {
     pub(super) async fn abort(&self, tx: S::Tx, failure: Failure, deadline: Deadline) -> Failure {
         if failure.error.kind() == ErrorKind::TimedOut && deadline.has_passed() {
             drop(tx); // The store rolls back in the background. No time is left to wait, or to try other messages.
-            return failure.with_store_to_blame(None);
+            return failure.into_store_failure(None);
         }
         match deadline.wait(self.roll_back(tx)).await {
             Ok(()) => failure,
             Err(error) if matches!(error.kind(), ErrorKind::TransactionEnded | ErrorKind::Conflict) => {
-                Failure::of_the_end(error.with_source(failure.error))
+                Failure::from_tx_end_error(error.with_source(failure.error))
             }
             // The handler's own error type can hide that its statement has lost the connection.
             Err(error) if error.kind() == ErrorKind::Unavailable && failure.error.kind() == ErrorKind::Handler => {
-                Failure::of_the_message(Error::of_handler(error.kind(), failure.error)).with_store_to_blame(Some(error))
+                Failure::from_message_error(Error::of_handler(error.kind(), failure.error))
+                    .into_store_failure(Some(error))
             }
-            Err(error) => failure.with_store_to_blame(Some(error)),
+            Err(error) => failure.into_store_failure(Some(error)),
         }
     }
 
     /// Rolls back the transaction, and waits up to five seconds for the result. After that, the store continues in the
     /// background.
     pub(crate) async fn roll_back(&self, tx: S::Tx) -> Result<()> {
-        const ROLLBACK_WAIT: Duration = Duration::from_secs(5);
-        let rolled_back = tokio::time::timeout(ROLLBACK_WAIT, self.store.rollback(tx)).await;
+        const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
+        let rolled_back = tokio::time::timeout(ROLLBACK_TIMEOUT, self.store.rollback(tx)).await;
         let rolled_back = rolled_back.unwrap_or_else(|_| {
             Err(Error::new(
                 ErrorKind::Unavailable,

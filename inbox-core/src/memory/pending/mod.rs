@@ -28,7 +28,7 @@ pub(super) struct Row {
 }
 
 impl Row {
-    fn is_held(&self) -> bool {
+    fn has_lease(&self) -> bool {
         matches!(self.message.state, PendingState::Running | PendingState::Leased)
     }
 
@@ -65,9 +65,9 @@ impl State {
     }
 
     /// Returns the row of a valid lease, or as an error the transaction that has locked the row.
-    fn leased(&mut self, key: &Key, token: i64) -> Result<Option<&mut Row>, TxNumber> {
+    fn leased_row(&mut self, key: &Key, token: i64) -> Result<Option<&mut Row>, TxNumber> {
         let row = self.pending.get_mut(key);
-        let Some(row) = row.filter(|row| row.is_held() && row.message.message.token == token) else {
+        let Some(row) = row.filter(|row| row.has_lease() && row.message.message.token == token) else {
             return Ok(None);
         };
         row.locked_by.map_or(Ok(Some(row)), Err)
@@ -76,11 +76,11 @@ impl State {
     /// Leases a message to a new holder. Returns it with its previous state.
     fn lease(&mut self, key: &Key, duration: Duration) -> Option<PendingMessage> {
         let token = self.next_token();
-        let ends = later(self.now(), duration);
+        let expires_at = time_after(self.now(), duration);
         let message = &mut self.pending.get_mut(key)?.message;
         message.message.token = token;
         message.message.attempt += 1;
-        message.available_at = Some(ends);
+        message.available_at = Some(expires_at);
         let leased = message.clone();
         if message.state == PendingState::Waiting {
             message.state = PendingState::Running;
@@ -89,7 +89,7 @@ impl State {
     }
 
     /// Ends a lease and invalidates its token.
-    fn end(
+    fn end_lease(
         &mut self,
         key: &Key,
         token: i64,
@@ -97,7 +97,7 @@ impl State {
     ) -> Result<bool, TxNumber> {
         let next = self.next_token();
         let now = self.now();
-        let Some(row) = self.leased(key, token)? else {
+        let Some(row) = self.leased_row(key, token)? else {
             return Ok(false);
         };
         row.message.message.token = next;
@@ -112,7 +112,7 @@ impl State {
 #[async_trait]
 impl<W: Send + 'static> Pending for MemoryInbox<W> {
     async fn park(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<bool> {
-        self.own(tx)?;
+        self.check_owner(tx)?;
         let key = message.key();
         self.wait_for(tx.number, |state| {
             let now = state.now();
@@ -120,7 +120,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
                 if let Some(holder) = row.locked_by.filter(|holder| *holder != tx.number) {
                     return Err(holder);
                 }
-                if row.locked_by.is_none() && row.is_held() && !row.is_due(now) {
+                if row.locked_by.is_none() && row.has_lease() && !row.is_due(now) {
                     return Ok(false);
                 }
                 row.locked_by = Some(tx.number);
@@ -128,7 +128,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
             state.last_position += 1;
             let message = PendingMessage {
                 created_at: now,
-                available_at: (message.state != PendingState::Dead).then(|| later(now, delay)),
+                available_at: (message.state != PendingState::Dead).then(|| time_after(now, delay)),
                 blocks_key: message.blocks_key && message.state == PendingState::Dead && message.ordering_key.is_some(),
                 ..message.clone()
             };
@@ -152,9 +152,9 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
     }
 
     async fn settle(&self, tx: &mut Self::Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        self.own(tx)?;
+        self.check_owner(tx)?;
         let settled = self.wait_for(tx.number, |state| {
-            let row = state.leased(key, token)?;
+            let row = state.leased_row(key, token)?;
             let settled = row.map(|row| {
                 row.locked_by = Some(tx.number);
                 row.message.state
@@ -175,12 +175,12 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
         let change = |message: &mut PendingMessage, now| {
             error.clone_into(&mut message.error);
-            message.available_at = retry_after.map(|pause| later(now, pause));
+            message.available_at = retry_after.map(|delay| time_after(now, delay));
             if retry_after.is_none() {
                 message.state = PendingState::Dead;
             }
         };
-        self.wait_for(NO_TX, |state| state.end(key, token, change)).await
+        self.wait_for(NO_TX, |state| state.end_lease(key, token, change)).await
     }
 
     async fn release(&self, key: &Key, token: i64) -> Result<bool> {
@@ -188,7 +188,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
             message.message.attempt = message.message.attempt.saturating_sub(1);
             message.available_at = Some(now);
         };
-        self.wait_for(NO_TX, |state| state.end(key, token, change)).await
+        self.wait_for(NO_TX, |state| state.end_lease(key, token, change)).await
     }
 
     async fn postpone_batch(
@@ -201,13 +201,13 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
         let change = |message: &mut PendingMessage, now| {
             reason.clone_into(&mut message.error);
             message.message.attempt = message.message.attempt.saturating_sub(1);
-            message.available_at = Some(later(now, delay));
+            message.available_at = Some(time_after(now, delay));
         };
         let mut postponed = Vec::with_capacity(leases.len());
         for lease in leases {
             let key = Key::new(group.clone(), lease.id);
             postponed.push(
-                self.wait_for(NO_TX, |state| state.end(&key, lease.token, change))
+                self.wait_for(NO_TX, |state| state.end_lease(&key, lease.token, change))
                     .await?,
             );
         }
@@ -249,7 +249,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
         key: &Key,
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
-        self.own(tx)?;
+        self.check_owner(tx)?;
         self.wait_for(tx.number, |state| state.replace(tx, key, new)).await
     }
 
@@ -264,7 +264,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
             message.available_at = None;
             message.blocks_key = message.ordering_key.is_some();
         };
-        self.wait_for(NO_TX, |state| state.end(key, token, change)).await
+        self.wait_for(NO_TX, |state| state.end_lease(key, token, change)).await
     }
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
@@ -281,9 +281,9 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
                     return Err(holder);
                 }
                 if !row.is_due(now) {
-                    let ends = row.message.available_at.unwrap_or(now);
-                    let rest = ends.duration_since(now).unwrap_or_default();
-                    return Ok(Acquired::InFlight(InFlight::new().retry_after(rest)));
+                    let expires_at = row.message.available_at.unwrap_or(now);
+                    let remaining = expires_at.duration_since(now).unwrap_or_default();
+                    return Ok(Acquired::InFlight(InFlight::new().retry_after(remaining)));
                 }
             }
             state.pending.entry(key.clone()).or_insert_with(|| Row {
@@ -302,15 +302,15 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
 
     async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
         let mut state = self.shared.lock();
-        let ends = later(state.now(), lease);
-        Ok(match state.leased(key, token) {
-            Ok(row) => row.map(|row| row.message.available_at = Some(ends)).is_some(),
+        let expires_at = time_after(state.now(), lease);
+        Ok(match state.leased_row(key, token) {
+            Ok(row) => row.map(|row| row.message.available_at = Some(expires_at)).is_some(),
             Err(_settled) => true,
         })
     }
 
     async fn blocked_keys(&self, tx: &mut Self::Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-        self.own(tx)?;
+        self.check_owner(tx)?;
         let state = self.shared.lock();
         let committed = state.pending.iter().filter(|(key, _)| !tx.pending.contains_key(key));
         let rows: Vec<&Row> = committed
@@ -392,8 +392,8 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
     }
 }
 
-/// Returns the time `now + pause`. Does not overflow for durations such as `Duration::MAX`.
-fn later(now: SystemTime, pause: Duration) -> SystemTime {
+/// Returns the time `now + delay`. Does not overflow for durations such as `Duration::MAX`.
+fn time_after(now: SystemTime, delay: Duration) -> SystemTime {
     const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
-    now + pause.min(CENTURY)
+    now + delay.min(CENTURY)
 }

@@ -39,11 +39,11 @@ impl State {
         &mut self,
         key: &Key,
         change: PendingChange,
-        is_meant: impl Fn(&PendingMessage) -> bool,
+        predicate: impl Fn(&PendingMessage) -> bool,
     ) -> Result<Option<&mut PendingMessage>, TxNumber> {
         let now = self.now();
         let row = self.pending.get_mut(key);
-        let Some(row) = row.filter(|row| change.applies_to(&row.message) && is_meant(&row.message)) else {
+        let Some(row) = row.filter(|row| change.applies_to(&row.message) && predicate(&row.message)) else {
             return Ok(None);
         };
         if let Some(holder) = row.locked_by {

@@ -1,6 +1,6 @@
 //! Replaces and deletes pending messages in a transaction.
 
-use super::{Row, later};
+use super::{Row, time_after};
 use crate::memory::{MemoryTx, State, TxNumber};
 use crate::message::Key;
 use crate::store::types::{Due, PendingMessage, PendingState};
@@ -35,7 +35,7 @@ impl State {
         let row = new.map(|(message, due)| Row {
             message: PendingMessage {
                 created_at: now,
-                available_at: Some(later(now, due.delay(now))),
+                available_at: Some(time_after(now, due.delay(now))),
                 ..message.clone()
             },
             position: self.last_position,

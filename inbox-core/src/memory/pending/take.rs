@@ -22,7 +22,7 @@ impl State {
         let taken_queues = queues
             .iter()
             .filter(|queue| queue.len() > 1 && chosen.contains(&queue[0].message.key()));
-        let expired = taken_queues.flatten().filter(|row| row.is_held());
+        let expired = taken_queues.flatten().filter(|row| row.has_lease());
         for key in expired.map(|row| row.message.key()).collect::<Vec<_>>() {
             self.pending.entry(key).and_modify(|row| row.message.message.token = 0);
         }
@@ -43,13 +43,13 @@ impl State {
 
 /// Returns whether no message has a lease that lasts, or is being settled. No holder has the token 0.
 fn is_free(queue: &Queue<'_>, now: SystemTime) -> bool {
-    let is_in_use = |row: &&Row| row.is_held() && row.message.message.token != 0 && !row.is_due(now);
+    let is_in_use = |row: &&Row| row.has_lease() && row.message.message.token != 0 && !row.is_due(now);
     !queue.iter().any(is_in_use)
 }
 
 /// Chooses from free queues whose first message is due.
 fn choose(queues: &[Queue<'_>], take: Take, now: SystemTime) -> Vec<Key> {
-    let is_isolated = |row: &Row| take.isolates_interrupted && row.is_held();
+    let is_isolated = |row: &Row| take.isolates_interrupted && row.has_lease();
     let heads = queues.iter().map(|queue| queue[0]);
     if let Some(interrupted) = heads
         .clone()

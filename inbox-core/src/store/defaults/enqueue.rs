@@ -20,7 +20,7 @@ pub(crate) async fn claim_and_park<S: Transactions + ?Sized>(
     };
     let is_guarded = store.unfinished_enqueues(tx).map(UnfinishedEnqueues::begin).is_some();
     let warning = WarnOnDrop((!is_guarded).then_some(message));
-    let answer = match store.try_claim(tx, &message.group, message.delivery()).await? {
+    let result = match store.try_claim(tx, &message.group, message.delivery()).await? {
         Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
         Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
         Claim::New if pending.park(tx, message, delay).await? => Ok(Enqueued::New),
@@ -28,8 +28,8 @@ pub(crate) async fn claim_and_park<S: Transactions + ?Sized>(
         Claim::New => return Err(Error::not_enqueued(&message.key())),
     };
     mem::forget(warning);
-    note(store, tx, UnfinishedEnqueues::finish);
-    answer
+    track_enqueue(store, tx, UnfinishedEnqueues::finish);
+    result
 }
 
 pub(crate) async fn one_by_one<S: EnqueueIn<T> + ?Sized, T: Send>(
@@ -37,18 +37,18 @@ pub(crate) async fn one_by_one<S: EnqueueIn<T> + ?Sized, T: Send>(
     tx: &mut T,
     messages: &[(&PendingMessage, Duration)],
 ) -> Result<Vec<Result<Enqueued>>> {
-    let mut answers = Vec::with_capacity(messages.len());
+    let mut results = Vec::with_capacity(messages.len());
     for &(message, delay) in messages {
         match store.enqueue_in(tx, message, delay).await {
             Err(error) if error.kind() != ErrorKind::PayloadMismatch => return Err(error),
-            answer => answers.push(answer),
+            result => results.push(result),
         }
     }
-    Ok(answers)
+    Ok(results)
 }
 
 /// Counts the beginning or the end of an enqueue in `tx`, if the store keeps that count.
-pub(crate) fn note<S: Transactions + ?Sized>(store: &S, tx: &mut S::Tx, step: fn(&mut UnfinishedEnqueues)) {
+pub(crate) fn track_enqueue<S: Transactions + ?Sized>(store: &S, tx: &mut S::Tx, step: fn(&mut UnfinishedEnqueues)) {
     if let Some(enqueues) = store.unfinished_enqueues(tx) {
         step(enqueues);
     }

@@ -7,9 +7,9 @@ use std::time::SystemTime;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{ConsumerGroup, Key};
 use crate::store::types::{KeyQueue, PendingChange, PendingState, Revision, ScanPage, Scanned};
-use crate::store::{CLOCK, Pending, stored_ordering_key};
+use crate::store::{CLOCK_PREFIX, Pending, stored_ordering_key};
 
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 pub(crate) async fn scan_pending(
     store: &(impl Pending + ?Sized),
@@ -65,14 +65,14 @@ pub(crate) async fn bring_forward(
     let Some(checkpoints) = store.checkpoints() else {
         return Ok(Vec::new());
     };
-    let now = checkpoints.read_checkpoints(group, CLOCK).await?.now;
+    let now = checkpoints.read_checkpoints(group, CLOCK_PREFIX).await?.now;
     let mut chosen = Vec::new();
     let mut times = Vec::new();
     let mut last = None;
     while chosen.len() < limit as usize {
-        let page = ScanPage::new(Some(PendingState::Waiting), last.as_ref(), PAGE);
+        let page = ScanPage::new(Some(PendingState::Waiting), last.as_ref(), PAGE_SIZE);
         let page = store.scan_pending(group, page).await?;
-        last = page.get(PAGE as usize - 1).cloned();
+        last = page.get(PAGE_SIZE as usize - 1).cloned();
         for Scanned { pending, .. } in page {
             let is_wanted = pending.error == reason && pending.message.attempt == 0 && chosen.len() < limit as usize;
             if let Some(due) = pending
@@ -102,7 +102,7 @@ pub(crate) async fn queues(
     limit: u32,
 ) -> Result<Vec<KeyQueue>> {
     let only = only.map(stored_ordering_key);
-    let is_asked = |key: &String| only.as_ref().is_none_or(|only| *only == stored_ordering_key(key));
+    let is_requested = |key: &String| only.as_ref().is_none_or(|only| *only == stored_ordering_key(key));
     // For each key, the position of its first message, and its length.
     let mut keys = HashMap::new();
     let dead = store.can_block_keys().then_some(PendingState::Dead);
@@ -110,12 +110,12 @@ pub(crate) async fn queues(
         let mut last = None;
         loop {
             let page = store
-                .scan_pending(group, ScanPage::new(Some(state), last.as_ref(), PAGE))
+                .scan_pending(group, ScanPage::new(Some(state), last.as_ref(), PAGE_SIZE))
                 .await?;
-            last = page.get(PAGE as usize - 1).cloned();
+            last = page.get(PAGE_SIZE as usize - 1).cloned();
             for Scanned { pending, position, .. } in page {
                 let is_queued = state != PendingState::Dead || pending.blocks_key;
-                let Some(key) = pending.ordering_key.filter(|key| is_queued && is_asked(key)) else {
+                let Some(key) = pending.ordering_key.filter(|key| is_queued && is_requested(key)) else {
                     continue;
                 };
                 let this = (position, pending.created_at, pending.message.id);

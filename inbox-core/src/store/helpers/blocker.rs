@@ -28,7 +28,7 @@ impl Blocker {
     /// [may have effects](PendingMessage::may_have_effects). The tools of version 0.1.2 retry a waiting message without
     /// asking, but never a running one.
     pub fn state_for(error: &str) -> PendingState {
-        if PendingMessage::tells_of_effects(error) {
+        if PendingMessage::mentions_effects(error) {
             PendingState::Running
         } else {
             PendingState::Waiting

@@ -36,7 +36,7 @@ pub async fn try_rollback_with_fingerprint<S: Transactions>(store: &S, group: &C
 }
 
 async fn try_rollback_of<S: Transactions>(store: &S, group: &ConsumerGroup, delivery: Delivery) -> Result<()> {
-    if claim_despite_conflicts(store, group, delivery).await?.is_new() {
+    if claim_with_retries(store, group, delivery).await?.is_new() {
         require_rolled_back(store, &Key::new(group.clone(), delivery.id())).await?;
     }
     Ok(())
@@ -49,7 +49,7 @@ async fn try_rollback_of<S: Transactions>(store: &S, group: &ConsumerGroup, deli
 /// Returns the same errors.
 pub async fn require_rolled_back<S: Transactions>(store: &S, key: &Key) -> Result<()> {
     // A claim that is still in flight is no evidence, because it loses no message.
-    if claim_despite_conflicts(store, key.group(), key.id().into())
+    if claim_with_retries(store, key.group(), key.id().into())
         .await?
         .is_duplicate()
     {
@@ -63,11 +63,7 @@ pub async fn require_rolled_back<S: Transactions>(store: &S, key: &Key) -> Resul
     Ok(())
 }
 
-async fn claim_despite_conflicts<S: Transactions>(
-    store: &S,
-    group: &ConsumerGroup,
-    delivery: Delivery,
-) -> Result<Claim> {
+async fn claim_with_retries<S: Transactions>(store: &S, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
     for _ in 1..ATTEMPTS {
         match claim_and_roll_back(store, group, delivery).await {
             Err(error) if error.kind() == ErrorKind::Conflict => {}

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-const ONE_STORE: &str = "a transaction only returns to the store that has begun it";
+const WRONG_STORE: &str = "a transaction only returns to the store that has begun it";
 
 /// A transaction of any store.
 #[derive(Debug)]
@@ -16,11 +16,11 @@ impl AnyTx {
 
     /// Borrows the transaction. `Tx` must be the type that was passed to [`new`](Self::new).
     pub fn get<Tx: 'static>(&mut self) -> &mut Tx {
-        self.0.downcast_mut().unwrap_or_else(|| unreachable!("{ONE_STORE}"))
+        self.0.downcast_mut().unwrap_or_else(|| unreachable!("{WRONG_STORE}"))
     }
 
     /// Like [`get`](Self::get), but moves the transaction out.
     pub fn take<Tx: 'static>(self) -> Tx {
-        *self.0.downcast().unwrap_or_else(|_| unreachable!("{ONE_STORE}"))
+        *self.0.downcast().unwrap_or_else(|_| unreachable!("{WRONG_STORE}"))
     }
 }

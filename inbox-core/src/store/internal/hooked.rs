@@ -78,13 +78,13 @@ impl<S: InboxStore, H: Hook<S>> Hooked<S, H> {
 
 /// The checkpoints of one shard.
 struct Shard<'s, S, H> {
-    of: &'s Hooked<S, H>,
+    parent: &'s Hooked<S, H>,
     rows: Box<dyn Checkpoints + 's>,
 }
 
 impl<S: InboxStore, H: Hook<S>> Shard<'_, S, H> {
     async fn run<T: Send>(&self, call: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
-        self.of.run(call, work).await
+        self.parent.run(call, work).await
     }
 }
 
@@ -146,7 +146,7 @@ forward_checkpoints! {
 
     fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
         let shards = self.rows().map(Checkpoints::per_shard).unwrap_or_default();
-        shards.into_iter().map(|rows| Box::new(Shard { of: self, rows }) as _).collect()
+        shards.into_iter().map(|rows| Box::new(Shard { parent: self, rows }) as _).collect()
     }
 }
 

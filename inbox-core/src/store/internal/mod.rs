@@ -1,20 +1,20 @@
 //! What the stores and tools of this project share. It is no contract: any version may change it.
 
 mod any_tx;
+mod check_failure;
 mod erased;
 mod hooked;
 mod idle;
 mod purge;
 mod single_forms;
-mod trial;
 
 pub use self::any_tx::AnyTx;
+pub use self::check_failure::{Consequence, answered, unless_provided};
 pub use self::erased::{AnyStore, AnyUpkeep, Erased};
 pub use self::hooked::{Call, CallKind, Hook, Hooked};
 pub use self::idle::{IDLE_MARGIN, begin_own, idle_limit};
 pub use self::purge::purge_in_steps;
 pub use self::single_forms::{lease_of, only};
-pub use self::trial::{Consequence, answered, unless_provided};
 pub use super::helpers::rollback::{require_rolled_back, try_rollback_with_fingerprint};
 pub use super::helpers::tables::write_test_message;
 pub use crate::error::truncate::{cut_error, cut_text};
@@ -22,5 +22,5 @@ pub use crate::with_single_forms;
 
 /// Returns how many of the `wanted` messages [fit](crate::Transactions::largest_batch) into one transaction.
 pub fn fitting(store: &(impl super::Transactions + ?Sized), wanted: usize) -> usize {
-    store.largest_batch().map_or(wanted, |most| wanted.min(most.get()))
+    store.largest_batch().map_or(wanted, |max| wanted.min(max.get()))
 }

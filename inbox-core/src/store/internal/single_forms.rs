@@ -113,7 +113,7 @@ pub const fn lease_of(key: &Key, token: i64) -> Lease {
 /// # Errors
 ///
 /// Returns [`ErrorKind::Store`] if there is none.
-pub fn only<T>(answers: Vec<T>) -> Result<T> {
-    let answer = answers.into_iter().next();
-    answer.ok_or_else(|| Error::new(ErrorKind::Store, "the server's answer is empty; try again"))
+pub fn only<T>(results: Vec<T>) -> Result<T> {
+    let result = results.into_iter().next();
+    result.ok_or_else(|| Error::new(ErrorKind::Store, "the server's answer is empty; try again"))
 }

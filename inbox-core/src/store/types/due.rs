@@ -24,7 +24,7 @@ impl Due {
 }
 
 /// Returns the error of a store that lacks a method.
-pub(crate) fn cannot_replace(method: &str) -> Error {
+pub(crate) fn replace_unsupported(method: &str) -> Error {
     let text = format!(
         "this store has no timers or schedules, and cannot cancel messages; ask its author to implement `{method}`"
     );

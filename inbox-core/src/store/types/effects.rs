@@ -9,7 +9,7 @@ impl Error {
     /// most 4,096 bytes.
     pub fn stored_text(&self) -> String {
         if self.may_have_effects() {
-            return self.truncate(format!("{}; {}", self.whole_details(), markers::CHECK_EFFECTS));
+            return self.truncate(format!("{}; {}", self.full_details(), markers::CHECK_EFFECTS));
         }
         self.details()
     }
@@ -24,10 +24,10 @@ impl PendingMessage {
     /// transaction by itself, Redis has run only some of its commands, it may be a copy of another dead letter, or a
     /// migration has found that a later delivery was processed.
     pub fn may_have_effects(&self) -> bool {
-        matches!(self.state, PendingState::Dead | PendingState::Discarded) && Self::tells_of_effects(&self.error)
+        matches!(self.state, PendingState::Dead | PendingState::Discarded) && Self::mentions_effects(&self.error)
     }
 
-    pub(crate) fn tells_of_effects(error: &str) -> bool {
-        markers::OF_EFFECTS.into_iter().any(|marker| error.contains(marker))
+    pub(crate) fn mentions_effects(error: &str) -> bool {
+        markers::EFFECT_MARKERS.into_iter().any(|marker| error.contains(marker))
     }
 }

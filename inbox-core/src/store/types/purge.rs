@@ -90,7 +90,7 @@ impl Purge {
     }
 
     /// Returns whether the caller has chosen the size of a step, by the method or by assigning the field.
-    pub(crate) fn has_own_step(&self) -> bool {
+    pub(crate) fn has_custom_step(&self) -> bool {
         self.is_step_chosen || self.step != Self::DEFAULT_STEP
     }
 
@@ -111,7 +111,7 @@ impl Purge {
 
     /// Returns `true` if records of this group are selected.
     pub fn is_of(&self, group: &str) -> bool {
-        self.group.as_ref().is_none_or(|asked| asked.as_str() == group)
+        self.group.as_ref().is_none_or(|selected| selected.as_str() == group)
     }
 }
 

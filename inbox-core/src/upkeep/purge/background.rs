@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::once::delay_of;
+use super::once::checkpoint_delay;
 use super::step_size::StepSize;
 use crate::checkpoints::CheckpointTable;
 use crate::error::{Error, ErrorKind, Result};
@@ -18,7 +18,7 @@ use crate::store::Upkeep;
 use crate::store::internal::AnyUpkeep;
 use crate::store::types::Purge;
 use crate::telemetry::meter;
-use crate::upkeep::clock::faulty_lead;
+use crate::upkeep::clock::excessive_clock_lead;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -26,7 +26,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const METER_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The most steps that run at the same time. Each needs a connection, and has to pass over the records of the others.
-const MOST_LANES: usize = 4;
+const MAX_WORKERS: usize = 4;
 
 /// # For applications: purging regularly
 impl<S: Upkeep> Inbox<S> {
@@ -61,7 +61,7 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Returns [`ErrorKind::InvalidInput`] if `purge` would delete all records, like [`purge`](Self::purge).
     pub fn purge_every(&self, interval: Duration, purge: Purge) -> Result<impl Future<Output = ()> + Send + use<S>> {
-        Ok(BackgroundPurge::new(erase_upkeep(self), interval, purge)?.run(FirstPurge::AfterPause))
+        Ok(BackgroundPurge::new(erase_upkeep(self), interval, purge)?.run(FirstPurge::AfterDelay))
     }
 }
 
@@ -85,22 +85,22 @@ pub fn purge_from_start<S: Upkeep, F: Future<Output = Option<Duration>> + Send>(
     Ok(async move {
         let idle = idle.await;
         let at = Instant::now();
-        background.start = idle.map(|idle| Start { at, idle, grace });
+        background.startup = idle.map(|idle| Startup { at, idle, grace });
         if idle.is_none() {
             sleep(grace).await;
         }
-        background.run(FirstPurge::AtOnce).await;
+        background.run(FirstPurge::Immediately).await;
     })
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FirstPurge {
-    AtOnce,
-    AfterPause,
+    Immediately,
+    AfterDelay,
 }
 
 /// The start of a process, from whose newest record purges count back for the time of `grace`.
-struct Start {
+struct Startup {
     at: Instant,
     idle: Duration,
     grace: Duration,
@@ -114,7 +114,7 @@ struct ClockGuard {
 
 impl ClockGuard {
     fn lead(&self, tables: &[CheckpointTable<'_>]) -> Duration {
-        let Some(lead) = faulty_lead(tables) else {
+        let Some(lead) = excessive_clock_lead(tables) else {
             return Duration::ZERO;
         };
         self.warning.call_once(|| {
@@ -134,16 +134,16 @@ struct BackgroundPurge {
     inbox: Inbox<AnyUpkeep>,
     purge: Purge,
     interval: Duration,
-    start: Option<Start>,
+    startup: Option<Startup>,
 }
 
 impl BackgroundPurge {
     fn new(inbox: Inbox<AnyUpkeep>, interval: Duration, purge: Purge) -> Result<Self> {
         Ok(Self {
-            purge: inbox.checked(purge)?,
+            purge: inbox.validate_purge(purge)?,
             inbox,
             interval: interval.max(Duration::from_secs(1)),
-            start: None,
+            startup: None,
         })
     }
 
@@ -153,35 +153,35 @@ impl BackgroundPurge {
 
     /// Returns a boxed future, because each application would compile an `async fn` again.
     fn run(self, first: FirstPurge) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        Box::pin(self.keep_purging(first))
+        Box::pin(self.purge_loop(first))
     }
 
-    async fn keep_purging(self, first: FirstPurge) {
+    async fn purge_loop(self, first: FirstPurge) {
         let group = self.group();
-        let pauses = RetryPolicy::never().with_pauses(self.interval / 2, self.interval / 2);
-        let mut waits = first == FirstPurge::AfterPause;
+        let jitter = RetryPolicy::never().with_pauses(self.interval / 2, self.interval / 2);
+        let mut should_sleep = first == FirstPurge::AfterDelay;
         loop {
             let keep = self.inbox.store().keep_records_for(group, self.purge.older_than);
-            if let Err(error) = in_time(self.interval, keep).await {
+            if let Err(error) = with_timeout(self.interval, keep).await {
                 tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
             }
-            if waits {
-                sleep(pauses.pause_after(1)).await;
+            if should_sleep {
+                sleep(jitter.pause_after(1)).await;
             }
             if let Err(error) = self.purge_once().await {
                 tracing::warn!(%group, error = format!("{error:#}"), "cannot delete old records; trying again later");
             }
-            let _ = timeout(MINUTE, self.inbox.warn_of_abandoned_checkpoint(group)).await;
+            let _ = timeout(MINUTE, self.inbox.warn_if_checkpoint_abandoned(group)).await;
             if cfg!(any(feature = "metrics", feature = "metrics-0_24")) {
-                self.measure().await;
+                self.measure_oldest_age().await;
             }
-            waits = true;
+            should_sleep = true;
         }
     }
 
     async fn purge_once(&self) -> Result<()> {
         // Each lane has a cursor of its own.
-        let mut lanes = vec![self.purge.clone()];
+        let mut workers = vec![self.purge.clone()];
         let mut step_size = StepSize::of(&self.purge);
         let clock = Arc::new(ClockGuard {
             group: self.group().clone(),
@@ -192,34 +192,34 @@ impl BackgroundPurge {
         let mut oldest = None;
         loop {
             let started = Instant::now();
-            for lane in &mut lanes {
-                lane.step = step_size.size();
+            for worker in &mut workers {
+                worker.step = step_size.size();
             }
-            lanes = match self.advance(lanes.clone(), &clock).await {
+            workers = match self.advance(workers.clone(), &clock).await {
                 Err(_) if step_size.has_grown() => {
                     step_size.shrink_after_failure();
                     continue;
                 }
                 unfinished => unfinished?,
             };
-            let Some(last) = lanes.last().cloned() else {
+            let Some(last) = workers.last().cloned() else {
                 return Ok(());
             };
-            let work = started.elapsed().max(Duration::from_millis(1));
-            let ease = 1.0 - began.elapsed().div_duration_f64(self.interval / 2);
-            if ease > 0.0 {
-                sleep(work.mul_f64(9.0 * ease)).await;
+            let step_duration = started.elapsed().max(Duration::from_millis(1));
+            let slack = 1.0 - began.elapsed().div_duration_f64(self.interval / 2);
+            if slack > 0.0 {
+                sleep(step_duration.mul_f64(9.0 * slack)).await;
             } else {
-                step_size.adapt(work);
+                step_size.adapt(step_duration);
             }
             if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
-                let before = std::mem::replace(&mut oldest, self.measure().await.filter(|_| ease <= 0.0));
+                let before = std::mem::replace(&mut oldest, self.measure_oldest_age().await.filter(|_| slack <= 0.0));
                 if oldest.is_some_and(|age| age <= self.purge.older_than.saturating_add(self.interval)) {
                     // Go back to one lane. Each further one costs a connection, and records get this old between two
                     // purges anyway.
-                    lanes.truncate(1);
-                } else if before.is_some() && oldest > before && lanes.len() < MOST_LANES {
-                    lanes.push(last);
+                    workers.truncate(1);
+                } else if before.is_some() && oldest > before && workers.len() < MAX_WORKERS {
+                    workers.push(last);
                 }
                 measured = Instant::now();
             }
@@ -227,38 +227,46 @@ impl BackgroundPurge {
     }
 
     /// Runs a step in each lane, and returns the lanes that have more to do.
-    async fn advance(&self, lanes: Vec<Purge>, clock: &Arc<ClockGuard>) -> Result<Vec<Purge>> {
-        let start = self.start.as_ref().filter(|start| start.at.elapsed() < start.grace);
-        let least = start.map_or(Duration::ZERO, |start| start.idle.saturating_add(start.at.elapsed()));
-        let step = |mut lane: Purge| {
+    async fn advance(&self, workers: Vec<Purge>, clock: &Arc<ClockGuard>) -> Result<Vec<Purge>> {
+        let startup = self
+            .startup
+            .as_ref()
+            .filter(|startup| startup.at.elapsed() < startup.grace);
+        let min_delay = startup.map_or(Duration::ZERO, |startup| {
+            startup.idle.saturating_add(startup.at.elapsed())
+        });
+        let step = |mut worker: Purge| {
             let inbox = self.inbox.clone();
             let interval = self.interval;
             let clock = Arc::clone(clock);
-            let delay =
-                move |tables: &[CheckpointTable<'_>]| least.max(delay_of(tables)).saturating_add(clock.lead(tables));
+            let delay = move |tables: &[CheckpointTable<'_>]| {
+                min_delay
+                    .max(checkpoint_delay(tables))
+                    .saturating_add(clock.lead(tables))
+            };
             async move {
-                let purged = in_time(interval, inbox.purge_step(&mut lane, delay)).await?;
-                Ok((lane, purged))
+                let purged = with_timeout(interval, inbox.purge_step(&mut worker, delay)).await?;
+                Ok((worker, purged))
             }
         };
-        let mut steps: JoinSet<Result<_>> = lanes.into_iter().map(step).collect();
+        let mut steps: JoinSet<Result<_>> = workers.into_iter().map(step).collect();
         let mut unfinished = Vec::new();
         let mut removed = 0;
         while let Some(ended) = steps.join_next().await {
             let failed = |cause| Error::new(ErrorKind::Store, "a step of the purge has failed").with_source(cause);
-            let (lane, purged) = ended.map_err(failed)??;
+            let (worker, purged) = ended.map_err(failed)??;
             removed += purged.removed;
-            unfinished.extend(purged.more.then_some(lane));
+            unfinished.extend(purged.more.then_some(worker));
         }
-        if have_shared_a_page(&unfinished, removed) {
+        if have_read_same_page(&unfinished, removed) {
             unfinished.truncate(1);
         }
         Ok(unfinished)
     }
 
     /// Updates the metric for the age of the oldest record, and returns that age.
-    async fn measure(&self) -> Option<Duration> {
-        let ages = in_time(self.interval, self.inbox.store().record_ages(self.group()));
+    async fn measure_oldest_age(&self) -> Option<Duration> {
+        let ages = with_timeout(self.interval, self.inbox.store().record_ages(self.group()));
         let oldest = ages.await.ok()?.oldest;
         meter::oldest_record(self.group(), oldest, self.purge.older_than);
         Some(oldest)
@@ -267,14 +275,14 @@ impl BackgroundPurge {
 
 /// Returns whether all lanes have read the same page, as in a store that reads without locks. Further lanes then only
 /// multiply the cost.
-fn have_shared_a_page(lanes: &[Purge], removed: u64) -> bool {
-    let Some(first) = lanes.first() else { return false };
-    let are_level = first.cursor.is_some() && lanes.iter().all(|lane| lane.cursor == first.cursor);
-    are_level && removed <= u64::from(first.step.get())
+fn have_read_same_page(workers: &[Purge], removed: u64) -> bool {
+    let Some(first) = workers.first() else { return false };
+    let have_same_cursor = first.cursor.is_some() && workers.iter().all(|worker| worker.cursor == first.cursor);
+    have_same_cursor && removed <= u64::from(first.step.get())
 }
 
 /// Keeps a connection that hangs from stopping all later purges.
-async fn in_time<T>(interval: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
-    let answer = timeout(interval.max(10 * MINUTE), call).await;
-    answer.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the store did not answer")))
+async fn with_timeout<T>(interval: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = timeout(interval.max(10 * MINUTE), call).await;
+    result.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the store did not answer")))
 }

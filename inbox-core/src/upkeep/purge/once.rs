@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::checkpoints::operators::warn_if_denied;
 use crate::checkpoints::shards::Shards;
-use crate::checkpoints::{CheckpointTable, Obstacle};
+use crate::checkpoints::{CheckpointTable, StallReason};
 use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::Inbox;
 use crate::message::ConsumerGroup;
@@ -53,7 +53,7 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Returns the same errors as [`purge`](Self::purge).
     pub async fn purge_with(&self, purge: Purge, mut progress: impl FnMut(Purged)) -> Result<u64> {
-        let mut purge = self.checked(purge)?;
+        let mut purge = self.validate_purge(purge)?;
         if purge.everything {
             // Reset the checkpoints first, so that no consumer takes the deleted records for lost commits.
             warn_if_denied(
@@ -61,11 +61,11 @@ impl<S: Upkeep> Inbox<S> {
                     .await,
             )?;
         }
-        self.warn_of_abandoned_checkpoint(purge.group.as_ref().unwrap_or(&self.group))
+        self.warn_if_checkpoint_abandoned(purge.group.as_ref().unwrap_or(&self.group))
             .await;
         let mut removed = 0;
         loop {
-            let step = self.purge_step(&mut purge, delay_of).await?;
+            let step = self.purge_step(&mut purge, checkpoint_delay).await?;
             removed += step.removed;
             progress(Purged::new(removed, step.more));
             if !step.more {
@@ -87,7 +87,7 @@ impl<S: Upkeep> Inbox<S> {
     /// Returns the errors of [`checkpoints`](Self::checkpoints), except [`ErrorKind::Denied`].
     pub async fn purge_delay(&self) -> Result<Duration> {
         let shards = Shards::of(self.store());
-        Ok(delay_of(&tables(&shards, &self.group).await?))
+        Ok(checkpoint_delay(&tables(&shards, &self.group).await?))
     }
 
     /// Runs one step, which keeps records longer than `purge` says by the `delay` for its checkpoints, and moves its
@@ -117,7 +117,7 @@ impl<S: Upkeep> Inbox<S> {
     }
 
     /// Selects this inbox's group if `purge` has no group. Returns an error if `purge` would delete all records.
-    pub(super) fn checked(&self, mut purge: Purge) -> Result<Purge> {
+    pub(super) fn validate_purge(&self, mut purge: Purge) -> Result<Purge> {
         if purge.older_than.is_zero() && !purge.everything {
             return Err(Error::new(
                 ErrorKind::InvalidInput,
@@ -138,9 +138,12 @@ async fn tables<'s>(shards: &'s Shards<'_>, group: &'s ConsumerGroup) -> Result<
     }
 }
 
-pub(super) fn delay_of(tables: &[CheckpointTable<'_>]) -> Duration {
+pub(super) fn checkpoint_delay(tables: &[CheckpointTable<'_>]) -> Duration {
     let delays = tables.iter().filter_map(|table| {
-        let oldest = table.awaited().filter_map(|(_, one)| one.purge_limit()).min()?;
+        let oldest = table
+            .blocking_purge()
+            .filter_map(|(_, checkpoint)| checkpoint.purge_limit())
+            .min()?;
         Some(table.age_of(oldest))
     });
     delays.max().unwrap_or_default()
@@ -153,10 +156,10 @@ async fn release_stalled(table: &mut CheckpointTable<'_>, group: &ConsumerGroup,
         Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
         released => released?,
     };
-    for (checkpoint, obstacle) in released {
-        let reason = match obstacle {
-            Obstacle::NoConsumer => "no consumer reads its partition",
-            Obstacle::Gap | Obstacle::Survey => "its consumer cannot read the log again",
+    for (checkpoint, stall_reason) in released {
+        let reason = match stall_reason {
+            StallReason::NoConsumer => "no consumer reads its partition",
+            StallReason::Gap | StallReason::Survey => "its consumer cannot read the log again",
         };
         tracing::warn!(
             %group, subscription = checkpoint.subscription, partition = checkpoint.partition, reason,

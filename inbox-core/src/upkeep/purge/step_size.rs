@@ -10,12 +10,12 @@ use crate::store::types::Purge;
 /// A step doubles if it takes less than this, and halves if it takes more than twice as long.
 const FAST_STEP: Duration = Duration::from_millis(100);
 
-const LARGEST: u32 = 16_000;
+const MAX_STEP_SIZE: u32 = 16_000;
 
 pub(super) struct StepSize {
     size: NonZeroU32,
-    smallest: NonZeroU32,
-    largest: u32,
+    min_size: NonZeroU32,
+    max_size: u32,
 }
 
 impl StepSize {
@@ -23,11 +23,11 @@ impl StepSize {
     pub(super) fn of(purge: &Purge) -> Self {
         Self {
             size: purge.step,
-            smallest: purge.step,
-            largest: if purge.has_own_step() {
+            min_size: purge.step,
+            max_size: if purge.has_custom_step() {
                 purge.step.get()
             } else {
-                LARGEST
+                MAX_STEP_SIZE
             },
         }
     }
@@ -37,25 +37,25 @@ impl StepSize {
     }
 
     pub(super) fn has_grown(&self) -> bool {
-        self.size > self.smallest
+        self.size > self.min_size
     }
 
-    pub(super) fn adapt(&mut self, took: Duration) {
-        if took < FAST_STEP {
+    pub(super) fn adapt(&mut self, elapsed: Duration) {
+        if elapsed < FAST_STEP {
             self.resize(self.size.get().saturating_mul(2));
-        } else if took > 2 * FAST_STEP {
+        } else if elapsed > 2 * FAST_STEP {
             self.resize(self.size.get() / 2);
         }
     }
 
     /// Stays below a size that has failed, because the store may have a limit.
     pub(super) fn shrink_after_failure(&mut self) {
-        self.largest = self.size.get() / 2;
-        self.resize(self.largest);
+        self.max_size = self.size.get() / 2;
+        self.resize(self.max_size);
     }
 
     fn resize(&mut self, size: u32) {
-        let size = NonZeroU32::new(size.min(self.largest)).unwrap_or(self.smallest);
-        self.size = size.max(self.smallest);
+        let size = NonZeroU32::new(size.min(self.max_size)).unwrap_or(self.min_size);
+        self.size = size.max(self.min_size);
     }
 }

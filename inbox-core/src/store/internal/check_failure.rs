@@ -19,13 +19,13 @@ pub enum Consequence {
 }
 
 impl Consequence {
-    /// Adds a finding with this consequence if `tried` is an error. Returns whether the trial has passed.
+    /// Adds a finding with this consequence if `result` is an error. Returns whether the trial has passed.
     ///
     /// # Errors
     ///
     /// Returns a retryable error, because an outage is no finding, but makes the check impossible.
-    pub fn unless(self, tried: Result<()>, health: &mut Health) -> Result<bool> {
-        let problem = match tried {
+    pub fn unless(self, result: Result<()>, health: &mut Health) -> Result<bool> {
+        let problem = match result {
             Ok(()) => return Ok(true),
             Err(error) if error.is_retryable() => return Err(error),
             Err(error) => error.to_string(),
@@ -44,11 +44,11 @@ impl Consequence {
 ///
 /// # Errors
 ///
-/// Returns an error if `tried` is one.
-pub fn answered(tried: Result<()>, is_from_server: fn(&Error) -> bool) -> Result<()> {
-    match tried {
+/// Returns an error if `result` is one.
+pub fn answered(result: Result<()>, is_from_server: fn(&Error) -> bool) -> Result<()> {
+    match result {
         Err(error) if is_from_server(&error) => Err(Error::new(ErrorKind::Denied, error.to_string())),
-        tried => tried,
+        result => result,
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`Recordings`]: the groups whose pending messages are recorded in the background, and who still uses them.
+//! [`GaugeTasks`]: the groups whose pending messages are recorded in the background, and who still uses them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -10,11 +10,11 @@ use crate::telemetry::counts::Counters;
 type User = Weak<Counters>;
 
 #[derive(Default)]
-pub(crate) struct Recordings(Mutex<HashMap<ConsumerGroup, Vec<User>>>);
+pub(crate) struct GaugeTasks(Mutex<HashMap<ConsumerGroup, Vec<User>>>);
 
-impl Recordings {
+impl GaugeTasks {
     /// Adds a user. Returns `true` if the caller has to begin the group's recording.
-    pub(crate) fn join(&self, group: &ConsumerGroup, user: &Arc<Counters>) -> bool {
+    pub(crate) fn register(&self, group: &ConsumerGroup, user: &Arc<Counters>) -> bool {
         let mut groups = self.groups();
         let is_first = !groups.contains_key(group);
         let users = groups.entry(group.clone()).or_default();

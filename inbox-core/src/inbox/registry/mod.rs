@@ -1,7 +1,7 @@
-//! [`Relatives`]: what runs on the inboxes that are derived from the same one.
+//! [`Registry`]: what runs on the inboxes that are derived from the same one.
 
 #[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
-mod recordings;
+mod gauge_tasks;
 pub(crate) mod wakeups;
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -10,11 +10,11 @@ use crate::message::ConsumerGroup;
 
 /// Shared by an inbox and all that are derived from it.
 #[derive(Default)]
-pub(crate) struct Relatives {
+pub(crate) struct Registry {
     /// What the running consumers read.
     sources: Mutex<Vec<(ConsumerGroup, Weak<str>)>>,
     #[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
-    pub(crate) recordings: recordings::Recordings,
+    pub(crate) gauge_tasks: gauge_tasks::GaugeTasks,
 }
 
 /// Says that a consumer reads a source, until it is dropped.
@@ -24,8 +24,8 @@ pub struct Reading {
     _source: Arc<str>,
 }
 
-impl Relatives {
-    pub(crate) fn read(&self, group: &ConsumerGroup, source: &str) -> Reading {
+impl Registry {
+    pub(crate) fn register_source(&self, group: &ConsumerGroup, source: &str) -> Reading {
         let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
         sources.retain(|(_, source)| source.strong_count() > 0);
         let of_group = sources.iter().filter(|(other, _)| other == group);
