@@ -10,59 +10,71 @@ use crate::message::{ConsumerGroup, Key, MessageId};
 #[cfg(doc)]
 use crate::{Checkpoint, Inbox, InboxStore, Upkeep};
 
-/// A prefix that no row has. A read of it returns only the store's time.
+/// A prefix that matches no row name. Reading this prefix is a way to fetch only the store's current time.
 pub(crate) const CLOCK_PREFIX: &str = "clock";
 
 /// A store that keeps [checkpoints](Checkpoint). Return it from [`InboxStore::checkpoints`].
 ///
-/// It is a table of texts by group and name, which the store does not interpret. A name has at most 64 characters of
-/// `a-z`, `0-9`, `-` and `/`. A text is JSON in ASCII, of less than 64 KiB. Three more methods concern records.
+/// The store provides a table of opaque text values, keyed by consumer group and row name. A name has at most 64
+/// characters from `a-z`, `0-9`, `-` and `/`. A value is ASCII JSON of less than 64 KiB. The trait also has three
+/// methods that work on message records.
 ///
 /// # Rules
 ///
-/// 1. **One history.** A backup or replica that has a row also has every commit from before the row was written. So
-///    keep the rows in the same database as the records. They need not be as durable as a commit.
-/// 2. **One winner.** Of several swaps that expect the same text, at most one succeeds.
-/// 3. **Lost commits change the timeline**, if a client could miss them otherwise. See [`CheckpointRows::timeline`].
-/// 4. **Nothing else deletes rows**: no [purge](Upkeep::purge), and no expiry.
+/// 1. **One history.** A backup or replica that contains a row must also contain every commit made before that row was
+///    written. Keep the rows in the same database as the records for this reason. Row writes need not be as durable as
+///    a commit.
+/// 2. **One winner.** If several swaps expect the same value, at most one succeeds.
+/// 3. **Lost commits change the timeline**, if a client could otherwise miss the loss. See
+///    [`CheckpointRows::timeline`].
+/// 4. **Only swaps delete rows.** Rows never expire, and a [purge](Upkeep::purge) leaves them alone.
 #[async_trait]
 pub trait Checkpoints: Send + Sync {
-    /// Returns the group's rows whose names begin with `prefix`, from the server that takes the commits. Cancel safe.
+    /// Returns the group's rows whose names begin with `prefix`. Must read from the primary (the server that accepts
+    /// commits). Cancel safe.
     ///
     /// # Errors
     ///
-    /// Implementations return [`ErrorKind::Schema`] if the table is missing, and [`ErrorKind::Denied`] if the user may
-    /// not use it. Both say what to do. Consumers then work without checkpoints, unless they have rate limits or
-    /// ordered ids.
+    /// Implementations return [`ErrorKind::Schema`] if the table is missing, and [`ErrorKind::Denied`] if the database
+    /// user may not use it. Both errors must say how to fix the problem. Consumers then run without checkpoints, unless
+    /// they use rate limits or ordered ids.
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows>;
 
-    /// Creates, replaces or deletes one row, and commits. Returns `false`, and changes nothing, unless both the row and
-    /// the timeline are as expected. Both are compared **on the connection that writes**.
+    /// Creates, replaces or deletes one row with a compare-and-swap, and commits.
     ///
-    /// If the future is dropped, the row is either changed or not.
+    /// Returns `false` and changes nothing unless both the row and the [timeline](CheckpointRows::timeline) match the
+    /// expected values. Both must be compared **on the connection that writes**.
+    ///
+    /// If the future is dropped, the swap either takes effect completely or not at all.
     ///
     /// # Errors
     ///
     /// Implementations return the same errors as [`read_checkpoints`](Self::read_checkpoints).
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool>;
 
-    /// Gives a record the time `new`, and commits. Returns the time that it has then. Returns `None`, and changes
-    /// nothing, unless the record exists, and has exactly the time `expected`, as a [duplicate](crate::Processed::at)
-    /// reports it.
+    /// Sets a record's timestamp to `new` with a compare-and-swap, and commits. Returns the timestamp as stored.
     ///
-    /// Consumers do this to the group's [seal](Checkpoint::sealed_at), which has no fingerprint, answer or pending
-    /// message. `new` is later than `expected`, and a whole millisecond. The record's age then counts from it. The
-    /// rules 1 and 2 also hold for this change. If the future is dropped, the time is either changed or not.
+    /// Returns `None` and changes nothing unless the record exists and its timestamp is exactly `expected`, as reported
+    /// for a [duplicate](crate::Processed::at).
+    ///
+    /// Consumers call this on the group's [seal](Checkpoint::sealed_at), a marker record that detects restores. The
+    /// seal has no fingerprint, stored answer or pending message. `new` is later than `expected`, and is a whole number
+    /// of milliseconds. The record's age then counts from `new`.
+    ///
+    /// Rules 1 and 2 of this trait also apply to this update. If the future is dropped, the update either takes effect
+    /// completely or not at all.
     ///
     /// # Errors
     ///
     /// Implementations return [`ErrorKind::Denied`] if the user may not change records.
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>>;
 
-    /// Returns those of up to 500 ids that may have a record. It leaves out none that has a committed one. Cancel safe.
+    /// Filters up to 500 ids down to those that may have a record. False positives are allowed, but every id with a
+    /// committed record must be returned. Cancel safe.
     ///
-    /// Consumers look up old messages by claims that they roll back, but only those with these ids. The default
-    /// implementation returns all. Replace it with a query if such a claim leaves work behind, such as a dead row.
+    /// Consumers look up old messages by claiming them and rolling back, and do so only for the returned ids. The
+    /// default implementation returns all ids. Override it with a query if a rolled-back claim leaves cleanup work
+    /// behind, such as a dead row.
     ///
     /// # Errors
     ///
@@ -74,13 +86,14 @@ pub trait Checkpoints: Send + Sync {
 
     /// Returns whether the group has a committed record without a pending message. Cancel safe.
     ///
-    /// A consumer asks before a group begins with ordered ids, by which it would not recognize such a record. The time
-    /// of a call may grow with the group's pending messages, but not with the other records.
+    /// A consumer calls this before a group starts using ordered ids, because a redelivery would get a new id that no
+    /// longer matches its existing record. The call's cost may grow with the group's pending messages, but not with the
+    /// number of other records.
     ///
     /// # Errors
     ///
     /// Implementations return [`ErrorKind::Unsupported`] if they cannot tell within a few seconds, as the default
-    /// implementation always does. The consumer then warns, and starts.
+    /// implementation always does. The consumer then logs a warning and starts anyway.
     async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
         let _ = group;
         Err(Error::new(
@@ -89,11 +102,12 @@ pub trait Checkpoints: Send + Sync {
         ))
     }
 
-    /// Returns the checkpoints of each shard, if this store joins several for operators. The default implementation
-    /// returns none, which means that the store has no shards.
+    /// Returns each shard's checkpoints, if this store presents several shards as one to operator tools. The default
+    /// implementation returns an empty list, which means that the store is not sharded.
     ///
-    /// An [`Inbox`] then lists, resets, releases, pauses and forgets in each of them. Its statistics find a shard's
-    /// canaries and seal with [`may_have_records`](Self::may_have_records), which should therefore be exact.
+    /// An [`Inbox`] then lists, resets and releases checkpoints, pauses the group and forgets messages on every shard.
+    /// Its statistics use [`may_have_records`](Self::may_have_records) to find a shard's canaries and seal (marker
+    /// records for detecting and repairing restores), so that method should return no false positives for a shard.
     fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
         Vec::new()
     }
@@ -103,22 +117,24 @@ pub trait Checkpoints: Send + Sync {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckpointRows {
-    /// The texts by their names.
+    /// The row values, keyed by row name.
     pub rows: BTreeMap<String, String>,
-    /// The time by the clock that also dates the records.
+    /// The store's current time, from the same clock that timestamps records.
     pub now: SystemTime,
-    /// Stays the same for as long as the database cannot have lost a commit: for example, the server's identity and the
-    /// time of its start.
+    /// An opaque value that stays the same only while the database cannot have lost a commit: for example, the server's
+    /// identity and start time.
     ///
-    /// A pool or proxy can hide a failover, so this is the only sign of it. A needless change costs a second look at
-    /// the latest messages. An embedded database that cannot be replaced while it is open uses a constant.
+    /// A pool or proxy can hide a failover, so a changed timeline is the only sign that consumers get. An unnecessary
+    /// change makes them recheck the latest messages. An embedded database that cannot be replaced while it is open
+    /// uses a constant.
     pub timeline: String,
-    /// The time of a `MemoryInbox`. Tests move it on purpose, so a check does not compare it with the machine's.
+    /// The simulated clock's time, set only by `MemoryInbox`. Tests move that clock on purpose, so the health check
+    /// does not compare it with the system clock.
     pub(crate) simulated_time: Option<SystemTime>,
 }
 
 impl CheckpointRows {
-    /// Creates a result from pairs of a name and a text.
+    /// Creates a result from `(name, value)` pairs.
     pub fn new(rows: impl IntoIterator<Item = (String, String)>, now: SystemTime, timeline: String) -> Self {
         Self {
             rows: rows.into_iter().collect(),
@@ -128,12 +144,12 @@ impl CheckpointRows {
         }
     }
 
-    /// Returns the time, unless it is simulated.
+    /// Returns the store's time, or `None` if its clock is simulated.
     pub(crate) fn real_time(&self) -> Option<SystemTime> {
         (self.simulated_time != Some(self.now)).then_some(self.now)
     }
 
-    /// Returns what a read with a longer prefix would have found.
+    /// Returns a copy that keeps only the rows whose names start with `prefix`, as if the read had used that prefix.
     pub(crate) fn starting_with(&self, prefix: &str) -> Self {
         let rows = self.rows.iter().filter(|(name, _)| name.starts_with(prefix));
         Self {
@@ -143,7 +159,8 @@ impl CheckpointRows {
         }
     }
 
-    /// Returns the swap that gives a row the text `new`, or deletes it, if nothing has changed since this read.
+    /// Builds a compare-and-swap that sets the row `name` to `new`, or deletes it if `new` is `None`. The swap succeeds
+    /// only if the row and the timeline are unchanged since this read.
     pub fn swap<'s>(&'s self, name: &'s str, new: Option<&'s str>) -> CheckpointSwap<'s> {
         CheckpointSwap {
             name,
@@ -154,15 +171,16 @@ impl CheckpointRows {
     }
 }
 
-/// A change for [`Checkpoints::swap_checkpoint`]. At least one of `expected` and `new` is a text, and the two differ.
+/// A compare-and-swap for [`Checkpoints::swap_checkpoint`]. `expected` and `new` always differ, so at least one of them
+/// is `Some`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckpointSwap<'s> {
     /// The name of the row.
     pub name: &'s str,
-    /// The text that the row must have, byte for byte, or `None` if there must be no row.
+    /// The value that the row must have, byte for byte, or `None` if the row must not exist.
     pub expected: Option<&'s str>,
-    /// The new text, or `None` to delete the row.
+    /// The new value, or `None` to delete the row.
     pub new: Option<&'s str>,
     /// The [timeline](CheckpointRows::timeline) that the database must have.
     pub timeline: &'s str,

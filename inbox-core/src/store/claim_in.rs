@@ -1,4 +1,4 @@
-//! [`ClaimIn`], the trait by which a store claims in a transaction of the application's own driver.
+//! [`ClaimIn`], the trait for claiming messages in a transaction that the application began through its own driver.
 
 use async_trait::async_trait;
 
@@ -9,9 +9,9 @@ use crate::message::{ConsumerGroup, Delivery};
 
 /// Claims a message inside a transaction of type `T` that the caller began directly through the database driver.
 ///
-/// Implement this trait for the driver's transaction types, and **never for a connection or a pool**. A claim there
-/// would be committed before the message is processed. If processing then failed, the message would be lost. Without an
-/// implementation, such a call does not compile.
+/// Implement this trait for the driver's transaction types, and **never for a connection or a pool**. A claim outside a
+/// transaction would commit before the message is processed, so the message would be lost if processing then failed.
+/// Leaving the trait unimplemented for those types turns that mistake into a compile error.
 ///
 /// Every store can claim in its own [`InboxStore::Tx`] without implementing this trait.
 #[diagnostic::on_unimplemented(

@@ -1,4 +1,4 @@
-//! [`EnqueueIn`], the trait by which a store enqueues in a transaction of the application's own driver.
+//! [`EnqueueIn`], the trait for enqueuing messages in a transaction that the application began through its own driver.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::message::Key;
 /// Enqueues a message inside a transaction of type `T` that the caller began directly through the database driver.
 ///
 /// Implement this trait for the same types as [`ClaimIn`](crate::ClaimIn). Every store can enqueue in its own
-/// [`InboxStore::Tx`] without it.
+/// [`InboxStore::Tx`] without implementing this trait.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot enqueue messages on `{T}`",
     label = "not a transaction that this store supports",
@@ -62,7 +62,8 @@ pub trait EnqueueIn<T: Send>: InboxStore {
     }
 }
 
-/// A call that is cancelled stays [unfinished](Transactions::unfinished_enqueues), even if it has written nothing yet.
+/// Enqueues in the store's own transaction type. A cancelled call counts as an [unfinished
+/// enqueue](Transactions::unfinished_enqueues), even if it has not written anything yet.
 #[async_trait]
 impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
     async fn enqueue_in(&self, tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {

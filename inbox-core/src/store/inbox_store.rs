@@ -1,8 +1,8 @@
 //! [`InboxStore`], the trait that detects duplicates. Every store implements it.
 //!
 //! A store keeps one *record* per consumer group and message id, and that pair is a unique key. A *claim* tries to
-//! insert the record, in the transaction that also writes the message's effects. So both are committed or neither is,
-//! and a later delivery that finds a committed record knows that the effects are stored.
+//! insert the record in the transaction that also writes the message's effects. The record and the effects commit
+//! together or not at all, so a committed record tells a later delivery that the effects are stored.
 
 use async_trait::async_trait;
 
@@ -21,47 +21,50 @@ use crate::{Transactions, Upkeep};
 ///
 /// # Rules
 ///
-/// 1. **New once.** If several transactions claim the same message, at most one of them commits after [`Claim::New`].
-///    Let a unique key in the database decide which one. Looking for a record before inserting one is not enough.
-/// 2. **Duplicate is certain.** Return [`Claim::Duplicate`] only if you found a committed record, or one that this same
-///    transaction wrote. If another open transaction wrote the record, it may still roll back: wait for it, or return
-///    [`Claim::InFlight`]. A wrong `Duplicate` loses the message.
-/// 3. **Together.** The record is committed with everything else that the caller writes in `tx`, never alone. If `tx`
-///    ends without a commit (a rollback, a drop, a lost connection), the claim is undone, and the next claim is `New`.
-/// 4. **Harmless.** After any answer except an error, the caller can continue to use `tx`.
+/// 1. **New once.** If several transactions claim the same message, at most one of them may commit after receiving
+///    [`Claim::New`]. Enforce this with a unique key in the database. Checking for a record before inserting is not
+///    enough.
+/// 2. **No false duplicates.** Return [`Claim::Duplicate`] only if you found a committed record, or a record that the
+///    same transaction wrote. If another open transaction wrote the record, that transaction may still roll back: wait
+///    for it, or return [`Claim::InFlight`]. A false `Duplicate` loses the message.
+/// 3. **Atomic.** The record commits together with everything else that the caller writes in `tx`, never on its own. If
+///    `tx` ends without a commit (a rollback, a drop, a lost connection), the claim is undone, and the next claim is
+///    `New`.
+/// 4. **The transaction stays usable.** After any result other than an error, the caller can keep using `tx`.
 /// 5. **Exact.** Ids and groups are compared byte for byte. The record contains the delivery's fingerprint and the time
-///    of the claim, by the store's clock and never the consumer's. [`Claim::Duplicate`] reports both, and changes
-///    neither.
+///    of the claim, taken from the store's clock and never from the consumer's. A claim that returns
+///    [`Claim::Duplicate`] reports the stored fingerprint and time, and changes neither.
 /// 6. **Commit means stored.** [`Transactions::commit`] returns `Ok` only if the database has stored everything.
-/// 7. **Cancel safe.** The caller can drop any future, and then rolls back `tx`. Outside `tx`, nothing may be left half
-///    done.
-/// 8. **Fresh.** Each call sees every commit that has returned before it, or before its transaction began. So no read
-///    goes to a replica that lags.
-/// 9. **Real time.** The store's clock shows UTC, within ten minutes of the consumers' clocks, and runs at their speed.
-///    A store with any optional capability keeps its times in milliseconds or finer.
+/// 7. **Cancel safe.** The caller may drop any future, and will then roll back `tx`. Work outside `tx` must never be
+///    left half done.
+/// 8. **No stale reads.** Each call sees every commit that returned before the call, or before the call's transaction
+///    began. Never read from a lagging replica.
+/// 9. **Accurate clock.** The store's clock is in UTC, is within ten minutes of the consumers' clocks, and runs at the
+///    same speed. A store with any optional capability must keep timestamps with millisecond precision or better.
 ///
 /// # Wrapping another store
 ///
-/// **Forward every method of every trait, also those with a default.** A wrapper with only the required methods
-/// compiles and passes the laws, but gets the defaults in place of the inner store's methods. For example:
+/// **Forward every method of every trait, including methods with a default implementation.** A wrapper that forwards
+/// only the required methods compiles and passes the conformance tests, but silently runs the defaults instead of the
+/// inner store's methods. For example:
 ///
-/// | without | the result is |
+/// | not forwarded | consequence |
 /// | --- | --- |
 /// | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) | Redis ignores the consumer's retention, so records can expire early, and effects repeat |
-/// | [`check`](Upkeep::check), [`ready`](Transactions::ready) | unsafe settings of the server count as healthy |
-/// | [`classify`](Transactions::classify) | a handler's deadlock counts as its failure, and is not retried as a conflict |
-/// | [`close_if_stale`](Transactions::close_if_stale) | after a migration on PostgreSQL, good messages can become dead letters |
+/// | [`check`](Upkeep::check), [`ready`](Transactions::ready) | unsafe server settings are reported as healthy |
+/// | [`classify`](Transactions::classify) | a deadlock in a handler counts as a handler failure instead of being retried as a conflict |
+/// | [`close_if_stale`](Transactions::close_if_stale) | after a migration on PostgreSQL, valid messages can become dead letters |
 /// | [`pending`](Transactions::pending) | there are no dead letters, leases, ordering keys or outbox |
-/// | [`checkpoints`](Self::checkpoints) | lost commits go unnoticed |
+/// | [`checkpoints`](Self::checkpoints) | commits lost in a failover or restore go unnoticed |
 ///
-/// Put `#[deny(clippy::missing_trait_methods)]` on each implementation. Clippy then names the missing methods, also
-/// those that a later version adds. In the report of `inbox-conformance`, the same laws must apply as for the inner
-/// store.
+/// Put `#[deny(clippy::missing_trait_methods)]` on each `impl` block. Clippy then reports every missing method,
+/// including methods added in later versions. The `inbox-conformance` report must show that the same laws (conformance
+/// tests) apply to the wrapper as to the inner store.
 ///
 /// # Skeleton
 ///
-/// These methods are required. The crate `inbox-key-value` implements them for you, from five operations of a
-/// database.
+/// The methods below are required. The `inbox-key-value` crate can implement them for you on top of five database
+/// operations.
 ///
 /// ```no_run
 /// use inbox_core::{
@@ -109,19 +112,19 @@ pub trait InboxStore: Send + Sync + 'static {
     ///
     /// Implementations return:
     ///
-    /// - [`ErrorKind::Busy`], [`ErrorKind::Conflict`] or [`ErrorKind::Unavailable`] if running the whole transaction
-    ///   again may succeed. A lost race is never `Unavailable`, in any method, because consumers then wait for the
-    ///   server.
+    /// - [`ErrorKind::Busy`], [`ErrorKind::Conflict`] or [`ErrorKind::Unavailable`] if retrying the whole transaction
+    ///   may succeed. No method may report a lost race as `Unavailable`, because consumers treat that as an outage and
+    ///   wait for the server.
     /// - [`ErrorKind::Schema`] if the table is missing. The error message must mention [`setup`](crate::Upkeep::setup).
     /// - [`ErrorKind::TransactionEnded`] if `tx` can no longer be used.
     async fn try_claim(&self, tx: &mut Self::Tx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim>;
 
-    /// Claims several messages in `tx`. Returns one answer per message, in the same order.
+    /// Claims several messages in `tx`. Returns one result per message, in the same order.
     ///
     /// The ids are distinct and in ascending order. Lock them in this order, so that overlapping batches cannot
     /// deadlock. A batch can be empty, or contain tens of thousands of messages. If it is too large for the store,
-    /// return [`ErrorKind::InvalidInput`]; [`Inbox::process_batch`](crate::Inbox::process_batch) then processes it in
-    /// halves.
+    /// return [`ErrorKind::InvalidInput`]; [`Inbox::process_batch`](crate::Inbox::process_batch) then splits the batch
+    /// and processes each half.
     ///
     /// The default implementation claims messages one at a time, which is fine for an embedded database. A store that
     /// talks to a remote server should override this method and claim the whole batch in one round trip.
@@ -138,10 +141,11 @@ pub trait InboxStore: Send + Sync + 'static {
         one_by_one(self, tx, group, deliveries).await
     }
 
-    /// Stores an answer in the record of a message that the caller has claimed in `tx`. Replaces an earlier answer.
+    /// Stores an answer (a handler's result, which is returned for duplicates) in the record of a message that the
+    /// caller has claimed in `tx`. Replaces any earlier answer.
     ///
-    /// The answer is part of the record: both are committed together, and deleted together. An empty answer is also an
-    /// answer. It can contain any bytes, and the store accepts at least 1 MiB of them.
+    /// The answer is part of the record, and is committed and deleted with it. An empty answer is not the same as no
+    /// answer. An answer can contain arbitrary bytes, and the store must accept at least 1 MiB.
     ///
     /// [`Inbox::process_with_answer`](crate::Inbox::process_with_answer) needs this method and
     /// [`find_answer`](Self::find_answer). The default implementations return [`ErrorKind::Unsupported`].
@@ -154,7 +158,7 @@ pub trait InboxStore: Send + Sync + 'static {
         Err(answers_unsupported())
     }
 
-    /// Returns the answer in the committed record of `key`, or `None` if there is no answer.
+    /// Returns the stored answer in the committed record of `key`, or `None` if there is no answer.
     ///
     /// # Errors
     ///
@@ -166,7 +170,8 @@ pub trait InboxStore: Send + Sync + 'static {
 
     /// Returns `self` if the store also keeps [checkpoints](Checkpoints).
     ///
-    /// Otherwise, consumers do not notice lost commits, and records must outlive every replay.
+    /// Without checkpoints, consumers cannot detect commits lost in a failover or restore, and records must be kept for
+    /// as long as the broker can replay their messages.
     fn checkpoints(&self) -> Option<&dyn Checkpoints> {
         None
     }

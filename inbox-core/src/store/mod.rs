@@ -1,26 +1,26 @@
-//! For authors of stores: the traits to implement, and their types. Applications use [`Inbox`](crate::Inbox) instead.
+//! The traits and types for implementing a store. Applications use [`Inbox`](crate::Inbox) instead.
 //!
 //! A store needs eight methods. Everything else is optional:
 //!
-//! | for | implement |
+//! | to support | implement |
 //! | --- | --- |
 //! | **required** | [`InboxStore::try_claim`]; [`begin`](Transactions::begin), [`commit`](Transactions::commit) and [`rollback`](Transactions::rollback); [`setup`](Upkeep::setup), [`find`](Upkeep::find), [`forget`](Upkeep::forget) and [`purge`](Upkeep::purge) |
 //! | a remote server | [`classify`](Transactions::classify), [`ready`](Transactions::ready), [`longest_wait`](Transactions::longest_wait), [`pool_size`](Transactions::pool_size), [`largest_batch`](Transactions::largest_batch) |
-//! | freeing the locks of a frozen client | [`begin_limited`](Transactions::begin_limited), [`keep_open`](Transactions::keep_open) |
+//! | releasing the locks of a frozen client | [`begin_limited`](Transactions::begin_limited), [`keep_open`](Transactions::keep_open) |
 //! | handlers that commit by mistake | [`mark_processed`](Transactions::mark_processed) |
-//! | the caller's own transactions | [`ClaimIn`], [`EnqueueIn`] |
+//! | transactions that the application begins through its driver | [`ClaimIn`], [`EnqueueIn`] |
 //! | stored answers | [`write_answer`](InboxStore::write_answer), [`find_answer`](InboxStore::find_answer) |
-//! | retries, dead letters, leases, order and the outbox | [`Pending`], returned by [`Transactions::pending`] |
+//! | retries, dead letters, leases, ordering keys and the outbox | [`Pending`], returned by [`Transactions::pending`] |
 //! | **losing no message** if an enqueue is cancelled | [`unfinished_enqueues`](Transactions::unfinished_enqueues) |
-//! | dead letters that block their key | [`can_block_keys`](Pending::can_block_keys), [`block`](Pending::block) |
-//! | timers, schedules and cancels | [`can_replace`](Pending::can_replace), [`replace`](Pending::replace) |
-//! | restores, replays, pauses and rate limits | [`Checkpoints`], returned by [`InboxStore::checkpoints`] |
+//! | dead letters that block their ordering key | [`can_block_keys`](Pending::can_block_keys), [`block`](Pending::block) |
+//! | timers, schedules and cancellation | [`can_replace`](Pending::can_replace), [`replace`](Pending::replace) |
+//! | database restores, broker replays, pausing and rate limits | [`Checkpoints`], returned by [`InboxStore::checkpoints`] |
 //! | records that expire | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) |
 //! | migrations | [`schema_version`](Upkeep::schema_version), [`setup_with_progress`](Upkeep::setup_with_progress) |
-//! | **operators** | [`check`](Upkeep::check), [`groups`](Upkeep::groups), [`count_records`](Upkeep::count_records), [`count_old`](Upkeep::count_old), [`record_ages`](Upkeep::record_ages), and the methods of [`Pending`] that search and repair |
-//! | **only speed** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`commit_and_chain`](Transactions::commit_and_chain), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen), [`newest_record_age`](Upkeep::newest_record_age), [`visit_pending`](Pending::visit_pending) |
+//! | **operator tools** | [`check`](Upkeep::check), [`groups`](Upkeep::groups), [`count_records`](Upkeep::count_records), [`count_old`](Upkeep::count_old), [`record_ages`](Upkeep::record_ages), and the methods of [`Pending`] that search and repair |
+//! | **performance only** | the methods whose names end with `_batch`, [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`commit_and_chain`](Transactions::commit_and_chain), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen), [`newest_record_age`](Upkeep::newest_record_age), [`visit_pending`](Pending::visit_pending) |
 
-// One file per trait. Begin with `inbox_store`.
+// One file per trait. Start reading at `inbox_store`.
 mod checkpoints;
 mod claim_in;
 mod enqueue_in;
@@ -29,7 +29,7 @@ mod pending;
 mod transactions;
 mod upkeep;
 
-// What the traits and their implementations use.
+// Types and helpers used by the traits and their implementations.
 pub(crate) mod blocking;
 mod defaults;
 mod helpers;

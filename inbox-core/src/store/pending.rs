@@ -24,53 +24,56 @@ use crate::message::{ConsumerGroup, Key, Lease};
 /// | no | [`Leased`](PendingState::Leased) | being processed under a lease; the broker still has the message |
 /// | yes | no | processed |
 /// | yes | [`Discarded`](PendingState::Discarded) | discarded by an operator |
-/// | yes | in any other state | taken over from the broker: waiting for its next attempt, being processed, or a dead letter |
+/// | yes | in any other state | owned by the store instead of the broker: waiting for its next attempt, being processed, or a dead letter |
 ///
 /// A store that implements this trait also overrides [`Transactions::pending`](crate::Transactions::pending).
 /// Applications use the methods of [`Inbox`](crate::Inbox) instead of this trait.
 ///
 /// # Rules
 ///
-/// 1. **One holder.** [`take`](Self::take) and [`acquire`](Self::acquire) lease a message to their caller. Neither of
-///    them leases it to anyone else until that lease ends.
-/// 2. **Tokens grow.** Each lease has a greater token than all earlier leases of the message, even if its row was
-///    deleted in between. For example, use the clock in microseconds, or the row's last token plus one if that is
-///    greater.
+/// 1. **One holder.** [`take`](Self::take) and [`acquire`](Self::acquire) lease a message to their caller. Neither
+///    method leases the message to anyone else until that lease ends.
+/// 2. **Tokens increase.** Each lease has a greater fencing token than all earlier leases of the message, even if the
+///    row was deleted in between. For example, use the clock in microseconds, or the row's last token plus one if that
+///    is greater.
 /// 3. **Only the holder.** [`settle`](Self::settle), [`renew`](Self::renew), [`fail`](Self::fail),
-///    [`release`](Self::release) and all other methods with a lease change nothing unless it is the message's current
-///    one. An expired lease stays valid until someone else leases the message, or another one with its ordering key.
-///    Each method that ends a lease invalidates it.
+///    [`release`](Self::release) and all other methods that are passed a lease change nothing unless it is the
+///    message's current lease. An expired lease stays valid until someone else leases either the message or another
+///    message with the same ordering key. Every method that ends a lease invalidates that lease.
 /// 4. **The record stays.** [`Upkeep::purge`](crate::Upkeep::purge) and [`Upkeep::forget`](crate::Upkeep::forget) skip
-///    the records of pending messages. Otherwise, a redelivery would be new, and the message would be processed twice.
-///    They delete [discarded](PendingState::Discarded) messages with their records.
+///    the records of pending messages. Otherwise, a redelivery would count as new, and the message would be processed
+///    twice. The exception is [discarded](PendingState::Discarded) messages, which both methods delete together with
+///    their records.
 /// 5. **The store's clock** decides which messages are due and which leases have expired.
-/// 6. **Immediate commits.** Methods without the parameter `tx` commit their changes before they return.
-/// 7. **Nothing else changes.** A method changes only what its documentation names. Above all, a message keeps its
-///    content, its error, its attempts and its place among those with its ordering key, and a record keeps its
-///    fingerprint and its answer. A due message may get a later due time that has passed too, so that other keys come
-///    first.
-/// 8. **One after the other.** Two calls that overlap on a message have the result of one after the other. One of them
-///    may instead change nothing, and say so.
-/// 9. **Nothing is cut.** A store accepts at least payloads of 1 MiB, headers of 100 KB, texts of 20 KB and delays of
-///    50 years. It may replace or omit NUL in texts, and keep an ordering key in its
-///    [stored form](crate::stored_ordering_key). A delay or a lease counts from its call, and may be rounded up to a
-///    second, unless it is zero.
+/// 6. **Immediate commits.** Methods without a `tx` parameter commit their changes before they return.
+/// 7. **Nothing else changes.** A method changes only what its documentation says. In particular, a message keeps its
+///    content, its error, its attempt count and its position among the messages with its ordering key, and a record
+///    keeps its fingerprint and its stored answer. A store may move a due message to a later due time that has also
+///    passed, so that other ordering keys go first.
+/// 8. **Serializable.** Two concurrent calls on the same message must have the same result as running one after the
+///    other. Alternatively, one of the calls may change nothing and report that.
+/// 9. **No truncation.** A store must accept at least 1 MiB payloads, 100 KB of headers, 20 KB text fields and delays
+///    of 50 years. It may replace or omit NUL characters in text fields, and may keep an ordering key in its [stored
+///    form](crate::stored_ordering_key). A delay or lease duration starts at the call that sets it. Unless it is zero,
+///    it may be rounded up to a second.
 #[async_trait]
 pub trait Pending: InboxStore {
-    /// Takes a message over from the broker: stores it as pending in `tx`, in which the caller has claimed the message.
+    /// Stores a message as pending in `tx`, which transfers ownership from the broker to the store. The caller has
+    /// already claimed the message in `tx`.
     ///
     /// Stores all fields of `message`, except those that [`PendingMessage`] documents as set by the store. The message
     /// is due after `delay`. What happens then depends on its state:
     ///
     /// - [`Waiting`](PendingState::Waiting): a consumer processes it.
-    /// - [`Running`](PendingState::Running): it may crash its process, so [`take`](Self::take) returns it alone.
-    /// - [`Dead`](PendingState::Dead): nothing. The store ignores `delay`. If it
-    ///   [can block keys](Self::can_block_keys), it keeps [`blocks_key`](PendingMessage::blocks_key), which means
-    ///   nothing in the other states.
+    /// - [`Running`](PendingState::Running): the message may crash the process, so [`take`](Self::take) returns it
+    ///   alone.
+    /// - [`Dead`](PendingState::Dead): nothing happens, and `delay` is ignored. A store that [can block
+    ///   keys](Self::can_block_keys) persists [`blocks_key`](PendingMessage::blocks_key). That field has no meaning in
+    ///   the other states.
     ///
-    /// Returns `false` and stores nothing if someone holds an unexpired lease on the message. Replaces a lease that
-    /// has expired or ended. Until the `retry_after` of a [failed](Self::fail) lease has passed, the store may do
-    /// either.
+    /// Returns `false` and stores nothing if someone holds an unexpired lease on the message. Replaces a lease that has
+    /// expired or ended. If the lease ended with [`fail`](Self::fail) and its `retry_after` has not passed yet, the
+    /// store may either return `false` or replace the lease.
     ///
     /// # Errors
     ///
@@ -78,20 +81,24 @@ pub trait Pending: InboxStore {
     /// [`ErrorKind::InvalidInput`] if the message is too large for the store.
     async fn park(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<bool>;
 
-    /// Leases at most `limit` due messages to the caller for the duration `lease`, and counts an attempt for each.
+    /// Dequeues at most `limit` due messages: leases them to the caller for the duration `lease`, and counts an attempt
+    /// for each.
     ///
     /// A message is due if it is [`Waiting`](PendingState::Waiting) and its delay has passed, or if it is
     /// [`Running`](PendingState::Running) and its lease has expired. A message with an expired lease may have crashed
-    /// its process, so it is returned **alone**, and before the others. The returned messages have their previous
+    /// its process, so it is returned **alone**, and before any waiting message. Returned messages carry their previous
     /// state, so that the caller can distinguish the two cases. Their [`available_at`](PendingMessage::available_at) is
-    /// the end of the new lease. If only a few small messages can be returned, and no other call is at work, it returns
-    /// them all, up to `limit`. The rest would wait for the next poll.
+    /// the expiry of the new lease.
     ///
-    /// Of the messages with the same ordering key, only the one that was parked first can be returned. Discarded
-    /// messages do not block their key, and dead letters only after [`block`](Self::block).
+    /// If only a few small messages are eligible and no other call is in progress, return all of them, up to `limit`.
+    /// Any message left behind would have to wait for the next poll.
     ///
-    /// A late commit or a retry can put a message in front of running ones. It is not returned while one of them has an
-    /// unexpired lease or is being [settled](Self::settle). When it is returned, their expired leases become invalid.
+    /// Among messages with the same ordering key, only the message that was parked first is eligible. Discarded
+    /// messages do not block their key, and dead letters block it only after [`block`](Self::block).
+    ///
+    /// A late commit or a retry can put a message ahead of running messages with the same ordering key. Do not return
+    /// that message while any of the running messages has an unexpired lease or is being [settled](Self::settle).
+    /// Returning it invalidates their expired leases.
     ///
     /// # Errors
     ///
@@ -100,8 +107,8 @@ pub trait Pending: InboxStore {
 
     /// Leases a message that the broker still has, and counts an attempt.
     ///
-    /// Implementations look for a record **after** they write the lease, in a statement that sees concurrent commits.
-    /// If there is a record, they remove the lease.
+    /// Implementations must check for a record **after** writing the lease, in a statement that sees concurrent
+    /// commits. If a record exists, they must remove the lease.
     ///
     /// After [`fail`](Self::fail) or [`release`](Self::release), the message stays [`Leased`](PendingState::Leased), so
     /// that it keeps its attempts. It can be acquired again when it is due.
@@ -114,12 +121,12 @@ pub trait Pending: InboxStore {
     /// Deletes a leased message in `tx`, **before** the caller processes it there. Returns its previous state:
     /// [`Running`](PendingState::Running) or [`Leased`](PendingState::Leased).
     ///
-    /// Returns `None` if the lease is lost. The caller then does not process the message. Otherwise, nobody else can
-    /// lease the message until `tx` ends, even if the lease expires earlier. (A store may allow it if `tx` then cannot
-    /// commit.)
+    /// Returns `None` if the lease is lost, and the caller then does not process the message. Otherwise, nobody else
+    /// can lease the message until `tx` ends, even if the lease expires first. (A store may allow another lease if that
+    /// prevents `tx` from committing.)
     ///
-    /// A [`Running`](PendingState::Running) message has a record since it was [parked](Self::park). Sets the time of
-    /// this record to the current time, in `tx`, so that it says when the message was processed.
+    /// A [`Running`](PendingState::Running) message already has a record, written when it was [parked](Self::park). Set
+    /// that record's timestamp to the current time in `tx`, so that it shows when the message was processed.
     ///
     /// # Errors
     ///
@@ -129,8 +136,8 @@ pub trait Pending: InboxStore {
     /// Renews a lease, which then expires after `lease` from now. Returns whether the lease is still valid. A store
     /// need not shorten a lease.
     ///
-    /// Does not wait for other transactions, or for a pool whose connections they use. A lease stays valid while an
-    /// open transaction has [settled](Self::settle) its message.
+    /// Must not wait for other transactions, or for a connection from a pool that those transactions use. A lease stays
+    /// valid while an open transaction has [settled](Self::settle) its message.
     ///
     /// # Errors
     ///
@@ -140,7 +147,8 @@ pub trait Pending: InboxStore {
     /// Ends a lease after a failed attempt, and stores the error. Returns whether the lease was still valid.
     ///
     /// The message is due again after `retry_after`. If `retry_after` is `None`, the message becomes a dead letter.
-    /// Only messages that the store has taken over can become dead letters.
+    /// Only messages that the store has taken over from the broker can become dead letters, not
+    /// [`Leased`](PendingState::Leased) messages.
     ///
     /// # Errors
     ///
@@ -155,9 +163,10 @@ pub trait Pending: InboxStore {
     /// Returns driver errors.
     async fn release(&self, key: &Key, token: i64) -> Result<bool>;
 
-    /// Returns which of the ordering `keys` have waiting or running messages, or a dead letter that
-    /// [blocks](Self::block) them. Later messages with these keys must wait, so the caller [parks](Self::park) them in
-    /// `tx`. The messages that `tx` has parked count too.
+    /// Returns the ordering keys in `keys` that have a waiting or running message, or a [blocking](Self::block) dead
+    /// letter. Messages parked earlier in `tx` count too.
+    ///
+    /// Later messages with a returned key must wait, so the caller [parks](Self::park) them in `tx`.
     ///
     /// # Errors
     ///
@@ -187,8 +196,8 @@ pub trait Pending: InboxStore {
     /// Returns driver errors.
     async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>>;
 
-    /// Returns at most `limit` pending messages of a group, **without headers and payloads**, in the order of
-    /// [`created_at`](PendingMessage::created_at) and id.
+    /// Returns at most `limit` pending messages of a group, **without headers and payloads**, ordered by
+    /// [`created_at`](PendingMessage::created_at) and then by id.
     ///
     /// If `state` is given, returns only messages in that state. `after` is the last message of the previous page.
     ///
@@ -210,11 +219,11 @@ pub trait Pending: InboxStore {
     /// Returns driver errors.
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts>;
 
-    /// [Parks](Self::park) distinct messages of one group, each with its delay, in this order. Returns one answer per
-    /// message.
+    /// [Parks](Self::park) distinct messages of one group in slice order, each with its own delay. Returns one result
+    /// per message.
     ///
-    /// The default implementations of this and the following methods handle one message at a time. A store that talks
-    /// to a remote server should override them.
+    /// The default implementations of this method and of the batch methods below handle one message at a time. A store
+    /// that talks to a remote server should override them.
     ///
     /// # Errors
     ///
@@ -227,21 +236,24 @@ pub trait Pending: InboxStore {
         Ok(parked)
     }
 
-    /// Like [`take`](Self::take), but within the limits of a [`Take`]. These rules specify both methods:
+    /// Like [`take`](Self::take), but with the limits given in a [`Take`].
+    ///
+    /// Both methods must follow these rules, in which "key" means ordering key:
     ///
     /// 1. **One holder per key.** A key is *free* if none of its messages has an unexpired lease or is being settled.
-    ///    Only messages of free keys are returned, and the key's other leases become invalid.
-    /// 2. **Nothing overtakes.** Of each key, the result has its first message and those that follow without a gap, in
-    ///    the order in which they were parked. All are due.
-    /// 3. **Nothing waits needlessly.** If the first message of a free key is due, the result is not empty, however the
-    ///    transactions that enqueued, took or settled the key's messages have overlapped. A message without a key
-    ///    counts as a key of its own. The store may pass over a message that another call has locked.
-    /// 4. **Interrupted messages** come first and alone, if [`Take::isolates_interrupted`]. Otherwise, a store may
-    ///    treat them as waiting, and should.
+    ///    Only messages of free keys are returned, and returning a message invalidates the key's other leases.
+    /// 2. **Nothing overtakes.** For each key in the result, the result contains the key's first message and any
+    ///    further messages without gaps, in the order in which they were parked. All returned messages are due.
+    /// 3. **Nothing waits needlessly.** If the first message of a free key is due, the result is not empty, no matter
+    ///    how the transactions that enqueued, dequeued or settled the key's messages overlapped. A message without a
+    ///    key counts as a key of its own. The store may skip a message that another call has locked.
+    /// 4. **Interrupted messages** (running messages whose lease has expired) are returned first and alone if
+    ///    [`Take::isolates_interrupted`] is set. Otherwise, a store may, and should, treat them as waiting.
     ///
-    /// Recommended: choose the first messages of as many keys as fit, in the order in which they became due, and fill
-    /// what is left with their followers. So a busy key holds no other up. The cost should not depend on the number of
-    /// pending messages. [`MemoryInbox`](crate::MemoryInbox) is the reference.
+    /// We recommend choosing the first message of as many keys as fit, in the order in which those messages became due,
+    /// then filling the rest of the batch with later messages of the chosen keys. That way, a busy key does not delay
+    /// other keys. The cost should not depend on the number of pending messages. [`MemoryInbox`](crate::MemoryInbox) is
+    /// the reference implementation.
     ///
     /// # Errors
     ///
@@ -250,8 +262,8 @@ pub trait Pending: InboxStore {
         self.take(group, take.limit, take.lease).await
     }
 
-    /// [Settles](Self::settle) distinct messages. Returns one answer per lease, in the same order. Only the ids and
-    /// tokens of the leases matter.
+    /// [Settles](Self::settle) distinct messages. Returns one result per lease, in the same order. Only the `id` and
+    /// `token` of each lease are used.
     ///
     /// # Errors
     ///
@@ -269,7 +281,7 @@ pub trait Pending: InboxStore {
         Ok(settled)
     }
 
-    /// [Renews](Self::renew) the leases of distinct messages. Returns one answer per lease, in the same order.
+    /// [Renews](Self::renew) the leases of distinct messages. Returns one result per lease, in the same order.
     ///
     /// # Errors
     ///
@@ -285,7 +297,7 @@ pub trait Pending: InboxStore {
         Ok(renewed)
     }
 
-    /// [Releases](Self::release) the leases of distinct messages. Returns one answer per lease, in the same order.
+    /// [Releases](Self::release) the leases of distinct messages. Returns one result per lease, in the same order.
     ///
     /// # Errors
     ///
@@ -299,9 +311,10 @@ pub trait Pending: InboxStore {
     }
 
     /// Like [`release_batch`](Self::release_batch), but the messages are due after `delay`, and `reason` is stored as
-    /// their error. Returns one answer per lease, in the same order.
+    /// their error. Returns one result per lease, in the same order.
     ///
-    /// The default implementation [fails](Self::fail) each message, so its attempt counts.
+    /// The default implementation calls [`fail`](Self::fail) for each message, so unlike a release, it counts the
+    /// attempt.
     ///
     /// # Errors
     ///
@@ -321,16 +334,17 @@ pub trait Pending: InboxStore {
         Ok(postponed)
     }
 
-    /// Makes at most `limit` messages due now that were [postponed](Self::postpone_batch) or [parked](Self::park) with
-    /// exactly the error `reason`. Returns the times at which they would have been due. A consumer calls this when a
-    /// rate limit has room.
+    /// Makes at most `limit` delayed messages due now, and returns their previous due times. A consumer calls this when
+    /// a rate limit has spare capacity.
     ///
-    /// It chooses among the waiting messages that are not due yet, and not before `from`, and should begin with the
-    /// earliest. It may pass over those that are locked, or that wait for another with their ordering key. Nothing else
-    /// about them changes.
+    /// A message is eligible if it was [postponed](Self::postpone_batch) or [parked](Self::park) with exactly `reason`
+    /// as its error, is waiting, and has a due time that is in the future and not before `from`. The store should start
+    /// with the earliest due time. It may skip messages that are locked, or that are queued behind another message with
+    /// the same ordering key. Only the due time changes.
     ///
-    /// The default implementation [scans](Self::scan_pending) the group, and [retries](Self::change_batch) the messages
-    /// that have no attempts to lose. Stores should use their index of due times.
+    /// The default implementation [scans](Self::scan_pending) the group and [retries](Self::change_batch) eligible
+    /// messages. A retry resets the attempt count, so it only picks messages with no attempts. Stores should override
+    /// this method to use their due-time index.
     ///
     /// # Errors
     ///
@@ -350,12 +364,12 @@ pub trait Pending: InboxStore {
         false
     }
 
-    /// Like [`fail`](Self::fail) without a retry, but the dead letter keeps its place among the messages with its
-    /// ordering key, and holds the later ones back until it is retried or discarded.
+    /// Dead-letters a message like [`fail`](Self::fail) with no `retry_after`, but also blocks its ordering key.
     ///
-    /// Without a key, and in every other way, it is an ordinary dead letter.
-    /// It is read with [`blocks_key`](PendingMessage::blocks_key), and counts in
-    /// [`queues`](Self::queues). A store can keep it as a waiting message that is never due.
+    /// The dead letter keeps its position among the messages with that key, and the later messages wait until it is
+    /// retried or discarded. Reads return it with [`blocks_key`](PendingMessage::blocks_key) set, and
+    /// [`queues`](Self::queues) counts it. In every other respect, or if it has no ordering key, it is an ordinary dead
+    /// letter. A store can represent it as a waiting message that is never due.
     ///
     /// # Errors
     ///
@@ -373,19 +387,22 @@ pub trait Pending: InboxStore {
         false
     }
 
-    /// Deletes a pending message in `tx`, and stores `new` in its place if there is one. Returns the previous message,
-    /// as `tx` sees it. It may leave out the payload. Timers, schedules and cancels are made of this.
+    /// Deletes a pending message in `tx` and, if `new` is given, stores `new` in its place. Timers, schedules and
+    /// cancellation are built on this method.
     ///
-    /// 1. **Calls take turns**, also if there is no message yet. Each sees what the one before it has committed, or its
-    ///    transaction fails. So do a call and an open [`settle`](Self::settle). Only a call that changes nothing,
-    ///    because it has found nothing to delete, may miss the message of an overlapping transaction.
-    /// 2. **The lease of the previous message is lost** when `tx` commits. The next message with its ordering key can
-    ///    run.
-    /// 3. **Records stay as they are.** `new` has none, and no ordering key. It is waiting, and has no attempts.
-    /// 4. A [`Leased`](PendingState::Leased) message belongs to its broker. It stays, and counts as none. So does a
-    ///    message that `tx` has settled.
+    /// Returns the previous message as `tx` sees it. The payload may be omitted.
     ///
-    /// Handlers call this method between their own statements, like [`enqueue`](crate::Transactions::enqueue).
+    /// 1. **Calls are serialized**, even if the message does not exist yet. Each call either sees what the previous
+    ///    call committed, or its transaction fails. A call is serialized in the same way with an uncommitted
+    ///    [`settle`](Self::settle). Only a call that changes nothing, because it found nothing to delete, may miss a
+    ///    message written by a concurrent transaction.
+    /// 2. **The previous message's lease is lost** when `tx` commits. The next message with the same ordering key can
+    ///    then run.
+    /// 3. **Records are not changed.** `new` has no record and no ordering key. It is waiting, and has no attempts.
+    /// 4. A [`Leased`](PendingState::Leased) message belongs to its broker. Leave it unchanged, and treat it as absent.
+    ///    The same applies to a message that `tx` has settled.
+    ///
+    /// Like [`enqueue`](crate::Transactions::enqueue), this method is called by handlers between their own statements.
     ///
     /// # Errors
     ///
@@ -403,24 +420,24 @@ pub trait Pending: InboxStore {
 
     /// Calls `wake` soon after another process has committed a due message for `group`, until the future is dropped.
     ///
-    /// A call is only a hint, because consumers poll anyway. The store may leave calls out, or make needless ones. It
-    /// makes one when it has begun to listen, for the messages before that.
+    /// A notification is only a hint, because consumers also poll. The store may miss notifications or send spurious
+    /// ones. It must call `wake` once after it has started listening, to cover messages committed before then.
     ///
     /// Returns `Ok` if the store cannot listen, as the default implementation does.
     ///
     /// # Errors
     ///
-    /// Returns driver errors. The caller listens again after a pause.
+    /// Returns driver errors. The caller listens again after a delay.
     async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
         let _ = (group, wake);
         Ok(())
     }
 
-    /// Returns the next messages of a group, in the order in which they were parked. Returns fewer than
+    /// Returns the next page of a group's messages, in the order in which they were parked. Returns fewer than
     /// [`ScanPage::limit`] only if there are no more.
     ///
-    /// Reading all pages should take time in proportion to the number of messages. The default implementation calls
-    /// [`list_pending`](Self::list_pending), so it has that order, and returns no message whole.
+    /// Reading all pages should take time linear in the number of messages. The default implementation calls
+    /// [`list_pending`](Self::list_pending), so it uses that method's order and never returns headers or payloads.
     ///
     /// # Errors
     ///
@@ -429,8 +446,10 @@ pub trait Pending: InboxStore {
         defaults::pending::scan_pending(self, group, page).await
     }
 
-    /// Calls `visit` once for each message of a group that was created at `since` or later, in any order, and without
-    /// headers and payloads. Statistics use this. Implement it only if that is faster than the order of a
+    /// Calls `visit` once for each message of a group that was created at or after `since`, in any order, and without
+    /// headers and payloads.
+    ///
+    /// Used to compute statistics. Implement this method only if an unordered read is faster than an ordered
     /// [scan](Self::scan_pending).
     ///
     /// # Errors
@@ -450,14 +469,18 @@ pub trait Pending: InboxStore {
         ))
     }
 
-    /// Changes those of some distinct messages that still [match](Revision::matches) their revision. Returns for each
-    /// whether it was changed. Keeps their tokens, and does not wait for messages that consumers are processing.
+    /// Applies `change` to each message that still [matches](Revision::matches) its revision, like a compare-and-swap.
+    /// Returns whether each message was changed.
     ///
-    /// Of two overlapping calls that could each change a message, at least one does. So a call must not skip a message
-    /// because another one has locked it, unless that one is going to change it.
+    /// The messages are distinct. Does not change their tokens, and does not wait for messages that consumers are
+    /// processing.
     ///
-    /// The caller passes only states that the change [starts from](PendingChange::starts_from). The default
-    /// implementation compares and changes each message in two steps. Stores should do both in one.
+    /// If two concurrent calls could each change a message, at least one of them must do so. A call therefore must not
+    /// skip a message that another call has locked, unless that other call is going to change it.
+    ///
+    /// The caller passes only revisions in a state that the change [starts from](PendingChange::starts_from). The
+    /// default implementation compares and updates each message in two separate steps. Stores should do both
+    /// atomically.
     ///
     /// # Errors
     ///
@@ -472,8 +495,8 @@ pub trait Pending: InboxStore {
         defaults::pending::change_batch(self, group, change, messages).await
     }
 
-    /// Replaces the headers and the payload of a message, increases its token and [retries](Self::retry) it, in one
-    /// step. Its record, and its position among the messages with its ordering key, stay.
+    /// Atomically replaces a message's headers and payload, increases its token and [retries](Self::retry) it. The
+    /// message keeps its record and its position among the messages with its ordering key.
     ///
     /// Returns `false` and changes nothing unless the stored message has the state and the token of `repaired`. The
     /// caller passes only waiting, dead and discarded messages.
@@ -487,8 +510,8 @@ pub trait Pending: InboxStore {
         Err(defaults::pending::unsupported("replace a payload"))
     }
 
-    /// Returns the `limit` longest queues that have at least two messages, the longest first. If `ordering_key` is
-    /// given, looks only at its queue.
+    /// Returns the `limit` longest ordering-key queues that have at least two messages, longest first. If
+    /// `ordering_key` is given, considers only that key's queue.
     ///
     /// The default implementation [scans](Self::scan_pending) the waiting and running messages.
     ///
@@ -500,7 +523,7 @@ pub trait Pending: InboxStore {
     }
 }
 
-/// Says how many messages [`Pending::take_batch`] leases, and for how long.
+/// Options for [`Pending::take_batch`]: how many messages to lease, and for how long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Take {
@@ -510,15 +533,15 @@ pub struct Take {
     pub per_key: u32,
     /// The duration of the leases.
     pub lease: Duration,
-    /// The store should add no message once the payloads of those before it have this many bytes. So the first is
-    /// always returned, if this is not 0.
+    /// A soft limit on the total payload size, in bytes. The store should stop adding messages once the payloads chosen
+    /// so far reach this size. Unless the limit is 0, the first message therefore always fits.
     pub bytes: usize,
     /// Whether a message with an expired lease is returned alone, because it may have crashed its process.
     pub isolates_interrupted: bool,
 }
 
 impl Take {
-    /// Asks for at most `limit` messages, and for one per ordering key.
+    /// Requests at most `limit` messages, and at most one per ordering key.
     pub const fn new(limit: u32, lease: Duration) -> Self {
         Self {
             limit,
@@ -529,22 +552,22 @@ impl Take {
         }
     }
 
-    /// Limits the bytes of the payloads. 0 counts as 1.
+    /// Sets the soft limit on the total payload size, in bytes. 0 counts as 1.
     #[must_use]
     pub fn bytes(mut self, bytes: usize) -> Self {
         self.bytes = bytes.max(1);
         self
     }
 
-    /// Says whether a message with an expired lease is returned alone. A relay runs no handler, so it needs no
-    /// isolation.
+    /// Sets whether a message with an expired lease is returned alone, in case it crashed its process. An outbox relay
+    /// runs no handler, so it does not need this isolation.
     #[must_use]
     pub const fn isolates_interrupted(mut self, is_isolated: bool) -> Self {
         self.isolates_interrupted = is_isolated;
         self
     }
 
-    /// Asks for up to this many messages per ordering key. 0 counts as 1.
+    /// Sets the maximum number of messages per ordering key. 0 counts as 1.
     #[must_use]
     pub fn per_key(mut self, messages: u32) -> Self {
         self.per_key = messages.max(1);

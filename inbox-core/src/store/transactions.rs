@@ -1,4 +1,4 @@
-//! [`Transactions`], the trait by which the inbox begins and ends transactions itself.
+//! [`Transactions`], the trait that lets the inbox begin and end transactions itself.
 
 use std::error::Error as StdError;
 use std::num::NonZeroUsize;
@@ -24,13 +24,13 @@ pub trait Transactions: InboxStore {
     /// # Errors
     ///
     /// Implementations return [`ErrorKind::Busy`] if no connection or lock is available in time, and
-    /// [`ErrorKind::Unavailable`] if the database does not answer.
+    /// [`ErrorKind::Unavailable`] if the database does not respond.
     async fn begin(&self) -> Result<Self::Tx>;
 
     /// Begins a transaction and, if the database can do both in one round trip, claims a message in it.
     ///
-    /// Returns `true` if the claim is [`Claim::New`]. Otherwise, returns a transaction without a claim, and `false`.
-    /// The inbox then calls [`try_claim`](InboxStore::try_claim) to find out why.
+    /// Returns the transaction and `true` if the claim is [`Claim::New`]. Otherwise, returns a transaction that holds
+    /// no claim, and `false`. The inbox then calls [`try_claim`](InboxStore::try_claim) to get the actual result.
     ///
     /// The default implementation calls [`begin`](Self::begin) and returns `false`.
     ///
@@ -42,14 +42,16 @@ pub trait Transactions: InboxStore {
         Ok((self.begin().await?, false))
     }
 
-    /// Like [`begin`](Self::begin), or [`begin_with_claim`](Self::begin_with_claim) if there is a `claim`. But the
-    /// server may roll the transaction back when it has waited for the next request for `idle_limit`. That frees the
-    /// locks of a client that is frozen or cut off. The library begins its own transactions, and those of handlers, in
-    /// this way.
+    /// Begins a transaction with an idle timeout. Otherwise behaves like [`begin`](Self::begin), or like
+    /// [`begin_with_claim`](Self::begin_with_claim) if `claim` is given.
     ///
-    /// The time in which the server works on a statement or a commit does not count. A stricter setting of the server
-    /// stays. A store that sets the limit must also implement [`keep_open`](Self::keep_open). The default
-    /// implementation sets none.
+    /// The server may roll the transaction back after waiting `idle_limit` for the next request. This releases the
+    /// locks of a client that is frozen or cut off from the network. The library uses this method for its own
+    /// transactions and for handlers' transactions.
+    ///
+    /// Time that the server spends executing a statement or a commit does not count as idle. If the server is
+    /// configured with a stricter timeout, keep that setting. A store that sets the timeout must also implement
+    /// [`keep_open`](Self::keep_open). The default implementation sets no timeout.
     ///
     /// # Errors
     ///
@@ -66,8 +68,9 @@ pub trait Transactions: InboxStore {
         }
     }
 
-    /// Sends a request that changes nothing, so that the [idle limit](Self::begin_limited) of `tx` begins again. A
-    /// consumer calls this between the handlers of a slow batch. Must be cancel safe. The default implementation does
+    /// Sends a no-op request to reset the [idle timeout](Self::begin_limited) of `tx`.
+    ///
+    /// A consumer calls this between the handlers of a slow batch. Must be cancel safe. The default implementation does
     /// nothing.
     ///
     /// # Errors
@@ -80,89 +83,95 @@ pub trait Transactions: InboxStore {
 
     /// Commits the transaction. If this method returns `Ok`, the message is acknowledged, so everything must be stored.
     ///
-    /// If the future is dropped or the connection breaks, the transaction must be either committed or rolled back as a
-    /// whole. So never commit a large one in pieces. Later calls replace a broken connection.
+    /// If the future is dropped or the connection breaks, the transaction must either commit or roll back as a whole.
+    /// Never split a large transaction into several commits. Later calls must replace a broken connection.
     ///
     /// # Errors
     ///
     /// Implementations return:
     ///
     /// - [`ErrorKind::TransactionEnded`] if a statement in the transaction failed, or if the handler ended the
-    ///   transaction with its own `COMMIT` or `ROLLBACK`. Say what is stored with [`Error::with_early_end`].
-    /// - [`ErrorKind::Handler`] if the handler's changes violate a deferred constraint of the application's own tables,
-    ///   or if it has left an enqueue [unfinished](UnfinishedEnqueues).
+    ///   transaction with its own `COMMIT` or `ROLLBACK`. Use [`Error::with_early_end`] to report what was stored.
+    /// - [`ErrorKind::Handler`] if the handler's changes violate a deferred constraint on the application's own tables,
+    ///   or if the handler left an enqueue [unfinished](UnfinishedEnqueues).
     /// - [`ErrorKind::OutcomeUnknown`] if the commit may have succeeded, for example if the connection broke after the
     ///   commit was sent.
-    /// - [`ErrorKind::Unavailable`] if the connection broke before that, and [`ErrorKind::Conflict`] after a lost race.
+    /// - [`ErrorKind::Unavailable`] if the connection broke before the commit was sent.
+    /// - [`ErrorKind::Conflict`] if the transaction lost a race.
     /// - [`ErrorKind::InvalidInput`] if the transaction is too large for the database.
     ///
     /// After any other error, the transaction must be rolled back.
     async fn commit(&self, tx: Self::Tx) -> Result<()>;
 
-    /// [Commits](Self::commit), and may return the next transaction, begun on the same connection and in the same
-    /// request. A consumer calls this while further messages are ready, if the store
-    /// [can begin early](Self::can_begin_early).
+    /// [Commits](Self::commit) `tx`, and optionally begins the next transaction on the same connection and in the same
+    /// request.
     ///
-    /// The new transaction is like one of [`begin_limited`](Self::begin_limited): it is empty, and has no lock and no
-    /// snapshot. Return `None` every few transactions, and whenever others may be waiting for a connection. The default
-    /// implementation always does. It is as cancel safe as `commit`.
+    /// A consumer calls this while more messages are ready, provided that [`can_begin_early`](Self::can_begin_early)
+    /// returns `true`.
+    ///
+    /// The new transaction must behave like a transaction from [`begin_limited`](Self::begin_limited), and be empty,
+    /// with no locks and no snapshot. Return `None` instead every few transactions, and whenever other tasks may be
+    /// waiting for a connection. The default implementation always returns `None`. Cancel safety is the same as for
+    /// `commit`.
     ///
     /// # Errors
     ///
-    /// Implementations return the errors of [`commit`](Self::commit). A failure that may have come after the commit is
-    /// [`ErrorKind::OutcomeUnknown`].
+    /// Implementations return the errors of [`commit`](Self::commit). Report any failure that may have happened after
+    /// the commit as [`ErrorKind::OutcomeUnknown`].
     async fn commit_and_chain(&self, tx: Self::Tx, idle_limit: Duration) -> Result<Option<Self::Tx>> {
         let _ = idle_limit;
         self.commit(tx).await?;
         Ok(None)
     }
 
-    /// Rolls back the transaction, and waits until that is done. Stops a statement that a cancelled handler has left
-    /// running, because the claims stay locked until it ends.
+    /// Rolls back the transaction and waits for the rollback to finish.
+    ///
+    /// Must also stop any statement that a cancelled handler left running, because the claims stay locked until that
+    /// statement ends.
     ///
     /// # Errors
     ///
     /// Implementations return:
     ///
     /// - [`ErrorKind::TransactionEnded`] if the handler had already ended the transaction, so that its changes may be
-    ///   stored. Say what is stored with [`Error::with_early_end`].
+    ///   stored. Use [`Error::with_early_end`] to report what was stored.
     /// - [`ErrorKind::Conflict`] if the database had already rolled back because of a conflict. The handler's error is
-    ///   then only a consequence, and the transaction runs again.
-    /// - [`ErrorKind::Unavailable`] if the connection is lost. The transaction then runs again, too.
+    ///   then only a symptom of the conflict, and the caller retries the transaction.
+    /// - [`ErrorKind::Unavailable`] if the connection is lost. The caller retries the transaction in this case too.
     /// - Other driver errors. The database then rolls back when the connection is closed.
     async fn rollback(&self, tx: Self::Tx) -> Result<()>;
 
-    /// Notes that these messages are processed, although a handler has [committed](crate::EarlyEnd::Committed) their
-    /// transaction. Only the caller knows whose handlers had succeeded.
+    /// Marks messages as processed after a handler [committed](crate::EarlyEnd::Committed) their transaction itself.
+    /// The store cannot decide this alone, because only the caller knows which handlers had succeeded.
     ///
-    /// Until then, a store may report them as [unfinished](crate::Processed::is_unfinished), or keep those with a lease
-    /// as dead letters. The default implementation does nothing.
+    /// Until this call, a store may report these messages as [unfinished](crate::Processed::is_unfinished), or keep the
+    /// leased ones as dead letters. The default implementation does nothing.
     ///
     /// # Errors
     ///
-    /// Returns driver errors. The call can then be repeated.
+    /// Returns driver errors. The call is safe to retry.
     async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
         let _ = (group, deliveries);
         Ok(())
     }
 
-    /// Makes the statements of a handler in `tx` fail if they are still running after `limit` from now.
+    /// Sets a deadline, `limit` from now, after which any handler statement still running in `tx` fails.
     ///
-    /// The inbox calls this before a handler. Only a store whose statements block their thread needs it, because a
-    /// timeout cannot cancel those. The default implementation does nothing.
+    /// The inbox calls this before running a handler. Only stores whose statements block the thread need it, because an
+    /// async timeout cannot cancel a blocking statement. The default implementation does nothing.
     fn limit_statements(&self, tx: &mut Self::Tx, limit: Duration) {
         let _ = (tx, limit);
     }
 
-    /// Checks what a claim that is rolled back does not show: that the data has the current
-    /// [schema version](crate::SchemaVersion), and that the database accepts writes.
+    /// Checks that the data has the current [schema version](crate::SchemaVersion) and that the database accepts
+    /// writes. A test claim that is rolled back proves neither.
     ///
     /// [`Inbox::probe`](crate::Inbox::probe) calls this method. The default implementation returns `Ok`.
     ///
     /// # Errors
     ///
-    /// Implementations return [`ErrorKind::Schema`] for another version, and [`ErrorKind::Unavailable`] if the database
-    /// refuses writes.
+    /// Implementations return [`ErrorKind::Schema`] for any other schema version, and [`ErrorKind::Unavailable`] if the
+    /// database rejects writes.
     async fn ready(&self) -> Result<()> {
         Ok(())
     }
@@ -170,16 +179,17 @@ pub trait Transactions: InboxStore {
     /// Returns the kind of a driver error that occurred in one of the handler's statements, or `None` if `error` is not
     /// from this store's driver.
     ///
-    /// With this method, a handler is also retried if its own statement fails with a temporary error, such as a
-    /// deadlock. The inbox passes each cause of the handler's error. The default implementation returns `None`, which
-    /// is fine for a database without temporary errors.
+    /// This lets the inbox retry a handler whose own statement failed with a transient error, such as a deadlock. The
+    /// inbox calls this method for each error in the source chain of the handler's error. The default implementation
+    /// returns `None`, which is fine for a database without transient errors.
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         let _ = error;
         None
     }
 
-    /// Returns whether one cause of an error says that the database has no space left. A consumer then counts no
-    /// attempt, even if the inbox's own tables can still be written.
+    /// Returns whether `cause`, an entry in an error's source chain, means that the database is out of space.
+    ///
+    /// A consumer does not count such a failure as an attempt, even if the inbox's own tables are still writable.
     ///
     /// The default implementation recognizes [`std::io::ErrorKind::StorageFull`].
     fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
@@ -187,11 +197,13 @@ pub trait Transactions: InboxStore {
         kind == Some(std::io::ErrorKind::StorageFull)
     }
 
-    /// Returns whether one cause of a handler's error says that the connection of `tx` is *stale*: a migration has
-    /// outdated a statement that it has prepared. If so, the store must not use that connection again.
+    /// Returns whether `cause`, an entry in the source chain of a handler's error, means that the connection of `tx` is
+    /// *stale*: a migration has invalidated one of its prepared statements.
     ///
-    /// The inbox calls this before it rolls back. It then runs the transaction again without using an attempt, as often
-    /// as the [pool has connections](Self::pool_size), or once if that is unknown. The default implementation returns
+    /// The store must not reuse a stale connection.
+    ///
+    /// The inbox calls this before rolling back. On `true`, it retries the transaction without counting an attempt, up
+    /// to [`pool_size`](Self::pool_size) times, or once if the pool size is unknown. The default implementation returns
     /// `false`.
     fn close_if_stale(&self, tx: &mut Self::Tx, cause: &(dyn StdError + 'static)) -> bool {
         let _ = (tx, cause);
@@ -200,21 +212,24 @@ pub trait Transactions: InboxStore {
 
     /// Returns how long [`begin`](Self::begin) and claims can wait, for example for a lock. The default is 5 seconds.
     ///
-    /// If a call takes ten seconds longer, [`Inbox`](crate::Inbox) assumes that the connection is lost, and runs the
-    /// transaction again on another one.
+    /// If a call exceeds this duration by ten seconds, [`Inbox`](crate::Inbox) assumes that the connection is lost and
+    /// retries the transaction on another connection.
     fn longest_wait(&self) -> Duration {
         Duration::from_secs(5)
     }
 
-    /// Deletes distinct messages that the caller has [taken](Pending::take) and finished outside the store, as a relay
-    /// does. Skips those whose lease is lost, keeps all records, and commits before it returns.
+    /// Deletes pending messages that the caller has [dequeued](Pending::take) and finished outside the store, as an
+    /// outbox relay does after publishing.
     ///
-    /// The default implementation [settles](Pending::settle_batch) them in transactions. A store can do less: it may
-    /// leave the times of the records as they are, and a crash of its server may bring the messages back.
+    /// The messages are distinct. Skips messages whose lease is lost, keeps all records, and commits before returning.
+    ///
+    /// The default implementation [settles](Pending::settle_batch) the messages in transactions. An override may give
+    /// weaker guarantees: it may leave the records' timestamps unchanged, and the messages may reappear after a server
+    /// crash.
     ///
     /// # Errors
     ///
-    /// Returns driver errors. The call can then be repeated.
+    /// Returns driver errors. The call is safe to retry.
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         let Some(pending) = self.pending() else { return Ok(()) };
         for part in leases.chunks(internal::fitting(self, usize::MAX)) {
@@ -225,9 +240,10 @@ pub trait Transactions: InboxStore {
         Ok(())
     }
 
-    /// Returns whether a busy consumer should call [`begin`](Self::begin) while its previous transaction still commits,
-    /// which hides the round trips. Return `true` only if `begin` takes no lock and no snapshot. The default is
-    /// `false`.
+    /// Returns whether a busy consumer should call [`begin`](Self::begin) while its previous transaction is still
+    /// committing, to hide the round-trip latency.
+    ///
+    /// Return `true` only if `begin` takes no lock and no snapshot. The default is `false`.
     fn can_begin_early(&self) -> bool {
         false
     }
@@ -238,17 +254,17 @@ pub trait Transactions: InboxStore {
         None
     }
 
-    /// Returns the most connections that the store's pool opens. A consumer warns if it has more workers than that. The
-    /// default implementation returns `None`, for unknown.
+    /// Returns the maximum size of the store's connection pool. A consumer warns if its concurrency exceeds this size.
+    /// The default implementation returns `None`, for unknown.
     fn pool_size(&self) -> Option<usize> {
         None
     }
 
     /// Returns how many messages fit into one transaction, if the database limits its size. The default is `None`.
     ///
-    /// Leave room to claim, park, settle and replace each of them, and for a few writes of its handler. Batches, timers
-    /// and schedules then use no more, and a [take](Pending::take) need not return more. Methods without a parameter
-    /// `tx` must still accept any number of messages, and may commit them in parts.
+    /// Leave room to claim, park, settle and replace each message, and for a few writes by its handler. Batches, timers
+    /// and schedules stay within this limit, and [`Pending::take`] need not return more messages. Methods without a
+    /// `tx` parameter must still accept any number of messages, and may split them across several commits.
     ///
     /// A transaction that is too large must fail with [`ErrorKind::InvalidInput`], at its commit or earlier.
     fn largest_batch(&self) -> Option<NonZeroUsize> {
@@ -263,52 +279,57 @@ pub trait Transactions: InboxStore {
 
     /// Returns `self` if the store also keeps [pending messages](Pending).
     ///
-    /// Otherwise, consumers return failed messages to the broker and never give them up, and there are no leases.
+    /// Without pending messages, consumers nack failed messages and never dead-letter them, and leases are not
+    /// available.
     fn pending(&self) -> Option<&dyn Pending<Tx = Self::Tx>> {
         None
     }
 
-    /// Claims a waiting message in `tx` and, if it is new, [parks](Pending::park) it.
+    /// Enqueues a message in the `Waiting` state: claims it in `tx` and, if it is new, [parks](Pending::park) it
+    /// (stores it as a pending message).
     ///
-    /// The default implementation makes these two calls. Handlers call this method between their own statements, so
-    /// override it if their settings can hide the store's tables, or to save round trips. Claim the message's
-    /// [`delivery`](PendingMessage::delivery), and answer a duplicate with [`Enqueued::duplicate_of`].
+    /// The default implementation makes these two calls. Override it to save round trips, or if a handler's session
+    /// settings can hide the store's tables: handlers call this method between their own statements. An override must
+    /// claim the message's [`delivery`](PendingMessage::delivery), and return [`Enqueued::duplicate_of`] for a
+    /// duplicate.
     ///
-    /// A caller may ignore an error, or drop the future, and then commit. That commit should fail, or store no record
-    /// without its message. The default implementation needs [`unfinished_enqueues`](Self::unfinished_enqueues) for
-    /// this.
+    /// A caller may ignore an error, or drop the future, and then commit anyway. That commit should either fail or
+    /// store no record without its pending message. The default implementation relies on
+    /// [`unfinished_enqueues`](Self::unfinished_enqueues) for this.
     ///
     /// # Errors
     ///
     /// Implementations return the errors of [`Pending::park`], and [`Error::not_enqueued`] if the message is in flight
-    /// or leased. That is no duplicate, because the other side may still fail.
+    /// or leased. Such a message is not a duplicate, because whoever is working on it may still fail.
     async fn enqueue(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         defaults::enqueue::claim_and_park(self, tx, message, delay).await
     }
 
-    /// Returns where the inbox notes that an enqueue in `tx` was cancelled, and where the default
-    /// [`enqueue`](Self::enqueue) notes that `tx` may have a record without its message. [`commit`](Self::commit) must
-    /// then [check](UnfinishedEnqueues::check) it.
+    /// Returns the counter of unfinished enqueues in `tx`, which [`commit`](Self::commit) must
+    /// [check](UnfinishedEnqueues::check).
     ///
-    /// The default implementation returns `None`. Such an enqueue then only logs a warning, and a commit can lose its
-    /// message.
+    /// The inbox uses the counter to track cancelled enqueues. The default [`enqueue`](Self::enqueue) also uses it to
+    /// track that `tx` may contain a record without its pending message.
+    ///
+    /// The default implementation returns `None`. An unfinished enqueue then only logs a warning, and committing `tx`
+    /// can lose the message.
     fn unfinished_enqueues<'t>(&self, tx: &'t mut Self::Tx) -> Option<&'t mut UnfinishedEnqueues> {
         let _ = tx;
         None
     }
 
-    /// [Enqueues](Self::enqueue) distinct messages of one group, each with its delay. Returns one answer per message.
+    /// [Enqueues](Self::enqueue) distinct messages of one group, each with its own delay. Returns one result per
+    /// message.
     ///
-    /// Messages with the same ordering key get their positions in this order. A store should lock the ids in ascending
-    /// order, so that overlapping batches cannot deadlock. A batch can be empty, or larger than one statement of the
-    /// database.
+    /// Messages with the same ordering key are queued in slice order. A store should lock the ids in ascending order,
+    /// so that overlapping batches cannot deadlock. A batch can be empty, or too large for a single database statement.
     ///
     /// The default implementation enqueues one message at a time.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::PayloadMismatch`] is the answer of its message, and the others are still enqueued. Implementations
-    /// return all other errors of [`enqueue`](Self::enqueue) for the whole batch.
+    /// Report [`ErrorKind::PayloadMismatch`] in the result of the affected message, and still enqueue the other
+    /// messages. Any other error of [`enqueue`](Self::enqueue) fails the whole batch.
     async fn enqueue_batch(
         &self,
         tx: &mut Self::Tx,

@@ -1,4 +1,4 @@
-//! [`Upkeep`], the trait by which a store sets up and checks its tables, and finds and deletes records.
+//! [`Upkeep`], the maintenance trait: sets up and checks a store's tables, and finds and deletes records.
 
 use std::time::Duration;
 
@@ -13,12 +13,13 @@ use crate::message::{ConsumerGroup, Key, MessageId};
 
 /// Creates and checks the store's table, and finds and deletes records.
 ///
-/// If the table is missing, the methods that read it return [`ErrorKind::Schema`], with a text that mentions `setup`.
+/// If the table is missing, methods that read it return [`ErrorKind::Schema`] with a message that mentions `setup`.
 #[async_trait]
 pub trait Upkeep: InboxStore {
-    /// Creates the store's table if it does not exist, and migrates data of an older [`SchemaVersion`]. Applications
-    /// call this at every start, even from several processes at once. An interrupted migration continues at the next
-    /// call. All stored data stays.
+    /// Creates the store's table if it does not exist, and migrates data from an older [`SchemaVersion`].
+    ///
+    /// Applications call this on every start, possibly from several processes at once. An interrupted migration must
+    /// resume on the next call. All stored data must be preserved.
     ///
     /// # Errors
     ///
@@ -37,8 +38,8 @@ pub trait Upkeep: InboxStore {
         self.setup().await
     }
 
-    /// Returns the format of the stored data. `None` means that the store is not set up, or that it has no versions,
-    /// which is what the default implementation returns.
+    /// Returns the schema version of the stored data, or `None` if the store is not set up or does not version its
+    /// schema. The default implementation returns `None`.
     ///
     /// # Errors
     ///
@@ -47,9 +48,9 @@ pub trait Upkeep: InboxStore {
         Ok(None)
     }
 
-    /// Makes the group's records last at least `retention`, including those that exist already.
+    /// Ensures that the group's records, including existing ones, are kept for at least `retention`.
     ///
-    /// Only a store that deletes records by itself needs this method. The default implementation does nothing.
+    /// Only a store that deletes records automatically needs this method. The default implementation does nothing.
     ///
     /// # Errors
     ///
@@ -66,11 +67,11 @@ pub trait Upkeep: InboxStore {
     ///
     /// # Errors
     ///
-    /// Returns an error only if the check itself is impossible, for example [`ErrorKind::Unavailable`]. Problems that
-    /// the check finds are in the returned [`Health`].
+    /// Returns an error only if the check cannot run, for example [`ErrorKind::Unavailable`]. Problems that the check
+    /// finds are reported in the returned [`Health`].
     async fn check(&self) -> Result<Health> {
         let mut health = Health::new();
-        // Whether this record exists does not matter.
+        // The lookup only tests that the table is readable, so the record need not exist.
         let any = Key::new(ConsumerGroup::new("check")?, MessageId::MAX);
         match self.find(&any).await {
             Err(error) if error.kind() == ErrorKind::Schema => {
@@ -103,13 +104,13 @@ pub trait Upkeep: InboxStore {
     /// by the store's clock, and returns whether there may be more. [`Inbox::purge`](crate::Inbox::purge) calls this
     /// method repeatedly.
     ///
-    /// Does not delete the records of [pending messages](Pending), unless a message was
-    /// [discarded](crate::PendingState::Discarded) that long ago. In this case, deletes the message before its record,
-    /// or both together. Also deletes leases that ended that long ago.
+    /// Does not delete the records of [pending messages](Pending), unless the message was
+    /// [discarded](crate::PendingState::Discarded) more than `older_than` ago. In that case, deletes the message before
+    /// its record, or both atomically. Also deletes leases that ended more than `older_than` ago.
     ///
-    /// A step should cost the same however many records it has to keep. So if the caller
-    /// [follows cursors](Purge::follows_cursors), a store may look at a limited number, and say where the next step
-    /// continues.
+    /// The cost of a step should not depend on how many records it has to keep. If the caller [follows
+    /// cursors](Purge::follows_cursors), a store may therefore examine a limited number of records and return a cursor
+    /// at which the next step resumes.
     ///
     /// # Errors
     ///
@@ -131,11 +132,11 @@ pub trait Upkeep: InboxStore {
         ))
     }
 
-    /// Returns the ages of the group's oldest and newest record, by the store's clock. Implementations should be fast,
-    /// however many records there are.
+    /// Returns the ages of the group's oldest and newest records, by the store's clock. Implementations should be fast
+    /// regardless of the number of records.
     ///
-    /// With this method, a consumer purges from its start, and reports the age of the oldest record. The default
-    /// implementation returns [`ErrorKind::Unsupported`].
+    /// This method lets a consumer begin purging as soon as it starts, and report the age of the oldest record. The
+    /// default implementation returns [`ErrorKind::Unsupported`].
     ///
     /// # Errors
     ///
@@ -148,8 +149,10 @@ pub trait Upkeep: InboxStore {
         ))
     }
 
-    /// Returns only [`RecordAges::newest`]. A consumer waits for it at its start, so override this method if the oldest
-    /// record takes longer to find. The default implementation calls [`record_ages`](Self::record_ages).
+    /// Returns only [`RecordAges::newest`].
+    ///
+    /// Consumer startup waits for this call, so override it if the oldest record is slower to find than the newest. The
+    /// default implementation calls [`record_ages`](Self::record_ages).
     ///
     /// # Errors
     ///
@@ -158,12 +161,13 @@ pub trait Upkeep: InboxStore {
         Ok(self.record_ages(group).await?.newest)
     }
 
-    /// Returns the groups that have records or pending messages, in alphabetical order or that of their bytes.
-    /// Implementations should be fast, however many records there are, and leave out the
+    /// Returns the groups that have records or pending messages, sorted alphabetically or bytewise.
+    ///
+    /// Implementations should be fast regardless of the number of records, and should omit the
     /// [internal](ConsumerGroup::is_internal) group.
     ///
-    /// The command-line tool and the web page need this method and [`count_records`](Self::count_records). The default
-    /// implementations return [`ErrorKind::Unsupported`].
+    /// The CLI and the web UI need this method and [`count_records`](Self::count_records). The default implementations
+    /// return [`ErrorKind::Unsupported`].
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Enqueues messages with the methods that every store with pending messages has.
+//! Default enqueue implementations, built on `try_claim` and `park`.
 
 use std::mem;
 use std::time::Duration;
@@ -24,7 +24,8 @@ pub(crate) async fn claim_and_park<S: Transactions + ?Sized>(
         Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
         Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
         Claim::New if pending.park(tx, message, delay).await? => Ok(Enqueued::New),
-        // No method undoes a claim, so the enqueue stays unfinished.
+        // The claim wrote a record, but `park` stored no message, and a claim cannot be undone. Return early, leaving
+        // the enqueue unfinished, so that the commit fails (or we warn, if the store cannot check).
         Claim::New => return Err(Error::not_enqueued(&message.key())),
     };
     mem::forget(warning);
@@ -47,14 +48,15 @@ pub(crate) async fn one_by_one<S: EnqueueIn<T> + ?Sized, T: Send>(
     Ok(results)
 }
 
-/// Counts the beginning or the end of an enqueue in `tx`, if the store keeps that count.
+/// Applies `step` (`begin` or `finish`) to the unfinished-enqueue counter of `tx`, if the store keeps such a counter.
 pub(crate) fn track_enqueue<S: Transactions + ?Sized>(store: &S, tx: &mut S::Tx, step: fn(&mut UnfinishedEnqueues)) {
     if let Some(enqueues) = store.unfinished_enqueues(tx) {
         step(enqueues);
     }
 }
 
-/// Reports an unfinished enqueue when it is dropped, for stores that cannot refuse the commit.
+/// A drop guard that logs a warning about an unfinished enqueue. Used for stores without an `UnfinishedEnqueues`
+/// counter, which cannot reject the commit.
 struct WarnOnDrop<'m>(Option<&'m PendingMessage>);
 
 impl Drop for WarnOnDrop<'_> {

@@ -1,4 +1,4 @@
-//! The default implementations that are too long to stand in their traits.
+//! Default method implementations that are too long to keep in the trait definitions.
 
 pub(super) mod enqueue;
 pub(super) mod pending;

@@ -1,4 +1,4 @@
-//! The optional methods of [`Pending`], built from those that it requires.
+//! Default implementations of the optional [`Pending`] methods, built on the required methods.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -17,7 +17,8 @@ pub(crate) async fn scan_pending(
     page: ScanPage<'_>,
 ) -> Result<Vec<Scanned>> {
     let mut scanned: Vec<Scanned> = Vec::new();
-    // A list may return short pages before its end.
+    // `list_pending` may return a short page before the end, so keep reading until our page is full or it returns
+    // nothing.
     while scanned.len() < page.limit as usize {
         let after = scanned.last().or(page.after).map(|last| &last.pending);
         let listed = store.list_pending(group, page.state, after, page.limit).await?;
@@ -61,7 +62,8 @@ pub(crate) async fn bring_forward(
     from: SystemTime,
     limit: u32,
 ) -> Result<Vec<SystemTime>> {
-    // Only checkpoints tell the store's time, and only a store that has them can have rate limits.
+    // Reading checkpoints is the only way to get the store's time. A store without checkpoints cannot have rate limits,
+    // so it has no messages to bring forward.
     let Some(checkpoints) = store.checkpoints() else {
         return Ok(Vec::new());
     };
@@ -103,7 +105,7 @@ pub(crate) async fn queues(
 ) -> Result<Vec<KeyQueue>> {
     let only = only.map(stored_ordering_key);
     let is_requested = |key: &String| only.as_ref().is_none_or(|only| *only == stored_ordering_key(key));
-    // For each key, the position of its first message, and its length.
+    // Maps each ordering key to the sort key of its first message and the length of its queue.
     let mut keys = HashMap::new();
     let dead = store.can_block_keys().then_some(PendingState::Dead);
     for state in [PendingState::Running, PendingState::Waiting].into_iter().chain(dead) {

@@ -1,21 +1,25 @@
-//! [`Blocker`]: how a table whose queues have only waiting and running messages keeps a dead letter that blocks its
-//! key.
+//! [`Blocker`], the stored form of a dead letter that blocks its ordering key, for tables in which only waiting and
+//! running rows count toward a key's queue.
 
 use crate::store::types::{PendingMessage, PendingState};
 
-/// The row of a dead letter that [blocks its key](crate::Pending::block), in a table that version 0.1.2 also uses. The
-/// row is never due, and its state keeps it in its key's queue. A new store does not need this type.
+/// The state and token to store for a dead letter that [blocks its ordering key](crate::Pending::block), in a table
+/// that version 0.1.2 also uses.
+///
+/// The row is stored as waiting or running, which keeps it in its key's queue, but it is never due. A new store does
+/// not need this type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Blocker {
     /// See [`state_for`](Self::state_for).
     pub state: PendingState,
-    /// Differs from the token of the last lease, which must not be renewed.
+    /// The fencing token to store. It differs from the last lease's token, so that the lease cannot be renewed.
     pub token: i64,
 }
 
 impl Blocker {
-    /// Returns the row for a message to [park](crate::Pending::park), if that is a dead letter that blocks a key.
+    /// Returns the state and token with which to [park](crate::Pending::park) `pending`, or `None` unless it is a dead
+    /// letter that blocks an ordering key.
     pub fn of(pending: &PendingMessage) -> Option<Self> {
         let blocks = pending.state == PendingState::Dead && pending.blocks_key && pending.ordering_key.is_some();
         blocks.then(|| Self {
@@ -24,9 +28,11 @@ impl Blocker {
         })
     }
 
-    /// Returns `Waiting`, or `Running` if `error` says that the message
-    /// [may have effects](PendingMessage::may_have_effects). The tools of version 0.1.2 retry a waiting message without
-    /// asking, but never a running one.
+    /// Returns the state to store: `Running` if `error` says that the message's effects [may already be
+    /// stored](PendingMessage::may_have_effects), and `Waiting` otherwise.
+    ///
+    /// The operator tools of version 0.1.2 retry a waiting message without asking for confirmation, but never retry a
+    /// running message.
     pub fn state_for(error: &str) -> PendingState {
         if PendingMessage::mentions_effects(error) {
             PendingState::Running

@@ -1,4 +1,4 @@
-//! Public building blocks for authors of stores. Unlike those in `internal`, they are part of the stable API.
+//! Public helpers for store authors. Unlike the `internal` module, they are part of the stable API.
 
 pub(super) mod blocker;
 pub(super) mod change_one;

@@ -4,10 +4,10 @@ use std::borrow::Cow;
 
 use sha2::{Digest, Sha256};
 
-/// Returns an ordering key in at most 2,000 bytes, for stores whose indexes cannot hold longer values.
+/// Shortens an ordering key to at most 2,000 bytes, for stores whose indexes cannot hold longer values.
 ///
-/// A key of that length or less stays as it is. A longer one becomes its first 100 characters, `#`, and its SHA-256
-/// hash in hexadecimal digits. This is part of the stored format.
+/// A key of up to 2,000 bytes is returned unchanged. A longer key becomes its first 100 characters, `#`, and the key's
+/// SHA-256 hash in hex. This is part of the stored format.
 ///
 /// ```
 /// use inbox_core::stored_ordering_key;

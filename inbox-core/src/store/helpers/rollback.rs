@@ -1,4 +1,4 @@
-//! [`try_rollback`], which proves that a database undoes a transaction.
+//! [`try_rollback`], which verifies that the database really rolls transactions back.
 
 use crate::claim::Claim;
 use crate::error::{Error, ErrorKind, Result};
@@ -6,31 +6,34 @@ use crate::message::{ConsumerGroup, Delivery, Key, MessageId};
 use crate::store::Transactions;
 use crate::store::internal::begin_own;
 
-/// How often a claim is tried. A cluster can abort even a transaction that shares no row with others.
+/// Maximum attempts for a test claim that fails with a conflict. A database cluster can abort a transaction even if it
+/// shares no rows with other transactions.
 const ATTEMPTS: u32 = 5;
 
-/// Claims a message that does not exist and rolls back. Then does the same again, to see that the message is still new.
+/// Verifies that rollbacks work: claims a test message, rolls back, and repeats both to check that the message is still
+/// new.
 ///
-/// Some servers accept transactions but store each write at once, so that a failed message would become a duplicate.
-/// Consumers call this function when they start. Call it in [`Upkeep::setup`](crate::Upkeep::setup) and
-/// [`Upkeep::check`](crate::Upkeep::check) too, while these have no transaction open.
+/// Some servers accept transaction commands but persist each write immediately. A failed message would then keep its
+/// record and be skipped as a duplicate. Consumers call this function at startup. Also call it in
+/// [`Upkeep::setup`](crate::Upkeep::setup) and [`Upkeep::check`](crate::Upkeep::check), at a point where they have no
+/// open transaction.
 ///
-/// The id is random, so calls do not wait for each other. Only a server that fails the test keeps a record in `group`.
-/// Cancel safe.
+/// The message id is random, so concurrent calls do not block each other. A record remains in `group` only if the
+/// server fails the test. Cancel safe.
 ///
 /// # Errors
 ///
-/// Returns [`ErrorKind::Schema`] if the record has outlived its rollback, and the errors of [`Transactions`] and
+/// Returns [`ErrorKind::Schema`] if the record survived the rollback, and the errors of [`Transactions`] and
 /// [`InboxStore::try_claim`](crate::InboxStore::try_claim).
 pub async fn try_rollback<S: Transactions>(store: &S, group: &ConsumerGroup) -> Result<()> {
     try_rollback_of(store, group, MessageId::random().into()).await
 }
 
-/// Like [`try_rollback`], but also shows that the store accepts a record with a fingerprint.
+/// Like [`try_rollback`], but also verifies that the store accepts a record with a fingerprint.
 ///
 /// # Errors
 ///
-/// Returns the same errors.
+/// Returns the same errors as [`try_rollback`].
 pub async fn try_rollback_with_fingerprint<S: Transactions>(store: &S, group: &ConsumerGroup) -> Result<()> {
     try_rollback_of(store, group, MessageId::random().with_payload([])).await
 }
@@ -42,13 +45,14 @@ async fn try_rollback_of<S: Transactions>(store: &S, group: &ConsumerGroup, deli
     Ok(())
 }
 
-/// The second half of [`try_rollback`], for a caller that has claimed `key` and rolled back.
+/// Verifies that `key`, which the caller has claimed and rolled back, has no record. This is the second half of
+/// [`try_rollback`].
 ///
 /// # Errors
 ///
-/// Returns the same errors.
+/// Returns the same errors as [`try_rollback`].
 pub async fn require_rolled_back<S: Transactions>(store: &S, key: &Key) -> Result<()> {
-    // A claim that is still in flight is no evidence, because it loses no message.
+    // Only `Duplicate` proves that the rollback failed. `InFlight` is acceptable, because it cannot lose a message.
     if claim_with_retries(store, key.group(), key.id().into())
         .await?
         .is_duplicate()

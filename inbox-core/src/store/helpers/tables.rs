@@ -1,4 +1,4 @@
-//! [`try_tables`], which proves that a store's tables can be used.
+//! [`try_tables`], which verifies that a store's tables are usable.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ pub async fn try_tables<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<()> {
     write_test_message(store, tx).await.map(drop)
 }
 
-/// Like [`try_tables`], but returns the key of the record that it has written.
+/// Like [`try_tables`], but returns the key of the test record.
 ///
 /// # Errors
 ///
-/// Returns the same errors.
+/// Returns the same errors as [`try_tables`].
 pub async fn write_test_message<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<Key> {
     let id = MessageId::random();
     let group = ConsumerGroup::new("inbox check")?;

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// Converts a time to the number of whole ticks since 1970-01-01 (UTC), rounded down. Times before 1970 result in
 /// negative numbers.
 ///
-/// If a time is out of range, returns the smallest or largest number.
+/// Saturates at `i64::MIN` or `i64::MAX` if the time is out of range.
 ///
 /// ```
 /// use std::time::{Duration, UNIX_EPOCH};
@@ -40,13 +40,15 @@ pub fn from_ticks(ticks: i64, tick: Duration) -> Option<SystemTime> {
     }
 }
 
-/// Converts a duration to whole ticks, rounded down. Returns at most 100 years, so that stores can add it to a time.
+/// Converts a duration to whole ticks, rounded down. The result is capped at 100 years, so that stores can add it to a
+/// timestamp without overflow.
 pub fn duration_to_ticks(duration: Duration, tick: Duration) -> i64 {
     const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
     to_ticks(UNIX_EPOCH + duration.min(CENTURY), tick)
 }
 
-/// Converts a duration to microseconds, at most 100 years, so that an SQL database can add it to a time.
+/// Converts a duration to microseconds. The result is capped at 100 years, so that an SQL database can add it to a
+/// timestamp without overflow.
 pub fn duration_to_micros(duration: Duration) -> i64 {
     duration_to_ticks(duration, Duration::from_micros(1))
 }

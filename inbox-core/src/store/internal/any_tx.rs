@@ -1,15 +1,15 @@
-//! [`AnyTx`]: a transaction of any store.
+//! [`AnyTx`], a type-erased transaction.
 
 use std::any::Any;
 
 const WRONG_STORE: &str = "a transaction only returns to the store that has begun it";
 
-/// A transaction of any store.
+/// A type-erased transaction of any store.
 #[derive(Debug)]
 pub struct AnyTx(Box<dyn Any + Send>);
 
 impl AnyTx {
-    /// Hides the type of a transaction.
+    /// Erases the type of a transaction.
     pub fn new<Tx: Send + 'static>(tx: Tx) -> Self {
         Self(Box::new(tx))
     }

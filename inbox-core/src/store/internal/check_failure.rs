@@ -1,29 +1,31 @@
-//! Decides what a failed trial of a check means.
+//! Turns the errors of a health check's test operations into findings.
 
 use std::fmt;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::store::types::Health;
 
-/// What happens if a trial fails. Prints a clause that says so.
+/// What stops working if a health check's test operation fails. `Display` prints it as a clause for the finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consequence {
     /// Nothing works.
     NoClaims,
     /// Claims work, but pending messages do not.
     NoQueue,
-    /// Consumers work, but purges or operators' changes do not.
+    /// Consumers work, but purges or operator actions do not.
     NoUpkeep,
     /// Only the checkpoints do not work.
     NoCheckpoints,
 }
 
 impl Consequence {
-    /// Adds a finding with this consequence if `result` is an error. Returns whether the trial has passed.
+    /// Adds a finding with this consequence to `health` if `result` is an error. Returns whether the test operation
+    /// passed.
     ///
     /// # Errors
     ///
-    /// Returns a retryable error, because an outage is no finding, but makes the check impossible.
+    /// Returns the error in `result` if it is retryable. An outage is not a finding: it means that the check could not
+    /// run.
     pub fn unless(self, result: Result<()>, health: &mut Health) -> Result<bool> {
         let problem = match result {
             Ok(()) => return Ok(true),
@@ -39,12 +41,13 @@ impl Consequence {
     }
 }
 
-/// Turns an error that the server itself has sent into a refusal. Consumers wait for a server that is read-only, for
-/// example, but for a check that is no outage.
+/// Converts an error response from the server into `Denied`, so that a health check reports it as a finding.
+///
+/// For example, consumers treat a read-only server as an outage and wait, but the check should report the problem.
 ///
 /// # Errors
 ///
-/// Returns an error if `result` is one.
+/// Returns an error if `result` is an error.
 pub fn answered(result: Result<()>, is_from_server: fn(&Error) -> bool) -> Result<()> {
     match result {
         Err(error) if is_from_server(&error) => Err(Error::new(ErrorKind::Denied, error.to_string())),
@@ -52,7 +55,8 @@ pub fn answered(result: Result<()>, is_from_server: fn(&Error) -> bool) -> Resul
     }
 }
 
-/// Completes the remedy for a setting of the disk, which the customers of a managed service may be unable to change.
+/// Appends advice for managed services to the remedy for a disk durability setting, which their customers may be unable
+/// to change.
 pub fn unless_provided(remedy: &str) -> String {
     format!("{remedy}; on a managed service, ask whether the provider keeps commits safe in another way")
 }

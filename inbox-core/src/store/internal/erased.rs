@@ -1,5 +1,5 @@
-//! [`Erased`]: a store whose transactions have no type, so that the consumer and the conformance suite are compiled
-//! once.
+//! [`Erased`], a store wrapper that erases the transaction type, so that the consumer and the conformance suite are
+//! compiled once instead of once per store.
 
 #![allow(missing_debug_implementations, reason = "stores need not implement it")]
 #![deny(
@@ -24,20 +24,23 @@ use crate::store::types::{
 };
 use crate::store::{Acquired, Checkpoints, InboxStore, Pending, Take, Transactions, Upkeep};
 
-/// Forwards each method to the store `S`, but has [`AnyTx`] as its transaction. So all such stores fit one trait
-/// object.
+/// Forwards every method to the store `S`, but uses [`AnyTx`] as the transaction type, so that all wrapped stores fit
+/// the same trait object type.
 pub struct Erased<S>(pub Arc<S>);
 
-/// Any store with transactions. An inbox needs a sized store, so it cannot have the trait object itself.
+/// A type-erased store that implements [`Transactions`]. This newtype exists because `Inbox` needs a sized store and
+/// cannot hold the trait object directly.
 pub struct AnyStore(pub(crate) Box<dyn Transactions<Tx = AnyTx>>);
 
-/// Any store with [`Upkeep`], which not every store has.
+/// A type-erased store that implements [`Upkeep`]. Separate from [`AnyStore`] because not every store implements that
+/// trait.
 pub struct AnyUpkeep(pub(crate) Box<dyn Upkeep<Tx = AnyTx>>);
 
-/// Implements a trait for [`Erased`] and for the `$wrapper`s, by calling the same method of their store.
+/// Implements a trait for [`Erased`] and each `$wrapper` by forwarding every method to the inner store.
 ///
-/// The first list has the async methods. `Erased` passes `tx.get` on as `tx.get()`, and applies a function after `=>`
-/// to the result. The items of the second block are the same for all types.
+/// The first block lists the async methods. In the `Erased` impl, an argument written as `tx.get` is passed as
+/// `tx.get()`, and a function after `=>` is mapped over the result. The items in the second block are copied verbatim
+/// into every impl.
 macro_rules! forward {
     (impl $trait:ident for Erased<S: $bound:ident> $(, $wrapper:ident)*; |$this:ident| $inner:expr; $methods:tt $items:tt) => {
         forward!(@erased $trait, $bound, $this, $inner, $methods $items);

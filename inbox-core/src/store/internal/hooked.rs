@@ -1,5 +1,4 @@
-//! [`Hooked`], the one wrapper for everything that only surrounds a store's calls, such as time limits and injected
-//! faults.
+//! [`Hooked`], a store wrapper that runs middleware around each call, such as timeouts or fault injection.
 
 #![deny(
     clippy::missing_trait_methods,
@@ -26,15 +25,15 @@ use crate::store::{
 /// A store whose asynchronous methods all run through a [`Hook`].
 #[derive(Debug, Clone)]
 pub struct Hooked<S, H> {
-    /// The store that does the work.
+    /// The inner store.
     pub store: S,
-    /// What surrounds each call.
+    /// The middleware that runs around each call.
     pub hook: H,
 }
 
-/// What happens around each call of a [`Hooked`] store.
+/// Middleware that runs around each call to a [`Hooked`] store.
 pub trait Hook<S>: Send + Sync + 'static {
-    /// Returns the result of `work`, which is the `call` of `store`, or another one in its place.
+    /// Wraps `work`, the future for `call` on `store`. Returns the result of `work`, or substitutes a different result.
     fn around<T: Send>(
         &self,
         store: &S,
@@ -43,25 +42,25 @@ pub trait Hook<S>: Send + Sync + 'static {
     ) -> impl Future<Output = Result<T>> + Send;
 }
 
-/// A method of a store.
+/// Identifies the store method that is being called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Call {
-    /// Its name in the trait.
+    /// The method's name in its trait.
     pub name: &'static str,
-    /// What it means to give up on it.
+    /// How long the method can take, and what cancelling it can leave behind.
     pub kind: CallKind,
 }
 
-/// How long a [`Call`] takes, and what it leaves if it is cancelled.
+/// Classifies a [`Call`] by how long it can take and what it can leave behind if it is cancelled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallKind {
-    /// It reads, or writes in an open transaction.
+    /// Only reads, or writes in an open transaction.
     Plain,
-    /// It may have committed something.
+    /// Commits, so a cancelled call may still have taken effect.
     Commit,
-    /// It can take any time, because it migrates tables.
+    /// Can take arbitrarily long, because it migrates tables.
     Setup,
-    /// It does not return while it works.
+    /// Listens for notifications, and does not return as long as listening works.
     Listen,
 }
 
@@ -76,7 +75,7 @@ impl<S: InboxStore, H: Hook<S>> Hooked<S, H> {
     }
 }
 
-/// The checkpoints of one shard.
+/// One shard's checkpoints, whose calls go through the parent store's hook.
 struct Shard<'s, S, H> {
     parent: &'s Hooked<S, H>,
     rows: Box<dyn Checkpoints + 's>,
@@ -88,7 +87,8 @@ impl<S: InboxStore, H: Hook<S>> Shard<'_, S, H> {
     }
 }
 
-/// Implements a trait with calls to `inner` that go through the hook, and with other `items`.
+/// Implements a trait by forwarding each listed async method to `$inner` through the hook. `$items` are copied verbatim
+/// into the impl.
 macro_rules! forward {
     (
         impl[$($generics:tt)*] $trait:ident for $type:ty, |$this:ident| $inner:expr;
@@ -124,7 +124,8 @@ forward! {
     }
 }
 
-/// Implements [`Checkpoints`] with calls to `rows`, and with other `items`.
+/// Implements [`Checkpoints`] by forwarding each async method to `$rows` through the hook. `$items` are copied verbatim
+/// into the impl.
 macro_rules! forward_checkpoints {
     ($type:ty, |$this:ident| $rows:expr; $($items:tt)*) => {
         forward! {

@@ -1,20 +1,23 @@
-//! How long a server waits for the next request of a transaction. See [`Transactions::begin_limited`].
+//! The idle timeout: how long a server waits for a transaction's next request. See [`Transactions::begin_limited`].
 
 use std::time::Duration;
 
 use crate::error::Result;
 use crate::store::Transactions;
 
-/// A client that works reaches its own time limit this much sooner than the server.
+/// Added to the server's idle timeout, so that a healthy client hits its own timeout this long before the server aborts
+/// the transaction.
 pub const IDLE_MARGIN: Duration = Duration::from_secs(10);
 
-/// Returns the idle limit of a transaction in which a handler may take `handler_time`.
+/// Returns the idle timeout for a transaction whose handler may run for up to `handler_time`.
 pub fn idle_limit(store: &(impl Transactions + ?Sized), handler_time: Duration) -> Duration {
-    // A call of the store can also leave the transaction idle, while it waits on another connection.
+    // The transaction can also sit idle while a store call waits on another connection, so allow for `longest_wait`
+    // too.
     handler_time.max(store.longest_wait()).saturating_add(IDLE_MARGIN)
 }
 
-/// Begins a transaction in which no code of the application runs.
+/// Begins a transaction for the library's own use. No application code runs in it, so its idle timeout includes no
+/// handler time.
 ///
 /// # Errors
 ///

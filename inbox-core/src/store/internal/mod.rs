@@ -1,4 +1,4 @@
-//! What the stores and tools of this project share. It is no contract: any version may change it.
+//! Code shared by this project's stores and tools. Not part of the stable API: any release may change it.
 
 mod any_tx;
 mod check_failure;

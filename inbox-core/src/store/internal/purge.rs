@@ -1,11 +1,12 @@
-//! Builds every form of [`Upkeep::purge`] on the one that [`Inbox`](crate::Inbox) uses.
+//! Implements all variants of [`Upkeep::purge`] on top of the variant that [`Inbox`](crate::Inbox) uses: a single
+//! group, paged with a cursor.
 
 use crate::error::Result;
 use crate::message::ConsumerGroup;
 use crate::store::Upkeep;
 use crate::store::types::{Purge, PurgeCursor, Purged};
 
-/// Implements [`Upkeep::purge`] with `step`, which looks at one page of a group's records, beginning at a cursor.
+/// Implements [`Upkeep::purge`] using `step`, which purges one page of a group's records, starting at a cursor.
 ///
 /// # Errors
 ///
@@ -19,7 +20,8 @@ pub async fn purge_in_steps<F: Future<Output = Result<Purged>>>(
         Some(group) if purge.follows_cursors => step(group.clone(), purge.cursor).await,
         Some(group) => until_deleted(group, purge.cursor, &step).await,
         None => {
-            // A cursor has no room for a group.
+            // A cursor cannot identify a group, so each call starts again from the first group and returns as soon as
+            // it has deleted something.
             for group in store.groups().await?.iter().chain([&ConsumerGroup::internal()]) {
                 let removed = until_deleted(group, None, &step).await?.removed;
                 if removed > 0 {
@@ -31,7 +33,7 @@ pub async fn purge_in_steps<F: Future<Output = Result<Purged>>>(
     }
 }
 
-/// Goes on until it has deleted a record, or there is none.
+/// Runs purge steps until a step deletes a record, no records remain to delete, or the cursor stops advancing.
 async fn until_deleted<F: Future<Output = Result<Purged>>>(
     group: &ConsumerGroup,
     mut cursor: Option<PurgeCursor>,

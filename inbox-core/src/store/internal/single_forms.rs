@@ -1,21 +1,22 @@
-//! Derives the methods of [`Pending`](crate::Pending) for one message from those for batches.
+//! Derives the single-message methods of [`Pending`](crate::Pending) from the batch methods.
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Key, Lease};
 
-/// Completes an implementation of [`Pending`](crate::Pending), whose transactions have the type in the first argument.
+/// Completes a [`Pending`](crate::Pending) impl by generating the single-message methods from the batch methods. The
+/// first argument is the store's transaction type.
 ///
-/// The block must have `park_batch`, `take_batch`, `settle_batch`, `renew_batch`, `change_batch`, `block` and
-/// `replace`. The store also needs this method, which ends leases without counting their attempts. Without a `reason`,
-/// the messages keep their errors.
+/// The impl block must define `park_batch`, `take_batch`, `settle_batch`, `renew_batch`, `change_batch`, `block` and
+/// `replace`. The store also needs the `give_back` method below, which ends leases without counting their attempts. If
+/// `reason` is `None`, the messages keep their stored errors.
 ///
 /// ```text
 /// async fn give_back(&self, group: &ConsumerGroup, leases: &[Lease], reason: Option<&str>, delay: Duration)
 ///     -> Result<Vec<bool>>
 /// ```
 ///
-/// This is no blanket implementation, because the documentation and the compiler's errors would then name a trait that
-/// users must not implement.
+/// This is a macro rather than a blanket impl, because with a blanket impl, rustdoc and compiler errors would name a
+/// trait that users must not implement.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! with_single_forms {
@@ -99,7 +100,7 @@ macro_rules! with_single_forms {
     };
 }
 
-/// Returns a lease for the methods for batches, which ignore its attempt.
+/// Builds a [`Lease`] to pass to a batch method. Batch methods ignore `attempt`, so it is set to 0.
 pub const fn lease_of(key: &Key, token: i64) -> Lease {
     Lease {
         id: key.id(),
@@ -108,11 +109,11 @@ pub const fn lease_of(key: &Key, token: i64) -> Lease {
     }
 }
 
-/// Returns the answer to a batch of one.
+/// Returns the only result of a single-item batch.
 ///
 /// # Errors
 ///
-/// Returns [`ErrorKind::Store`] if there is none.
+/// Returns [`ErrorKind::Store`] if `results` is empty.
 pub fn only<T>(results: Vec<T>) -> Result<T> {
     let result = results.into_iter().next();
     result.ok_or_else(|| Error::new(ErrorKind::Store, "the server's answer is empty; try again"))

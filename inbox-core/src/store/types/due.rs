@@ -1,4 +1,4 @@
-//! [`Due`]: when a message that [replaces](crate::Pending::replace) another one can be taken.
+//! [`Due`], the due time of a message stored by [`Pending::replace`](crate::Pending::replace).
 
 use std::time::{Duration, SystemTime};
 
@@ -7,9 +7,9 @@ use crate::error::{Error, ErrorKind};
 /// When a message is due, by the store's clock. See [`Pending::replace`](crate::Pending::replace).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
-    /// This long after it is stored.
+    /// Due this long after the message is stored.
     After(Duration),
-    /// At this time, or when it is stored if the time has passed.
+    /// Due at this time, or as soon as the message is stored if the time has already passed.
     At(SystemTime),
 }
 
@@ -23,7 +23,8 @@ impl Due {
     }
 }
 
-/// Returns the error of a store that lacks a method.
+/// Returns the `Unsupported` error for a store that does not implement `method`, which timers, schedules and
+/// cancellation need.
 pub(crate) fn replace_unsupported(method: &str) -> Error {
     let text = format!(
         "this store has no timers or schedules, and cannot cancel messages; ask its author to implement `{method}`"

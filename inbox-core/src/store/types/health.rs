@@ -1,4 +1,4 @@
-//! [`Health`], the result of a check.
+//! [`Health`], the result of a health check.
 
 use std::fmt;
 
@@ -29,12 +29,14 @@ impl Health {
         self.add(Severity::Warning, problem.into(), remedy.into());
     }
 
-    /// Adds a condition of the guarantee that the check cannot test, such as a rule for handlers.
+    /// Adds a precondition of the exactly-once guarantee that the check cannot verify, such as a rule that handlers
+    /// must follow.
     pub fn note(&mut self, condition: impl Into<String>) {
         self.notes.push(condition.into());
     }
 
-    /// Returns the conditions of the guarantee that the check cannot test. They are not problems, and are not printed.
+    /// Returns the preconditions of the exactly-once guarantee that the check cannot verify. They do not count as
+    /// problems, and `Display` omits them.
     pub fn notes(&self) -> &[String] {
         &self.notes
     }

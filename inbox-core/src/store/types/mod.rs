@@ -1,4 +1,4 @@
-//! The types that the traits of a store take and return.
+//! Argument and return types of the store traits.
 
 pub(super) mod due;
 mod health;
@@ -10,7 +10,7 @@ mod record;
 mod schema;
 mod unfinished_enqueues;
 
-// Comes last, so that the page of `PendingMessage` begins with its constructor.
+// Declared last, so that rustdoc lists the constructor of `PendingMessage` before the items that this module adds.
 mod effects;
 
 pub use self::due::Due;

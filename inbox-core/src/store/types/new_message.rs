@@ -1,4 +1,4 @@
-//! [`NewMessage`], a message that the application enqueues, and [`Enqueued`], the result of that.
+//! [`NewMessage`], a message that the application enqueues, and [`Enqueued`], the result of enqueuing it.
 
 use std::time::Duration;
 
@@ -31,18 +31,18 @@ const CONTENT_TYPE: &str = "Content-Type";
 #[non_exhaustive]
 #[must_use = "a message does nothing until it is enqueued"]
 pub struct NewMessage {
-    /// The message that a consumer gets. Its attempt and token are ignored.
+    /// The message that the consumer will receive. Its `attempt` and `token` fields are ignored.
     pub message: Message,
     /// See [`delay`](Self::delay()).
     pub delay: Duration,
     /// See [`ordering_key`](Self::ordering_key()).
     pub ordering_key: Option<String>,
-    /// The id, if the library has derived it and not the application.
+    /// The message id, if the library derived it instead of the application choosing it.
     derived_id: Option<MessageId>,
 }
 
 impl NewMessage {
-    /// Creates a message that is due at once. `id` is read as by [`MessageId::new`].
+    /// Creates a message that is due immediately. `id` is parsed by [`MessageId::new`].
     ///
     /// # Errors
     ///
@@ -57,16 +57,17 @@ impl NewMessage {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if `id` is blank or the nil UUID, or if `value` has no JSON form.
+    /// Returns [`ErrorKind::InvalidInput`] if `id` is blank or the nil UUID, or if `value` cannot be serialized as
+    /// JSON.
     pub fn json(id: impl AsRef<str>, value: &(impl Serialize + ?Sized)) -> Result<Self> {
         Self::new(id, [])?.with_json(value)
     }
 
-    /// Replaces the payload with `value` as JSON, and sets the header `Content-Type`.
+    /// Replaces the payload with `value` as JSON, and sets the `Content-Type` header.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if `value` has no JSON form, such as a map whose keys are not text.
+    /// Returns [`ErrorKind::InvalidInput`] if `value` cannot be serialized as JSON, such as a map with non-string keys.
     pub fn with_json(mut self, value: &(impl Serialize + ?Sized)) -> Result<Self> {
         self.message.payload = serde_json::to_vec(value).map_err(|error| {
             Error::new(
@@ -91,25 +92,27 @@ impl NewMessage {
         self
     }
 
-    /// Makes the message due this long after it is enqueued, by the store's clock. Later messages with the same
-    /// ordering key wait for it. To move it later, use a [`Timer`](crate::Timer) instead.
+    /// Makes the message due `delay` after it is enqueued, by the store's clock.
+    ///
+    /// Later messages with the same ordering key wait for this message. If you need to reschedule the message
+    /// afterward, use a [`Timer`](crate::Timer) instead.
     pub const fn delay(mut self, delay: Duration) -> Self {
         self.delay = delay;
         self
     }
 
-    /// Sets the ordering key. Only one consumer at a time has messages with this key.
+    /// Sets the ordering key. Only one consumer at a time holds messages with this key.
     ///
-    /// The message runs after those that its transaction has enqueued earlier, and after those that were committed
-    /// before it was enqueued. Messages of overlapping transactions run in either order.
+    /// The message runs after any message with this key that was enqueued earlier in the same transaction, or committed
+    /// before this message was enqueued. Messages from concurrent transactions can run in either order.
     ///
-    /// With the shards of Redis, all this holds per shard.
+    /// With sharded Redis, these guarantees hold per shard.
     pub fn ordering_key(mut self, key: impl Into<String>) -> Self {
         self.ordering_key = Some(key.into());
         self
     }
 
-    /// Returns the message as a store keeps it for `group`, and its delay.
+    /// Converts this message into the pending message to store for `group`, and its delay.
     pub fn into_pending(mut self, group: ConsumerGroup) -> (PendingMessage, Duration) {
         self.message.attempt = 0;
         self.message.token = 0;
@@ -118,7 +121,8 @@ impl NewMessage {
         (pending, self.delay)
     }
 
-    /// Says that the application has not chosen the id, so that it cannot mean two different messages to be one.
+    /// Marks the id as derived by the library. The application did not choose the id, so it cannot have intended two
+    /// different messages with this id to be deduplicated, and a content mismatch is always an error.
     #[doc(hidden)]
     pub const fn with_derived_id(mut self) -> Self {
         self.derived_id = Some(self.message.id);
@@ -129,10 +133,12 @@ impl NewMessage {
         self.derived_id == Some(self.message.id)
     }
 
-    /// Leaves out what differs when an application enqueues the same message again: its trace, and its delay.
+    /// Fingerprints the content, to tell a repeated enqueue from a different message with the same id. Excludes what
+    /// can differ between repeats: the trace headers and, unless the id is derived, the delay.
     pub(crate) fn fingerprint(&self) -> Fingerprint {
         let message = &self.message;
-        // The delay is all that tells two reminders of one cause apart.
+        // A derived id does not cover the delay, which may be the only difference between two reminders caused by the
+        // same message.
         let delay = if self.has_derived_id() {
             self.delay
         } else {
@@ -171,12 +177,12 @@ pub enum Enqueued {
 }
 
 impl Enqueued {
-    /// Returns the answer of [`Transactions::enqueue`] for a message whose id has this record. For authors of stores.
+    /// Returns the result of [`Transactions::enqueue`] for a message whose id already has `record`. For store authors.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::PayloadMismatch`] if the record is that of a message with other content. The transaction
-    /// must still be usable after this error.
+    /// Returns [`ErrorKind::PayloadMismatch`] if the record belongs to a message with different content. The
+    /// transaction must still be usable after this error.
     pub fn duplicate_of(message: &PendingMessage, record: Processed) -> Result<Self> {
         match (record.fingerprint, message.content) {
             (Some(stored), Some(given)) if stored.contradicts(given) => Err(Error::new(
@@ -193,7 +199,8 @@ impl Enqueued {
 }
 
 impl Error {
-    /// Creates the [`ErrorKind::InFlight`] error of [`Transactions::enqueue`]. For authors of stores.
+    /// Creates the [`ErrorKind::InFlight`] error that [`Transactions::enqueue`] returns if the message is in flight or
+    /// leased. For store authors.
     pub fn not_enqueued(key: &Key) -> Self {
         let message = format!(
             "could not enqueue {key}, because someone else is working on a message with this id and may still fail; \

@@ -1,11 +1,11 @@
-//! The arguments and results of the methods that a store has for operators.
+//! Argument and return types of the store methods that operator tools use.
 
 use super::{PendingMessage, PendingState};
 #[cfg(doc)]
 use crate::Pending;
 use crate::message::MessageId;
 
-/// What an operator does with pending messages.
+/// An operator action on pending messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PendingChange {
     /// Makes a waiting, dead or discarded message due now, and resets its attempts.
@@ -35,7 +35,7 @@ impl PendingChange {
         }
     }
 
-    /// Returns whether this change is possible in a state.
+    /// Returns whether this change can be applied to a message in `state`.
     pub const fn starts_from(self, state: PendingState) -> bool {
         use PendingState::{Dead, Discarded, Waiting};
         matches!(
@@ -44,7 +44,7 @@ impl PendingChange {
         )
     }
 
-    /// Returns whether this change is possible in the state of a message.
+    /// Returns whether this change can be applied to `message` in its current state.
     pub const fn applies_to(self, message: &PendingMessage) -> bool {
         self.starts_from(message.state)
     }
@@ -59,21 +59,22 @@ impl PendingChange {
     }
 }
 
-/// A pending message as an operator saw it. See [`Pending::change_batch`].
+/// The state and token of a pending message when an operator saw it. [`Pending::change_batch`] changes the message only
+/// if they still match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Revision {
-    /// The message.
+    /// The message id.
     pub id: MessageId,
-    /// The state that it must still have.
+    /// The state that the message must still be in.
     pub state: PendingState,
-    /// The token that it must still have, which proves that it has not run since. `None` for a message that was
-    /// waiting, because its attempts go on while the operator decides.
+    /// The fencing token that the message must still have, which proves that it has not run since the operator saw it.
+    /// `None` for a waiting message, because consumers keep retrying it while the operator decides.
     pub token: Option<i64>,
 }
 
 impl Revision {
-    /// Returns whether a message with this state and token is still the one that the operator saw.
+    /// Returns whether a message with this state and token still matches the revision that the operator saw.
     pub fn matches(&self, state: PendingState, token: i64) -> bool {
         self.state == state && self.token.is_none_or(|seen| seen == token)
     }
@@ -89,23 +90,23 @@ impl From<&PendingMessage> for Revision {
     }
 }
 
-/// Says which messages [`Pending::scan_pending`] returns.
+/// Selects the page of messages that [`Pending::scan_pending`] returns.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct ScanPage<'a> {
-    /// Only messages in this state.
+    /// If set, return only messages in this state.
     pub state: Option<PendingState>,
     /// The last message of the previous page. It may have been deleted since then.
     pub after: Option<&'a Scanned>,
-    /// The number of messages.
+    /// The page size, in messages.
     pub limit: u32,
-    /// Messages whose stored headers and payload have fewer bytes should be returned whole. Others must not, so that
-    /// the size of a page is limited.
+    /// A message should be returned with its headers and payload if their stored size is below this many bytes. All
+    /// other messages must be returned without them, to bound the size of a page.
     pub whole_below: u32,
 }
 
 impl<'a> ScanPage<'a> {
-    /// Asks for messages without headers and payloads.
+    /// Requests a page of messages without headers and payloads.
     pub const fn new(state: Option<PendingState>, after: Option<&'a Scanned>, limit: u32) -> Self {
         Self {
             state,
@@ -115,7 +116,7 @@ impl<'a> ScanPage<'a> {
         }
     }
 
-    /// Also asks for the headers and payloads of messages that have fewer bytes than this.
+    /// Also requests the headers and payloads of messages smaller than `bytes`.
     #[must_use]
     pub const fn whole_below(mut self, bytes: u32) -> Self {
         self.whole_below = bytes;
@@ -128,16 +129,17 @@ impl<'a> ScanPage<'a> {
 pub struct Scanned {
     /// The message.
     pub pending: PendingMessage,
-    /// Whether it has its headers and payload.
+    /// Whether `pending` includes the headers and payload.
     pub is_whole: bool,
-    /// Its position in the order of parking. 0 in stores that use [`PendingMessage::created_at`] for that.
+    /// The message's position in the order in which messages were parked. 0 in stores that order by
+    /// [`PendingMessage::created_at`] instead.
     pub position: i64,
 }
 
 /// The waiting and running messages of one ordering key. See [`Pending::queues`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyQueue {
-    /// The message that the others wait for.
+    /// The message at the head of the queue, which the other messages wait for.
     pub first: MessageId,
     /// The number of messages, including the first.
     pub length: u64,

@@ -12,7 +12,7 @@ use crate::message::{ConsumerGroup, Delivery, Fingerprint, Key, Message};
 pub struct PendingMessage {
     /// The consumer group.
     pub group: ConsumerGroup,
-    /// The message. In the state [`Leased`](PendingState::Leased), only its id, attempt and token are set.
+    /// The message. In the [`Leased`](PendingState::Leased) state, only its id, attempt and token are set.
     pub message: Message,
     /// The state of the message.
     pub state: PendingState,
@@ -25,9 +25,10 @@ pub struct PendingMessage {
     /// When the next attempt is due, when the current lease expires, or when the message was discarded, by the store's
     /// clock. `None` for a dead letter. [`Pending::park`] sets it.
     pub available_at: Option<SystemTime>,
-    /// Whether this dead letter holds back the later messages with its ordering key. See [`Pending::block`].
+    /// Whether this dead letter blocks later messages with the same ordering key. See [`Pending::block`].
     pub blocks_key: bool,
-    /// Only set while the message is being enqueued.
+    /// The fingerprint of the content, used to detect a different message with the same id. Only set while the message
+    /// is being enqueued.
     pub(crate) content: Option<Fingerprint>,
 }
 
@@ -47,8 +48,8 @@ impl PendingMessage {
         }
     }
 
-    /// Returns what a store claims when it [enqueues](crate::Transactions::enqueue) this message: its id, and the
-    /// fingerprint of its content if the caller compares that.
+    /// Returns the delivery that a store must claim when it [enqueues](crate::Transactions::enqueue) this message: the
+    /// id, plus the content fingerprint if the caller compares content.
     pub const fn delivery(&self) -> Delivery {
         let delivery = Delivery::new(self.message.id);
         match self.content {
@@ -57,9 +58,10 @@ impl PendingMessage {
         }
     }
 
-    /// Returns whether the message is *scheduled*: it waits, has never failed, and is not due yet by this machine's
-    /// clock. A reminder that was enqueued with a [delay](crate::NewMessage::delay()) is an example. A retry would run
-    /// it early.
+    /// Returns whether the message is *scheduled*: waiting, never failed, and not yet due by the local clock.
+    ///
+    /// An example is a reminder that was enqueued with a [delay](crate::NewMessage::delay()). Retrying a scheduled
+    /// message would run it early.
     pub fn is_scheduled(&self) -> bool {
         self.state == PendingState::Waiting
             && self.error.is_empty()
@@ -79,7 +81,7 @@ pub enum PendingState {
     Waiting,
     /// A consumer is processing the message. If the lease has expired, that consumer was interrupted.
     Running,
-    /// A dead letter: nobody retries it automatically.
+    /// A dead letter, which is not retried automatically.
     Dead,
     /// An operator discarded the message. Consumers do not process it, and redeliveries are duplicates. It can be
     /// retried until a purge deletes it together with its record.
@@ -92,7 +94,7 @@ impl PendingState {
     /// All states.
     pub const ALL: [Self; 5] = [Self::Waiting, Self::Running, Self::Dead, Self::Discarded, Self::Leased];
 
-    /// Returns the name of the state in stores: `waiting`, `running`, `dead`, `discarded` or `leased`.
+    /// Returns the name under which stores persist the state: `waiting`, `running`, `dead`, `discarded` or `leased`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
@@ -113,15 +115,15 @@ impl PendingState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct PendingCounts {
-    /// Messages in the state [`Waiting`](PendingState::Waiting).
+    /// Messages in the [`Waiting`](PendingState::Waiting) state.
     pub waiting: u64,
-    /// Messages in the state [`Running`](PendingState::Running).
+    /// Messages in the [`Running`](PendingState::Running) state.
     pub running: u64,
     /// Dead letters.
     pub dead: u64,
-    /// Messages in the state [`Discarded`](PendingState::Discarded).
+    /// Messages in the [`Discarded`](PendingState::Discarded) state.
     pub discarded: u64,
-    /// Messages in the state [`Leased`](PendingState::Leased).
+    /// Messages in the [`Leased`](PendingState::Leased) state.
     pub leased: u64,
     /// When the store created the oldest waiting message.
     pub oldest_waiting: Option<SystemTime>,
@@ -132,8 +134,8 @@ pub struct PendingCounts {
 }
 
 impl PendingCounts {
-    /// Sets the number of messages in `state`, and when the oldest of them was created. Ignores that time if there is
-    /// no field for it.
+    /// Sets the number of messages in `state`, and the creation time of the oldest. `oldest` is ignored for `Discarded`
+    /// and `Leased`, which have no such field.
     pub const fn set(&mut self, state: PendingState, count: u64, oldest: Option<SystemTime>) {
         match state {
             PendingState::Waiting => (self.waiting, self.oldest_waiting) = (count, oldest),

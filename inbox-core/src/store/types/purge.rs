@@ -23,30 +23,32 @@ pub struct Purge {
     /// Delete records that are older than this, by the store's clock. A record's age counts from
     /// [`Record::processed_at`], or from when the message was [discarded](PendingState::Discarded).
     ///
-    /// **Keep records for longer than a message can arrive again.** If its record is deleted, the next delivery is
-    /// processed again. [Checkpoints](crate::Checkpoint) cover replays of a log, but not a producer's second copy.
+    /// **Keep records for longer than a message can take to arrive again.** Once the record is deleted, the next
+    /// delivery is processed again. [Checkpoints](crate::Checkpoint) protect against replays of a log, but not against
+    /// a producer publishing the message a second time.
     pub older_than: Duration,
     /// Delete only this group's records. If this is `None`, [`Inbox::purge_with`](crate::Inbox::purge_with) deletes the
-    /// records of the inbox's own group, and [`Upkeep::purge`] those of all groups.
+    /// records of the inbox's own group, and [`Upkeep::purge`] deletes the records of all groups.
     pub group: Option<ConsumerGroup>,
-    /// The maximum number of records to delete in one step. The default is 1,000. Unless you choose one, a
-    /// [background purge](crate::Inbox::purge_every) that is behind raises it.
+    /// The maximum number of records to delete in one step. The default is 1,000. Unless you set a step size, a
+    /// [background purge](crate::Inbox::purge_every) uses larger steps when it falls behind.
     pub step: NonZeroU32,
     /// The [cursor](Purged::cursor) that the previous step returned, or `None` in the first step.
     pub cursor: Option<PurgeCursor>,
-    /// Whether the caller passes cursors on, as [`Inbox`](crate::Inbox) does. Otherwise, a step must look until it has
-    /// found records to delete, or the caller would repeat it for ever.
+    /// Whether the caller passes each step's cursor to the next step, as [`Inbox`](crate::Inbox) does. If not, a step
+    /// must keep scanning until it finds records to delete, or the caller would repeat the same step forever.
     pub follows_cursors: bool,
     pub(crate) everything: bool,
     is_step_chosen: bool,
 }
 
-/// Where the next step of a purge continues. Only the store that has created it knows what the numbers mean.
+/// The point at which the next purge step resumes. The fields are opaque to everyone but the store that created the
+/// cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PurgeCursor {
-    /// Such as the time of the last record that the step has looked at.
+    /// A store-defined time, such as the timestamp of the last record that the step examined.
     pub time: i64,
-    /// Such as its id.
+    /// A store-defined position, such as the id of the last record that the step examined.
     pub position: u128,
 }
 
@@ -89,7 +91,7 @@ impl Purge {
         self
     }
 
-    /// Returns whether the caller has chosen the size of a step, by the method or by assigning the field.
+    /// Returns whether the caller set the step size, either with `in_steps_of` or by assigning to `step`.
     pub(crate) fn has_custom_step(&self) -> bool {
         self.is_step_chosen || self.step != Self::DEFAULT_STEP
     }
@@ -123,7 +125,7 @@ pub struct Purged {
     pub removed: u64,
     /// Whether there may be more records to delete.
     pub more: bool,
-    /// Where the next step continues, if not at the oldest record.
+    /// Where the next step resumes, or `None` to start from the oldest record.
     pub cursor: Option<PurgeCursor>,
 }
 
@@ -137,7 +139,7 @@ impl Purged {
         }
     }
 
-    /// Says where the next step continues.
+    /// Sets the cursor at which the next step resumes.
     #[must_use]
     pub const fn continued_at(mut self, cursor: PurgeCursor) -> Self {
         self.cursor = Some(cursor);
@@ -160,7 +162,7 @@ mod tests {
 
         let in_millis = |older_than| Purge::older_than(older_than).cutoff_in_ticks(now, Duration::from_millis(1));
         assert_eq!(in_millis(Duration::from_secs(40)), 60_000);
-        // Rounded down, as the times of records are, so that a record from the same tick is kept.
+        // The cutoff is rounded down like record timestamps, so that a record from the same tick is kept.
         assert_eq!(in_millis(Duration::from_nanos(1)), 99_999);
         assert_eq!(in_millis(Duration::MAX), i64::MIN);
     }

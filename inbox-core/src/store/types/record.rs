@@ -1,4 +1,4 @@
-//! [`Record`], and the ages and numbers of the records of a group.
+//! [`Record`], and statistics about a group's records.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,7 +14,7 @@ pub struct Record {
     /// The message id and the consumer group.
     pub key: Key,
     /// The time of the claim, by the store's clock. If the message was retried from the store, the time of the attempt
-    /// that succeeded. `None` if another program wrote the record without a time.
+    /// that succeeded. `None` if another application wrote the record without a timestamp.
     pub processed_at: Option<SystemTime>,
     /// The payload's fingerprint, if the message was claimed with one.
     pub fingerprint: Option<Fingerprint>,
@@ -35,7 +35,8 @@ impl Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RecordAges {
-    /// The age of the oldest record that has no [pending message](Pending), which would keep it from a purge.
+    /// The age of the oldest record without a [pending message](Pending). Records with a pending message are ignored
+    /// because purges skip them.
     pub oldest: Duration,
     /// The age of the newest record.
     pub newest: Duration,
@@ -79,10 +80,11 @@ impl RecordCounts {
         }
     }
 
-    /// Continues [`per_minute`](Self::per_minute) with the average, for stores that count only the newest records.
+    /// Fills the older entries of [`per_minute`](Self::per_minute) with the average of the fully counted minutes. For
+    /// stores that count only the newest records.
     pub fn continue_average(&mut self) {
-        // The last two minutes are incomplete, because the count ends within a minute of the clock, and that overlaps
-        // with two of these minutes.
+        // Treat the two oldest counted buckets as incomplete. The store's count stops somewhere within a wall-clock
+        // minute, which overlaps two buckets because buckets are measured back from now.
         let last = self.per_minute.iter().rposition(|count| *count > 0).unwrap_or(0);
         let complete = last.saturating_sub(1).max(1);
         let average = self.per_minute[..complete].iter().sum::<u64>() / complete as u64;

@@ -10,7 +10,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// | --- | --- | --- |
 /// | 1 | version 0.1.0 | records, and a separate table of dead letters |
 /// | 2 | version 0.1.1 | records with answers, and pending messages |
-/// | 3 | this library | also the version itself, and an index of the messages that can run next |
+/// | 3 | this library | adds the stored schema version, and an index of the messages that can run next |
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SchemaVersion(u32);
 
@@ -49,7 +49,7 @@ impl SchemaVersion {
         Err(Error::new(ErrorKind::Schema, message))
     }
 
-    /// Checks that this library can use data of this version as it is.
+    /// Checks that this library can use data of this version without a migration.
     ///
     /// # Errors
     ///
@@ -73,7 +73,7 @@ impl fmt::Display for SchemaVersion {
     }
 }
 
-/// How far a migration has come. See [`Upkeep::setup_with_progress`](crate::Upkeep::setup_with_progress).
+/// The progress of a migration. See [`Upkeep::setup_with_progress`](crate::Upkeep::setup_with_progress).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SetupProgress {

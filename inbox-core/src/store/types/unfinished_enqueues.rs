@@ -1,23 +1,26 @@
-//! [`UnfinishedEnqueues`], which keeps a transaction from committing a record without its message.
+//! [`UnfinishedEnqueues`], which stops a transaction from committing a record without its pending message.
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// Counts the enqueues of a transaction that were cancelled, or that failed between the record and its message. A
-/// commit would lose such a message, and could make it a duplicate forever.
+/// Counts a transaction's enqueues that were cancelled, or that failed after writing the record but before writing the
+/// pending message.
 ///
-/// Keep one in your [`Tx`](crate::InboxStore::Tx), return it from
+/// Committing the transaction would lose such a message, and the leftover record could make every later enqueue of that
+/// id a duplicate.
+///
+/// Keep this counter in your [`Tx`](crate::InboxStore::Tx), return it from
 /// [`Transactions::unfinished_enqueues`](crate::Transactions::unfinished_enqueues), and call [`check`](Self::check) in
 /// `commit`.
 #[derive(Debug, Default)]
 pub struct UnfinishedEnqueues(usize);
 
 impl UnfinishedEnqueues {
-    /// Notes that an enqueue is about to write.
+    /// Marks an enqueue as started. Call this before the enqueue writes anything.
     pub const fn begin(&mut self) {
         self.0 += 1;
     }
 
-    /// Notes that this enqueue has left no record without its message.
+    /// Marks an enqueue as finished, which means that it left no record without a pending message.
     pub const fn finish(&mut self) {
         self.0 = self.0.saturating_sub(1);
     }
