@@ -242,8 +242,8 @@ pub trait Pending: InboxStore {
     ///
     /// 1. **One holder per key.** A key is *free* if none of its messages has an unexpired lease or is being settled.
     ///    Only messages of free keys are returned, and returning a message invalidates the key's other leases.
-    /// 2. **Nothing overtakes.** For each key in the result, the result contains the key's first message and any
-    ///    further messages without gaps, in the order in which they were parked. All returned messages are due.
+    /// 2. **Nothing overtakes.** The messages returned for a key start with that key's first message and continue
+    ///    without gaps, in the order in which they were parked. All returned messages are due.
     /// 3. **Nothing waits needlessly.** If the first message of a free key is due, the result is not empty, no matter
     ///    how the transactions that enqueued, dequeued or settled the key's messages overlapped. A message without a
     ///    key counts as a key of its own. The store may skip a message that another call has locked.
@@ -534,7 +534,7 @@ pub struct Take {
     /// The duration of the leases.
     pub lease: Duration,
     /// A soft limit on the total payload size, in bytes. The store should stop adding messages once the payloads chosen
-    /// so far reach this size. Unless the limit is 0, the first message therefore always fits.
+    /// so far reach this size. Unless the limit is 0, the first message is therefore returned however large it is.
     pub bytes: usize,
     /// Whether a message with an expired lease is returned alone, because it may have crashed its process.
     pub isolates_interrupted: bool,

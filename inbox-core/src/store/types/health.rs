@@ -24,7 +24,9 @@ impl Health {
         self.add(Severity::Fault, problem.into(), remedy.into());
     }
 
-    /// Adds a problem that neither prevents claims nor breaks the exactly-once guarantee, and says how to fix it.
+    /// Adds a problem that does not fail the check, and says how to fix it.
+    ///
+    /// A warning can still put effects at risk. See [`Severity::Warning`].
     pub fn warning(&mut self, problem: impl Into<String>, remedy: impl Into<String>) {
         self.add(Severity::Warning, problem.into(), remedy.into());
     }
@@ -49,7 +51,9 @@ impl Health {
         });
     }
 
-    /// Returns `true` if messages can be claimed and the exactly-once guarantee holds, even if there are warnings.
+    /// Returns `true` if the check found no [fault](Severity::Fault).
+    ///
+    /// Warnings do not count, but read them anyway: some describe a risk of lost or repeated effects.
     pub fn is_healthy(&self) -> bool {
         self.findings.iter().all(|finding| finding.severity != Severity::Fault)
     }
@@ -100,7 +104,11 @@ impl fmt::Display for Finding {
 /// The severity of a [`Finding`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Severity {
-    /// Messages can be claimed, and the exactly-once guarantee holds.
+    /// Messages can be claimed, but something needs attention.
+    ///
+    /// A warning does not imply that every effect is safe. Stores also warn about tables and setups that the
+    /// exactly-once guarantee does not cover, such as MyISAM or foreign tables, or replication that can lose commits in
+    /// a failover.
     Warning,
     /// Messages cannot be claimed, the exactly-once guarantee does not hold, or the store's clock is far off.
     Fault,

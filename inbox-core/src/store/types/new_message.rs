@@ -137,8 +137,7 @@ impl NewMessage {
     /// can differ between repeats: the trace headers and, unless the id is derived, the delay.
     pub(crate) fn fingerprint(&self) -> Fingerprint {
         let message = &self.message;
-        // A derived id does not cover the delay, which may be the only difference between two reminders caused by the
-        // same message.
+        // Two reminders caused by the same message can get the same derived id and differ only in their delay.
         let delay = if self.has_derived_id() {
             self.delay
         } else {
