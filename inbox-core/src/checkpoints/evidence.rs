@@ -1,4 +1,4 @@
-//! [`Evidence`]: the part of a checkpoint that 0.1.3 drops when it writes the row.
+//! [`Evidence`]: the checkpoint fields that version 0.1.3 does not know, and drops when it rewrites the row.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,53 +8,64 @@ use serde::{Deserialize, Serialize};
 
 use super::{Anchor, Numbers, Ranges};
 
-/// What consumers have observed beside the positions of a checkpoint. Its default is always safe: consumers then read
-/// more of the log, and skip less.
+/// Supporting observations that consumers store in a checkpoint alongside its positions.
+///
+/// Falling back to the default value is always safe: consumers then read more of the log and skip fewer messages.
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Evidence {
-    /// Messages before the anchor, in ascending order. They recognize a part of the log if the later ones are gone.
+    /// Older anchors (known messages that identify the log), in ascending order of position. If the log has lost its
+    /// newest messages, these anchors show how much of it is unchanged.
     pub earlier_anchors: Vec<Anchor>,
-    /// An ack below this position may have been that of a message which the log no longer has, so it covers nothing.
+    /// Acks below this position do not mark a position as finished, because they may refer to messages that the log has
+    /// since lost or replaced.
     pub unrecognized_until: u64,
-    /// A delivery below this position may be a replay, and so meet a record of any age.
+    /// Deliveries below this position may be replays. They may have been acked as duplicates because of an arbitrarily
+    /// old record, so a missing record does not prove that the database lost a commit.
     pub replayed_until: u64,
-    /// The numbers of the deliveries that consumers of this database have answered.
+    /// The broker's sequence numbers of the deliveries that this database's consumers have acked or nacked. If no
+    /// number in a range is missing, no other database received any of those deliveries.
     pub numbers: Numbers,
-    /// The positions beyond `next` that consumers of this database have acknowledged, as far as later ones need to
-    /// know.
+    /// Positions beyond the checkpoint's `next` that this database's consumers have acked. Holds only the acks that a
+    /// consumer starting later would need, not all of them.
     pub acked: Ranges,
-    /// Running consumers have seen the database lose nothing that was delivered from this position on.
+    /// The start of the range that running consumers have observed without interruption. The database has lost no
+    /// message delivered at or after this position.
     pub watched_from: Option<u64>,
-    /// The processes that share the partition, and when each last said so. Only the last one closes the checkpoint.
+    /// The processes that share the partition, with the time of each one's last heartbeat. Only the last process to
+    /// stop closes the checkpoint.
     pub sharers: BTreeMap<u64, SystemTime>,
-    /// When a consumer last saw that a client of another database had acknowledged a message.
+    /// When a consumer last found that a message was acked by a consumer that writes to a different database.
     pub shared_at: Option<SystemTime>,
-    /// Whether the acks from `next` on carry this database's name, if the broker stores one.
+    /// Whether the acks from the checkpoint's `next` position on are tagged with this database's [`DatabaseName`]. Only
+    /// some brokers can store such a tag.
     pub is_named: bool,
-    /// Positions that were acknowledged before there was a checkpoint. A survey reports those that may be lost.
+    /// Positions that were acked before the checkpoint existed. The survey (the background scan that matches messages
+    /// to records) reports any of them that the database may have lost.
     pub unexplained: Option<Unexplained>,
 }
 
-/// See [`Evidence::unexplained`].
+/// Acked positions that have not been checked for lost messages yet. See [`Evidence::unexplained`].
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unexplained {
     pub positions: Range<u64>,
-    /// Whether the first of them has a message without a record.
+    /// Whether the message at the start of `positions` is known to have no record.
     pub is_missing: bool,
-    /// Whether the group may have processed them before it had any checkpoints, and purged their records since.
+    /// Whether the group may have processed these messages before it used checkpoints, in which case a purge could
+    /// explain their missing records.
     pub may_be_purged: bool,
 }
 
-/// Tells the acks of a database's consumers from those of another one. A backup has the same name.
+/// A random database identifier that consumers attach to their acks, to distinguish them from the acks of consumers
+/// that use another database. A restored backup keeps the identifier.
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseName {
     pub word: String,
-    /// No ack has carried the name before this time, by the store's clock.
+    /// When the identifier was created, by the store's clock. No earlier ack carries it.
     pub since: SystemTime,
 }
 

@@ -1,4 +1,4 @@
-//! Tells checks and purges what the checkpoints show about the consumers of a group.
+//! Reports problems that a group's checkpoints reveal, for health checks and purges.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,15 +10,15 @@ use crate::message::ConsumerGroup;
 use crate::store::InboxStore;
 use crate::store::types::Health;
 
-/// `check` and purges report an unfinished checkpoint that nobody has continued for this long.
+/// Health checks and purges warn about a checkpoint that delays purges if no consumer has updated it for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
 const ABANDONED_REMEDY: &str = "start its consumer, and let it catch up. If you will not read this partition again, run \
                               `inbox checkpoints release` with this `--group`";
 
 impl<S: InboxStore> Inbox<S> {
-    /// Warns if an abandoned checkpoint makes a group's records pile up. It ignores errors, which the purge itself
-    /// reports.
+    /// Logs a warning if an abandoned checkpoint keeps purges from deleting the group's records. Ignores store errors,
+    /// because the calling purge reports those itself.
     pub(crate) async fn warn_if_checkpoint_abandoned(&self, group: &ConsumerGroup) {
         let shards = Shards::of(self.store());
         if let Some(problem) = describe_abandoned(&shards.tables(group).await.unwrap_or_default(), group) {
@@ -27,7 +27,8 @@ impl<S: InboxStore> Inbox<S> {
     }
 }
 
-/// Adds what the checkpoints of all shards say about a group's consumers to the result of a check.
+/// Adds warnings to `health` if a checkpoint in any shard is abandoned, or if the group's consumers read from different
+/// sources.
 pub(crate) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, health: &mut Health) {
     if let Some(problem) = describe_abandoned(tables, group) {
         health.warning(problem, ABANDONED_REMEDY);
@@ -49,7 +50,8 @@ pub(crate) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, heal
     }
 }
 
-/// Describes the oldest checkpoint that purges wait for, if nobody has continued it for [`ABANDONED_AFTER`].
+/// Describes the least recently updated checkpoint that delays purges, if no consumer has updated it for
+/// [`ABANDONED_AFTER`].
 fn describe_abandoned(tables: &[CheckpointTable<'_>], group: &ConsumerGroup) -> Option<String> {
     let blocking_purge = tables
         .iter()

@@ -1,9 +1,10 @@
-//! What is true of each [`Checkpoint`] that a consumer or a purge writes.
+//! The invariants of every [`Checkpoint`] that a consumer or a purge writes.
 
 use super::{Checkpoint, Rereadable};
 
 impl Checkpoint {
-    /// Returns the first invariant that it breaks. A row of 0.1.3 can break those about `reached`.
+    /// Describes the first invariant that this checkpoint violates, if any. Rows written by version 0.1.3 can violate
+    /// the invariants on `reached`.
     #[doc(hidden)]
     pub fn broken_invariant(&self) -> Option<&'static str> {
         let all = self

@@ -1,4 +1,4 @@
-//! Writes the text of a checkpoint's row.
+//! Serializes checkpoint table rows as JSON.
 
 use std::fmt::Write;
 
@@ -6,7 +6,8 @@ use serde::Serialize;
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// Escapes what is not ASCII, so that the text is the same in every encoding of a database.
+/// Serializes `value` as JSON with all non-ASCII characters escaped, so that the stored text does not depend on the
+/// database's character encoding.
 pub(super) fn to_json(value: &impl Serialize) -> Result<String> {
     let failure = |error| Error::new(ErrorKind::Store, "the store's clock is before 1970").with_source(error);
     let json = serde_json::to_string(value).map_err(failure)?;

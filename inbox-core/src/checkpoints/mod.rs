@@ -1,7 +1,8 @@
-//! Checkpoints: how far a group has got in a broker's log, kept in the rows of [`Checkpoints`](crate::Checkpoints).
+//! Checkpoints: a group's progress through a broker's log, stored as rows through [`Checkpoints`](crate::Checkpoints).
 //!
-//! Consumers decide what a [`Checkpoint`] says. This module reads and writes it with [`CheckpointTable`], and shows it
-//! to operators. The names of the rows and the fields of these types are part of the stored format.
+//! The consumer decides what goes into a [`Checkpoint`], whose documentation defines the terms used here. This module
+//! reads and writes checkpoints with [`CheckpointTable`], and exposes them to operators. Row names and the fields of
+//! these types are part of the stored format.
 
 mod checkpoint;
 mod evidence;

@@ -1,4 +1,4 @@
-//! [`GroupNotes`]: what the consumers of a group tell each other.
+//! [`GroupNotes`]: group-wide state that consumers store next to their per-partition checkpoints.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -10,25 +10,26 @@ use super::stalls::Stalls;
 use crate::message::MessageId;
 use crate::store::to_ticks;
 
-/// What the consumers of a group tell each other, beside their checkpoints.
+/// Group-wide state that consumers share through one row of the checkpoint table.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GroupNotes {
-    /// The canaries that existed at the last look, oldest first.
+    /// The canaries (marker records whose deletion reveals a purge) that still existed at the last check, oldest first.
     pub canaries: Vec<Canary>,
-    /// When a consumer last found that a canary was deleted.
+    /// When a consumer last found a canary record missing, which means that records were purged, expired or lost.
     pub canary_died_at: Option<SystemTime>,
-    /// What the consumers read, and when one of them last said so.
+    /// The message sources that the group's consumers read, with the time at which a consumer last reported each.
     pub sources: BTreeMap<String, SystemTime>,
     #[serde(default)]
     pub(super) stalls: Stalls,
 }
 
 impl GroupNotes {
-    /// The longest time between two notes of a running consumer.
+    /// The maximum interval at which a running consumer updates the notes.
     pub const INTERVAL: Duration = Duration::from_secs(60);
 
-    /// Returns the next canary. Its id follows from these notes, so consumers that race write the same record.
+    /// Returns the next canary (marker record) to write. Its id is derived from these notes, so consumers that race to
+    /// add a canary all write the same record.
     pub fn next_canary(&self, at: SystemTime) -> Canary {
         let died = self
             .canary_died_at
@@ -39,7 +40,8 @@ impl GroupNotes {
         Canary { at, id }
     }
 
-    /// Returns what consumers have read in the last few minutes, unless they have stopped cleanly.
+    /// Returns the sources that consumers have reported in the last three minutes. A consumer that shuts down cleanly
+    /// removes its source right away.
     pub fn current_sources(&self, now: SystemTime) -> impl Iterator<Item = &str> {
         let is_current = move |seen: SystemTime| now.duration_since(seen).unwrap_or_default() < 3 * Self::INTERVAL;
         let current = self.sources.iter().filter(move |(_, seen)| is_current(**seen));
@@ -47,7 +49,9 @@ impl GroupNotes {
     }
 }
 
-/// A plain record without a message. While it exists, no later record has been deleted for its age.
+/// A marker record without a message, used to detect purges.
+///
+/// A canary ages like any other record. As long as it exists, no newer record has been purged or has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Canary {
     /// When the record was written, by the store's clock.

@@ -1,4 +1,4 @@
-//! [`Numbers`]: a set of the numbers that a broker gives its deliveries.
+//! [`Numbers`]: a set of the sequence numbers that a broker assigns to deliveries.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,19 +9,21 @@ use super::Ranges;
 
 const WORD_BITS: u64 = u64::BITS as u64;
 
-/// These limits keep the row small.
+/// Limits on the size of the serialized set. When either is exceeded, the lowest numbers are dropped.
 const MAX_FULL_RUNS: usize = 100;
 const MAX_PARTIAL_WORDS: usize = 2_000;
 
-/// A broker deals its deliveries out to the waiting processes one by one. So the set is a bitmap until all have added
-/// theirs.
+/// A set of delivery sequence numbers, stored as a bitmap of 64-bit words in which full words collapse into ranges.
+///
+/// A broker distributes deliveries among the waiting processes one at a time, so each process sees scattered numbers.
+/// They form contiguous ranges only after all processes have merged theirs.
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Numbers {
-    /// The places of the words that have all their bits.
+    /// The indexes of the bitmap words in which all 64 bits are set.
     full: Ranges,
-    /// The other words by their places, unless they have none.
+    /// The bitmap words in which only some bits are set, by index.
     partial: BTreeMap<u64, u64>,
 }
 
@@ -56,7 +58,7 @@ impl Numbers {
         true
     }
 
-    /// Adds the numbers of another set, and forgets the lowest if there are too many.
+    /// Adds all numbers from `other`. If the set exceeds its size limits, the lowest numbers are dropped.
     pub fn merge(&mut self, other: &Self) {
         self.full.extend(other.full.iter());
         for (index, bits) in &other.partial {

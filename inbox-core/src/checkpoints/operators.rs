@@ -1,4 +1,4 @@
-//! Shows, releases and resets checkpoints, and makes `forget` respect them.
+//! Operator methods that list, release and reset checkpoints, and the checkpoint side of `forget`.
 
 use std::mem;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use crate::inbox::Inbox;
 use crate::message::{ConsumerGroup, MessageId};
 use crate::store::{Checkpoints, InboxStore};
 
-/// How often a change is tried beside consumers that write the same rows.
+/// The maximum number of compare-and-swap attempts when running consumers keep writing the same rows.
 const ATTEMPTS: usize = 20;
 
 /// # For operators: checkpoints
 impl<S: InboxStore> Inbox<S> {
-    /// Returns the group's checkpoints, by subscription and partition. There are none if the store, or this database,
-    /// keeps no checkpoints. Cancel safe.
+    /// Returns the group's checkpoints, sorted by subscription and partition. The list is empty if the store does not
+    /// support checkpoints or the database has no checkpoint table. Cancel safe.
     ///
     /// # Errors
     ///
@@ -33,13 +33,14 @@ impl<S: InboxStore> Inbox<S> {
         Ok(all)
     }
 
-    /// Lets purges stop [waiting](Self::purge_delay) for the group's checkpoints that no consumer has continued for
-    /// `older_than`, and returns their number. Use it after you have stopped reading a topic, or renamed a
-    /// subscription.
+    /// Releases the group's checkpoints that no consumer has updated for `older_than`, so that they no longer [delay
+    /// purges](Self::purge_delay). Returns the number of released checkpoints.
     ///
-    /// A replay still skips what they cover. **Their other messages can be processed again** once the records are
-    /// purged, and the consumer warns of that. A consumer that continues a checkpoint makes purges wait again. If you
-    /// drop the future, only some may be released.
+    /// Use this after you stop reading a topic or rename a subscription.
+    ///
+    /// A replay still skips the messages that a released checkpoint marks as finished. **The partition's other messages
+    /// can be processed again** once their records are purged, and the consumer warns about that. If a consumer resumes
+    /// the checkpoint, it delays purges again. If you drop the future, only some checkpoints may be released.
     ///
     /// # Errors
     ///
@@ -53,10 +54,11 @@ impl<S: InboxStore> Inbox<S> {
         Ok(released)
     }
 
-    /// Deletes the group's checkpoints, and returns their number. **A replay then processes every message again whose
-    /// record is purged**, and commits that were lost before are not found.
+    /// Deletes the group's checkpoints, and returns how many were deleted. **A replay then reprocesses every message
+    /// whose record has been purged**, and commits that were lost before the reset go undetected.
     ///
-    /// Running consumers begin new checkpoints where they are. If you drop the future, some checkpoints may remain.
+    /// Running consumers start new checkpoints at their current positions. If you drop the future, some checkpoints may
+    /// remain.
     ///
     /// # Errors
     ///
@@ -69,7 +71,7 @@ impl<S: InboxStore> Inbox<S> {
     pub(crate) async fn reset_checkpoints_of(&self, group: &ConsumerGroup) -> Result<usize> {
         let shards = Shards::of(self.store());
         let mut count = 0;
-        // A shard that is down should stop the reset before it has changed the others.
+        // Read every shard first, so that an unavailable shard fails the reset before we have changed the others.
         shards.tables(group).await?;
         for shard in shards.all() {
             count += reset(shard, group).await?;
@@ -77,7 +79,8 @@ impl<S: InboxStore> Inbox<S> {
         Ok(count)
     }
 
-    /// Keeps checkpoints from skipping a message. Any shard may be its own, and may take over the others' checkpoints.
+    /// Marks a message as forgotten, so that no checkpoint skips its next delivery. We mark it in every shard, because
+    /// the message may be routed to any of them, and a shard can inherit another's checkpoints.
     pub(crate) async fn mark_forgotten(&self, id: MessageId) -> Result<()> {
         let shards = Shards::of(self.store());
         let tables = shards.tables(&self.group).await?;
@@ -115,7 +118,8 @@ async fn reset(shard: &dyn Checkpoints, group: &ConsumerGroup) -> Result<usize> 
     let Some(first) = read_table(shard, group).await? else {
         return Ok(0);
     };
-    // List the parts now, because those that appear later may belong to new checkpoints, and must stay.
+    // List the parts (overflow rows of large checkpoints) before deleting anything. Parts that appear later may belong
+    // to new checkpoints, and must be kept.
     let parts = first.all_parts().await?;
     let mut remaining = first.checkpoint_names();
     let count = remaining.len();
@@ -144,7 +148,8 @@ async fn mark_forgotten(table: &CheckpointTable<'_>, id: MessageId) -> Result<()
     Err(contention_error())
 }
 
-/// Lets a user without the privileges for checkpoints do what it could do without them.
+/// Turns a permission error from the checkpoint table into a warning, so that a database user without access to that
+/// table can still forget and purge records.
 pub(crate) fn warn_if_denied<T>(result: Result<T>) -> Result<()> {
     match result {
         Err(error) if error.kind() == ErrorKind::Denied => {

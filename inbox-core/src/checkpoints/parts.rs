@@ -1,8 +1,9 @@
-//! Stores a checkpoint that is too large for one row. The types here are part of the stored format.
+//! Splits a checkpoint that is too large for one row across several rows. These types are part of the stored format.
 //!
-//! Its row then names *parts*: rows with random names that never change. They are written before that row, and deleted
-//! after it has stopped naming them. The parts that the row names are the pieces of an [`Index`], which names one part
-//! for each page of ranges. So a write costs only the pages that it changes.
+//! The checkpoint's main row references *parts*: immutable overflow rows with random names. A part is written before
+//! the main row references it, and deleted after the main row stops referencing it. The main row lists the parts that
+//! hold the chunks of an [`Index`], and the index lists one part per page of ranges. An update therefore rewrites only
+//! the pages that changed.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::mem;
@@ -19,10 +20,10 @@ use crate::error::Result;
 
 pub(super) const PREFIX: &str = "part/";
 
-/// The most bytes in a row that names no parts. A row has less than 64 KiB.
+/// The maximum size of a checkpoint that is stored in a single row. Stores require rows to be smaller than 64 KiB.
 const MAX_ROW_BYTES: usize = 60 << 10;
 
-/// The most bytes in a piece of an index. Quoting can double them.
+/// The maximum size of one index chunk. Each chunk is stored as a JSON string, and escaping can double its size.
 const MAX_INDEX_CHUNK_BYTES: usize = 30 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -34,7 +35,7 @@ impl PartId {
     }
 }
 
-/// What a checkpoint's row has beside the checkpoint's fields.
+/// The extra field in a large checkpoint's main row, which lists the overflow rows that hold its [`Index`].
 #[derive(Default, Serialize, Deserialize)]
 struct Root {
     #[serde(default)]
@@ -49,21 +50,24 @@ struct Row {
     root: Root,
 }
 
-/// What is missing in a checkpoint's row.
+/// The data that was moved out of a large checkpoint's main row: its former filters, and references to its pages of
+/// ranges.
 #[derive(Serialize, Deserialize)]
 struct Index {
     /// The former filters, without their ranges.
     former: Vec<FormerFilter>,
-    /// The pages of each set of ranges, in the order of [`all_ranges`].
+    /// For each range set, in the order of [`all_ranges`], the id of each page's overflow row and the positions that
+    /// the page spans.
     pages: Vec<Vec<(PartId, Range<u64>)>>,
 }
 
-/// The further rows of large checkpoints, as a [`CheckpointTable`](super::CheckpointTable) has read them. Clones share
-/// their texts.
+/// The overflow rows (*parts*) of large checkpoints, as cached by a [`CheckpointTable`](super::CheckpointTable).
+///
+/// Clones share the row contents.
 #[derive(Debug, Clone, Default)]
 pub struct CheckpointParts(pub(super) HashMap<PartId, Arc<str>>);
 
-/// The rows for a checkpoint.
+/// A checkpoint serialized into its main row and any new overflow rows.
 pub(super) struct Split {
     pub(super) row: String,
     /// The parts that are not stored yet.
@@ -71,14 +75,16 @@ pub(super) struct Split {
 }
 
 impl CheckpointParts {
-    /// Returns the parts that a row needs, as far as those that are here tell.
+    /// Returns the ids of the overflow rows that a checkpoint's main row references. The ids of its pages are included
+    /// only if all chunks of its index are already cached.
     pub(super) fn referenced_by(&self, row: Option<&str>) -> HashSet<PartId> {
         let root: Root = row.and_then(|row| serde_json::from_str(row).ok()).unwrap_or_default();
         let pages = self.index(&root).into_iter().flat_map(|index| index.pages).flatten();
         pages.map(|(id, _)| id).chain(root.index).collect()
     }
 
-    /// Adds to the checkpoint from a row what that row's parts have. Returns `None` if one is missing or damaged.
+    /// Completes a checkpoint parsed from `row` with the data in its overflow rows. Returns `None` if an overflow row
+    /// is missing or corrupt.
     pub(super) fn assemble(&self, mut checkpoint: Checkpoint, row: &str) -> Option<Checkpoint> {
         let root: Root = serde_json::from_str(row).ok()?;
         if root.index.is_empty() {
@@ -100,8 +106,10 @@ impl CheckpointParts {
         Some(checkpoint)
     }
 
-    /// Divides a checkpoint into rows. It shares parts only with the row that it `replaces`, because those of any other
-    /// may be deleted meanwhile.
+    /// Serializes a checkpoint into a main row and, if it is large, overflow rows.
+    ///
+    /// Only the overflow rows in `replaces`, which belong to the row being replaced, are reused. Those of any other
+    /// checkpoint could be deleted concurrently.
     pub(super) fn split(&self, checkpoint: &Checkpoint, replaces: &HashSet<PartId>) -> Result<Split> {
         let mut checkpoint = checkpoint.clone();
         if all_ranges(&mut checkpoint).all(|ranges| ranges.pages.len() <= 1) {
@@ -119,7 +127,8 @@ impl CheckpointParts {
                 id
             })
         };
-        // The last page changes each second, so it stays in the row instead of becoming a part.
+        // The last page of `finished` changes about once a second, so keep it in the main row. Otherwise, every update
+        // would have to write new overflow rows.
         let last = checkpoint.finished.pages.pop();
         let pages = all_ranges(&mut checkpoint).map(|ranges| {
             let pages = mem::take(&mut ranges.pages).into_iter();
@@ -129,7 +138,7 @@ impl CheckpointParts {
         checkpoint.finished.pages.extend(last);
         let former = mem::take(&mut checkpoint.former);
         let text = to_json(&Index { former, pages })?;
-        // The text is ASCII, so a cut between any two bytes is valid.
+        // The JSON is pure ASCII, so splitting at any byte offset cannot break a character.
         let chunks = text
             .as_bytes()
             .chunks(MAX_INDEX_CHUNK_BYTES)

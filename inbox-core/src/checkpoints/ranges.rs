@@ -6,22 +6,24 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The most ranges in a page, so that it fits into a row in either of its forms.
+/// The maximum number of ranges per page, chosen so that a page fits in one row whether it is serialized as deltas or
+/// as start and end pairs.
 const MAX_RANGES_PER_PAGE: usize = 1_000;
 
-/// A set of positions in a log. It takes about four bytes per range, which its clones share.
+/// A set of positions in a log, stored as ranges. It uses about four bytes per range, and clones share that memory.
 #[derive(Clone, Default)]
 pub struct Ranges {
-    /// In ascending order. A change replaces only the pages that it touches.
+    /// The ranges in ascending order, split into pages so that an update only re-encodes the pages it touches.
     pub(super) pages: Vec<Page>,
 }
 
-/// Consecutive ranges, at least one.
+/// A non-empty, delta-encoded run of consecutive ranges.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Page {
-    /// From the start of the first to the end of the last.
+    /// The positions from the start of the page's first range to the end of its last range.
     pub(super) span: Range<u64>,
-    /// A JSON array with the distance of each start and end from the one before it, or from zero.
+    /// The range bounds (start, end, start, and so on) as a JSON array. Each bound is stored as its difference from the
+    /// previous bound, or from zero for the first.
     pub(super) deltas: Arc<str>,
 }
 
@@ -34,7 +36,7 @@ impl Page {
         Some(Self { span, deltas })
     }
 
-    /// A damaged page has no ranges, so that nothing is skipped because of it.
+    /// Decodes the page. A corrupt page yields no ranges, so that it can never cause a message to be skipped.
     fn unpack(&self) -> Vec<Range<u64>> {
         let deltas: Vec<u64> = serde_json::from_str(&self.deltas).unwrap_or_default();
         let ranges = deltas.chunks_exact(2).scan(0_u64, |end, pair| {
@@ -60,12 +62,12 @@ impl Ranges {
         self.extend([positions]);
     }
 
-    /// Removes the positions of all these ranges. That is fastest in ascending order.
+    /// Removes all positions in `ranges`. This is fastest if the ranges are in ascending order.
     pub fn remove(&mut self, ranges: impl IntoIterator<Item = Range<u64>>) {
         self.change(Change::Remove, ranges);
     }
 
-    /// Removes the positions from `end` on.
+    /// Removes all positions at or above `end`.
     pub fn truncate(&mut self, end: u64) {
         self.pages.retain(|page| page.span.start < end);
         self.remove(Some(end..u64::MAX));
@@ -84,7 +86,7 @@ impl Ranges {
         page.unpack().into_iter().find(|range| range.contains(&position))
     }
 
-    /// Returns the ranges in ascending order. None of them is empty, and no two touch.
+    /// Returns the ranges in ascending order. They are never empty, overlapping or adjacent.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = Range<u64>> + '_ {
         self.pages.iter().flat_map(Page::unpack)
     }
@@ -112,7 +114,8 @@ impl Ranges {
         }
     }
 
-    /// Returns the places of the pages that touch a range, or else of one next to it.
+    /// Returns the indexes of the pages that overlap or adjoin `range`. If there are none, returns the index of a
+    /// neighboring page, if any.
     fn pages_for(&self, range: &Range<u64>) -> Range<usize> {
         let first = self.pages.partition_point(|page| page.span.end < range.start);
         let end = self.pages.partition_point(|page| page.span.start <= range.end);
@@ -168,7 +171,7 @@ impl fmt::Debug for Ranges {
     }
 }
 
-/// Writes the ranges as pairs of a start and an end.
+/// Serializes the ranges as a list of `(start, end)` pairs.
 impl Serialize for Ranges {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let pairs: Vec<_> = self.iter().map(|range| (range.start, range.end)).collect();
@@ -192,7 +195,7 @@ mod tests {
 
     const POSITIONS: usize = 12_000;
 
-    /// A change of `count` ranges of one length, each at a distance from the one before.
+    /// Generates an add (`true`) or a remove (`false`) of evenly spaced ranges of equal length, like a comb's teeth.
     fn comb() -> impl Strategy<Value = (bool, Vec<Range<u64>>)> {
         let fine = (1..3_u64, 0..3_u64, 0..3_000_u64);
         let coarse = (0..3_000_u64, 0..3_000_u64, 1..3_u64);

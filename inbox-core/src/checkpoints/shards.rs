@@ -1,11 +1,12 @@
-//! [`Shards`]: finds the checkpoints of each shard of a store.
+//! [`Shards`]: access to the checkpoint table of each of a store's shards.
 
 use super::CheckpointTable;
 use crate::error::{ErrorKind, Result};
 use crate::message::ConsumerGroup;
 use crate::store::{Checkpoints, InboxStore};
 
-/// The checkpoints of each shard of a store. A store without shards counts as one, unless it keeps no checkpoints.
+/// The checkpoint storage of each of a store's shards. An unsharded store counts as one shard, or as none if it does
+/// not support checkpoints.
 pub(crate) struct Shards<'s> {
     unsharded: Option<&'s dyn Checkpoints>,
     per_shard: Vec<Box<dyn Checkpoints + 's>>,
@@ -25,7 +26,7 @@ impl<'s> Shards<'s> {
         self.per_shard.iter().map(|shard| &**shard).collect()
     }
 
-    /// Reads the [table](read_table) of each shard that has one.
+    /// Reads each shard's checkpoint table with [`read_table`], skipping shards that have no such table.
     pub(crate) async fn tables<'t>(&'t self, group: &'t ConsumerGroup) -> Result<Vec<CheckpointTable<'t>>> {
         let mut tables = Vec::new();
         for shard in self.all() {
@@ -35,7 +36,8 @@ impl<'s> Shards<'s> {
     }
 }
 
-/// Reads a shard's table without the parts of large checkpoints. Returns `None` if the database keeps no checkpoints.
+/// Reads a shard's checkpoint table, without the overflow rows of large checkpoints. Returns `None` if the table is
+/// missing or the store does not support checkpoints.
 pub(crate) async fn read_table<'s>(
     shard: &'s dyn Checkpoints,
     group: &'s ConsumerGroup,
@@ -43,7 +45,7 @@ pub(crate) async fn read_table<'s>(
     none_if_missing(CheckpointTable::read_without_parts(shard, group).await)
 }
 
-/// Returns `None` if the database keeps no checkpoints.
+/// Maps the errors for a missing or unsupported checkpoint table to `None`.
 pub(super) fn none_if_missing(table: Result<CheckpointTable<'_>>) -> Result<Option<CheckpointTable<'_>>> {
     match table {
         Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Unsupported) => Ok(None),

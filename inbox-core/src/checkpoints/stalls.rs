@@ -1,7 +1,7 @@
-//! [`Stalls`]: for how long purges have waited for each checkpoint while the group was at work. No I/O.
+//! [`Stalls`]: tracks how long each checkpoint has delayed purges without advancing. This module does no I/O.
 //!
-//! Consumers count that time, because only they know when they work. Purges act on it, because only they know the
-//! retention.
+//! Only time during which the group is active counts. Consumers accumulate that time, because only they know when they
+//! are active. Purges decide when to stop waiting, because only they know the retention period.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -10,20 +10,22 @@ use serde::{Deserialize, Serialize};
 
 use super::Checkpoint;
 
-/// A purge waits this many retentions for a checkpoint that does not advance.
+/// How many retention periods purges wait for a checkpoint that does not advance.
 const STALL_LIMIT_IN_RETENTIONS: u32 = 3;
 
-/// A purge waits at least this long, because a healthy checkpoint can rest for some seconds.
+/// The minimum time that purges wait for a stalled checkpoint, because even a healthy checkpoint can go several seconds
+/// without advancing.
 const MIN_STALL_LIMIT: Duration = Duration::from_secs(30);
 
-/// The most stalls in the notes, which must stay small. Further checkpoints are counted when these are released.
+/// The maximum number of stalled checkpoints to track, which bounds the size of the row that stores them. Any others
+/// are tracked once earlier ones have been released.
 const MAX_STALLS: usize = 300;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Stalls {
     counted_at: Option<SystemTime>,
-    /// The stalled checkpoints, by the names of their rows.
+    /// The stalled checkpoints, keyed by row name.
     rows: BTreeMap<String, Stall>,
 }
 
@@ -33,18 +35,19 @@ struct Stall {
     seconds: u64,
 }
 
-/// Why a checkpoint may not advance.
+/// The likely reason why a checkpoint is not advancing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StallReason {
-    /// No consumer continues it.
+    /// No consumer is updating the checkpoint.
     NoConsumer,
-    /// Its consumer has to read positions that the broker counts as acknowledged.
+    /// The consumer has yet to reread the gap: positions that are acked at the broker but not yet accounted for in the
+    /// checkpoint.
     Gap,
-    /// Its consumer has to read older positions.
+    /// The consumer has yet to finish its survey, the scan that matches older messages in the log to their records.
     Survey,
 }
 
-/// What decides whether the checkpoints of a group are stalled.
+/// The group-wide inputs for deciding whether a checkpoint is stalled.
 #[derive(Clone, Copy)]
 pub(super) struct StallContext {
     pub(super) now: SystemTime,
@@ -52,7 +55,10 @@ pub(super) struct StallContext {
     pub(super) checkpoint_count: usize,
 }
 
-/// Returns how often a consumer with so many partitions writes each idle checkpoint: one per second at most.
+/// Returns the interval at which a consumer rewrites each idle checkpoint.
+///
+/// The interval is at least ten seconds, and grows with the number of partitions so that a consumer writes at most one
+/// idle checkpoint per second.
 #[doc(hidden)]
 pub fn heartbeat(partitions: usize) -> Duration {
     Duration::from_secs(partitions.max(10) as u64)
@@ -63,8 +69,9 @@ impl StallContext {
         self.now.duration_since(checkpoint.last_active_at()).unwrap_or_default()
     }
 
-    /// Returns why a checkpoint may not advance, and the position that purges wait for. A message that the broker has
-    /// no ack of is no obstacle, because purges must wait for it.
+    /// Returns why a checkpoint appears to be stalled and the position at which it is stuck, or `None` if it is not.
+    ///
+    /// Waiting for an unacked message does not count as a stall, because purges must keep waiting in that case.
     pub(super) fn stall_reason(self, checkpoint: &Checkpoint) -> Option<(StallReason, u64)> {
         let waited_for = self.now.duration_since(checkpoint.purge_limit()?).unwrap_or_default();
         if waited_for <= 2 * heartbeat(self.checkpoint_count) {
@@ -85,7 +92,9 @@ impl StallContext {
 }
 
 impl Stalls {
-    /// Counts the time since the last count, as far as the caller has been at work without a break.
+    /// Updates the list of stalled checkpoints, and adds the time since the last call to each that has not advanced.
+    ///
+    /// At most `active_for`, the time for which the caller has been continuously active, is added.
     pub(super) fn count<'c>(
         &mut self,
         blocking_purge: impl Iterator<Item = (&'c String, Checkpoint)>,
@@ -97,8 +106,8 @@ impl Stalls {
         let stall = |(name, checkpoint): (&String, Checkpoint)| {
             let (stall_reason, position) = context.stall_reason(&checkpoint)?;
             let earlier = self.rows.get(name).filter(|earlier| earlier.position == position);
-            // Count only the time that it takes to notice a missing consumer. The checkpoint's age proves no more,
-            // because it may just have come from a backup.
+            // A new stall starts with only the time it takes to detect a missing consumer. We cannot use the
+            // checkpoint's age, because it may have just been restored from an old backup.
             let detection_seconds = match stall_reason {
                 StallReason::NoConsumer => (2 * heartbeat(0)).min(active_for).as_secs(),
                 StallReason::Gap | StallReason::Survey => 0,
@@ -112,7 +121,8 @@ impl Stalls {
         self.counted_at = (!self.rows.is_empty()).then(|| context.now - fraction);
     }
 
-    /// Returns the obstacle of a checkpoint that a purge with this retention should no longer wait for.
+    /// Returns the reason for a checkpoint's stall if it has lasted so long that a purge with this `retention` should
+    /// stop waiting for the checkpoint.
     pub(super) fn overdue(
         &self,
         name: &str,

@@ -1,4 +1,4 @@
-//! [`CheckpointTable`]: reads and writes the rows of a group.
+//! [`CheckpointTable`]: reads and writes a group's rows in the checkpoint table.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::{ConsumerGroup, MessageId};
 use crate::store::{CheckpointRows, Checkpoints};
 
-/// The prefix of the rows that are read together.
+/// The common name prefix of the rows that [`CheckpointTable`] loads in a single request.
 const STATE_PREFIX: &str = "state/";
 const CHECKPOINT_PREFIX: &str = "state/log/";
 const NOTES_ROW: &str = "state/notes";
@@ -23,15 +23,15 @@ const DATABASE_NAME_ROW: &str = "state/name";
 const RESET_PREFIX: &str = "state/reset/";
 const FORGOTTEN_PREFIX: &str = "forgotten/";
 
-/// How often the rows are read beside consumers that replace their parts.
+/// The maximum number of attempts to read large checkpoints while consumers keep replacing their overflow rows.
 const ATTEMPTS: usize = 20;
 
 const SEAL_ID: Uuid = Uuid::from_u128(0x5d0c_7a1e_93b4_4f6a_8c27_e1b0_6f4d_92a4);
 
-/// The rows of a group as they were read, with the changes that were made through this value.
+/// A snapshot of a group's rows in the checkpoint table, kept up to date with the writes made through it.
 ///
-/// Each change returns `false` if somebody else has changed its row, or if the database has another timeline. All
-/// methods are cancel safe.
+/// Every write is a compare-and-swap. It returns `false` if someone else has changed the row, or if the database's
+/// [timeline](CheckpointRows::timeline) has changed, as it does after a failover. All methods are cancel safe.
 pub struct CheckpointTable<'s> {
     store: &'s dyn Checkpoints,
     group: &'s ConsumerGroup,
@@ -41,7 +41,7 @@ pub struct CheckpointTable<'s> {
 
 #[allow(clippy::missing_errors_doc, reason = "`read` describes the errors of all methods")]
 impl<'s> CheckpointTable<'s> {
-    /// Reads the checkpoints and the notes of a group.
+    /// Reads a group's checkpoints and its [`GroupNotes`].
     ///
     /// # Errors
     ///
@@ -50,7 +50,8 @@ impl<'s> CheckpointTable<'s> {
         Self::read_again(store, group, CheckpointParts::default()).await
     }
 
-    /// Like [`read`](Self::read), but does not read the [`parts`](Self::parts) of an earlier table again.
+    /// Like [`read`](Self::read), but reuses the overflow rows that an earlier snapshot has cached (its
+    /// [`parts`](Self::parts)) instead of fetching them again.
     pub async fn read_again(
         store: &'s dyn Checkpoints,
         group: &'s ConsumerGroup,
@@ -63,8 +64,8 @@ impl<'s> CheckpointTable<'s> {
                 return Ok(table);
             }
             let read = store.read_checkpoints(group, STATE_PREFIX).await?;
-            // If no row has changed, the missing part was not replaced: its checkpoint is damaged, and reading again is
-            // useless.
+            // An overflow row is missing. If no checkpoint has changed since our last read, a concurrent write cannot
+            // be the cause: the checkpoint is corrupt, and retrying would not help.
             if read.rows == table.read.rows {
                 return Ok(table);
             }
@@ -76,7 +77,7 @@ impl<'s> CheckpointTable<'s> {
         ))
     }
 
-    /// Reads the table without the parts of large checkpoints, so their ranges are incomplete.
+    /// Reads the table without the overflow rows of large checkpoints, whose position ranges are then incomplete.
     pub(crate) async fn read_without_parts(store: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Result<Self> {
         let read = store.read_checkpoints(group, STATE_PREFIX).await?;
         let parts = CheckpointParts::default();
@@ -88,7 +89,8 @@ impl<'s> CheckpointTable<'s> {
         })
     }
 
-    /// Like [`read_without_parts`](Self::read_without_parts), but takes the rows from a read of the whole group.
+    /// Like [`read_without_parts`](Self::read_without_parts), but uses `all`, an earlier read of all the group's rows,
+    /// instead of querying the store.
     pub(crate) fn from_rows(store: &'s dyn Checkpoints, group: &'s ConsumerGroup, all: &CheckpointRows) -> Self {
         Self {
             store,
@@ -98,7 +100,8 @@ impl<'s> CheckpointTable<'s> {
         }
     }
 
-    /// Reads the parts that the checkpoints name, and drops the others. Returns whether none is missing.
+    /// Fetches the overflow rows that the checkpoints reference, and evicts unreferenced ones from the cache. Returns
+    /// `false` if a referenced row does not exist.
     async fn read_parts(&mut self) -> Result<bool> {
         loop {
             let rows = self.checkpoint_rows();
@@ -118,32 +121,34 @@ impl<'s> CheckpointTable<'s> {
         }
     }
 
-    /// Returns the further rows of checkpoints that are too large for one.
+    /// Returns the cached overflow rows of checkpoints that are too large for a single row.
     pub const fn parts(&self) -> &CheckpointParts {
         &self.parts
     }
 
-    /// Returns the id of each group's [seal](Checkpoint::sealed_at).
+    /// Returns the message id of the [seal](Checkpoint::sealed_at), the marker record that detects a restore of the
+    /// records without the checkpoints. The id is the same in every group.
     pub fn seal_id() -> MessageId {
         MessageId::from_uuid(SEAL_ID).unwrap_or_else(|_| unreachable!("only zero is invalid"))
     }
 
-    /// Returns the store's time at the read.
+    /// Returns when the table was read, by the store's clock.
     pub const fn now(&self) -> SystemTime {
         self.read.now
     }
 
-    /// Returns the store's time at the read, unless that clock is simulated.
+    /// Returns when the table was read, by the store's clock, or `None` if that clock is simulated.
     pub(crate) fn real_time(&self) -> Option<SystemTime> {
         self.read.real_time()
     }
 
-    /// Returns the store's [timeline](CheckpointRows::timeline) at the read.
+    /// Returns the store's [timeline](CheckpointRows::timeline) when the table was read. The value changes whenever the
+    /// database may have lost commits.
     pub fn timeline(&self) -> &str {
         &self.read.timeline
     }
 
-    /// Returns all checkpoints, by subscription and partition.
+    /// Returns all checkpoints, sorted by subscription and partition.
     pub fn checkpoints(&self) -> Result<Vec<Checkpoint>> {
         let parsed = self
             .checkpoint_rows()
@@ -153,7 +158,7 @@ impl<'s> CheckpointTable<'s> {
         Ok(all)
     }
 
-    /// Returns one checkpoint.
+    /// Returns a subscription's checkpoint for one partition, if it exists.
     pub fn checkpoint(&self, subscription: &str, partition: &str) -> Result<Option<Checkpoint>> {
         self.load_with_parts(&checkpoint_row_name(subscription, partition))
     }
@@ -175,7 +180,8 @@ impl<'s> CheckpointTable<'s> {
         }
         is_written = is_written && self.swap(name.clone(), Some(row)).await?;
         for id in touched.difference(&self.parts_of(&name)) {
-            // A part that stays behind does no harm, and a reset deletes it.
+            // Delete the overflow rows that are no longer referenced. This is best effort: an orphaned row is harmless,
+            // and the next reset deletes it.
             let Some(text) = self.parts.0.remove(id) else { continue };
             if self.swap_part(*id, Some(&text), None).await.is_err() {
                 break;
@@ -184,7 +190,7 @@ impl<'s> CheckpointTable<'s> {
         Ok(is_written)
     }
 
-    /// Deletes a checkpoint. Its parts stay until the next reset.
+    /// Deletes a checkpoint's main row. Any overflow rows remain until the group's checkpoints are reset.
     #[doc(hidden)]
     pub async fn remove(&mut self, checkpoint: &Checkpoint) -> Result<bool> {
         self.swap(
@@ -204,7 +210,7 @@ impl<'s> CheckpointTable<'s> {
         self.swap(DATABASE_NAME_ROW.into(), Some(to_json(name)?)).await
     }
 
-    /// Returns the partitions of the checkpoints that keep purges waiting, and may not advance by themselves.
+    /// Returns the partitions whose checkpoints are delaying purges and appear to have stopped advancing.
     #[doc(hidden)]
     pub fn stalled_partitions(&self) -> BTreeSet<String> {
         let context = self.stall_context();
@@ -214,7 +220,8 @@ impl<'s> CheckpointTable<'s> {
         stalled.map(|(_, checkpoint)| checkpoint.partition).collect()
     }
 
-    /// Notes which checkpoints have not advanced, although the caller has been at work for this long.
+    /// Records in `notes` which checkpoints are stalled, and for how long. `active_for` is how long the calling
+    /// consumer has been continuously active, and limits the time that is added.
     #[doc(hidden)]
     pub fn count_stalls(&self, notes: &mut GroupNotes, active_for: Duration) {
         notes
@@ -222,7 +229,7 @@ impl<'s> CheckpointTable<'s> {
             .count(self.blocking_purge(), self.stall_context(), active_for);
     }
 
-    /// Ends the wait for the checkpoints that have not advanced for too long, and returns them.
+    /// Stops checkpoints that have been stalled for too long from delaying purges, and returns those checkpoints.
     pub(crate) async fn release_stalled(&mut self, retention: Duration) -> Result<Vec<(Checkpoint, StallReason)>> {
         let stalls = self.notes().unwrap_or_default().stalls;
         let context = self.stall_context();
@@ -241,7 +248,9 @@ impl<'s> CheckpointTable<'s> {
         Ok(released)
     }
 
-    /// Leaves the positions that the survey has not reached in doubt.
+    /// Abandons a stalled survey (the scan that matches old messages to records), so that it stops delaying purges.
+    ///
+    /// The unchecked positions are merged into `passed`, so a replay treats their messages as possibly processed.
     async fn end_survey(&mut self, name: String, checkpoint: &Checkpoint) -> Result<bool> {
         let (Some(mut row), Some(unsurveyed)) = (self.parse::<serde_json::Map<_, _>>(&name)?, &checkpoint.unsurveyed)
         else {
@@ -265,7 +274,7 @@ impl<'s> CheckpointTable<'s> {
         }
     }
 
-    /// Returns the notes, which are empty if there is no row.
+    /// Returns the group's shared notes, or empty notes if none are stored.
     pub fn notes(&self) -> Result<GroupNotes> {
         self.parse(NOTES_ROW).map(Option::unwrap_or_default)
     }
@@ -275,14 +284,15 @@ impl<'s> CheckpointTable<'s> {
         self.swap(NOTES_ROW.into(), Some(to_json(notes)?)).await
     }
 
-    /// Reads the ids of the messages that were [forgotten](crate::Inbox::forget), and that no checkpoint skips.
+    /// Reads the ids of [forgotten](crate::Inbox::forget) messages. A consumer must not skip these messages, even if a
+    /// checkpoint marks their positions as finished.
     pub async fn forgotten(&self) -> Result<HashSet<MessageId>> {
         let marks = self.store.read_checkpoints(self.group, FORGOTTEN_PREFIX).await?;
         let id = |name: &String| name.strip_prefix(FORGOTTEN_PREFIX)?.parse().ok();
         Ok(marks.rows.keys().filter_map(id).collect())
     }
 
-    /// Adds or removes the mark of a forgotten message.
+    /// Adds or removes the marker row that stops checkpoints from skipping a forgotten message.
     pub async fn set_forgotten(&self, id: MessageId, is_forgotten: bool) -> Result<bool> {
         let name = format!("{FORGOTTEN_PREFIX}{id}");
         let mark = self.store.read_checkpoints(self.group, &name).await?;
@@ -293,16 +303,19 @@ impl<'s> CheckpointTable<'s> {
         self.store.swap_checkpoint(self.group, swap).await
     }
 
-    /// Returns how far the group may have got in a partition at the last [reset](crate::Inbox::reset_checkpoints). A
-    /// new checkpoint says nothing about the messages before that.
+    /// Returns the furthest position that the group may have reached in `partition` when its checkpoints were last
+    /// [reset](crate::Inbox::reset_checkpoints).
+    ///
+    /// A checkpoint created after the reset says nothing about earlier messages.
     pub fn reset_at(&self, partition: &str) -> Option<u64> {
         self.parse(&reset_row_name(partition)).ok().flatten()
     }
 
-    /// Notes how far a checkpoint has got, and deletes it.
+    /// Deletes the checkpoint in the row `name`, after saving its position for [`reset_at`](Self::reset_at).
     pub(crate) async fn reset(&mut self, name: String) -> Result<bool> {
         if let Ok(Some(checkpoint)) = self.parse::<Checkpoint>(&name) {
-            // An open checkpoint does not show how far the group has got, so assume the furthest position.
+            // If the checkpoint is open, its consumer is running or has crashed, and may be well past the stored
+            // position. Assume the highest possible position.
             let reached = if checkpoint.is_open {
                 u64::MAX
             } else {
@@ -320,7 +333,8 @@ impl<'s> CheckpointTable<'s> {
         self.swap(name, None).await
     }
 
-    /// Sets [`Checkpoint::is_released`] in a row. A store that joins several shards has its own names for their rows.
+    /// Sets [`Checkpoint::is_released`] in the row `name`. We take the row name instead of deriving it from the
+    /// checkpoint, because a store that combines several shards renames their rows.
     pub(crate) async fn release(&mut self, name: String) -> Result<bool> {
         let Some(mut row) = self.parse::<serde_json::Map<_, _>>(&name)? else {
             return Ok(false);
@@ -329,12 +343,12 @@ impl<'s> CheckpointTable<'s> {
         self.swap(name, Some(to_json(&row)?)).await
     }
 
-    /// Returns all parts, also those that a crash has left behind.
+    /// Reads all of the group's overflow rows, including those orphaned by a crash.
     pub(crate) async fn all_parts(&self) -> Result<CheckpointRows> {
         self.store.read_checkpoints(self.group, parts::PREFIX).await
     }
 
-    /// Deletes [parts](Self::all_parts) that no checkpoint names any more.
+    /// Deletes the given [overflow rows](Self::all_parts). No checkpoint may still reference them.
     pub(crate) async fn delete_parts(&self, parts: &CheckpointRows) -> Result<()> {
         for name in parts.rows.keys() {
             self.store.swap_checkpoint(self.group, parts.swap(name, None)).await?;
@@ -346,8 +360,9 @@ impl<'s> CheckpointTable<'s> {
         self.checkpoint_rows().map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the checkpoints that purges wait for, with their rows' names but without their parts. Consumers cannot
-    /// use rows that cannot be parsed.
+    /// Returns the checkpoints that delay purges, with their row names but without the data in their overflow rows.
+    ///
+    /// Rows that cannot be parsed are skipped, because consumers cannot use them either.
     pub(crate) fn blocking_purge(&self) -> impl Iterator<Item = (&String, Checkpoint)> {
         let parsed = self
             .checkpoint_rows()
@@ -355,7 +370,7 @@ impl<'s> CheckpointTable<'s> {
         parsed.filter(|(_, checkpoint)| checkpoint.purge_limit().is_some())
     }
 
-    /// Returns how long before the read a time was.
+    /// Returns the time elapsed between `time` and when the table was read, or zero if `time` is later.
     pub(crate) fn age_of(&self, time: SystemTime) -> Duration {
         self.now().duration_since(time).unwrap_or_default()
     }

@@ -1,7 +1,8 @@
-//! Records metrics through the `metrics` crate. Without a feature for one of its versions, these functions do nothing.
+//! Records metrics through the `metrics` crate. These functions do nothing unless the `metrics` or `metrics-0_24`
+//! feature is enabled.
 //!
-//! The names follow OpenTelemetry's conventions for messaging, if these define the metric. The page `monitoring.md` of
-//! the guide explains each metric.
+//! Metric names follow OpenTelemetry's messaging conventions where those define the metric. The guide's `monitoring.md`
+//! page explains each metric.
 
 #[cfg(not(any(feature = "metrics", feature = "metrics-0_24")))]
 pub use self::no_gauges::{keep_recording_pending, keep_recording_shards, record_in_background};

@@ -1,8 +1,8 @@
-//! The steps of a transaction, for authors of consumers. Applications use [`Inbox::process`] instead.
+//! Low-level transaction operations for authors of consumers. Applications use [`Inbox::process`] instead.
 //!
-//! These functions ignore the inbox's retry policy and time limit, and do not count messages in the [metrics](meter).
-//! Each waits ten seconds longer than the store's [`longest_wait`](Transactions::longest_wait) for an answer. They are
-//! as cancel safe as the methods of the store that they call.
+//! These functions ignore the inbox's retry policy and timeout, and do not count messages in the [metrics](meter). Each
+//! times out ten seconds after the store's [`longest_wait`](Transactions::longest_wait). They are as cancel safe as the
+//! store methods that they call.
 
 pub mod meter;
 mod uncounted;
@@ -33,7 +33,7 @@ use crate::store::Transactions;
 pub use crate::timers::handler_cancels::Cancels;
 pub use crate::upkeep::purge::background::purge_from_start;
 
-/// How timers and schedules are stored. Only for the crates of this project.
+/// The storage format of timers and schedules. Only for this project's crates.
 #[doc(hidden)]
 pub mod timers {
     pub use crate::timers::change::{Rest, TimerChange};
@@ -41,14 +41,14 @@ pub mod timers {
     pub use crate::timers::slot::{Content, FIRED, Recurrence, Slot, TICK, Version, whole};
 }
 
-/// How ordered ids are derived and noted. Only for the crates of this project.
+/// Derives ordered ids, and describes which messages get them. Only for this project's crates.
 #[doc(hidden)]
 pub mod ordered {
     pub use crate::group_state::rows::IdOrder;
     pub use crate::message::ordered::{number_in, number_of, with_number};
 }
 
-/// The rows of a group that are no checkpoints. Only for the crates of this project.
+/// Group-wide state in the checkpoint table, such as pauses and rate limits. Only for this project's crates.
 #[doc(hidden)]
 pub mod state {
     pub use crate::group_state::rows::{
@@ -56,11 +56,11 @@ pub mod state {
     };
 }
 
-/// Begins a transaction, and claims messages in it. Returns one answer per delivery, in the same order.
+/// Begins a transaction and claims messages in it. Returns one result per delivery, in the same order.
 ///
-/// A delivery [with a lease](Delivery::with_lease) is [settled](crate::Pending::settle). Its answer is
-/// [`Claim::InFlight`] if the lease is lost. If an id occurs twice, the second answer is [`Claim::Duplicate`], which
-/// holds only if the transaction commits.
+/// A delivery [with a lease](Delivery::with_lease) is [settled](crate::Pending::settle): its pending row is deleted in
+/// the transaction. Its result is [`Claim::InFlight`] if the lease was lost. If an id occurs twice, the second result
+/// is [`Claim::Duplicate`], which is valid only if the transaction commits.
 ///
 /// # Errors
 ///
@@ -69,7 +69,8 @@ pub async fn begin<S: Transactions>(inbox: &Inbox<S>, deliveries: &[Delivery]) -
     Ok(inbox.begin(deliveries, None, deadline(inbox)).await?)
 }
 
-/// Like [`begin`], with an [idle limit](Transactions::begin_limited) for a handler that may take `handler_time`.
+/// Like [`begin`], but with an [idle timeout](Transactions::begin_limited) on the transaction that allows for a handler
+/// running for up to `handler_time`.
 #[doc(hidden)]
 pub async fn begin_limited<S: Transactions>(
     inbox: &Inbox<S>,
@@ -79,7 +80,8 @@ pub async fn begin_limited<S: Transactions>(
     Ok(inbox.begin(deliveries, Some(handler_time), deadline(inbox)).await?)
 }
 
-/// Like [`begin`], for a transaction that has [begun early](Transactions::can_begin_early) and is still empty.
+/// Claims messages like [`begin`], but in `tx`, an empty transaction that was [begun ahead of
+/// time](Transactions::can_begin_early).
 ///
 /// # Errors
 ///
@@ -96,12 +98,13 @@ pub async fn claim<S: Transactions>(
 ///
 /// # Errors
 ///
-/// Returns the errors of [`Transactions::commit`], and [`ErrorKind::OutcomeUnknown`] if the store does not answer.
+/// Returns the errors of [`Transactions::commit`], and [`ErrorKind::OutcomeUnknown`] if the store does not respond.
 pub async fn commit<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx) -> Result<()> {
     Ok(inbox.commit(tx, deadline(inbox)).await?)
 }
 
-/// Like [`commit`], but with [`Transactions::commit_and_chain`].
+/// Like [`commit`], but uses [`Transactions::commit_and_chain`], which may also begin the next transaction in the same
+/// round trip.
 #[doc(hidden)]
 pub async fn commit_and_chain<S: Transactions>(
     inbox: &Inbox<S>,
@@ -112,25 +115,25 @@ pub async fn commit_and_chain<S: Transactions>(
     Ok(inbox.await_commit(commit, deadline(inbox)).await?)
 }
 
-/// Rolls back a transaction. Waits only five seconds, because the store can continue in the background.
+/// Rolls back a transaction. Waits at most five seconds, because the store can finish the rollback in the background.
 ///
 /// # Errors
 ///
-/// Returns the errors of [`Transactions::rollback`], and [`ErrorKind::Unavailable`] if the store does not answer.
+/// Returns the errors of [`Transactions::rollback`], and [`ErrorKind::Unavailable`] if the store does not respond.
 pub async fn roll_back<S: Transactions>(inbox: &Inbox<S>, tx: S::Tx) -> Result<()> {
     inbox.roll_back(tx).await
 }
 
-/// Waits for any other call of the store.
+/// Awaits an arbitrary store call, with the same timeout as the other functions in this module.
 ///
 /// # Errors
 ///
-/// Returns the error of `call`, or [`ErrorKind::Unavailable`] if the store does not answer.
+/// Returns the error of `call`, or [`ErrorKind::Unavailable`] if the store does not respond.
 pub async fn answer<S: Transactions, T>(inbox: &Inbox<S>, call: impl Future<Output = Result<T>>) -> Result<T> {
     deadline(inbox).await_store(call, ErrorKind::Unavailable).await
 }
 
-/// Returns the record of a message if the message is not pending.
+/// Returns a message's record if the message has been processed, meaning that it has a record and is not pending.
 ///
 /// # Errors
 ///
@@ -139,8 +142,9 @@ pub async fn find_processed<S: Transactions>(inbox: &Inbox<S>, delivery: Deliver
     answer(inbox, inbox.find_processed(delivery)).await
 }
 
-/// Runs `work` for any time, and keeps renewing the leases for `duration`. If all are lost, drops `work` and returns
-/// `None`. Applications use [`Inbox::process_leased`] instead.
+/// Runs `work` without a timeout, while periodically renewing `leases` for `duration` at a time.
+///
+/// If all leases are lost, drops `work` and returns `None`. Applications use [`Inbox::process_leased`] instead.
 ///
 /// If you drop the future, the leases are released in the background. Requires a tokio runtime.
 pub async fn renew_during<S: Transactions, T>(
@@ -152,7 +156,7 @@ pub async fn renew_during<S: Transactions, T>(
     inbox.renew_during(leases, duration, work).await
 }
 
-/// Ends leases without counting their attempts.
+/// Releases leases without counting an attempt against their messages.
 ///
 /// # Errors
 ///
@@ -163,7 +167,8 @@ pub async fn release<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Res
     answer(inbox, released).await.map(drop)
 }
 
-/// Ends leases without counting their attempts, and makes the messages due after `delay`. Returns how many were valid.
+/// Releases leases without counting an attempt, and makes their messages due after `delay`. Returns the number of
+/// leases that were still valid.
 ///
 /// # Errors
 ///
@@ -183,7 +188,8 @@ pub async fn postpone<S: Transactions>(
         .count())
 }
 
-/// Deletes taken messages whose work was outside the store.
+/// Deletes leased pending messages whose work was completed outside the store, such as messages that an outbox relay
+/// has published.
 ///
 /// # Errors
 ///
@@ -197,18 +203,18 @@ pub async fn finish<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Resu
 ///
 /// # Errors
 ///
-/// Returns the same errors as [`Inbox::pause`], also if the table is missing.
+/// Returns the same errors as [`Inbox::pause`], including an error if the checkpoint table is missing.
 pub async fn is_paused<S: Transactions>(inbox: &Inbox<S>) -> Result<bool> {
     Ok(answer(inbox, inbox.read_pause(state::Pause::OfGroup)).await?.is_some())
 }
 
-/// Subscribes to hints that this process has enqueued messages for the inbox's group.
+/// Subscribes to in-process notifications that messages have been enqueued for the inbox's group.
 pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
     inbox.wakeups.subscribe(inbox.group())
 }
 
-/// Notes that a consumer of the inbox reads `source`. Warns if another consumer of its group, on a clone of the inbox,
-/// reads something else.
+/// Registers that a consumer of this inbox reads from `source`. Logs a warning if another consumer of the same group,
+/// on a clone of this inbox, reads from a different source.
 pub fn reading<S: Transactions>(inbox: &Inbox<S>, source: &str) -> Reading {
     inbox.registry.register_source(inbox.group(), source)
 }

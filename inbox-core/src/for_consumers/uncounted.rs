@@ -1,5 +1,5 @@
-//! Processing for inbox-http, which counts outcomes itself: a request with another fingerprint can still be a
-//! duplicate.
+//! Variants of the processing methods that do not record the outcome metric. `inbox-http` records outcomes itself,
+//! because it can treat a request with a different fingerprint as a duplicate.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::outcome::Outcome;
 use crate::store::Transactions;
 
 impl<S: Transactions> Inbox<S> {
-    /// Like [`process`](Self::process), but leaves `meter::message` to the caller.
+    /// Like [`process`](Self::process), but the caller must record the outcome with `meter::message`.
     #[doc(hidden)]
     pub fn process_uncounted<T, F>(&self, delivery: Delivery, handler: F) -> impl Future<Output = Result<Outcome<T>>>
     where
@@ -19,7 +19,7 @@ impl<S: Transactions> Inbox<S> {
         self.run(delivery, handler)
     }
 
-    /// Like [`process_leased`](Self::process_leased), but leaves `meter::message` to the caller.
+    /// Like [`process_leased`](Self::process_leased), but the caller must record the outcome with `meter::message`.
     #[doc(hidden)]
     pub fn process_leased_uncounted<T, W, H>(
         &self,

@@ -1,4 +1,4 @@
-//! Shows the holds of rate limits to operators, and ends them.
+//! Operator methods that list and end rate limit holds.
 
 use std::time::SystemTime;
 
@@ -10,20 +10,21 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::Inbox;
 use crate::store::InboxStore;
 
-/// How often a change is tried beside the consumers.
+/// The maximum number of compare-and-swap attempts when consumers keep updating the rate limit's row.
 const ATTEMPTS: usize = 10;
 
-/// A rate limit under which nothing runs, because a handler has returned [`Error::hold_back`].
+/// A temporary suspension of all messages under a rate limit, which a handler requested by returning
+/// [`Error::hold_back`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Hold {
-    /// Pass this to [`Inbox::end_hold`]. It is the same for all holds of one limit.
+    /// The id of the rate limit, to pass to [`Inbox::end_hold`]. Successive holds on a limit have the same id.
     pub id: String,
-    /// What is limited, such as `the route "labels.print"`.
+    /// What the rate limit applies to, such as `the route "labels.print"`.
     pub scope: String,
-    /// When it ends by itself, by the store's clock.
+    /// When the hold expires, by the store's clock.
     pub until: SystemTime,
-    /// The reason that the handler gave. Empty if version 0.1.4 has stored the hold.
+    /// The reason that the handler gave. Empty if the hold was stored by version 0.1.4.
     pub reason: String,
 }
 
@@ -49,7 +50,10 @@ impl Hold {
 
 /// # For operators: holds of rate limits
 impl<S: InboxStore> Inbox<S> {
-    /// Returns the group's holds. There are none if the store, or this database, keeps no checkpoints. Cancel safe.
+    /// Returns the group's active holds: the rate limits that handlers have temporarily suspended.
+    ///
+    /// The list is empty if the store does not support checkpoints or the database has no checkpoint table, which is
+    /// where holds are stored. Cancel safe.
     ///
     /// # Errors
     ///
@@ -67,8 +71,9 @@ impl<S: InboxStore> Inbox<S> {
         Ok(holds)
     }
 
-    /// Ends a [hold](Self::holds) and deletes its reason. Within a few seconds, its messages run at the limit's rate
-    /// again, and a handler can ask for another hold. Returns `false` if there is no hold with this id. Cancel safe.
+    /// Ends a [hold](Self::holds) early. Returns `false` if there is no active hold with this id. Cancel safe.
+    ///
+    /// Within a few seconds, the held messages resume at the configured rate, and a handler can request a new hold.
     ///
     /// # Errors
     ///

@@ -1,6 +1,7 @@
-//! What all processes of a group share beside its checkpoints: pauses, rate limits, the kind of ids and the home shard.
+//! State that all processes of a group share, apart from checkpoints: pauses, rate limits, the ordered id setting, and
+//! which shard stores schedules and rate limits.
 //!
-//! [`rows`] reads and writes that state. The other modules have the methods by which operators change it.
+//! [`rows`] reads and writes this state. The other modules contain the operator methods that change it.
 
 mod holds;
 mod pauses;

@@ -12,20 +12,20 @@ use crate::store::InboxStore;
 
 /// # For operators: pauses
 impl<S: InboxStore> Inbox<S> {
-    /// Pauses the group's consumers, or its relays, in all processes. Returns `false` if it was paused already. Cancel
-    /// safe.
+    /// Pauses the group's consumers or outbox relays in all processes. Returns `false` if the group was already paused.
+    /// Cancel safe.
     ///
-    /// Within about two seconds, they start nothing more, and finish the batches that they have begun. Messages can
-    /// still be enqueued, and [`process`](Self::process) still works. The pause outlasts restarts.
+    /// Within about two seconds, they stop starting new work. Batches in progress run to completion. Messages can still
+    /// be enqueued, and [`process`](Self::process) still works. The pause persists across restarts.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Checkpoints`], and [`ErrorKind::Unsupported`] if the store has none.
+    /// Returns the errors of [`Checkpoints`], and [`ErrorKind::Unsupported`] if the store does not support checkpoints.
     pub async fn pause(&self) -> Result<bool> {
         self.set_paused(Pause::OfGroup, true).await
     }
 
-    /// Ends a [pause](Self::pause). Returns `false` if there was none. Cancel safe.
+    /// Resumes a [paused](Self::pause) group. Returns `false` if the group was not paused. Cancel safe.
     ///
     /// # Errors
     ///
@@ -39,17 +39,18 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Checkpoints::read_checkpoints`], except that a database without their table has no
-    /// pause.
+    /// Returns the errors of [`Checkpoints::read_checkpoints`]. A missing checkpoint table is not an error: the group
+    /// then counts as not paused.
     pub async fn paused_since(&self) -> Result<Option<SystemTime>> {
         self.find_pause(Pause::OfGroup).await
     }
 
-    /// Pauses only the group's timers and schedules, in all processes. Returns `false` if they were paused already.
+    /// Pauses only the group's timers and schedules, in all processes. Returns `false` if they were already paused.
     /// Cancel safe.
     ///
-    /// Consumers finish the firings that they have begun, and process all other messages as usual, also those of timers
-    /// that have fired. Timers can still be set and cancelled. Afterwards, a schedule's policy for missed runs applies.
+    /// Consumers finish firing any timers in progress, and process all other messages as usual, including the messages
+    /// of timers that have already fired. Timers can still be set and cancelled. After you resume, each schedule's
+    /// policy for missed runs applies.
     ///
     /// # Errors
     ///
@@ -58,7 +59,7 @@ impl<S: InboxStore> Inbox<S> {
         self.set_paused(Pause::OfTimers, true).await
     }
 
-    /// Ends a [pause of the timers](Self::pause_timers). Returns `false` if there was none. Cancel safe.
+    /// Resumes [paused timers and schedules](Self::pause_timers). Returns `false` if they were not paused. Cancel safe.
     ///
     /// # Errors
     ///
@@ -67,7 +68,8 @@ impl<S: InboxStore> Inbox<S> {
         self.set_paused(Pause::OfTimers, false).await
     }
 
-    /// Like [`paused_since`](Self::paused_since), for a [pause of the timers](Self::pause_timers).
+    /// Returns when the group's [timers were paused](Self::pause_timers), by the store's clock, or `None` if they are
+    /// not paused.
     ///
     /// # Errors
     ///
@@ -83,9 +85,10 @@ impl<S: InboxStore> Inbox<S> {
         }
     }
 
-    /// The consumer of a shard reads only that shard's row. The group is paused if any shard is.
+    /// Sets or clears the pause in every shard, because each shard's consumer reads only its own shard's pause row. The
+    /// group counts as paused if any shard is paused.
     async fn set_paused(&self, pause: Pause, is_paused: bool) -> Result<bool> {
-        // Read all shards first, so that one which is down stops the call before any other has changed.
+        // Read every shard first, so that an unavailable shard fails the call before we have changed the others.
         let was_paused = self.read_pause(pause).await?.is_some();
         let shards = Shards::of(self.store());
         let mut has_changed = false;
@@ -97,7 +100,7 @@ impl<S: InboxStore> Inbox<S> {
         Ok(has_changed && was_paused != is_paused)
     }
 
-    /// Returns the time of the earliest pause of a shard.
+    /// Returns the earliest time at which any shard was paused, or `None` if no shard is paused.
     pub(crate) async fn read_pause(&self, pause: Pause) -> Result<Option<SystemTime>> {
         if self.store.checkpoints().is_none() {
             let text = "this store cannot pause a group, because it keeps no checkpoints; stop the consumers instead";

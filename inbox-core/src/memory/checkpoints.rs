@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::message::{ConsumerGroup, Key};
 use crate::store::{CheckpointRows, CheckpointSwap, Checkpoints};
 
-/// This store never loses a commit while it exists.
+/// The timeline changes when a database may have lost commits. The in-memory store never does, so it is constant.
 const TIMELINE: &str = "memory";
 
 #[async_trait]

@@ -1,4 +1,4 @@
-//! [`MemoryInbox`], a store in memory for unit tests.
+//! [`MemoryInbox`], an in-memory store for unit tests.
 
 mod checkpoints;
 mod pending;
@@ -20,13 +20,13 @@ use crate::message::{ConsumerGroup, Delivery, Fingerprint, Key};
 use crate::store::types::{Health, Purge, Purged, Record, RecordAges, RecordCounts, UnfinishedEnqueues};
 use crate::store::{Checkpoints, InboxStore, Pending, Transactions, Upkeep};
 
-/// A store in memory for unit tests. It supports transactions, rollbacks, and claims that wait for each other.
+/// An in-memory store for unit tests. It supports transactions, rollbacks, and claims that wait for each other.
 ///
 /// It passes the same conformance suite as the database stores. Do not use it in production: the records are lost when
 /// the last clone of the store is dropped.
 ///
-/// `W` is a value that handlers change instead of database tables. [`MemoryTx::apply`] queues a change, which is made
-/// when the transaction commits.
+/// `W` is the application state that handlers modify in place of database tables. [`MemoryTx::apply`] queues a change,
+/// which is applied when the transaction commits.
 ///
 /// ```
 /// use inbox_core::{Inbox, MemoryInbox, MessageId, Outcome};
@@ -49,10 +49,10 @@ pub struct MemoryInbox<W = ()> {
 
 struct Shared<W> {
     state: Mutex<State>,
-    /// What the effects change. It is apart from the state, whose code is then compiled once for all `W`. Lock it
-    /// second.
+    /// The application state that handlers modify. It is kept outside `State` so that `State` is not generic over `W`
+    /// and is compiled only once. Lock order: `state` first, then `value`.
     value: Mutex<W>,
-    /// Wakes those that wait for a transaction when one ends.
+    /// Notified whenever a transaction ends, to wake the tasks that are waiting for its locks.
     tx_ended: Notify,
 }
 
@@ -62,11 +62,12 @@ struct State {
     answers: HashMap<Key, Vec<u8>>,
     pending: BTreeMap<Key, Row>,
     checkpoints: HashMap<ConsumerGroup, BTreeMap<String, String>>,
-    /// The last fencing token, and the last position in an order of messages.
+    /// The last fencing token issued, and the last queue position assigned to a pending message.
     last_token: i64,
     last_position: u64,
     in_flight: HashMap<Key, TxNumber>,
-    /// The open transactions that replace pending messages, which need not exist yet.
+    /// For each key, the open transaction that is replacing its pending message. This lock is separate from
+    /// `Row::locked_by` because the row may not exist yet.
     replacing: HashMap<Key, TxNumber>,
     /// Maps each waiting transaction to the one that it waits for. A cycle is a deadlock.
     waiting: HashMap<TxNumber, TxNumber>,
@@ -78,7 +79,7 @@ struct State {
 
 type TxNumber = u64;
 
-/// Identifies callers without a transaction. Nobody waits for them.
+/// The transaction number for operations outside a transaction. They hold no locks, so nothing ever waits for them.
 const NO_TX: TxNumber = 0;
 
 type Effect<W> = Box<dyn FnOnce(&mut W) + Send>;
@@ -135,13 +136,14 @@ impl<W: Send + 'static> MemoryInbox<W> {
         inspect(&self.shared.value())
     }
 
-    /// Moves the store's clock forward, so that tests of retention do not need to wait.
+    /// Moves the store's clock forward, so that retention tests do not have to wait.
     pub fn advance_clock(&self, by: Duration) {
         let mut state = self.shared.lock();
         state.clock_ahead = state.clock_ahead.saturating_add(by);
     }
 
-    /// Returns another store with the same clock, and with all that is committed. Simulations restore it.
+    /// Returns an independent copy of the store, with the same clock and all committed data. Simulation tests pass it
+    /// to [`restore`](Self::restore).
     #[doc(hidden)]
     #[must_use]
     pub fn backup(&self) -> Self
@@ -161,7 +163,8 @@ impl<W: Send + 'static> MemoryInbox<W> {
         }
     }
 
-    /// Takes all that is stored back to a [backup](Self::backup), but not the clock. No transaction may be open.
+    /// Replaces all stored data with the contents of a [backup](Self::backup), leaving the clock unchanged. No
+    /// transaction may be open.
     #[doc(hidden)]
     pub fn restore(&self, backup: &Self)
     where
@@ -176,7 +179,7 @@ impl<W: Send + 'static> MemoryInbox<W> {
         self.shared.value().clone_from(&backup.shared.value());
     }
 
-    /// Sets the store's clock, also back. Simulations do that.
+    /// Sets the store's clock to `time`, which may be in the past. Used by simulation tests.
     #[doc(hidden)]
     pub fn set_clock(&self, time: SystemTime) {
         let mut state = self.shared.lock();
@@ -184,7 +187,8 @@ impl<W: Send + 'static> MemoryInbox<W> {
         state.clock_ahead = Duration::ZERO;
     }
 
-    /// Calls `attempt` until it returns an answer instead of a transaction to wait for.
+    /// Calls `attempt` until it succeeds. `attempt` returns `Err` with the number of the transaction that blocks it,
+    /// and is called again whenever a transaction ends. Returns an error if waiting would deadlock.
     async fn wait_for<T>(
         &self,
         waiter: TxNumber,
@@ -305,17 +309,17 @@ impl<W> Drop for Waiting<'_, W> {
 pub struct MemoryTx<W = ()> {
     shared: Arc<Shared<W>>,
     number: TxNumber,
-    /// The records that the commit writes.
+    /// The records to insert on commit.
     claimed: HashMap<Key, Processed>,
     answers: HashMap<Key, Vec<u8>>,
-    /// The rows of pending messages that the commit writes or deletes.
+    /// The pending rows to write (`Some`) or delete (`None`) on commit.
     pending: HashMap<Key, Option<Row>>,
     effects: Vec<Effect<W>>,
     enqueues: UnfinishedEnqueues,
 }
 
 impl<W> MemoryTx<W> {
-    /// Queues a change to the store's value. The change is made at the commit, and must not panic.
+    /// Queues a change to the store's value. `effect` runs when the transaction commits, and must not panic.
     pub fn apply(&mut self, effect: impl FnOnce(&mut W) + Send + 'static) {
         self.effects.push(Box::new(effect));
     }

@@ -1,11 +1,11 @@
-//! [`Counts`], the number of claims by their answer.
+//! [`Counts`], the number of claims by result.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::claim::Claim;
 use crate::error::Result;
 
-/// How many claims an [`Inbox`](crate::Inbox) and its clones have made, by the store's answer.
+/// The number of claims that an [`Inbox`](crate::Inbox) and its clones have made, by result.
 ///
 /// If a transaction is retried, each of its claims counts. Duplicates are normal and not errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -1,4 +1,4 @@
-//! [`propagate_traces`], which connects spans and headers without naming a version of OpenTelemetry.
+//! [`propagate_traces`], which links spans to message headers without depending on a specific OpenTelemetry version.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -7,7 +7,7 @@ use tracing::Span;
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// The headers `traceparent` and `tracestate`. OpenTelemetry's propagators read and write this type.
+/// The `traceparent` and `tracestate` headers, in the map type that OpenTelemetry's propagators read and write.
 pub(super) type Fields = HashMap<String, String>;
 
 #[derive(Clone, Copy)]
@@ -18,12 +18,14 @@ pub(super) struct Propagation {
 
 static CUSTOM: OnceLock<Propagation> = OnceLock::new();
 
-/// Continues traces across messages with your own version of OpenTelemetry. Call it once, when your program starts. It
-/// takes the place of the feature `opentelemetry`, which works with only one version.
+/// Propagates traces across messages using your own version of OpenTelemetry.
 ///
-/// - `adopt` gets the new [span of a message](crate::Message::span), and the message's headers `traceparent` and
-///   `tracestate`. It makes the producer's span the parent.
-/// - `inject` gets the current span when you send or enqueue a message, and writes these headers. Others are ignored.
+/// Call this once at application startup. It replaces the `opentelemetry` feature, which supports only one version.
+///
+/// - `adopt` receives a message's new [span](crate::Message::span) and its `traceparent` and `tracestate` headers. It
+///   should make the producer's span the parent.
+/// - `inject` receives the current span when you send or enqueue a message, and should write those two headers. Any
+///   other headers that it writes are ignored.
 ///
 #[cfg_attr(feature = "opentelemetry", doc = "```")]
 #[cfg_attr(not(feature = "opentelemetry"), doc = "```ignore")]
@@ -70,7 +72,7 @@ const BUILT_IN: Option<Propagation> = {
         adopt: |span, fields| {
             let context = TraceContextPropagator::new().extract(fields);
             if context.span().span_context().is_valid() {
-                // It fails if the subscriber has no layer for OpenTelemetry.
+                // Ignore the error, which means that the subscriber has no OpenTelemetry layer.
                 let _ = span.set_parent(context);
             }
         },

@@ -1,4 +1,4 @@
-//! [`Message::span`], and the trace that a message is part of.
+//! [`Message::span`], and trace context propagation through message headers.
 
 use tracing::{Span, field};
 
@@ -9,12 +9,12 @@ use crate::message::{ConsumerGroup, Headers, Message};
 use crate::reading::CloudEvent;
 
 impl Message {
-    /// A span for everything that is logged about this run of the message.
+    /// Creates a span for everything that is logged about this attempt to process the message.
     ///
     /// Its fields are `message_id` (as the producer wrote it), `group`, `subject`, `attempt`, `origin` and
-    /// `traceparent`. With [`propagate_traces`](crate::propagate_traces) or the feature `opentelemetry`, the producer's
-    /// span is its parent. A CloudEvent without the header `traceparent` continues the trace of its attribute with that
-    /// name.
+    /// `traceparent`. With [`propagate_traces`](crate::propagate_traces) or the `opentelemetry` feature, the producer's
+    /// span becomes its parent. For a CloudEvent without a `traceparent` header, the event's `traceparent` attribute is
+    /// used instead.
     pub fn span(&self, group: &ConsumerGroup) -> Span {
         let span = tracing::info_span!(
             "message",
@@ -37,11 +37,11 @@ impl Message {
         span
     }
 
-    /// Adds the headers `traceparent` and `tracestate` to a message that is about to be sent, unless it has a
-    /// `traceparent`.
+    /// Adds the `traceparent` and `tracestate` headers to an outgoing message, unless it already has a `traceparent`.
     ///
-    /// With [`propagate_traces`](crate::propagate_traces) or the feature `opentelemetry`, the current span becomes the
-    /// message's parent. If there is none, the message gets the trace of `cause`, the message that led to it.
+    /// With [`propagate_traces`](crate::propagate_traces) or the `opentelemetry` feature, the current span becomes the
+    /// message's parent. Otherwise, or if there is no current span, the message inherits the trace context of `cause`,
+    /// the message that led to it.
     pub fn continue_trace(&mut self, cause: Option<&Self>) {
         if let (None, Some(propagation)) = (text(&self.headers, TRACEPARENT), propagation::current()) {
             let mut injected = Fields::new();
@@ -55,8 +55,8 @@ impl Message {
     }
 }
 
-/// Returns the trace of a message. The header wins, because it names the latest sender, whereas a CloudEvent's
-/// attribute names the first.
+/// Returns a message's trace context. The `traceparent` header takes precedence over the CloudEvent attribute, because
+/// the header identifies the most recent sender and the attribute only the original one.
 fn trace_of(message: &Message) -> Fields {
     if text(&message.headers, TRACEPARENT).is_none() {
         if let Some(event) = CloudEvent::with_attribute(message, TRACEPARENT) {
@@ -71,8 +71,8 @@ fn fields(read: impl Fn(&str) -> Option<String>) -> Fields {
     [TRACEPARENT, TRACESTATE].into_iter().filter_map(field).collect()
 }
 
-/// Adds only the two headers of a trace. Any others would change the message's fingerprint from one attempt to the
-/// next.
+/// Copies only `traceparent` and `tracestate` from `fields` into `headers`. Any other header that a propagator injected
+/// would change the message's fingerprint between attempts.
 fn add(headers: &mut Headers, fields: &Fields) {
     for name in [TRACEPARENT, TRACESTATE] {
         // A broker would reject the whole message because of a malformed header.
@@ -83,7 +83,8 @@ fn add(headers: &mut Headers, fields: &Fields) {
     }
 }
 
-/// The first value of a header that is text. The specification allows its name in any case.
+/// Returns the first UTF-8 value of the header `name`. The name is matched case-insensitively, as the W3C Trace Context
+/// specification requires.
 fn text<'h>(headers: &'h Headers, name: &str) -> Option<&'h str> {
     let mut named = headers
         .iter()

@@ -1,4 +1,5 @@
-//! [`TimerChange`]: the steps that set or cancel a timer, without their I/O. SQLite takes them synchronously.
+//! [`TimerChange`]: the logic for setting or cancelling a timer. It does no I/O, so that the SQLite store can also
+//! drive it synchronously.
 
 use std::time::Duration;
 
@@ -10,26 +11,28 @@ use crate::error::{Error, Result};
 use crate::message::{ConsumerGroup, Key};
 use crate::store::types::{Due, PendingMessage};
 
-/// First [replace](crate::Pending::replace) the slot, and then pass its previous content to [`next`](Self::next).
+/// A planned write to a timer's slot (the pending row that stores the timer).
+///
+/// To apply it, [replace](crate::Pending::replace) the slot, and then pass the previous row to [`next`](Self::next).
 #[derive(Debug)]
 pub struct TimerChange {
     group: ConsumerGroup,
-    /// The key of the slot.
+    /// The key of the pending row that stores the timer.
     pub slot: Key,
     new: Option<(PendingMessage, Due)>,
 }
 
-/// What is left of a [`TimerChange`] after its first step.
+/// The work that remains after a [`TimerChange`] has replaced the timer's row.
 #[derive(Debug)]
 pub enum Rest {
-    /// The previous timer had not fired, or there was none.
+    /// No work remains, because the previous timer had not fired or did not exist.
     Nothing(Cancellation),
-    /// It has fired, so its message must be deleted.
+    /// The previous timer has already fired, so the message that it enqueued under this key must be deleted too.
     Delete(Key),
 }
 
 impl TimerChange {
-    /// Sets a timer of `group`.
+    /// Returns the change that sets a timer in `group`.
     ///
     /// # Errors
     ///
@@ -46,7 +49,7 @@ impl TimerChange {
         Ok(change)
     }
 
-    /// Requests a run of a job of `group`.
+    /// Returns the change that requests a run of a job in `group`.
     ///
     /// # Errors
     ///
@@ -57,7 +60,8 @@ impl TimerChange {
                 "each run gets a new id, and the name as its ordering key; remove `.id(..)` and `.ordering_key(..)`";
             return Err(Error::invalid("request", &timer.name, why));
         }
-        // A run after a restore sees other data, so receivers must not take its follow-ups for copies.
+        // Use a random id. A run that is repeated after a database restore sees different data, so downstream consumers
+        // must not drop the messages it sends as duplicates of the earlier run's.
         let id = format!("{}@{}", timer.name, Uuid::new_v4());
         let key = timer.name.clone();
         let Timer { name, message, at, .. } = timer.id(id).ordering_key(key).with_message(Ok)?;
@@ -71,7 +75,7 @@ impl TimerChange {
         })
     }
 
-    /// Cancels a timer of `group`.
+    /// Returns the change that cancels a timer in `group`.
     ///
     /// # Errors
     ///
@@ -84,12 +88,12 @@ impl TimerChange {
         })
     }
 
-    /// Returns the new content of the slot.
+    /// Returns the new row for the timer and its due time, or `None` if the row is to be deleted.
     pub fn replacement(&self) -> Option<(&PendingMessage, Due)> {
         self.new.as_ref().map(|(row, due)| (row, *due))
     }
 
-    /// Decides by what was in the slot.
+    /// Returns the remaining work, given the `previous` row that this change replaced.
     ///
     /// # Errors
     ///

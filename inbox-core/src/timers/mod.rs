@@ -1,10 +1,11 @@
-//! Timers: messages for later that have a name, by which they are moved or cancelled.
+//! Timers: delayed messages that can be rescheduled or cancelled by name.
 //!
-//! Until it is due, a timer is one row in a group of its own: its [slot](slot). So setting it again replaces it, it
-//! blocks no ordering key, and programs without timers never see it. When it is due, a consumer enqueues its message,
-//! and the slot points to that message until it is processed. A cancel follows the pointer.
+//! Until it is due, a timer is a single pending row, its [slot](slot), in a separate internal consumer group. Setting
+//! the timer again therefore just replaces that row, the timer does not block its ordering key, and applications
+//! without timer support never see it. When the timer is due, a consumer enqueues its message, and the slot points to
+//! that message until it has been processed. Cancelling a fired timer follows the pointer and deletes the message.
 
-// Comes first, so that the page of `Inbox` shows the methods for applications before those for operators.
+// Declared first, so that rustdoc lists the `Inbox` methods for applications before those for operators.
 mod set_and_cancel;
 
 pub(crate) mod change;

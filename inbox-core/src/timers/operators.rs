@@ -1,4 +1,4 @@
-//! Shows timers and schedules to operators, and takes their requests.
+//! Operator methods that list timers and schedules, and request that they be run or cancelled.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -17,19 +17,20 @@ const PAGE_SIZE: u32 = 1_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TimerInfo {
-    /// The name.
+    /// The name of the timer or schedule.
     pub name: String,
-    /// The subject of its messages.
+    /// The subject of the messages that the timer or schedule enqueues.
     pub subject: String,
-    /// When it fires next, by the store's clock. If that has passed, no consumer has fired it yet.
+    /// The next due time, by the store's clock. A time in the past means that the timer or schedule is overdue: no
+    /// consumer has fired it yet.
     pub next: SystemTime,
-    /// For a schedule, the description of its times, such as `every 1h`. `None` for a timer.
+    /// The schedule's recurrence rule, such as `every 1h`. `None` for a timer.
     pub schedule: Option<String>,
-    /// A request that no consumer has carried out yet.
+    /// An operator's request that no consumer has carried out yet.
     pub request: Option<TimerRequest>,
-    /// Why a consumer could not fire it. Empty if none has tried.
+    /// The error that kept a consumer from firing the timer or schedule. Empty if no attempt has failed.
     pub error: String,
-    /// For a schedule, the time of its last run, if a version after 0.1.4 has enqueued that.
+    /// The due time of a schedule's last run. `None` for a timer, or if version 0.1.4 or earlier enqueued that run.
     pub last: Option<SystemTime>,
 }
 
@@ -37,28 +38,29 @@ pub struct TimerInfo {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TimerPage {
-    /// Schedules and then timers, each with the next one first.
+    /// The matches on this page: schedules first and then timers, each sorted by due time.
     pub timers: Vec<TimerInfo>,
-    /// How many the search has found, on all its pages.
+    /// The total number of matches across all pages.
     pub total: usize,
-    /// Whether it has looked at all timers.
+    /// Whether the search scanned all timers, instead of stopping at the scan limit.
     pub is_complete: bool,
 }
 
-/// The runs of a schedule that are not processed. See [`Inbox::schedule_runs`].
+/// A summary of a schedule's unprocessed runs. See [`Inbox::schedule_runs`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScheduleRuns {
-    /// The runs that wait or are running.
+    /// The number of runs that are waiting or running.
     pub unfinished: u64,
-    /// The runs that are dead letters.
+    /// The number of runs that are dead letters.
     pub dead: u64,
-    /// The error of the latest of all these that has one. Otherwise empty.
+    /// The error of the newest unprocessed run that has failed, or an empty string if none has.
     pub error: String,
 }
 
 impl TimerInfo {
-    /// Returns `None` for a timer that has fired. Its message is an ordinary pending one.
+    /// Parses a timer's or schedule's row. Returns `None` for a timer that has already fired, because its message is
+    /// now an ordinary pending message.
     fn of(row: &PendingMessage) -> Result<Option<Self>> {
         let Slot { name, content, request } = Slot::read(row)?;
         let (subject, schedule, last, delay) = match content {
@@ -77,7 +79,7 @@ impl TimerInfo {
         }))
     }
 
-    /// Returns what a row without its headers tells.
+    /// Builds a partial description from a row returned by `list_pending`, which omits the header with the details.
     fn from_listed_row(row: PendingMessage) -> Self {
         let name = row.message.original_id;
         let is_schedule = row.message.origin == SCHEDULE;
@@ -110,20 +112,22 @@ impl ScheduleRuns {
 
 /// # For operators: timers and schedules
 impl<S: Pending> Inbox<S> {
-    /// Returns the group's schedules and then its timers, each with the next one first, and at most `limit` in all. To
-    /// find them, it reads the names and times of all timers, or of the `scan_limit` that were set first. One that fires
-    /// or is removed during the call may still be listed, with fewer details. Cancel safe.
+    /// Returns up to `limit` of the group's schedules and timers: schedules first, and each kind sorted by due time.
+    /// Cancel safe.
+    ///
+    /// To sort them, this reads the name and due time of every timer, or only of the `scan_limit` timers that were set
+    /// first. A timer that fires or is removed during the call may still be listed, with fewer details.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Pending::list_pending`], and [`ErrorKind::Store`] if a newer version has written a
-    /// timer.
+    /// Returns the errors of [`Pending::list_pending`], and [`ErrorKind::Store`] if a timer was written in a format
+    /// that only a newer version can read.
     pub async fn timers(&self, limit: usize, scan_limit: usize) -> Result<Vec<TimerInfo>> {
         Ok(self.search_timers("", 0..limit, scan_limit).await?.timers)
     }
 
-    /// Like [`timers`](Self::timers), for those whose name contains `text`, in upper or lower case. It counts them, and
-    /// returns those at some `range` of the list.
+    /// Like [`timers`](Self::timers), but only matches names that contain `text`, ignoring case. Returns the total
+    /// number of matches, and the matches whose indexes in the sorted list are in `range`.
     ///
     /// # Errors
     ///
@@ -161,8 +165,8 @@ impl<S: Pending> Inbox<S> {
         for row in first.into_iter().skip(range.start) {
             let whole = self.store.find_pending(&row.key()).await?;
             let current = whole.as_ref().map(TimerInfo::of).transpose()?.flatten();
-            // List a timer even if it has fired since. Otherwise, the page would be short, as if there were no further
-            // timers.
+            // Keep a timer in the list even if it has fired since the scan. Otherwise, the page would be short, and
+            // look like the last page.
             result
                 .timers
                 .push(current.unwrap_or_else(|| TimerInfo::from_listed_row(row)));
@@ -170,8 +174,10 @@ impl<S: Pending> Inbox<S> {
         Ok(result)
     }
 
-    /// Returns how the runs of some schedules fare, in the order of their `names`. It reads at most about `scan_limit` of
-    /// the group's pending messages in each state. Cancel safe.
+    /// Summarizes the unprocessed runs of each schedule in `names`, in the same order.
+    ///
+    /// For each state (dead, running and waiting), this scans up to about `scan_limit` of the group's pending messages.
+    /// Cancel safe.
     ///
     /// # Errors
     ///
@@ -201,8 +207,11 @@ impl<S: Pending> Inbox<S> {
         Ok(found.iter().map(|runs| ScheduleRuns::of(runs)).collect())
     }
 
-    /// Returns a timer as the application has set it, but [at its time](Timer::at), unless it has fired or an operator
-    /// has cancelled it. To move it to another shard, set it there and cancel it here. Cancel safe.
+    /// Returns a timer as the application set it, but with an [absolute due time](Timer::at). Returns `None` if the
+    /// timer does not exist, has fired, or was cancelled by an operator. Cancel safe.
+    ///
+    /// To move a timer to another shard, read it with this method, set it on the other shard, and cancel it on this
+    /// one.
     ///
     /// # Errors
     ///
@@ -223,26 +232,27 @@ impl<S: Pending> Inbox<S> {
         Ok(Some(Timer::stored(name, *message, at)))
     }
 
-    /// Returns the schedule with this name, or else the timer, or else the [requested run](Self::request_run). Cancel
-    /// safe.
+    /// Looks up `name` as a schedule, then as a timer, and then as a job with a [requested run](Self::request_run), and
+    /// returns the first match. Cancel safe.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if no timer can have this name, and the errors of [`timers`](Self::timers).
+    /// Returns [`ErrorKind::InvalidInput`] if `name` is not a valid timer name, and the errors of
+    /// [`timers`](Self::timers).
     pub async fn find_timer(&self, name: &str) -> Result<Option<TimerInfo>> {
         Ok(self.find_slot(name).await?.map(|(info, _)| info))
     }
 
-    /// Asks the group's consumers to run or cancel the schedule or timer that [`find_timer`](Self::find_timer) finds.
-    /// One of them does that within a few seconds. Returns what was found. If you drop the future, the request is
-    /// stored or not.
+    /// Asks the group's consumers to run or cancel the schedule or timer that [`find_timer`](Self::find_timer) finds
+    /// for `name`, and returns that schedule or timer.
     ///
-    /// A later request replaces one that is not carried out yet, and so does the application if it sets the timer
-    /// again.
+    /// A consumer carries out the request within a few seconds. Until then, a later request replaces it, and setting
+    /// the timer again discards it. If you drop the future, the request may or may not have been stored.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Conflict`] if it is firing or has just changed, and the errors of [`Pending::repair`].
+    /// Returns [`ErrorKind::Conflict`] if the schedule or timer is firing or has just changed, and the errors of
+    /// [`Pending::repair`].
     pub async fn request_timer(&self, name: &str, request: TimerRequest) -> Result<Option<TimerInfo>> {
         let Some((info, mut row)) = self.find_slot(name).await? else {
             return Ok(None);

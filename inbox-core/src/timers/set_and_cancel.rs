@@ -15,12 +15,13 @@ use crate::store::{EnqueueIn, InboxStore};
 
 /// # For applications: timers
 impl<S: InboxStore> Inbox<S> {
-    /// Sets a timer of this inbox's group, or moves it if its name is set already. If `tx` commits, a consumer of the
-    /// group processes the timer's message once it is due.
+    /// Sets a timer in this inbox's group, or reschedules it if a timer with this name exists. If `tx` commits, one of
+    /// the group's consumers processes the timer's message once it is due.
     ///
-    /// `tx` is a handler's transaction, or one that you began with your database driver. On SQLite, set timers in your
-    /// own transactions with `SqliteTable`. The earlier setting is [cancelled](Self::cancel_timer). Of two transactions
-    /// that set one name at the same time, the later commit wins, or one of them fails with a retryable error.
+    /// `tx` is a handler's transaction, or one that you began with your database driver. On SQLite, use `SqliteTable`
+    /// to set timers in your own transactions. Any previous timer with this name is [cancelled](Self::cancel_timer). If
+    /// two transactions set the same name concurrently, either the later commit wins or one of them fails with a
+    /// retryable error.
     ///
     /// ```
     /// use std::time::Duration;
@@ -54,21 +55,21 @@ impl<S: InboxStore> Inbox<S> {
         Ok(())
     }
 
-    /// Asks for one more run of a job, such as `reindex-17`. If `tx` commits, a run of that name starts afterwards, and
-    /// sees the commit.
+    /// Requests another run of a named job, such as `reindex-17`. If `tx` commits, a run of the job starts after the
+    /// commit and sees its changes.
     ///
-    /// A run that waits for its first attempt serves this request too. After one that is running or has failed, one
-    /// more follows. Runs have the name as their ordering key, so they never commit side by side. A run gets the
-    /// payload and headers of only one of its requests, so let these say what to work on, and read the latest state
-    /// from your database.
+    /// Requests are coalesced. If a run is still waiting for its first attempt, it serves this request too. If a run is
+    /// in progress or has failed, one more run follows it. Runs use the job's name as their ordering key, so they never
+    /// commit concurrently. A run receives the payload and headers of only one of its requests, so use those to
+    /// identify what to work on, and read the latest state from your database.
     ///
-    /// A [delay](Timer::after) gathers more requests into one run, and an earlier run serves them too. Unlike with
-    /// [`set_timer`](Self::set_timer), a later request does not put that run off. Requests take no lock that another
-    /// one waits for, and cannot be cancelled. The names of jobs are separate from those of timers.
+    /// A [delay](Timer::after) collects more requests into one run, and if the job runs earlier, that run serves them
+    /// too. Unlike with [`set_timer`](Self::set_timer), a later request does not postpone the run. Requests never block
+    /// each other, and cannot be cancelled. Job names and timer names are separate namespaces.
     ///
-    /// **Give each subject, and each [time](Timer::at), a name of its own.** A name has one next run, which is that of
-    /// its earliest request. A consumer drops requests for another subject or a later time, and logs a warning for
-    /// each.
+    /// **Use a separate name for each subject and each [due time](Timer::at).** A name has only one upcoming run,
+    /// determined by its earliest request. A consumer drops requests with a different subject or a later time, and logs
+    /// a warning for each.
     ///
     /// ```
     /// use inbox_core::{Inbox, MemoryInbox, Timer, Transactions};
@@ -85,7 +86,7 @@ impl<S: InboxStore> Inbox<S> {
     /// # Errors
     ///
     /// Returns [`ErrorKind::InvalidInput`] if `job` has an [id](Timer::id) or an [ordering key](Timer::ordering_key).
-    /// Otherwise, it has the same errors as [`set_timer`](Self::set_timer), and is as cancel safe.
+    /// Other errors and cancel safety are the same as for [`set_timer`](Self::set_timer).
     pub async fn request_run<T: Send>(&self, tx: &mut T, job: Timer) -> Result<()>
     where
         S: EnqueueIn<T>,
@@ -96,16 +97,16 @@ impl<S: InboxStore> Inbox<S> {
         Ok(())
     }
 
-    /// Cancels a [timer](Self::set_timer) if `tx` commits. Nothing of it is left.
+    /// Cancels a [timer](Self::set_timer) and deletes it completely, if `tx` commits.
     ///
-    /// This also works after the timer has fired, until its message is processed: while that waits for a worker or a
-    /// retry, or is a dead letter. If its handler's transaction is open, this waits for it, or one of the two fails
-    /// with a retryable error.
+    /// This also works after the timer has fired, as long as its message has not been processed: the message may be
+    /// waiting for a worker or a retry, or be a dead letter. If a handler's transaction for the message is open, either
+    /// this call waits for that transaction, or one of the two transactions fails with a retryable error.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if no timer can have this name. Otherwise, it has the same errors as
-    /// [`set_timer`](Self::set_timer), and is as cancel safe.
+    /// Returns [`ErrorKind::InvalidInput`] if `name` is not a valid timer name. Other errors and cancel safety are the
+    /// same as for [`set_timer`](Self::set_timer).
     pub async fn cancel_timer<T: Send>(&self, tx: &mut T, name: &str) -> Result<Cancellation>
     where
         S: EnqueueIn<T>,
@@ -113,12 +114,12 @@ impl<S: InboxStore> Inbox<S> {
         self.change_timer(tx, &TimerChange::cancel(&self.group, name)?).await
     }
 
-    /// Like [`cancel_timer`](Self::cancel_timer), for a message that was [enqueued](Self::enqueue), with or without a
-    /// delay. Its record stays, so its id cannot be enqueued again.
+    /// Cancels a message that was [enqueued](Self::enqueue), with or without a delay, in the same way as
+    /// [`cancel_timer`](Self::cancel_timer). The message's record is kept, so its id cannot be enqueued again.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`set_timer`](Self::set_timer), and is as cancel safe.
+    /// Errors and cancel safety are the same as for [`set_timer`](Self::set_timer).
     pub async fn cancel<T: Send>(&self, tx: &mut T, id: MessageId) -> Result<Cancellation>
     where
         S: EnqueueIn<T>,

@@ -1,14 +1,14 @@
-//! [`Slot`]: the pending message in which a timer or a schedule waits. All of this is part of the stored format.
+//! [`Slot`]: a timer or schedule, encoded as a pending message. The encoding is part of the stored format.
 //!
-//! | field of the pending message | holds |
+//! | Field of the pending message | Contents |
 //! | --- | --- |
-//! | group | that of the timer, and [`SUFFIX`] |
-//! | id | a hash of the name. It has no record |
-//! | original id, origin | the name, and the [kind](Content::kind), so that a list without headers has them |
-//! | time of publication | the due time, unless it follows from a delay |
-//! | subject, payload, headers | those of the timer's message |
-//! | last header | the rest, as JSON |
-//! | token | the time of the write, so that a changed slot has another one |
+//! | group | the timer's consumer group, followed by [`SUFFIX`] |
+//! | id | a hash of the name; no record is written for this id |
+//! | original id, origin | the name and the [kind](Content::kind), so that listings, which omit headers, include them |
+//! | publish time | the due time, unless the timer was set with a delay |
+//! | subject, payload, headers | copied from the timer's message |
+//! | last header | all remaining fields, as JSON |
+//! | token | the time of the write, so that the token changes whenever the slot is rewritten |
 
 use std::time::{Duration, SystemTime};
 
@@ -24,23 +24,23 @@ const SUFFIX: &str = "/inbox-timers";
 const HEADER: &str = "Inbox-Timer";
 
 pub(crate) const SCHEDULE: &str = "schedule";
-/// The origin of a timer that has fired, and only points to its message.
+/// The `origin` value of a row whose timer has fired. Such a row only points to the enqueued message.
 pub const FIRED: &str = "fired";
 
-/// Every store keeps times at least this exactly.
+/// The precision of due times. Every store keeps timestamps with at least this precision.
 pub const TICK: Duration = Duration::from_millis(1);
 
 /// The end of the year 9999.
 const MAX_TICK: i64 = 253_402_300_799_999;
 
-/// A timer or a schedule.
+/// The decoded form of the pending row that stores a timer or a schedule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slot {
-    /// The name.
+    /// The name of the timer or schedule.
     pub name: String,
-    /// What happens when it is due.
+    /// The timer or schedule itself, or a pointer to the message that it has enqueued.
     pub content: Content,
-    /// What an operator has asked for. A consumer carries it out.
+    /// An operator's request that a consumer has yet to carry out.
     pub request: Option<TimerRequest>,
 }
 
@@ -49,44 +49,46 @@ pub struct Slot {
 pub enum Content {
     /// A timer that has not fired.
     Timer {
-        /// Its message.
+        /// The message to enqueue when the timer is due.
         message: Box<NewMessage>,
-        /// Without a time, it is due after the delay of its message.
+        /// The absolute due time. If `None`, the timer is due after `message.delay`.
         at: Option<SystemTime>,
     },
-    /// A message that was enqueued, and may not be processed yet.
+    /// A pointer to the message that a timer or schedule has enqueued, which may still be unprocessed.
     Fired {
-        /// Its id.
+        /// The id of the enqueued message.
         id: MessageId,
-        /// When it was due.
+        /// When the timer or scheduled run was due.
         due: SystemTime,
     },
     /// A schedule.
     Schedule(Recurrence),
 }
 
-/// What is stored of a schedule. Version 0.1.4 knows only the first two fields, and drops the others.
+/// The stored state of a schedule. Version 0.1.4 knows only the first two fields, and drops the others when it writes
+/// the row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recurrence {
-    /// The description of its times, in the version that has written the slot.
+    /// The recurrence rule, such as `every 1h`, as declared by the process that last wrote the row.
     pub rule: String,
-    /// The first time of that version that is neither enqueued nor skipped. `None` in a slot that 0.1.4 has just
-    /// created.
+    /// The first occurrence of `rule` that has been neither enqueued nor skipped. `None` in a row that version 0.1.4
+    /// has just created.
     pub next: Option<SystemTime>,
-    /// All its versions, during a deployment that changes the times. Otherwise none.
+    /// All versions of the schedule while a deployment is changing its rule. Empty at other times.
     pub versions: Vec<Version>,
-    /// The time of the last run that was enqueued, unless an operator had requested it.
+    /// The due time of the last enqueued run, not counting runs that an operator requested.
     pub last: Option<SystemTime>,
 }
 
-/// The times that a schedule has, or has had, in some processes.
+/// One version of a schedule's recurrence rule. During a rolling deployment, processes can declare different rules for
+/// the same schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// The description of the times.
+    /// The recurrence rule, such as `every 1h`.
     pub rule: String,
-    /// The first of them that is neither enqueued nor skipped.
+    /// The first occurrence of `rule` that has been neither enqueued nor skipped.
     pub next: SystemTime,
-    /// The version is known to have been in force until then.
+    /// The latest time at which this version is known to have been deployed.
     pub until: SystemTime,
 }
 
@@ -148,7 +150,7 @@ impl Content {
         }
     }
 
-    /// Returns the time at which it is or was due, unless that follows from a delay.
+    /// Returns the absolute due time, or `None` if there is none, as for a timer that was set with a delay.
     pub const fn time(&self) -> Option<SystemTime> {
         match self {
             Self::Timer { at: time, .. } | Self::Schedule(Recurrence { next: time, .. }) => *time,
@@ -156,7 +158,7 @@ impl Content {
         }
     }
 
-    /// Returns when it is due.
+    /// Returns when the row that stores this content should become due.
     pub fn due(&self) -> Due {
         match (self.time(), self) {
             (Some(time), _) => Due::At(whole(time)),
@@ -167,7 +169,7 @@ impl Content {
 }
 
 impl Slot {
-    /// Creates a slot without a request.
+    /// Creates a slot with no operator request.
     pub const fn new(name: String, content: Content) -> Self {
         Self {
             name,
@@ -176,21 +178,22 @@ impl Slot {
         }
     }
 
-    /// Returns the group that has the slots of `group`.
+    /// Returns the internal consumer group that stores the timers and schedules of `group`.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if its name would be too long.
+    /// Returns [`ErrorKind::InvalidInput`] if the internal group's name would be too long.
     pub fn group(group: &ConsumerGroup) -> Result<ConsumerGroup> {
         ConsumerGroup::new(format!("{group}{SUFFIX}"))
     }
 
-    /// The reverse of [`group`](Self::group). Returns `None` for a group of messages.
+    /// Returns the consumer group whose timers are stored in the internal [`group`](Self::group), or `None` if `group`
+    /// is an ordinary consumer group.
     pub fn owner(group: &ConsumerGroup) -> Option<ConsumerGroup> {
         ConsumerGroup::new(group.as_str().strip_suffix(SUFFIX)?).ok()
     }
 
-    /// Returns where a timer of `group` is.
+    /// Returns the key of the row that stores the timer `name` of `group`.
     ///
     /// # Errors
     ///
@@ -199,7 +202,7 @@ impl Slot {
         key(group, "Inbox-Timer", name)
     }
 
-    /// Like [`of_timer`](Self::of_timer), for a schedule.
+    /// Returns the key of the row that stores the schedule `name` of `group`.
     ///
     /// # Errors
     ///
@@ -208,7 +211,8 @@ impl Slot {
         key(group, "Inbox-Schedule", name)
     }
 
-    /// Like [`of_timer`](Self::of_timer), for the pointer to one run of a schedule.
+    /// Returns the key of the row that points to a schedule's enqueued run. Consumers use that row to notice when the
+    /// run is late.
     ///
     /// # Errors
     ///
@@ -217,7 +221,7 @@ impl Slot {
         key(group, "Inbox-Run", &id.to_string())
     }
 
-    /// Like [`of_timer`](Self::of_timer), for the timer into which the requests for a job are gathered.
+    /// Returns the key of the timer row into which all run requests for the job `name` are coalesced.
     ///
     /// # Errors
     ///
@@ -226,8 +230,8 @@ impl Slot {
         key(group, "Inbox-Job", name)
     }
 
-    /// Like [`of_timer`](Self::of_timer), for one request. Its slot is that of a timer whose message has this id, and
-    /// version 0.1.4 fires it as such.
+    /// Returns the key of the row that stores a single run request. The row is encoded as a timer whose message has
+    /// this `id`, so version 0.1.4 fires it as an ordinary timer.
     ///
     /// # Errors
     ///
@@ -236,7 +240,8 @@ impl Slot {
         key(group, "Inbox-Request", &id.to_string())
     }
 
-    /// Returns the id of a schedule's run. It is the same after a restore, so receivers recognize the run's follow-ups.
+    /// Returns the message id for a schedule's run at `time`. The id is deterministic, so if the run is repeated after
+    /// a database restore, downstream consumers can deduplicate the messages that it sends.
     pub fn run_id(name: &str, time: SystemTime) -> String {
         format!("{name}@{}", humantime::format_rfc3339_millis(whole(time)))
     }
@@ -246,7 +251,7 @@ impl Slot {
         format!("Inbox-Schedule {name}")
     }
 
-    /// Returns the slot as the store keeps it.
+    /// Encodes the slot as a pending message.
     pub fn into_row(self, key: &Key) -> PendingMessage {
         let mut row = Message::new(key.id(), []);
         row.original_id = self.name;
@@ -280,11 +285,11 @@ impl Slot {
         PendingMessage::new(key.group().clone(), row, PendingState::Waiting)
     }
 
-    /// The reverse of [`into_row`](Self::into_row).
+    /// Decodes a pending message written by [`into_row`](Self::into_row).
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Store`] if the row is no slot that this version knows.
+    /// Returns [`ErrorKind::Store`] if the row is not a slot in a format that this version can read.
     pub fn read(pending: &PendingMessage) -> Result<Self> {
         let row = &pending.message;
         let header = serde_json::from_slice(row.headers.get_bytes(HEADER).unwrap_or_default());
@@ -335,7 +340,7 @@ fn key(group: &ConsumerGroup, namespace: &str, name: &str) -> Result<Key> {
     Ok(Key::new(Slot::group(group)?, MessageId::from_parts([namespace, name])?))
 }
 
-/// Rounds a time up to a whole [`TICK`], so that nothing is early, and limits it to the years 1970 to 9999.
+/// Rounds `time` up to a whole [`TICK`], so that a timer never fires early, and clamps it to the years 1970 to 9999.
 pub fn whole(time: SystemTime) -> SystemTime {
     let later = time.checked_add(TICK.saturating_sub(Duration::from_nanos(1)));
     let ticks = to_ticks(later.unwrap_or(time), TICK).clamp(0, MAX_TICK);
@@ -343,11 +348,11 @@ pub fn whole(time: SystemTime) -> SystemTime {
 }
 
 impl Message {
-    /// The reserved header that holds the [due time](Self::due_at), as in RFC 3339.
+    /// The reserved header that holds the [due time](Self::due_at), in RFC 3339 format.
     pub const DUE_HEADER: &'static str = "Inbox-Due";
 
-    /// Returns the time that this message stands for, if it is from a [`Timer`](crate::Timer) or a schedule. It is the
-    /// same in each attempt, however late that is.
+    /// Returns the time at which this message was due, if it comes from a [`Timer`](crate::Timer) or a schedule. The
+    /// value is the same in every attempt, no matter how late the attempt runs.
     pub fn due_at(&self) -> Option<SystemTime> {
         humantime::parse_rfc3339(self.headers.get(Self::DUE_HEADER)?).ok()
     }

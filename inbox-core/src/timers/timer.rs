@@ -1,4 +1,4 @@
-//! [`Timer`], a message for later that has a name, and [`Cancellation`], the result of cancelling one.
+//! [`Timer`], a named delayed message, and [`Cancellation`], the result of cancelling one.
 
 use std::sync::Once;
 use std::time::{Duration, SystemTime};
@@ -12,8 +12,7 @@ use crate::store::types::{NewMessage, PendingMessage, PendingState};
 
 const MAX_NAME_BYTES: usize = 255;
 
-/// A message for later, with a name by which it can be moved or cancelled. See
-/// [`Inbox::set_timer`](crate::Inbox::set_timer).
+/// A delayed message that can be rescheduled or cancelled by name. See [`Inbox::set_timer`](crate::Inbox::set_timer).
 ///
 /// ```
 /// use std::time::Duration;
@@ -35,7 +34,7 @@ pub struct Timer {
 }
 
 impl Timer {
-    /// Creates a timer that is due at once. Names are compared byte for byte, within one group.
+    /// Creates a timer that is due immediately. Names are scoped to a consumer group, and compared byte for byte.
     ///
     /// # Errors
     ///
@@ -63,25 +62,26 @@ impl Timer {
         Ok(timer)
     }
 
-    /// Makes the timer due this long after it is set, by the store's clock. The limit is 100 years.
+    /// Makes the timer due `delay` after it is set, by the store's clock. The maximum delay is 100 years.
     pub const fn after(mut self, delay: Duration) -> Self {
         self.message.delay = delay;
         self.at = None;
         self
     }
 
-    /// Makes the timer due at this time, by the store's clock. If it has passed, the timer is due at once.
+    /// Makes the timer due at `time`, by the store's clock. A time in the past makes the timer due immediately.
     pub const fn at(mut self, time: SystemTime) -> Self {
         self.at = Some(time);
         self
     }
 
-    /// Sets the id of the message, which is read as by [`MessageId::new`]. **Each setting of a name needs its own id**,
-    /// which must be the same if your transaction runs again. A timer whose id was used before becomes a dead letter
-    /// when it is due.
+    /// Sets the id of the timer's message, which is parsed as in [`MessageId::new`].
     ///
-    /// In a consumer's handler for one message, you can leave it out. The id then derives from the name and that
-    /// message.
+    /// **Use a new id each time you set a timer**, but the same id when your transaction is retried. A timer whose id
+    /// has been used before becomes a dead letter when it is due.
+    ///
+    /// In a consumer's single-message handler, you can omit the id. It is then derived from the timer's name and the
+    /// message being handled.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
         self
@@ -99,14 +99,14 @@ impl Timer {
         self
     }
 
-    /// Sets the [ordering key](NewMessage::ordering_key()). The message gets its place among the others with this key
-    /// when it is due, so nothing waits for it until then.
+    /// Sets the [ordering key](NewMessage::ordering_key()). The message joins the queue for this key only when the
+    /// timer is due, so it does not block other messages before then.
     pub fn ordering_key(mut self, key: impl Into<String>) -> Self {
         self.message = self.message.ordering_key(key);
         self
     }
 
-    /// Returns the payload of its message.
+    /// Returns the payload of the timer's message.
     pub fn payload(&self) -> &[u8] {
         &self.message.message.payload
     }
@@ -120,14 +120,16 @@ impl Timer {
         }
     }
 
-    /// Returns the message from whose id its own derives. For the outbox.
+    /// Returns the id of the message being handled, if the timer has no explicit id and will derive one from that
+    /// message. Used by the outbox.
     #[doc(hidden)]
     pub fn cause(&self) -> Option<MessageId> {
         let (_, cause) = handled_message()?;
         self.id.is_none().then_some(cause)
     }
 
-    /// Gives the message its id, and lets `change` adapt it. For the outbox.
+    /// Assigns the id of the timer's message, deriving one if necessary, and then applies `change` to the message. Used
+    /// by the outbox.
     ///
     /// # Errors
     ///
@@ -143,8 +145,10 @@ impl Timer {
     }
 }
 
-/// Derives a timer's id from the message of the running handler. The text is part of the stored format. A random id
-/// would repeat the message's follow-ups after a restore.
+/// Derives a timer's id from its name and the message being handled. The result is part of the stored format.
+///
+/// The id must be deterministic. If the handler ran again after a database restore, a random id would keep downstream
+/// consumers from deduplicating the messages that the timer leads to.
 fn derived_id(name: &str) -> Result<String> {
     let Some((group, cause)) = handled_message() else {
         warn_if_batch_handler(name);
@@ -157,8 +161,8 @@ fn derived_id(name: &str) -> Result<String> {
     Ok(format!("{name}@{group}/{cause}"))
 }
 
-/// Warns once if a handler for batches sets a timer without an id. The consumer halves a batch until its handler
-/// succeeds, so nobody would see the error.
+/// Warns once if a batch handler sets a timer without an id. Nobody would see the error otherwise: the consumer halves
+/// a failed batch, and the handler succeeds once the batch is down to one message.
 fn warn_if_batch_handler(timer: &str) {
     static ONCE: Once = Once::new();
     if let Some(group) = handled_batch() {
@@ -186,27 +190,27 @@ pub fn check_timer_name(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// The result of [`Inbox::cancel_timer`](crate::Inbox::cancel_timer) and [`Inbox::cancel`](crate::Inbox::cancel). It
-/// holds once your transaction has committed.
+/// The result of [`Inbox::cancel_timer`](crate::Inbox::cancel_timer) and [`Inbox::cancel`](crate::Inbox::cancel). It is
+/// final only once your transaction has committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Cancellation {
-    /// The message never runs, and no consumer or relay has had it.
+    /// The message will never run, and no consumer or relay has ever dequeued it.
     Cancelled,
-    /// The effects of its handler never commit. But a consumer or relay has had the message, so its step or its
-    /// publication may have happened, or may be happening now.
+    /// The message's handler will never commit. However, a consumer or relay has already dequeued the message, so its
+    /// step (the hook that runs before the transaction) or its publication may have happened or be in progress.
     Interrupted,
-    /// There is nothing to cancel: the message is processed, was cancelled before, or never existed. This is also the
-    /// answer for a message that your own transaction processes.
+    /// There is nothing to cancel: the message was already processed or cancelled, or never existed. This is also the
+    /// result for a message that your own transaction is processing.
     NotFound,
 }
 
 impl Cancellation {
-    /// Returns the answer after the pending message of an id was deleted.
+    /// Returns the result of a cancellation, given the pending message that it deleted, if any.
     #[doc(hidden)]
     pub fn of(deleted: Option<&PendingMessage>) -> Self {
         match deleted {
             None => Self::NotFound,
-            // Each lease leaves a token, also if its attempt does not count.
+            // A nonzero token shows that the message has been leased, even if that attempt was not counted.
             Some(PendingMessage { state, message, .. })
                 if *state == PendingState::Running || message.attempt > 0 || message.token != 0 =>
             {

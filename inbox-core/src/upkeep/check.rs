@@ -1,4 +1,4 @@
-//! Checks the store, the state of the group, and the clock.
+//! Health checks for the store, the group's state and the store's clock.
 
 use std::time::Duration;
 
@@ -18,23 +18,26 @@ use crate::store::{InboxStore, Upkeep};
 
 const CHECK_TIMEOUT: Duration = Duration::from_millis(1_900);
 
-/// With less time left, the clock's speed is not measured, because a request that is cut off costs a connection.
+/// The clock speed check is skipped if less time than this remains before the timeout, because cancelling a request in
+/// flight costs a connection.
 const MIN_TIME_FOR_SPEED_CHECK: Duration = Duration::from_millis(500);
 
 /// # For health checks: the store
 impl<S: Upkeep> Inbox<S> {
     /// Checks that messages can be claimed, and that the database's settings do not break [the exactly-once
-    /// guarantee](crate#the-guarantee). Returns within two seconds, which usually suffices for a server 50 ms away if
-    /// two connections are free. [`Upkeep::check`] has no such limit. For a readiness probe, use
-    /// [`probe`](Self::probe), which ignores settings.
+    /// guarantee](crate#the-guarantee).
     ///
-    /// If the store keeps [checkpoints](crate::Checkpoints), this also compares its clock with this machine's. A
-    /// difference of more than ten minutes is a fault, and one of more than a minute a warning. So is another speed,
-    /// which is measured for a tenth of a second if time is left.
+    /// Returns within two seconds, which is usually enough for a server with 50 ms of latency if two connections are
+    /// free. [`Upkeep::check`] has no timeout. For a readiness probe, use [`probe`](Self::probe), which ignores
+    /// settings.
+    ///
+    /// If the store supports [checkpoints](crate::Checkpoints), this also compares the store's clock with the local
+    /// clock. An offset of more than ten minutes is a fault, and more than one minute is a warning. A clock that runs
+    /// at the wrong speed is also a warning. The speed is measured over 100 ms, if enough time remains.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Unavailable`] if the store does not answer, and the errors of [`Upkeep::check`].
+    /// Returns [`ErrorKind::Unavailable`] if the store does not respond, and the errors of [`Upkeep::check`].
     pub async fn check(&self) -> Result<Health> {
         let deadline = Instant::now() + CHECK_TIMEOUT;
         let shards = Shards::of(self.store());
@@ -47,11 +50,12 @@ impl<S: Upkeep> Inbox<S> {
         };
         let read_group_state = || timeout_at(deadline, read_group(&shards, &self.group));
         let (mut health, mut reads) = tokio::try_join!(check_store, async { Ok(read_group_state().await) })?;
-        // Read the group again, because the server may have had no second connection during the store's own check.
+        // Retry after a transient error. The first read ran concurrently with the store's check, and the server may not
+        // have had a second connection available.
         if reads.as_deref().is_ok_and(has_outage) {
             reads = read_group_state().await;
         }
-        // The store has answered, so running out of time here is a warning and no outage.
+        // The store responded to its own check, so a timeout while reading the group's state is only a warning.
         let Ok(reads) = reads else {
             health.warning(
                 "no time was left to look at the group's state and the store's clock",
@@ -67,7 +71,7 @@ impl<S: Upkeep> Inbox<S> {
         Ok(health)
     }
 
-    /// Like [`check`](Self::check), for callers that have a time limit of their own.
+    /// Like [`check`](Self::check), but without the two-second timeout, for callers that apply their own.
     #[doc(hidden)]
     pub async fn check_without_limit(&self) -> Result<Health> {
         let mut health = self.store.check().await?;
@@ -82,12 +86,15 @@ impl<S: Upkeep> Inbox<S> {
 
 /// # For health checks: the consumers
 impl<S: InboxStore> Inbox<S> {
-    /// Adds what the group's consumers have noted in the store to the result of a check. [`check`](Self::check) does
-    /// this for its own group. Cancel safe.
+    /// Checks the state that the group's consumers keep in the store, such as pauses and checkpoints, and adds any
+    /// findings to `health`.
+    ///
+    /// [`check`](Self::check) already does this for its own group. Cancel safe.
     ///
     /// # Errors
     ///
-    /// Returns an error only if it is [retryable](Error::is_retryable), and `health` has no fault that may explain it.
+    /// Returns an error only if it is [retryable](Error::is_retryable) and `health` does not already contain a fault
+    /// that could explain it.
     pub async fn check_consumers(&self, health: &mut Health) -> Result<()> {
         let shards = Shards::of(self.store());
         let reads = read_group(&shards, &self.group).await;
@@ -95,7 +102,7 @@ impl<S: InboxStore> Inbox<S> {
     }
 }
 
-/// Reads all rows of the group, with one call for each shard.
+/// Reads all of the group's rows in the checkpoint table, with one request per shard.
 async fn read_group<'s>(shards: &'s Shards<'_>, group: &ConsumerGroup) -> Vec<Result<ClockReading<'s>>> {
     let mut reads = Vec::new();
     for shard in shards.all() {
@@ -108,7 +115,7 @@ fn has_outage(reads: &[Result<ClockReading<'_>>]) -> bool {
     reads.iter().any(|read| read.as_ref().is_err_and(Error::is_retryable))
 }
 
-/// Returns the readings that have succeeded.
+/// Adds findings about the group's state and checkpoints to `health`, and returns the reads that succeeded.
 fn report_group<'s>(
     reads: Vec<Result<ClockReading<'s>>>,
     group: &ConsumerGroup,
@@ -160,7 +167,8 @@ fn report_state(shards: &[Overview], group: &ConsumerGroup, health: &mut Health)
     }
 }
 
-/// Reports a fault, because no consumer starts unless it can read which kind of ids its group uses.
+/// Reports an error in reading the group's state as a fault, because a consumer does not start unless it can read
+/// whether its group uses ordered ids.
 fn report_startup_fault(error: &Error, group: &ConsumerGroup, health: &mut Health) {
     let remedy = format!("no consumer of a broker starts in the group {group} until this is fixed");
     health.fault(error.to_string(), remedy);

@@ -1,4 +1,4 @@
-//! Compares the store's clock with this machine's.
+//! Compares the store's clock with the local clock.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -8,26 +8,28 @@ use crate::message::ConsumerGroup;
 use crate::store::types::Health;
 use crate::store::{CLOCK_PREFIX, CheckpointRows, Checkpoints};
 
-/// A larger offset is a warning. Synchronized clocks differ by far less.
+/// A clock offset above this threshold is reported as a warning. Synchronized clocks differ by far less.
 const WARNING_OFFSET: Duration = Duration::from_secs(60);
 
-/// A larger offset is a fault. Every time zone but UTC has one, so this finds a store that uses local time.
+/// A clock offset above this threshold is reported as a fault. Every time zone other than UTC exceeds it, so this
+/// catches a store that uses local time.
 const FAULT_OFFSET: Duration = Duration::from_secs(10 * 60);
 
-/// The time between two readings.
+/// The interval between the two clock readings of a speed measurement.
 const READING_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The error that is allowed between two readings, because some clocks move in ticks.
+/// The tolerance of a clock speed measurement, because some clocks advance in coarse ticks.
 const TICK_TOLERANCE: Duration = Duration::from_millis(20);
 
-/// Returns how far the store's clock was ahead in these reads, if a check calls that a fault.
+/// Returns how far the store's clock was ahead of the local clock when `tables` were read, if that exceeds
+/// [`FAULT_OFFSET`].
 pub(super) fn excessive_clock_lead(tables: &[CheckpointTable<'_>]) -> Option<Duration> {
     let latest = tables.iter().filter_map(CheckpointTable::real_time).max()?;
     let lead = latest.duration_since(SystemTime::now()).ok()?;
     (lead > FAULT_OFFSET).then_some(lead)
 }
 
-/// Reports the shard whose clock differs most.
+/// Reports the largest clock offset of any shard, if it exceeds the warning or fault threshold.
 pub(super) fn report_offset(readings: &[ClockReading<'_>], health: &mut Health) {
     let real = readings.iter().filter(|reading| reading.is_real());
     if let Some(worst) = real.max_by_key(|reading| reading.offset) {
@@ -35,7 +37,7 @@ pub(super) fn report_offset(readings: &[ClockReading<'_>], health: &mut Health) 
     }
 }
 
-/// Reads each clock again. It leaves out one that it cannot read.
+/// Reads each shard's clock again, and warns if one runs at the wrong speed. Skips shards that cannot be read.
 pub(super) async fn check_speed(readings: Vec<ClockReading<'_>>, group: &ConsumerGroup, health: &mut Health) {
     for reading in readings {
         if reading.is_real() && reading.has_wrong_speed(group).await {
@@ -49,15 +51,16 @@ pub(super) async fn check_speed(readings: Vec<ClockReading<'_>>, group: &Consume
     }
 }
 
-/// Some rows of a shard, with the time.
+/// The result of reading a shard's checkpoint table, with the local times before and after the request.
 ///
-/// The store has read its clock at some moment between the question and the answer, so a slow call causes no finding.
+/// The store read its clock at some point between the request and the response. We allow for that whole interval, so
+/// that a slow request is not mistaken for clock skew.
 pub(super) struct ClockReading<'s> {
     pub(super) shard: &'s dyn Checkpoints,
     pub(super) rows: CheckpointRows,
     requested_at: Instant,
     responded_at: Instant,
-    /// The least by which the clocks differ.
+    /// A lower bound on the difference between the store's clock and the local clock.
     offset: Duration,
     is_ahead: bool,
 }
@@ -101,8 +104,8 @@ impl<'s> ClockReading<'s> {
         }
     }
 
-    /// Returns whether the clock's speed is wrong in three measurements in a row. One is not enough, because somebody
-    /// may just have set the clock.
+    /// Returns whether the store's clock runs at the wrong speed in three consecutive measurements. A single
+    /// measurement is not enough, because the clock may just have been adjusted.
     async fn has_wrong_speed(mut self, group: &ConsumerGroup) -> bool {
         for _ in 0..3 {
             tokio::time::sleep(READING_INTERVAL.saturating_sub(self.responded_at.elapsed())).await;

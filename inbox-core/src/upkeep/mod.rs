@@ -1,6 +1,6 @@
-//! The methods that keep a store in order: its setup, purges and health checks.
+//! Maintenance methods: schema setup, purges and health checks.
 
-// The page of `Inbox` shows its methods in the order of these modules. Empty lines keep rustfmt from sorting them.
+// Rustdoc lists the methods of `Inbox` in the order of these modules. The blank lines stop rustfmt from sorting them.
 mod records;
 
 pub(crate) mod purge;

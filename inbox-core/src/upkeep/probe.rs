@@ -1,4 +1,4 @@
-//! [`Inbox::probe`], which shows by a claim that is rolled back that messages can be processed.
+//! [`Inbox::probe`]: a readiness check that claims a random message id and rolls back.
 
 use crate::error::Result;
 use crate::inbox::Inbox;
@@ -8,9 +8,10 @@ use crate::store::internal::begin_own;
 
 /// # For health checks: readiness
 impl<S: Transactions> Inbox<S> {
-    /// Checks that messages can be processed now: claims a message that does not exist, and rolls back. This fails, for
-    /// example, if the database is unavailable or read-only. Unlike [`check`](Self::check), it ignores unsafe settings,
-    /// and has no time limit. Cancel safe.
+    /// Checks that messages can be processed right now, by claiming a random message id and rolling back.
+    ///
+    /// This fails if, for example, the database is unavailable or read-only. Unlike [`check`](Self::check), it ignores
+    /// unsafe settings and has no timeout. Cancel safe.
     ///
     /// # Errors
     ///

@@ -29,14 +29,17 @@ impl<S: Upkeep> Inbox<S> {
     }
 
     /// Deletes this group's record of a message, so that the next delivery is processed again. Returns `false` if there
-    /// was no record. Even then, no [checkpoint](crate::Checkpoint) skips the next delivery.
+    /// was no record.
+    ///
+    /// Either way, [checkpoints](crate::Checkpoint) will not skip the message's next delivery.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Upkeep::forget`] and [`Checkpoints`](crate::Checkpoints). Repeat the call after an
     /// error, or if you have dropped its future.
     pub async fn forget(&self, id: MessageId) -> Result<bool> {
-        // Delete the record first, because consumers remove the mark of a message that still has one.
+        // Delete the record before marking the message as forgotten, because consumers remove that marker from any
+        // message that still has a record.
         let is_deleted = self.store.forget(&self.key(id)).await?;
         warn_if_denied(self.mark_forgotten(id).await)?;
         Ok(is_deleted)

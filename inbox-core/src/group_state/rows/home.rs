@@ -1,4 +1,4 @@
-//! [`HomeRow`]: names the *home*, the shard that keeps a group's schedules and rate limits.
+//! [`HomeRow`]: identifies the *home* shard, which stores a group's schedules and rate limits.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,47 +11,48 @@ use crate::store::{from_ticks, to_ticks};
 
 const TICK: Duration = Duration::from_micros(1);
 
-/// What one shard knows of the home.
+/// One shard's view of the election of the home shard, which stores the group's schedules and rate limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HomeRow {
-    /// The newest choice of which it has learned.
+    /// The latest election term that this shard knows about.
     pub term: Term,
     role: HomeRole,
 }
 
-/// One choice of a home. A later one is greater, and the id decides between two that were made at the same time.
+/// Identifies one election of the home shard. Terms are ordered by number, and a random id breaks ties between
+/// concurrent elections.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Term {
-    /// Counts from 1.
+    /// The term number, starting at 1.
     pub number: u64,
     id: String,
 }
 
-/// What a shard is in a term.
+/// A shard's role in one term of the home shard election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HomeRole {
-    /// With the time at which it has taken over, unless it is the first home.
+    /// This shard is the home. Contains the time at which it took over, or `None` if it is the group's first home.
     Home(Option<SystemTime>),
-    /// It becomes the home when the other shards know of that.
+    /// This shard has been elected, and becomes the home once all other shards have stored the new term.
     Successor,
     /// Another shard is the home.
     Witness,
 }
 
 impl GroupState<'_> {
-    /// Reads what this shard knows of the home.
+    /// Reads this shard's view of the home shard election.
     pub async fn home(self) -> Result<Rows<HomeRow>> {
         self.read(HOME).await
     }
 
-    /// Gives this shard another role or term.
+    /// Stores a new role or term for this shard, unless the row has changed since `old` was read.
     pub async fn set_home(self, old: &Rows<HomeRow>, new: &HomeRow) -> Result<bool> {
         self.swap(&old.read, HOME, Some(&new.to_json())).await
     }
 }
 
 impl Rows<HomeRow> {
-    /// Returns the row if there is one, or [`ErrorKind::Schema`] if its text is unknown.
+    /// Returns the row if it exists, or an [`ErrorKind::Schema`] error if it cannot be parsed.
     pub fn get(&self) -> Result<Option<HomeRow>> {
         self.read.rows.get(HOME).map(|text| HomeRow::parse(text)).transpose()
     }
@@ -64,7 +65,7 @@ impl Term {
         Self { number, id }
     }
 
-    /// Returns the row of a shard in this term.
+    /// Returns the row to store for a shard that has `role` in this term.
     pub fn row(&self, role: HomeRole) -> HomeRow {
         let term = self.clone();
         HomeRow { term, role }
@@ -72,7 +73,7 @@ impl Term {
 }
 
 impl HomeRow {
-    /// Returns `None` if the row is of another term.
+    /// Returns the shard's role in `term`, or `None` if the row belongs to a different term.
     pub fn role_in(&self, term: &Term) -> Option<HomeRole> {
         (self.term == *term).then_some(self.role)
     }
@@ -86,7 +87,7 @@ impl HomeRow {
         json!({ "term": self.term.number, "id": self.term.id, "role": role, "since": since }).to_string()
     }
 
-    /// The reverse of [`to_json`](Self::to_json).
+    /// Parses the JSON that [`to_json`](Self::to_json) writes.
     fn parse(text: &str) -> Result<Self> {
         let row = serde_json::from_str(text).unwrap_or_default();
         Self::from_value(&row).ok_or_else(|| {

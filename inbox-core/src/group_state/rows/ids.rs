@@ -1,4 +1,4 @@
-//! [`IdOrder`]: which messages of a group get ordered ids, and the row among its checkpoints that says so.
+//! [`IdOrder`]: which of a group's messages get ordered ids, and the checkpoint table row that stores this setting.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,21 +10,25 @@ use crate::store::{from_ticks, to_ticks};
 
 const TICK: Duration = Duration::from_millis(1);
 
-/// Which messages get ordered ids, by the number in their id.
+/// Which messages get ordered ids, based on the sequence number or timestamp in the producer's id.
+///
+/// An ordered id starts with that number instead of being a pure hash, so new records are adjacent in the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IdOrder {
-    /// None.
+    /// No message gets an ordered id.
     Unordered,
-    /// All from a number on. Each message with a number has a second record, under its id of the other kind.
+    /// The group is migrating. Messages numbered `first` or higher get ordered ids, and every message with a number is
+    /// recorded under both its ordered and its unordered id.
     Switching {
         /// The lowest number with an ordered id.
         first: u64,
     },
-    /// All from a number on. Only those of the switch have a second record.
+    /// Messages numbered `first` or higher get ordered ids. Only those in `first..end`, the range of the migration, are
+    /// also recorded under their unordered id.
     Ordered {
         /// The lowest number with an ordered id.
         first: u64,
-        /// The lowest such number without a second record.
+        /// The lowest number that is recorded only under its ordered id.
         end: u64,
     },
 }
@@ -43,7 +47,7 @@ impl IdOrder {
         self.first().is_some_and(|first| first <= number)
     }
 
-    /// Returns whether a message with this number is recorded under both kinds of id.
+    /// Returns whether a message with this number is recorded under both its ordered and its unordered id.
     pub fn records_twice(self, number: u64) -> bool {
         match self {
             Self::Unordered => false,
@@ -53,16 +57,16 @@ impl IdOrder {
     }
 }
 
-/// What a group's consumers have noted. Without the row, the group is unordered.
+/// The ordered id setting that a group's consumers have stored. If the row is missing, the group uses unordered ids.
 #[derive(Debug, Clone, Copy)]
 pub struct IdOrderRow {
     /// The group's setting.
     pub order: IdOrder,
-    /// When it was noted, by the store's clock.
+    /// When the setting was stored, by the store's clock.
     pub since: SystemTime,
 }
 
-/// The row's text, which is part of the stored format.
+/// The JSON representation of the row, which is part of the stored format.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     first: u64,
@@ -73,12 +77,12 @@ struct Stored {
 }
 
 impl GroupState<'_> {
-    /// Reads the setting of ordered ids.
+    /// Reads the group's ordered id setting.
     pub async fn ids(self) -> Result<Rows<IdOrderRow>> {
         self.read(IDS).await
     }
 
-    /// Notes another setting.
+    /// Stores a new ordered id setting, unless the row has changed since `old` was read.
     pub async fn set_ids(self, old: &Rows<IdOrderRow>, order: IdOrder) -> Result<bool> {
         let text = IdOrderRow {
             order,
@@ -90,7 +94,7 @@ impl GroupState<'_> {
 }
 
 impl Rows<IdOrderRow> {
-    /// Returns the setting, or [`ErrorKind::Schema`] if its text is unknown.
+    /// Returns the setting, or an [`ErrorKind::Schema`] error if the row cannot be parsed.
     pub fn get(&self) -> Result<IdOrderRow> {
         let Some(text) = self.read.rows.get(IDS) else {
             return Ok(IdOrderRow {
@@ -120,7 +124,7 @@ impl IdOrderRow {
         Some(Self { order, since })
     }
 
-    /// Returns the row's text, or `None` if the group needs no row.
+    /// Serializes the row. Returns `None` for unordered ids, which are represented by the absence of the row.
     fn to_json(self) -> Option<String> {
         let end = match self.order {
             IdOrder::Ordered { end, .. } => Some(end),

@@ -1,4 +1,4 @@
-//! [`LimitRow`]: what the processes of a group share of a rate limit.
+//! [`LimitRow`]: the state of a rate limit, shared by all processes of a group.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -11,42 +11,47 @@ use crate::error::Result;
 use crate::message::MessageId;
 use crate::store::from_ticks;
 
-/// Times are in microseconds since 1970. Version 0.1.4 knows only the first three fields, and drops the others.
+/// The stored state of a rate limit, from which processes reserve permits to run messages.
+///
+/// Times are in microseconds since the Unix epoch. Version 0.1.4 knows only the first three fields, and drops the
+/// others when it writes the row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LimitRow {
-    /// When the runs of the last draw begin. Their end is not stored, because a deployment can change the rate.
+    /// The start of the time window for the most recently reserved permits. The window's end is computed from the
+    /// current rate instead of being stored, because a deployment can change the rate.
     pub drawn_at: i64,
-    /// The number of these runs.
+    /// The number of permits in the most recent reservation.
     pub runs: u32,
-    /// The end of the last hold.
+    /// When the most recent hold (a suspension requested by a handler) ends.
     pub held_until: i64,
-    /// Why a handler has asked for that hold. It can contain personal data, so it is cleared once the hold has ended.
+    /// The reason that the handler gave for the most recent hold.
     pub held_for: String,
-    /// What is limited, such as `the consumer`.
+    /// What the rate limit applies to, such as `the consumer`.
     pub scope: String,
-    /// When a process that declares the limit has last written the row.
+    /// When the row was last written by a process that has this limit configured.
     pub declared_at: i64,
 }
 
 impl GroupState<'_> {
-    /// Reads all limits.
+    /// Reads all of the group's rate limits.
     pub async fn limits(self) -> Result<Rows<LimitRow>> {
         self.read(LIMITS).await
     }
 
-    /// Reads the limit with an [id](LimitRow::id).
+    /// Reads the rate limit with the given [id](LimitRow::id).
     pub async fn limit(self, id: &str) -> Result<Rows<LimitRow>> {
         self.read(&row_name(id)).await
     }
 
-    /// Writes or deletes a limit.
+    /// Writes a rate limit's row, or deletes it if `new` is `None`.
     pub async fn set_limit(self, old: &Rows<LimitRow>, id: &str, new: Option<&LimitRow>) -> Result<bool> {
         self.swap(&old.read, &row_name(id), new.map(LimitRow::to_json).as_deref())
             .await
     }
 
-    /// Fails unless limits can be read and changed. It changes none.
+    /// Checks that rate limit rows can be read and written. Nothing changes, because the test write is a
+    /// compare-and-swap that never matches.
     pub async fn check_limits(self) -> Result<()> {
         let mut mismatched = self.limit("check").await?.read;
         mismatched.rows.insert(row_name("check"), "0".into());
@@ -59,14 +64,14 @@ fn row_name(id: &str) -> String {
 }
 
 impl Rows<LimitRow> {
-    /// Returns a limit. A missing or damaged row counts as a new one.
+    /// Returns a rate limit's state, or the initial state if its row is missing or corrupt.
     pub fn get(&self, id: &str) -> LimitRow {
         let text = self.read.rows.get(&row_name(id));
         text.and_then(|text| serde_json::from_str(text).ok())
             .unwrap_or_default()
     }
 
-    /// Returns the limits by their ids.
+    /// Returns all rate limits, keyed by id.
     pub fn all(&self) -> BTreeMap<String, LimitRow> {
         let limit = |(name, text): (&String, &String)| {
             let row = serde_json::from_str(text).unwrap_or_default();
@@ -77,13 +82,13 @@ impl Rows<LimitRow> {
 }
 
 impl LimitRow {
-    /// Returns the id of a limit. `scope` says what is limited, in the same words in all processes, and must not be
-    /// blank.
+    /// Derives a rate limit's id from `scope`, the description of what it applies to. `scope` must be identical in all
+    /// processes, and must not be blank.
     pub fn id(scope: &str) -> Result<String> {
         Ok(MessageId::from_parts([scope])?.to_string())
     }
 
-    /// Returns JSON in ASCII, as stores demand it.
+    /// Serializes the row as JSON with non-ASCII characters escaped, because stores accept only ASCII rows.
     fn to_json(&self) -> String {
         let json = serde_json::to_string(self).unwrap_or_else(|_| unreachable!("all its keys are text"));
         let mut text = String::with_capacity(json.len());
@@ -96,7 +101,7 @@ impl LimitRow {
         text
     }
 
-    /// Returns the end of its hold, unless that has passed.
+    /// Returns when the limit's hold ends, or `None` if no hold is active at `now`.
     pub fn hold(&self, now: SystemTime) -> Option<SystemTime> {
         from_ticks(self.held_until, Duration::from_micros(1)).filter(|until| now < *until)
     }

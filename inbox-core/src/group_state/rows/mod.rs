@@ -1,14 +1,14 @@
-//! [`GroupState`]: the rows in a group's table of checkpoints that are no checkpoints. Their names and texts are part
-//! of the stored format.
+//! [`GroupState`]: the group-wide settings and state that are stored in the checkpoint table alongside the checkpoints.
+//! Row names and contents are part of the stored format.
 //!
-//! | row | holds | if it is missing | if it is damaged | without the table |
+//! | Row | Contents | If the row is missing | If the row is corrupt | If the table is missing |
 //! | --- | --- | --- | --- | --- |
-//! | `paused` | an operator's pause | the group works | the group is paused | nobody can pause |
-//! | `timers-paused` | the same for timers | they fire | they are paused | nobody can pause |
-//! | `limit/ID` | a rate limit and its hold | the limit is new | the same | a consumer with limits does not start |
-//! | `home` | the shard of schedules and limits | a consumer chooses one | as without the table | it is the first shard, with a warning if there are several |
-//! | `ids` | the setting of ordered ids | ids are unordered | no consumer of a broker starts | one with ordered ids does not start |
-//! | `clock` | nothing; reading it tells the time | | | timers read the time from a lease |
+//! | `paused` | an operator's pause of the group | the group runs | the group is paused | pausing fails |
+//! | `timers-paused` | an operator's pause of the timers | timers fire | timers are paused | pausing fails |
+//! | `limit/ID` | a rate limit and its hold | the limit starts fresh | the limit starts fresh | a consumer with rate limits does not start |
+//! | `home` | which shard stores schedules and rate limits | a consumer elects a shard | as if the table were missing | the first shard is used, with a warning if there are several |
+//! | `ids` | the ordered id setting | ids are unordered | no consumer that reads from a broker starts | a consumer with ordered ids does not start |
+//! | `clock` | never exists; reading it returns the store's time | | | timers get the time from a lease |
 
 #![allow(clippy::missing_errors_doc, reason = "`GroupState` names them once")]
 

@@ -1,10 +1,10 @@
-//! [`Overview`]: several kinds of rows from one request.
+//! [`Overview`]: a group's pauses, rate limits and id setting, extracted from a single read.
 
 use super::table::{IDS, LIMITS, PAUSED, TIMERS_PAUSED};
 use super::{IdOrderRow, LimitRow, Pause, Rows};
 use crate::store::CheckpointRows;
 
-/// The rows that can keep a group from working.
+/// The rows that can stop a group from processing messages, for use in health checks.
 pub(crate) struct Overview {
     pub(crate) pause: Rows<Pause>,
     pub(crate) timer_pause: Rows<Pause>,
@@ -13,7 +13,7 @@ pub(crate) struct Overview {
 }
 
 impl Overview {
-    /// Finds these rows in a read of the whole group.
+    /// Extracts the overview from `all`, a read of all the group's rows in the checkpoint table.
     pub(crate) fn from_rows(all: &CheckpointRows) -> Self {
         Self {
             pause: Rows::from_rows(all, PAUSED),

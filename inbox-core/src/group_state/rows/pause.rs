@@ -11,7 +11,7 @@ use crate::store::{from_ticks, to_ticks};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// How often a change is tried beside other operators.
+/// The maximum number of compare-and-swap conflicts with other operators who pause or resume at the same time.
 const ATTEMPTS: usize = 5;
 
 /// What an operator can pause.
@@ -25,7 +25,7 @@ pub enum Pause {
 
 #[derive(Default, Deserialize)]
 struct Stored {
-    /// In seconds since 1970.
+    /// When the pause began, in seconds since the Unix epoch.
     since: i64,
 }
 
@@ -39,12 +39,12 @@ impl Pause {
 }
 
 impl GroupState<'_> {
-    /// Reads whether there is such a pause.
+    /// Reads the row that exists while the group, or its timers, are paused.
     pub async fn pause(self, pause: Pause) -> Result<Rows<Pause>> {
         self.read(pause.name()).await
     }
 
-    /// Returns whether this call has made the change.
+    /// Pauses or resumes. Returns `false` if the shard was already in the requested state.
     pub(crate) async fn set_paused(self, pause: Pause, is_paused: bool) -> Result<bool> {
         let mut has_changed = false;
         let mut conflicts = 0;
@@ -52,8 +52,9 @@ impl GroupState<'_> {
             let found = self.pause(pause).await?;
             let since = to_ticks(found.since().unwrap_or(found.now()), SECOND);
             let text = format!(r#"{{"since":{since},"id":"{}"}}"#, MessageId::random());
-            // A wrapper that does not forward `per_shard` has a row for each paused shard, and pauses all with any
-            // write.
+            // Use the name of the row that we found. A wrapper around a sharded store that does not forward `per_shard`
+            // returns one row per paused shard. Resuming must delete each of them, whereas writing any one of them
+            // pauses the group in all shards.
             let name = match found.read.rows.keys().next() {
                 Some(name) => name.as_str(),
                 None if is_paused => pause.name(),
@@ -73,7 +74,7 @@ impl GroupState<'_> {
 }
 
 impl Rows<Pause> {
-    /// Returns when the pause began, if there is one.
+    /// Returns when the pause began, or `None` if there is no pause.
     pub fn since(&self) -> Option<SystemTime> {
         let seconds = |text: &String| serde_json::from_str::<Stored>(text).unwrap_or_default().since;
         let earliest = self.read.rows.values().map(seconds).min()?;

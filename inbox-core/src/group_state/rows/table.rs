@@ -1,4 +1,4 @@
-//! The names of the rows, and the requests that read and change them.
+//! The names of the group state rows, and the store requests that read and write them.
 
 use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
@@ -9,30 +9,32 @@ use crate::inbox::deadline::Deadline;
 use crate::message::ConsumerGroup;
 use crate::store::{CLOCK_PREFIX, CheckpointRows, Checkpoints, Transactions};
 
-// Stores read by prefix, so no name may begin with another one.
+// Stores read rows by name prefix, so no name may be a prefix of another.
 pub(super) const PAUSED: &str = "paused";
 pub(super) const TIMERS_PAUSED: &str = "timers-paused";
 pub(super) const LIMITS: &str = "limit/";
 pub(super) const HOME: &str = "home";
 pub(super) const IDS: &str = "ids";
 
-/// Without the table or the privilege, each read leaves an error in the server's log.
+/// How long to wait before polling again if the checkpoint table is missing or access to it is denied. The interval is
+/// long because every failed read leaves an error in the database server's log.
 pub const INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(60);
 
-/// Reads and changes the state of a group in one shard.
+/// Reads and writes a group's shared state in one shard's checkpoint table.
 ///
-/// Its methods are cancel safe, and return the errors of [`Checkpoints`], or [`ErrorKind::Unsupported`] if the store
-/// has none. Those that write return `false` if the row has changed since it was read.
+/// All methods are cancel safe. They return the errors of [`Checkpoints`], or [`ErrorKind::Unsupported`] if the store
+/// does not support checkpoints. Writes use compare-and-swap, and return `false` if the row has changed since it was
+/// read.
 #[derive(Clone, Copy)]
 #[allow(missing_debug_implementations, reason = "stores need not implement it")]
 pub struct GroupState<'s> {
     table: Option<&'s dyn Checkpoints>,
     group: &'s ConsumerGroup,
-    /// The store's longest wait, if requests have a time limit.
+    /// The store's `longest_wait`, from which the request timeout is derived. `None` disables the timeout.
     longest_wait: Option<Duration>,
 }
 
-/// The rows of the type `R`, as one request has read them.
+/// The result of one read: unparsed rows of type `R`, and the store's time.
 #[derive(Debug)]
 pub struct Rows<R> {
     pub(super) read: CheckpointRows,
@@ -47,14 +49,14 @@ impl<R> Rows<R> {
         }
     }
 
-    /// Returns the store's time of the request.
+    /// Returns when the rows were read, by the store's clock.
     pub const fn now(&self) -> SystemTime {
         self.read.now
     }
 }
 
 impl<'s> GroupState<'s> {
-    /// Gives each request the time limit of a consumer.
+    /// Accesses the state of the inbox's group, with the timeout that a consumer applies to all store requests.
     pub fn of<S: Transactions>(inbox: &'s Inbox<S>) -> Self {
         Self {
             table: inbox.store().checkpoints(),
@@ -63,7 +65,7 @@ impl<'s> GroupState<'s> {
         }
     }
 
-    /// Leaves time limits to the caller.
+    /// Accesses the state of `group` in `table`. Requests have no timeout, so the caller must apply its own.
     pub const fn in_table(table: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Self {
         Self {
             table: Some(table),
@@ -106,7 +108,7 @@ impl<'s> GroupState<'s> {
     }
 }
 
-/// Returns whether an error says that the store has no such rows, or none for this user.
+/// Returns whether `error` means that the table is missing, access to it is denied, or the store does not support it.
 pub fn is_refusal(error: &Error) -> bool {
     matches!(
         error.kind(),

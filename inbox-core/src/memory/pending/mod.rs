@@ -21,9 +21,9 @@ use crate::store::{Acquired, Pending, Take};
 #[derive(Debug, Clone)]
 pub(super) struct Row {
     pub(super) message: PendingMessage,
-    /// The position in the order in which messages were parked.
+    /// The message's queue position. Positions increase in the order in which messages are stored.
     position: u64,
-    /// The open transaction that deletes or replaces the row.
+    /// The open transaction that has locked this row to delete or replace it.
     pub(super) locked_by: Option<TxNumber>,
 }
 
@@ -40,7 +40,8 @@ impl Row {
         self.message.state == PendingState::Discarded
     }
 
-    /// Returns `true` if this message was discarded before `cutoff`, or if this lease ended before it.
+    /// Returns `true` if the row is a message that was discarded before `cutoff`, or a lease from `acquire` that ended
+    /// before `cutoff`. A purge can delete such rows.
     pub(super) fn has_ended(&self, cutoff: SystemTime) -> bool {
         let can_end = matches!(self.message.state, PendingState::Discarded | PendingState::Leased);
         can_end && self.message.available_at.is_some_and(|at| at < cutoff)
@@ -64,7 +65,8 @@ impl State {
         self.last_token
     }
 
-    /// Returns the row of a valid lease, or as an error the transaction that has locked the row.
+    /// Returns the row if `token` is its current lease token. If a transaction has locked the row, returns that
+    /// transaction's number as the error.
     fn leased_row(&mut self, key: &Key, token: i64) -> Result<Option<&mut Row>, TxNumber> {
         let row = self.pending.get_mut(key);
         let Some(row) = row.filter(|row| row.has_lease() && row.message.message.token == token) else {
@@ -73,7 +75,8 @@ impl State {
         row.locked_by.map_or(Ok(Some(row)), Err)
     }
 
-    /// Leases a message to a new holder. Returns it with its previous state.
+    /// Leases a message under a new fencing token, and counts the attempt. The returned copy still has the `state` from
+    /// before the lease.
     fn lease(&mut self, key: &Key, duration: Duration) -> Option<PendingMessage> {
         let token = self.next_token();
         let expires_at = time_after(self.now(), duration);

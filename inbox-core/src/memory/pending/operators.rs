@@ -8,7 +8,7 @@ use crate::store::types::{PendingChange, PendingMessage, Revision, ScanPage, Sca
 
 impl State {
     pub(super) fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Vec<Scanned> {
-        // All leases have the position 0, so their ids decide.
+        // Rows created by `acquire` all have position 0, so break ties by message id.
         let order = |row: &Row| (i64::try_from(row.position).unwrap_or(i64::MAX), row.message.message.id);
         let after = page.after.map(|last| (last.position, last.pending.message.id));
         let mut rows: Vec<&Row> = self
@@ -34,7 +34,8 @@ impl State {
         scanned.collect()
     }
 
-    /// Returns the message if it was changed, or as an error the transaction that has locked it.
+    /// Applies an operator's `change` if it is allowed and `predicate` accepts the message, and returns the changed
+    /// message. If a transaction has locked the row, returns that transaction's number as the error.
     pub(super) fn change(
         &mut self,
         key: &Key,

@@ -6,7 +6,8 @@ use crate::message::Key;
 use crate::store::types::{Due, PendingMessage, PendingState};
 
 impl State {
-    /// Returns the previous message, or as an error the transaction to wait for.
+    /// Replaces or deletes a pending message in `tx`, and returns the previous message. If another transaction has
+    /// locked the key, returns that transaction's number as the error.
     pub(super) fn replace<W>(
         &mut self,
         tx: &mut MemoryTx<W>,

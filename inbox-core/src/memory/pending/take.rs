@@ -1,4 +1,4 @@
-//! The reference for [`Pending::take_batch`](crate::Pending::take_batch).
+//! The reference implementation of [`Pending::take_batch`](crate::Pending::take_batch).
 
 use std::time::SystemTime;
 
@@ -8,7 +8,7 @@ use crate::message::{ConsumerGroup, Key};
 use crate::store::Take;
 use crate::store::types::PendingMessage;
 
-/// The messages that wait for each other, in order.
+/// The pending messages that share an ordering key, in processing order.
 type Queue<'s> = Vec<&'s Row>;
 
 impl State {
@@ -29,7 +29,7 @@ impl State {
         chosen.iter().filter_map(|key| self.lease(key, take.lease)).collect()
     }
 
-    /// A message without an ordering key has a queue of its own.
+    /// Groups the active messages by ordering key. A message without an ordering key forms its own queue.
     fn queues(&self, group: &ConsumerGroup) -> Vec<Queue<'_>> {
         let rows = self.pending.values();
         let mut rows: Vec<&Row> = rows
@@ -41,13 +41,15 @@ impl State {
     }
 }
 
-/// Returns whether no message has a lease that lasts, or is being settled. No holder has the token 0.
+/// Returns whether no message in the queue has an unexpired lease or is being settled by an open transaction. Token 0
+/// marks a revoked lease, because it is never issued to a holder.
 fn is_free(queue: &Queue<'_>, now: SystemTime) -> bool {
     let is_in_use = |row: &&Row| row.has_lease() && row.message.message.token != 0 && !row.is_due(now);
     !queue.iter().any(is_in_use)
 }
 
-/// Chooses from free queues whose first message is due.
+/// Selects the messages to dequeue within the limits of `take`. In each of the `queues`, the first message must be due
+/// and no message may be in use.
 fn choose(queues: &[Queue<'_>], take: Take, now: SystemTime) -> Vec<Key> {
     let is_isolated = |row: &Row| take.isolates_interrupted && row.has_lease();
     let heads = queues.iter().map(|queue| queue[0]);

@@ -1,7 +1,7 @@
-//! Counters, gauges and histograms for each enabled version of the crate `metrics`. Each version has its own global
-//! recorder.
+//! Counters, gauges and histograms that forward to every enabled version of the `metrics` crate. Each version has its
+//! own global recorder.
 
-/// Defines a type that passes its methods on to the type of the same name in each version.
+/// Defines a wrapper type that forwards its methods to the type of the same name in each enabled `metrics` version.
 macro_rules! instrument {
     ($type:ident: $($method:ident($value:ty)),*) => {
         #[derive(Debug)]
@@ -27,7 +27,8 @@ instrument!(Counter: increment(u64));
 instrument!(Gauge: increment(f64), decrement(f64), set(f64));
 instrument!(Histogram: record(f64));
 
-/// Calls the macro with this name in each version. So the labels are evaluated once per version.
+/// Registers an instrument by calling `$macro` in each enabled `metrics` version. Note that the label expressions are
+/// evaluated once per version.
 macro_rules! register {
     ($type:ident, $macro:ident, $($arguments:tt)*) => {
         $crate::telemetry::meter::instruments::$type {
@@ -51,7 +52,8 @@ macro_rules! histogram {
     ($($arguments:tt)*) => { $crate::telemetry::meter::instruments::register!(Histogram, histogram, $($arguments)*) };
 }
 
-/// Runs calls of macros such as `describe_counter` in each version.
+/// Repeats each `describe_counter!`, `describe_gauge!` or `describe_histogram!` call for every enabled `metrics`
+/// version.
 macro_rules! describe_all {
     ($($macro:ident!($name:expr, $unit:ident, $text:literal);)*) => {$(
         #[cfg(feature = "metrics")]

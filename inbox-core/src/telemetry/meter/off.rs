@@ -1,4 +1,4 @@
-//! The same functions without a feature for the crate `metrics`. They do nothing.
+//! No-op versions of the metric functions, used when neither the `metrics` nor the `metrics-0_24` feature is enabled.
 
 #![allow(missing_docs, reason = "the same items are documented in `on`")]
 

@@ -1,4 +1,4 @@
-//! The functions of the meter, with a feature for the crate `metrics`.
+//! The metric functions, used when the `metrics` or `metrics-0_24` feature is enabled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ const STATE: &str = "inbox.state";
 const ERROR: &str = "error.type";
 const SERVER: &str = "inbox.server";
 
-/// The kinds of errors with which an attempt can fail.
+/// The error kinds with which a processing attempt can fail. Each has its own failure counter.
 const FAILURES: [ErrorKind; 17] = [
     ErrorKind::InvalidInput,
     ErrorKind::Schema,
@@ -99,8 +99,8 @@ fn describe() {
     }
 }
 
-/// Describes the metrics, and starts the counters at zero. Otherwise, Prometheus would not see the first events as
-/// an increase.
+/// Registers the metric descriptions, and initializes the group's counters to zero. Otherwise, Prometheus would not see
+/// a counter's first event as an increase.
 pub fn start(group: &ConsumerGroup) {
     describe();
     for server in ["store", "broker"] {
@@ -168,7 +168,7 @@ pub fn dead_letter(group: &ConsumerGroup) {
     counter!(DEAD_LETTERS, GROUP => name(group)).increment(1);
 }
 
-/// Counts a transaction that runs again.
+/// Counts a transaction that is retried after an error of this `kind`.
 pub fn retry(group: &ConsumerGroup, kind: ErrorKind) {
     retries(group, kind).increment(1);
 }
@@ -182,33 +182,33 @@ pub fn out_of_order(group: &ConsumerGroup) {
     counter!(OUT_OF_ORDER, GROUP => name(group)).increment(1);
 }
 
-/// Counts a message that the store refused to take over from the broker.
+/// Counts a message that could not be saved as a pending message, because the store rejected it.
 pub fn not_stored(group: &ConsumerGroup) {
     counter!(NOT_STORED, GROUP => name(group)).increment(1);
 }
 
-/// Counts a duplicate that was skipped, although its record is that of another payload.
+/// Counts a message that was skipped as a duplicate although its payload differs from the original's.
 #[doc(hidden)]
 pub fn differing_duplicate(group: &ConsumerGroup) {
     counter!(DIFFERING_DUPLICATES, GROUP => name(group)).increment(1);
 }
 
-/// Counts leases that ended while a consumer worked on their messages.
+/// Counts leases that were lost while a consumer was still processing their messages.
 pub fn lost_leases(group: &ConsumerGroup, count: usize) {
     counter!(LOST_LEASES, GROUP => name(group)).increment(count as u64);
 }
 
-/// Counts replayed messages that a checkpoint has skipped.
+/// Counts replayed messages that were skipped because a checkpoint marks them as finished.
 pub fn skipped(group: &ConsumerGroup, messages: u64) {
     counter!(SKIPPED, GROUP => name(group)).increment(messages);
 }
 
-/// Counts messages that were read again, because the database has lost their commits.
+/// Counts messages that were reread from the broker because the database lost their commits.
 pub fn reread(group: &ConsumerGroup, messages: u64) {
     counter!(REREAD, GROUP => name(group)).increment(messages);
 }
 
-/// Counts acknowledged positions whose commits may be lost, and that were not read again.
+/// Counts acked log positions whose commits the database may have lost, but that the consumer did not reprocess.
 pub fn unchecked(group: &ConsumerGroup, positions: u64) {
     counter!(UNCHECKED, GROUP => name(group)).increment(positions);
 }
@@ -236,17 +236,18 @@ pub(crate) fn purged(group: &ConsumerGroup, records: u64) {
     counter!(PURGED, GROUP => name(group)).increment(records);
 }
 
-/// Reports an outage until it is dropped. So a consumer that ends or recovers does not hide the outage of another.
+/// A guard that reports an outage until it is dropped. It increments and decrements the gauge instead of setting it, so
+/// that a consumer that recovers or stops does not hide another consumer's outage.
 #[derive(Debug)]
 #[must_use = "it reports the outage until it is dropped"]
 pub struct Outage(Gauge);
 
-/// Reports that a consumer waits for its store.
+/// Reports that a consumer's store is unavailable, until the returned guard is dropped.
 pub fn store_outage(group: &ConsumerGroup) -> Outage {
     Outage::begin(outages(group, "store"))
 }
 
-/// Reports that a consumer or relay waits for its broker.
+/// Reports that a consumer's or relay's broker is unavailable, until the returned guard is dropped.
 pub fn broker_outage(group: &ConsumerGroup) -> Outage {
     Outage::begin(outages(group, "broker"))
 }
@@ -268,7 +269,7 @@ impl Drop for Outage {
     }
 }
 
-/// Reports that a consumer is paused, until the result is dropped.
+/// Reports that a consumer is paused, until the returned guard is dropped.
 pub fn paused(group: &ConsumerGroup) -> impl Send + use<> {
     Outage::begin(gauge!(PAUSED, GROUP => name(group)))
 }
@@ -278,35 +279,37 @@ pub fn postponed(group: &ConsumerGroup) {
     counter!(POSTPONED, GROUP => name(group)).increment(1);
 }
 
-/// Reports that an operator has paused the timers, until the result is dropped.
+/// Reports that an operator has paused the timers, until the returned guard is dropped.
 #[doc(hidden)]
 pub fn timers_paused(group: &ConsumerGroup) -> Outage {
     Outage::begin(gauge!(TIMERS_PAUSED, GROUP => name(group)))
 }
 
-/// Counts times of a schedule that get no run.
+/// Counts occurrences of a schedule that were skipped instead of run.
 #[doc(hidden)]
 pub fn skipped_runs(group: &ConsumerGroup, times: u64) {
     counter!(SKIPPED_RUNS, GROUP => name(group)).increment(times);
 }
 
-/// Reports what is left of the longest hold of a consumer's rate limits.
+/// Reports the remaining time of the longest hold (a suspension requested by a handler) on any of a consumer's rate
+/// limits.
 #[doc(hidden)]
 pub fn hold(group: &ConsumerGroup, left: Duration) {
     gauge!(HOLD, GROUP => name(group)).set(left.as_secs_f64());
 }
 
-/// Reports how late the latest timer or run is that this process knows of.
+/// Reports the delay of the most overdue timer or scheduled run that this process knows about.
 pub fn lateness(group: &ConsumerGroup, lateness: Duration) {
     gauge!(LATENESS, GROUP => name(group)).set(lateness.as_secs_f64());
 }
 
-/// Reports that a relay runs, until the result is dropped.
+/// Reports that an outbox relay is running, until the returned guard is dropped.
 pub fn relay(group: &ConsumerGroup) -> impl Send + use<> {
     Outage::begin(gauge!(RELAYS, GROUP => name(group)))
 }
 
-/// Records the time until it is dropped, so that it includes code that is cancelled or panics.
+/// A guard that records its lifetime in a histogram when dropped, so that code that panics or is cancelled is measured
+/// too.
 #[derive(Debug)]
 #[must_use = "it records the time until it is dropped"]
 pub struct Timer {
@@ -314,7 +317,7 @@ pub struct Timer {
     histogram: Histogram,
 }
 
-/// Measures a call of the application's code: `handle` or `prepare`.
+/// Starts timing a call into application code. `operation` is `handle` or `prepare`.
 pub fn time(group: &ConsumerGroup, operation: &'static str) -> Timer {
     Timer {
         histogram: histogram!(PROCESS_DURATION, GROUP => name(group), OPERATION => operation),

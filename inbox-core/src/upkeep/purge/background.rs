@@ -1,4 +1,4 @@
-//! [`Inbox::purge_every`]: purges regularly, and works harder the further it is behind.
+//! [`Inbox::purge_every`]: a periodic purge that speeds up when it falls behind.
 
 use std::pin::Pin;
 use std::sync::{Arc, Once};
@@ -22,15 +22,17 @@ use crate::upkeep::clock::excessive_clock_lead;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// How often a long purge looks at the age of the oldest record, unless its interval is shorter.
+/// How often a long-running purge measures the age of the oldest record. If half of the purge interval is shorter, that
+/// is used instead.
 const METER_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The most steps that run at the same time. Each needs a connection, and has to pass over the records of the others.
+/// The maximum number of concurrent purge workers. Each needs its own connection, and has to skip over the records that
+/// the other workers are deleting.
 const MAX_WORKERS: usize = 4;
 
 /// # For applications: purging regularly
 impl<S: Upkeep> Inbox<S> {
-    /// Deletes old records regularly. Returns a future that purges about every `interval` until you drop it.
+    /// Deletes old records periodically. Returns a future that purges about every `interval` until you drop it.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -42,20 +44,23 @@ impl<S: Upkeep> Inbox<S> {
     /// # Ok(()) }
     /// ```
     ///
-    /// Every process can do this, because several purges can run at the same time. Each pause has a random length, from
-    /// half of `interval` to all of it, so that processes do not purge together. A purge begins by using the database
-    /// for a tenth of the time. It works harder the longer it is behind, and without pauses after half of `interval`.
-    /// While it is more than `interval` behind and still loses ground, it adds steps that run at once, up to four, each
-    /// on a connection of its own, and ends those that only repeat another. It logs errors, and tries again after the
-    /// next pause.
+    /// Every process can run this, because concurrent purges are safe. The delay between purges is random, from half of
+    /// `interval` to all of it, so that processes do not all purge at once. Errors are logged, and the purge is retried
+    /// after the next delay.
     ///
-    /// While it works without pauses, steps of the [default size](Purge::step) grow to at most 16,000 records, for as
-    /// long as they take less than a tenth of a second.
+    /// A purge deletes records in small steps, and adapts to its backlog:
     ///
-    /// If the store's clock is more than ten minutes ahead of this machine's, a purge warns, and keeps records that
-    /// much longer.
+    /// - At first, it sleeps between steps so that it uses the database only a tenth of the time. The sleeps get
+    ///   shorter as the purge goes on, and stop after half of `interval`.
+    /// - Once it no longer sleeps, steps of the [default size](Purge::step) grow to at most 16,000 records, as long as
+    ///   each takes less than 100 ms.
+    /// - If it is more than `interval` behind and still falling further behind, it runs up to four steps concurrently,
+    ///   each on its own connection. It goes back to one if the extra steps only repeat the same work.
     ///
-    /// A store whose records expire, such as Redis, then keeps them at least as long as `purge` does.
+    /// If the store's clock is more than ten minutes ahead of the local clock, the purge logs a warning and adds the
+    /// difference to the retention period.
+    ///
+    /// A store whose records expire, such as Redis, is told to keep them for at least the retention period of `purge`.
     ///
     /// # Errors
     ///
@@ -65,11 +70,15 @@ impl<S: Upkeep> Inbox<S> {
     }
 }
 
-/// Like [`Inbox::purge_every`], but the first purge begins when `idle` is known, so that short jobs purge too.
+/// Like [`Inbox::purge_every`], but starts the first purge as soon as `idle` resolves, so that short-lived jobs purge
+/// too.
 ///
-/// `idle` is the [age](Upkeep::record_ages) of the group's newest record **before this process has claimed anything**.
-/// A broker may still redeliver what was processed just before a long pause. So purges count back from that record for
-/// as long as the retention, but for at least one minute and at most ten. With `None`, the first purge waits that long.
+/// `idle` yields the [age](Upkeep::record_ages) of the group's newest record **before this process has claimed
+/// anything**. After a long downtime, the broker may still redeliver the messages that were processed last. During a
+/// grace period, purges therefore measure the retention period back from that record instead of from the current time.
+///
+/// The grace period equals the retention period, clamped to between one and ten minutes. If `idle` yields `None`, the
+/// first purge waits until the grace period is over.
 ///
 /// # Errors
 ///
@@ -99,14 +108,16 @@ enum FirstPurge {
     AfterDelay,
 }
 
-/// The start of a process, from whose newest record purges count back for the time of `grace`.
+/// The grace period after a process starts. Until `grace` has elapsed, purges measure the retention period back from
+/// the newest record that existed at startup, whose age was then `idle`.
 struct Startup {
     at: Instant,
     idle: Duration,
     grace: Duration,
 }
 
-/// Keeps one purge from deleting records that only look old, because the store's clock has jumped ahead.
+/// Stops a purge from deleting records that look old only because the store's clock has jumped ahead. Warns at most
+/// once per purge.
 struct ClockGuard {
     group: ConsumerGroup,
     warning: Once,
@@ -128,8 +139,7 @@ impl ClockGuard {
     }
 }
 
-/// Runs its steps in one or more *lanes*: copies of the purge, each with its own cursor, whose steps run at the same
-/// time.
+/// A periodic purge. Each run uses one or more concurrent *workers*: clones of `purge`, each with its own cursor.
 struct BackgroundPurge {
     inbox: Inbox<AnyUpkeep>,
     purge: Purge,
@@ -151,7 +161,7 @@ impl BackgroundPurge {
         self.purge.group.as_ref().unwrap_or(self.inbox.group())
     }
 
-    /// Returns a boxed future, because each application would compile an `async fn` again.
+    /// Returns the purge loop as a boxed future, because an `async fn` would be compiled again in every application.
     fn run(self, first: FirstPurge) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(self.purge_loop(first))
     }
@@ -180,7 +190,7 @@ impl BackgroundPurge {
     }
 
     async fn purge_once(&self) -> Result<()> {
-        // Each lane has a cursor of its own.
+        // Each worker is a clone of the purge with its own cursor.
         let mut workers = vec![self.purge.clone()];
         let mut step_size = StepSize::of(&self.purge);
         let clock = Arc::new(ClockGuard {
@@ -215,8 +225,8 @@ impl BackgroundPurge {
             if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
                 let before = std::mem::replace(&mut oldest, self.measure_oldest_age().await.filter(|_| slack <= 0.0));
                 if oldest.is_some_and(|age| age <= self.purge.older_than.saturating_add(self.interval)) {
-                    // Go back to one lane. Each further one costs a connection, and records get this old between two
-                    // purges anyway.
+                    // We are less than one interval behind, which is normal between two purges. Go back to one worker,
+                    // because each extra worker uses a connection.
                     workers.truncate(1);
                 } else if before.is_some() && oldest > before && workers.len() < MAX_WORKERS {
                     workers.push(last);
@@ -226,7 +236,7 @@ impl BackgroundPurge {
         }
     }
 
-    /// Runs a step in each lane, and returns the lanes that have more to do.
+    /// Runs one purge step per worker concurrently, and returns the workers that have more records to delete.
     async fn advance(&self, workers: Vec<Purge>, clock: &Arc<ClockGuard>) -> Result<Vec<Purge>> {
         let startup = self
             .startup
@@ -273,15 +283,15 @@ impl BackgroundPurge {
     }
 }
 
-/// Returns whether all lanes have read the same page, as in a store that reads without locks. Further lanes then only
-/// multiply the cost.
+/// Returns whether all workers read the same page of records, as happens in stores that read without locking. Extra
+/// workers then add load without deleting any faster.
 fn have_read_same_page(workers: &[Purge], removed: u64) -> bool {
     let Some(first) = workers.first() else { return false };
     let have_same_cursor = first.cursor.is_some() && workers.iter().all(|worker| worker.cursor == first.cursor);
     have_same_cursor && removed <= u64::from(first.step.get())
 }
 
-/// Keeps a connection that hangs from stopping all later purges.
+/// Applies a timeout to a store call, so that a hung connection cannot block all future purges.
 async fn with_timeout<T>(interval: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
     let result = timeout(interval.max(10 * MINUTE), call).await;
     result.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the store did not answer")))

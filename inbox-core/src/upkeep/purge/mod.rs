@@ -1,6 +1,6 @@
-//! Deletes old records, either once or regularly. Both kinds of purge run the same steps, which are in [`once`].
+//! Deletes old records, either once or periodically. Both kinds of purge use the step implementation in [`once`].
 
-// Comes first, so that the page of `Inbox` shows `purge` before `purge_every`.
+// Declared first, so that rustdoc lists `Inbox::purge` before `Inbox::purge_every`.
 mod once;
 
 pub(crate) mod background;

@@ -21,7 +21,8 @@ impl<S: Upkeep> Inbox<S> {
     /// small steps, so consumers can claim messages at the same time. If you drop the future, finished steps are not
     /// undone.
     ///
-    /// After a consumer has crashed, the age counts back from then. See [`purge_delay`](Self::purge_delay).
+    /// After a consumer has crashed, `older_than` is measured back from the time of the crash, because recovery needs
+    /// those records. See [`purge_delay`](Self::purge_delay).
     ///
     /// # Errors
     ///
@@ -40,7 +41,7 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Returns the errors of [`Upkeep::count_old`].
     pub async fn count_old(&self, older_than: Duration) -> Result<u64> {
-        // Count without the delay if the checkpoints cannot be read, because a replica can still count records.
+        // Ignore errors in reading the checkpoints. A read replica may reject that read, but can still count records.
         let older_than = older_than.saturating_add(self.purge_delay().await.unwrap_or_default());
         self.store.count_old(&self.group, older_than).await
     }
@@ -55,7 +56,8 @@ impl<S: Upkeep> Inbox<S> {
     pub async fn purge_with(&self, purge: Purge, mut progress: impl FnMut(Purged)) -> Result<u64> {
         let mut purge = self.validate_purge(purge)?;
         if purge.everything {
-            // Reset the checkpoints first, so that no consumer takes the deleted records for lost commits.
+            // Reset the checkpoints first. Otherwise, a consumer could mistake the deleted records for lost commits and
+            // reprocess their messages.
             warn_if_denied(
                 self.reset_checkpoints_of(purge.group.as_ref().unwrap_or(&self.group))
                     .await,
@@ -74,13 +76,17 @@ impl<S: Upkeep> Inbox<S> {
         }
     }
 
-    /// Returns how much longer than asked a purge keeps the group's records now. Cancel safe.
+    /// Returns the extra time for which purges currently keep the group's records, beyond the requested retention
+    /// period. Cancel safe.
     ///
-    /// A consumer checks the messages after an [open](crate::Checkpoint::is_open) checkpoint by their records, and also
-    /// the [unsurveyed](crate::Checkpoint::unsurveyed) ones. So purges count back from the oldest such checkpoint,
-    /// until it is released: by [you](Self::release_checkpoints), or by a purge after it has not advanced for three
-    /// retentions while the group was at work. Without unsurveyed positions, this is a few seconds while consumers run,
-    /// and zero after they have stopped cleanly.
+    /// A consumer needs the records to check messages that its checkpoint does not mark as finished yet: those after an
+    /// [open](crate::Checkpoint::is_open) checkpoint, and [unsurveyed](crate::Checkpoint::unsurveyed) ones. Purges
+    /// therefore measure the retention period back from the oldest such checkpoint until it is released. [You can
+    /// release it](Self::release_checkpoints), and a purge does so once the checkpoint has not advanced for three
+    /// retention periods while the group was active.
+    ///
+    /// Without unsurveyed positions, the delay is a few seconds while consumers are running, and zero after a clean
+    /// shutdown.
     ///
     /// # Errors
     ///
@@ -90,8 +96,8 @@ impl<S: Upkeep> Inbox<S> {
         Ok(checkpoint_delay(&tables(&shards, &self.group).await?))
     }
 
-    /// Runs one step, which keeps records longer than `purge` says by the `delay` for its checkpoints, and moves its
-    /// cursor.
+    /// Runs one purge step and advances `purge.cursor`. `delay` computes, from the group's checkpoints, how much to add
+    /// to the retention period for this step.
     pub(super) async fn purge_step(
         &self,
         purge: &mut Purge,
@@ -110,7 +116,8 @@ impl<S: Upkeep> Inbox<S> {
         }
         let mut step = self.store.purge(&delayed).await?;
         meter::purged(group, step.removed);
-        // Without any progress, the remaining old records are locked. The next purge deletes them.
+        // If the step deleted nothing and the cursor did not move, the remaining old records are locked. Leave them to
+        // the next purge.
         step.more &= step.removed > 0 || step.cursor.is_some_and(|cursor| Some(cursor) != purge.cursor);
         purge.cursor = step.cursor;
         Ok(step)
@@ -132,7 +139,8 @@ impl<S: Upkeep> Inbox<S> {
 
 async fn tables<'s>(shards: &'s Shards<'_>, group: &'s ConsumerGroup) -> Result<Vec<CheckpointTable<'s>>> {
     match shards.tables(group).await {
-        // Purge without checkpoints. Consumers notice this, because their marker records, the canaries, disappear.
+        // If access to the checkpoints is denied, purge without waiting for them. Consumers detect this, because the
+        // purge also deletes their canaries (marker records).
         Err(error) if error.kind() == ErrorKind::Denied => Ok(Vec::new()),
         tables => tables,
     }
@@ -149,10 +157,12 @@ pub(super) fn checkpoint_delay(tables: &[CheckpointTable<'_>]) -> Duration {
     delays.max().unwrap_or_default()
 }
 
-/// Keeps one checkpoint from stopping all purges of a group that is at work.
+/// Releases checkpoints that have been stalled for too long, and logs a warning for each. Otherwise, a single stuck
+/// checkpoint could block purges forever in an active group.
 async fn release_stalled(table: &mut CheckpointTable<'_>, group: &ConsumerGroup, retention: Duration) -> Result<()> {
     let released = match table.release_stalled(retention).await {
-        // A user without the privilege releases nothing. The purge keeps waiting, and warns of that after a day.
+        // Without write access to the checkpoints, we cannot release any. Purges keep waiting, and warn about the
+        // checkpoint after a day.
         Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
         released => released?,
     };

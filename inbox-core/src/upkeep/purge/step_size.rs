@@ -1,13 +1,15 @@
-//! [`StepSize`]: the size of the steps of a purge that is behind.
+//! [`StepSize`]: adapts the number of records deleted per step while a purge is behind.
 //!
-//! In a larger step, more records share a commit, and more of them share a page. But claims may have to wait for it.
+//! Larger steps are more efficient, because more deletes share a commit and a database page. They can also block claims
+//! for longer.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 use crate::store::types::Purge;
 
-/// A step doubles if it takes less than this, and halves if it takes more than twice as long.
+/// The step size doubles after a step that is faster than this, and halves after one that takes more than twice as
+/// long.
 const FAST_STEP: Duration = Duration::from_millis(100);
 
 const MAX_STEP_SIZE: u32 = 16_000;
@@ -19,7 +21,7 @@ pub(super) struct StepSize {
 }
 
 impl StepSize {
-    /// Begins with the step of `purge`. If the caller has chosen that size, it never grows.
+    /// Starts at the step size of `purge`. A size that the caller set explicitly never grows.
     pub(super) fn of(purge: &Purge) -> Self {
         Self {
             size: purge.step,
@@ -48,7 +50,8 @@ impl StepSize {
         }
     }
 
-    /// Stays below a size that has failed, because the store may have a limit.
+    /// Halves the step size after a failed step, and makes that the new maximum, because the failure may mean that we
+    /// hit a size limit in the store.
     pub(super) fn shrink_after_failure(&mut self) {
         self.max_size = self.size.get() / 2;
         self.resize(self.max_size);
