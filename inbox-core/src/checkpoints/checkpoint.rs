@@ -84,9 +84,10 @@ pub struct Checkpoint {
     /// shards.
     #[serde(default)]
     pub shards_since: Vec<u64>,
-    /// A range enclosing the positions that only some shards counted as finished when the sharding changed.
+    /// A range enclosing the positions that the shards disagreed on in any resharding so far: those that only some
+    /// shards counted as finished, and those in a shard's `left_out`.
     ///
-    /// These messages may have been processed after the change, so a shard restored from a backup older than
+    /// These messages may have been processed since the resharding, so a shard restored from a backup older than
     /// `disputed_epoch` must not count them as finished.
     #[serde(default)]
     pub disputed: Range<u64>,

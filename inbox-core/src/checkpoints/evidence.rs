@@ -28,8 +28,11 @@ pub struct Evidence {
     /// The broker's sequence numbers of the deliveries that this database's consumers have acked or nacked. If no
     /// number in a range is missing, no other database received any of those deliveries.
     pub numbers: Numbers,
-    /// Positions beyond the checkpoint's `next` that this database's consumers have acked. Holds only the acks that a
-    /// consumer starting later would need, not all of them.
+    /// Positions from the checkpoint's `next` on that this database's consumers have acked, so that other consumers
+    /// need not check them for lost commits.
+    ///
+    /// The set is incomplete. Its size is limited, and a consumer adds its acks from `watched_from` on only when it
+    /// stops or loses the partition.
     pub acked: Ranges,
     /// The start of the range that running consumers have observed without interruption. The database has lost no
     /// message delivered at or after this position.

@@ -314,8 +314,8 @@ impl<'s> CheckpointTable<'s> {
     /// Deletes the checkpoint in the row `name`, after saving its position for [`reset_at`](Self::reset_at).
     pub(crate) async fn reset(&mut self, name: String) -> Result<bool> {
         if let Ok(Some(checkpoint)) = self.parse::<Checkpoint>(&name) {
-            // If the checkpoint is open, its consumer is running or has crashed, and may be well past the stored
-            // position. Assume the highest possible position.
+            // If the checkpoint is open, its consumer is running or did not stop cleanly, and may be well past the
+            // stored position. Assume the highest possible position.
             let reached = if checkpoint.is_open {
                 u64::MAX
             } else {
