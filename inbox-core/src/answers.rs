@@ -1,4 +1,5 @@
-//! [`Inbox::process_with_answer`], which stores the handler's answer in the message's record.
+//! Stored answers: [`Inbox::process_with_answer`] saves a handler's result in the message's record, and returns it
+//! again for duplicates.
 
 use crate::claim::{InFlight, Processed};
 use crate::error::{BoxError, Error, ErrorKind, Result};
@@ -12,15 +13,16 @@ use crate::store::types::PendingState;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use = "the sender is waiting for the answer"]
 pub enum Answer {
-    /// The handler ran. Its changes and this answer are committed.
+    /// The handler ran and returned this answer. Both the handler's changes and the answer are committed.
     New(Vec<u8>),
-    /// The message was already processed, so the handler did not run. This is the answer that it returned for the first
-    /// delivery.
+    /// The message was already processed, so the handler did not run. Contains the answer that was stored when the
+    /// message was first processed.
     Repeated(Vec<u8>),
-    /// The message was already processed, but without an answer, for example with [`Inbox::process`].
+    /// The message was already processed, but no answer was stored, for example because it went through
+    /// [`Inbox::process`].
     Missing(Processed),
-    /// The message is not processed yet: another consumer is processing it, or it is a [pending
-    /// message](crate::Pending).
+    /// The message is not processed yet. Either another consumer is processing it, or it is [pending](crate::Pending)
+    /// in the store, for example waiting for a retry.
     InFlight(InFlight),
 }
 
@@ -29,12 +31,12 @@ impl<S: Transactions> Inbox<S> {
     /// The maximum size of an answer: 1 MiB.
     pub const MAX_ANSWER_BYTES: usize = 1 << 20;
 
-    /// Processes a message like [`process`](Self::process), and stores the handler's answer in the message's record.
-    /// Duplicates get the same answer.
+    /// Processes a message like [`process`](Self::process), and stores the handler's result (the *answer*) in the
+    /// message's record. Duplicates get the stored answer.
     ///
-    /// Use this if the sender waits for an answer and repeats its message until it gets one, as HTTP clients do. The
-    /// answer is a string or bytes of at most [`MAX_ANSWER_BYTES`](Self::MAX_ANSWER_BYTES). It is stored in the same
-    /// transaction as the handler's changes, and deleted with the record.
+    /// Use this when the sender retries until it gets a response, as HTTP clients do. The answer is a string or bytes,
+    /// up to [`MAX_ANSWER_BYTES`](Self::MAX_ANSWER_BYTES) long. It is stored in the same transaction as the handler's
+    /// changes, and deleted with the record.
     ///
     /// ```
     /// use inbox_core::{Answer, Inbox, MemoryInbox, MessageId};
@@ -57,11 +59,12 @@ impl<S: Transactions> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`process`](Self::process), and the following ones. Nothing is stored after any of these:
+    /// Returns the errors of [`process`](Self::process). Also returns the following errors, after which nothing is
+    /// stored:
     ///
     /// - [`ErrorKind::InvalidInput`] if the answer is too large.
-    /// - [`ErrorKind::Schema`] if the inbox's table has no column for answers, because another version of this library
-    ///   or another program created the table. The message contains the SQL that adds the column.
+    /// - [`ErrorKind::Schema`] if the inbox's table has no answer column, because another version of this library or
+    ///   another application created the table. The error message contains the SQL that adds the column.
     /// - [`ErrorKind::Unsupported`] if the store does not support answers.
     pub async fn process_with_answer<A, E, F>(&self, delivery: impl Into<Delivery>, handler: F) -> Result<Answer>
     where
@@ -87,7 +90,8 @@ impl<S: Transactions> Inbox<S> {
         if let Some(answer) = self.find_answer(id).await? {
             return Ok(Answer::Repeated(answer));
         }
-        // The record of a pending message only means that the broker no longer has the message.
+        // A record alone does not prove that the message was processed. A pending message (one that is waiting for a
+        // retry, for example) also has a record, so check for a pending row.
         if let Some(store) = self.store.pending() {
             let key = self.key(id);
             let deadline = self.attempts().deadline;
@@ -96,14 +100,15 @@ impl<S: Transactions> Inbox<S> {
                 return Ok(Answer::InFlight(InFlight::new()));
             }
         }
-        // Look again, because the message may have been pending until now.
+        // Read the answer again: a pending message may have finished between the first read and the pending check.
         let answer = self.find_answer(id).await?;
         Ok(answer.map_or(Answer::Missing(processed), Answer::Repeated))
     }
 
     /// Stores an answer in the record of a message that was claimed in `tx`.
     ///
-    /// Handlers of [`process_batch`](Self::process_batch) and [`process_leased`](Self::process_leased) can use this.
+    /// Call this from a [`process_batch`](Self::process_batch) or [`process_leased`](Self::process_leased) handler,
+    /// since those methods do not store answers themselves.
     ///
     /// # Errors
     ///
@@ -121,13 +126,14 @@ impl<S: Transactions> Inbox<S> {
         self.store.write_answer(tx, &self.key(id), answer).await
     }
 
-    /// Returns the answer in this group's record of a message. `None` means that there is no answer or no record.
+    /// Returns the answer stored for a message in this group, or `None` if the message has no record or its record has
+    /// no answer.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`InboxStore::find_answer`](crate::InboxStore::find_answer), and a
-    /// [retryable](Error::is_retryable) error if the store does not answer within the [time
-    /// limit](Self::with_time_limit).
+    /// [retryable](Error::is_retryable) error if the store does not respond within the
+    /// [timeout](Self::with_time_limit).
     pub async fn find_answer(&self, id: MessageId) -> Result<Option<Vec<u8>>> {
         let key = self.key(id);
         let deadline = self.attempts().deadline;

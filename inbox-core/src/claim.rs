@@ -1,21 +1,21 @@
-//! [`Claim`], a store's answer when a message is claimed.
+//! [`Claim`], the result of claiming a message.
 
 use std::time::{Duration, SystemTime};
 
 use crate::error::{EarlyEnd, Error, ErrorKind, Result};
 use crate::message::{Delivery, Fingerprint};
 
-/// A store's answer when a message is claimed.
+/// The result of claiming a message, that is, of trying to insert its record in a transaction.
 ///
-/// Process the message only if the answer is [`New`](Self::New), and only in the transaction that claimed it.
+/// Process the message only if the result is [`New`](Self::New), and only in the transaction that claimed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use = "process the message only after `Claim::New`, and do not acknowledge it after `Claim::InFlight`"]
 pub enum Claim {
     /// The message is new: process it in this transaction. The message's record is committed or rolled back together
     /// with your changes.
     New,
-    /// The message was already processed: acknowledge it and do nothing else. The store has found a committed record,
-    /// or one that this same transaction wrote.
+    /// The message was already processed: acknowledge it and do nothing else. The store found either a committed record
+    /// or a record written earlier in the same transaction.
     Duplicate(Processed),
     /// Another open transaction has claimed this message and may still roll back. **Do not acknowledge** the message,
     /// so that the broker delivers it again.
@@ -23,7 +23,7 @@ pub enum Claim {
 }
 
 impl Claim {
-    /// Returns `true` if the message is new, so that you must process it in this transaction.
+    /// Returns `true` if the message is new, in which case you must process it in this transaction.
     pub const fn is_new(&self) -> bool {
         matches!(self, Self::New)
     }
@@ -38,14 +38,15 @@ impl Claim {
         matches!(self, Self::InFlight(_))
     }
 
-    /// Checks that a duplicate is finished and has the same payload as the processed message, and returns `self` if so.
+    /// Validates a duplicate: its record must be finished, and must not have a different payload fingerprint than
+    /// `delivery`. Returns `self` if the claim is valid or is not a duplicate.
     ///
-    /// [`Inbox`](crate::Inbox) calls this for every claim. Stores only need to report what is in their record.
+    /// [`Inbox`](crate::Inbox) calls this for every claim, so a store only needs to report the contents of the record.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::PayloadMismatch`] if the record and `delivery` both have a fingerprint and these differ,
-    /// and [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished).
+    /// Returns [`ErrorKind::PayloadMismatch`] if the record and `delivery` have different fingerprints, and
+    /// [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished).
     pub fn verified(self, delivery: &Delivery) -> Result<Self> {
         let Self::Duplicate(processed) = &self else {
             return Ok(self);
@@ -76,14 +77,17 @@ impl Claim {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Processed {
-    /// The time of the claim, by the store's clock. Can be `None` if this same transaction wrote the record, or if
-    /// another program wrote it without a time.
+    /// When the message was claimed, by the store's clock. Can be `None` if the record was written earlier in the same
+    /// transaction, or by another application that stored no timestamp.
     pub at: Option<SystemTime>,
     /// The payload's fingerprint, if the message was claimed with one.
     pub fingerprint: Option<Fingerprint>,
-    /// Whether a handler has committed this record early, and nobody has seen its transaction end. A store that can
-    /// tell sets this until the message is [parked](crate::Pending::park) or forgotten. [`Inbox`](crate::Inbox) then
-    /// returns an error that [may have effects](Error::may_have_effects), so applications never see `true`.
+    /// Whether a handler committed this record with its own `COMMIT`, and the inbox never saw the transaction end
+    /// (after a crash, for example). The handler's effects may then be incomplete.
+    ///
+    /// A store that can detect this case sets the flag until the message is [parked](crate::Pending::park) (saved as a
+    /// pending message) or forgotten. [`Inbox`](crate::Inbox) turns the flag into an error that [may have
+    /// effects](Error::may_have_effects), so applications never see `true`.
     pub is_unfinished: bool,
 }
 
@@ -107,7 +111,7 @@ pub struct InFlight {
 }
 
 impl InFlight {
-    /// Creates an answer without a waiting time.
+    /// Creates an `InFlight` without a retry delay.
     pub const fn new() -> Self {
         Self { retry_after: None }
     }
@@ -123,8 +127,8 @@ impl InFlight {
 /// What a claim does if another open transaction has claimed the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum WaitPolicy {
-    /// Wait until that transaction ends. The answer is then [`Claim::New`] if it rolled back, and
-    /// [`Claim::Duplicate`] if it committed.
+    /// Wait until the other transaction ends. The result is [`Claim::New`] if it rolled back, and [`Claim::Duplicate`]
+    /// if it committed.
     #[default]
     Wait,
     /// Return [`Claim::InFlight`] immediately.

@@ -1,4 +1,4 @@
-//! Items of earlier versions, so that programs which use them still compile. See the page *Upgrading* of the guide.
+//! Deprecated items, kept so that existing applications still compile. See the guide's *Upgrading* page.
 
 #![allow(deprecated, reason = "these items use each other")]
 
@@ -44,7 +44,7 @@ impl Processed {
     }
 }
 
-/// The same as [`Fingerprint::from_bytes`]. It does not compute a hash.
+/// Equivalent to [`Fingerprint::from_bytes`]: wraps the bytes without hashing them.
 impl From<[u8; 16]> for Fingerprint {
     fn from(bytes: [u8; 16]) -> Self {
         Self::from_bytes(bytes)
@@ -183,12 +183,12 @@ pub struct DeadLetterInfo {
     pub attempts: u32,
     /// When the message was published, by the broker's clock.
     pub published_at: Option<SystemTime>,
-    /// When the store took the message over from the broker, by the store's clock.
+    /// When the message was handed over from the broker to the store, by the store's clock.
     pub died_at: SystemTime,
 }
 
 impl DeadLetterInfo {
-    /// Creates a value with this key and error. Everything else is empty.
+    /// Creates a `DeadLetterInfo` with the given key and error, and all other fields empty.
     pub fn new(key: Key, error: impl Into<String>) -> Self {
         Self {
             key,
@@ -202,7 +202,7 @@ impl DeadLetterInfo {
         }
     }
 
-    /// Returns the position in the group's list of dead letters.
+    /// Returns this dead letter's position in the group's list, for use as a pagination cursor.
     pub const fn place(&self) -> DeadLetterPlace {
         DeadLetterPlace {
             died_at: self.died_at,
@@ -258,11 +258,11 @@ impl DeadLetterState {
 pub struct DeadLetterPlace {
     /// See [`DeadLetterInfo::died_at`].
     pub died_at: SystemTime,
-    /// The message.
+    /// The message id.
     pub id: MessageId,
 }
 
-/// Reads and discards dead letters. Every store that implements [`Pending`] has this trait.
+/// Reads and discards dead letters. Implemented automatically for every store that implements [`Pending`].
 #[deprecated(note = "use `Pending`")]
 #[async_trait]
 pub trait DeadLetters: Pending {
@@ -301,13 +301,13 @@ pub trait DeadLetters: Pending {
             .collect())
     }
 
-    /// Discards a dead letter. Its payload stays in the store until a purge. Returns `false` if there is none.
+    /// Discards a dead letter, or returns `false` if `key` has none. The payload stays in the store until it is purged.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Pending::find_pending`] and [`Pending::discard`].
     async fn delete_dead_letter(&self, key: &Key) -> Result<bool> {
-        // `discard` alone would also discard a waiting message.
+        // Check for a dead letter first, because `discard` also discards messages that are still waiting.
         Ok(self.find_dead_letter(key).await?.is_some() && self.discard(key).await?)
     }
 }
@@ -336,7 +336,7 @@ impl<S: DeadLetters> Inbox<S> {
         self.store().find_dead_letter(&self.key(id)).await
     }
 
-    /// Discards a dead letter. Returns `false` if there is none.
+    /// Discards a dead letter. Returns `false` if there is no dead letter with this id.
     ///
     /// # Errors
     ///
@@ -347,7 +347,7 @@ impl<S: DeadLetters> Inbox<S> {
     }
 }
 
-/// A queue of tasks for a value that only one of them can use at a time. Clones share the queue.
+/// An async mutex that hands its value to waiting tasks in FIFO order. Clones share the value and the queue.
 #[deprecated(note = "use `tokio::sync::Mutex` with `tokio::time::timeout`")]
 #[derive(Debug, Default)]
 pub struct TurnQueue<T = ()> {
@@ -364,11 +364,12 @@ impl<T> TurnQueue<T> {
         }
     }
 
-    /// Waits for the value, as long as the queue moves. If you drop the future, it leaves the queue.
+    /// Waits for exclusive access to the value, for as long as the queue keeps making progress. Dropping the future
+    /// gives up its position in the queue.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Busy`] if one task keeps the value for longer than `timeout`.
+    /// Returns [`ErrorKind::Busy`] if a single task holds the value for longer than `timeout`.
     pub async fn turn(&self, timeout: Duration) -> Result<Turn<T>> {
         let mut queued = pin!(Arc::clone(&self.value).lock_owned());
         loop {
@@ -394,7 +395,7 @@ impl<T> Clone for TurnQueue<T> {
     }
 }
 
-/// The value of a [`TurnQueue`]. When you drop this, the next task gets the value.
+/// A guard that gives exclusive access to a [`TurnQueue`]'s value. Dropping it passes the value to the next task.
 #[deprecated(note = "use `tokio::sync::OwnedMutexGuard`")]
 #[derive(Debug)]
 pub struct Turn<T = ()>(OwnedMutexGuard<T>);

@@ -35,23 +35,23 @@
 //! **Effects written through the store's transaction happen exactly once per message id and consumer group. Everything
 //! else happens at least once.**
 //!
-//! This holds as long as the message's record exists. See [`Purge::older_than`](field@Purge::older_than) for how long
-//! to keep records.
+//! The guarantee holds as long as the message's record exists. See [`Purge::older_than`](field@Purge::older_than) for
+//! how long to keep records.
 //!
 //! # Overview
 //!
 //! | for | see |
 //! | --- | --- |
 //! | applications | [`Inbox`], [`MessageId`], [`Outcome`], [`Claim`], [`RetryPolicy`] |
-//! | senders that wait for an answer | [`Inbox::process_with_answer`], [`Answer`] |
+//! | senders that wait for a response | [`Inbox::process_with_answer`], [`Answer`] |
 //! | detecting producers that reuse ids | [`Delivery`], [`Fingerprint`] |
 //! | effects outside the database | [`Inbox::process_leased`], [`Lease`] |
 //! | retries and dead letters | [`PendingMessage`], [`PendingState`], [`Message`], [`Headers`] |
-//! | work for later | [`Inbox::enqueue`], [`NewMessage`], [`Inbox::set_timer`], [`Inbox::request_run`], [`Timer`] |
-//! | tools for operators | [`operators`], [`Inbox::repair`], [`Inbox::pause`], [`Inbox::checkpoints`], [`input`] |
+//! | background and delayed work | [`Inbox::enqueue`], [`NewMessage`], [`Inbox::set_timer`], [`Inbox::request_run`], [`Timer`] |
+//! | operator tools | [`operators`], [`Inbox::repair`], [`Inbox::pause`], [`Inbox::checkpoints`], [`input`] |
 //! | unit tests | [`MemoryInbox`] |
-//! | authors of stores | [`store`] |
-//! | authors of consumers | [`for_consumers`] |
+//! | implementing a store | [`store`] |
+//! | implementing a consumer | [`for_consumers`] |
 //! | errors | [`Error`], [`ErrorKind`] |
 
 // INTERNALS.md names the five files to read first, and says which module may import which.
@@ -68,8 +68,8 @@ pub mod reading;
 pub mod store;
 mod telemetry;
 
-// The page of `Inbox` shows its methods in the order of the following modules, so it begins with claims and `process`.
-// Empty lines keep rustfmt from sorting the modules.
+// Rustdoc lists the methods of `Inbox` in the order in which the modules below are declared. `inbox` comes first so
+// that the page starts with claims and `process`. The blank lines keep rustfmt from sorting the modules.
 mod inbox;
 
 mod upkeep;

@@ -16,7 +16,7 @@ pub enum Outcome<T> {
 }
 
 impl<T> Outcome<T> {
-    /// Returns `true` if the message is processed, so that you can acknowledge it.
+    /// Returns `true` if the message has been processed, now or earlier, and can be acknowledged.
     pub const fn may_acknowledge(&self) -> bool {
         matches!(self, Self::Processed(_) | Self::Duplicate(_))
     }

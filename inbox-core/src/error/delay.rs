@@ -1,4 +1,4 @@
-//! Errors by which a handler chooses the time of the next attempt.
+//! Errors that let a handler choose when its message runs again.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{BoxError, Error, ErrorKind};
 
-/// When a handler wants to see its message again.
+/// The delay that a handler requested before its message runs again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Delay {
@@ -18,7 +18,8 @@ pub enum Delay {
     HoldBack(Duration),
 }
 
-/// Carries the delay as a source, so that it is also found behind the application's error types.
+/// Wraps a handler's error together with the requested delay. The delay lives in the `source` chain rather than in an
+/// [`Error`] field, so we can still find it when the application wraps our error in its own error type.
 #[derive(Debug)]
 struct Delayed {
     delay: Delay,
@@ -26,34 +27,37 @@ struct Delayed {
 }
 
 impl Error {
-    /// Creates an error for a handler to return when it knows how long the next attempt should wait. A consumer uses
-    /// `delay` instead of its backoff. **The attempt counts**, so a short delay soon makes a dead letter. For a rate
-    /// limit, such as the HTTP status 429, use [`hold_back`](Self::hold_back).
+    /// Creates a handler error that tells the consumer to retry after `delay` instead of using its normal backoff.
     ///
-    /// Outside a consumer, this is an ordinary error of the handler.
+    /// **The failure counts as an attempt**, so short delays quickly use up the attempts and dead-letter the message.
+    /// For a rate limit, such as HTTP 429, use [`hold_back`](Self::hold_back) instead.
+    ///
+    /// Outside a consumer, this is an ordinary handler error.
     pub fn retry_after(delay: Duration, cause: impl Into<BoxError>) -> Self {
         Self::delayed(Delay::Retry(delay), cause.into())
     }
 
-    /// Creates an error for a handler to return when it is too early for a message. A consumer rolls back, and runs the
-    /// message again after `delay`. **This is no attempt**, so it can go on for ever, and the message keeps blocking
-    /// its ordering key. Operators see `reason` as its error.
+    /// Creates a handler error for a message that cannot be processed yet. The consumer rolls back and runs the message
+    /// again after `delay`.
     ///
-    /// Outside a consumer, this is an ordinary error of the handler.
+    /// **Postponing does not count as an attempt**, so a message can be postponed forever, and it keeps blocking its
+    /// ordering key meanwhile. Operators see `reason` as the message's error.
+    ///
+    /// Outside a consumer, this is an ordinary handler error.
     pub fn postpone(delay: Duration, reason: impl Into<BoxError>) -> Self {
         Self::delayed(Delay::Postpone(delay), reason.into())
     }
 
-    /// Like [`postpone`](Self::postpone), but also holds back all other messages under the same rate limit, in all
-    /// processes of the group. That is the limit of the message's route, or else that of its consumer. Return it for
-    /// the HTTP status 429.
+    /// Like [`postpone`](Self::postpone), but also delays every other message under the same rate limit, on all
+    /// instances of the group. Return this error when a downstream service responds with HTTP 429.
     ///
-    /// Without a rate limit, only this message waits, and the consumer logs a warning.
+    /// The limit that applies is the rate limit of the message's route or, if the route has none, the consumer's rate
+    /// limit. If neither has a rate limit, only this message waits, and the consumer logs a warning.
     pub fn hold_back(delay: Duration, reason: impl Into<BoxError>) -> Self {
         Self::delayed(Delay::HoldBack(delay), reason.into())
     }
 
-    /// Returns the delay that this error, or one of its causes, asks for.
+    /// Returns the delay requested by this error or by one of its causes.
     pub fn delay(&self) -> Option<Delay> {
         self.downcast_ref::<Delayed>().map(|delayed| delayed.delay)
     }

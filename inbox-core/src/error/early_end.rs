@@ -1,68 +1,75 @@
-//! [`EarlyEnd`], and [`Remains`]: what it means for one message.
+//! Transactions that end early, for example through a handler's own `COMMIT`. [`EarlyEnd`] describes what was stored
+//! for the transaction as a whole, and [`Remains`] what was stored for one message.
 
 use super::{Error, ErrorKind};
 #[cfg(doc)]
 use crate::Transactions;
 
-/// What is stored of a transaction that ended before the store could end it. See [`ErrorKind::TransactionEnded`].
+/// What was stored by a transaction that ended before the store committed or rolled it back, for example because the
+/// handler ran its own `COMMIT`. See [`ErrorKind::TransactionEnded`].
 ///
 /// A store reports a commit only if it can prove that **this** transaction was committed. Finding the message's record
-/// is no proof, because another consumer may have written it.
+/// is not proof, because another consumer may have written that record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum EarlyEnd {
-    /// The transaction's claims are undone, for example because a statement failed.
+    /// The transaction's claims were rolled back, for example because a statement failed.
     RolledBack,
-    /// The claims are undone, but effects may be stored: those that a handler wrote after its own rollback, or those
-    /// beside a command that failed in a commit on Redis.
+    /// The claims were rolled back, but some effects may be stored. Either the handler kept writing after its own
+    /// rollback, or one command of a Redis commit failed while the other commands ran.
     PartlyRolledBack,
     /// The handler committed. The claims are stored, and so is everything that the handler wrote.
     Committed,
-    /// The handler committed, so the claims are stored. What it wrote after that may be undone.
+    /// The handler committed, so the claims are stored. Anything that the handler wrote after its commit may have been
+    /// rolled back.
     PartlyCommitted,
 }
 
 impl EarlyEnd {
-    /// Returns whether the records of the transaction are stored, so that redeliveries of its messages are duplicates.
+    /// Returns whether the transaction's records were stored, in which case redeliveries of its messages are
+    /// duplicates.
     pub const fn stores_claims(self) -> bool {
         matches!(self, Self::Committed | Self::PartlyCommitted)
     }
 }
 
-/// Returns whether an error of [`Transactions::commit`] or [`Transactions::rollback`] reports an early end.
+/// Returns whether an error from [`Transactions::commit`] or [`Transactions::rollback`] means that the transaction
+/// ended early (see [`EarlyEnd`]).
 pub fn is_early_end(error: &Error) -> bool {
     error.kind() == ErrorKind::TransactionEnded || error.early_end().is_some()
 }
 
-/// How far the handler of a claimed message has come.
+/// How far the handler of a claimed message got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandlerProgress {
-    /// It was not called.
+    /// The handler was not called.
     NotStarted,
-    /// It was called, and has not succeeded.
+    /// The handler was called, but has not returned `Ok`.
     Started,
-    /// It has returned `Ok`.
+    /// The handler returned `Ok`.
     Succeeded,
 }
 
-/// What is stored of one message whose transaction has ended early.
+/// What was stored for a single message when its transaction ended early, for example through a handler's own `COMMIT`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remains {
-    /// Nothing, so it can run again.
+    /// Nothing was stored, so the message can safely run again.
     Undone,
-    /// Its record and all its effects.
+    /// The message's record and all of its effects were stored.
     Processed,
-    /// Only its record. It has to run, although a redelivery is a duplicate.
+    /// Only the record was stored. The handler still has to run, even though a redelivery would be skipped as a
+    /// duplicate.
     NotRun,
-    /// Perhaps some of its effects, so an operator has to decide.
+    /// Some of the message's effects may have been stored, so an operator has to decide whether to retry it.
     MayHaveEffects {
-        /// Whether its record may be stored too.
+        /// Whether the message's record may also have been stored.
         has_record: bool,
     },
 }
 
 impl Remains {
-    /// Reads an early end for one message. `end` is `None` if the store cannot tell what it has stored.
+    /// Works out what was stored for one message, given how the transaction ended and how far the message's handler
+    /// got. `end` is `None` if the store cannot tell how the transaction ended.
     pub const fn of(end: Option<EarlyEnd>, progress: HandlerProgress) -> Self {
         use EarlyEnd::{Committed, PartlyCommitted, PartlyRolledBack, RolledBack};
         use HandlerProgress::{NotStarted, Succeeded};
@@ -72,7 +79,8 @@ impl Remains {
             (Some(PartlyRolledBack), _) => Self::MayHaveEffects { has_record: false },
             (Some(Committed | PartlyCommitted), NotStarted) => Self::NotRun,
             (Some(Committed), Succeeded) => Self::Processed,
-            // Without proof, a record may be that of another consumer which has processed the message.
+            // With `None`, we have no proof that this transaction committed. An existing record may belong to another
+            // consumer that processed the message, so rerunning is unsafe even if our handler never started.
             (Some(Committed | PartlyCommitted) | None, _) => Self::MayHaveEffects { has_record: true },
         }
     }

@@ -1,12 +1,14 @@
-//! The texts that are looked for in a stored error. Stores keep only its text, so these are part of the stored format.
+//! Marker strings that we search for in stored errors. Stores persist only an error's text, so these strings are part
+//! of the stored format and must not change.
 
-/// The beginning of an [`Error::poison`](crate::Error::poison).
+/// The prefix of an [`Error::poison`](crate::Error::poison) message.
 pub(crate) const POISON: &str = "the message can never be processed";
 
-/// The marker of a message that may have effects.
+/// Added to the stored error of a failed message whose effects may have been committed anyway.
 pub(crate) const CHECK_EFFECTS: &str = "effects of this message may be stored, so check them before you retry it";
 
-/// That marker, and what the rows of earlier versions have instead. No new text needs to be added here.
+/// All strings that mark a stored error as "effects may have been committed": [`CHECK_EFFECTS`], plus the wordings that
+/// earlier versions stored instead. New errors use `CHECK_EFFECTS`, so this list does not need to grow.
 pub(crate) const EFFECT_MARKERS: [&str; 6] = [
     CHECK_EFFECTS,
     "do not retry, because a later delivery was processed",

@@ -1,4 +1,4 @@
-//! [`Error`] and [`ErrorKind`], and what an error says about its message.
+//! [`Error`] and [`ErrorKind`], including what an error implies for the message that failed.
 
 mod delay;
 mod early_end;
@@ -28,36 +28,37 @@ pub type BoxError = Box<dyn StdError + Send + Sync + 'static>;
 pub enum ErrorKind {
     /// An id, name, URL or setting is invalid. Nothing was written.
     InvalidInput,
-    /// The inbox's table does not exist, or its structure is not suitable. Nothing was written.
+    /// The inbox's table does not exist, or its schema is incompatible. Nothing was written.
     Schema,
-    /// The database or the broker has refused the login, or its user lacks a privilege.
+    /// The database or broker rejected the credentials, or the user lacks a privilege.
     Denied,
     /// A lock or a connection was not available in time. Retryable.
     Busy,
-    /// The call exceeded its time limit (see [`Inbox::with_time_limit`](crate::Inbox::with_time_limit)). Retryable.
+    /// The call exceeded its timeout (see [`Inbox::with_time_limit`](crate::Inbox::with_time_limit)). Retryable.
     TimedOut,
     /// The transaction conflicts with another one: a deadlock, a serialization failure, or a key that changed after a
     /// Redis `WATCH`. Retryable in a new transaction.
     Conflict,
     /// Another consumer is processing this message and has not committed yet. Retryable.
     InFlight,
-    /// The server does not answer or takes no writes, or the connection broke before the commit. Retryable.
+    /// The server is not responding or not accepting writes, or the connection broke before the commit. Retryable.
     Unavailable,
     /// The commit was interrupted, for example because the connection broke, so the handler's changes may or may not be
     /// stored. Do not undo them. Retryable: if the changes are stored, the next attempt finds a duplicate.
     OutcomeUnknown,
     /// The handler returned [`Error::transient`]. Retryable.
     Transient,
-    /// The transaction cannot be used or committed any more, because a statement in it failed or the handler ended it.
+    /// The transaction can no longer be used or committed, because one of its statements failed or the handler ended
+    /// it.
     TransactionEnded,
-    /// A message with the same id but a different payload was already processed, enqueued or sent, so the producer
-    /// reuses ids.
+    /// A message with the same id but a different payload was already processed, enqueued or sent. This means that the
+    /// producer is reusing ids.
     PayloadMismatch,
     /// The handler returned an error, which is the [`source`](StdError::source).
     Handler,
     /// The handler returned [`Error::poison`], because the message can never be processed.
     Poison,
-    /// The broker has rejected a request, or has no such stream or consumer.
+    /// The broker rejected a request, or the stream or consumer does not exist.
     Broker,
     /// The store does not support this operation.
     Unsupported,
@@ -80,7 +81,7 @@ impl ErrorKind {
         )
     }
 
-    /// Returns `true` if the next message would fail for the same reason.
+    /// Returns `true` if this kind of error affects the whole store, so the next message would fail in the same way.
     pub(crate) const fn is_store_wide(self) -> bool {
         matches!(
             self,
@@ -120,8 +121,8 @@ impl fmt::Display for ErrorKind {
 /// The error type of this crate and of all stores. Its message says what failed and what to do.
 ///
 /// Use [`kind`](Self::kind) to distinguish errors, and [`is_retryable`](Self::is_retryable) to decide whether to run
-/// the transaction again. The [`source`](StdError::source) is the original error, from the database driver or the
-/// handler. The format `{:#}` also prints the causes. Cheap to clone.
+/// the transaction again. The [`source`](StdError::source) is the original error from the database driver or the
+/// handler. Formatting with `{:#}` also prints the causes. Errors are cheap to clone.
 ///
 /// ```
 /// use inbox_core::{ErrorKind, MessageId};
@@ -136,7 +137,7 @@ pub struct Error {
     early_end: Option<EarlyEnd>,
     has_traces: bool,
     may_have_effects: bool,
-    /// `None` if a handler failed, because then the source says everything.
+    /// `None` if this error only wraps a handler's error, in which case `source` has the full description.
     message: Option<Cow<'static, str>>,
     source: Option<Arc<dyn StdError + Send + Sync + 'static>>,
 }
@@ -154,9 +155,9 @@ impl Error {
         }
     }
 
-    /// Creates the error of a handler that failed with `source`.
+    /// Wraps a handler's error, `source`, in an error of the given kind.
     ///
-    /// For crates that run handlers themselves.
+    /// Intended for crates that run handlers themselves.
     pub fn of_handler(kind: ErrorKind, source: impl Into<BoxError>) -> Self {
         Self {
             kind,
@@ -212,21 +213,25 @@ impl Error {
         self
     }
 
-    /// Says what is stored of the transaction. For stores that return [`ErrorKind::TransactionEnded`].
+    /// Records what was stored by a transaction that ended early. Stores call this when they return
+    /// [`ErrorKind::TransactionEnded`].
     #[must_use]
     pub const fn with_early_end(mut self, end: EarlyEnd) -> Self {
         self.early_end = Some(end);
         self
     }
 
-    /// Returns what is stored of the transaction, if it did not end as a whole and the store knows that.
+    /// Returns what was stored by a transaction that ended early or was only partly applied, if the store could tell.
     pub const fn early_end(&self) -> Option<EarlyEnd> {
         self.early_end
     }
 
-    /// Says that others can see which messages a handler's commit has interrupted. Those from a broker have an
-    /// [unfinished](crate::Processed::is_unfinished) record. Those from the store are dead letters, with the token of
-    /// their lease or the next one.
+    /// Records that the handler's own `COMMIT` left markers in the store, which show other processes the messages it
+    /// interrupted.
+    ///
+    /// A message that came from the broker is left with an [unfinished](crate::Processed::is_unfinished) record. A
+    /// message that was dequeued from the store is left as a dead letter, with its lease's fencing token or that token
+    /// plus one.
     #[doc(hidden)]
     #[must_use]
     pub const fn with_traces(mut self) -> Self {
@@ -240,21 +245,23 @@ impl Error {
         self.has_traces
     }
 
-    /// Says that effects of the message may be stored although it failed, so that a retry could repeat them. A consumer
-    /// makes it a dead letter that [operators have to check](crate::PendingMessage::may_have_effects).
+    /// Flags that the failed message's effects may have been stored anyway, so a retry could repeat them.
+    ///
+    /// A consumer dead-letters the message, and [an operator has to check it](crate::PendingMessage::may_have_effects)
+    /// before retrying.
     #[must_use]
     pub const fn with_possible_effects(mut self) -> Self {
         self.may_have_effects = true;
         self
     }
 
-    /// Returns whether this error, or one of its causes, [says](Self::with_possible_effects) that effects of the
-    /// message may be stored.
+    /// Returns whether the failed message's effects may have been stored, that is, whether this error or one of its
+    /// causes was flagged with [`with_possible_effects`](Self::with_possible_effects).
     pub fn may_have_effects(&self) -> bool {
         chain(self).any(|link| link.downcast_ref::<Self>().is_some_and(|error| error.may_have_effects))
     }
 
-    /// Appends `text` to the message.
+    /// Appends `text` to the error message.
     pub(crate) fn append(mut self, text: fmt::Arguments<'_>) -> Self {
         let message = self.message.take().unwrap_or_else(|| self.full_details().into());
         self.message = Some(format!("{message}{text}").into());
@@ -271,18 +278,18 @@ impl Error {
         self.kind.is_retryable()
     }
 
-    /// Returns the error with its causes as text, like the format `{:#}`, but without the words "the handler failed".
+    /// Formats the error and its causes like `{:#}`, but without the "the handler failed" prefix.
     ///
-    /// Use this where all errors are from handlers. The text is never empty. For a pending message, call
-    /// [`stored_text`](Self::stored_text).
+    /// Use this where every error comes from a handler, so the prefix would add nothing. The result is never empty. To
+    /// store the error with a pending message, call [`stored_text`](Self::stored_text) instead.
     ///
-    /// A text with more than 4,096 bytes is cut, and keeps its beginning, its root cause and its end. `{:#}` cuts
-    /// nothing.
+    /// A result longer than 4,096 bytes is truncated to its beginning, its root cause and its end. `{:#}` never
+    /// truncates.
     pub fn details(&self) -> String {
         self.truncate(self.full_details())
     }
 
-    /// Limits the length of a text that contains this error with its causes.
+    /// Truncates `text`, a formatted version of this error and its causes, while preserving the root cause.
     pub(crate) fn truncate(&self, text: String) -> String {
         if text.len() <= truncate::MAX_BYTES {
             return text;
@@ -312,20 +319,22 @@ pub(crate) fn chain<'e>(error: &'e (dyn StdError + 'static)) -> impl Iterator<It
 }
 
 thread_local! {
-    /// The kind of the last [`Error`] that was asked for its source.
+    /// The kind of the [`Error`] whose `source()` was most recently called on this thread. [`inbox_error_kind`] uses
+    /// this to detect our error inside a transparent wrapper.
     static LAST_SOURCE_CALL_KIND: Cell<Option<ErrorKind>> = const { Cell::new(None) };
 }
 
-/// Returns the kind of `error` if it is an [`Error`], or wraps one with `#[error(transparent)]`.
+/// Returns the kind of `error` if it is our [`Error`], or wraps our `Error` with `#[error(transparent)]`.
 ///
-/// Such a wrapper cannot be downcast, and leaves our error out of its causes. But it forwards the call of `source`.
+/// A transparent wrapper cannot be downcast to our type, and its `source` chain skips our error. It does forward
+/// `source()` to our error though, and our implementation records the kind in a thread-local that we read here.
 pub(crate) fn inbox_error_kind(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
     LAST_SOURCE_CALL_KIND.set(None);
     let _ = error.source();
     LAST_SOURCE_CALL_KIND.take()
 }
 
-/// Joins the messages of errors with colons. Skips a message that the previous one already contains.
+/// Joins error messages with colons, skipping any message that the previous message already contains.
 fn join<'e>(errors: impl Iterator<Item = &'e (dyn StdError + 'static)>) -> String {
     let mut joined = String::new();
     let mut last = String::new();
@@ -342,7 +351,7 @@ fn join<'e>(errors: impl Iterator<Item = &'e (dyn StdError + 'static)>) -> Strin
     joined
 }
 
-/// Formats text for an error message: in quotes, escaped, and cut after 64 characters.
+/// Formats a string for use in an error message: quoted, escaped, and truncated to 64 characters.
 pub(crate) struct Quoted<'a>(pub(crate) &'a str);
 
 impl fmt::Display for Quoted<'_> {

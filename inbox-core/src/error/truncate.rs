@@ -1,21 +1,22 @@
-//! Cuts the texts of handlers and producers, which can have any length, before they are stored or logged.
+//! Truncates text from handlers and producers, which can be arbitrarily long, before it is stored or logged.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
 use super::markers;
 
-/// A text with more bytes is cut.
+/// Text longer than this many bytes is truncated.
 pub(crate) const MAX_BYTES: usize = 4_096;
 
-/// The bytes that are kept of each part. The rest of [`MAX_BYTES`] is for the markers.
+/// How many bytes to keep from an error's beginning, root cause and end. The remainder of [`MAX_BYTES`] leaves room for
+/// the [`markers`].
 const HEAD_BYTES: usize = 1_536;
 const ROOT_CAUSE_BYTES: usize = 1_024;
 const TAIL_BYTES: usize = 768;
 
 const ELLIPSIS: &str = " […] ";
 
-/// Cuts the middle out of a text with more than 4,096 bytes.
+/// Truncates text longer than 4,096 bytes by replacing its middle with an ellipsis.
 pub fn cut_text(text: &str) -> Cow<'_, str> {
     if text.len() <= MAX_BYTES {
         return text.into();
@@ -25,7 +26,8 @@ pub fn cut_text(text: &str) -> Cow<'_, str> {
         .into()
 }
 
-/// Like [`cut_text`], but keeps all that any version reads from a stored error.
+/// Truncates an error like [`cut_text`], but preserves the marker strings that this and earlier versions search for in
+/// stored errors.
 pub fn cut_error(text: &str) -> Cow<'_, str> {
     if text.len() <= MAX_BYTES {
         return text.into();
@@ -33,7 +35,8 @@ pub fn cut_error(text: &str) -> Cow<'_, str> {
     around_root_cause(text, 0).into()
 }
 
-/// Cuts an error with more than [`MAX_BYTES`] bytes, whose root cause begins at the byte `root`.
+/// Truncates an error longer than [`MAX_BYTES`], keeping its beginning, its end, any markers, and the root cause, which
+/// starts at byte offset `root`.
 pub(crate) fn around_root_cause(text: &str, root: usize) -> String {
     let root_end = root + ROOT_CAUSE_BYTES;
     let mut parts = if root <= HEAD_BYTES {
@@ -52,21 +55,21 @@ pub(crate) fn around_root_cause(text: &str, root: usize) -> String {
     };
     for marker in markers::EFFECT_MARKERS.into_iter().chain([markers::POISON]) {
         if !parts.iter().any(|part| part.contains(marker)) && text.contains(marker) {
-            // Insert the marker after the first part, because consumers also read the beginning and the end of the
-            // text.
+            // Truncation dropped this marker, so put it back. It goes in the middle, because consumers also parse the
+            // beginning and the end of a stored error.
             parts.insert(1, marker);
         }
     }
     parts.join(ELLIPSIS)
 }
 
-/// Returns at most the last `bytes` of a longer text.
+/// Returns up to the last `bytes` bytes of `text`, which must be at least that long.
 pub(crate) fn tail(text: &str, bytes: usize) -> &str {
     slice(text, text.len() - bytes..text.len())
 }
 
-/// Returns the whole characters within a range of bytes. It splits no escaped quote, which would change an error's
-/// pattern.
+/// Returns the part of `text` within `bytes`, shrunk to character boundaries. Never cuts right after a backslash:
+/// splitting an escaped quote would change the pattern by which similar errors are grouped.
 pub(crate) fn slice(text: &str, bytes: Range<usize>) -> &str {
     let follows_backslash = |position: usize| text[..position].ends_with('\\');
     let mut boundaries = (bytes.start..=bytes.end).filter(|position| {

@@ -1,4 +1,4 @@
-//! Creates an inbox, and sets its options.
+//! Constructors, options and accessors of [`Inbox`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,8 @@ impl<S: InboxStore> Inbox<S> {
         })
     }
 
-    /// Creates an inbox for another group in the same store. The new inbox has its own counts.
+    /// Creates an inbox for another consumer group in the same store. The new inbox has its own [claim
+    /// counts](Self::counts).
     ///
     /// # Errors
     ///
@@ -54,9 +55,10 @@ impl<S: InboxStore> Inbox<S> {
         })
     }
 
-    /// Creates an inbox that uses another store, with the same group, options and counts.
+    /// Creates an inbox that uses another store, but keeps this inbox's group, options and [claim
+    /// counts](Self::counts).
     ///
-    /// For crates that wrap stores.
+    /// Intended for crates that wrap stores.
     pub fn with_store<T: InboxStore>(&self, store: T) -> Inbox<T> {
         self.with_shared_store(Arc::new(store))
     }
@@ -68,18 +70,18 @@ impl<S: InboxStore> Inbox<S> {
         self
     }
 
-    /// Sets the time limit of [`process`](Self::process) and [`process_batch`](Self::process_batch). The default is 60
+    /// Sets the timeout for [`process`](Self::process) and [`process_batch`](Self::process_batch). The default is 60
     /// seconds.
     ///
-    /// The limit applies to the whole call: waiting for a connection and for locks, running the handler, committing,
-    /// and all retries.
+    /// The timeout covers the whole call: waiting for a connection and for locks, running the handler, committing, and
+    /// all retries.
     #[must_use]
     pub fn with_time_limit(mut self, limit: Duration) -> Self {
         self.time_limit = limit;
         self
     }
 
-    /// Returns the inbox as it is.
+    /// Returns the inbox unchanged.
     #[doc(hidden)]
     #[must_use]
     #[deprecated = "has no effect; pass `BatchOptions` to `process_batch_with`"]
@@ -97,14 +99,16 @@ impl<S: InboxStore> Inbox<S> {
         &self.group
     }
 
-    /// Returns the key of a message of this group in the store.
+    /// Returns the store key for a message id in this inbox's group.
     pub fn key(&self, id: MessageId) -> Key {
         Key::new(self.group.clone(), id)
     }
 
-    /// Makes the group's consumers look for due messages now, if their inboxes share an origin with this one through
-    /// `clone` or [`for_group`](Self::for_group). Call it after you have committed an enqueued message with your
-    /// database driver. Without the call, the message is found a little later.
+    /// Notifies this group's consumers in this process to poll for due messages immediately.
+    ///
+    /// Call this after you enqueue a message and commit the transaction through your database driver. Without the call,
+    /// consumers find the message slightly later. Only consumers whose inbox is related to this inbox through `clone`
+    /// or [`for_group`](Self::for_group) are notified.
     pub fn wake_consumers(&self) {
         self.wakeups.send(&self.group, Wakeup::Committed);
     }

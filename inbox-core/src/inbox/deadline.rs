@@ -1,4 +1,4 @@
-//! [`Deadline`], the time limit of one call.
+//! [`Deadline`], which enforces the overall timeout of one call, such as `process`.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// Used instead of longer durations, because `Duration::MAX` cannot be added to the current time.
+/// The upper bound for durations that we add to the current time, because adding `Duration::MAX` would overflow.
 pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// The time by which a call must be finished.
@@ -14,7 +14,7 @@ pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 pub(crate) struct Deadline {
     at: Instant,
     limit: Duration,
-    /// The time limit for each call of the store.
+    /// The timeout for each individual store call.
     call_timeout: Duration,
 }
 
@@ -27,8 +27,10 @@ impl Deadline {
         }
     }
 
-    /// Waits for one call of the store. If there is no answer for a long time, the connection is probably dead, and the
-    /// error has the kind `timeout_kind`. The next attempt gets another connection.
+    /// Awaits a single store call, bounded by both the per-call timeout and the overall deadline.
+    ///
+    /// If the per-call timeout expires, the connection is probably dead. We then return an error of kind
+    /// `timeout_kind`, and the next attempt uses another connection.
     pub(crate) async fn await_store<T>(
         self,
         call: impl Future<Output = Result<T>>,

@@ -1,15 +1,16 @@
 //! [`Inbox`], the type that applications use, with its two ways to handle a message: `try_claim` and `process`.
 //!
-//! Each further feature is a module above this one, and adds its methods with an `impl Inbox` of its own.
+//! Every other feature lives in a higher-level module, and adds its methods in its own `impl Inbox` block.
 
-// The page of `Inbox` shows its methods in the order of these modules. Empty lines keep rustfmt from sorting them.
+// Rustdoc lists the methods of `Inbox` in the order in which these modules are declared. The blank lines keep rustfmt
+// from sorting them.
 mod try_claim;
 
 pub(crate) mod process;
 
 mod create;
 
-// These add no methods.
+// These modules add no methods to `Inbox`, so their order does not matter.
 pub(crate) mod deadline;
 pub(crate) mod erase;
 pub(crate) mod registry;
@@ -29,8 +30,8 @@ use crate::telemetry::counts::Counters;
 
 /// Claims and processes the messages of one consumer group, and keeps their records in a store.
 ///
-/// Create one inbox per group, and clone it into your tasks. Clones share the store and the counts. Most applications
-/// need only a few methods:
+/// Create one inbox per group, and clone it into your tasks. Clones share the store and the claim counts. Most
+/// applications need only a few methods:
 ///
 /// | to | call |
 /// | --- | --- |
@@ -39,8 +40,8 @@ use crate::telemetry::counts::Counters;
 /// | process a message in a transaction that the inbox manages | [`process`](Self::process) |
 /// | delete old records | [`purge_every`](Self::purge_every) |
 ///
-/// With SQLite, `try_claim` accepts a transaction of sqlx if you enable the feature `sqlite-sqlx`. rusqlite is
-/// synchronous, so claim in its transactions with `SqliteTable` instead.
+/// With SQLite, `try_claim` accepts sqlx transactions if you enable the `sqlite-sqlx` feature. rusqlite is synchronous,
+/// so use `SqliteTable` to claim messages in a rusqlite transaction.
 pub struct Inbox<S> {
     pub(crate) store: Arc<S>,
     pub(crate) group: ConsumerGroup,
@@ -49,7 +50,7 @@ pub struct Inbox<S> {
     pub(crate) counters: Arc<Counters>,
     /// Tells the consumers in this process about enqueued messages.
     pub(crate) wakeups: Arc<Wakeups>,
-    /// What else runs on the clones of this inbox, and on those for other groups.
+    /// Tracks the consumers and gauge tasks that run on this inbox, its clones, and inboxes created with `for_group`.
     pub(crate) registry: Arc<Registry>,
 }
 

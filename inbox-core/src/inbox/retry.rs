@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 
-/// How often to run a transaction again after a [retryable](crate::Error::is_retryable) failure, and how long to pause
-/// before each attempt.
+/// How many times to attempt a transaction that fails with a [retryable](crate::Error::is_retryable) error, and how
+/// long to back off between attempts.
 ///
-/// The default is ten attempts with pauses that double from 10 ms to 1 s. They take a few seconds in total, which is
-/// enough for deadlocks, busy locks and reconnects. If the database is unavailable for longer, do not acknowledge the
-/// message, so that the broker delivers it again.
+/// The default is ten attempts, with exponential backoff from 10 ms to 1 s. That adds up to a few seconds, which is
+/// enough for deadlocks, lock contention and reconnects. If the database is unavailable for longer, do not acknowledge
+/// the message, so that the broker delivers it again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetryPolicy {
     attempts: NonZeroU32,
@@ -19,7 +19,7 @@ pub struct RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// Creates a policy with a single attempt.
+    /// Creates a policy that makes a single attempt and never retries.
     pub const fn never() -> Self {
         Self {
             attempts: NonZeroU32::MIN,
@@ -35,8 +35,8 @@ impl RetryPolicy {
         self
     }
 
-    /// Sets the first and the longest pause. Each pause is twice as long as the previous one. Random jitter makes each
-    /// pause longer, up to twice its length.
+    /// Sets the initial and the maximum backoff delay. The delay doubles after each attempt, and random jitter adds up
+    /// to 100% on top.
     #[must_use]
     pub const fn with_pauses(mut self, first: Duration, longest: Duration) -> Self {
         self.first_pause = first;
@@ -49,7 +49,7 @@ impl RetryPolicy {
         self.attempts.get()
     }
 
-    /// Returns the pause after this many failures, with jitter.
+    /// Returns the backoff delay after the given number of failures, including jitter.
     pub fn pause_after(&self, failures: u32) -> Duration {
         let nth = failures.saturating_sub(1).min(64) as usize;
         self.backoff_builder()
@@ -66,7 +66,7 @@ impl RetryPolicy {
             .with_max_delay(self.longest_pause)
     }
 
-    /// Returns the pauses between all attempts.
+    /// Returns an iterator of backoff delays, one per retry.
     pub(crate) fn backoff(&self) -> ExponentialBackoff {
         self.backoff_builder()
             .with_max_times(self.attempts.get() as usize - 1)

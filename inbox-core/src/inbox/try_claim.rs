@@ -1,7 +1,6 @@
 //! [`Inbox::try_claim`]: claims a message in a transaction that the application begins and commits itself.
 //!
-//! The store decides whether the message is new. The inbox only compares the payload's fingerprint, and counts the
-//! answer.
+//! The store decides whether the message is new. The inbox only compares payload fingerprints and counts the results.
 
 use super::Inbox;
 use crate::claim::{Claim, Processed};
@@ -9,22 +8,23 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Delivery;
 use crate::store::{ClaimIn, InboxStore};
 
-// If a transaction has the wrong type, the compiler often omits the notes of `ClaimIn`. But it quotes the line with the
-// method's name, so the comments on those lines have the advice.
+// When a caller passes an unsupported transaction type, the compiler often omits the diagnostic notes on `ClaimIn`, but
+// it does quote the source line with the method's name. The trailing comments on those lines below are hints that show
+// up in the compiler's error.
 
 /// # Claims in your own transaction
 impl<S: InboxStore> Inbox<S> {
     /// Claims a message in your open transaction.
     ///
-    /// If the answer is [`Claim::New`], process the message in `tx` and commit `tx`, which also commits the message's
-    /// record. After any other answer, `tx` contains no new record, and you can continue to use it.
+    /// If the result is [`Claim::New`], process the message in `tx` and commit `tx`, which also commits the message's
+    /// record. After any other `Claim`, `tx` contains no new record, and you can continue to use it.
     ///
     /// Most stores claim a new message in one round trip.
     ///
     /// # Examples
     ///
-    /// This transaction comes from the store. Most stores also [accept one of your driver](ClaimIn), such as the result
-    /// of `pool.begin()` in sqlx.
+    /// This example gets its transaction from the store. Most stores also [accept your driver's transactions](ClaimIn),
+    /// such as the result of `pool.begin()` in sqlx.
     ///
     /// ```
     /// use inbox_core::{Claim, Inbox, MemoryInbox, MessageId, Transactions};
@@ -74,10 +74,10 @@ impl<S: InboxStore> Inbox<S> {
         self.verify(claim, &delivery)
     }
 
-    /// Claims several messages in your open transaction. Returns one answer per message, in the same order.
+    /// Claims several messages in your open transaction. Returns one result per message, in the same order.
     ///
-    /// If a message was already processed with a different payload, only the answer for that message is an error. If
-    /// the batch contains an id more than once, only the first occurrence can be [`Claim::New`].
+    /// If a message was already processed with a different payload, only that message's result is an error. If the
+    /// batch contains an id more than once, only the first occurrence can be [`Claim::New`].
     ///
     /// # Errors
     ///
@@ -92,7 +92,8 @@ impl<S: InboxStore> Inbox<S> {
         T: Send,
         S: ClaimIn<T>,
     {
-        // The store gets each id once and in ascending order, so that two batches cannot deadlock.
+        // Pass each id to the store once, in ascending order. A consistent lock order keeps concurrent batches from
+        // deadlocking.
         let (distinct, indexes) = sorted_and_distinct(deliveries);
         let claims = self.claim_distinct(tx, &distinct).await;
         let mut claims = claims.inspect_err(|_| self.counters.add_errors(deliveries.len()))?;
@@ -112,7 +113,7 @@ impl<S: InboxStore> Inbox<S> {
         T: Send,
         S: ClaimIn<T>,
     {
-        // The statement for a single message is cheaper.
+        // The single-message statement is cheaper than the batch statement.
         if let [delivery] = *deliveries {
             return Ok(vec![self.store.claim_in(tx, &self.group, delivery).await?]);
         }
@@ -132,7 +133,7 @@ impl<S: InboxStore> Inbox<S> {
     /// method returns `false`, process the message in `tx`.
     ///
     /// This is a simpler form of [`try_claim`](Self::try_claim). Despite its name, it **writes the record** of a new
-    /// message. To look a message up without claiming it, call [`find`](Self::find).
+    /// message. To look up a message without claiming it, call [`find`](Self::find).
     ///
     /// # Errors
     ///
@@ -164,7 +165,7 @@ impl<S: InboxStore> Inbox<S> {
         }
     }
 
-    /// Compares the payload's fingerprint with the recorded one, then counts and logs the answer.
+    /// Checks a duplicate's record against the delivery (see [`Claim::verified`]), then counts and logs the result.
     pub(crate) fn verify(&self, claim: Result<Claim>, delivery: &Delivery) -> Result<Claim> {
         let claim = claim.and_then(|claim| claim.verified(delivery));
         self.counters.count(&claim);
@@ -179,9 +180,10 @@ impl<S: InboxStore> Inbox<S> {
     }
 }
 
-/// Returns the first delivery of each id in ascending order, and the index of each delivery's id among these.
+/// Sorts deliveries by id and keeps only the first delivery of each id. Also returns, for each input delivery, the
+/// index of its id in the sorted list.
 fn sorted_and_distinct(deliveries: &[Delivery]) -> (Vec<Delivery>, Vec<usize>) {
-    // Numbers have the same order as ids, and compare faster.
+    // Sort the ids as `u128`, which gives the same order and compares faster.
     let mut order: Vec<(u128, usize)> = deliveries
         .iter()
         .map(|delivery| delivery.id().as_uuid().as_u128())

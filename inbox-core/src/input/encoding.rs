@@ -1,15 +1,17 @@
-//! The encodings in which editors and shells save text.
+//! Decodes text files in the encodings that editors and shells commonly write.
 
 use super::text::invalid;
 use crate::error::Result;
 use crate::reading::encoding::{UTF_8_MARK, is_narrow_text, marked_utf_16, wide_encoding};
 
-/// Reads a text file, without its byte order mark. Converts UTF-16 that has this mark, as Windows writes it. `what`
-/// names the file in errors, such as `the payload`.
+/// Decodes a text file and strips its byte order mark (BOM). Accepts UTF-8, and UTF-16 with a BOM, which Windows tools
+/// write.
+///
+/// `what` names the file in error messages, for example `the payload`.
 ///
 /// # Errors
 ///
-/// Fails if the bytes are in another encoding than these and UTF-8. The error names the likely one.
+/// Fails if the bytes are in any other encoding. The error names the likely encoding.
 pub fn decode(what: &str, bytes: &[u8]) -> Result<String> {
     if let Some(text) = marked_utf_16(bytes) {
         return Ok(text);

@@ -1,4 +1,4 @@
-//! Message ids, those of CloudEvents, and the keys of HTTP requests.
+//! Parses the ids that operators type: message ids, CloudEvent ids and HTTP idempotency keys.
 
 use uuid::Uuid;
 
@@ -7,31 +7,34 @@ use crate::error::Result;
 use crate::message::MessageId;
 use crate::message::ordered::{number_in, with_number};
 
-/// The most bytes in a typed id. For a message with a longer one, type its UUID.
+/// The maximum length of an id entered by an operator, in bytes. To find a message with a longer id, enter its UUID
+/// instead.
 pub const MAX_ID: usize = 128 * 1024;
 
-/// Tells someone who has not found an id how [`ids`] reads the key of an HTTP request.
+/// A hint to show when an id is not found. Explains how to write an HTTP request's idempotency key for [`ids`].
 pub const HTTP_KEY_HINT: &str =
     "for an HTTP request, write its method, path and key, and its caller if it has one, as in 'POST /webhooks event-1'";
 
-/// Tells someone who has not found an id how [`ids`] reads that of a CloudEvent.
+/// A hint to show when an id is not found. Explains how to write a CloudEvent's id for [`ids`].
 pub const CLOUD_EVENT_HINT: &str = "for a CloudEvent, write its source and its id, as in '/shop pay-17'";
 
-/// Tells someone who has not found an id how [`ids`] reads an ordered one.
+/// A hint to show when an id is not found. Explains how to write an [ordered](MessageId::ordered) id for [`ids`].
 #[doc(hidden)]
 pub const ORDERED_ID_HINT: &str =
     "if the program orders its ids by a number of its own, write that first, as in '1042 pay-a7'";
 
-/// Returns the ids that a typed text can mean. Look them up in this order, and use the first that is known:
+/// Returns the message ids that an operator's input could refer to. Look them up in this order, and use the first that
+/// exists:
 ///
-/// 1. the exact text, as [`MessageId::new`] reads it,
-/// 2. the text without the spaces around it, then without quotes, and then with the invisible characters that its
-///    [escapes](super::printable) stand for,
-/// 3. the UUID that it is apart from braces, spaces, hyphens and `urn:uuid:`,
-/// 4. for `METHOD /PATH KEY` and `METHOD /PATH KEY CALLER`, the [id of that request](http_id),
-/// 5. for several words, the id that has them as its [parts](MessageId::from_parts), such as `SOURCE ID` for a
+/// 1. the exact text, as parsed by [`MessageId::new`],
+/// 2. the text without surrounding spaces, then also without quotes, and then with its [escape
+///    sequences](super::printable) decoded to invisible characters,
+/// 3. the text as a UUID, ignoring braces, spaces, hyphens and `urn:uuid:`,
+/// 4. for `METHOD /PATH KEY` and `METHOD /PATH KEY CALLER`, the [id of that HTTP request](http_id),
+/// 5. for several words, the id with those words as its [parts](MessageId::from_parts), such as `SOURCE ID` for a
 ///    CloudEvent,
-/// 6. the [ordered](MessageId::ordered) form of these, if the text ends in a number or a ULID, or is `NUMBER ID`.
+/// 6. the [ordered](MessageId::ordered) form of the ids above, if the text ends in a number or a ULID, or has the form
+///    `NUMBER ID`.
 ///
 /// # Errors
 ///
@@ -53,8 +56,11 @@ pub fn ids(text: &str) -> Result<Vec<MessageId>> {
     Ok(ids)
 }
 
-/// Returns what a `candidate` of `text` is in a group with ordered ids. While a group switches, a message has records
-/// under both, and can be pending under either.
+/// Returns the [ordered](MessageId::ordered) form of `candidate`, an id parsed from `text`, or `None` if `text` does
+/// not end in a number or a ULID.
+///
+/// While a group migrates to ordered ids, a message has records under both its plain and its ordered id, and can be
+/// pending under either.
 #[doc(hidden)]
 pub fn ordered_form(text: &str, candidate: MessageId) -> Option<MessageId> {
     number_in(unquoted(trim(text))).map(|number| with_number(candidate, number))
@@ -69,7 +75,7 @@ fn numbered_ids(text: &str) -> Option<Vec<MessageId>> {
     Some(candidates.map(|id| with_number(id, number)).collect())
 }
 
-/// Returns the id under which the HTTP layer records a request. This is part of the stored format.
+/// Returns the message id under which the HTTP layer records a request. The derivation is part of the stored format.
 ///
 /// # Errors
 ///
@@ -93,7 +99,7 @@ fn parse_uuid(text: &str) -> Option<MessageId> {
 }
 
 fn multi_part_ids(text: &str) -> Option<Vec<MessageId>> {
-    // A space can also belong to the first or the last part.
+    // A part can itself contain spaces, so also try splitting only at the first space and only at the last.
     let pairs = [text.split_once(' ')?, text.rsplit_once(' ')?].map(|(first, last)| vec![first.trim(), last.trim()]);
     let candidates = pairs.into_iter().chain([text.split_whitespace().collect()]);
     Some(candidates.flat_map(MessageId::from_parts).collect())
@@ -108,7 +114,8 @@ fn http_request_ids(text: &str) -> Option<Vec<MessageId>> {
     let method = method.to_ascii_uppercase();
     let rest = rest.trim_start();
     let path = path.split('?').next()?;
-    // A space can also belong to the key or to the caller.
+    // The key and the caller can contain spaces. Try the whole rest as the key, then split it at the first space and at
+    // the last.
     let splits = [rest.split_once(' '), rest.rsplit_once(' ')].into_iter().flatten();
     let candidates = [(rest, None)]
         .into_iter()

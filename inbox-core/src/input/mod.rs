@@ -1,7 +1,8 @@
-//! Reads what operators type or paste, in the same way for the command and the page.
+//! Parses what operators type or paste, so that the CLI and the web UI accept the same input.
 //!
-//! Input past [`MAX_TEXT`], [`MAX_ID`], [`MAX_PAYLOAD`] or [`MAX_DEPTH`] is refused before it is parsed. All errors
-//! have the kind [`InvalidInput`](crate::ErrorKind::InvalidInput), and are worded for the person who typed.
+//! Input that exceeds [`MAX_TEXT`], [`MAX_ID`], [`MAX_PAYLOAD`] or [`MAX_DEPTH`] is rejected before it is parsed. All
+//! errors have the kind [`InvalidInput`](crate::ErrorKind::InvalidInput), and their messages can be shown directly to
+//! the operator.
 
 mod encoding;
 mod id;

@@ -1,4 +1,4 @@
-//! Corrected payloads.
+//! Validates the corrected payload that an operator supplies to repair a message.
 
 use serde::de::IgnoredAny;
 
@@ -7,16 +7,18 @@ use super::text::{check_size, invalid};
 use crate::error::Result;
 use crate::reading::encoding::{UTF_8_MARK, has_byte_order_mark, is_narrow_text, wide_encoding};
 
-/// The most bytes in a corrected payload.
+/// The maximum size of a corrected payload, in bytes.
 pub const MAX_PAYLOAD: usize = 4 * 1024 * 1024;
 
-/// The most levels of arrays and objects in a corrected JSON payload.
+/// The maximum nesting depth of arrays and objects in a corrected JSON payload.
 pub const MAX_DEPTH: usize = 100;
 
 const NAME: &str = "the payload";
 
-/// Reads a file with a corrected payload, and [checks](check_payload) it. If the `previous` payload was text without a
-/// byte order mark, a file with one is [converted](decode) to plain UTF-8.
+/// Turns the contents of a file into a corrected payload, and [validates](check_payload) it.
+///
+/// If the file has a byte order mark but the `previous` payload was text without one, the file is [converted](decode)
+/// to plain UTF-8.
 ///
 /// # Errors
 ///
@@ -30,8 +32,10 @@ pub fn payload(mut file: Vec<u8>, previous: &[u8]) -> Result<Vec<u8>> {
     Ok(file)
 }
 
-/// Checks a corrected payload for slips. If the `previous` one was a JSON object or array, the new one must be JSON,
-/// too. If it was text in UTF-8, the new one must not be text in another encoding.
+/// Checks a corrected payload for common editing mistakes.
+///
+/// If the `previous` payload was a JSON object or array, the new payload must be valid JSON. If the previous payload
+/// was UTF-8 text, the new payload must not be text in another encoding.
 ///
 /// # Errors
 ///
@@ -41,12 +45,13 @@ pub fn check_payload(new: &[u8], previous: &[u8]) -> Result<()> {
     if new.is_empty() {
         return Err(invalid("the payload is empty; give the whole corrected payload"));
     }
-    // A consumer whose producer sends the mark can read a payload with or without it.
+    // If the producer sends a UTF-8 byte order mark, the consumer can handle payloads with or without it, so ignore the
+    // mark in both payloads.
     let (new, previous) = match previous.strip_prefix(UTF_8_MARK) {
         Some(previous) => (new.strip_prefix(UTF_8_MARK).unwrap_or(new), previous),
         None => (new, previous),
     };
-    // This does not look at the bytes inside strings.
+    // Parsing into `IgnoredAny` does not validate UTF-8 inside strings, so we check the encoding separately.
     let check_json = |bytes| serde_json::from_slice::<IgnoredAny>(bytes).map(drop);
     let was_json = matches!(previous.trim_ascii_start(), [b'{' | b'[', ..]) && check_json(previous).is_ok();
     let was_utf_8 = is_narrow_text(previous) && std::str::from_utf8(previous).is_ok();

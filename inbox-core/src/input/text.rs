@@ -1,18 +1,18 @@
-//! Plain text.
+//! Trims text that operators enter, and escapes text that is shown to them.
 
 use std::borrow::Cow;
 use std::fmt::Write;
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// The most bytes in a search text, a duration, a time or the URL of a store.
+/// The maximum length in bytes of a search string, a duration, a time or a store URL.
 pub const MAX_TEXT: usize = 4_096;
 
-/// Reads a text to search for, without the spaces around it.
+/// Parses a search string, trimming surrounding whitespace.
 ///
 /// # Errors
 ///
-/// Fails if the text is too long, or blank, which every message would match.
+/// Fails if the text is too long or blank. A blank search would match every message.
 pub fn search_text(text: &str) -> Result<String> {
     check_size("the text", text.len(), MAX_TEXT)?;
     match trim(text) {
@@ -21,10 +21,12 @@ pub fn search_text(text: &str) -> Result<String> {
     }
 }
 
-/// Returns whether people cannot see a character, or cannot tell it from a space: control and format characters, such
-/// as those that change the direction of text, other white space, and all that Unicode lets fonts ignore.
+/// Returns whether a character is invisible or looks like a plain space.
+///
+/// This covers control characters, format characters such as bidirectional overrides, whitespace other than the ASCII
+/// space, and everything that Unicode allows fonts to ignore.
 pub fn is_invisible(character: char) -> bool {
-    // The category Cf, the property Default_Ignorable_Code_Point, and the blank of Braille.
+    // Unicode's `Cf` (format) category, its `Default_Ignorable_Code_Point` property, and the blank Braille pattern.
     let is_ignored = matches!(
         u32::from(character),
         0xad | 0x34f | 0x600..=0x605 | 0x61c | 0x6dd | 0x70f | 0x890..=0x891 | 0x8e2 | 0x115f..=0x1160
@@ -35,8 +37,10 @@ pub fn is_invisible(character: char) -> bool {
     !matches!(character, ' '..='~') && (is_ignored || character.is_control() || character.is_whitespace())
 }
 
-/// Replaces [invisible](is_invisible) characters by JSON's escapes, such as `\u001b`. Otherwise, a message could
-/// control a terminal, or hide what it contains. Filters and [`ids`](super::ids) also accept text in this form.
+/// Replaces [invisible](is_invisible) characters with JSON escapes, such as `\u001b`.
+///
+/// Without escaping, a message could send control sequences to a terminal or hide part of its content. Filters and
+/// [`ids`](super::ids) also accept the escaped form.
 pub fn printable(text: &str) -> String {
     let mut clean = String::with_capacity(text.len());
     for character in text.chars() {
@@ -62,7 +66,7 @@ pub fn printable_lines(text: &str) -> String {
     })
 }
 
-/// Returns at most the first 300 characters, for a list or an error. `…` marks a cut.
+/// Truncates text to 300 characters for display in a list or an error. Appends `…` if anything was removed.
 pub fn short(text: &str) -> String {
     const MAX_CHARS: usize = 300;
     match text.char_indices().nth(MAX_CHARS) {
@@ -71,7 +75,7 @@ pub fn short(text: &str) -> String {
     }
 }
 
-/// Undoes [`printable`], because people copy what they see.
+/// Decodes the escapes that [`printable`] produces, because operators paste the escaped text back into searches.
 pub(crate) fn unescaped(text: &str) -> Cow<'_, str> {
     if !text.contains("\\u") {
         return text.into();
@@ -87,7 +91,8 @@ pub(crate) fn unescaped(text: &str) -> Cow<'_, str> {
     (plain + rest).into()
 }
 
-/// Returns the invisible character whose escape begins the text, and the length of the escape.
+/// Decodes the `\uXXXX` escape (or surrogate pair) at the start of `text`, if it stands for an invisible character.
+/// Returns the character and the escape's length in bytes.
 fn escape_at(text: &str) -> Option<(char, usize)> {
     const LENGTH: usize = 6;
     let unit = |start: usize| u16::from_str_radix(text.get(start..start + LENGTH)?.strip_prefix("\\u")?, 16).ok();
@@ -97,7 +102,7 @@ fn escape_at(text: &str) -> Option<(char, usize)> {
     is_invisible(character).then(|| (character, LENGTH * character.len_utf16()))
 }
 
-/// Removes the spaces and invisible characters that copying adds.
+/// Trims the leading and trailing spaces and invisible characters that copy and paste often adds.
 pub(super) fn trim(text: &str) -> &str {
     text.trim_matches(|character| character == ' ' || is_invisible(character))
 }

@@ -1,12 +1,12 @@
-//! Durations and times.
+//! Parses durations and timestamps.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::text::{MAX_TEXT, check_size, invalid, short, trim};
 use crate::error::Result;
 
-/// Reads a duration such as `30d`, `1h 30m` or `6 months`. Upper and lower case are the same, except that `m` means
-/// minutes and `M` months.
+/// Parses a duration such as `30d`, `1h 30m` or `6 months`. Units are case-insensitive, except that `m` means minutes
+/// and `M` means months.
 ///
 /// # Errors
 ///
@@ -17,18 +17,21 @@ pub fn duration(text: &str) -> Result<Duration> {
     humantime::parse_duration(text).or_else(|error| {
         let lowered =
             humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|_| invalid(short(&error.to_string())))?;
-        // In `1H 30M`, either reading could be meant.
+        // The input only parsed after lowercasing, so an `M`, as in `1H 30M`, could mean minutes or months.
         reject_ambiguous_m(text)?;
         Ok(lowered)
     })
 }
 
-/// Reads a time such as `2026-12-01`, `2026-12-01 14:30` or `2026-12-01T14:30:05.250+01:00`. Without an offset, it is
-/// in UTC. A [`duration`] such as `2h` means that long before `now`. Its unit must not be the unclear `M`.
+/// Parses a time such as `2026-12-01`, `2026-12-01 14:30` or `2026-12-01T14:30:05.250+01:00`. A time without an offset
+/// is in UTC.
+///
+/// Also accepts a [`duration`] such as `2h`, meaning that long before `now`. The unit `M` is rejected here, because it
+/// could mean minutes or months.
 ///
 /// # Errors
 ///
-/// Fails if the text is too long, or neither a time since 1970 nor a duration.
+/// Fails if the text is too long, is neither a time nor a duration, or is a time before 1970.
 pub fn time(text: &str, now: SystemTime) -> Result<SystemTime> {
     check_size("the time", text.len(), MAX_TEXT)?;
     let text = trim(text);
@@ -66,7 +69,7 @@ fn timestamp(text: &str) -> Option<SystemTime> {
     time.filter(|time| *time >= UNIX_EPOCH)
 }
 
-/// The minutes and seconds of `clock` are optional.
+/// Parses a UTC date and time of day. The minutes and seconds in `clock` are optional.
 fn parse_utc(date: &str, clock: &str) -> Option<SystemTime> {
     let missing = "00:00:00".get(clock.len()..).unwrap_or_default();
     if missing.starts_with('0') {

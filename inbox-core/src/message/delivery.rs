@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use super::MessageId;
 use crate::error::{Error, Result};
 
-/// The first bytes of the fingerprint of an enqueued message.
+/// The prefix that distinguishes an enqueued message's fingerprint from a plain payload fingerprint.
 const CONTENT_MARK: &[u8] = b"enq1";
 
 /// One delivery of a message: its id and an optional fingerprint of its payload.
@@ -27,7 +27,7 @@ const CONTENT_MARK: &[u8] = b"enq1";
 pub struct Delivery {
     id: MessageId,
     fingerprint: Option<Fingerprint>,
-    /// Whether a record with another fingerprint makes the claim fail.
+    /// Whether the claim fails if an existing record has a different fingerprint.
     is_verified: bool,
     token: Option<i64>,
 }
@@ -51,7 +51,8 @@ impl Delivery {
         self
     }
 
-    /// Adds a fingerprint that a new record stores, but that changes no answer of a claim.
+    /// Adds a fingerprint that is stored in a new record, but that does not fail the claim if an existing record has a
+    /// different fingerprint.
     #[doc(hidden)]
     #[must_use]
     pub const fn with_unverified_fingerprint(mut self, fingerprint: Fingerprint) -> Self {
@@ -80,7 +81,7 @@ impl Delivery {
         self.fingerprint
     }
 
-    /// Returns the fingerprint that an existing record must not contradict.
+    /// Returns the fingerprint to compare with an existing record, or `None` if this delivery skips the comparison.
     pub(crate) fn fingerprint_to_verify(&self) -> Option<Fingerprint> {
         self.fingerprint.filter(|_| self.is_verified)
     }
@@ -118,10 +119,10 @@ impl TryFrom<Result<MessageId>> for Delivery {
 
 /// A hash of a message's payload: the first 16 bytes of its SHA-256.
 ///
-/// Use fingerprints to detect producers that use one id for two messages. The first claim stores the fingerprint in the
-/// record. If a later claim of the same id has **another** fingerprint, it fails with
-/// [`ErrorKind::PayloadMismatch`](crate::ErrorKind::PayloadMismatch). Without the fingerprint, the second message would
-/// be skipped as a duplicate, and lost. Nothing is compared if the record or the claim has no fingerprint.
+/// Use fingerprints to detect producers that reuse an id for different messages. The first claim stores the fingerprint
+/// in the record. If a later claim of the same id has a **different** fingerprint, it fails with
+/// [`ErrorKind::PayloadMismatch`](crate::ErrorKind::PayloadMismatch). Without fingerprints, the second message would be
+/// skipped as a duplicate and lost. Nothing is compared if either the record or the claim has no fingerprint.
 ///
 /// Compute the fingerprint from bytes that are the same in every delivery: the payload as the broker stores it, without
 /// headers.
@@ -137,8 +138,8 @@ impl Fingerprint {
         Self(bytes)
     }
 
-    /// Computes the fingerprint of an enqueued message, which covers more than its payload. Its mark and the order of
-    /// the parts belong to the stored format.
+    /// Computes an enqueued message's fingerprint, which covers its subject, headers and other fields as well as the
+    /// payload. The [`CONTENT_MARK`] prefix and the order of `parts` are part of the stored format.
     pub(crate) fn of_content<'p>(parts: impl IntoIterator<Item = &'p [u8]>) -> Self {
         let mut digest = Sha256::new();
         for part in parts {
@@ -152,8 +153,10 @@ impl Fingerprint {
         Self(bytes)
     }
 
-    /// Returns whether two fingerprints prove that their messages differ. One of a payload and one of an enqueued
-    /// message do not.
+    /// Returns whether two fingerprints prove that their messages differ.
+    ///
+    /// A payload fingerprint and an enqueued message's fingerprint hash different inputs, so they never contradict each
+    /// other.
     #[doc(hidden)]
     pub fn contradicts(self, other: Self) -> bool {
         self != other && self.0.starts_with(CONTENT_MARK) == other.0.starts_with(CONTENT_MARK)

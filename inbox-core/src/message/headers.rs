@@ -20,7 +20,8 @@ use crate::error::{Error, ErrorKind, Result};
 /// ```
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Headers(
-    /// Names and values in turn, each after its length. An allocation for each would be most of those of a message.
+    /// Alternating names and values in one buffer, each prefixed with its length. Allocating them separately would
+    /// account for most of a message's allocations.
     Vec<u8>,
 );
 
@@ -35,10 +36,10 @@ impl Headers {
         self.append(&name.into(), &value.into());
     }
 
-    /// Like [`push`](Self::push), but without a copy in between.
+    /// Appends a header like [`push`](Self::push), but borrows the name and value to avoid intermediate allocations.
     pub fn append(&mut self, name: &str, value: &[u8]) {
         if self.is_empty() {
-            // Reserve room for an id and a key, so that most messages need one allocation.
+            // Reserve room for an id header and a key header, so that most messages need only one allocation.
             self.0.reserve(112);
         }
         for field in [name.as_bytes(), value] {
@@ -55,14 +56,14 @@ impl Headers {
         }
     }
 
-    /// Returns the first text value of a header. The name is case-sensitive.
+    /// Returns the first value of a header that is valid UTF-8. The name is case-sensitive.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.iter()
             .filter(|(other, _)| *other == name)
             .find_map(|(_, value)| std::str::from_utf8(value).ok())
     }
 
-    /// Returns the first value of a header, text or not. The name is case-sensitive.
+    /// Returns the first value of a header as raw bytes. The name is case-sensitive.
     pub fn get_bytes(&self, name: &str) -> Option<&[u8]> {
         self.iter().find_map(|(other, value)| (other == name).then_some(value))
     }
@@ -98,8 +99,8 @@ impl Headers {
         self.0.is_empty()
     }
 
-    /// Converts the headers to JSON for a store: `[["Nats-Msg-Id","order-17"],...]`. Values that are not text become
-    /// lists of bytes.
+    /// Serializes the headers as JSON for storage: `[["Nats-Msg-Id","order-17"],...]`. Values that are not valid UTF-8
+    /// become arrays of bytes.
     pub fn to_json(&self) -> String {
         if self.is_empty() {
             return "[]".into();
@@ -155,7 +156,7 @@ impl fmt::Debug for Headers {
     }
 }
 
-/// The header that says which trace a message is part of: <https://www.w3.org/TR/trace-context/>.
+/// The W3C Trace Context header that identifies a message's trace: <https://www.w3.org/TR/trace-context/>.
 pub(crate) const TRACEPARENT: &str = "traceparent";
 pub(crate) const TRACESTATE: &str = "tracestate";
 

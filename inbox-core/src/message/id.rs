@@ -16,15 +16,15 @@ use crate::error::{Error, ErrorKind, Quoted, Result};
 /// | [`new`](Self::new), `parse` | the text of a hyphenated UUID, in upper or lower case | that UUID |
 /// | [`new`](Self::new), `parse` | any other text | a UUIDv5 (RFC 9562, section 5.5) of the text in [`NAMESPACE`](Self::NAMESPACE) |
 /// | [`from_bytes`](Self::from_bytes) | bytes | the same as for text with these bytes |
-/// | [`from_parts`](Self::from_parts) | several texts or byte strings | a UUIDv5 of all parts in [`PARTS_NAMESPACE`](Self::PARTS_NAMESPACE) |
-/// | [`ordered`](Self::ordered) | a time or a growing number, and a text | a UUIDv8 that sorts by that number |
+/// | [`from_parts`](Self::from_parts) | several strings or byte strings | a UUIDv5 of all parts in [`PARTS_NAMESPACE`](Self::PARTS_NAMESPACE) |
+/// | [`ordered`](Self::ordered) | a timestamp or increasing number, and a string | a UUIDv8 that sorts by that number |
 ///
 /// Text is compared exactly: `"A"` and `"a"` are different messages, and so are `"x"` and `"x "`. Text can have any
 /// length.
 ///
 /// **Missing ids are errors.** An id counts as missing if it is blank, consists of NUL bytes, or is the nil UUID in any
-/// format. Otherwise, all messages of a producer that does not set ids would count as the same message, and all but the
-/// first would be skipped.
+/// format. If we accepted these, every message from a producer that does not set ids would get the same id, and all but
+/// the first would be skipped as duplicates.
 ///
 /// ```
 /// use inbox_core::MessageId;
@@ -43,23 +43,23 @@ use crate::error::{Error, ErrorKind, Quoted, Result};
 pub struct MessageId(Uuid);
 
 impl MessageId {
-    /// The UUIDv5 namespace of ids that are created from a single text or byte string.
+    /// The UUIDv5 namespace for ids created from a single string or byte string.
     ///
-    /// Programs in other languages can compute the same id with `uuid5(NAMESPACE, text)`. The namespace itself is the
-    /// UUIDv5 of `urn:inbox-pattern:message-id` in the URL namespace of RFC 9562.
+    /// Applications in other languages can compute the same id with `uuid5(NAMESPACE, text)`. The namespace itself is
+    /// the UUIDv5 of `urn:inbox-pattern:message-id` in the URL namespace of RFC 9562.
     pub const NAMESPACE: Uuid = Uuid::from_u128(0x8790_4c99_a651_5c30_9eef_3313_5db3_2528);
 
     /// The UUIDv5 namespace of ids that are created from several parts. It is the UUIDv5 of
     /// `urn:inbox-pattern:message-id:parts` in the URL namespace.
     ///
-    /// The hash is computed from all parts in a row, each preceded by its length in bytes as a 64-bit big-endian
+    /// The hash input is the concatenation of all parts, each prefixed with its length in bytes as a 64-bit big-endian
     /// integer.
     pub const PARTS_NAMESPACE: Uuid = Uuid::from_u128(0x7d49_bede_15d7_5495_99fd_e508_23e2_0364);
 
     /// The largest id.
     pub(crate) const MAX: Self = Self(Uuid::max());
 
-    /// Creates an id that no message has, to test claims.
+    /// Creates a random id that cannot collide with a real message, for example for a health check's test claim.
     pub(crate) fn random() -> Self {
         Self(Uuid::new_v4())
     }
@@ -77,7 +77,7 @@ impl MessageId {
         Self::from_name(text.as_bytes())
     }
 
-    /// Creates an id from bytes. The result is the same as that of [`new`](Self::new) for text with these bytes.
+    /// Creates an id from bytes. For valid UTF-8, the result is the same as passing the text to [`new`](Self::new).
     ///
     /// If you have the 16 bytes of a UUID, use [`from_uuid`](Self::from_uuid) with [`Uuid::from_bytes`] instead.
     ///
@@ -132,7 +132,8 @@ impl MessageId {
     }
 
     fn from_name(name: &[u8]) -> Result<Self> {
-        // `Uuid::try_parse_ascii` accepts four formats. Only the hyphenated one has 36 bytes.
+        // `Uuid::try_parse_ascii` accepts four formats, but we only use the hyphenated one (the only 36-byte format) as
+        // is, and hash the others. The nil UUID is rejected in any format.
         if let Ok(uuid) = Uuid::try_parse_ascii(name) {
             if name.len() == 36 || uuid.is_nil() {
                 return Self::from_uuid(uuid);
@@ -151,8 +152,8 @@ impl MessageId {
         self.0
     }
 
-    /// Adds a fingerprint of the message's payload. This detects producers that use one id for two messages; see
-    /// [`Fingerprint`].
+    /// Returns a [`Delivery`] with this id and a fingerprint of `payload`, which detects producers that reuse an id for
+    /// different messages. See [`Fingerprint`].
     pub fn with_payload(self, payload: impl AsRef<[u8]>) -> Delivery {
         Delivery::new(self).with_fingerprint(Fingerprint::of(payload))
     }

@@ -11,10 +11,10 @@ use crate::error::{Error, Result};
 
 const INTERNAL: &str = "inbox.internal";
 
-/// The name of a consumer, such as `billing`. Each group processes every message once. Processes that share the work
-/// use the same group.
+/// The name of a logical consumer, such as `billing`. Each group processes every message once. Instances that share the
+/// work use the same group.
 ///
-/// A name has 1 to 255 bytes of UTF-8 without control characters, and is compared byte for byte. Cheap to clone.
+/// A name is 1 to 255 bytes of UTF-8 without control characters, and is compared byte for byte. Cheap to clone.
 ///
 /// ```
 /// use inbox_core::ConsumerGroup;
@@ -42,12 +42,13 @@ impl ConsumerGroup {
         Ok(Self(name.into()))
     }
 
-    /// Returns the group `inbox.internal`, in which consumers keep leases that belong to no message.
+    /// Returns the `inbox.internal` group. Consumers use it for leases that are not tied to a message, such as for
+    /// leader election.
     pub fn internal() -> Self {
         Self(INTERNAL.into())
     }
 
-    /// Returns `true` for the [internal](Self::internal) group, which tools for operators do not show.
+    /// Returns `true` for the [internal](Self::internal) group, which operator tools hide.
     pub fn is_internal(&self) -> bool {
         self.as_str() == INTERNAL
     }
@@ -132,8 +133,10 @@ impl fmt::Display for Key {
     }
 }
 
-/// Checks the name of a group, table or key prefix. A valid name is not empty, has at most `max_bytes` bytes, and
-/// contains no control characters. The error message calls the name `what`, for example `table name`.
+/// Validates a group name, table name or key prefix.
+///
+/// A valid name is not empty, has at most `max_bytes` bytes, and contains no control characters. `what` describes the
+/// name in the error message, for example `table name`.
 ///
 /// # Errors
 ///

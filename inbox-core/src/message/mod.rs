@@ -1,4 +1,4 @@
-//! [`Message`], a message from any broker, and the types that identify one.
+//! [`Message`], a broker-independent message, and the types that identify messages.
 
 mod delivery;
 pub(crate) mod headers;
@@ -17,14 +17,15 @@ pub use self::key::{ConsumerGroup, Key, check_name};
 
 /// A message from any broker.
 ///
-/// Implementations of brokers create it with [`new`](Self::new), and then set the other fields. If the message must
-/// wait, the store keeps all fields.
+/// Broker implementations create a message with [`new`](Self::new), and then set the other fields. If the message is
+/// saved in the store to wait, for a retry for example, all fields are preserved.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Message {
     /// The id that the inbox records.
     pub id: MessageId,
-    /// The id as the producer wrote it, such as `order-17`. If it wrote none, this is the text of [`id`](Self::id).
+    /// The id as the producer sent it, such as `order-17`. If the producer sent no id, this is [`id`](Self::id) as a
+    /// string.
     pub original_id: String,
     /// The subject, topic or routing key.
     pub subject: String,
@@ -37,24 +38,27 @@ pub struct Message {
     pub origin: String,
     /// When the message was published, by the broker's clock.
     pub published_at: Option<SystemTime>,
-    /// The number of attempts so far, including the current one. An interrupted attempt does not count if the store did
-    /// not have the message yet.
+    /// The number of attempts so far, including the current one. An attempt that was interrupted, by a crash for
+    /// example, only counts if the message was already saved in the store.
     pub attempt: u32,
     /// The fencing token if the message is processed under a lease, otherwise 0. See [`Lease::token`].
     pub token: i64,
 }
 
 impl Message {
-    /// The reserved header that holds the [key](Self::key). As a header, the key survives a retry in every store.
+    /// The reserved header that holds the message's [key](Self::key). Keeping the key in a header means that every
+    /// store preserves it across retries.
     pub const KEY_HEADER: &'static str = "Inbox-Key";
 
     /// The reserved header that marks a [tombstone](Self::is_tombstone). Its value does not matter.
     pub const TOMBSTONE_HEADER: &'static str = "Inbox-Tombstone";
 
-    /// The reserved header that marks a message that was [read again](Self::is_reread). Its value does not matter.
+    /// The reserved header that marks a message as [reread](Self::is_reread) after the database lost its commit. The
+    /// value is ignored.
     pub const REREAD_HEADER: &'static str = "Inbox-Reread";
 
-    /// Creates a message with this id and payload. Its `original_id` is the text of `id`, and everything else is empty.
+    /// Creates a message with the given id and payload. `original_id` is set to `id` as a string, and all other fields
+    /// are empty.
     pub fn new(id: MessageId, payload: impl Into<Vec<u8>>) -> Self {
         Self {
             id,
@@ -82,13 +86,14 @@ impl Message {
         })
     }
 
-    /// Returns `true` for a Kafka message without a value, which deletes its key. Its `payload` is empty.
+    /// Returns `true` for a Kafka tombstone: a message with a null value, which deletes its key. Its `payload` is
+    /// empty.
     pub fn is_tombstone(&self) -> bool {
         self.headers.get_bytes(Self::TOMBSTONE_HEADER).is_some()
     }
 
-    /// Returns `true` if the message was acknowledged before, but the database has lost that commit, for example in a
-    /// restore. Effects outside the database may have happened already.
+    /// Returns `true` if the message was already acknowledged, but is being processed again because the database lost
+    /// the commit, for example in a restore. Effects outside the database may already have happened.
     pub fn is_reread(&self) -> bool {
         self.headers.get_bytes(Self::REREAD_HEADER).is_some()
     }
@@ -98,7 +103,7 @@ impl Message {
         self.payload.len() + self.headers.size()
     }
 
-    /// Returns the lease on this message. Only valid if a store returned the message.
+    /// Returns the lease on this message. Only meaningful for a message that was dequeued from a store.
     pub const fn lease(&self) -> Lease {
         Lease {
             id: self.id,
@@ -124,17 +129,17 @@ impl fmt::Debug for Message {
 /// Temporary ownership of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Lease {
-    /// The message.
+    /// The id of the leased message.
     pub id: MessageId,
-    /// The fencing token, which is greater than in all earlier leases of the message. A service that remembers the
-    /// greatest token can reject calls from consumers that have lost their lease.
+    /// The fencing token, which is higher than the token of every earlier lease on the message. A downstream service
+    /// that remembers the highest token it has seen can reject calls from consumers that have lost their lease.
     pub token: i64,
     /// The number of attempts so far, including this one.
     pub attempt: u32,
 }
 
 impl Lease {
-    /// Keeps one lease per message, because only the newest can be valid.
+    /// Keeps only the lease with the highest token for each message, because older leases are no longer valid.
     pub(crate) fn newest(mut leases: Vec<Self>) -> Vec<Self> {
         leases.sort_by_key(|lease| (lease.id, Reverse(lease.token)));
         leases.dedup_by_key(|lease| lease.id);

@@ -1,4 +1,5 @@
-//! Ids that sort by a number. All of this is part of the stored format.
+//! Ordered ids, which sort by a number such as a timestamp. Their bit layout is part of the stored format and must not
+//! change.
 
 use uuid::Uuid;
 
@@ -7,7 +8,8 @@ use super::MessageId;
 use crate::ErrorKind;
 use crate::error::Result;
 
-/// A number from here on loses its last [`DROPPED_BITS`] in the prefix, which then has this bit.
+/// The top bit of an id's 48-bit sort prefix. A number this large or larger is shifted right by [`DROPPED_BITS`] to
+/// fit, and the prefix gets this bit to mark the shift.
 const LARGE: u64 = 1 << 47;
 const DROPPED_BITS: u32 = 17;
 
@@ -18,16 +20,17 @@ const ULID_DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
 const ULID_LENGTH: usize = 26;
 
 impl MessageId {
-    /// Creates an id that sorts by `number`: a time in milliseconds since 1970, or any other number that grows. New
-    /// records then lie side by side in the index, so a large table stays fast.
+    /// Creates an id that sorts by `number`: a Unix timestamp in milliseconds, or any other increasing number. New
+    /// records are then adjacent in the index, which keeps large tables fast.
     ///
-    /// **The number must be the same in every copy of the message**, so take it from `text`, and never from a clock.
-    /// The result differs from that of [`new`](Self::new), so a message with such a record would be processed again. In
-    /// a consumer, use `IdSource::ordered` instead, which guards against both mistakes.
+    /// **The number must be the same in every delivery of the message**, so derive it from `text`, never from a clock.
+    /// The id also differs from the id that [`new`](Self::new) returns, so switching to `ordered` would reprocess a
+    /// message that was recorded under its `new` id. In a consumer, use `IdSource::ordered` instead, which guards
+    /// against both mistakes.
     ///
-    /// The id is a UUIDv8 with the layout of a UUIDv7. Its first 48 bits are the number. From 2⁴⁷ on, they are 2⁴⁷ plus
-    /// the number without its last 17 bits. Its 74 free bits are those of a UUIDv5, whose namespace is
-    /// `MessageId::new(text)`, and whose name is the number in decimal.
+    /// The id is a UUIDv8 with the layout of a UUIDv7. Its first 48 bits are the number or, for numbers of 2⁴⁷ and
+    /// above, `(1 << 47) + (number >> 17)`. Its 74 free bits come from a UUIDv5 whose namespace is
+    /// `MessageId::new(text)` and whose name is the number in decimal.
     ///
     /// ```
     /// use inbox_core::MessageId;
@@ -44,7 +47,7 @@ impl MessageId {
     }
 }
 
-/// Returns the [ordered](MessageId::ordered) id of the message that would otherwise have `id`.
+/// Converts a plain message id to the [ordered](MessageId::ordered) id that sorts by `number`.
 pub fn with_number(id: MessageId, number: u64) -> MessageId {
     let prefix = if number < LARGE {
         number
@@ -52,13 +55,14 @@ pub fn with_number(id: MessageId, number: u64) -> MessageId {
         LARGE | number >> DROPPED_BITS
     };
     let hash = Uuid::new_v5(&id.as_uuid(), number.to_string().as_bytes());
-    // This includes the two bits of the variant.
+    // Keep the hash's low 76 bits, which already include the two UUID variant bits.
     let rest = hash.as_u128() % (1 << BITS_AFTER_VERSION);
     let uuid = Uuid::from_u128(u128::from(prefix) << BITS_AFTER_PREFIX | 8 << BITS_AFTER_VERSION | rest);
     MessageId::from_uuid(uuid).unwrap_or_else(|_| unreachable!("its version is not zero"))
 }
 
-/// Returns the time of a UUIDv7, or what the prefix of an ordered id keeps of its number.
+/// Returns the number that an id sorts by: a UUIDv7's timestamp, or an ordered id's number. Numbers of 2⁴⁷ and above
+/// come back without their low 17 bits.
 pub fn number_of(id: MessageId) -> Option<u64> {
     let prefix = prefix_of(id.as_uuid().as_u128());
     match id.as_uuid().get_version_num() {
@@ -68,7 +72,8 @@ pub fn number_of(id: MessageId) -> Option<u64> {
     }
 }
 
-/// Returns the decimal number, or the time of the ULID, that is the last word of a producer's id. A UUID has none.
+/// Extracts the sort number from the last word of a producer's id: either a decimal number, as in `order-17`, or a
+/// ULID's timestamp. Returns `None` for a UUID.
 pub fn number_in(text: &str) -> Option<u64> {
     let is_uuid = text.len() == 36 && Uuid::try_parse(text).is_ok();
     if is_uuid {

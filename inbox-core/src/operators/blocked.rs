@@ -1,4 +1,4 @@
-//! Finds out which message holds up an ordering key.
+//! Finds the message that is blocking an ordering key.
 
 use crate::error::Result;
 use crate::inbox::Inbox;
@@ -6,22 +6,22 @@ use crate::message::Headers;
 use crate::store::Pending;
 use crate::store::types::PendingMessage;
 
-/// An ordering key whose messages wait for an earlier one.
+/// An ordering key with messages queued behind an unfinished earlier message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BlockedKey {
-    /// The key.
+    /// The ordering key.
     pub ordering_key: String,
-    /// The message that blocks it, without headers and payload.
+    /// The message at the head of the key's queue, without its headers and payload.
     pub first: PendingMessage,
-    /// The number of messages that wait for it.
+    /// The number of messages queued behind `first`.
     pub behind: u64,
 }
 
 /// # For operators: blocked ordering keys
 impl<S: Pending> Inbox<S> {
-    /// Returns the `limit` ordering keys with the most messages that wait for an earlier one. If `ordering_key` is
-    /// given, looks only at that key.
+    /// Returns up to `limit` ordering keys with the most messages queued behind an earlier message. If `ordering_key`
+    /// is given, checks only that key.
     ///
     /// # Errors
     ///
@@ -29,7 +29,7 @@ impl<S: Pending> Inbox<S> {
     pub async fn blocked(&self, ordering_key: Option<&str>, limit: u32) -> Result<Vec<BlockedKey>> {
         let mut blocked = Vec::new();
         for queue in self.store.queues(self.group(), ordering_key, limit).await? {
-            // If the message was just processed, its key is not stuck.
+            // The head message may have been processed since we listed the queues, in which case the key is not stuck.
             if let Some(mut first) = self.find_pending(queue.first).await? {
                 first.message.headers = Headers::new();
                 first.message.payload = Vec::new();

@@ -1,4 +1,4 @@
-//! Changes many messages: first select them, then apply the change.
+//! Bulk changes to pending messages, in two steps: select the messages, then apply the change.
 
 use std::collections::HashSet;
 
@@ -11,12 +11,13 @@ use crate::message::MessageId;
 use crate::store::Pending;
 use crate::store::types::{PendingChange, PendingState, Revision};
 
-/// The most messages that one transaction changes. Consumers may have to wait for it.
+/// The maximum number of messages to change in one transaction. Kept small because the transaction can block consumers.
 const MAX_BATCH_SIZE: usize = 1_000;
 
 /// # For operators: changing many messages
 impl<S: Pending> Inbox<S> {
-    /// Selects the messages that match now. Changes nothing, so this is also the dry run of a change.
+    /// Selects the messages that currently match `filter`. This modifies nothing, so it also serves as a dry run for
+    /// [`apply`](Self::apply).
     ///
     /// # Errors
     ///
@@ -30,7 +31,8 @@ impl<S: Pending> Inbox<S> {
         Ok(Selection(selected))
     }
 
-    /// Selects those of these messages that are pending, each once, the oldest first.
+    /// Selects the pending messages with the given ids, oldest first. Repeated ids and ids that are not pending are
+    /// ignored.
     ///
     /// # Errors
     ///
@@ -47,18 +49,18 @@ impl<S: Pending> Inbox<S> {
         Ok(Selection(selected))
     }
 
-    /// Changes the selected messages, and no others. Returns those that were changed, so
-    /// [restoring](Self::restore) the result undoes a discard.
+    /// Applies `change` to exactly the selected messages, and returns the messages that changed. To undo a discard,
+    /// pass the result to [`restore`](Self::restore).
     ///
-    /// Skips messages whose state has changed since they were selected, and dead letters that have run again. A retry
-    /// also skips those that [may have effects](Selection::may_have_effects).
+    /// Skips messages whose state has changed since they were selected, and dead letters that have run again since
+    /// then. A retry also skips messages that [may have effects](Selection::may_have_effects).
     ///
-    /// Commits batches of at most 1,000 messages. A discard starts with the last message, so that consumers do not
-    /// process those that waited for the first. After each batch, logs a line with the changed ids, and passes them to
-    /// `progress`.
+    /// Commits in batches of up to 1,000 messages. After each batch, logs the changed ids and passes them to
+    /// `progress`. A discard works from the last message to the first. Otherwise, discarding the first message of an
+    /// ordering key would let consumers process the selected messages queued behind it.
     ///
-    /// If the call fails or is cancelled, earlier batches stay changed, and the current one may be. It is safe to apply
-    /// the selection again.
+    /// If the call fails or is cancelled, earlier batches stay changed, and the current batch may or may not be
+    /// changed. It is safe to apply the selection again.
     ///
     /// # Errors
     ///
@@ -72,16 +74,19 @@ impl<S: Pending> Inbox<S> {
         self.apply_as(change, change, selection, progress).await
     }
 
-    /// Undoes a discard: dead letters are dead again, and waiting messages wait again. Returns those that were changed.
-    /// Batches, `progress` and cancelling are as for [`apply`](Self::apply).
+    /// Undoes a discard, returning each message to its earlier state: dead or waiting. Returns the messages that
+    /// changed.
     ///
-    /// The result of a discard knows the earlier states. In another selection, only messages without an error count as
-    /// waiting, unless you [say otherwise](Selection::discarded_from). Messages that may have effects always become
-    /// dead letters.
+    /// Batching, `progress` and cancellation work as in [`apply`](Self::apply).
     ///
-    /// Stores do not keep the time for which a discarded message waited. So it is **due at once**, even if it was
-    /// delayed, and its attempts start again at 1. To let nothing run, apply [`PendingChange::Restore`] instead. A dead
-    /// letter that blocked its ordering key no longer does.
+    /// The selection that a discard returns remembers each message's earlier state. For any other selection, a message
+    /// is assumed to have been waiting only if it has no error; override this with [`Selection::discarded_from`].
+    /// Messages that may have effects always become dead letters.
+    ///
+    /// Stores do not keep a discarded message's due time. A restored waiting message is therefore **due immediately**,
+    /// even if it was delayed, and its attempts start again at 1. To keep all messages from running, apply
+    /// [`PendingChange::Restore`] instead, which makes them dead letters. A restored dead letter no longer blocks its
+    /// ordering key.
     ///
     /// # Errors
     ///
@@ -102,7 +107,8 @@ impl<S: Pending> Inbox<S> {
         Ok(Selection(restored))
     }
 
-    /// Applies a change, and logs what the operator has `requested` for.
+    /// Applies `change` in batches, but logs it as `requested`, the operator's action. The two differ when a restore
+    /// retries messages that were waiting.
     async fn apply_as(
         &self,
         requested: PendingChange,
@@ -142,7 +148,8 @@ impl<S: Pending> Inbox<S> {
     }
 }
 
-/// Reverses the messages of a discard. A second call brings back their order.
+/// Reverses the messages if `change` is a discard, so that messages queued on an ordering key are discarded before the
+/// message that blocks them. Calling this again restores the original order.
 fn reverse_if_discard(mut messages: Vec<Selected>, change: PendingChange) -> Vec<Selected> {
     if change == PendingChange::Discard {
         messages.reverse();
@@ -150,8 +157,11 @@ fn reverse_if_discard(mut messages: Vec<Selected>, change: PendingChange) -> Vec
     messages
 }
 
-/// Batches start small, so that progress and errors show at once. But messages with ordering keys stay together: if
-/// they were selected by their ids and have the same time, only the store knows their order.
+/// Splits a selection into batches that start at one message and grow tenfold, so that progress and errors show up
+/// immediately.
+///
+/// If any message has an ordering key, we use full-size batches from the start to keep such messages together. Messages
+/// that were selected by id can have equal timestamps, and then only the store knows their order.
 fn batches(mut rest: &[Selected]) -> Vec<&[Selected]> {
     let has_order = rest.iter().any(|selected| selected.has_ordering_key);
     let mut batches = Vec::new();

@@ -1,4 +1,4 @@
-//! Counts the messages that failed for the same reason.
+//! Groups and counts failed messages by the cause of their error.
 
 use std::collections::HashMap;
 use std::time::SystemTime;
@@ -11,27 +11,29 @@ use crate::input::short;
 use crate::store::Pending;
 use crate::store::types::{PendingMessage, PendingState};
 
-/// The number of patterns to keep in memory, unless the caller asks for more.
+/// How many distinct error patterns to track in memory, unless the caller's `limit` is higher.
 const MAX_PATTERNS: usize = 5_000;
 
-/// Dead letters with similar errors.
+/// A group of dead letters or other pending messages with similar errors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ErrorCount {
-    /// The [pattern](PendingMessage::error_pattern) of their errors.
+    /// The [pattern](PendingMessage::error_pattern) that the messages' errors share.
     pub pattern: String,
-    /// The first line of one of the errors, cut after 300 characters.
+    /// The first line of one message's error, truncated to 300 characters.
     pub example: String,
-    /// The number of dead letters.
+    /// The number of messages in the group.
     pub count: u64,
-    /// When the first of these messages failed for the first time.
+    /// When the group's oldest message [became pending](PendingMessage::created_at), which is usually when it first
+    /// failed.
     pub oldest: SystemTime,
-    /// Names exactly the messages that were counted.
+    /// Identifies the exact set of messages that were counted, so that a later change can be limited to them.
     pub snapshot: Snapshot,
 }
 
 impl ErrorCount {
-    /// Returns whether these messages can never be processed. See [`PendingMessage::is_poison`].
+    /// Returns whether these messages failed with a poison error, meaning that they can never be processed. See
+    /// [`PendingMessage::is_poison`].
     pub fn is_poison(&self) -> bool {
         self.pattern.contains(POISON) || self.example.contains(POISON)
     }
@@ -41,15 +43,15 @@ impl ErrorCount {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct ErrorGroups {
-    /// The errors, the most frequent one first.
+    /// The error groups, largest first.
     pub groups: Vec<ErrorCount>,
-    /// The number of messages with other errors.
+    /// The number of matching messages that are in none of the returned groups.
     pub left_out: u64,
 }
 
 /// # For operators: messages by error
 impl<S: Pending> Inbox<S> {
-    /// Groups the dead letters by error, the most frequent error first. Returns all groups, however many there are.
+    /// Groups the dead letters by error, and returns all groups, largest first.
     ///
     /// # Errors
     ///
@@ -60,10 +62,11 @@ impl<S: Pending> Inbox<S> {
         Ok(self.group_errors(&dead, usize::MAX).await?.groups)
     }
 
-    /// Groups the messages that match by error, and returns the `limit` largest groups.
+    /// Groups the messages that match `filter` by error, and returns the `limit` largest groups.
     ///
-    /// The memory does not grow with the number of messages. All counts are exact, but among more than 5,000 groups,
-    /// those with less than one in 5,000 messages may be left out in favour of smaller ones.
+    /// Memory use does not grow with the number of messages. The returned counts are always exact. However, if there
+    /// are more than 5,000 groups, a group with less than 1/5,000 of the messages may be omitted while a smaller group
+    /// is returned.
     ///
     /// # Errors
     ///
@@ -123,8 +126,8 @@ impl Tally {
         self.total += 1;
     }
 
-    /// Subtracts one message from each group, so that rare errors disappear and frequent ones stay (the algorithm of
-    /// Misra and Gries).
+    /// Decrements every group's count and drops the groups that reach zero, so that only frequent errors remain (the
+    /// Misra-Gries heavy hitters algorithm).
     fn drop_rare(&mut self) {
         self.groups.retain(|_, group| {
             group.count -= 1;

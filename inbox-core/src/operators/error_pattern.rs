@@ -1,36 +1,37 @@
-//! Takes the values out of an error, so that what remains names its cause.
+//! Normalizes an error by masking its message-specific values, so that errors with the same cause can be grouped.
 
 use std::borrow::Cow;
 
 use crate::error::truncate;
 use crate::store::types::PendingMessage;
 
-/// The length after which a pattern is cut, in bytes. It must fit into a URL.
+/// The length in bytes after which a pattern is truncated, so that it fits in a URL.
 const MAX_PATTERN_BYTES: usize = 300;
 
-/// Only this many bytes at each end of a line are read. Earlier versions have stored errors of any length.
+/// How many bytes to read from each end of an error's first line. Earlier versions stored errors of unlimited length.
 const BYTES_PER_END: usize = 8_192;
 
-/// After these words, a short number is a part of the cause.
+/// A short number after one of these words, as in `HTTP 503`, identifies the cause and is not masked.
 const CODE_KEYWORDS: [&str; 5] = ["http", "status", "code", "error", "errno"];
 
-/// After these words, a quoted name is a part of the cause.
+/// A quoted name after one of these words, as in `column "amount"`, identifies the cause and is not masked.
 const NAME_KEYWORDS: [&str; 5] = ["field", "column", "constraint", "relation", "table"];
 
 impl PendingMessage {
-    /// Returns the first line of the error, with `*` instead of what varies between messages: quoted text, words that
-    /// contain a digit, mail addresses, and the paths of URLs. So errors with one cause have the same pattern.
+    /// Returns the error's first line with message-specific values replaced by `*`, so that errors with the same cause
+    /// have the same pattern.
     ///
-    /// A value stays if the word before it says that it names the cause, as in `HTTP 503` or `column "amount"`. Long
-    /// patterns are cut after about 300 bytes.
+    /// Quoted text, words that contain a digit, email addresses and URL paths are masked. A value is kept if the
+    /// preceding word shows that it identifies the cause, as in `HTTP 503` or `column "amount"`. Long patterns are
+    /// truncated after about 300 bytes.
     pub fn error_pattern(&self) -> String {
         let line = without_quoted(&head_and_tail(self.error_line()));
         let is_value = |before: &str, word: &str| word.len() > 3 || !ends_with_one_of(before, &CODE_KEYWORDS);
         without_lists(&without_numbers(&without_addresses(&line), is_value))
     }
 
-    /// Returns the error's pattern, and then those of earlier versions, which kept more. Scripts may still contain
-    /// them.
+    /// Returns the error's current pattern, followed by the patterns that earlier versions computed, which masked fewer
+    /// values. Operators' scripts may still filter by the old patterns.
     pub(super) fn error_patterns(&self) -> impl Iterator<Item = String> {
         let line = head_and_tail(self.error_line());
         let earlier = [without_addresses(&line).into_owned(), line.into_owned()].into_iter();
@@ -39,8 +40,8 @@ impl PendingMessage {
     }
 }
 
-/// Cuts the middle out of a long line. Its end must stay, because that closes the quote of a long value, and often
-/// names the cause.
+/// Removes the middle of a long line. We keep the end because it has the closing quote of a long value, and often
+/// states the cause.
 fn head_and_tail(line: &str) -> Cow<'_, str> {
     if line.len() <= 2 * BYTES_PER_END {
         return line.into();
@@ -62,11 +63,12 @@ fn ends_with_one_of(text: &str, words: &[&str]) -> bool {
 fn without_quoted(line: &str) -> String {
     let mut pattern = String::new();
     let mut rest = line;
-    // The limit keeps a long line with many open quotes from being searched again for each.
+    // Count unmatched opening quotes, and stop matching quotes after ten. Each unmatched quote scans the rest of the
+    // line, which would otherwise take quadratic time.
     let mut open_quotes = 0;
     while let Some(first) = rest.chars().next() {
         rest = &rest[first.len_utf8()..];
-        // An apostrophe inside a word begins no quote.
+        // An apostrophe inside a word, as in "can't", does not open a quote.
         let may_begin = open_quotes < 10 && (first != '\'' || !pattern.ends_with(char::is_alphanumeric));
         let quote = closing_quote(first).filter(|_| may_begin);
         let end = quote.and_then(|quote| end_of_quoted(rest, quote));
@@ -92,7 +94,8 @@ const fn closing_quote(opening: char) -> Option<char> {
     }
 }
 
-/// Returns where the closing quote is. One after a backslash or before a letter belongs to the value.
+/// Returns the byte offset of the closing quote. A quote character that follows a backslash, or precedes a letter or
+/// digit, is part of the quoted value.
 fn end_of_quoted(text: &str, quote: char) -> Option<usize> {
     let mut characters = text.char_indices();
     while let Some((index, character)) = characters.next() {
@@ -121,7 +124,8 @@ fn without_addresses(line: &str) -> Cow<'_, str> {
     pattern.into()
 }
 
-/// Returns where a mail address or the path of a URL begins. The host of a URL stays, because it says what has failed.
+/// Returns the offset in `word` at which an email address or a URL's path starts. A URL's host is not masked, because
+/// it identifies the service that failed.
 fn variable_part(word: &str) -> Option<usize> {
     if let Some((_, address)) = word.split_once("://") {
         let (_, path) = address.split_once(['/', '?'])?;
@@ -132,7 +136,8 @@ fn variable_part(word: &str) -> Option<usize> {
     (!name.is_empty() && domain.starts_with(char::is_alphanumeric)).then(|| before.len() - name.len())
 }
 
-/// Replaces the words with a digit that are values. `is_value` gets the pattern so far, and the word.
+/// Replaces each word that contains a digit with `*`, if `is_value` returns `true` for it. `is_value` receives the
+/// pattern so far and the word.
 fn without_numbers(line: &str, is_value: impl Fn(&str, &str) -> bool) -> String {
     let in_word = |c: char| c.is_alphanumeric() || c == '-';
     let mut pattern = String::new();
@@ -150,7 +155,8 @@ fn without_numbers(line: &str, is_value: impl Fn(&str, &str) -> bool) -> String 
     pattern
 }
 
-/// Makes one value of those with a varying number of parts, such as `12.50`, `10:30:05` and `1, 2, 3`.
+/// Collapses runs of masked values into a single `*`, so that `12.50`, `10:30:05` and `1, 2, 3` give the same pattern
+/// however many parts they have.
 fn without_lists(pattern: &str) -> String {
     let mut pattern = pattern.to_owned();
     for (list, collapsed) in [

@@ -1,11 +1,11 @@
-//! What the error of a pending message tells.
+//! Inspects the stored error text of a pending message.
 
 use crate::error::markers::POISON;
 use crate::store::types::PendingMessage;
 
 impl PendingMessage {
-    /// Returns whether the last attempt failed with [`Error::poison`](crate::Error::poison), so that a retry only helps
-    /// after a change of the handler.
+    /// Returns whether the last attempt failed with [`Error::poison`](crate::Error::poison), in which case a retry only
+    /// helps after the handler has been changed.
     pub fn is_poison(&self) -> bool {
         self.error.contains(POISON)
     }
@@ -20,7 +20,7 @@ mod tests {
     use super::*;
     use crate::{Message, MessageId, PendingState};
 
-    /// The handler can return the error inside an error of its own.
+    /// A handler can wrap the poison error in its own error, so the marker is not always at the start of the text.
     #[test]
     fn poison_is_recognized_behind_another_error() {
         let id = MessageId::new("order-17").unwrap();

@@ -1,4 +1,4 @@
-//! A pending message as a line of JSON.
+//! Exports a pending message as a line of JSON.
 
 use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -12,10 +12,10 @@ use crate::store::types::{PendingMessage, PendingState};
 impl PendingMessage {
     /// Returns the whole message as a JSON object on one line, without control characters.
     ///
-    /// The fields are `id`, `message_id` (the producer's text), `group`, `state`, `attempts`, `error`, `subject`,
-    /// `origin`, `ordering_key`, `blocks_key`, `published_at`, `created_at`, `available_at`, `headers` (pairs of name
-    /// and value), `payload` and `original_payload`. Payloads and header values are strings if they are UTF-8, and
-    /// otherwise objects such as `{"base64":"/w=="}`. Times follow RFC 3339. Missing values are `null`.
+    /// The fields are `id`, `message_id` (the id as the producer sent it), `group`, `state`, `attempts`, `error`,
+    /// `subject`, `origin`, `ordering_key`, `blocks_key`, `published_at`, `created_at`, `available_at`, `headers`
+    /// (name-value pairs), `payload` and `original_payload`. Payloads and header values are strings if they are UTF-8,
+    /// and otherwise objects such as `{"base64":"/w=="}`. Times follow RFC 3339. Missing values are `null`.
     pub fn to_json(&self) -> String {
         let message = &self.message;
         let original = self.original_payload();
@@ -47,7 +47,7 @@ fn bytes(bytes: &[u8]) -> Value {
     std::str::from_utf8(bytes).map_or_else(|_| json!({"base64": BASE64_STANDARD.encode(bytes)}), Value::from)
 }
 
-/// Returns `None` before 1970 and after 9999, which humantime cannot print.
+/// Formats a time as RFC 3339. Returns `None` for years before 1970 or after 9999, which humantime cannot format.
 fn time(time: SystemTime) -> Option<String> {
     let mut text = String::new();
     (time >= UNIX_EPOCH && write!(text, "{}", humantime::format_rfc3339_micros(time)).is_ok()).then_some(text)

@@ -1,4 +1,5 @@
-//! [`PendingFilter`]. It is evaluated here and not in the stores, so it means the same for all of them.
+//! [`PendingFilter`]. Filters are evaluated here rather than in the stores, so that they behave the same on every
+//! store.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -9,8 +10,9 @@ use crate::reading::unmarked;
 use crate::store::stored_ordering_key;
 use crate::store::types::{PendingMessage, PendingState};
 
-/// Says which pending messages to list, count, change or export. A message must meet all conditions that are set.
-/// In texts, invisible characters can also be written as their [escapes](crate::input::printable).
+/// Selects pending messages to list, count, change or export. A message must meet every condition that is set.
+///
+/// In string conditions, invisible characters can also be written as [escape sequences](crate::input::printable).
 ///
 /// ```
 /// # use inbox_core::{Inbox, MemoryInbox, PendingChange, PendingFilter, PendingState};
@@ -25,31 +27,33 @@ use crate::store::types::{PendingMessage, PendingState};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct PendingFilter {
-    /// The message has one of these states. Empty for any state.
+    /// Matches messages in any of these states. If empty, matches every state.
     pub states: Vec<PendingState>,
-    /// It is [scheduled](PendingMessage::is_scheduled), or is not. Set this to `false` before you retry waiting
-    /// messages.
+    /// Matches only messages that are (`true`) or are not (`false`) [scheduled](PendingMessage::is_scheduled) for
+    /// later. Set this to `false` before retrying waiting messages, so that scheduled messages do not run early.
     pub scheduled: Option<bool>,
-    /// Its producer gave it exactly this [id](crate::Message::original_id). CloudEvents of different sources can share
-    /// one.
+    /// Matches messages with exactly this [producer-assigned id](crate::Message::original_id). Several messages can
+    /// match, because CloudEvents from different sources can share an id.
     pub original_id: Option<String>,
-    /// Its error has exactly this [pattern](PendingMessage::error_pattern), or had it in an earlier version.
+    /// Matches messages whose error has exactly this [pattern](PendingMessage::error_pattern), as computed by this or
+    /// an earlier version of the library.
     pub error_group: Option<String>,
-    /// Its error contains this text, or has it as its pattern.
+    /// Matches messages whose error contains this text, or whose error pattern equals it.
     pub error: Option<String>,
-    /// It has exactly this subject.
+    /// Matches messages with exactly this subject.
     pub subject: Option<String>,
-    /// It has exactly this ordering key.
+    /// Matches messages with exactly this ordering key.
     pub ordering_key: Option<String>,
-    /// It was [created](PendingMessage::created_at) at this time or later.
+    /// Matches messages [created](PendingMessage::created_at) at or after this time.
     pub since: Option<SystemTime>,
-    /// It was created before this time.
+    /// Matches messages created before this time.
     pub until: Option<SystemTime>,
-    /// It waits, and is due before this time, by the store's clock.
+    /// Matches waiting messages that are due before this time, by the store's clock.
     pub due_before: Option<SystemTime>,
-    /// It was discarded in this period, by the store's clock.
+    /// Matches messages discarded within this period, by the store's clock.
     pub discarded_at: Option<Range<SystemTime>>,
-    /// Its id, error or payload contains this text, in upper or lower case. No character has a special meaning.
+    /// Matches messages whose id, error or payload contains this text, ignoring case. There are no wildcards or other
+    /// special characters.
     pub text: Option<String>,
 }
 
@@ -59,7 +63,7 @@ impl PendingFilter {
         Self::default()
     }
 
-    /// Adds one of the [`states`](Self::states).
+    /// Adds a state to [`states`](Self::states).
     #[must_use]
     pub fn state(mut self, state: PendingState) -> Self {
         self.states.push(state);
@@ -136,12 +140,13 @@ impl PendingFilter {
         self
     }
 
-    /// Returns whether a message, with its payload, meets all conditions.
+    /// Returns whether a message meets all conditions. `pending` must include its payload for a text search to be
+    /// complete.
     pub fn matches(&self, pending: &PendingMessage) -> bool {
         self.matches_summary(pending) && self.matches_text(pending)
     }
 
-    /// Checks the conditions that need no payload.
+    /// Checks every condition except `text`, the only one that needs the payload.
     pub(super) fn matches_summary(&self, pending: &PendingMessage) -> bool {
         let has_key = |key| {
             let stored = pending.ordering_key.as_deref().map(stored_ordering_key);
@@ -172,7 +177,8 @@ impl PendingFilter {
         let Some(text) = self.text.as_deref() else {
             return true;
         };
-        // Unlike its lower case, the upper case of a letter does not depend on its neighbours.
+        // Compare in uppercase, because lowercasing depends on the neighboring letters (as with the Greek final sigma),
+        // which can break a substring match.
         let texts: Vec<String> = interpretations(text).map(|text| text.to_uppercase()).collect();
         let is_in = |field: &str| {
             let field = field.to_uppercase();
@@ -183,11 +189,12 @@ impl PendingFilter {
             || is_in(error)
             || is_in(&String::from_utf8_lossy(&payload))
             || without_escapes(&payload).is_some_and(|json| is_in(&json))
-            // Only the whole of a derived UUID counts, because an order number could occur in it by chance.
+            // Match the message's UUID only in full. A short search term, such as an order number, could occur in a
+            // hashed UUID by chance.
             || text.parse() == Ok(message.id.as_uuid())
     }
 
-    /// Returns the state by which the store can filter.
+    /// Returns the filter's state if it has exactly one, in which case the store can filter by state itself.
     pub(super) fn only_state(&self) -> Option<PendingState> {
         match self.states[..] {
             [state] => Some(state),
@@ -196,7 +203,8 @@ impl PendingFilter {
     }
 }
 
-/// Compares printable text, because that is what people copy.
+/// Returns whether the message's error contains `text`, or its pattern equals `text`. Both sides are compared with
+/// invisible characters escaped, because that is the form operators see and copy.
 fn has_error(pending: &PendingMessage, text: &str) -> bool {
     let text = printable(text);
     printable(&pending.error).contains(&text) || patterns(pending).any(|pattern| pattern.trim() == text)
@@ -206,13 +214,15 @@ fn patterns(pending: &PendingMessage) -> impl Iterator<Item = String> {
     pending.error_patterns().map(|pattern| printable(&pattern))
 }
 
-/// Returns what a text can mean: itself, and if it has escapes, the invisible characters that they stand for.
+/// Returns the strings to match for an operator's input: the input itself and, if it contains escapes for invisible
+/// characters, its unescaped form.
 fn interpretations(text: &str) -> impl Iterator<Item = Cow<'_, str>> {
     let plain = Some(unescaped(text)).filter(|plain| plain != text);
     std::iter::once(text.into()).chain(plain)
 }
 
-/// Rewrites JSON without the needless escapes that some producers use, such as `\u00fc` and `\/`.
+/// Reserializes a JSON payload without the optional escapes that some producers emit, such as `\u00fc` and `\/`, so
+/// that a search finds the plain characters.
 fn without_escapes(payload: &[u8]) -> Option<String> {
     if !payload.contains(&b'\\') {
         return None;

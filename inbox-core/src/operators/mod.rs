@@ -1,9 +1,9 @@
-//! For authors of tools for operators: filters, selections and statistics. The command and the web page are built on
-//! them.
+//! Building blocks for operator tools: filters, selections and statistics. The CLI and the web UI are built on this
+//! module.
 //!
 //! Start with [`PendingFilter`], [`Selection`] and [`Inbox::apply`](crate::Inbox::apply).
 
-// Comes first, so that the page of `Inbox` shows the methods for one message before those for many.
+// Declared first, so that rustdoc lists the single-message methods of `Inbox` before the bulk methods.
 mod single;
 
 mod blocked;

@@ -8,8 +8,8 @@ use crate::store::Pending;
 use crate::store::types::{PendingChange, PendingMessage, Revision};
 
 impl PendingMessage {
-    /// The reserved header in which a [repaired](Inbox::repair) message keeps its original payload. The value starts
-    /// with the message's UUID, so a header that was copied from another message does not count.
+    /// The reserved header in which a [repaired](Inbox::repair) message keeps its original payload. The value is
+    /// prefixed with the message's UUID, so that a header copied from another message is ignored.
     pub const ORIGINAL_PAYLOAD_HEADER: &'static str = "Inbox-Original-Payload";
 
     /// Returns the payload that the broker delivered, if an operator has [replaced](Inbox::repair) it.
@@ -35,19 +35,21 @@ impl PendingMessage {
 
 /// # For operators: repairing a payload
 impl<S: Pending> Inbox<S> {
-    /// Replaces the payload of a waiting, dead or discarded message, retries it, and logs a line. Returns `false` and
-    /// changes nothing if the message is no longer as it was `shown`.
+    /// Replaces the payload of a waiting, dead or discarded message, retries the message, and logs the change.
     ///
-    /// It stays the same message, so it has its effect once, and redeliveries are duplicates. Its
-    /// [original payload](PendingMessage::original_payload) is kept until it is processed, however often it is
-    /// repaired. If the call is cancelled, the message is repaired completely or not at all.
+    /// `shown` is the message as the operator saw it. If the message has changed since then, this method returns
+    /// `false` and changes nothing.
+    ///
+    /// The message keeps its id, so its effects still happen once, and redeliveries are duplicates. Its [original
+    /// payload](PendingMessage::original_payload) is kept until it is processed, even across several repairs. If the
+    /// call is cancelled, the message is repaired either completely or not at all.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::InvalidInput`] if the message [may have effects](PendingMessage::may_have_effects), and the
     /// errors of [`Pending::repair`].
     pub async fn repair(&self, shown: &PendingMessage, payload: Vec<u8>) -> Result<bool> {
-        // `shown` may come from a list, which has no payloads.
+        // Reload the message, because `shown` may come from a listing, which omits headers and payloads.
         let id = shown.message.id;
         let shown = Revision::from(shown);
         let is_as_shown = |current: &PendingMessage| {

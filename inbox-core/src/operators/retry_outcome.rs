@@ -1,4 +1,4 @@
-//! What a retry has achieved.
+//! Reports what happened to messages after an operator retried them.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -20,25 +20,25 @@ pub struct RetryOutcome {
     pub processed: u64,
     /// Messages that consumers are processing.
     pub running: u64,
-    /// Messages that no consumer has taken yet.
+    /// Messages that no consumer has dequeued yet.
     pub waiting: u64,
     /// Messages that failed again.
     pub failed: u64,
-    /// Messages that an operator has discarded since then.
+    /// Messages that an operator discarded after the retry.
     pub discarded: u64,
     /// The first line of one of the new errors. Empty if no message failed again.
     pub error: String,
 }
 
 impl RetryOutcome {
-    /// Returns whether the outcome of some messages is not known yet.
+    /// Returns whether any of the messages are still waiting or running, so the outcome is not final.
     pub const fn is_open(&self) -> bool {
         self.running + self.waiting > 0
     }
 
     fn add(&mut self, pending: &PendingMessage) {
         match pending.state {
-            // A retry resets the attempts.
+            // A retry resets the attempt count, so a count of 0 means that the message has not run since.
             PendingState::Waiting if pending.message.attempt == 0 => self.waiting += 1,
             PendingState::Running | PendingState::Leased => self.running += 1,
             PendingState::Discarded => self.discarded += 1,
@@ -77,7 +77,7 @@ impl<S: Pending> Inbox<S> {
     ///
     /// Returns the errors of [`Pending::find_pending`] and [`Pending::scan_pending`].
     pub async fn retry_outcome(&self, ids: &[MessageId]) -> Result<RetryOutcome> {
-        /// Up to this number, looking messages up is cheaper than reading the whole group.
+        /// For up to this many ids, individual lookups are cheaper than scanning all of the group's pending messages.
         const MAX_LOOKUPS: usize = 100;
         let mut outcome = RetryOutcome::default();
         if ids.len() <= MAX_LOOKUPS {

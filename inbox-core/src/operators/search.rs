@@ -10,28 +10,32 @@ use crate::message::{Headers, MessageId};
 use crate::store::Pending;
 use crate::store::types::{PendingMessage, PendingState, ScanPage, Scanned};
 
-/// The most messages to read at once.
+/// The maximum number of messages to read per page.
 const MAX_PAGE_SIZE: u32 = 1_000;
 
-/// The size of a page while the length of the texts is unknown, and if they are very long.
+/// The minimum page size. Used for the first page, before we know how large the rows are, and when errors are very
+/// long.
 const MIN_PAGE_SIZE: u32 = 50;
 
-/// About the most bytes in the texts of a page. Earlier versions have stored errors of any length.
+/// The target for the total size of a page's errors, ids and subjects, in bytes. Needed because earlier versions stored
+/// errors of unlimited length.
 const TEXT_BYTES_PER_PAGE: usize = 8 << 20;
 
-/// Messages with this many bytes are read one at a time, which limits the payloads of a page to 16 MiB.
+/// Messages of at least this size are fetched individually instead of with their page, which limits a page's payloads
+/// to 16 MiB.
 const LARGE_MESSAGE_BYTES: u32 = 16 * 1024;
 
-/// Reads the pending messages that match a filter, in the order in which they were parked, with one page in memory.
+/// Iterates over the pending messages that match a filter, in the order in which they became pending. Holds one page in
+/// memory at a time.
 ///
-/// It locks nothing, so messages that change in the meantime may or may not be returned.
+/// A scan takes no locks, so messages that change during the scan may or may not be returned.
 #[must_use = "a scan reads nothing until `next` is called"]
 pub struct Scan<S> {
     inbox: Inbox<S>,
     filter: PendingFilter,
     content: Content,
     page: vec::IntoIter<Scanned>,
-    /// The last message that the store has returned.
+    /// The last message of the previous page, which is the cursor for the next page.
     last: Option<Scanned>,
     page_size: u32,
     is_last_page: bool,
@@ -58,8 +62,8 @@ impl<S: Pending> Scan<S> {
         }
     }
 
-    /// Returns the next message, or `None` at the end. If a call fails or is cancelled, the next one continues without
-    /// a gap.
+    /// Returns the next message, or `None` at the end of the scan. If a call fails or is cancelled, the next call
+    /// resumes without skipping any messages.
     ///
     /// # Errors
     ///
@@ -77,7 +81,8 @@ impl<S: Pending> Scan<S> {
         Ok(None)
     }
 
-    /// Returns the next message that matches apart from the text, with its content if that is needed.
+    /// Returns the next message that meets every filter condition except `text`. Includes its headers and payload if
+    /// the scan searches or returns them.
     async fn next_candidate(&mut self) -> Result<Option<PendingMessage>> {
         loop {
             match self.page.as_slice().first() {
@@ -112,7 +117,8 @@ impl<S: Pending> Scan<S> {
     }
 }
 
-/// Returns the size of the next page, whose texts are probably as long as those of this one.
+/// Sizes the next page to stay near [`TEXT_BYTES_PER_PAGE`], assuming that its rows are about as large as those in
+/// `page`.
 fn next_page_size(page: &[Scanned]) -> u32 {
     let texts = page.iter().map(|scanned| {
         let PendingMessage { message, error, .. } = &scanned.pending;
@@ -133,9 +139,9 @@ impl<S> fmt::Debug for Scan<S> {
 
 /// # For operators: finding messages
 ///
-/// These methods may read all pending messages of the group, but not all at once.
+/// These methods may read all of the group's pending messages, but never hold them all in memory.
 impl<S: Pending> Inbox<S> {
-    /// Reads the messages that match, without headers and payloads.
+    /// Scans the messages that match `filter`, without their headers and payloads.
     pub fn scan(&self, filter: &PendingFilter) -> Scan<S> {
         match filter.text {
             Some(_) => Scan::new(self, filter, Content::Searched),
@@ -143,12 +149,14 @@ impl<S: Pending> Inbox<S> {
         }
     }
 
-    /// Reads the messages that match, with their headers and payloads. See also [`PendingMessage::to_json`].
+    /// Scans the messages that match `filter`, including their headers and payloads. See also
+    /// [`PendingMessage::to_json`].
     pub fn export(&self, filter: &PendingFilter) -> Scan<S> {
         Scan::new(self, filter, Content::Returned)
     }
 
-    /// Like [`list_pending`](Self::list_pending), but returns only messages that match.
+    /// Returns a page of pending messages like [`list_pending`](Self::list_pending), but only those that match
+    /// `filter`.
     ///
     /// # Errors
     ///
@@ -159,7 +167,8 @@ impl<S: Pending> Inbox<S> {
         after: Option<&PendingMessage>,
         limit: u32,
     ) -> Result<Vec<PendingMessage>> {
-        // If many messages match, the next ones in the list already fill the page.
+        // Fast path: if the filter matches many messages, the next few rows from `list_pending` fill the page, and we
+        // avoid a full scan.
         if filter.text.is_none() && limit <= MAX_PAGE_SIZE {
             for size in [limit, MAX_PAGE_SIZE.min(10 * limit)] {
                 let listed = self.list_pending(filter.only_state(), after, size).await?;
@@ -174,7 +183,8 @@ impl<S: Pending> Inbox<S> {
                 }
             }
         }
-        // A scan has another order than the list, so any message can belong to the page.
+        // A scan returns messages in a different order than `list_pending`, so we have to scan them all and keep the
+        // first `limit` in list order.
         let position = |pending: &PendingMessage| (pending.created_at, pending.message.id);
         let mut scan = self.scan(filter);
         let mut page = BTreeMap::new();
@@ -189,7 +199,7 @@ impl<S: Pending> Inbox<S> {
         Ok(page.into_values().collect())
     }
 
-    /// Counts the messages that match.
+    /// Counts the messages that match `filter`.
     ///
     /// # Errors
     ///
@@ -203,8 +213,8 @@ impl<S: Pending> Inbox<S> {
         Ok(count)
     }
 
-    /// Returns the ids of all messages in this state for which `select` returns `true`, oldest first. `select` gets the
-    /// messages without headers and payloads.
+    /// Returns the ids of all messages in `state` for which `select` returns `true`, oldest first. `select` receives
+    /// the messages without headers and payloads.
     ///
     /// # Errors
     ///

@@ -10,11 +10,11 @@ use crate::message::MessageId;
 use crate::store::to_ticks;
 use crate::store::types::{PendingChange, PendingMessage, PendingState, Revision};
 
-/// A fixed list of distinct pending messages of one group, as they were when they were selected. It needs about 60
-/// bytes per message.
+/// A fixed list of distinct pending messages from one group, with the state that each had when it was selected. Uses
+/// about 60 bytes per message.
 ///
-/// Get one from [`Inbox::select`](crate::Inbox::select), or collect it from messages. Show it, and then pass it to
-/// [`Inbox::apply`](crate::Inbox::apply).
+/// Create a selection with [`Inbox::select`](crate::Inbox::select), or collect it from an iterator of messages. Show it
+/// to the operator, and then pass it to [`Inbox::apply`](crate::Inbox::apply).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Selection(pub(super) Vec<Selected>);
 
@@ -22,11 +22,11 @@ pub struct Selection(pub(super) Vec<Selected>);
 #[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Selected {
     pub(super) revision: Revision,
-    /// In microseconds since 1970.
+    /// When the message became pending, in microseconds since the Unix epoch.
     pub(super) created_at: i64,
     pub(super) may_have_effects: bool,
     pub(super) has_ordering_key: bool,
-    /// Whether it waits, or did before it was discarded.
+    /// Whether the message is waiting, or was waiting before it was discarded.
     pub(super) was_waiting: bool,
     blocks_key: bool,
 }
@@ -40,7 +40,8 @@ impl Selected {
             has_ordering_key: pending.ordering_key.is_some(),
             blocks_key: pending.state == PendingState::Dead && pending.blocks_key,
             was_waiting: match pending.state {
-                // Stores do not keep the earlier state, but a dead letter has an error.
+                // Stores do not keep the state from before the discard. Dead letters always have an error, so assume
+                // that a message without an error was waiting.
                 PendingState::Discarded => pending.error.is_empty(),
                 state => state == PendingState::Waiting,
             },
@@ -81,18 +82,19 @@ impl Selection {
         self.0.iter().map(|selected| selected.revision.id).collect()
     }
 
-    /// Counts the messages that this change applies to, unless something else changes them first.
+    /// Counts the messages that `change` would modify, assuming that nothing else modifies them first.
     pub fn count_for(&self, change: PendingChange) -> usize {
         self.0.iter().filter(|selected| selected.allows(change)).count()
     }
 
-    /// Counts the messages that a retry leaves out, because they [may have effects](PendingMessage::may_have_effects).
+    /// Counts the messages that a retry would skip because their [effects may already be
+    /// stored](PendingMessage::may_have_effects).
     pub fn may_have_effects(&self) -> usize {
         self.0.iter().filter(|selected| selected.may_have_effects).count()
     }
 
-    /// Says that an operator has made sure that no effect of these messages is stored. A retry then includes all of
-    /// them.
+    /// Confirms that an operator has checked that none of these messages' effects are stored. A retry then includes the
+    /// messages that it would otherwise skip.
     #[must_use]
     pub fn effects_checked(mut self) -> Self {
         for selected in &mut self.0 {
@@ -101,27 +103,29 @@ impl Selection {
         self
     }
 
-    /// Counts the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again. The others become dead
-    /// letters.
+    /// Counts the messages that [`Inbox::restore`](crate::Inbox::restore) would return to the waiting state. The
+    /// remaining messages would become dead letters.
     pub fn count_waiting(&self) -> usize {
         self.0.iter().filter(|selected| selected.restores_to_waiting()).count()
     }
 
-    /// Counts the dead letters that blocked their ordering key when they were selected. A discard lets the later
-    /// messages run, and [`Inbox::restore`](crate::Inbox::restore) does not block the key again.
+    /// Counts the dead letters that were blocking their ordering key when they were selected.
+    ///
+    /// Discarding these dead letters lets the messages queued behind them run, and
+    /// [`Inbox::restore`](crate::Inbox::restore) does not block the key again.
     pub fn count_blocking(&self) -> usize {
         self.0.iter().filter(|selected| selected.blocks_key).count()
     }
 
-    /// Returns the messages that [`Inbox::restore`](crate::Inbox::restore) lets wait again, and those that it makes
-    /// dead letters.
+    /// Splits the selection into the messages that [`Inbox::restore`](crate::Inbox::restore) would return to the
+    /// waiting state, and the messages that it would make dead letters.
     pub fn split_by_earlier_state(&self) -> (Self, Self) {
         let (waiting, dead) = self.0.iter().copied().partition(Selected::restores_to_waiting);
         (Self(waiting), Self(dead))
     }
 
-    /// Tells [`Inbox::restore`](crate::Inbox::restore) the state that the messages had before they were discarded. Any
-    /// other than [`Waiting`](PendingState::Waiting) means dead.
+    /// Tells [`Inbox::restore`](crate::Inbox::restore) which state the messages had before they were discarded. Any
+    /// state other than [`Waiting`](PendingState::Waiting) is treated as dead.
     #[must_use]
     pub fn discarded_from(mut self, state: PendingState) -> Self {
         for selected in &mut self.0 {
@@ -130,7 +134,7 @@ impl Selection {
         self
     }
 
-    /// Returns a short name for exactly these messages.
+    /// Returns a compact [`Snapshot`] that identifies exactly this set of messages.
     pub fn snapshot(&self) -> Snapshot {
         self.0
             .iter()
@@ -138,15 +142,17 @@ impl Selection {
             .fold(Snapshot::default(), Snapshot::merge)
     }
 
-    /// Leaves out the messages that are newer than all that were shown.
+    /// Removes the messages that were created after the newest message in the `shown` snapshot.
     #[must_use]
     pub fn up_to(mut self, shown: Snapshot) -> Self {
         self.0.retain(|selected| selected.created_at <= shown.newest);
         self
     }
 
-    /// Returns exactly the messages that were shown. Returns `None` if one of them is missing or has died again, or if
-    /// an older one has joined them, such as a waiting message that has died since.
+    /// Narrows the selection to exactly the messages that the operator saw, as identified by the `shown` snapshot.
+    ///
+    /// Returns `None` if that set has changed: a message is missing or has been dead-lettered again, or an older
+    /// message now also matches (for example, a waiting message that has since become a dead letter).
     #[allow(clippy::wrong_self_convention, reason = "this is not a conversion")]
     pub fn as_shown(self, shown: Snapshot) -> Option<Self> {
         Some(self.up_to(shown)).filter(|selection| selection.snapshot() == shown)
@@ -159,14 +165,16 @@ impl<'a> FromIterator<&'a PendingMessage> for Selection {
     }
 }
 
-/// Names a set of messages in about 30 characters, for a form or a command line. See [`Selection::as_shown`].
+/// Identifies a set of messages in about 30 characters, short enough for an HTML form or a command line. See
+/// [`Selection::as_shown`].
 ///
-/// Another version of the program may not recognize it.
+/// The format is not stable, so another version of the application may not recognize a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Snapshot {
-    /// When the newest message was created, in microseconds since 1970.
+    /// When the newest message was created, in microseconds since the Unix epoch.
     newest: i64,
-    /// The sum of the hashes of the ids and tokens, so that their order does not matter.
+    /// The sum of the hashes of each message's id and fencing token. Summing makes the checksum independent of message
+    /// order.
     checksum: u64,
 }
 
@@ -184,7 +192,7 @@ impl Snapshot {
         }
     }
 
-    /// Returns the snapshot of the messages of both.
+    /// Returns a snapshot that covers the messages of both `self` and `other`.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {

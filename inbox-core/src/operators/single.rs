@@ -1,4 +1,4 @@
-//! Lists pending messages, and retries or discards one of them.
+//! Lists pending messages, and retries or discards individual messages.
 
 #[cfg(doc)]
 use crate::Selection;
@@ -45,8 +45,8 @@ impl<S: Pending> Inbox<S> {
         self.store.count_pending(self.group()).await
     }
 
-    /// Retries a dead letter, a waiting message or a [discarded](Self::discard) one now. A consumer of the group
-    /// processes it, and its attempts start again at 1. Returns `false` if there is no such message.
+    /// Makes a dead, waiting or [discarded](Self::discard) message due immediately, so that one of the group's
+    /// consumers processes it. Its attempts start again at 1. Returns `false` if there is no such message.
     ///
     /// # Errors
     ///
@@ -67,7 +67,8 @@ impl<S: Pending> Inbox<S> {
                            complete them by hand, and discard the message";
             return Err(Error::new(ErrorKind::InvalidInput, problem));
         }
-        // Retry only this revision, because the message may run and fail with possible effects meanwhile.
+        // Retry only the revision that we just checked. Meanwhile, the message could run again and fail with effects
+        // stored, and retrying it then would repeat those effects.
         let changed = self
             .store
             .change_batch(self.group(), change, &[Revision::from(&pending)])
@@ -86,11 +87,11 @@ impl<S: Pending> Inbox<S> {
         self.store.retry(&self.key(id)).await
     }
 
-    /// Gives up a dead letter or a waiting message. Consumers no longer process it, and redeliveries are duplicates.
+    /// Discards a dead letter or a waiting message. Consumers no longer process it, and redeliveries are duplicates.
     /// Returns `false` if there is no such message.
     ///
-    /// To undo this, [restore](Self::restore) the message. This is possible until a [purge](Self::purge) deletes the
-    /// message, which is when it was discarded longer ago than the purge keeps records.
+    /// To undo a discard, [restore](Self::restore) the message. That is possible until a [purge](Self::purge) deletes
+    /// it, which happens once the discard is older than the purge's retention period.
     ///
     /// # Errors
     ///

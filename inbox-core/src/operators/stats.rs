@@ -1,4 +1,4 @@
-//! Statistics of all groups.
+//! Per-group statistics on records and pending messages.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,27 +15,28 @@ use crate::timers::slot::Slot;
 /// The number of messages to read at once.
 const PAGE_SIZE: u32 = 1_000;
 
-/// The numbers of records and pending messages of a group.
+/// A consumer group's record and pending message counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupStats {
     /// The consumer group.
     pub group: ConsumerGroup,
-    /// The records of messages, without those that checkpoints add.
+    /// The record counts, excluding the marker records that checkpoints write.
     pub records: RecordCounts,
-    /// The pending messages.
+    /// The pending message counts.
     pub pending: PendingCounts,
-    /// The messages that were processed in each of the last minutes, newest first. Unlike
-    /// [`RecordCounts::per_minute`], this leaves out pending messages. Only [`Inbox::group_stats`] fills it.
+    /// The number of messages processed in each recent minute, newest first. Unlike [`RecordCounts::per_minute`], this
+    /// excludes pending messages. Only [`Inbox::group_stats`] populates this field.
     pub done_per_minute: Vec<u64>,
-    /// The messages that became pending in these minutes, have failed, and are still not processed.
+    /// The number of messages that became pending in each recent minute, have failed, and are still unprocessed. Newest
+    /// first.
     pub failed_per_minute: Vec<u64>,
 }
 
 impl GroupStats {
     /// Returns the number of processed messages.
     pub const fn done(&self) -> u64 {
-        // These messages have a record, although they are not processed.
+        // Pending messages in these states have a record even though they have not been processed.
         let pending = &self.pending;
         let others = pending.waiting + pending.running + pending.dead + pending.discarded;
         self.records.total.saturating_sub(others)
@@ -73,11 +74,11 @@ impl<S: Upkeep + Pending> Inbox<S> {
         Ok(stats)
     }
 
-    /// Counts the records and pending messages of the inbox's group, and what was done or has failed in each of the
-    /// last `minutes`, at most 60.
+    /// Counts the records and pending messages of this inbox's group, including how many messages were processed or
+    /// failed in each of the last `minutes` minutes (at most 60).
     ///
-    /// This reads the messages that became pending in these minutes, and if there are 1,000 or more, all pending
-    /// messages. It assumes that this machine's clock agrees with the store's.
+    /// This method reads the messages that became pending in that period. If there are 1,000 or more, it may read all
+    /// pending messages. It assumes that this machine's clock agrees with the store's.
     ///
     /// # Errors
     ///
@@ -112,8 +113,9 @@ impl<S: Upkeep + Pending> Inbox<S> {
             })
             .await?;
         }
-        // The store has counted a moment later, so it may have put a record into the minute before. Carry such a
-        // surplus over.
+        // The store bucketed its records slightly after `now`, so it may have counted a pending message's record in the
+        // next older minute. If a minute has more pending messages than records, carry the surplus over to that older
+        // minute.
         let mut surplus = 0;
         for minute in 0..usize::from(minutes.min(60)) {
             let records = stats.records.per_minute[minute];
@@ -126,8 +128,9 @@ impl<S: Upkeep + Pending> Inbox<S> {
         Ok(stats)
     }
 
-    /// Returns the ages of the records that checkpoints have added: the canaries and the seal. Statistics also work
-    /// where checkpoints cannot be read.
+    /// Returns the ages of the marker records (the canaries and the seal) that checkpoints write to detect and repair
+    /// restores, so that we can exclude them from the counts. Skips shards whose checkpoints cannot be read, because
+    /// statistics must still work there.
     async fn marker_record_ages(&self) -> Result<Vec<Duration>> {
         let shards = Shards::of(self.store());
         let mut ages = Vec::new();
@@ -139,7 +142,9 @@ impl<S: Upkeep + Pending> Inbox<S> {
             let canaries = table.notes().unwrap_or_default().canaries;
             let mut ids: Vec<_> = canaries.iter().map(Canary::id).collect();
             ids.push(CheckpointTable::seal_id());
-            // Shards use the same ids, and write them at about the same time. `find` returns the record of any shard.
+            // All shards use the same marker ids, and `find` returns a record from any shard, so first check which ids
+            // this shard has. Another shard's timestamp is close enough, since shards write their markers at about the
+            // same time.
             if shards.len() > 1 {
                 ids = shard.may_have_records(self.group(), &ids).await?;
             }
@@ -151,7 +156,7 @@ impl<S: Upkeep + Pending> Inbox<S> {
         Ok(ages)
     }
 
-    /// Visits the pending messages that have a record, and were created since `start`.
+    /// Calls `visit` for each pending message created since `start`, except leased messages, which have no record.
     async fn for_each_pending_since(
         &self,
         start: SystemTime,
@@ -174,7 +179,8 @@ impl<S: Upkeep + Pending> Inbox<S> {
             page.iter().for_each(visit);
             return Ok(());
         }
-        // Some stores sort the whole group for each page of a list, but a scan reads it once.
+        // There is more than one page, so switch to a scan. Some stores sort the whole group for every page of
+        // `list_pending`, whereas a scan reads the group only once.
         let mut scan = self.scan(&PendingFilter::new().since(start));
         while let Some(pending) = scan.next().await? {
             visit(&pending);

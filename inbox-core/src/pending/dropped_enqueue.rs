@@ -1,11 +1,13 @@
-//! Reports an enqueue that is cancelled. Not every driver lets a store refuse the commit that may follow.
+//! Warns when an enqueue future is dropped midway. With some drivers, the store cannot fail the commit that may follow,
+//! so the transaction could commit without the message.
 
 use std::mem;
 
 use crate::message::{ConsumerGroup, MessageId};
 use crate::telemetry::meter;
 
-/// Runs a store's `enqueue`, and warns if it is dropped before it has finished. `first` is the id of its first message.
+/// Awaits a store's `enqueue` future, and logs a warning if it is dropped before it completes. `first` is the id of the
+/// first message being enqueued, for the log line.
 pub(crate) async fn warn_if_dropped<F: Future>(group: &ConsumerGroup, first: MessageId, enqueue: F) -> F::Output {
     let warning = WarnOnDrop(group, first);
     let result = enqueue.await;

@@ -1,4 +1,4 @@
-//! [`Inbox::enqueue`]: messages that come from the application, and not from a broker.
+//! [`Inbox::enqueue`]: adds messages that come from the application rather than from a broker.
 
 use std::collections::HashMap;
 
@@ -10,21 +10,23 @@ use crate::inbox::registry::wakeups::Wakeup;
 use crate::store::types::{Enqueued, NewMessage};
 use crate::store::{EnqueueIn, InboxStore};
 
-/// # For applications: work for later
+/// # For applications: background work
 impl<S: InboxStore> Inbox<S> {
     /// Enqueues a message for this inbox's group. If `tx` commits, a consumer of the group processes the message.
     ///
-    /// `tx` is a handler's transaction, or one that you began with your database driver. To enqueue for another group,
-    /// call this method on [`for_group`](Self::for_group).
+    /// `tx` is either a handler's transaction or a transaction that you began with your database driver. To enqueue for
+    /// another group, call this method on the inbox that [`for_group`](Self::for_group) returns.
     ///
-    /// SQLite's driver is synchronous, so enqueue in your own SQLite transactions with `SqliteTable` instead.
+    /// With SQLite, use `SqliteTable` to enqueue in a transaction that you began yourself, because rusqlite is
+    /// synchronous.
     ///
-    /// An id is enqueued once, for as long as its record is kept. If the id belongs to a different message, the result
-    /// is still [`Enqueued::Duplicate`], with a warning and the metric `inbox.id_conflicts`.
-    /// [`enqueue_checked`](Self::enqueue_checked) fails instead.
+    /// Each id is enqueued only once, for as long as its record is kept. If the id was already used for a different
+    /// message, the result is still [`Enqueued::Duplicate`], but the inbox logs a warning and increments the
+    /// `inbox.id_conflicts` metric. Use [`enqueue_checked`](Self::enqueue_checked) to get an error instead.
     ///
-    /// Each shard of Redis is a store of its own, and the message goes to that of `tx`. **Ids and ordering keys hold
-    /// per shard**: if transactions of two shards enqueue the same id, it is processed twice.
+    /// With sharded Redis, each shard is a separate store, and the message goes to the shard of `tx`. **Deduplication
+    /// and ordering apply per shard**: if transactions on two shards enqueue the same id, the message is processed
+    /// twice.
     ///
     /// ```
     /// use inbox_core::{Enqueued, Inbox, MemoryInbox, MessageId, NewMessage, Outcome};
@@ -41,20 +43,23 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Cancel safety
     ///
-    /// This method writes nothing outside `tx`. If you drop the future, roll back `tx`, because it is unknown whether
-    /// the message is in it. The call then logs a warning, and counts the metric `inbox.cancelled_enqueues`.
+    /// This method writes nothing outside `tx`. If you drop the future, roll back `tx`, because it may or may not
+    /// contain the message. Dropping the future logs a warning and increments the `inbox.cancelled_enqueues` metric.
     ///
-    /// If you commit anyway, the transactions of the included stores fail. So do those of most drivers, but one that
-    /// you began with sqlx on MySQL can succeed without the message. It stores no record without its message.
+    /// If you commit anyway, the commit fails for the built-in stores' own transactions, and for most drivers'
+    /// transactions. A transaction that you began with sqlx on MySQL can commit without the message, but it never
+    /// stores the record without the message.
     ///
     /// # Errors
     ///
-    /// After any error, roll back `tx`; in a handler, return the error. If you commit anyway, the included stores fail,
-    /// or store no record without its message. Besides the errors of [`InboxStore::try_claim`], there are:
+    /// After any error, roll back `tx`; in a handler, return the error. If you commit anyway, the built-in stores
+    /// either fail the commit or make sure that no record is stored without its message.
+    ///
+    /// Returns the errors of [`InboxStore::try_claim`], and:
     ///
     /// - [`ErrorKind::InFlight`], which is retryable, if someone else is working on a message with this id.
     /// - [`ErrorKind::InvalidInput`] if the message is too large for the store.
-    /// - [`ErrorKind::Unsupported`] if the store keeps no [pending messages](crate::Pending).
+    /// - [`ErrorKind::Unsupported`] if the store does not support [pending messages](crate::Pending).
     pub async fn enqueue<T>(&self, tx: &mut T, message: NewMessage) -> Result<Enqueued>
     where
         T: Send,
@@ -63,14 +68,15 @@ impl<S: InboxStore> Inbox<S> {
         self.enqueue_with(tx, message, OnConflict::Warn).await
     }
 
-    /// Like [`enqueue`](Self::enqueue), but fails if the id belongs to a different message: one with another subject,
-    /// payload, ordering key or header, or the one whose handler makes this call in a consumer. Delays and the headers
-    /// of traces are not compared.
+    /// Like [`enqueue`](Self::enqueue), but fails if the id was already used for a different message.
+    ///
+    /// Messages differ if their subject, payload, ordering key or headers differ. Delays and trace headers are not
+    /// compared. The call also fails if a consumer's handler enqueues the id of the message that it is handling.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::PayloadMismatch`] in that case, after which `tx` is unchanged and still works. Otherwise,
-    /// it has the same errors as [`enqueue`](Self::enqueue), and is as cancel safe.
+    /// Returns [`ErrorKind::PayloadMismatch`] for an id conflict, which leaves `tx` unchanged and usable. Other errors
+    /// and cancel safety are the same as for [`enqueue`](Self::enqueue).
     pub async fn enqueue_checked<T>(&self, tx: &mut T, message: NewMessage) -> Result<Enqueued>
     where
         T: Send,
@@ -79,9 +85,11 @@ impl<S: InboxStore> Inbox<S> {
         self.enqueue_with(tx, message, OnConflict::Fail).await
     }
 
-    /// Like [`enqueue`](Self::enqueue) for many messages, but in few round trips. Returns one answer per message.
+    /// Enqueues several messages like [`enqueue`](Self::enqueue), but in fewer round trips. Returns one result per
+    /// message.
     ///
-    /// Messages with the same ordering key keep their order. If an id occurs twice, the second is a duplicate.
+    /// Messages with the same ordering key keep their order. If an id occurs twice, the second occurrence is a
+    /// duplicate.
     ///
     /// ```
     /// use inbox_core::{Enqueued, Inbox, MemoryInbox, NewMessage, Transactions};
@@ -97,8 +105,8 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`enqueue`](Self::enqueue), and is as cancel safe. After an error, `tx` may contain
-    /// some of the messages, so roll it back.
+    /// Errors and cancel safety are the same as for [`enqueue`](Self::enqueue). After an error, `tx` may contain some
+    /// of the messages, so roll it back.
     pub async fn enqueue_batch<T>(&self, tx: &mut T, messages: impl Into<Vec<NewMessage>>) -> Result<Vec<Enqueued>>
     where
         T: Send,
@@ -108,12 +116,15 @@ impl<S: InboxStore> Inbox<S> {
         results.into_iter().collect()
     }
 
-    /// Like [`enqueue_batch`](Self::enqueue_batch), but a message whose id belongs to a different one gets the error of
-    /// [`enqueue_checked`](Self::enqueue_checked) as its answer. The other messages are enqueued, and `tx` still works.
+    /// Like [`enqueue_batch`](Self::enqueue_batch), but reports id conflicts as errors.
+    ///
+    /// If an id was already used for a different message, that message's result is the error that
+    /// [`enqueue_checked`](Self::enqueue_checked) would return. The other messages are still enqueued, and `tx` remains
+    /// usable.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`enqueue_batch`](Self::enqueue_batch), and is as cancel safe.
+    /// Errors and cancel safety are the same as for [`enqueue_batch`](Self::enqueue_batch).
     pub async fn enqueue_batch_checked<T>(
         &self,
         tx: &mut T,
@@ -185,8 +196,9 @@ impl<S: InboxStore> Inbox<S> {
     }
 }
 
-/// Returns the places of the first message with each id, then those of the second ones, and so on. Only the first can
-/// be stored, so the order of keys is kept.
+/// Splits a batch into lists of indexes with distinct ids, as the store requires: the first occurrence of each id, then
+/// the second occurrences, and so on. Only first occurrences can be stored, so splitting does not reorder the messages
+/// of an ordering key.
 fn split_by_id_occurrence(batch: &[Enqueuing]) -> Vec<Vec<usize>> {
     let mut calls: Vec<Vec<usize>> = Vec::new();
     let mut occurrences = HashMap::with_capacity(batch.len());

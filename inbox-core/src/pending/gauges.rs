@@ -1,5 +1,5 @@
-//! Counts the pending messages in the store regularly, for the metrics `inbox.pending.messages` and
-//! `inbox.pending.age`.
+//! Periodically counts the store's pending messages to update the `inbox.pending.messages` and `inbox.pending.age`
+//! gauges.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,15 +15,16 @@ use crate::store::Transactions;
 use crate::store::types::PendingState;
 use crate::telemetry::meter;
 
-/// How often consumers record their pending messages.
+/// The minimum interval between gauge updates, and the timeout for each update.
 const INTERVAL: Duration = Duration::from_secs(15);
 
-/// Records the pending messages regularly, in an endless loop.
+/// Periodically updates the group's pending-message gauges. Never returns.
 pub async fn keep_recording_pending<S: Transactions>(inbox: Inbox<S>) {
     keep_recording_shards(vec![inbox]).await;
 }
 
-/// Like [`keep_recording_pending`], for the sum of several inboxes of one group.
+/// Periodically updates one group's pending-message gauges with the totals across several inboxes, one per shard. Never
+/// returns unless `inboxes` is empty.
 pub async fn keep_recording_shards<S: Transactions>(inboxes: Vec<Inbox<S>>) {
     let Some(group) = inboxes.first().map(Inbox::group) else {
         return;
@@ -36,9 +37,12 @@ pub async fn keep_recording_shards<S: Transactions>(inboxes: Vec<Inbox<S>>) {
     }
 }
 
-/// Records the pending messages of a group that may have no consumer, in a task that related inboxes share. It ends
-/// after the store is dropped, or when the group has no messages and these inboxes are dropped with their clones.
-/// Does nothing outside a tokio runtime.
+/// Spawns a task that updates the pending-message gauges for a group that may have no consumer to do so, such as an
+/// outbox's group.
+///
+/// Inboxes related through `clone` or `for_group` share one task per group. The task ends when the store is dropped, or
+/// when the group has no pending messages and every inbox passed to this function has been dropped along with its
+/// clones. Does nothing outside a tokio runtime.
 pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
     let Ok(runtime) = Handle::try_current() else { return };
     let group = inbox.group().clone();
@@ -51,8 +55,8 @@ pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
     runtime.spawn(async move {
         let mut delay = INTERVAL;
         loop {
-            // Forget dropped users before the pause, so that one more count follows: a transaction can commit after its
-            // outbox was dropped.
+            // Prune dropped inboxes before sleeping rather than after, so that we count once more after the last inbox
+            // is gone. A transaction can still commit a message after its outbox was dropped.
             registry.gauge_tasks.forget_dropped_users(&group);
             sleep(delay).await;
             let Some(store) = store.upgrade() else { return };
@@ -66,10 +70,10 @@ pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
 }
 
 struct GaugeUpdate {
-    /// Whether the stores have said that they have no messages.
+    /// Whether the count succeeded and found no pending messages.
     is_empty: bool,
-    /// The pause until the next count. It grows with the time of a count: every process counts the whole backlog, which
-    /// could keep a slow server busy.
+    /// The delay until the next update, which grows with the time that this update took. Every instance counts the
+    /// whole backlog, so a fixed interval could keep a slow server permanently busy.
     delay: Duration,
 }
 
@@ -87,11 +91,11 @@ async fn update_gauges<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]
 
 /// # For applications: metrics
 impl<S: Transactions> Inbox<S> {
-    /// Updates the metrics `inbox.pending.messages` and `inbox.pending.age`, which describe the [pending
-    /// messages](crate::Pending) of the group. Requires the feature `metrics` or `metrics-0_24`.
+    /// Updates the `inbox.pending.messages` and `inbox.pending.age` gauges, which describe the group's [pending
+    /// messages](crate::Pending). Requires the `metrics` or `metrics-0_24` feature.
     ///
-    /// Consumers do this every 15 seconds, or less often if it is slow. If you write the loop yourself, call this
-    /// method regularly. It does nothing if the store does not keep pending messages.
+    /// Consumers update the gauges every 15 seconds, or less often if counting is slow. If you write your own consumer
+    /// loop, call this method periodically. It does nothing if the store does not support pending messages.
     ///
     /// # Errors
     ///
@@ -104,7 +108,7 @@ impl<S: Transactions> Inbox<S> {
     }
 }
 
-/// Updates the gauges with the sums of all stores, and returns the number of messages.
+/// Updates the gauges with the totals across all `stores`, and returns the total number of pending messages.
 async fn record_pending<S: Transactions>(group: &ConsumerGroup, stores: &[Arc<S>]) -> Result<u64> {
     let mut totals: BTreeMap<PendingState, (u64, Duration)> = BTreeMap::new();
     for store in stores {

@@ -1,4 +1,4 @@
-//! [`Enqueuing`]: notices a message that is dropped because a different one has its id.
+//! [`Enqueuing`]: detects id conflicts, where a new message is dropped because a different message already has its id.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use crate::message::ConsumerGroup;
 use crate::store::types::{Enqueued, NewMessage, PendingMessage};
 use crate::telemetry::meter;
 
-/// What happens if a different message has the id of a new one.
+/// What to do if a new message's id was already used for a different message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnConflict {
-    /// The new message counts as a duplicate.
+    /// Log a warning, and treat the new message as a duplicate.
     Warn,
-    /// The caller gets an error.
+    /// Return an error to the caller.
     Fail,
 }
 
-/// A message on its way into a store.
+/// A message that is being enqueued, together with its policy for id conflicts.
 #[derive(Debug)]
 pub struct Enqueuing {
     /// The message to pass to the store.
@@ -28,7 +28,7 @@ pub struct Enqueuing {
 }
 
 impl Enqueuing {
-    /// Prepares a message for a store, which will compare its content.
+    /// Prepares a message for the store, including the content fingerprint that the store uses to detect id conflicts.
     pub fn new(message: NewMessage, group: ConsumerGroup, on_conflict: OnConflict) -> Self {
         let on_conflict = if message.has_derived_id() {
             OnConflict::Fail
@@ -46,11 +46,12 @@ impl Enqueuing {
         }
     }
 
-    /// Turns the store's answer into the caller's, and counts a conflict.
+    /// Converts the store's result into the result for the caller. If there was an id conflict, counts it and applies
+    /// the [`OnConflict`] policy.
     ///
     /// # Errors
     ///
-    /// Returns the store's error, unless it is a conflict that only needs a warning.
+    /// Returns the store's error. An id conflict is an error only with [`OnConflict::Fail`].
     pub fn finish(&self, result: Result<Enqueued>) -> Result<Enqueued> {
         let group = &self.pending.group;
         let message = &self.pending.message;

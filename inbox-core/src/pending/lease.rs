@@ -1,4 +1,4 @@
-//! [`Inbox::process_leased`], for work outside a transaction by one consumer at a time.
+//! [`Inbox::process_leased`], which runs work outside a transaction, on one consumer at a time.
 
 use std::time::Duration;
 
@@ -28,11 +28,11 @@ impl<S: Transactions> Inbox<S> {
     /// still run **more than once**, because the process can crash between the payment and the commit. So pass the
     /// message id to the payment service as an idempotency key.
     ///
-    /// Taking the lease and the transaction each have the same retries and time limit as [`process`](Self::process).
-    /// `work` has no time limit.
+    /// Acquiring the lease and running the transaction each get the same retries and timeout as
+    /// [`process`](Self::process). `work` has no timeout.
     ///
-    /// Process all messages of a group either with this method or with `process`, because `process` does not check for
-    /// leases.
+    /// Use either this method or `process` for all messages of a group, never both, because `process` does not check
+    /// for leases.
     ///
     /// ```
     /// use std::time::Duration;
@@ -58,7 +58,7 @@ impl<S: Transactions> Inbox<S> {
     /// # Errors
     ///
     /// Returns the errors of [`process`](Self::process), for both steps. After an error, the lease is released, so that
-    /// a redelivery can start immediately. Returns [`ErrorKind::Unsupported`] if the store does not keep [pending
+    /// a redelivery can start immediately. Returns [`ErrorKind::Unsupported`] if the store does not support [pending
     /// messages](Pending).
     pub async fn process_leased<T, U, E, F, W, H>(
         &self,
@@ -101,7 +101,8 @@ impl<S: Transactions> Inbox<S> {
             }
             Acquired::InFlight(in_flight) => return Ok(Outcome::InFlight(in_flight)),
         };
-        // `done` lives until the end of this function, so the lease is released if the caller drops the future.
+        // If the caller drops this future, `done` is dropped without sending, which makes the renewal task release the
+        // lease.
         let (done, lost) = self.spawn_renewal(&[leased], lease);
         let work = async {
             let _time = meter::time(self.group(), "prepare");
@@ -110,7 +111,7 @@ impl<S: Transactions> Inbox<S> {
         let result = tokio::select! {
             biased;
             result = work => result,
-            // Another consumer may be processing the message.
+            // We lost the lease, so another consumer may be processing the message. Cancel `work`.
             _ = lost => {
                 meter::lost_leases(self.group(), 1);
                 tracing::warn!(group = %self.group(), message_id = %leased.id, "the lease is lost; cancelling the work");
@@ -119,7 +120,7 @@ impl<S: Transactions> Inbox<S> {
         };
         let outcome = match result {
             Ok(result) => {
-                // From now on, the transaction checks the lease.
+                // We no longer need to watch `lost`: the transaction checks the lease's fencing token itself.
                 let run = async |tx: &mut S::Tx| handler.clone()(tx, &result).await;
                 self.run(delivery.with_lease(leased.token), run).await
             }
@@ -137,7 +138,7 @@ impl<S: Transactions> Inbox<S> {
         outcome
     }
 
-    /// Leases a message. Tries again after a temporary failure, such as a deadlock.
+    /// Acquires a lease on a message, retrying after temporary failures such as deadlocks.
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
         let store = self.pending()?;
         let mut attempts = self.attempts();
@@ -173,8 +174,10 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
-    /// Renews leases in a separate task, so that this continues if the caller blocks its thread. The task ends when all
-    /// leases are lost. If the sender is dropped before it sends, the task releases the leases.
+    /// Spawns a task that renews `leases`, so that renewal continues even if the caller blocks its thread.
+    ///
+    /// The returned handle completes when all leases are lost. Send on the returned sender to stop renewing, or drop it
+    /// without sending to release the leases.
     fn spawn_renewal(&self, leases: &[Lease], duration: Duration) -> (oneshot::Sender<()>, JoinHandle<()>) {
         let (done, is_done) = oneshot::channel();
         let inbox = self.clone();
@@ -189,7 +192,7 @@ impl<S: Transactions> Inbox<S> {
         (done, renewing)
     }
 
-    /// Renews leases until all of them are lost, or have expired because the store did not answer.
+    /// Renews leases until all of them are lost, or have expired because the store did not respond.
     async fn renew(&self, leases: &[Lease], duration: Duration) {
         let Ok(store) = self.pending() else { return };
         let duration = duration.min(YEAR);
@@ -205,7 +208,8 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
-    /// Ends leases without counting the attempts. See [`for_consumers::release`](crate::for_consumers::release).
+    /// Releases leases without counting an attempt against their messages. See
+    /// [`for_consumers::release`](crate::for_consumers::release).
     #[doc(hidden)]
     pub async fn release(&self, leases: &[Lease]) {
         let Ok(store) = self.pending() else { return };

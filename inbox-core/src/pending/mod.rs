@@ -1,7 +1,8 @@
-//! Pending messages, as applications use them: enqueuing a message for later, and processing one under a lease.
+//! The application-facing API for pending messages: enqueuing a message for later, and processing a message under a
+//! lease.
 //!
-//! Both need a store with [`Pending`](crate::Pending). The methods that find and retry such messages are in
-//! `operators`.
+//! Both require a store that implements [`Pending`](crate::Pending). The methods that search and retry pending messages
+//! are in the `operators` module.
 
 pub(crate) mod dropped_enqueue;
 mod enqueue;
@@ -9,6 +10,6 @@ pub(crate) mod id_conflicts;
 mod lease;
 pub(crate) mod running_handler;
 
-// Comes last, so that the page of `Inbox` shows the metrics after the methods that they measure.
+// Declared last, so that rustdoc lists the metrics methods of `Inbox` after the methods that they measure.
 #[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
 pub(crate) mod gauges;

@@ -1,14 +1,17 @@
-//! Knows which messages the running handler has, so that enqueues and timers can refer to them.
+//! Tracks in a task-local which messages the current handler is processing, so that enqueues and timers can refer to
+//! those messages.
 
 use crate::message::{ConsumerGroup, MessageId};
 
 tokio::task_local! {
-    /// The messages of the handler that is running.
+    /// The group and ids of the messages that the current handler is processing.
     static HANDLED: (ConsumerGroup, Vec<MessageId>);
 }
 
-/// Runs the handler of these messages. If it enqueues one of their ids for `group`, that is a conflict even with the
-/// same content: a reminder that enqueues itself wants to run again.
+/// Runs `handler` with `ids` registered as the messages that it is processing.
+///
+/// If the handler enqueues one of these ids for `group`, we report an id conflict even if the content is identical. A
+/// reminder that enqueues itself expects to run again, and would otherwise be dropped silently as a duplicate.
 pub fn handling<F: Future>(
     group: &ConsumerGroup,
     ids: Vec<MessageId>,
@@ -17,12 +20,14 @@ pub fn handling<F: Future>(
     HANDLED.scope((group.clone(), ids), handler)
 }
 
-/// Returns the group whose consumer has called the running code.
+/// Returns the consumer group of the current handler, or `None` if the caller is not running inside a consumer's
+/// handler.
 pub fn handled_group() -> Option<ConsumerGroup> {
     HANDLED.try_with(|(group, _)| group.clone()).ok()
 }
 
-/// Returns the message whose handler is running, unless that has a whole batch.
+/// Returns the group and id of the message that the current handler is processing. Returns `None` outside a handler, or
+/// if the handler is processing several messages.
 pub(crate) fn handled_message() -> Option<(ConsumerGroup, MessageId)> {
     let only = |(group, ids): &(ConsumerGroup, Vec<MessageId>)| match ids[..] {
         [id] => Some((group.clone(), id)),
@@ -31,13 +36,13 @@ pub(crate) fn handled_message() -> Option<(ConsumerGroup, MessageId)> {
     HANDLED.try_with(only).ok().flatten()
 }
 
-/// Returns the group whose handler is running for several messages at once.
+/// Returns the current handler's consumer group if the handler is processing several messages at once.
 pub(crate) fn handled_batch() -> Option<ConsumerGroup> {
     let several = |(group, ids): &(ConsumerGroup, Vec<MessageId>)| (ids.len() > 1).then(|| group.clone());
     HANDLED.try_with(several).ok().flatten()
 }
 
-/// Returns whether the running handler has this message.
+/// Returns whether the current handler is processing the given message.
 pub(super) fn is_handled(group: &ConsumerGroup, id: MessageId) -> bool {
     HANDLED.try_with(|(handler_group, ids)| handler_group == group && ids.contains(&id)) == Ok(true)
 }

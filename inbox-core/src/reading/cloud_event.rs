@@ -1,5 +1,5 @@
-//! Reads a CloudEvent. In *binary mode*, its attributes are headers, and its data is the payload. In *structured mode*,
-//! the payload is an envelope in JSON that contains both.
+//! Parses CloudEvents. In *binary mode*, an event's attributes are headers and its data is the payload. In *structured
+//! mode*, the payload is a JSON envelope that contains both.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,26 +13,27 @@ use super::payload::{json_problem, unmarked};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Headers, Message};
 
-/// What precedes an attribute in the name of its header: for Kafka, for NATS, and twice for AMQP.
+/// The header name prefixes for CloudEvent attributes: `ce_` for Kafka, `ce-` for NATS, and two variants for AMQP.
 const PREFIXES: [&str; 4] = ["ce_", "ce-", "cloudEvents_", "cloudEvents:"];
 
-/// The headers with the format of the payload. The second is RabbitMQ's property.
+/// The headers that can hold the payload's content type. `Amqp-Content-Type` carries RabbitMQ's content type property.
 const CONTENT_TYPES: [&str; 2] = ["Content-Type", "Amqp-Content-Type"];
 
-/// The attribute that tells an envelope from other JSON, whose `id` and `type` mean something else.
+/// The attribute that distinguishes a CloudEvents envelope from other JSON that happens to have `id` and `type` fields.
 const VERSION: &str = "specversion";
 
 impl Message {
-    /// Returns an attribute of a CloudEvent, such as `source`, `subject` or an extension, from the headers of any
-    /// broker or from the envelope of an event in structured mode. Write its name in lower case.
+    /// Returns a CloudEvent attribute, such as `source`, `subject` or an extension. `name` must be lowercase.
     ///
-    /// Returns `None` if the message is no CloudEvent with a type, or lacks the attribute.
+    /// The attribute comes from the headers in binary mode, with any broker's naming convention, and from the JSON
+    /// envelope in structured mode. Returns `None` if the message is not a CloudEvent with a `type`, or lacks the
+    /// attribute.
     pub fn cloud_event_attribute(&self, name: &str) -> Option<String> {
         CloudEvent::of(self).ok()??.attribute(name)
     }
 }
 
-/// A message that is a CloudEvent with a type, in either mode.
+/// A view of a message as a CloudEvent, in binary or structured mode. The event always has a `type` attribute.
 #[derive(Debug)]
 pub struct CloudEvent<'m> {
     message: &'m Message,
@@ -41,7 +42,7 @@ pub struct CloudEvent<'m> {
 }
 
 impl<'m> CloudEvent<'m> {
-    /// Returns `None` for another message.
+    /// Parses a message as a CloudEvent. Returns `None` if the message is not a CloudEvent.
     ///
     /// # Errors
     ///
@@ -49,7 +50,8 @@ impl<'m> CloudEvent<'m> {
     pub fn of(message: &'m Message) -> Result<Option<Self>> {
         let found = |envelope| Ok(Some(Self { message, envelope }));
         let has_type = values(&message.headers, "type").next().is_some();
-        // An event in structured mode may repeat its attributes as headers.
+        // A structured-mode event may repeat its attributes as headers, so a `type` header alone does not imply binary
+        // mode. Check the content type too.
         let is_declared = declares_envelope(&message.headers);
         if has_type && !is_declared {
             return found(None);
@@ -67,13 +69,15 @@ impl<'m> CloudEvent<'m> {
         Err(invalid(format!("cannot read the type of this CloudEvent: {problem}")))
     }
 
-    /// Returns whether the message is in structured mode. For most other messages, this parses nothing.
+    /// Returns whether the message is a structured-mode CloudEvent. A substring check rules out most other messages
+    /// without parsing them.
     pub fn is_structured(message: &'m Message) -> bool {
         mentions(&message.payload, VERSION)
             && Self::of(message).is_ok_and(|event| event.is_some_and(|event| event.envelope.is_some()))
     }
 
-    /// Returns the event if it has this attribute. For most other messages, this parses nothing.
+    /// Parses a message as a CloudEvent if it has the attribute `name`. Header and substring checks rule out most other
+    /// messages without parsing them.
     pub(crate) fn with_attribute(message: &'m Message, name: &str) -> Option<Self> {
         let is_header = values(&message.headers, name).next().is_some();
         let may_have_it = is_header || [VERSION, name].iter().all(|word| mentions(&message.payload, word));
@@ -83,7 +87,7 @@ impl<'m> CloudEvent<'m> {
         Self::of(message).ok()?.filter(|event| event.attribute(name).is_some())
     }
 
-    /// Returns the text of an attribute.
+    /// Returns an attribute's value as a string.
     pub fn attribute(&self, name: &str) -> Option<String> {
         match &self.envelope {
             Some(envelope) => envelope.attribute(name),
@@ -91,7 +95,7 @@ impl<'m> CloudEvent<'m> {
         }
     }
 
-    /// Returns whether the envelope or any header gives the event this type.
+    /// Returns whether the event's type is `wanted`, according to the envelope or any of the type headers.
     pub fn has_type(&self, wanted: &str) -> bool {
         let envelope_type = self.envelope.as_ref().and_then(|envelope| envelope.text("type"));
         envelope_type.as_deref() == Some(wanted)
@@ -125,21 +129,22 @@ impl<'m> CloudEvent<'m> {
     }
 }
 
-/// The payload of an event in structured mode. Its fields are not parsed, so that long numbers stay exact.
+/// The JSON envelope of a structured-mode event. Field values stay as raw JSON, so that large numbers do not lose
+/// precision.
 #[derive(Debug)]
 pub struct Envelope(BTreeMap<String, Box<RawValue>>);
 
-/// Why a payload is no [`Envelope`].
+/// The reason why a payload could not be parsed as an [`Envelope`].
 #[derive(Debug)]
 pub struct NoEnvelope {
-    /// What the payload is instead.
+    /// A description of what is wrong with the payload, for an error message.
     pub problem: String,
-    /// Whether its producer seems to have meant it as an event.
+    /// Whether the payload mentions `specversion`, which suggests that the producer meant to send a CloudEvent.
     pub resembles_event: bool,
 }
 
 impl Envelope {
-    /// Reads a JSON object with the text field `specversion`.
+    /// Parses a payload as an envelope: a JSON object with a `specversion` string field.
     ///
     /// # Errors
     ///
@@ -157,7 +162,7 @@ impl Envelope {
             }
             Err(error) => error,
         };
-        // The zeros are those of UTF-16 and UTF-32.
+        // Strip NUL bytes, so that we also find `specversion` in a UTF-16 or UTF-32 payload.
         let resembles_event = String::from_utf8_lossy(&payload).replace('\0', "").contains(VERSION);
         let problem = match serde_json::from_slice::<&RawValue>(&payload) {
             Ok(json) if resembles_event && json.get().starts_with('[') => {
@@ -178,7 +183,8 @@ impl Envelope {
         serde_json::from_str(self.0.get(name)?.get()).ok()
     }
 
-    /// Leaves out a field such as `Source` beside `source`. As a header, it would pass for that attribute.
+    /// Returns the envelope's field names, but skips a name such as `Source` if `source` also exists. Attribute headers
+    /// are case-insensitive, so `Source` would be mistaken for the real attribute once converted to a header.
     fn names(&self) -> impl Iterator<Item = &String> {
         self.0.keys().filter(|name| {
             let has_capitals = name.bytes().any(|byte| byte.is_ascii_uppercase());
@@ -191,7 +197,8 @@ impl Envelope {
         Some(self.0.get(name)?.get()).filter(|json| *json != "null")
     }
 
-    /// Extensions can also be numbers and Booleans, which a header would have as text.
+    /// Returns an attribute as a string. Extension attributes can also be numbers or booleans, which we return as text
+    /// to match their header form.
     fn attribute(&self, name: &str) -> Option<String> {
         let json = self.json(name).filter(|_| !matches!(name, "data" | "data_base64"))?;
         Some(self.text(name).unwrap_or_else(|| json.into()))
@@ -214,7 +221,7 @@ impl Envelope {
             let format = format.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
             format.ends_with("/json") || format.ends_with("+json")
         });
-        // Version 0.3 has this attribute in place of `data_base64`.
+        // CloudEvents 0.3 marks Base64 data with `datacontentencoding` instead of using `data_base64`.
         let is_encoded = (self.text("datacontentencoding")).is_some_and(|name| name.eq_ignore_ascii_case("base64"));
         match (self.json("data"), self.json("data_base64")) {
             (Some(_), Some(_)) => Err(invalid(
@@ -235,7 +242,8 @@ impl Envelope {
     }
 }
 
-/// Returns the values of an attribute's headers. Their case does not matter, because bridges from HTTP write `Ce-Type`.
+/// Returns the values of all headers that carry `attribute`. Header names match case-insensitively, because HTTP
+/// bridges write names such as `Ce-Type`.
 fn values<'h>(headers: &'h Headers, attribute: &'h str) -> impl Iterator<Item = &'h [u8]> {
     headers.iter().filter_map(move |(name, value)| {
         let (prefix, suffix) = name.split_at_checked(name.len().checked_sub(attribute.len())?)?;

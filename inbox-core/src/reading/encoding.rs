@@ -1,9 +1,9 @@
-//! Recognizes the encoding of a text by its bytes.
+//! Detects text encodings from raw bytes.
 
-/// The byte order mark of UTF-8.
+/// The UTF-8 byte order mark.
 pub const UTF_8_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Converts valid UTF-16 that begins with a byte order mark.
+/// Decodes UTF-16 that starts with a byte order mark. Returns `None` for anything else, including invalid UTF-16.
 pub(crate) fn marked_utf_16(bytes: &[u8]) -> Option<String> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..] => None,
@@ -24,12 +24,14 @@ pub(crate) fn has_byte_order_mark(bytes: &[u8]) -> bool {
     marks.iter().any(|mark| bytes.starts_with(mark))
 }
 
-/// Returns whether the bytes could be text in UTF-8, or in an encoding with one byte per character.
+/// Returns whether the bytes could be text in UTF-8 or a single-byte encoding: no byte is below `0x20`, except for
+/// whitespace.
 pub(crate) fn is_narrow_text(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte >= b' ' || byte.is_ascii_whitespace())
 }
 
-/// Recognizes UTF-16 and UTF-32 by their mark, or by the zeros in their first characters.
+/// Detects UTF-16 or UTF-32 from a byte order mark, or from the NUL bytes in the first two characters. Returns the
+/// encoding's name.
 pub(crate) fn wide_encoding(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..]

@@ -1,7 +1,7 @@
-//! The one reading of a message that ids, routes, keys, searches and the page share. Only for the crates of this
-//! project.
+//! Message parsing that id extraction, routing, ordering keys, search and the web UI share, so that they all interpret
+//! a message in the same way. Internal to this project's crates.
 //!
-//! A reading never changes what is stored or fingerprinted: that is always what the broker has delivered.
+//! Parsing never changes what we store or fingerprint, which is always the message as the broker delivered it.
 
 mod cloud_event;
 pub(crate) mod encoding;

@@ -1,4 +1,5 @@
-//! Says what a message has, for an error about what it lacks. It names no values, because these may be secret.
+//! Lists the headers or JSON fields that a message has, for use in errors about a missing header or field. Only names
+//! are listed, because values may be secret.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +9,13 @@ use serde_json::value::RawValue;
 use crate::error::Quoted;
 use crate::message::{Headers, Message};
 
-/// The producer chooses the names, and the error is stored and logged.
+/// The maximum number of names to list. The producer controls how many there are, and the error is stored and logged.
 const MAX_NAMES: usize = 30;
 
-/// These headers are not the producer's.
+/// Headers that this library adds. We leave them out of the list, because the producer did not send them.
 const INTERNAL_HEADERS: [&str; 3] = [Message::KEY_HEADER, Message::TOMBSTONE_HEADER, Message::REREAD_HEADER];
 
-/// Returns a sentence with the names of a message's headers.
+/// Returns a sentence that lists a message's header names.
 pub fn outline_of_headers(headers: &Headers) -> String {
     let names = headers.iter().map(|(name, _)| name);
     match list(names.filter(|name| !INTERNAL_HEADERS.contains(name))) {
@@ -23,8 +24,10 @@ pub fn outline_of_headers(headers: &Headers) -> String {
     }
 }
 
-/// Returns a sentence about the outermost object or array of an [unmarked](super::unmarked) payload, unless it has none
-/// or an empty object.
+/// Returns a sentence that describes a JSON payload's top level: an object's field names, or an array's length.
+///
+/// Returns `None` for an empty object or any other payload. Pass the payload through [`unmarked`](super::unmarked)
+/// first, to strip its byte order mark.
 pub fn outline_of_json(payload: &[u8]) -> Option<String> {
     if let Ok(elements) = serde_json::from_slice::<Vec<IgnoredAny>>(payload) {
         return Some(format!(

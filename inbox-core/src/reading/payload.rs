@@ -1,10 +1,10 @@
-//! Reads the bytes of a payload as text, and says what they are if that fails.
+//! Decodes payloads as text, and diagnoses payloads that are not valid UTF-8 or JSON.
 
 use std::borrow::Cow;
 
 use super::encoding::{UTF_8_MARK, is_narrow_text, marked_utf_16, wide_encoding};
 
-/// Returns a payload without its byte order mark. UTF-16 that has this mark becomes UTF-8.
+/// Strips a payload's byte order mark. A UTF-16 payload with a byte order mark is also converted to UTF-8.
 pub fn unmarked(payload: &[u8]) -> Cow<'_, [u8]> {
     match marked_utf_16(payload) {
         Some(text) => text.into_bytes().into(),
@@ -12,8 +12,10 @@ pub fn unmarked(payload: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Says what an [unmarked] payload seems to be and what to do, unless it is text in UTF-8. This is a guess, so use it
-/// only to explain a failure.
+/// Guesses the format of a payload that is not UTF-8 text, and returns a description with advice. Returns `None` for
+/// UTF-8 text.
+///
+/// This is a heuristic, so use it only to explain a failure. Pass the payload through [`unmarked`] first.
 pub fn other_format(payload: &[u8]) -> Option<String> {
     const DECODE: &str = "implement `Payload` to decode it";
     const CONVERT: &str = "let the producer send UTF-8";
@@ -38,7 +40,9 @@ pub fn other_format(payload: &[u8]) -> Option<String> {
     Some(format!("the payload seems to be {format}; {advice}"))
 }
 
-/// Says why an [unmarked] payload could not be read as JSON, and what to do. `field` is where the parser has stopped.
+/// Explains why a payload failed to parse as JSON, and how to fix it.
+///
+/// `field` is the field at which the parser stopped, if known. Pass the payload through [`unmarked`] first.
 pub fn json_problem(payload: &[u8], error: &serde_json::Error, field: Option<&str>) -> String {
     if let Some(problem) = other_format(payload).or_else(|| other_text(payload).map(Into::into)) {
         return problem;
@@ -87,7 +91,7 @@ fn after_value(text: &str) -> Option<&str> {
     Some(chars.as_str())
 }
 
-/// Recognizes text that producers send in place of JSON.
+/// Recognizes text that producers commonly send by mistake instead of JSON, and returns a description with advice.
 fn other_text(payload: &[u8]) -> Option<&'static str> {
     Some(match payload.trim_ascii() {
         [] => "the payload is empty; let the producer send JSON, or ignore the payload with `()`",
@@ -96,7 +100,7 @@ fn other_text(payload: &[u8]) -> Option<&'static str> {
         [b'"', b'{' | b'[', ..] => {
             "the payload seems to be JSON inside a JSON string; let the producer encode it only once"
         }
-        // These are `{"`, `{` with a line break, and `[{`.
+        // The Base64 encodings of `{"`, of `{` followed by a line break, and of `[{`.
         [b'e', b'y', b'J', ..] | [b'e', b'w', b'o' | b'0', ..] | [b'W', b'3', b's', ..] => {
             "the payload seems to be JSON in Base64; let the producer send the JSON itself"
         }
@@ -104,7 +108,8 @@ fn other_text(payload: &[u8]) -> Option<&'static str> {
     })
 }
 
-/// Names what is at the position of an error, where the parser only says what it has expected.
+/// Identifies common mistakes at the position of a JSON syntax error, such as `NaN` or a comment. The parser's own
+/// error only says what it expected, not what it found.
 fn slip(payload: &[u8], error: &serde_json::Error) -> Option<&'static str> {
     if error.is_eof() {
         return Some("the payload seems to be cut off");

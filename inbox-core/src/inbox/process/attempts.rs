@@ -11,22 +11,25 @@ use crate::inbox::deadline::Deadline;
 use crate::message::ConsumerGroup;
 use crate::telemetry::meter;
 
-/// Decides whether and when a call makes another attempt.
+/// The retry state of one call, such as `process`. Decides whether to make another attempt, and after what delay.
 pub(crate) struct Attempts<'g> {
     group: &'g ConsumerGroup,
     backoff: ExponentialBackoff,
     attempt_count: u32,
-    /// The transactions that have met a stale connection. They are no attempts.
+    /// The number of retries caused by stale connections (those whose prepared statements a migration invalidated).
+    /// These retries do not count as attempts.
     stale_retries: usize,
     pub(crate) deadline: Deadline,
     /// The error of the previous attempt.
     last_error: Option<Error>,
-    /// The error of a commit whose outcome is unknown. Removed when a later claim reveals the outcome.
+    /// The error of an earlier commit that may or may not have succeeded. Cleared once a later claim reveals whether it
+    /// did.
     unknown_commit: Option<Error>,
 }
 
 impl<'g> Attempts<'g> {
-    /// `longest_wait` is that of the [store](crate::Transactions::longest_wait).
+    /// Starts the call's timeout. `longest_wait` is [how long the store may block](crate::Transactions::longest_wait),
+    /// on a lock for example, and determines the timeout for each store call.
     pub(super) fn new(
         retry: RetryPolicy,
         time_limit: Duration,
@@ -44,13 +47,15 @@ impl<'g> Attempts<'g> {
         }
     }
 
-    /// Notes that the outcome of all earlier commits is known.
+    /// Clears the saved errors after a successful attempt, which also resolves any earlier commit with an unknown
+    /// outcome.
     pub(crate) fn succeeded(&mut self) {
         self.last_error = None;
         self.unknown_commit = None;
     }
 
-    /// Pauses before the next attempt. Returns `failure` if there is no next attempt.
+    /// Sleeps for the backoff delay before the next attempt. Returns `failure` instead if the error is not retryable,
+    /// or if we have run out of attempts or time.
     pub(crate) async fn back_off_after(&mut self, mut failure: Failure) -> Result<(), Failure> {
         let error = &failure.error;
         if failure.claimed {
@@ -85,11 +90,12 @@ impl<'g> Attempts<'g> {
         Ok(())
     }
 
-    /// Adds to the last error what is known from earlier attempts.
+    /// Adds context from earlier attempts to the final error, before we give up and return it.
     fn add_context(&mut self, mut error: Error) -> Error {
         let hit_deadline = error.kind() == ErrorKind::TimedOut && self.deadline.has_passed();
         if let Some(last_error) = self.last_error.take().filter(|_| hit_deadline) {
-            // This attempt was interrupted, so the previous error says more about the cause.
+            // The deadline cut this attempt short, so the previous attempt's error is more likely to show the real
+            // cause.
             error = error.with_source(last_error);
         }
         if error.is_retryable() && self.attempt_count > 1 {

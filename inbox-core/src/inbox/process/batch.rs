@@ -1,4 +1,4 @@
-//! [`Inbox::process_batch`]: several messages in one transaction, which is split if it fails.
+//! [`Inbox::process_batch`]: processes several messages in one transaction, and splits the batch if it fails.
 
 use std::fmt;
 
@@ -15,19 +15,21 @@ use crate::telemetry::meter;
 
 /// # Processing a batch
 impl<S: Transactions> Inbox<S> {
-    /// Processes several messages in one transaction: claims all of them at once, runs `handler` once with the new
-    /// ones, and commits once. More than the store's [largest batch](Transactions::largest_batch) are processed in
-    /// parts.
+    /// Processes several messages in one transaction: claims them all, runs `handler` once with the new messages, and
+    /// commits.
     ///
-    /// `delivery_of` returns the id of a message, as a [`MessageId`](crate::MessageId), a [`Delivery`], or a `Result`
-    /// with one of them. If it returns an error, that error is the message's outcome.
+    /// If there are more messages than the store's [maximum batch size](Transactions::largest_batch), they are split
+    /// across several transactions.
+    ///
+    /// `delivery_of` returns a message's id as a [`MessageId`](crate::MessageId), a [`Delivery`], or a `Result` of
+    /// either. If it returns an error, that error becomes the message's outcome.
     ///
     /// The handler gets the new messages in their original order. If there are none, it does not run.
     ///
-    /// If the handler fails, the transaction is rolled back, and each half of the batch is processed separately, and so
-    /// on. In the end, only the bad message fails. The handler can therefore run several times for the same message. If
-    /// the handler knows which message failed, it can return [`FailedAt`]. The others are then processed without that
-    /// message.
+    /// If the handler fails, the transaction is rolled back and the batch is bisected: each half is processed
+    /// separately, recursively, until only the bad message fails. The handler can therefore run several times for the
+    /// same message. A handler that knows which message failed can return [`FailedAt`] to skip the search; the other
+    /// messages are then processed without the failed message.
     ///
     /// Returns one outcome per message, in the same order. Acknowledge a message if its outcome [allows
     /// it](Outcome::may_acknowledge). If the store becomes unavailable, all remaining messages get that error.
@@ -75,7 +77,7 @@ impl<S: Transactions> Inbox<S> {
         let outcomes = self
             .run_batch(BatchOptions::new(), messages, delivery_of, handler)
             .await;
-        // With these options, every message is attempted.
+        // The default options never skip a message, so every outcome is `Some`.
         outcomes.into_iter().map_while(|outcome| outcome).collect()
     }
 
@@ -96,7 +98,8 @@ impl<S: Transactions> Inbox<S> {
     ///
     /// # Cancel safety
     ///
-    /// The same as for [`process_batch`](Self::process_batch).
+    /// If you drop the future, the current transaction behaves as in [`process`](Self::process). Parts of the batch
+    /// that are already committed stay committed.
     #[must_use = "messages can fail; acknowledge each only if its outcome allows it"]
     pub async fn process_batch_with<M, D, E, F>(
         &self,
@@ -120,7 +123,8 @@ impl<S: Transactions> Inbox<S> {
         results.collect()
     }
 
-    /// Returns `None` for a message that was not attempted.
+    /// Processes a batch, retrying or splitting the parts that fail. Returns one entry per message, which is `None` if
+    /// the message was not attempted.
     async fn run_batch<M, D, E, F>(
         &self,
         options: BatchOptions,
@@ -149,7 +153,7 @@ impl<S: Transactions> Inbox<S> {
         }
         let mut attempts = self.attempts();
         let size = fitting(self.store(), usize::MAX);
-        // The parts that are still to be processed, in reverse order.
+        // A stack of the sub-batches left to process, with the earliest messages on top.
         let mut parts: Vec<_> = batch.chunks(size).rev().map(<[_]>::to_vec).collect();
         while let Some(mut part) = parts.pop() {
             let attempt = self.attempt_batch(messages, &part, handler.clone(), attempts.deadline);
@@ -174,7 +178,8 @@ impl<S: Transactions> Inbox<S> {
                 set_outcome(&mut outcomes[position], Err(failure.error.clone()));
             }
             if failure.caused_by_store {
-                // The other messages get the store's error, not the handler's.
+                // The store failed, so fail all remaining messages too. Prefer the rollback error, so that they report
+                // the store's failure rather than another message's handler error.
                 let error = failure.rollback_error.unwrap_or(failure.error);
                 for (position, _) in part.into_iter().chain(parts.into_iter().flatten()) {
                     set_outcome(&mut outcomes[position], Err(error.clone()));
@@ -189,7 +194,7 @@ impl<S: Transactions> Inbox<S> {
                 messages = part.len(),
                 "the batch failed; processing it in parts"
             );
-            // Split the part at the first message that failed, or in the middle if that is unknown.
+            // Split this sub-batch at the first failed message, or in half if we don't know which message failed.
             let middle = failure
                 .failed_positions
                 .first()
@@ -199,7 +204,8 @@ impl<S: Transactions> Inbox<S> {
             if options.stops_at_failure
                 && !(failure.failed_positions.is_empty() && failure.recorded_positions.is_empty())
             {
-                // Leave the later messages to the caller, except those that may have a record now.
+                // Stop at the failure and leave later messages unattempted. The exception is when the handler ended the
+                // transaction itself: the rest of this sub-batch may already have records, so we still process it.
                 parts.clear();
                 if failure.recorded_positions.is_empty() {
                     after.clear();
@@ -213,7 +219,8 @@ impl<S: Transactions> Inbox<S> {
         outcomes
     }
 
-    /// Makes one attempt to process a part of a batch in a transaction. `part` contains the positions of its messages.
+    /// Makes one attempt to process a sub-batch in a single transaction. Each entry of `part` is an index into
+    /// `messages` and that message's delivery.
     async fn attempt_batch<M, E, F>(
         &self,
         messages: &[M],
@@ -252,9 +259,11 @@ impl<S: Transactions> Inbox<S> {
                 failure.failed_positions = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
                 match failure.remains {
                     Remains::Undone => {}
-                    // Running parts of the batch again would repeat the effects that were committed by themselves.
+                    // Some effects were stored without their records. Splitting and rerunning the batch would repeat
+                    // those effects, so fail every new message.
                     Remains::MayHaveEffects { has_record: false } => failure.failed_positions = new,
-                    // As in `process`, the caller learns of the handler's commit even if everything is stored.
+                    // The handler may have committed the records itself. Report that as an error even if everything was
+                    // stored, as `process` does.
                     Remains::MayHaveEffects { has_record: true } | Remains::Processed | Remains::NotRun => {
                         failure.recorded_positions = new;
                     }
@@ -282,15 +291,16 @@ pub struct BatchOptions {
 }
 
 impl BatchOptions {
-    /// Creates the options of [`Inbox::process_batch`]: if a message fails, the others are processed without it.
+    /// Creates the default options, which [`Inbox::process_batch`] uses: if a message fails, the remaining messages are
+    /// still processed.
     pub const fn new() -> Self {
         Self {
             stops_at_failure: false,
         }
     }
 
-    /// Leaves the messages after one whose handler fails [unprocessed](BatchResult::NotAttempted), so that they do not
-    /// overtake it.
+    /// Stops at the first message whose handler fails, and leaves the later messages
+    /// [unattempted](BatchResult::NotAttempted). Use this to keep messages from being processed out of order.
     #[must_use]
     pub const fn stop_at_failure(mut self) -> Self {
         self.stops_at_failure = true;
@@ -302,11 +312,11 @@ impl BatchOptions {
 #[derive(Debug, Clone)]
 #[must_use = "acknowledge a message only if its outcome allows it"]
 pub enum BatchResult {
-    /// The message has this outcome.
+    /// The message did not fail. Acknowledge it if the outcome [allows it](Outcome::may_acknowledge).
     Finished(Outcome<()>),
     /// The message failed. Do not acknowledge it.
     Failed(Error),
-    /// An earlier message failed, and nothing is stored of this one. Do not acknowledge it.
+    /// The message was skipped because an earlier message failed. Nothing was stored for it, so do not acknowledge it.
     NotAttempted,
 }
 
@@ -334,8 +344,8 @@ pub struct FailedAt {
 }
 
 impl FailedAt {
-    /// Creates the error for the messages at these positions, which failed because of `error`. The positions refer to
-    /// the slice that the handler received, in ascending order.
+    /// Reports that the messages at `positions` failed with `error`. The positions are indexes into the slice that the
+    /// handler received, and must be in ascending order.
     pub fn new(positions: impl Into<Vec<usize>>, error: impl Into<BoxError>) -> Self {
         Self {
             positions: positions.into(),
@@ -343,9 +353,10 @@ impl FailedAt {
         }
     }
 
-    /// Returns the positions that a batch handler's error names, and its cause. Any other error names no positions.
+    /// Splits a batch handler's error into the failed positions and the underlying error. If `error` is not a
+    /// `FailedAt`, returns it with no positions.
     ///
-    /// For consumers that run handlers themselves.
+    /// Intended for consumers that run handlers themselves.
     pub fn split<E: Into<BoxError> + 'static>(error: E) -> (Vec<usize>, BoxError) {
         match boxed(error).downcast::<Self>() {
             Ok(at) => (at.positions, at.error),
@@ -366,8 +377,10 @@ impl std::error::Error for FailedAt {
     }
 }
 
-/// Stores a message's outcome, but keeps an earlier error unless the message was processed now. Such an error means
-/// that a handler ended its transaction itself. The message may then have a record although it was not processed.
+/// Sets a message's outcome, but keeps an earlier error unless the message has now been processed.
+///
+/// If a handler committed the transaction itself, a message can have a record without having been processed. A later
+/// attempt then sees a duplicate, and that result must not hide the error.
 fn set_outcome(earlier: &mut Option<Result<Outcome<()>>>, outcome: Result<Outcome<()>>) {
     if !matches!(earlier, Some(Err(_))) || matches!(outcome, Ok(Outcome::Processed(()))) {
         *earlier = Some(outcome);

@@ -6,22 +6,25 @@ use crate::inbox::RetryPolicy;
 /// A failed attempt to process one or more messages.
 pub(crate) struct Failure {
     pub(crate) error: Error,
-    /// Whether the next message would fail for the same reason, so that trying it is pointless.
+    /// Whether the store itself failed. Other messages would then fail in the same way, so there is no point in trying
+    /// them.
     pub(crate) caused_by_store: bool,
-    /// Whether the message was claimed as new. That proves that no earlier attempt was committed.
+    /// Whether this attempt claimed the message as new, which proves that no earlier attempt committed.
     pub(crate) claimed: bool,
-    /// Whether the store says that the transaction has ended before its commit or rollback.
+    /// Whether the store reported that the transaction had already ended when we tried to commit or roll back.
     ended_early: bool,
-    /// The error of the rollback, if that failed. The store is then to blame.
+    /// The rollback's error, if the rollback also failed. A failed rollback counts as a store failure.
     pub(super) rollback_error: Option<Error>,
-    /// What is stored of each new message.
+    /// What the failed transaction left in the store for each message that it claimed as new.
     pub(super) remains: Remains,
-    /// The positions of the messages of a batch that failed, if the handler knows them.
+    /// The batch indexes of the messages that failed. Empty if we don't know which messages caused the failure.
     pub(super) failed_positions: Vec<usize>,
-    /// Filled if the handler of a batch ended the transaction itself: the positions of the messages whose records may
-    /// be committed. A later claim of such a message is a duplicate, although the message was not processed.
+    /// The batch indexes of the messages whose records may have been committed because the handler ended the
+    /// transaction itself. Claiming these messages again reports a duplicate, even if they were never processed.
     pub(super) recorded_positions: Vec<usize>,
-    /// If a stale connection was the cause, how many of those a call can meet. Otherwise 0.
+    /// How many retries the call may make without using up attempts, if the failure came from a stale connection (one
+    /// whose prepared statements a migration invalidated). Every pooled connection can be stale, so this is the pool
+    /// size, or 1 if that is unknown. 0 for other failures.
     pub(super) max_stale_retries: usize,
 }
 
@@ -40,7 +43,7 @@ impl Failure {
         }
     }
 
-    /// Creates the failure that a commit or rollback reports.
+    /// Creates a failure from an error returned by a commit or rollback.
     pub(super) fn from_tx_end_error(error: Error) -> Self {
         Self {
             caused_by_store: error.kind().is_store_wide(),
@@ -57,7 +60,7 @@ impl Failure {
         }
     }
 
-    /// Notes that other messages would fail too, and the error of the rollback if there was one.
+    /// Marks this as a store failure, which would affect other messages too, and attaches the rollback's error, if any.
     pub(super) fn into_store_failure(self, rollback_error: Option<Error>) -> Self {
         Self {
             caused_by_store: true,
@@ -66,7 +69,8 @@ impl Failure {
         }
     }
 
-    /// Notes what an early end has left of the messages that the handler got.
+    /// If the transaction ended early (through the handler's own `COMMIT`, for example), works out what was stored for
+    /// the handler's messages. Flags the error as having possible effects unless everything was undone.
     pub(super) fn with_progress(mut self, progress: HandlerProgress) -> Self {
         if self.ended_early {
             self.remains = Remains::of(self.error.early_end(), progress);
@@ -77,7 +81,9 @@ impl Failure {
         self
     }
 
-    /// Notes that the handler has failed on a stale connection, unless the rollback or the handler says more.
+    /// Makes a handler failure retryable because it came from a stale connection (one whose prepared statements a
+    /// migration invalidated). Does nothing if the transaction ended early, the store failed, effects may have been
+    /// stored, or the handler returned a poison error.
     pub(super) fn on_stale_connection(mut self, retry: RetryPolicy, pool_size: Option<usize>) -> Self {
         if self.ended_early
             || self.caused_by_store
@@ -87,7 +93,8 @@ impl Failure {
             return self;
         }
         if retry.attempts() == 1 {
-            // The handler may be unable to run twice, so the caller has to repeat the call.
+            // Retries are disabled, possibly because the handler cannot run twice. Return a retryable error and let the
+            // caller repeat the call.
             self.error = Error::of_handler(ErrorKind::Conflict, self.error);
         } else {
             self.max_stale_retries = pool_size.unwrap_or(1);
@@ -95,7 +102,7 @@ impl Failure {
         self
     }
 
-    /// Creates the failure of a transaction that could not begin, or of a lease.
+    /// Creates a failure from a store error that occurred while beginning a transaction or acquiring a lease.
     pub(crate) fn from_store_error(error: Error) -> Self {
         Self {
             caused_by_store: true,

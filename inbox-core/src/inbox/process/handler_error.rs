@@ -4,13 +4,15 @@ use crate::error::{BoxError, Error, ErrorKind, chain, inbox_error_kind};
 use crate::inbox::Inbox;
 use crate::store::Transactions;
 
-/// # For authors of consumers: errors of handlers
+/// # For consumer authors: handler errors
 impl<S: Transactions> Inbox<S> {
-    /// Wraps a handler's error in an [`Error`], as [`process`](Self::process) returns it. If one of its causes is an
-    /// inbox error or a temporary driver error, the result has the same kind. Otherwise, the kind is
-    /// [`ErrorKind::Handler`]. An inbox error is also found behind `#[error(transparent)]`.
+    /// Wraps a handler's error in an [`Error`], the way [`process`](Self::process) does.
     ///
-    /// For consumers that run handlers themselves.
+    /// If one of the error's causes is an inbox error or a temporary driver error, the result has that cause's kind.
+    /// This includes an inbox error wrapped with `#[error(transparent)]`. Otherwise, the kind is
+    /// [`ErrorKind::Handler`].
+    ///
+    /// Intended for consumers that run handlers themselves.
     pub fn handler_error<E: Into<BoxError> + 'static>(&self, error: E) -> Error {
         let error = match boxed(error).downcast::<Error>() {
             Ok(inbox_error) => return *inbox_error,
@@ -27,10 +29,10 @@ impl<S: Transactions> Inbox<S> {
     }
 }
 
-/// Boxes a handler's error. Unwraps an `anyhow::Error`, because `anyhow`'s own conversion hides the type of the error
-/// inside.
+/// Boxes a handler's error. An `anyhow::Error` is unwrapped first, because `anyhow`'s own conversion would prevent
+/// downcasting to the inner error.
 ///
-/// For crates that run handlers themselves.
+/// Intended for crates that run handlers themselves.
 pub fn boxed<E: Into<BoxError> + 'static>(error: E) -> BoxError {
     #[cfg(feature = "anyhow")]
     {

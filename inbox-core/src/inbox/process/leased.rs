@@ -1,6 +1,7 @@
-//! The steps of an attempt that differ for a delivery [with a lease](Delivery::with_lease).
+//! The parts of an attempt that are specific to a delivery [with a lease](Delivery::with_lease).
 //!
-//! Such a message has a pending row. Deleting that row decides who processes it, because it may have a record already.
+//! A leased message has a pending row and may already have a record, so inserting the record cannot decide who
+//! processes it. Instead, the transaction that deletes the pending row with a valid fencing token wins.
 
 use std::collections::HashMap;
 
@@ -16,7 +17,8 @@ use crate::store::{Pending, Transactions};
 use crate::telemetry::meter;
 
 impl<S: Transactions> Inbox<S> {
-    /// Claims messages. If a delivery has a lease, ends the lease in the same transaction.
+    /// Claims messages in `tx`. For a delivery with a lease, also settles the lease (deletes its pending row) in the
+    /// same transaction, and reports the message as in flight if the lease was lost.
     pub(super) async fn claim_or_settle_all(
         &self,
         tx: &mut S::Tx,
@@ -33,7 +35,8 @@ impl<S: Transactions> Inbox<S> {
         for &delivery in deliveries {
             let claim = match lease_of(&delivery).map(|lease| settled.remove(&lease).flatten()) {
                 None | Some(Some(PendingState::Leased)) => self.try_claim(tx, delivery).await,
-                // The message already has a record, from when the store took it over.
+                // The record was written when the message became pending, so a claim would report a duplicate. Deleting
+                // the pending row is what entitles us to process the message.
                 Some(Some(_)) => Ok(Claim::New),
                 Some(None) => Ok(Claim::InFlight(InFlight::new())),
             };
@@ -47,8 +50,9 @@ impl<S: Transactions> Inbox<S> {
         Ok(claims)
     }
 
-    /// Returns the outcome of a message that is in flight. If this is because its lease is lost, the message may be
-    /// processed. For example, an earlier attempt may have committed without getting an answer.
+    /// Turns an in-flight claim into an outcome. If the delivery lost its lease, checks whether the message has since
+    /// been processed, and if so reports a duplicate. This happens, for example, when an earlier attempt committed but
+    /// we never received the commit's response.
     pub(super) async fn resolve_in_flight<T>(
         &self,
         delivery: Delivery,
@@ -67,7 +71,7 @@ impl<S: Transactions> Inbox<S> {
         Outcome::InFlight(in_flight)
     }
 
-    /// Returns the record of a message if the message needs no more work.
+    /// Returns a message's record if the message is completely done: its record is finished, and it has no pending row.
     #[doc(hidden)]
     pub async fn find_processed(&self, delivery: Delivery) -> Result<Option<Processed>> {
         let mut tx = begin_own(self.store()).await?;
@@ -80,12 +84,13 @@ impl<S: Transactions> Inbox<S> {
         let Claim::Duplicate(processed) = claim.verified(&delivery)? else {
             return Ok(None);
         };
-        // A pending message has a record, too. It is created before or with its record, so look for it afterwards.
+        // Pending messages also have records, so check for a pending row. The row is created before or together with
+        // the record, so reading it after the record cannot miss a message that is still pending.
         let pending = self.pending()?.find_pending(&self.key(delivery.id())).await?;
         Ok(pending.is_none().then_some(processed))
     }
 
-    /// Returns the store's pending messages, or an error if it keeps none.
+    /// Returns the store's [`Pending`] implementation, or an error if the store does not support pending messages.
     pub(crate) fn pending(&self) -> Result<&dyn Pending<Tx = S::Tx>> {
         self.store.pending().ok_or_else(|| {
             Error::new(

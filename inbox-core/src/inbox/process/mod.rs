@@ -1,6 +1,6 @@
-//! Processing in transactions that the inbox begins and commits. Begin with [`single`].
+//! Processes messages in transactions that the inbox begins and commits. Start reading at [`single`].
 
-// Comes first, so that the documentation shows `process` before `process_batch`.
+// Declared first, so that rustdoc lists `process` before `process_batch`.
 mod single;
 
 mod attempts;

@@ -1,6 +1,7 @@
 //! [`Inbox::process`]: begins a transaction, claims the message, runs the handler, and commits.
 //!
-//! Read [`Inbox::attempt`] first, which has these steps. The functions above it call it again after a temporary failure.
+//! Start with [`Inbox::attempt`], which performs these steps once. The functions above it add the retry loop for
+//! temporary failures.
 
 use super::attempts::Attempts;
 use super::failure::Failure;
@@ -22,11 +23,11 @@ impl<S: Transactions> Inbox<S> {
     /// If the message was already processed, or another consumer is processing it, the handler does not run. If the
     /// handler or the store fails, the transaction is rolled back.
     ///
-    /// After a temporary failure, the whole transaction runs again, according to the
-    /// [`RetryPolicy`](crate::RetryPolicy) and within the [time limit](Self::with_time_limit). Temporary failures are
+    /// After a temporary failure, the whole transaction is retried according to the
+    /// [`RetryPolicy`](crate::RetryPolicy), within the [timeout](Self::with_time_limit). Temporary failures are
     /// deadlocks, serialization failures, lost connections, and errors that the handler creates with
-    /// [`Error::transient`]. It makes no difference whether a database error occurs in the inbox or in the handler's
-    /// own statements.
+    /// [`Error::transient`]. A database error is treated the same way whether it comes from the inbox's statements or
+    /// the handler's.
     ///
     /// # Examples
     ///
@@ -54,8 +55,8 @@ impl<S: Transactions> Inbox<S> {
     /// such as calling another service, before you call `process`.
     ///
     /// Write the handler as an async closure: `async |tx| { .. }`, not `|tx| async { .. }`. The closure is cloned for
-    /// each attempt, so everything that it captures must be `Clone`; references are. If the closure uses `?`, name the
-    /// error type in its last line: `Ok::<_, MyError>(())`.
+    /// each attempt, so everything that it captures must be `Clone` (shared references are). If the closure uses `?`,
+    /// name the error type in its last line: `Ok::<_, MyError>(())`.
     ///
     /// # Cancel safety
     ///
@@ -69,12 +70,12 @@ impl<S: Transactions> Inbox<S> {
     /// - A [retryable](Error::is_retryable) error if all attempts failed. Do not acknowledge the message, so that the
     ///   broker delivers it again.
     /// - [`ErrorKind::PayloadMismatch`] if the message was already processed with a different payload.
-    /// - [`ErrorKind::TransactionEnded`] if the handler has committed or rolled back, now or in a process that crashed.
-    ///   [`Error::may_have_effects`] says whether somebody has to check what is stored.
+    /// - [`ErrorKind::TransactionEnded`] if the handler committed or rolled back the transaction itself, either in this
+    ///   call or in an earlier process that crashed. If [`Error::may_have_effects`] returns `true`, check what was
+    ///   stored before you retry.
     /// - The errors of [`Transactions`] and [`InboxStore`](crate::InboxStore).
     ///
-    /// An error that is not retryable will occur again at the next delivery, so move the message to a dead letter
-    /// queue.
+    /// A non-retryable error will recur on the next delivery, so move the message to a dead letter queue.
     ///
     /// # Panics
     ///
@@ -89,7 +90,8 @@ impl<S: Transactions> Inbox<S> {
         outcome
     }
 
-    /// Processes a message without counting it.
+    /// Processes a message with retries, like [`process`](Self::process), but does not record the outcome in the
+    /// metrics.
     pub(crate) async fn run<T, E, F>(&self, delivery: Delivery, handler: F) -> Result<Outcome<T>>
     where
         F: AsyncFnOnce(&mut S::Tx) -> Result<T, E> + Clone,
@@ -104,13 +106,13 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
-    /// Runs one transaction. It returns [`Outcome::Processed`] only after the commit has succeeded.
+    /// Makes a single attempt, in one transaction. Returns [`Outcome::Processed`] only after the commit has succeeded.
     async fn attempt<T, E, F>(&self, delivery: Delivery, handler: F, deadline: Deadline) -> Result<Outcome<T>, Failure>
     where
         F: AsyncFnOnce(&mut S::Tx) -> Result<T, E>,
         E: Into<BoxError> + 'static,
     {
-        // `begin` also claims the message, so a new one has its record in `tx` from here on.
+        // `begin` also claims the message. If the message is new, `tx` now contains its record.
         let (mut tx, mut claims) = self.begin(&[delivery], Some(deadline.time_left()), deadline).await?;
         match claims.remove(0) {
             Ok(Claim::New) => {
@@ -124,21 +126,22 @@ impl<S: Transactions> Inbox<S> {
                     .await
                     .map(Outcome::Processed)
             }
-            // Without a new claim, `tx` has written nothing. So a rollback that fails does not change the outcome.
+            // For a duplicate or an in-flight message, `tx` has written nothing, so we can ignore a failed rollback.
             Ok(Claim::Duplicate(processed)) => {
                 let _ = deadline.wait(self.roll_back(tx)).await;
                 Ok(Outcome::Duplicate(processed))
             }
             Ok(Claim::InFlight(in_flight)) => {
                 let _ = deadline.wait(self.roll_back(tx)).await;
-                // This is `Outcome::InFlight`, unless the delivery has lost its lease and the message is processed by now.
+                // Usually `Outcome::InFlight`. If the delivery lost its lease and the message has been processed since,
+                // this returns `Outcome::Duplicate` instead.
                 Ok(self.resolve_in_flight(delivery, in_flight, deadline).await)
             }
             Err(error) => Err(self.abort(tx, Failure::from_claim_error(error), deadline).await),
         }
     }
 
-    /// Starts the retries and the time limit of one call.
+    /// Creates the retry state for one call, and starts the call's timeout.
     pub(crate) fn attempts(&self) -> Attempts<'_> {
         let longest_wait = self.store.longest_wait();
         Attempts::new(self.retry, self.time_limit, longest_wait, self.group())

@@ -13,7 +13,10 @@ use crate::store::internal::idle_limit;
 use crate::telemetry::meter;
 
 impl<S: Transactions> Inbox<S> {
-    /// Begins a transaction and claims the messages in it. Without a `handler_time`, the server may wait for ever.
+    /// Begins a transaction and claims the messages in it.
+    ///
+    /// `handler_time` is how long the handler may run, and determines the server's idle-in-transaction timeout. With
+    /// `None`, we set no such timeout.
     pub(crate) async fn begin(
         &self,
         deliveries: &[Delivery],
@@ -39,7 +42,7 @@ impl<S: Transactions> Inbox<S> {
         self.claim_or_abort(tx, deliveries, deadline).await
     }
 
-    /// Claims the messages in a transaction that has just begun.
+    /// Claims the messages in a transaction that has just begun, and rolls the transaction back if claiming fails.
     pub(crate) async fn claim_or_abort(
         &self,
         mut tx: S::Tx,
@@ -80,7 +83,8 @@ impl<S: Transactions> Inbox<S> {
         self.await_commit(self.store.commit(tx), deadline).await
     }
 
-    /// Waits for a commit. One that takes too long may still succeed, so its outcome is unknown.
+    /// Waits for a commit to finish. A commit that times out may still succeed on the server, so a timeout is reported
+    /// as [`ErrorKind::OutcomeUnknown`].
     pub(crate) async fn await_commit<T>(
         &self,
         commit: impl Future<Output = Result<T>>,
@@ -102,8 +106,8 @@ impl<S: Transactions> Inbox<S> {
         })
     }
 
-    /// Rolls back and returns `failure`. Adjusts `failure` if the rollback shows that the handler had ended the
-    /// transaction, or that the store does not answer.
+    /// Rolls back and returns `failure`, updated if the rollback reveals that the transaction had already ended or that
+    /// the store is not responding.
     pub(super) async fn abort(&self, tx: S::Tx, failure: Failure, deadline: Deadline) -> Failure {
         if failure.error.kind() == ErrorKind::TimedOut && deadline.has_passed() {
             drop(tx); // The store rolls back in the background. No time is left to wait, or to try other messages.
@@ -114,7 +118,8 @@ impl<S: Transactions> Inbox<S> {
             Err(error) if matches!(error.kind(), ErrorKind::TransactionEnded | ErrorKind::Conflict) => {
                 Failure::from_tx_end_error(error.with_source(failure.error))
             }
-            // The handler's own error type can hide that its statement has lost the connection.
+            // The rollback found the connection dead. A custom handler error type can hide that a statement lost the
+            // connection, so reclassify the handler's failure as `Unavailable`, which is retryable.
             Err(error) if error.kind() == ErrorKind::Unavailable && failure.error.kind() == ErrorKind::Handler => {
                 Failure::from_message_error(Error::of_handler(error.kind(), failure.error))
                     .into_store_failure(Some(error))
@@ -123,8 +128,8 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
-    /// Rolls back the transaction, and waits up to five seconds for the result. After that, the store continues in the
-    /// background.
+    /// Rolls back the transaction, waiting up to five seconds for the result. After a timeout, the store finishes the
+    /// rollback in the background.
     pub(crate) async fn roll_back(&self, tx: S::Tx) -> Result<()> {
         const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
         let rolled_back = tokio::time::timeout(ROLLBACK_TIMEOUT, self.store.rollback(tx)).await;

@@ -1,4 +1,5 @@
-//! [`GaugeTasks`]: the groups whose pending messages are recorded in the background, and who still uses them.
+//! [`GaugeTasks`]: tracks which groups have a background task that updates their pending-message gauges, and which
+//! inboxes still need each task.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -6,14 +7,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use crate::message::ConsumerGroup;
 use crate::telemetry::counts::Counters;
 
-/// An inbox and its clones share their counters, so these show whether any of them is left.
+/// An inbox that needs a gauge task. An inbox and its clones share one `Counters`, so this weak reference stays alive
+/// until the last clone is dropped.
 type User = Weak<Counters>;
 
 #[derive(Default)]
 pub(crate) struct GaugeTasks(Mutex<HashMap<ConsumerGroup, Vec<User>>>);
 
 impl GaugeTasks {
-    /// Adds a user. Returns `true` if the caller has to begin the group's recording.
+    /// Registers an inbox as a user of the group's gauge task. Returns `true` if the group has no task yet, in which
+    /// case the caller must spawn it.
     pub(crate) fn register(&self, group: &ConsumerGroup, user: &Arc<Counters>) -> bool {
         let mut groups = self.groups();
         let is_first = !groups.contains_key(group);
@@ -29,7 +32,8 @@ impl GaugeTasks {
         }
     }
 
-    /// Ends a recording that has had no user since the dropped ones were forgotten. Returns whether it did.
+    /// Unregisters the group's gauge task if `forget_dropped_users` left it without users and none has registered
+    /// since. Returns `true` if so, in which case the task must exit.
     pub(crate) fn end_if_unused(&self, group: &ConsumerGroup) -> bool {
         let mut groups = self.groups();
         let is_unused = groups.get(group).is_none_or(Vec::is_empty);

@@ -1,4 +1,4 @@
-//! [`Registry`]: what runs on the inboxes that are derived from the same one.
+//! [`Registry`]: tracks the consumers and background tasks that run on a family of related inboxes.
 
 #[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
 mod gauge_tasks;
@@ -8,16 +8,18 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use crate::message::ConsumerGroup;
 
-/// Shared by an inbox and all that are derived from it.
+/// Tracks running consumers and gauge tasks. Shared by an inbox and every inbox derived from it, for example through
+/// `clone` or `for_group`.
 #[derive(Default)]
 pub(crate) struct Registry {
-    /// What the running consumers read.
+    /// The group and source (such as a stream or topic) of each running consumer. Used to warn when two consumers of
+    /// one group read different sources.
     sources: Mutex<Vec<(ConsumerGroup, Weak<str>)>>,
     #[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
     pub(crate) gauge_tasks: gauge_tasks::GaugeTasks,
 }
 
-/// Says that a consumer reads a source, until it is dropped.
+/// A guard that keeps a consumer registered as reading a source, such as a stream or topic, until it is dropped.
 #[derive(Debug)]
 #[must_use = "it counts until it is dropped"]
 pub struct Reading {

@@ -1,6 +1,8 @@
-//! [`Wakeups`]: tells the consumers in this process about enqueued messages, so that these do not wait for a poll.
+//! [`Wakeups`]: notifies consumers in this process of enqueued messages, so they don't have to wait for their next
+//! poll.
 //!
-//! A wake-up is only a hint. Consumers poll the store anyway, so one that is lost or too early costs only time.
+//! A notification is only a hint. Consumers poll the store anyway, so a lost or premature notification only adds
+//! latency.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,21 +12,23 @@ use tokio::sync::watch;
 
 use crate::message::ConsumerGroup;
 
-/// Why a consumer should look for due messages.
+/// A notification that tells a consumer to poll for due messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wakeup {
-    /// A transaction has enqueued a message, and will probably commit soon. If the application commits with its driver,
-    /// no other wake-up follows.
+    /// A transaction enqueued a message and will probably commit soon. If the application commits through its driver,
+    /// we never see the commit, so no `Committed` notification follows automatically.
     Enqueued,
-    /// A transaction has committed since then. It need not be the same one.
+    /// A transaction committed after a message was enqueued. It is not necessarily the transaction that enqueued the
+    /// message.
     Committed,
 }
 
-/// Shared by an inbox and all that are derived from it.
+/// One notification channel per consumer group. Shared by an inbox and every inbox derived from it, for example through
+/// `clone` or `for_group`.
 #[derive(Default)]
 pub(crate) struct Wakeups {
     groups: Mutex<HashMap<ConsumerGroup, watch::Sender<Wakeup>>>,
-    /// Whether a message was enqueued since the last commit. If not, a commit need not take the lock.
+    /// Whether a message was enqueued since the last commit. Lets other commits skip locking `groups`.
     expects_commit: AtomicBool,
 }
 
@@ -46,7 +50,7 @@ impl Wakeups {
         }
     }
 
-    /// Wakes the groups for which a message was enqueued since the last commit.
+    /// Called after a commit. Notifies every group for which a message was enqueued since the previous commit.
     pub(crate) fn committed(&self) {
         if self.expects_commit.load(Ordering::Relaxed) {
             let groups = self.groups();
