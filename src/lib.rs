@@ -5,7 +5,7 @@
 //! message is delivered again, the library finds the record and skips the message. See [the
 //! guarantee](inbox_core#the-guarantee).
 //!
-//! The guide in the repository's folder `docs/src` shows how to write a consumer and run it in production.
+//! The guide in the repository's `docs/src` directory shows how to write a consumer and run it in production.
 //!
 #![cfg_attr(feature = "sqlite", doc = "```")]
 #![cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
@@ -32,10 +32,10 @@
 //!
 //! | to do this | use |
 //! | --- | --- |
-//! | skip duplicates in a loop of your own | [`Inbox::process`], with a [`MessageId`] |
+//! | skip duplicates in your own consumer loop | [`Inbox::process`], with a [`MessageId`] |
 //! | consume from a broker, with retries and dead letters | [`Consumer`], with [`Routes`] or a [`Handler`] |
 //! | send a message when a transaction commits | [`Outbox`] and [`Relay`] |
-//! | do work later, or regularly | [`Inbox::enqueue`], [`Timer`] and [`Schedule`] |
+//! | run work later or on a schedule | [`Inbox::enqueue`], [`Timer`] and [`Schedule`] |
 //! | test your handlers | [`TestKit`] |
 //! | write a tool for operators | [`inbox_core::operators`] |
 //! | support another database or broker | [`inbox_core::store`] or [`inbox_consumer::broker`] |
@@ -45,13 +45,14 @@
 //!
 //! # Features
 //!
-//! Features add these modules. The page *Features, defaults and errors* of the guide says which version of Rust each needs.
+//! Each feature enables a module or an API. The guide's *Features, defaults and errors* page lists the minimum Rust
+//! version for each feature.
 //!
 //! | feature | module |
 //! | --- | --- |
-//! | `sqlite-bundled` (default) | `sqlite`, with its own copy of SQLite |
-//! | `sqlite` | `sqlite`, with the SQLite library of your system |
-//! | `sqlite-sqlx` | `sqlite`, which also claims in transactions of sqlx 0.9 |
+//! | `sqlite-bundled` (default) | `sqlite`, with a bundled SQLite library |
+//! | `sqlite` | `sqlite`, linked against the system's SQLite library |
+//! | `sqlite-sqlx` | `sqlite`, plus claims in sqlx 0.9 transactions |
 //! | `postgres` | `postgres`, with sqlx 0.9 |
 //! | `postgres-sqlx-0_8` | `postgres`, with sqlx 0.8 |
 //! | `tokio-postgres` | `postgres`, with tokio-postgres |
@@ -60,30 +61,30 @@
 //! | `diesel-async-0_8` | `postgres`, with diesel-async 0.8 |
 //! | `mysql` | `mysql`, for MySQL and MariaDB |
 //! | `redis` | `redis` |
-//! | `redis-tls` | `redis` with TLS, by rustls with the provider ring |
-//! | `redis-tls-no-provider` | the same with the provider that your program already has |
+//! | `redis-tls` | `redis` with TLS, using rustls and the `ring` crypto provider |
+//! | `redis-tls-no-provider` | `redis` with TLS, using the rustls crypto provider that your application already has |
 //! | `mongodb` | `mongodb`, with TLS |
-//! | `http` | `http`, a layer for axum that answers each repeated request with the first response |
+//! | `http` | `http`, an axum layer that replays the first response when a request is repeated |
 //! | `nats` | `nats`, which connects the [`Consumer`] to NATS JetStream |
-//! | `kafka` | `kafka`, which connects it to Kafka (needs a C++ compiler and `make`) |
+//! | `kafka` | `kafka`, which connects the [`Consumer`] to Kafka (needs a C++ compiler and `make`) |
 //! | `kafka-tls` | `kafka` with TLS |
-//! | `rabbitmq` | `rabbitmq`, which connects it to RabbitMQ |
+//! | `rabbitmq` | `rabbitmq`, which connects the [`Consumer`] to RabbitMQ |
 //! | `rabbitmq-tls` | `rabbitmq` with TLS |
-//! | `sqs` | `sqs`, which connects it to Amazon SQS, and publishes to SQS and SNS |
-//! | `ui` | `ui`, a web page for operators |
+//! | `sqs` | `sqs`, which connects the [`Consumer`] to Amazon SQS, and publishes to SQS and SNS |
+//! | `ui` | `ui`, a web UI for operators |
 //! | `cron` | no module; `Schedule::cron`, for recurring messages with a time zone |
-//! | `json` | no module; `Json`, for the payloads of [`Routes`] |
-//! | `service` | no module; `Service`, which starts and stops the parts of a program |
+//! | `json` | no module; `Json`, which decodes JSON payloads for [`Routes`] |
+//! | `service` | no module; `Service`, which starts and stops the components of an application |
 //! | `opentelemetry` | no module; the consumer continues the trace in a message's `traceparent` header |
-//! | `metrics` | no module; reports metrics through the crate [`metrics`](https://docs.rs/metrics) 0.25 |
-//! | `metrics-0_24` | no module; the same with `metrics` 0.24 |
+//! | `metrics` | no module; reports metrics through version 0.25 of the [`metrics`](https://docs.rs/metrics) crate |
+//! | `metrics-0_24` | no module; reports metrics through version 0.24 of the `metrics` crate |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[doc(no_inline)]
 pub use {inbox_consumer::*, inbox_core::*};
 
-// The front page lists only what most applications need.
+// Inline only what most applications need, so that the crate's rustdoc front page stays short.
 #[cfg(feature = "json")]
 #[doc(inline)]
 pub use inbox_consumer::Json;
@@ -158,7 +159,7 @@ pub use inbox_sqlite as sqlite;
 #[doc(inline)]
 pub use inbox_sqs as sqs;
 
-/// A web page for operators.
+/// A web UI for operators.
 #[cfg(feature = "ui")]
 #[doc(inline)]
 pub use inbox_ui as ui;
