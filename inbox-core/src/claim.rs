@@ -45,8 +45,8 @@ impl Claim {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::PayloadMismatch`] if the record and `delivery` have different fingerprints, and
-    /// [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished).
+    /// Returns [`ErrorKind::PayloadMismatch`] if the record and `delivery` both have a fingerprint and the fingerprints
+    /// differ, and [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished).
     pub fn verified(self, delivery: &Delivery) -> Result<Self> {
         let Self::Duplicate(processed) = &self else {
             return Ok(self);

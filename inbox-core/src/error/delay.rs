@@ -19,7 +19,8 @@ pub enum Delay {
 }
 
 /// Wraps a handler's error together with the requested delay. The delay lives in the `source` chain rather than in an
-/// [`Error`] field, so we can still find it when the application wraps our error in its own error type.
+/// [`Error`] field, so we can still find it when the application's error type hides our `Error`, as
+/// `#[error(transparent)]` does.
 #[derive(Debug)]
 struct Delayed {
     delay: Delay,

@@ -226,8 +226,8 @@ impl Error {
         self.early_end
     }
 
-    /// Records that the handler's own `COMMIT` left markers in the store, which show other processes the messages it
-    /// interrupted.
+    /// Records that this store leaves markers if a handler runs its own `COMMIT`, so that other processes can see which
+    /// messages the commit interrupted.
     ///
     /// A message that came from the broker is left with an [unfinished](crate::Processed::is_unfinished) record. A
     /// message that was dequeued from the store is left as a dead letter, with its lease's fencing token or that token

@@ -204,8 +204,9 @@ impl<S: Transactions> Inbox<S> {
             if options.stops_at_failure
                 && !(failure.failed_positions.is_empty() && failure.recorded_positions.is_empty())
             {
-                // Stop at the failure and leave later messages unattempted. The exception is when the handler ended the
-                // transaction itself: the rest of this sub-batch may already have records, so we still process it.
+                // Stop at the failure and leave later messages unattempted. The exception is when the handler may have
+                // committed the transaction itself: the rest of this sub-batch may already have records, so we still
+                // process it.
                 parts.clear();
                 if failure.recorded_positions.is_empty() {
                     after.clear();
@@ -259,8 +260,8 @@ impl<S: Transactions> Inbox<S> {
                 failure.failed_positions = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
                 match failure.remains {
                     Remains::Undone => {}
-                    // Some effects were stored without their records. Splitting and rerunning the batch would repeat
-                    // those effects, so fail every new message.
+                    // Some effects may have been stored without their records. Splitting and rerunning the batch could
+                    // repeat those effects, so fail every new message.
                     Remains::MayHaveEffects { has_record: false } => failure.failed_positions = new,
                     // The handler may have committed the records itself. Report that as an error even if everything was
                     // stored, as `process` does.

@@ -6,8 +6,8 @@ use crate::inbox::RetryPolicy;
 /// A failed attempt to process one or more messages.
 pub(crate) struct Failure {
     pub(crate) error: Error,
-    /// Whether the store itself failed. Other messages would then fail in the same way, so there is no point in trying
-    /// them.
+    /// Whether the store itself failed or the call ran out of time. Other messages would then fail in the same way, so
+    /// there is no point in trying them.
     pub(crate) caused_by_store: bool,
     /// Whether this attempt claimed the message as new, which proves that no earlier attempt committed.
     pub(crate) claimed: bool,
