@@ -15,16 +15,16 @@ use crate::error;
 use crate::store::PostgresInbox;
 
 /// Enough for 16 handlers, and for the takes, checkpoints and purges beside them.
-const CONNECTIONS: u32 = 20;
+const MAX_CONNECTIONS: u32 = 20;
 
 /// The pool has tested a connection when it came back, so another test is only worth its round trip after this time.
 const SKIP_PING_WITHIN: Duration = Duration::from_secs(1);
 
 /// If a connection was only slow, replacing it does no harm.
-const PING_TIME: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pools that `connect` has opened. Each has its own options, and sqlx has no other weak handle to a pool.
-static OPENED: Mutex<Vec<Weak<PgConnectOptions>>> = Mutex::new(Vec::new());
+static OPENED_POOLS: Mutex<Vec<Weak<PgConnectOptions>>> = Mutex::new(Vec::new());
 
 impl PostgresInbox<PgPool> {
     /// Connects to a URL such as `postgres://user:password@host/database`, and creates a store like [`new`](Self::new). Use
@@ -43,56 +43,59 @@ impl PostgresInbox<PgPool> {
         if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
             return Err(Error::new(ErrorKind::InvalidInput, error::INVALID_URL));
         }
-        let options = PgPoolOptions::new().max_connections(CONNECTIONS);
-        let pings = Pings::default();
+        let options = PgPoolOptions::new().max_connections(MAX_CONNECTIONS);
+        let pinger = IdlePinger::default();
         let options = options
             .test_before_acquire(false)
-            .before_acquire(move |connection, usage| Box::pin(pings.clone().test(connection, usage.idle_for)));
-        let pool = options.connect(url).await.inspect(note_opened);
+            .before_acquire(move |connection, usage| Box::pin(pinger.clone().test(connection, usage.idle_for)));
+        let pool = options.connect(url).await.inspect(register_pool);
         pool.map(Self::new)
-            .map_err(|error| error::of_connect::<PgConnection>(error.into()))
+            .map_err(|error| error::from_connect::<PgConnection>(error.into()))
     }
 }
 
-fn note_opened(pool: &PgPool) {
-    let mut opened = OPENED.lock();
+fn register_pool(pool: &PgPool) {
+    let mut opened = OPENED_POOLS.lock();
     opened.retain(|options| options.strong_count() > 0);
     opened.push(Arc::downgrade(&pool.connect_options()));
 }
 
 /// Returns whether `pool` is from `connect`, and so has no hook of the application.
-pub(super) fn has_opened(pool: &dyn Any) -> bool {
+pub(super) fn is_from_connect(pool: &dyn Any) -> bool {
     let Some(pool) = pool.downcast_ref::<PgPool>() else {
         return false;
     };
     let options = Arc::downgrade(&pool.connect_options());
-    OPENED.lock().iter().any(|opened| opened.ptr_eq(&options))
+    OPENED_POOLS.lock().iter().any(|opened| opened.ptr_eq(&options))
 }
 
 /// Tests the idle connections of one pool.
 #[derive(Clone, Default)]
-struct Pings {
+struct IdlePinger {
     /// When the last ping without an answer was sent.
-    unanswered: Arc<Mutex<Option<Instant>>>,
+    last_timed_out_ping: Arc<Mutex<Option<Instant>>>,
 }
 
-impl Pings {
+impl IdlePinger {
     /// Returns an error instead of `false`, because the pool then closes the connection without sending anything.
     async fn test(self, connection: &mut PgConnection, idle_for: Duration) -> sqlx::Result<bool> {
         if idle_for <= SKIP_PING_WITHIN {
             return Ok(true);
         }
-        let silent = || io::Error::new(io::ErrorKind::TimedOut, "an idle connection did not answer");
+        let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "an idle connection did not answer");
         // After a failover, all are silent, and their pings would add up.
-        let was_idle_then = self.unanswered.lock().is_some_and(|sent| idle_for > sent.elapsed());
+        let was_idle_then = self
+            .last_timed_out_ping
+            .lock()
+            .is_some_and(|sent| idle_for > sent.elapsed());
         if was_idle_then {
-            return Err(silent().into());
+            return Err(timed_out().into());
         }
         let sent = Instant::now();
-        let Ok(answer) = timeout(PING_TIME, connection.ping()).await else {
-            *self.unanswered.lock() = Some(sent);
-            return Err(silent().into());
+        let Ok(result) = timeout(PING_TIMEOUT, connection.ping()).await else {
+            *self.last_timed_out_ping.lock() = Some(sent);
+            return Err(timed_out().into());
         };
-        answer.map(|()| true)
+        result.map(|()| true)
     }
 }

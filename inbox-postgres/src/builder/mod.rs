@@ -38,7 +38,7 @@ impl<P: Pool> PostgresInbox<P> {
         Builder {
             spares: Spares::of(&pool),
             #[cfg(feature = "sqlx")]
-            is_pool_of_connect: connect::has_opened(&pool),
+            is_pool_of_connect: connect::is_from_connect(&pool),
             #[cfg(not(feature = "sqlx"))]
             is_pool_of_connect: false,
             chains_transactions: None,

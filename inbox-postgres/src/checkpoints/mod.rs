@@ -37,7 +37,7 @@ pub(crate) struct CheckpointTable<'s, P> {
 /// the server's log, at each step of each purge.
 struct Status {
     /// What keeps this role from reading.
-    no_reads: Option<Obstacle>,
+    read_obstacle: Option<Obstacle>,
     may_change: bool,
     now: Duration,
     timeline: String,
@@ -52,7 +52,7 @@ impl Status {
             (Obstacle::RowSecurity, row.take(status_row::HIDES_ROWS)?),
         ];
         Ok(Self {
-            no_reads: obstacles.iter().find(|(_, applies)| *applies).map(|found| found.0),
+            read_obstacle: obstacles.iter().find(|(_, applies)| *applies).map(|found| found.0),
             may_change: row.take(status_row::MAY_CHANGE)?,
             now: Duration::from_micros(row.take::<i64>(status_row::NOW)?.unsigned_abs()),
             timeline: row.take(status_row::TIMELINE)?,
@@ -102,8 +102,8 @@ impl Obstacle {
 
 impl<P: Pool> CheckpointTable<'_, P> {
     pub(crate) async fn read(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
-        let (status, rows) = self.read_unless_refused(group, prefix).await?;
-        if let Some(obstacle) = status.no_reads {
+        let (status, rows) = self.read_if_allowed(group, prefix).await?;
+        if let Some(obstacle) = status.read_obstacle {
             let (problem, remedy) = obstacle.problem_and_remedy(&self.db.names.checkpoints);
             return Err(Error::new(obstacle.kind(), format!("{problem}; {remedy}")));
         }
@@ -137,15 +137,15 @@ impl<P: Pool> CheckpointTable<'_, P> {
     }
 
     /// Reads the status before the rows, so that no swap succeeds if a dump is restored in between.
-    async fn read_unless_refused(&self, group: &ConsumerGroup, prefix: &str) -> Result<(Status, NamesAndValues)> {
+    async fn read_if_allowed(&self, group: &ConsumerGroup, prefix: &str) -> Result<(Status, NamesAndValues)> {
         let mut tx = self.db.begin_read_committed().await?;
         let status = self.read_status(&mut tx).await?;
-        let rows = match status.no_reads {
+        let rows = match status.read_obstacle {
             None => names_and_values(tx.rows(self.by_prefix(group.as_str(), prefix)).await?)?,
             Some(_) => Vec::new(),
         };
         // Otherwise the connection is closed, so that the next one can reach the primary.
-        if status.no_reads != Some(Obstacle::Standby) {
+        if status.read_obstacle != Some(Obstacle::Standby) {
             tx.rollback().await?;
         }
         Ok((status, rows))
@@ -168,8 +168,8 @@ impl<P: Pool> CheckpointTable<'_, P> {
 
     async fn find_obstacle(&self, tx: &mut PostgresTx<P>) -> Result<Option<Obstacle>> {
         let status = self.read_status(tx).await?;
-        if status.no_reads.is_some() {
-            return Ok(status.no_reads);
+        if status.read_obstacle.is_some() {
+            return Ok(status.read_obstacle);
         }
         // The application may have another table of this name.
         names_and_values(tx.rows(self.by_prefix("inbox check", "")).await?)?;

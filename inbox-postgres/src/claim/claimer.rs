@@ -7,14 +7,14 @@ use inbox_core::{Claim, ConsumerGroup, Delivery, InFlight, Result};
 
 use super::Records;
 use super::sql::{batch_row, fingerprint};
-use crate::connection::{one, run_statements};
+use crate::connection::{run_statements, single_row};
 use crate::driver::{Connection, Query};
 use crate::error::{self, code};
 use crate::transaction::Identity;
 
 /// The maximum number of attempts per claim. An attempt fails if a purge deletes the existing record before the claim
 /// can read it.
-pub(crate) const ATTEMPTS: usize = 3;
+pub(crate) const MAX_ATTEMPTS: usize = 3;
 
 /// Who began the transaction in which messages are claimed.
 pub(crate) enum Owner<'a> {
@@ -48,7 +48,7 @@ impl<'a, C: Connection> Claimer<'a, C> {
     }
 
     async fn claim(&mut self, delivery: Delivery) -> Result<Claim> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             if self.insert(delivery).await? {
                 return Ok(Claim::New);
             }
@@ -75,11 +75,11 @@ impl<'a, C: Connection> Claimer<'a, C> {
         match &mut self.owner {
             Owner::Application => {
                 let inserted = self.conn.execute(query(&inserts.one)).await;
-                Ok(inserted.map_err(error::of_claim::<C>)? == 1)
+                Ok(inserted.map_err(error::from_claim::<C>)? == 1)
             }
             Owner::Store(identity) => {
                 let inserted = self.conn.query(query(&inserts.one_with_identity)).await;
-                match inserted.map_err(error::of_claim::<C>)?.pop() {
+                match inserted.map_err(error::from_claim::<C>)?.pop() {
                     Some(mut row) => Identity::remember(identity, &mut row).map(|()| true),
                     None => Ok(false),
                 }
@@ -90,13 +90,13 @@ impl<'a, C: Connection> Claimer<'a, C> {
     async fn claim_batch(&mut self, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
         let mut claims: Vec<Option<Claim>> = vec![None; deliveries.len()];
         let position = |id: Uuid| deliveries.binary_search_by_key(&id, |delivery| delivery.id().as_uuid());
-        for _ in 0..ATTEMPTS {
-            let open = deliveries.iter().zip(&claims).filter(|(_, claim)| claim.is_none());
-            let open: Vec<Delivery> = open.map(|(delivery, _)| *delivery).collect();
-            if open.is_empty() {
+        for _ in 0..MAX_ATTEMPTS {
+            let unresolved = deliveries.iter().zip(&claims).filter(|(_, claim)| claim.is_none());
+            let unresolved: Vec<Delivery> = unresolved.map(|(delivery, _)| *delivery).collect();
+            if unresolved.is_empty() {
                 break;
             }
-            let Inserted::Only(new) = self.insert_batch(&open).await? else {
+            let Inserted::Only(new) = self.insert_batch(&unresolved).await? else {
                 return Ok(claims.into_iter().map(|claim| claim.unwrap_or(Claim::New)).collect());
             };
             for id in new {
@@ -122,7 +122,7 @@ impl<'a, C: Connection> Claimer<'a, C> {
     /// Inserts the records that do not exist yet.
     async fn insert_batch(&mut self, deliveries: &[Delivery]) -> Result<Inserted> {
         let insert = self.records.insert_query(self.group, deliveries, |sql| &sql.batch);
-        let mut row = one(self.conn.query(insert).await.map_err(error::of_claim::<C>)?)?;
+        let mut row = single_row(self.conn.query(insert).await.map_err(error::from_claim::<C>)?)?;
         if let Owner::Store(identity) = &mut self.owner {
             Identity::remember(identity, &mut row)?;
         }
@@ -169,12 +169,12 @@ impl<'a, C: Connection> Claimer<'a, C> {
             None => self.claim(delivery).await,
             Some(timeout) => self.claim_within(delivery, timeout).await,
         };
-        self.judge(&[delivery], claim)
+        self.track_result(&[delivery], claim)
     }
 
-    fn judge<T>(&self, deliveries: &[Delivery], claimed: Result<T>) -> Result<T> {
+    fn track_result<T>(&self, deliveries: &[Delivery], claimed: Result<T>) -> Result<T> {
         let ids = deliveries.iter().map(Delivery::id);
-        self.records.violations.judge::<C, T>(self.group, ids, claimed)
+        self.records.violations.track_result::<C, T>(self.group, ids, claimed)
     }
 
     async fn claim_within(&mut self, delivery: Delivery, timeout: Duration) -> Result<Claim> {
@@ -190,7 +190,7 @@ impl<'a, C: Connection> Claimer<'a, C> {
             None => self.claim_batch(deliveries).await,
             Some(timeout) => self.claim_batch_within(deliveries, timeout).await,
         };
-        self.judge(deliveries, claims)
+        self.track_result(deliveries, claims)
     }
 
     async fn claim_batch_within(&mut self, deliveries: &[Delivery], timeout: Duration) -> Result<Vec<Claim>> {

@@ -38,7 +38,7 @@ impl Records {
     }
 
     pub(crate) fn by_ids<'g>(&self, group: &'g ConsumerGroup, ids: Vec<Uuid>) -> Query<'g> {
-        self.on_records(&self.sql.find, group).bind(ids)
+        self.group_query(&self.sql.find, group).bind(ids)
     }
 
     /// Runs a query such as [`by_ids`](Self::by_ids).
@@ -58,7 +58,7 @@ impl Records {
         group: &ConsumerGroup,
         ids: Vec<Uuid>,
     ) -> Result<Vec<Uuid>> {
-        let find = self.on_records(&self.sql.find_ids, group).bind(ids);
+        let find = self.group_query(&self.sql.find_ids, group).bind(ids);
         let mut found = Vec::new();
         for mut row in rows(conn, find).await? {
             self.size.set(row.take(0)?);
@@ -83,8 +83,8 @@ impl Records {
 
     /// Returns an answer that is as durable as a commit.
     pub(crate) async fn find_durable_answer<C: Connection>(&self, conn: &mut C, key: &Key) -> Result<Option<Vec<u8>>> {
-        let rows = conn.query(self.keyed(&self.sql.find_answer, key)).await;
-        let mut rows = rows.map_err(|error| error::of_answer::<C>(error, &self.sql.table))?;
+        let rows = conn.query(self.key_query(&self.sql.find_answer, key)).await;
+        let mut rows = rows.map_err(|error| error::from_answer::<C>(error, &self.sql.table))?;
         let Some(mut row) = rows.pop() else { return Ok(None) };
         if row.take::<i64>(answer_row::HAS_STANDBYS)? != 0 {
             replicas::confirm(&self.spares, conn).await?;

@@ -2,8 +2,8 @@
 
 mod claimer;
 mod find;
-mod forecast;
 mod optimistic;
+mod predictor;
 mod sql;
 mod violations;
 
@@ -14,10 +14,10 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{Claim, ConsumerGroup, Delivery, Key, Result};
 use parking_lot::Mutex;
 
-pub(crate) use self::claimer::{ATTEMPTS, Claimer, Owner};
+pub(crate) use self::claimer::{Claimer, MAX_ATTEMPTS, Owner};
 pub(crate) use self::find::Found;
-use self::forecast::Forecast;
-use self::optimistic::Guess;
+use self::optimistic::OptimisticBatch;
+use self::predictor::DuplicatePredictor;
 use self::sql::{ClaimSql, Inserts};
 pub(crate) use self::sql::{find_records, fingerprint};
 use self::violations::{Violations, may_be_a_race};
@@ -31,7 +31,7 @@ pub(crate) struct Records {
     /// How long a claim waits for another transaction before it returns `InFlight`. `None` if it never does.
     pub(crate) in_flight_after: Option<Duration>,
     /// `None` without optimistic batches.
-    forecast: Option<Mutex<Forecast>>,
+    predictor: Option<Mutex<DuplicatePredictor>>,
     violations: Violations,
     size: TableSize,
     spares: Arc<Spares>,
@@ -43,7 +43,7 @@ impl Records {
         Self {
             sql: ClaimSql::new(&db.names),
             in_flight_after,
-            forecast: (is_optimistic && in_flight_after.is_none()).then(Mutex::default),
+            predictor: (is_optimistic && in_flight_after.is_none()).then(Mutex::default),
             violations: Violations::default(),
             size: TableSize::default(),
             spares: Arc::clone(&db.spares),
@@ -87,15 +87,15 @@ impl Records {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        let Some(forecast) = &self.forecast else {
+        let Some(predictor) = &self.predictor else {
             return self.claimer(tx, group).claim_batch_by_policy(deliveries).await;
         };
-        let guess = Guess::new(forecast, group, deliveries);
-        let claims = match guess.claim(self, tx).await? {
+        let batch = OptimisticBatch::new(predictor, group, deliveries);
+        let claims = match batch.claim(self, tx).await? {
             Some(claims) => claims,
             None => self.claimer(tx, group).claim_batch_by_policy(deliveries).await?,
         };
-        guess.compare_with(&claims);
+        batch.update_predictor(&claims);
         Ok(claims)
     }
 
@@ -106,21 +106,23 @@ impl Records {
     }
 
     pub(crate) async fn write_answer<C: Connection>(&self, conn: &mut C, key: &Key, answer: &[u8]) -> Result<()> {
-        let written = conn.query(self.keyed(&self.sql.write_answer, key).bind(answer)).await;
-        for mut row in written.map_err(|error| error::of_answer::<C>(error, &self.sql.table))? {
+        let written = conn
+            .query(self.key_query(&self.sql.write_answer, key).bind(answer))
+            .await;
+        for mut row in written.map_err(|error| error::from_answer::<C>(error, &self.sql.table))? {
             self.size.set(row.take(0)?);
         }
         Ok(())
     }
 
     /// Creates a query on the records of a group.
-    pub(crate) fn on_records<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
-        Query::new(self.size.mark(sql), self.prepared).bind(group.as_str())
+    pub(crate) fn group_query<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
+        Query::new(self.size.tag(sql), self.prepared).bind(group.as_str())
     }
 
     /// Creates a query whose first arguments are the group and the id.
-    pub(crate) fn keyed<'a>(&self, sql: &str, key: &'a Key) -> Query<'a> {
-        self.on_records(sql, key.group()).bind(key.id().as_uuid())
+    pub(crate) fn key_query<'a>(&self, sql: &str, key: &'a Key) -> Query<'a> {
+        self.group_query(sql, key.group()).bind(key.id().as_uuid())
     }
 
     /// Binds a batch to one of the statements that insert records.
@@ -131,11 +133,11 @@ impl Records {
         choose: fn(&Inserts) -> &str,
     ) -> Query<'g> {
         let ids: Vec<Uuid> = batch.iter().map(|delivery| delivery.id().as_uuid()).collect();
-        let query = |inserts| self.on_records(choose(inserts), group).bind(ids);
+        let query = |inserts| self.group_query(choose(inserts), group).bind(ids);
         if batch.iter().all(|delivery| delivery.fingerprint().is_none()) {
             return query(&self.sql.plain);
         }
-        let fingerprints = batch.iter().map(|one| fingerprint(*one).unwrap_or_default());
+        let fingerprints = batch.iter().map(|delivery| fingerprint(*delivery).unwrap_or_default());
         query(&self.sql.with_fingerprint).bind(fingerprints.collect::<Vec<Uuid>>())
     }
 }

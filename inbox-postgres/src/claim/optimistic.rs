@@ -1,4 +1,4 @@
-//! Claims a large batch with a plain `INSERT`, if the [`Forecast`] knows its duplicates.
+//! Claims a large batch with a plain `INSERT`, if the [`DuplicatePredictor`] knows its duplicates.
 
 use std::time::Instant;
 
@@ -8,29 +8,33 @@ use inbox_core::{Claim, ConsumerGroup, Delivery, Result};
 use parking_lot::Mutex;
 
 use super::Records;
-use super::forecast::Forecast;
+use super::predictor::DuplicatePredictor;
 use super::sql::batch_of_new_row;
 use crate::driver::Pool;
 use crate::error::{self, code};
 use crate::transaction::{Identity, PostgresTx};
 
 /// With fewer messages, the round trips cost much more than the records.
-const SMALLEST_BATCH: usize = 50;
+const MIN_BATCH_SIZE: usize = 50;
 
 /// A batch with what the forecast says of it.
-pub(crate) struct Guess<'g> {
-    forecast: &'g Mutex<Forecast>,
+pub(crate) struct OptimisticBatch<'g> {
+    predictor: &'g Mutex<DuplicatePredictor>,
     group: &'g ConsumerGroup,
     deliveries: &'g [Delivery],
     /// Whether each is expected to be a duplicate.
     is_known: Vec<bool>,
 }
 
-impl<'g> Guess<'g> {
-    pub(crate) fn new(forecast: &'g Mutex<Forecast>, group: &'g ConsumerGroup, deliveries: &'g [Delivery]) -> Self {
-        let is_known = forecast.lock().recognize(group, deliveries);
+impl<'g> OptimisticBatch<'g> {
+    pub(crate) fn new(
+        predictor: &'g Mutex<DuplicatePredictor>,
+        group: &'g ConsumerGroup,
+        deliveries: &'g [Delivery],
+    ) -> Self {
+        let is_known = predictor.lock().recognize(group, deliveries);
         Self {
-            forecast,
+            predictor,
             group,
             deliveries,
             is_known,
@@ -41,11 +45,11 @@ impl<'g> Guess<'g> {
     /// guess is wrong or not worth a try.
     pub(crate) async fn claim<P: Pool>(&self, records: &Records, tx: &mut PostgresTx<P>) -> Result<Option<Vec<Claim>>> {
         let new: Vec<Delivery> = self.select(self.deliveries, false).copied().collect();
-        if new.len() < SMALLEST_BATCH || tx.is_used() || !self.forecast.lock().is_reliable(Instant::now()) {
+        if new.len() < MIN_BATCH_SIZE || tx.is_used() || !self.predictor.lock().is_reliable(Instant::now()) {
             return Ok(None);
         }
         let known = self.select(self.deliveries, true);
-        let known: Vec<Uuid> = known.map(|one| one.id().as_uuid()).collect();
+        let known: Vec<Uuid> = known.map(|delivery| delivery.id().as_uuid()).collect();
         let insert = records.insert_query(self.group, &new, |inserts| &inserts.batch_of_new);
         let rows = match tx.rows(insert.bind(known)).await {
             Err(error) if error::has_code::<P::Connection>(&error, code::UNIQUE_VIOLATION) => {
@@ -70,24 +74,24 @@ impl<'g> Guess<'g> {
         records.wait_until_durable(tx.conn(), &found).await?;
         let duplicates = found.iter().map(|found| (found.id, Claim::Duplicate(found.processed)));
         let duplicates: HashMap<Uuid, Claim> = duplicates.collect();
-        let claim = |one: &Delivery| duplicates.get(&one.id().as_uuid()).cloned().unwrap_or(Claim::New);
+        let claim = |delivery: &Delivery| duplicates.get(&delivery.id().as_uuid()).cloned().unwrap_or(Claim::New);
         Ok(Some(self.deliveries.iter().map(claim).collect()))
     }
 
     async fn undo<P: Pool>(&self, tx: &mut PostgresTx<P>) -> Result<Option<Vec<Claim>>> {
-        self.forecast.lock().note_failure(Instant::now());
+        self.predictor.lock().note_failure(Instant::now());
         tx.start_over().await.map(|()| None)
     }
 
     /// Tells the forecast the answers.
-    pub(crate) fn compare_with(&self, claims: &[Claim]) {
-        let mut forecast = self.forecast.lock();
+    pub(crate) fn update_predictor(&self, claims: &[Claim]) {
+        let mut predictor = self.predictor.lock();
         self.select(claims, false)
-            .for_each(|claim| forecast.learn(claim.is_new()));
+            .for_each(|claim| predictor.learn(claim.is_new()));
     }
 
     fn select<'i, T>(&self, items: &'i [T], is_known: bool) -> impl Iterator<Item = &'i T> {
         let all = items.iter().zip(&self.is_known);
-        all.filter_map(move |(item, its)| (*its == is_known).then_some(item))
+        all.filter_map(move |(item, is_duplicate)| (*is_duplicate == is_known).then_some(item))
     }
 }

@@ -8,7 +8,7 @@ use crate::schema::{Names, literal, regclass};
 use crate::transaction::{HAS_STANDBYS, IDENTITY, identity_row};
 
 /// Names the conflict target, so that a violation of another unique index is an error and not a duplicate.
-const UNLESS_IT_EXISTS: &str = "ON CONFLICT (event_id, consumer_group) DO NOTHING";
+const ON_CONFLICT_DO_NOTHING: &str = "ON CONFLICT (event_id, consumer_group) DO NOTHING";
 
 const ROWS_WITH_FINGERPRINTS: &str = "\
 SELECT $1, a.event_id, nullif(a.fingerprint, '00000000-0000-0000-0000-000000000000')
@@ -79,7 +79,7 @@ impl ClaimSql {
         };
         format!(
             "INSERT INTO {table} (consumer_group, event_id{column}) VALUES ({group}, '{id}'{value}) \
-             {UNLESS_IT_EXISTS} RETURNING {IDENTITY}",
+             {ON_CONFLICT_DO_NOTHING} RETURNING {IDENTITY}",
             table = self.table,
             id = delivery.id().as_uuid(),
             group = literal(group.as_str()),
@@ -88,22 +88,22 @@ impl ClaimSql {
 }
 
 impl Inserts {
-    fn new(table: &str, further_column: &str, one_row: &str, many_rows: &str, known_ids: &str) -> Self {
-        let target = format!("{table} (consumer_group, event_id{further_column})");
-        let one = format!("INSERT INTO {target} VALUES ({one_row}) {UNLESS_IT_EXISTS}");
+    fn new(table: &str, extra_column: &str, one_row: &str, many_rows: &str, known_ids: &str) -> Self {
+        let target = format!("{table} (consumer_group, event_id{extra_column})");
+        let one = format!("INSERT INTO {target} VALUES ({one_row}) {ON_CONFLICT_DO_NOTHING}");
         Self {
             one_with_identity: format!("{one} RETURNING {IDENTITY}"),
             one,
             // Inserts the records in the order of the array, so that overlapping batches cannot deadlock.
             batch: format!(
-                "WITH claimed AS (INSERT INTO {target} {many_rows} {UNLESS_IT_EXISTS} RETURNING event_id)
+                "WITH claimed AS (INSERT INTO {target} {many_rows} {ON_CONFLICT_DO_NOTHING} RETURNING event_id)
                  SELECT {IDENTITY}, count(*), CASE WHEN count(*) < cardinality($2::uuid[])
                      THEN (SELECT string_agg(uuid_send(event_id), '') FROM claimed) END FROM claimed"
             ),
             // `has_key` inserts nothing. It fails if the primary key is gone, without which each id would be new.
             batch_of_new: format!(
                 "WITH known AS MATERIALIZED ({find}),
-                     has_key AS (INSERT INTO {target} {many_rows} WHERE false {UNLESS_IT_EXISTS}),
+                     has_key AS (INSERT INTO {target} {many_rows} WHERE false {ON_CONFLICT_DO_NOTHING}),
                      claimed AS (
                          INSERT INTO {target} {many_rows}
                          WHERE (SELECT count(*) = cardinality({known_ids}::uuid[]) FROM known) RETURNING 1)
@@ -140,5 +140,5 @@ fn size(table: &str) -> String {
 
 /// Returns a fingerprint as the table stores it.
 pub(crate) fn fingerprint(delivery: Delivery) -> Option<Uuid> {
-    delivery.fingerprint().map(|print| Uuid::from_bytes(print.into()))
+    delivery.fingerprint().map(|value| Uuid::from_bytes(value.into()))
 }

@@ -11,10 +11,10 @@ use crate::driver::Connection;
 use crate::error::{self, code};
 
 /// An id with this many violations in a row shows a fault of the schema.
-const IN_A_ROW: u8 = 3;
+const SCHEMA_FAULT_THRESHOLD: u8 = 3;
 
 /// Messages that another process finishes are never removed, so the counts start over at this size.
-const MOST_KEYS: usize = 10_000;
+const MAX_KEYS: usize = 10_000;
 
 /// The unique violations in a row of each message that has any.
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(super) struct Violations(Mutex<HashMap<Key, u8>>);
 
 impl Violations {
     /// Notes the result of a claim of these ids. Its [conflict](error::of_claim) becomes a fault of the schema if it repeats.
-    pub(super) fn judge<C: Connection, T>(
+    pub(super) fn track_result<C: Connection, T>(
         &self,
         group: &ConsumerGroup,
         mut ids: impl Iterator<Item = MessageId>,
@@ -33,8 +33,8 @@ impl Violations {
                 self.forget(group, &mut ids);
                 Ok(value)
             }
-            Err(error) if may_be_a_race::<C>(&error) && self.count(group, &mut ids) >= IN_A_ROW => {
-                Err(error::of_repeated_violation(error))
+            Err(error) if may_be_a_race::<C>(&error) && self.count(group, &mut ids) >= SCHEMA_FAULT_THRESHOLD => {
+                Err(error::from_repeated_violation(error))
             }
             Err(error) => Err(error),
         }
@@ -53,7 +53,7 @@ impl Violations {
     fn count(&self, group: &ConsumerGroup, ids: &mut dyn Iterator<Item = MessageId>) -> u8 {
         let keys: Vec<Key> = ids.map(|id| Key::new(group.clone(), id)).collect();
         let mut counts = self.0.lock();
-        if counts.len() >= MOST_KEYS && !keys.iter().any(|key| counts.contains_key(key)) {
+        if counts.len() >= MAX_KEYS && !keys.iter().any(|key| counts.contains_key(key)) {
             counts.clear();
         }
         let mut highest = 0;

@@ -18,8 +18,8 @@ pub(crate) trait AnyPool: Send + Sync {
     /// Runs a transaction on a connection from the pool.
     async fn run(&self, single: SingleQuery<'_>) -> Result<Vec<Row>>;
 
-    fn error_of_begin(&self, error: BoxError) -> Error;
-    fn error_of_statement(&self, error: BoxError) -> Error;
+    fn begin_error(&self, error: BoxError) -> Error;
+    fn statement_error(&self, error: BoxError) -> Error;
 }
 
 #[async_trait]
@@ -38,15 +38,15 @@ impl<P: Pool> AnyPool for P {
 
     async fn run(&self, single: SingleQuery<'_>) -> Result<Vec<Row>> {
         let conn = Borrowed::acquire(self).await;
-        conn.map_err(error::of_begin::<P::Connection>)?.run(single).await
+        conn.map_err(error::from_begin::<P::Connection>)?.run(single).await
     }
 
-    fn error_of_begin(&self, error: BoxError) -> Error {
-        error::of_begin::<P::Connection>(error)
+    fn begin_error(&self, error: BoxError) -> Error {
+        error::from_begin::<P::Connection>(error)
     }
 
-    fn error_of_statement(&self, error: BoxError) -> Error {
-        error::of_statement::<P::Connection>(error)
+    fn statement_error(&self, error: BoxError) -> Error {
+        error::from_statement::<P::Connection>(error)
     }
 }
 

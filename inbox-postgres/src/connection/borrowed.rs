@@ -23,18 +23,18 @@ impl<P: Pool> Borrowed<P> {
     }
 
     /// Returns the connection to the pool. The server must have confirmed the end of the transaction.
-    pub(crate) fn give_back(&mut self) {
+    pub(crate) fn release(&mut self) {
         self.0 = None;
     }
 
     /// Runs a whole transaction, and returns the connection to the pool.
     pub(crate) async fn run(mut self, single: SingleQuery<'_>) -> Result<Vec<Row>> {
         let begun = P::begin(self.get_mut(), single.setup).await;
-        begun.map_err(error::of_begin::<P::Connection>)?;
+        begun.map_err(error::from_begin::<P::Connection>)?;
         let rows = rows(self.get_mut(), single.query).await?;
         let ended = P::end(self.get_mut(), single.end).await;
-        ended.map_err(error::of_statement::<P::Connection>)?;
-        self.give_back();
+        ended.map_err(error::from_statement::<P::Connection>)?;
+        self.release();
         Ok(rows)
     }
 }

@@ -37,16 +37,16 @@ const MICROSECOND: Duration = Duration::from_micros(1);
 
 /// Runs a query on any connection.
 pub(crate) async fn rows<C: Connection>(conn: &mut C, query: Query<'_>) -> Result<Vec<Row>> {
-    conn.query(query).await.map_err(error::of_statement::<C>)
+    conn.query(query).await.map_err(error::from_statement::<C>)
 }
 
 /// Runs statements without arguments, and ignores their rows.
 pub(crate) async fn run_statements<C: Connection>(conn: &mut C, statements: &str) -> Result<()> {
-    conn.run(statements).await.map_err(error::of_statement::<C>)
+    conn.run(statements).await.map_err(error::from_statement::<C>)
 }
 
 /// Returns the row of a query that always has one.
-pub(crate) fn one(rows: Vec<Row>) -> Result<Row> {
+pub(crate) fn single_row(rows: Vec<Row>) -> Result<Row> {
     let row = rows.into_iter().next();
     row.ok_or_else(|| Error::new(ErrorKind::Store, "the database returned no row"))
 }

@@ -17,7 +17,7 @@ use crate::driver::{OpenListener, Pool, Row, SpareConnection};
 use crate::error;
 
 /// By the type and the address of the pool.
-static OF_POOLS: Registry<(TypeId, usize), Spares> = Registry::new();
+static BY_POOL: Registry<(TypeId, usize), Spares> = Registry::new();
 
 /// Finds a value again for as long as somebody holds it.
 pub(crate) struct Registry<K, T>(Mutex<BTreeMap<K, Weak<T>>>);
@@ -63,7 +63,7 @@ impl Spares {
             pool: Arc::new(pool.clone()),
         });
         match pool.shared_address() {
-            Some(address) => OF_POOLS.get_or_insert((TypeId::of::<P>(), address), new),
+            Some(address) => BY_POOL.get_or_insert((TypeId::of::<P>(), address), new),
             None => new,
         }
     }
@@ -90,7 +90,7 @@ impl SpareSlot {
     const LIFETIME: Duration = Duration::from_secs(3);
 
     /// How long a transaction may take, including its wait for earlier ones.
-    const TIME_LIMIT: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     /// Runs a transaction on the spare connection. Uses the pool if none can be opened, for example because the server
     /// allows no more connections.
@@ -106,18 +106,18 @@ impl SpareSlot {
                 return pool.run(single).await;
             };
             let begun = conn.run(&format!("BEGIN; {}", single.setup)).await;
-            begun.map_err(|error| pool.error_of_begin(error))?;
-            let of_statement = |error| pool.error_of_statement(error);
-            let rows = conn.query(single.query).await.map_err(of_statement)?;
-            conn.run(single.end).await.map_err(of_statement)?;
+            begun.map_err(|error| pool.begin_error(error))?;
+            let from_statement = |error| pool.statement_error(error);
+            let rows = conn.query(single.query).await.map_err(from_statement)?;
+            conn.run(single.end).await.map_err(from_statement)?;
             *slot = Some(conn);
             Ok(rows)
         };
-        Box::pin(async { timeout(Self::TIME_LIMIT, run).await.map_err(|_| error::no_answer())? })
+        Box::pin(async { timeout(Self::TIMEOUT, run).await.map_err(|_| error::timed_out())? })
     }
 
     async fn open(&self, pool: &dyn AnyPool) -> Option<SpareConnection> {
-        let opened = timeout(Self::TIME_LIMIT / 2, pool.open_spare()).await;
+        let opened = timeout(Self::TIMEOUT / 2, pool.open_spare()).await;
         let conn = match opened.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(conn) => conn?,
             Err(error) => {

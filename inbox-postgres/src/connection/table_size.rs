@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 
 /// Changes whenever the table has grown by a factor of 8, or has shrunk by much.
 #[derive(Default)]
-pub(crate) struct TableSize(Mutex<Mark>);
+pub(crate) struct TableSize(Mutex<SizeTag>);
 
 #[derive(Clone, Copy, Default)]
-struct Mark {
+struct SizeTag {
     class: u32,
     /// The statement that finds a table emptied has just been planned for that, so its text must not return when the table grows
     /// again. A few eras are enough, because the server drops all plans each time. Some drivers never drop a statement.
@@ -26,18 +26,18 @@ fn class(bytes: i64) -> u32 {
 
 impl TableSize {
     pub(crate) fn set(&self, bytes: i64) {
-        let mut mark = self.0.lock();
+        let mut tag = self.0.lock();
         // A size that is only a little lower can be from a slower statement.
-        if class(bytes.saturating_mul(4)) < mark.class {
-            mark.class = 0;
-            mark.era = (mark.era + 1) % ERAS;
+        if class(bytes.saturating_mul(4)) < tag.class {
+            tag.class = 0;
+            tag.era = (tag.era + 1) % ERAS;
         }
-        mark.class = mark.class.max(class(bytes));
+        tag.class = tag.class.max(class(bytes));
     }
 
     /// Returns the text of a statement for the current size.
-    pub(crate) fn mark(&self, sql: &str) -> String {
-        let Mark { class, era } = *self.0.lock();
+    pub(crate) fn tag(&self, sql: &str) -> String {
+        let SizeTag { class, era } = *self.0.lock();
         format!("{sql} /* size {class}, era {era} */")
     }
 }

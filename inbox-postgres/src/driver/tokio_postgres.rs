@@ -192,9 +192,9 @@ fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
 }
 
 fn is_stale(error: &(dyn StdError + 'static)) -> bool {
-    let of_server = match error.downcast_ref::<Error>() {
+    let server_error = match error.downcast_ref::<Error>() {
         Some(error) => error.as_db_error(),
         None => error.downcast_ref::<DbError>(),
     };
-    of_server.is_some_and(|error| means_stale_statement(error.code().code(), error.routine()))
+    server_error.is_some_and(|error| means_stale_statement(error.code().code(), error.routine()))
 }

@@ -46,7 +46,7 @@ fn message_of(error: &(dyn StdError + 'static)) -> String {
 }
 
 /// Converts the error of a statement on the inbox's table.
-pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
+pub(crate) fn from_statement<C: Connection>(error: BoxError) -> Error {
     let error = match error.downcast::<Error>() {
         Ok(error) => return *error,
         Err(error) => error,
@@ -66,7 +66,7 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
             ErrorKind::Schema,
             format!("a table is not suitable for an inbox: {text}; call `setup`, or compare it with `setup_sql`"),
         ),
-        // No statement violates a constraint of the table that `setup` creates, except as `of_claim` says.
+        // No statement violates a constraint of the table that `setup` creates, except as `from_claim` says.
         (_, code) if code.starts_with(code::CONSTRAINT_CLASS) => (ErrorKind::Schema, rejected_by_constraint(&text)),
         (_, code::UNDEFINED_STATEMENT | code::DUPLICATE_STATEMENT) => (
             ErrorKind::Unavailable,
@@ -109,10 +109,10 @@ pub(crate) fn of_statement<C: Connection>(error: BoxError) -> Error {
 }
 
 /// Converts the error of a claim's insert. During a `REINDEX`, the primary key can reject the loser of a race.
-pub(crate) fn of_claim<C: Connection>(error: BoxError) -> Error {
+pub(crate) fn from_claim<C: Connection>(error: BoxError) -> Error {
     let (_, code, text) = parts::<C>(&error);
     if code != code::UNIQUE_VIOLATION {
-        return of_statement::<C>(error);
+        return from_statement::<C>(error);
     }
     let message = format!(
         "another transaction may have claimed the same message: {text}; run the transaction again; if this repeats, look for \
@@ -122,7 +122,7 @@ pub(crate) fn of_claim<C: Connection>(error: BoxError) -> Error {
 }
 
 /// Converts the unique violation of a claim that has had several in a row.
-pub(crate) fn of_repeated_violation(error: Error) -> Error {
+pub(crate) fn from_repeated_violation(error: Error) -> Error {
     let text = message_of(error.source().unwrap_or(&error));
     Error::new(ErrorKind::Schema, rejected_by_constraint(&text)).with_source(error)
 }
@@ -134,7 +134,7 @@ fn rejected_by_constraint(text: &str) -> String {
 }
 
 /// Converts the error of a statement that creates the inbox's tables.
-pub(crate) fn of_setup<C: Connection>(error: BoxError, sql: &str) -> Error {
+pub(crate) fn from_setup<C: Connection>(error: BoxError, sql: &str) -> Error {
     if let (ErrorKind::Denied, _, text) = parts::<C>(&error) {
         let message = format!(
             "could not create or migrate the inbox's tables: {text}; run the following SQL as a privileged role, and \
@@ -142,22 +142,22 @@ pub(crate) fn of_setup<C: Connection>(error: BoxError, sql: &str) -> Error {
         );
         return Error::new(ErrorKind::Denied, message).with_source(error);
     }
-    of_statement::<C>(error)
+    from_statement::<C>(error)
 }
 
 /// Converts the error of a statement that writes or reads an answer.
-pub(crate) fn of_answer<C: Connection>(error: BoxError, table: &str) -> Error {
+pub(crate) fn from_answer<C: Connection>(error: BoxError, table: &str) -> Error {
     if code_of::<C>(&*error).as_deref() == Some(code::UNDEFINED_COLUMN) {
         let message = format!("{table} has no column for answers; run ALTER TABLE {table} ADD COLUMN answer bytea");
         return Error::new(ErrorKind::Schema, message).with_source(error);
     }
-    of_statement::<C>(error)
+    from_statement::<C>(error)
 }
 
 /// Converts the error of connecting, or of a `BEGIN`, which is when a pooler connects.
 ///
 /// Proxies have codes of their own, and no table is involved yet. So an error is an outage unless it says otherwise.
-pub(crate) fn of_begin<C: Connection>(error: BoxError) -> Error {
+pub(crate) fn from_begin<C: Connection>(error: BoxError) -> Error {
     let error = match error.downcast::<Error>() {
         Ok(error) => return *error,
         Err(error) => error,
@@ -201,7 +201,7 @@ pub(crate) fn of_begin<C: Connection>(error: BoxError) -> Error {
             format!("access to the database was denied: {text}; check the role's password and privileges"),
         ),
         (ErrorKind::Busy | ErrorKind::Conflict | ErrorKind::Unavailable | ErrorKind::InvalidInput, _) => {
-            return of_statement::<C>(error);
+            return from_statement::<C>(error);
         }
         _ => (ErrorKind::Unavailable, format!("the database is unavailable: {text}")),
     };
@@ -231,20 +231,20 @@ pub(crate) const INVALID_URL: &str =
 
 /// Converts the error of opening a new pool. That has no other users, so a timeout is the server's.
 #[cfg(feature = "sqlx")]
-pub(crate) fn of_connect<C: Connection>(error: BoxError) -> Error {
+pub(crate) fn from_connect<C: Connection>(error: BoxError) -> Error {
     let (kind, message) = match kind_of::<C>(&*error) {
         Some(ErrorKind::InvalidInput) => (ErrorKind::InvalidInput, INVALID_URL),
         Some(ErrorKind::Busy) => (
             ErrorKind::Unavailable,
             "the database accepts no connection; check its address, and whether it runs",
         ),
-        _ => return of_begin::<C>(error),
+        _ => return from_begin::<C>(error),
     };
     Error::new(kind, message).with_source(error)
 }
 
 /// Converts the error of a commit.
-pub(crate) fn of_commit<C: Connection>(error: BoxError) -> Error {
+pub(crate) fn from_commit<C: Connection>(error: BoxError) -> Error {
     let error = match error.downcast::<Error>() {
         Ok(error) => return *error,
         Err(error) => error,
@@ -256,7 +256,7 @@ pub(crate) fn of_commit<C: Connection>(error: BoxError) -> Error {
             "a statement failed, but the handler did not return the error, so PostgreSQL rolled back the transaction; \
              return the error, or run statements that may fail in a savepoint",
         ),
-        ErrorKind::TransactionEnded => return handler_ended_it(error),
+        ErrorKind::TransactionEnded => return ended_by_handler(error),
         // The server may have committed before the connection broke.
         _ if code.is_empty() => outcome_unknown(&text),
         ErrorKind::Unavailable if !code::is_session_timeout(&code) => outcome_unknown(&text),
@@ -273,20 +273,20 @@ pub(crate) fn of_commit<C: Connection>(error: BoxError) -> Error {
 }
 
 /// Converts the error of a commit that was followed by a wait for standbys. A cancellation may have ended either.
-pub(crate) fn of_confirmed_commit<C: Connection>(error: BoxError) -> Error {
+pub(crate) fn from_confirmed_commit<C: Connection>(error: BoxError) -> Error {
     match parts::<C>(&error) {
         (ErrorKind::Busy, _, text) => outcome_unknown(&text).with_source(error),
-        _ => of_commit::<C>(error),
+        _ => from_commit::<C>(error),
     }
 }
 
 /// Converts an error that looks like a rejected commit, but without proof that the transaction was rolled back.
-pub(crate) fn of_unproven_rejection(error: &Error) -> Error {
+pub(crate) fn from_unproven_rejection(error: &Error) -> Error {
     outcome_unknown(&message_of(error.source().unwrap_or(error)))
 }
 
 /// Completes the error of a commit or rollback, if it is unknown whether the transaction was committed before.
-pub(crate) fn of_unknown_early_end<C: Connection>(error: &Error, cause: BoxError) -> Error {
+pub(crate) fn from_unknown_early_end<C: Connection>(error: &Error, cause: BoxError) -> Error {
     let message = format!("{error}; it is unknown whether the transaction was committed");
     match error.source().and_then(code_of::<C>).as_deref() {
         // Nothing suggests that the handler has ended it.
@@ -297,19 +297,19 @@ pub(crate) fn of_unknown_early_end<C: Connection>(error: &Error, cause: BoxError
 }
 
 /// Completes the error of a commit or rollback, once it is proven whether the transaction was committed before.
-pub(crate) fn of_early_end<C: Connection>(error: Error, was_committed: bool) -> Error {
+pub(crate) fn from_early_end<C: Connection>(error: Error, was_committed: bool) -> Error {
     // The handler began no other transaction, so each later statement committed itself.
     let is_autocommit = has_code::<C>(&error, code::NO_TRANSACTION);
     match (was_committed, is_autocommit) {
         (true, true) => error.with_early_end(EarlyEnd::Committed),
-        (true, false) => handler_ended_it(error.into()).with_early_end(EarlyEnd::PartlyCommitted),
+        (true, false) => ended_by_handler(error.into()).with_early_end(EarlyEnd::PartlyCommitted),
         (false, true) => error.with_early_end(EarlyEnd::PartlyRolledBack),
         (false, false) => error.with_early_end(EarlyEnd::RolledBack),
     }
 }
 
 /// Completes the error of a guarded commit or rollback. The guard's work looks like any other broken connection.
-pub(crate) fn of_guarded_end(error: Error) -> Error {
+pub(crate) fn from_guarded_end(error: Error) -> Error {
     if !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown) {
         return error;
     }
@@ -326,9 +326,9 @@ pub(crate) fn is_left_over<C: Connection>(error: &(dyn StdError + 'static)) -> b
 }
 
 /// Converts the error of a rollback. A server that cannot roll back is lost, whichever code a proxy has for that.
-pub(crate) fn of_rollback<C: Connection>(error: BoxError) -> Error {
+pub(crate) fn from_rollback<C: Connection>(error: BoxError) -> Error {
     match parts::<C>(&error) {
-        (ErrorKind::TransactionEnded, ..) => handler_ended_it(error),
+        (ErrorKind::TransactionEnded, ..) => ended_by_handler(error),
         (_, _, text) => Error::new(ErrorKind::Unavailable, format!("the rollback failed: {text}")).with_source(error),
     }
 }
@@ -352,7 +352,7 @@ pub(crate) fn outcome_unknown(cause: &str) -> Error {
     )
 }
 
-fn handler_ended_it(error: BoxError) -> Error {
+fn ended_by_handler(error: BoxError) -> Error {
     Error::new(
         ErrorKind::TransactionEnded,
         "the handler ended the transaction with its own COMMIT or ROLLBACK, so only some of its changes may be stored; \
@@ -362,7 +362,7 @@ fn handler_ended_it(error: BoxError) -> Error {
 }
 
 /// Explains the error of an enqueue whose message somebody has leased after the statement had looked at it.
-pub(crate) fn of_enqueue<C: Connection>(error: Error) -> Error {
+pub(crate) fn from_enqueue<C: Connection>(error: Error) -> Error {
     let code = error.source().and_then(code_of::<C>);
     if !matches!(code.as_deref(), Some(code::UNDEFINED_OBJECT | code::UNIQUE_VIOLATION)) {
         return error;
@@ -382,6 +382,6 @@ pub(crate) fn has_code<C: Connection>(error: &Error, code: &str) -> bool {
     error.source().and_then(code_of::<C>).as_deref() == Some(code)
 }
 
-pub(crate) fn no_answer() -> Error {
+pub(crate) fn timed_out() -> Error {
     Error::new(ErrorKind::Unavailable, "the database did not answer in time")
 }

@@ -7,7 +7,7 @@ use inbox_core::{PendingMessage, PendingState};
 
 /// The result of a cheap look at a group.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Glance {
+pub(crate) struct QueueProbe {
     /// The state of the messages to take next, if any may be due.
     pub(crate) due: Option<PendingState>,
     /// Whether a waiting or running message has an ordering key.
@@ -16,10 +16,10 @@ pub(crate) struct Glance {
 
 /// What has come before a take.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Occasion {
+pub(crate) enum TakeTrigger {
     #[default]
     Poll,
-    Wakeup,
+    Notification,
 }
 
 #[derive(Default)]
@@ -31,48 +31,49 @@ pub(crate) struct Backlog {
     /// Whether takes have only got single messages without keys after wake-ups, since one has found nothing.
     pub(super) is_idle: bool,
     /// Whether the last take after a wake-up has got a message without a key. In a fleet, most get nothing.
-    trusts_wakeups: bool,
-    next_occasion: Occasion,
+    trusts_notifications: bool,
+    next_trigger: TakeTrigger,
     sweep: Sweep,
 }
 
 impl Backlog {
-    pub(crate) const fn note_wakeup(&mut self) {
-        self.next_occasion = Occasion::Wakeup;
+    pub(crate) const fn note_notification(&mut self) {
+        self.next_trigger = TakeTrigger::Notification;
     }
 
     /// A wake-up counts only for one take.
-    pub(crate) fn start_take(&mut self) -> Occasion {
-        let occasion = mem::take(&mut self.next_occasion);
-        if occasion == Occasion::Wakeup && self.trusts_wakeups {
+    pub(crate) fn start_take(&mut self) -> TakeTrigger {
+        let trigger = mem::take(&mut self.next_trigger);
+        if trigger == TakeTrigger::Notification && self.trusts_notifications {
             self.set_busy(true);
         }
-        occasion
+        trigger
     }
 
-    pub(crate) fn end_take(&mut self, occasion: Occasion, taken: &[PendingMessage]) {
-        if occasion == Occasion::Wakeup {
-            self.trusts_wakeups = taken.first().is_some_and(|first| first.ordering_key.is_none());
+    pub(crate) fn end_take(&mut self, trigger: TakeTrigger, taken: &[PendingMessage]) {
+        if trigger == TakeTrigger::Notification {
+            self.trusts_notifications = taken.first().is_some_and(|first| first.ordering_key.is_none());
         }
         let is_lone_message = self.is_idle && taken.len() == 1;
         if taken.is_empty() || is_lone_message {
             self.set_busy(false);
         }
-        self.is_idle = taken.is_empty() || (is_lone_message && occasion == Occasion::Wakeup && self.trusts_wakeups);
+        self.is_idle =
+            taken.is_empty() || (is_lone_message && trigger == TakeTrigger::Notification && self.trusts_notifications);
     }
 
     /// Returns what the next take can assume, or `None` if it should begin with a glance.
-    pub(crate) fn guess(&self) -> Option<Glance> {
-        self.busy_since.filter(|start| start.elapsed() < Sweep::PAUSE)?;
-        Some(Glance {
+    pub(crate) fn assumed_probe(&self) -> Option<QueueProbe> {
+        self.busy_since.filter(|start| start.elapsed() < Sweep::INTERVAL)?;
+        Some(QueueProbe {
             due: Some(PendingState::Waiting),
             has_keys: self.has_keys,
         })
     }
 
-    pub(crate) fn note_glance(&mut self, glance: Glance) {
-        self.busy_since = glance.due.map(|_| Instant::now());
-        self.has_keys = glance.has_keys;
+    pub(crate) fn note_probe(&mut self, probe: QueueProbe) {
+        self.busy_since = probe.due.map(|_| Instant::now());
+        self.has_keys = probe.has_keys;
     }
 
     /// Notes whether the next take is likely to find a message.
@@ -83,17 +84,17 @@ impl Backlog {
     /// Returns the key to start with, if it is time for a sweep.
     pub(crate) fn start_sweep(&mut self) -> Option<String> {
         let sweep = &mut self.sweep;
-        if sweep.rests_since.is_some_and(|start| start.elapsed() < Sweep::PAUSE) {
+        if sweep.idle_since.is_some_and(|start| start.elapsed() < Sweep::INTERVAL) {
             return None;
         }
-        sweep.rests_since = Some(Instant::now());
+        sweep.idle_since = Some(Instant::now());
         Some(sweep.next_key.clone())
     }
 
     /// A sweep that has repaired something continues with the next take.
     pub(crate) fn end_sweep(&mut self, next_key: String, has_repaired: bool) {
-        let rests_since = (!has_repaired).then(Instant::now);
-        self.sweep = Sweep { next_key, rests_since };
+        let idle_since = (!has_repaired).then(Instant::now);
+        self.sweep = Sweep { next_key, idle_since };
     }
 }
 
@@ -101,9 +102,9 @@ impl Backlog {
 #[derive(Default)]
 struct Sweep {
     next_key: String,
-    rests_since: Option<Instant>,
+    idle_since: Option<Instant>,
 }
 
 impl Sweep {
-    const PAUSE: Duration = Duration::from_secs(1);
+    const INTERVAL: Duration = Duration::from_secs(1);
 }

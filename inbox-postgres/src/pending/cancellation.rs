@@ -31,12 +31,12 @@ pub(crate) enum Cursor {
 }
 
 /// Prevents the commit of a transaction if it is dropped before [`finish`](Self::finish).
-pub(crate) struct Unfinished<'t, T: Transaction> {
+pub(crate) struct CancelGuard<'t, T: Transaction> {
     pub(crate) tx: &'t mut T,
     cursor: Cursor,
 }
 
-impl<'t, T: Transaction> Unfinished<'t, T> {
+impl<'t, T: Transaction> CancelGuard<'t, T> {
     pub(crate) async fn begin(tx: &'t mut T, needed: Cursor) -> Result<Self> {
         let cursor = if T::QUEUES_STATEMENTS { Cursor::OnDrop } else { needed };
         if cursor == Cursor::InAdvance {
@@ -51,12 +51,12 @@ impl<'t, T: Transaction> Unfinished<'t, T> {
             return result;
         }
         let closed = run_statements(self.tx, &format!("CLOSE {CURSOR}")).await;
-        let answer = result?;
-        closed.map(|()| answer)
+        let value = result?;
+        closed.map(|()| value)
     }
 }
 
-impl<T: Transaction> Drop for Unfinished<'_, T> {
+impl<T: Transaction> Drop for CancelGuard<'_, T> {
     fn drop(&mut self) {
         if self.cursor == Cursor::OnDrop {
             // A name that is taken would be a failed statement, which nobody sees.

@@ -6,9 +6,9 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, PendingCounts, Result};
 
 use super::PendingTable;
-use super::bounds::{Bounds, Surveyor};
+use super::bounds::{Bounds, BoundsTracker};
 use super::row::state;
-use super::sql::bounds::MOST_STRAGGLERS;
+use super::sql::bounds::MAX_STRAGGLERS;
 use super::sql::signatures::{count_row, oldest_row};
 use crate::connection::time;
 use crate::driver::{Pool, Query, Row};
@@ -30,16 +30,16 @@ impl CountStart {
 
 impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn count_all(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        let surveyor = &self.state.groups.of(group).surveyor;
-        let bounds = surveyor.bounds(self, group).await?;
+        let tracker = &self.state.groups.of(group).tracker;
+        let bounds = tracker.bounds(self, group).await?;
         let began = Instant::now();
         let rows = if let Some(bounds) = bounds {
-            self.count_within(group, &bounds, surveyor).await?
+            self.count_within(group, &bounds, tracker).await?
         } else {
-            let count = self.on_pending(&self.sql.messages.count, group);
+            let count = self.group_query(&self.sql.messages.count, group);
             self.inspect(&self.db.setups.read_committed, count).await?
         };
-        surveyor.spent(began.elapsed());
+        tracker.record_search(began.elapsed());
         let mut counts = PendingCounts::default();
         for mut row in rows {
             let count: i64 = row.take(count_row::COUNT)?;
@@ -49,25 +49,25 @@ impl<P: Pool> PendingTable<'_, P> {
         Ok(counts)
     }
 
-    async fn count_within(&self, group: &ConsumerGroup, bounds: &Bounds, surveyor: &Surveyor) -> Result<Vec<Row>> {
-        let earlier = surveyor.count_start.lock().clone();
+    async fn count_within(&self, group: &ConsumerGroup, bounds: &Bounds, tracker: &BoundsTracker) -> Result<Vec<Row>> {
+        let earlier = tracker.count_start.lock().clone();
         let earlier = earlier.filter(|start| start.timeline == bounds.timeline);
-        let query = (earlier.unwrap_or_default()).bind(self.on_pending(&self.sql.bounds.oldest, group));
+        let query = (earlier.unwrap_or_default()).bind(self.group_query(&self.sql.bounds.oldest, group));
 
         let mut tx = self.db.begin_with(&self.db.setups.with_indexes).await?;
         let mut oldest = Vec::new();
         for mut row in tx.rows(query.bind(bounds.settled)).await? {
             oldest.push((row.take(oldest_row::ID)?, row.take(oldest_row::CREATED_AT)?));
         }
-        let bound = oldest.get(MOST_STRAGGLERS).map_or(bounds.settled, |(_, time)| *time);
+        let bound = oldest.get(MAX_STRAGGLERS).map_or(bounds.settled, |(_, time)| *time);
         oldest.retain(|(_, time)| *time < bound);
         let start = CountStart {
             timeline: bounds.timeline.clone(),
             bound: Some(bound),
             stragglers: oldest.into_iter().map(|(id, _)| id).collect(),
         };
-        let query = start.bind(self.on_pending(&self.sql.messages.count_within, group));
-        *surveyor.count_start.lock() = Some(start);
+        let query = start.bind(self.group_query(&self.sql.messages.count_within, group));
+        *tracker.count_start.lock() = Some(start);
         let rows = tx.rows(query).await?;
         tx.rollback().await?;
         Ok(rows)

@@ -5,13 +5,13 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Enqueued, Error, PendingMessage, Processed, Result, duration_to_micros};
 
 use super::PendingTable;
-use super::cancellation::{Cursor, Unfinished};
-use super::park::{Delayed, bind_all, portions};
+use super::cancellation::{CancelGuard, Cursor};
+use super::park::{Delayed, bind_all, chunks};
 use super::row::{bind_message, stored_key};
 use super::sql::enqueue::Enqueues;
 use super::sql::signatures::enqueued_row;
-use crate::claim::{ATTEMPTS, fingerprint};
-use crate::connection::{one, rows, ticks};
+use crate::claim::{MAX_ATTEMPTS, fingerprint};
+use crate::connection::{rows, single_row, ticks};
 use crate::driver::{Connection, Pool, Query, Transaction};
 use crate::error;
 use crate::transaction::Identity;
@@ -23,17 +23,17 @@ impl<P: Pool> PendingTable<'_, P> {
         messages: &[Delayed<'_>],
     ) -> Result<Vec<Result<Enqueued>>> {
         let cursor = self.cursor_for(tx, messages).unwrap_or(Cursor::InAdvance);
-        let unfinished = Unfinished::begin(tx, cursor).await?;
-        let answers = self.enqueue_on(&mut *unfinished.tx, &mut None, messages).await;
-        unfinished.finish(answers).await
+        let guard = CancelGuard::begin(tx, cursor).await?;
+        let results = self.enqueue_on(&mut *guard.tx, &mut None, messages).await;
+        guard.finish(results).await
     }
 
     /// Returns `None` unless the enqueue is a single statement that is known to be prepared.
     fn cursor_for<T: Transaction>(&self, tx: &mut T, messages: &[Delayed<'_>]) -> Option<Cursor> {
         let statements = self.known_statements().filter(|_| !T::QUEUES_STATEMENTS)?;
-        let sql = statements.enqueue.fitting()?.for_count(messages.len());
-        let is_at_once = portions(messages).ok()?.count() == 1 && tx.has_prepared(&self.state.size.mark(sql));
-        is_at_once.then_some(Cursor::NotNeeded)
+        let sql = statements.enqueue.cached()?.for_count(messages.len());
+        let is_sent_on_first_poll = chunks(messages).ok()?.count() == 1 && tx.has_prepared(&self.state.size.tag(sql));
+        is_sent_on_first_poll.then_some(Cursor::NotNeeded)
     }
 
     pub(crate) async fn enqueue_on<C: Connection>(
@@ -42,54 +42,56 @@ impl<P: Pool> PendingTable<'_, P> {
         identity: &mut Option<Identity>,
         messages: &[Delayed<'_>],
     ) -> Result<Vec<Result<Enqueued>>> {
-        let portions: Vec<_> = portions(messages)?.collect();
+        let chunks: Vec<_> = chunks(messages)?.collect();
         let mut duplicates = HashMap::new();
-        for portion in portions {
+        for chunk in chunks {
             let table = self.with_qualified_names(conn).await?;
-            duplicates.extend(table.enqueue_portion(conn, identity, portion.to_vec()).await?);
+            duplicates.extend(table.enqueue_chunk(conn, identity, chunk.to_vec()).await?);
         }
-        let answer = |pending| match duplicates.get(&id(pending)) {
+        let result = |pending| match duplicates.get(&id(pending)) {
             Some(&record) => Enqueued::duplicate_of(pending, record),
             None => Ok(Enqueued::New),
         };
-        Ok(messages.iter().map(|&(pending, _)| answer(pending)).collect())
+        Ok(messages.iter().map(|&(pending, _)| result(pending)).collect())
     }
 
     /// Enqueues at least one message, and returns the records of the duplicates.
-    async fn enqueue_portion<C: Connection>(
+    async fn enqueue_chunk<C: Connection>(
         &self,
         conn: &mut C,
         identity: &mut Option<Identity>,
-        mut open: Vec<Delayed<'_>>,
+        mut unresolved: Vec<Delayed<'_>>,
     ) -> Result<HashMap<Uuid, Processed>> {
         let sql = self.enqueue_sql(conn).await?;
-        let group = &open[0].0.group;
+        let group = &unresolved[0].0.group;
         let mut duplicates = HashMap::new();
-        for attempt in 0..ATTEMPTS {
+        for attempt in 0..MAX_ATTEMPTS {
             // Only the first attempt trusts that a pending message has a record. Another program may have deleted it.
-            let query = self.enqueue_query(sql, group, &open).bind(i64::from(attempt == 0));
-            let mut row = one(rows(conn, query).await.map_err(error::of_enqueue::<C>)?)?;
+            let query = self
+                .enqueue_query(sql, group, &unresolved)
+                .bind(i64::from(attempt == 0));
+            let mut row = single_row(rows(conn, query).await.map_err(error::from_enqueue::<C>)?)?;
             Identity::remember(identity, &mut row)?;
             let new: HashSet<Uuid> = row.take::<Vec<Uuid>>(enqueued_row::NEW)?.into_iter().collect();
             let leased: Vec<Uuid> = row.take(enqueued_row::LEASED)?;
             self.state.size.set(row.take(enqueued_row::TABLE_SIZE)?);
-            let mut due = open.iter().filter(|(_, delay)| delay.is_zero());
+            let mut due = unresolved.iter().filter(|(_, delay)| delay.is_zero());
             if due.any(|(pending, _)| new.contains(&id(pending))) {
                 self.announce(*identity, group);
             }
 
-            open.retain(|(pending, _)| !new.contains(&id(pending)));
-            if !open.is_empty() {
-                let ids: Vec<Uuid> = open.iter().map(|(pending, _)| id(pending)).collect();
-                let find = self.records.on_records(&self.sql.find_records, group).bind(ids);
+            unresolved.retain(|(pending, _)| !new.contains(&id(pending)));
+            if !unresolved.is_empty() {
+                let ids: Vec<Uuid> = unresolved.iter().map(|(pending, _)| id(pending)).collect();
+                let find = self.records.group_query(&self.sql.find_records, group).bind(ids);
                 let records = self.records.find_durable(conn, find).await?;
                 duplicates.extend(records.into_iter().map(|found| (found.id, found.processed)));
-                open.retain(|(pending, _)| !duplicates.contains_key(&id(pending)));
+                unresolved.retain(|(pending, _)| !duplicates.contains_key(&id(pending)));
             }
-            if let Some((pending, _)) = open.iter().find(|(pending, _)| leased.contains(&id(pending))) {
+            if let Some((pending, _)) = unresolved.iter().find(|(pending, _)| leased.contains(&id(pending))) {
                 return Err(Error::not_enqueued(&pending.key()));
             }
-            if open.is_empty() {
+            if unresolved.is_empty() {
                 return Ok(duplicates);
             }
         }
@@ -100,7 +102,7 @@ impl<P: Pool> PendingTable<'_, P> {
     /// deadlock, and parks the messages in the given order.
     fn enqueue_query<'q>(&self, sql: &Enqueues, group: &'q ConsumerGroup, messages: &[Delayed<'q>]) -> Query<'q> {
         let fingerprint = |pending: &PendingMessage| fingerprint(pending.delivery()).unwrap_or_default();
-        let query = self.on_pending(sql.for_count(messages.len()), group);
+        let query = self.group_query(sql.for_count(messages.len()), group);
         if let [(pending, delay)] = *messages {
             let message = &pending.message;
             return bind_message(query, message)
@@ -120,7 +122,7 @@ impl<P: Pool> PendingTable<'_, P> {
     /// Returns the statements that fit the table of records. Only the first call asks the server.
     async fn enqueue_sql<C: Connection>(&self, conn: &mut C) -> Result<&Enqueues> {
         let sql = &self.sql.enqueue;
-        if let Some(known) = sql.fitting() {
+        if let Some(known) = sql.cached() {
             return Ok(known);
         }
         let mut found = rows(conn, Query::unprepared(&sql.count_fingerprints)).await?;

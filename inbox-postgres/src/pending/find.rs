@@ -19,14 +19,14 @@ impl<P: Pool> PendingTable<'_, P> {
         keys: &[String],
     ) -> Result<Vec<String>> {
         let texts: Vec<String> = keys.iter().map(|key| stored_key(key)).collect();
-        let query = self.on_pending(&self.sql.messages.blocked_keys, group).bind(texts);
+        let query = self.group_query(&self.sql.messages.blocked_keys, group).bind(texts);
         let blocked: HashSet<String> = values(tx.rows(query).await?)?;
         let is_blocked = |key: &&String| blocked.contains(&stored_key(key));
         Ok(keys.iter().filter(is_blocked).cloned().collect())
     }
 
     pub(crate) async fn find(&self, key: &Key) -> Result<Option<PendingMessage>> {
-        let find = self.on_message(&self.sql.messages.find, key);
+        let find = self.message_query(&self.sql.messages.find, key);
         let rows = self.inspect(&self.db.setups.read_committed, find).await?;
         rows.into_iter().next().map(|row| read(row, key.group())).transpose()
     }
@@ -40,7 +40,7 @@ impl<P: Pool> PendingTable<'_, P> {
     ) -> Result<Vec<PendingMessage>> {
         let states = state.map_or(PendingState::ALL.to_vec(), |state| vec![state]);
         let states: Vec<String> = states.iter().map(|state| state.as_str().to_owned()).collect();
-        let list = self.on_pending(&self.sql.messages.list, group).bind(states);
+        let list = self.group_query(&self.sql.messages.list, group).bind(states);
         let list = bind_page(list, after, limit);
         let rows = self.inspect(&self.db.setups.in_index_order, list).await?;
         rows.into_iter().map(|row| read(row, group)).collect()

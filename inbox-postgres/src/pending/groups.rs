@@ -8,7 +8,7 @@ use inbox_core::ConsumerGroup;
 use parking_lot::Mutex;
 
 use super::backlog::Backlog;
-use super::bounds::Surveyor;
+use super::bounds::BoundsTracker;
 
 /// A group that was not used for this long makes room for others, as with an outbox for each tenant.
 const EXPIRY: Duration = Duration::from_mins(10);
@@ -16,7 +16,7 @@ const EXPIRY: Duration = Duration::from_mins(10);
 #[derive(Default)]
 pub(super) struct GroupState {
     pub(super) backlog: Mutex<Backlog>,
-    pub(super) surveyor: Surveyor,
+    pub(super) tracker: BoundsTracker,
 }
 
 /// With the time of the last use.
@@ -39,9 +39,9 @@ impl Groups {
     }
 
     /// Ignores a group that this store only writes to.
-    pub(super) fn note_wakeup(&self, group: &ConsumerGroup) {
+    pub(super) fn note_notification(&self, group: &ConsumerGroup) {
         if let Some((state, _)) = self.0.lock().get(group) {
-            state.backlog.lock().note_wakeup();
+            state.backlog.lock().note_notification();
         }
     }
 }

@@ -18,7 +18,7 @@ impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
         let mut tx = self.db.begin_read_committed().await?;
         self.db.remember_session(&mut tx).await?;
-        let acquire = self.on_message(&self.sql.messages.acquire, key);
+        let acquire = self.message_query(&self.sql.messages.acquire, key);
         let leased = tx.rows(acquire.bind(duration_to_micros(lease))).await?;
         // This needs a separate statement, to see records that were committed while the first one waited.
         let find = self.records.by_ids(key.group(), vec![key.id().as_uuid()]);
@@ -39,7 +39,7 @@ impl<P: Pool> PendingTable<'_, P> {
             }
             return Ok(Acquired::Leased(lease));
         }
-        let remaining = tx.rows(self.on_message(&self.sql.messages.remaining, key)).await?;
+        let remaining = tx.rows(self.message_query(&self.sql.messages.remaining, key)).await?;
         tx.rollback().await?;
         let remaining: Option<i64> = remaining.into_iter().next().map_or(Ok(None), |mut row| row.take(0))?;
         Ok(Acquired::InFlight(match remaining {
@@ -50,19 +50,19 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 
     pub(crate) async fn renew(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-        let renew = self.on_leases(&self.sql.messages.renew, group, leases);
+        let renew = self.leases_query(&self.sql.messages.renew, group, leases);
         let renew = renew.bind(duration_to_micros(duration));
         were_returned(leases, self.db.run_urgently(renew).await?)
     }
 
     pub(crate) async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let fail = self.on_message(&self.sql.messages.fail, key).bind(token);
+        let fail = self.message_query(&self.sql.messages.fail, key).bind(token);
         self.change(fail.bind(text(error)).bind(retry_after.map(duration_to_micros)))
             .await
     }
 
     pub(crate) async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        let block = self.on_message(&self.sql.messages.block, key).bind(token);
+        let block = self.message_query(&self.sql.messages.block, key).bind(token);
         let block = block.bind(text(error)).bind(None::<i64>);
         self.change(block.bind(text(Blocker::state_for(error).as_str()))).await
     }
@@ -74,7 +74,7 @@ impl<P: Pool> PendingTable<'_, P> {
         from: SystemTime,
         limit: u32,
     ) -> Result<Vec<SystemTime>> {
-        let query = self.on_pending(&self.sql.bring_forward, group).bind(text(reason));
+        let query = self.group_query(&self.sql.bring_forward, group).bind(text(reason));
         let query = query.bind(ticks(from)).bind(i64::from(limit));
         let rows = self.db.run_with(&self.db.setups.with_indexes, query).await?;
         let due = |mut row: Row| time(&mut row, 0).transpose();
@@ -98,7 +98,7 @@ impl<P: Pool> PendingTable<'_, P> {
     /// Gives back leases that the caller will not get. If they expired, each message would lose an attempt.
     pub(super) async fn undo_leases(&self, group: &ConsumerGroup, leases: &[Lease]) {
         let setup = format!("{}; SET LOCAL synchronous_commit = local", self.db.setups.with_indexes);
-        let release = self.on_leases(&self.sql.messages.release, group, leases);
+        let release = self.leases_query(&self.sql.messages.release, group, leases);
         let at_once = release.bind(None::<String>).bind(0);
         if let Err(error) = self.db.run_with(&setup, at_once).await {
             tracing::debug!(%group, %error, "cannot give back unused leases; they expire");
@@ -106,14 +106,14 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 
     /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
-    pub(crate) async fn give_back(
+    pub(crate) async fn release(
         &self,
         group: &ConsumerGroup,
         leases: &[Lease],
         reason: Option<&str>,
         delay: Duration,
     ) -> Result<Vec<bool>> {
-        let release = self.on_leases(&self.sql.messages.release, group, leases);
+        let release = self.leases_query(&self.sql.messages.release, group, leases);
         let release = release.bind(reason.map(text)).bind(duration_to_micros(delay));
         were_returned(leases, self.db.run_with(&self.db.setups.with_indexes, release).await?)
     }

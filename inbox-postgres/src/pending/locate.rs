@@ -16,7 +16,7 @@ FROM pg_class r, pg_class p WHERE r.oid = to_regclass($1) AND p.oid = to_regclas
 
 /// Extends [`LOCATE`] for a connection of the application, whose `search_path` can differ from the pool's. No other schema
 /// may have such tables, and no `SET` may have led to these.
-const IF_BEYOND_DOUBT: &str = "\
+const IF_UNAMBIGUOUS: &str = "\
 AND NOT EXISTS (SELECT FROM pg_class other WHERE other.relname IN (r.relname, p.relname) AND other.oid NOT IN (r.oid, p.oid))
 AND (SELECT setting = reset_val FROM pg_settings WHERE name = 'search_path')";
 
@@ -27,7 +27,7 @@ impl<'s, P: Pool> PendingTable<'s, P> {
     /// that leaves a doubt, because a pooler may have none to spare.
     pub(crate) async fn with_qualified_names<C: Connection>(&self, conn: &mut C) -> Result<Self> {
         if self.known_statements().is_none() {
-            self.qualify(rows(conn, self.locate(IF_BEYOND_DOUBT)).await?)?;
+            self.qualify(rows(conn, self.locate(IF_UNAMBIGUOUS)).await?)?;
         }
         let sql = self.statements_of_pool().await?;
         Ok(Self { sql, ..*self })

@@ -23,8 +23,8 @@ use std::sync::{Arc, OnceLock};
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Key, Lease, Result};
 
-pub(crate) use self::bounds::Pause;
-pub(crate) use self::cancellation::{Cursor, Unfinished};
+pub(crate) use self::bounds::Cooldown;
+pub(crate) use self::cancellation::{CancelGuard, Cursor};
 use self::groups::Groups;
 pub(crate) use self::park::MAX_PAYLOAD_BYTES;
 use self::sql::Statements;
@@ -69,19 +69,19 @@ pub(crate) struct PendingTable<'s, P> {
 
 impl<P: Pool> PendingTable<'_, P> {
     /// Creates a query on the pending messages of a group.
-    fn on_pending<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
-        self.db.query(self.state.size.mark(sql)).bind(group.as_str())
+    fn group_query<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
+        self.db.query(self.state.size.tag(sql)).bind(group.as_str())
     }
 
-    fn on_message<'a>(&self, sql: &str, key: &'a Key) -> Query<'a> {
-        self.on_pending(sql, key.group()).bind(key.id().as_uuid())
+    fn message_query<'a>(&self, sql: &str, key: &'a Key) -> Query<'a> {
+        self.group_query(sql, key.group()).bind(key.id().as_uuid())
     }
 
-    fn on_leases<'a>(&self, sql: &str, group: &'a ConsumerGroup, leases: &[Lease]) -> Query<'a> {
+    fn leases_query<'a>(&self, sql: &str, group: &'a ConsumerGroup, leases: &[Lease]) -> Query<'a> {
         let ids: Vec<Uuid> = leases.iter().map(|lease| lease.id.as_uuid()).collect();
         // Drivers only have to support arrays of ids and of texts.
         let tokens: Vec<String> = leases.iter().map(|lease| lease.token.to_string()).collect();
-        self.on_pending(sql, group).bind(ids).bind(tokens)
+        self.group_query(sql, group).bind(ids).bind(tokens)
     }
 
     /// Runs a query that returns the changed row. Returns whether there was one.

@@ -16,7 +16,7 @@ use crate::driver::{Pool, Row};
 impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
         let state = page.state.map(|state| state.as_str().to_owned());
-        let scan = self.on_pending(&self.sql.operators.scan, group).bind(state);
+        let scan = self.group_query(&self.sql.operators.scan, group).bind(state);
         let scan = bind_page(scan, page.after.map(|last| &last.pending), page.limit).bind(i64::from(page.whole_below));
         let scanned = |mut row: Row| {
             Ok(Scanned {
@@ -41,13 +41,13 @@ impl<P: Pool> PendingTable<'_, P> {
         let texts = |text: fn(&Revision) -> String| messages.iter().map(text).collect::<Vec<_>>();
         let states = texts(|seen| seen.state.as_str().into());
         let tokens = texts(|seen| seen.token.map(|token| token.to_string()).unwrap_or_default());
-        let update = self.on_pending(&sql.change, group).bind(ids.clone());
+        let update = self.group_query(&sql.change, group).bind(ids.clone());
         let update = update.bind(states).bind(tokens).bind(change.result().as_str());
-        let setup = format!("{}; {}", self.db.setups.with_indexes, sql.take_turn);
+        let setup = format!("{}; {}", self.db.setups.with_indexes, sql.lock);
         let mut tx = self.db.begin_with(&setup).await?;
         let changed: Vec<Uuid> = tx.value(update).await?;
         if change == PendingChange::Discard && !changed.is_empty() {
-            tx.rows(self.on_pending(&sql.unblock, group).bind(changed.clone()))
+            tx.rows(self.group_query(&sql.unblock, group).bind(changed.clone()))
                 .await?;
         }
         tx.commit().await?;
@@ -59,7 +59,7 @@ impl<P: Pool> PendingTable<'_, P> {
         let key = repaired.key();
         let message = &repaired.message;
         let repair = self
-            .on_message(&self.sql.operators.repair, &key)
+            .message_query(&self.sql.operators.repair, &key)
             .bind(repaired.state.as_str())
             .bind(message.token)
             .bind(message.headers.to_json())
@@ -68,7 +68,7 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 
     pub(crate) async fn queues(&self, group: &ConsumerGroup, key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-        let queues = self.on_pending(&self.sql.operators.queues, group);
+        let queues = self.group_query(&self.sql.operators.queues, group);
         let queues = queues.bind(key.map(stored_key)).bind(i64::from(limit));
         let queue = |mut row: Row| {
             Ok(KeyQueue {

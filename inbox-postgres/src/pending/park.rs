@@ -20,7 +20,7 @@ use crate::transaction::PostgresTx;
 pub(crate) type Delayed<'m> = (&'m PendingMessage, Duration);
 
 /// A statement is sent when its messages have this many bytes. This bounds the memory of the client and the server.
-const PORTION_BYTES: usize = 16 << 20;
+const CHUNK_BYTES: usize = 16 << 20;
 
 /// About the memory that the arguments of an empty message take.
 const ROW_BYTES: usize = 512;
@@ -32,27 +32,27 @@ impl<P: Pool> PendingTable<'_, P> {
     /// Returns for each message whether it was stored.
     pub(crate) async fn park(&self, tx: &mut PostgresTx<P>, messages: &[Delayed<'_>]) -> Result<Vec<bool>> {
         let mut parked = HashSet::with_capacity(messages.len());
-        for portion in portions(messages)? {
-            parked.extend(self.park_portion(tx, &portion[0].0.group, portion).await?);
+        for chunk in chunks(messages)? {
+            parked.extend(self.park_chunk(tx, &chunk[0].0.group, chunk).await?);
         }
         let ids = messages.iter().map(|(pending, _)| pending.message.id.as_uuid());
         Ok(ids.map(|id| parked.contains(&id)).collect())
     }
 
     /// Returns the ids of the messages that were stored. Needs its privileges also without a message.
-    pub(crate) async fn park_portion(
+    pub(crate) async fn park_chunk(
         &self,
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
         messages: &[Delayed<'_>],
     ) -> Result<Vec<Uuid>> {
-        let query = bind_all(self.on_pending(&self.sql.messages.park, group), messages);
+        let query = bind_all(self.group_query(&self.sql.messages.park, group), messages);
         let mut row = tx.row_with_identity(query).await?;
         self.state.size.set(row.take(parked_row::TABLE_SIZE)?);
         let parked: Vec<Uuid> = row.take(parked_row::IDS)?;
         if parked.len() < messages.len() && messages.iter().any(|(pending, _)| pending.ordering_key.is_some()) {
             // Others may have got their hint behind a message that was refused.
-            let clear = self.on_pending(&self.sql.messages.clear_hints, group);
+            let clear = self.group_query(&self.sql.messages.clear_hints, group);
             tx.rows(clear.bind(parked.clone())).await?;
         }
         Ok(parked)
@@ -60,14 +60,14 @@ impl<P: Pool> PendingTable<'_, P> {
 }
 
 /// Divides messages among statements, in their order. Fails if one is too large.
-pub(super) fn portions<'s, 'm>(messages: &'s [Delayed<'m>]) -> Result<impl Iterator<Item = &'s [Delayed<'m>]>> {
+pub(super) fn chunks<'s, 'm>(messages: &'s [Delayed<'m>]) -> Result<impl Iterator<Item = &'s [Delayed<'m>]>> {
     messages
         .iter()
         .try_for_each(|(pending, _)| check_size(&pending.message))?;
     let mut bytes = 0;
     Ok(messages.split_inclusive(move |(pending, _)| {
         bytes += ROW_BYTES + pending.message.size() + pending.error.len();
-        let is_full = bytes >= PORTION_BYTES;
+        let is_full = bytes >= CHUNK_BYTES;
         if is_full {
             bytes = 0;
         }
@@ -137,10 +137,10 @@ impl Columns {
             number((!is_dead).then(|| duration_to_micros(delay))),
             number(message.published_at.map(ticks)),
         ];
-        for ((column, text), (_, usual)) in self.texts.iter_mut().zip(texts).zip(PARKED_TEXTS) {
+        for ((column, text), (_, default_value)) in self.texts.iter_mut().zip(texts).zip(PARKED_TEXTS) {
             // `!=` is slow for two empty texts on some processors, because they point to no memory.
-            if !text.bytes().eq(usual.bytes()) {
-                column.resize_with(self.ids.len(), || usual.into());
+            if !text.bytes().eq(default_value.bytes()) {
+                column.resize_with(self.ids.len(), || default_value.into());
                 column.push(text.into_owned());
             }
         }

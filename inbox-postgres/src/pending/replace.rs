@@ -9,12 +9,12 @@ use super::PendingTable;
 use super::park::check_size;
 use super::row::{bind_message, read};
 use super::sql::signatures::replaced_row;
-use crate::connection::{one, rows, ticks};
+use crate::connection::{rows, single_row, ticks};
 use crate::driver::{Connection, Pool, Query};
 use crate::transaction::Identity;
 
 /// Each further attempt follows the commit of another transaction.
-const ATTEMPTS: usize = 20;
+const MAX_ATTEMPTS: usize = 20;
 
 impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn replace_on<C: Connection>(
@@ -26,8 +26,8 @@ impl<P: Pool> PendingTable<'_, P> {
     ) -> Result<Option<PendingMessage>> {
         new.map_or(Ok(()), |(pending, _)| check_size(&pending.message))?;
         let table = self.with_qualified_names(conn).await?;
-        for _ in 0..ATTEMPTS {
-            let mut row = one(rows(conn, table.replace_query(key, new)).await?)?;
+        for _ in 0..MAX_ATTEMPTS {
+            let mut row = single_row(rows(conn, table.replace_query(key, new)).await?)?;
             Identity::remember_from(identity, &mut row, replaced_row::IDENTITY)?;
             self.state.size.set(row.take(replaced_row::TABLE_SIZE)?);
             if row.take::<i64>(replaced_row::IS_DONE)? == 0 {
@@ -38,7 +38,7 @@ impl<P: Pool> PendingTable<'_, P> {
             };
             let previous = read(row, key.group())?;
             if let Some(ordering_key) = &previous.ordering_key {
-                let hand_over = table.on_pending(&table.sql.replace.hand_over, key.group());
+                let hand_over = table.group_query(&table.sql.replace.hand_over, key.group());
                 rows(conn, hand_over.bind(ordering_key.as_str()).bind(position)).await?;
             }
             return Ok(Some(previous));
@@ -49,13 +49,13 @@ impl<P: Pool> PendingTable<'_, P> {
 
     fn replace_query<'q>(&self, key: &'q Key, new: Option<(&'q PendingMessage, Due)>) -> Query<'q> {
         let Some((PendingMessage { message, .. }, due)) = new else {
-            return self.on_message(&self.sql.replace.delete, key);
+            return self.message_query(&self.sql.replace.delete, key);
         };
         let (delay, time) = match due {
             Due::After(delay) => (delay, None),
             Due::At(time) => (Duration::ZERO, Some(ticks(time))),
         };
-        let query = self.on_message(&self.sql.replace.store, key).bind(message.token);
+        let query = self.message_query(&self.sql.replace.store, key).bind(message.token);
         bind_message(query, message)
             .bind(message.published_at.map(ticks))
             .bind(duration_to_micros(delay))

@@ -58,6 +58,6 @@ pub(super) fn attempt(attempts: i64) -> u32 {
 /// Adds the original id, subject, origin, headers and payload.
 pub(super) fn bind_message<'q>(query: Query<'q>, message: &'q Message) -> Query<'q> {
     let texts = [&message.original_id, &message.subject, &message.origin];
-    let query = texts.into_iter().fold(query, |query, one| query.bind(text(one)));
+    let query = texts.into_iter().fold(query, |query, value| query.bind(text(value)));
     query.bind(message.headers.to_json()).bind(&message.payload[..])
 }

@@ -12,7 +12,7 @@ use crate::transaction::{Identity, PostgresTx};
 
 impl<P: Pool> PendingTable<'_, P> {
     async fn settle_one(&self, tx: &mut PostgresTx<P>, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        let settle = self.on_message(&self.sql.settle.one, key).bind(token);
+        let settle = self.message_query(&self.sql.settle.one, key).bind(token);
         let Some(mut row) = tx.rows(settle).await?.pop() else {
             return Ok(None);
         };
@@ -32,7 +32,7 @@ impl<P: Pool> PendingTable<'_, P> {
             let key = Key::new(group.clone(), lease.id);
             return Ok(vec![self.settle_one(tx, &key, lease.token).await?]);
         }
-        let deletion = self.on_leases(&self.sql.settle.batch, group, leases);
+        let deletion = self.leases_query(&self.sql.settle.batch, group, leases);
         let mut row = tx.row_with_identity(deletion).await?;
         let running: Vec<Uuid> = row.take(settled_batch_row::RUNNING)?;
         let acquired: Vec<Uuid> = row.take(settled_batch_row::LEASED)?;
@@ -46,7 +46,7 @@ impl<P: Pool> PendingTable<'_, P> {
     /// Does not wait for the disk. If the commit is lost, a relay only publishes the messages again.
     pub(crate) async fn delete_finished(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         let setup = format!("{}; SET LOCAL synchronous_commit = off", self.db.setups.with_indexes);
-        let deletion = self.on_leases(&self.sql.settle.finish, group, leases);
+        let deletion = self.leases_query(&self.sql.settle.finish, group, leases);
         self.db.run_with(&setup, deletion).await.map(drop)
     }
 }

@@ -8,12 +8,12 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Lease, PendingMessage, PendingState, Result, Take, duration_to_micros};
 
 use super::PendingTable;
-use super::backlog::Glance;
+use super::backlog::QueueProbe;
 use super::bounds::Bounds;
 use super::groups::GroupState;
 use super::row::read;
 use super::sql::signatures::{
-    GiveWayArguments, HintsArguments, TakeArguments, WithoutKeysArguments, glance_row, leased_row, sweep_row, take_row,
+    HandOverArguments, HintsArguments, TakeArguments, WithoutKeysArguments, leased_row, probe_row, sweep_row, take_row,
     without_keys_row,
 };
 use crate::connection::values;
@@ -24,10 +24,10 @@ use crate::transaction::PostgresTx;
 const LOOKAHEAD: i64 = 2_000;
 
 /// Passing over fewer messages than this in each take costs less than setting and clearing their hints.
-const WORTH_HINTS: i64 = 32;
+const MIN_SKIPPED_FOR_HINTS: i64 = 32;
 
 /// The same holds for this many per message that the take has got.
-const PASSED_PER_MESSAGE: usize = 4;
+const SKIPPED_PER_MESSAGE: usize = 4;
 
 const KEYS_PER_SWEEP: i64 = 1_000;
 
@@ -37,7 +37,7 @@ struct Search {
     /// Keys that another consumer has.
     busy: Vec<String>,
     /// How many waiting messages to look at.
-    reach: i64,
+    scan_limit: i64,
     bounds: Option<Arc<Bounds>>,
 }
 
@@ -49,7 +49,7 @@ struct Round {
     /// Whether another round can find what this one could not.
     may_have_missed: bool,
     /// The next messages of its keys must not be due before this time, in microseconds since 1970.
-    front: Option<i64>,
+    first_due_at: Option<i64>,
     /// Whether synchronous standbys have to confirm the leases.
     has_standbys: bool,
 }
@@ -78,10 +78,10 @@ impl Round {
 
 impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        let known = self.state.groups.of(group);
-        let occasion = known.backlog.lock().start_take();
-        let taken = self.take_in_rounds(group, take, &known).await?;
-        known.backlog.lock().end_take(occasion, &taken);
+        let group_state = self.state.groups.of(group);
+        let trigger = group_state.backlog.lock().start_take();
+        let taken = self.take_in_rounds(group, take, &group_state).await?;
+        group_state.backlog.lock().end_take(trigger, &taken);
         Ok(taken)
     }
 
@@ -89,29 +89,29 @@ impl<P: Pool> PendingTable<'_, P> {
         &self,
         group: &ConsumerGroup,
         take: Take,
-        GroupState { backlog, surveyor }: &GroupState,
+        GroupState { backlog, tracker }: &GroupState,
     ) -> Result<Vec<PendingMessage>> {
         let mut search = Search {
-            bounds: surveyor.bounds(self, group).await?,
+            bounds: tracker.bounds(self, group).await?,
             take,
             busy: Vec::new(),
-            reach: i64::from(take.limit) + LOOKAHEAD,
+            scan_limit: i64::from(take.limit) + LOOKAHEAD,
         };
         loop {
             let began = Instant::now();
             let round = self.commit_leases(group, &mut search).await?;
             if round.taken.len() <= 1 && backlog.lock().is_idle {
-                surveyor.spent_idly(began.elapsed());
+                tracker.record_idle_search(began.elapsed());
             } else {
-                surveyor.spent(began.elapsed());
+                tracker.record_search(began.elapsed());
             }
             if round.taken.is_empty() && !round.may_have_missed {
                 return Ok(Vec::new());
             }
             if let Some(bounds) = &search.bounds {
-                surveyor.taken(bounds, round.keyed().map(|(key, position, _)| (key, position)));
+                tracker.record_taken(bounds, round.keyed().map(|(key, position, _)| (key, position)));
             }
-            let keys = self.give_way(group, &round, search.bounds.as_deref()).await;
+            let keys = self.hand_over(group, &round, search.bounds.as_deref()).await;
             if keys.is_err() {
                 Box::pin(self.undo_leases(group, &round.leases())).await;
             }
@@ -130,7 +130,7 @@ impl<P: Pool> PendingTable<'_, P> {
     ///
     /// A late commit or a retry can put a message in front of one that is being taken. Both consumers look only after
     /// they have committed their leases, so at least one of them sees the other.
-    async fn give_way(&self, group: &ConsumerGroup, round: &Round, bounds: Option<&Bounds>) -> Result<Vec<String>> {
+    async fn hand_over(&self, group: &ConsumerGroup, round: &Round, bounds: Option<&Bounds>) -> Result<Vec<String>> {
         let mut leases: Vec<Lease> = Vec::new();
         let mut interrupted: Vec<Uuid> = Vec::new();
         let mut last_positions = HashMap::new();
@@ -144,17 +144,17 @@ impl<P: Pool> PendingTable<'_, P> {
         if leases.is_empty() {
             return Ok(Vec::new());
         }
-        let arguments = GiveWayArguments {
+        let arguments = HandOverArguments {
             keys: last_positions.keys().map(ToString::to_string).collect(),
             last_positions: last_positions.values().map(ToString::to_string).collect(),
             interrupted,
-            front: round.front,
+            first_due_at: round.first_due_at,
             has_bounds: i64::from(bounds.is_some()),
         };
-        let query = |sql| arguments.bind(self.on_leases(sql, group, &leases));
+        let query = |sql| arguments.bind(self.leases_query(sql, group, &leases));
         let query = match bounds.and_then(|bounds| bounds.positions.as_deref()) {
-            Some(lowest) => query(&self.sql.take.give_way_within_bounds).bind(lowest),
-            None => query(&self.sql.take.give_way),
+            Some(lowest) => query(&self.sql.take.hand_over_within_bounds).bind(lowest),
+            None => query(&self.sql.take.hand_over),
         };
         values(self.db.run_urgently(query).await?)
     }
@@ -164,24 +164,24 @@ impl<P: Pool> PendingTable<'_, P> {
         self.db.remember_session(&mut tx).await?;
         let backlog = &self.state.groups.of(group).backlog;
         // The statement that takes any message is expensive to plan and to start, so cheaper ones come first.
-        let guess = backlog.lock().guess();
-        let mut glance = match guess {
-            Some(guess) => guess,
-            None => self.glance(&mut tx, group, search).await?,
+        let assumed_probe = backlog.lock().assumed_probe();
+        let mut probe = match assumed_probe {
+            Some(assumed_probe) => assumed_probe,
+            None => self.probe(&mut tx, group, search).await?,
         };
-        let mut round = self.lease_without_keys(&mut tx, group, glance, search).await?;
-        if round.taken.is_empty() && guess.is_some_and(|guess| !guess.has_keys) {
-            glance = self.glance(&mut tx, group, search).await?;
-            if Some(glance) != guess {
-                round = self.lease_without_keys(&mut tx, group, glance, search).await?;
+        let mut round = self.lease_without_keys(&mut tx, group, probe, search).await?;
+        if round.taken.is_empty() && assumed_probe.is_some_and(|assumed_probe| !assumed_probe.has_keys) {
+            probe = self.probe(&mut tx, group, search).await?;
+            if Some(probe) != assumed_probe {
+                round = self.lease_without_keys(&mut tx, group, probe, search).await?;
             }
         }
-        if round.taken.is_empty() && self.may_lease_due(&mut tx, group, glance, search).await? {
+        if round.taken.is_empty() && self.may_lease_due(&mut tx, group, probe, search).await? {
             round = self.lease_due(&mut tx, group, search).await?;
             backlog.lock().set_busy(!round.taken.is_empty());
         }
         // With bounds, a sweep is slow, and surveys decide when it is due.
-        if glance.has_keys && search.bounds.is_none() {
+        if probe.has_keys && search.bounds.is_none() {
             round.may_have_missed |= self.sweep(&mut tx, group).await?;
         }
         if round.has_standbys {
@@ -193,16 +193,16 @@ impl<P: Pool> PendingTable<'_, P> {
         Ok(round)
     }
 
-    async fn glance(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, search: &Search) -> Result<Glance> {
+    async fn probe(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, search: &Search) -> Result<QueueProbe> {
         let bounds = search.bounds.as_deref();
-        let query = self.on_pending(&self.sql.take.glance, group);
+        let query = self.group_query(&self.sql.take.probe, group);
         let mut row = tx.row(query.bind_times(bounds)).await?;
-        let glance = Glance {
-            due: optional_state(&mut row, glance_row::DUE_STATE)?,
-            has_keys: row.take(glance_row::HAS_KEYS)? || bounds.is_some_and(|bounds| bounds.has_keys),
+        let probe = QueueProbe {
+            due: optional_state(&mut row, probe_row::DUE_STATE)?,
+            has_keys: row.take(probe_row::HAS_KEYS)? || bounds.is_some_and(|bounds| bounds.has_keys),
         };
-        self.state.groups.of(group).backlog.lock().note_glance(glance);
-        Ok(glance)
+        self.state.groups.of(group).backlog.lock().note_probe(probe);
+        Ok(probe)
     }
 
     /// Can lease nothing although messages are due.
@@ -210,10 +210,10 @@ impl<P: Pool> PendingTable<'_, P> {
         &self,
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
-        glance: Glance,
+        probe: QueueProbe,
         Search { take, bounds, .. }: &Search,
     ) -> Result<Round> {
-        let (state, sql) = match glance.due.filter(|_| !glance.has_keys) {
+        let (state, sql) = match probe.due.filter(|_| !probe.has_keys) {
             Some(state @ PendingState::Waiting) => (state, &self.sql.take.waiting_without_keys),
             Some(state @ PendingState::Running) if !take.isolates_interrupted => {
                 (state, &self.sql.take.interrupted_without_keys)
@@ -223,9 +223,9 @@ impl<P: Pool> PendingTable<'_, P> {
         let arguments = WithoutKeysArguments {
             limit: i64::from(take.limit),
             lease_micros: duration_to_micros(take.lease),
-            most_bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
+            max_bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
         };
-        let query = arguments.bind(self.on_pending(sql, group));
+        let query = arguments.bind(self.group_query(sql, group));
         let mut rows = tx.rows(query.bind_times(bounds.as_deref())).await?;
         let mut round = Round::default();
         if let Some(first) = rows.first_mut() {
@@ -244,13 +244,13 @@ impl<P: Pool> PendingTable<'_, P> {
         &self,
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
-        glance: Glance,
+        probe: QueueProbe,
         search: &Search,
     ) -> Result<bool> {
-        if glance.has_keys || glance.due != Some(PendingState::Waiting) {
-            return Ok(glance.due.is_some());
+        if probe.has_keys || probe.due != Some(PendingState::Waiting) {
+            return Ok(probe.due.is_some());
         }
-        let query = self.on_pending(&self.sql.take.any_unlocked, group);
+        let query = self.group_query(&self.sql.take.any_unlocked, group);
         let unlocked = tx.rows(query.bind_times(search.bounds.as_deref())).await?;
         Ok(!unlocked.is_empty())
     }
@@ -262,12 +262,12 @@ impl<P: Pool> PendingTable<'_, P> {
             per_key: i64::from(take.per_key.min(take.limit).max(1)),
             lease_micros: duration_to_micros(take.lease),
             skipped_keys: search.busy.clone(),
-            most_bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
+            max_bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
             isolates: i64::from(take.isolates_interrupted),
-            reach: search.reach,
+            scan_limit: search.scan_limit,
         };
         let query = arguments
-            .bind(self.on_pending(&self.sql.take.take, group))
+            .bind(self.group_query(&self.sql.take.take, group))
             .bind_bounds(search.bounds.as_deref());
         let mut round = Round::default();
         let mut rows = tx.rows(query).await?;
@@ -275,10 +275,10 @@ impl<P: Pool> PendingTable<'_, P> {
         let Some(summary) = rows.first_mut() else {
             return Ok(round);
         };
-        let looked_at: i64 = summary.take(take_row::LOOKED_AT)?;
+        let scanned: i64 = summary.take(take_row::SCANNED)?;
         let unhinted: i64 = summary.take(take_row::UNHINTED)?;
         self.state.size.set(summary.take(take_row::TABLE_SIZE)?);
-        round.front = summary.take(take_row::FRONT)?;
+        round.first_due_at = summary.take(take_row::FIRST_DUE_AT)?;
         for mut row in rows {
             if let Some(previous_state) = optional_state(&mut row, take_row::PREVIOUS_STATE)? {
                 round.add(row, group, previous_state)?;
@@ -286,15 +286,15 @@ impl<P: Pool> PendingTable<'_, P> {
         }
 
         let mut hinted = 0;
-        let tolerated = i64::try_from(round.taken.len() * PASSED_PER_MESSAGE).unwrap_or(i64::MAX);
-        if unhinted >= WORTH_HINTS.max(tolerated) {
-            let query = HintsArguments { reach: looked_at }.bind(self.on_pending(&self.sql.take.set_hints, group));
+        let tolerated = i64::try_from(round.taken.len() * SKIPPED_PER_MESSAGE).unwrap_or(i64::MAX);
+        if unhinted >= MIN_SKIPPED_FOR_HINTS.max(tolerated) {
+            let query = HintsArguments { scan_limit: scanned }.bind(self.group_query(&self.sql.take.set_hints, group));
             hinted = tx.value(query.bind_bounds(search.bounds.as_deref())).await?;
         }
         // Setting hints locks messages, so another take may have passed over them.
-        round.may_have_missed = looked_at == search.reach || hinted > 0;
+        round.may_have_missed = scanned == search.scan_limit || hinted > 0;
         // The next round looks past the messages that are still in its way.
-        search.reach += (looked_at - hinted).max(0);
+        search.scan_limit += (scanned - hinted).max(0);
         Ok(round)
     }
 
@@ -304,7 +304,7 @@ impl<P: Pool> PendingTable<'_, P> {
         let Some(first_key) = backlog.lock().start_sweep() else {
             return Ok(false);
         };
-        let query = self.on_pending(&self.sql.take.sweep, group);
+        let query = self.group_query(&self.sql.take.sweep, group);
         let mut row = tx.row(query.bind(first_key).bind(KEYS_PER_SWEEP)).await?;
         let next_key = row.take::<Option<String>>(sweep_row::NEXT_KEY)?.unwrap_or_default();
         let has_repaired = row.take::<i64>(sweep_row::CLEARED_HINTS)? > 0;

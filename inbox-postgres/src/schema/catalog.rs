@@ -20,12 +20,12 @@ pub(crate) const ROW_SECURITY_REMEDY: &str =
 pub(crate) fn schema_version(names: &Names) -> String {
     format!(
         "SELECT CASE WHEN {saved} > {current} THEN {saved}
-                     WHEN {letters} IS NOT NULL OR {has_old_records} THEN 1
+                     WHEN {dead_letters} IS NOT NULL OR {has_old_records} THEN 1
                      WHEN {table} IS NULL OR {pending} IS NULL THEN NULL
                      WHEN {has_hint} THEN {current} ELSE 2 END::bigint",
         saved = saved_version(&names.pending),
         current = SchemaVersion::CURRENT,
-        letters = regclass(&names.other_table("dead_letters")),
+        dead_letters = regclass(&names.other_table("dead_letters")),
         has_old_records = has_old_records(names),
         table = regclass(&names.table),
         pending = regclass(&names.pending),

@@ -11,7 +11,7 @@ use inbox_core::{
 
 use super::PostgresInbox;
 use crate::driver::{Pool, Transaction};
-use crate::pending::{Cursor, Unfinished};
+use crate::pending::{CancelGuard, Cursor};
 use crate::transaction::PostgresTx;
 
 // Each method for batches runs one or two statements, however many messages there are.
@@ -141,7 +141,7 @@ impl<P: Pool> PostgresInbox<P> {
         reason: Option<&str>,
         delay: Duration,
     ) -> Result<Vec<bool>> {
-        self.messages().give_back(group, leases, reason, delay).await
+        self.messages().release(group, leases, reason, delay).await
     }
 }
 
@@ -170,8 +170,8 @@ impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
         key: &Key,
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
-        let unfinished = Unfinished::begin(tx, Cursor::InAdvance).await?;
-        let previous = self.messages().replace_on(unfinished.tx, &mut None, key, new).await;
-        unfinished.finish(previous).await
+        let guard = CancelGuard::begin(tx, Cursor::InAdvance).await?;
+        let previous = self.messages().replace_on(guard.tx, &mut None, key, new).await;
+        guard.finish(previous).await
     }
 }

@@ -54,7 +54,7 @@ async fn statements_are_those_of_the_snapshots() {
     compare(
         "upkeep",
         &[
-            ("look_ups", &parts.upkeep.look_ups),
+            ("lookups", &parts.upkeep.lookups),
             ("purge", &parts.upkeep.purge),
             ("access.skipped_schema", &skipped_schema(&db.names)),
             ("access", &parts.upkeep.access),

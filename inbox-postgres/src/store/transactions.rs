@@ -87,8 +87,8 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     }
 
     fn longest_wait(&self) -> Duration {
-        let of_claims = self.parts.records.in_flight_after;
-        self.longest_wait.max(of_claims.unwrap_or_default())
+        let claim_wait = self.parts.records.in_flight_after;
+        self.longest_wait.max(claim_wait.unwrap_or_default())
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = PostgresTx<P>>> {

@@ -70,7 +70,7 @@ impl Setups {
     }
 
     pub(super) fn for_chained(&self, idle_limit: Duration) -> String {
-        self.statements(Opening {
+        self.statements(BeginOptions {
             guard: Guard::NoMessage,
             idle_limit: Some(idle_limit),
             setup: &self.for_handlers,
@@ -78,15 +78,15 @@ impl Setups {
     }
 
     /// The limit comes before the savepoint, because a failed statement would otherwise undo it.
-    fn statements(&self, opening: Opening<'_>) -> String {
-        let limit = opening.idle_limit.map(|limit| self.server_limit.lower_to(limit));
-        [&opening.guard.begin(), &limit.unwrap_or_default(), opening.setup].concat()
+    fn statements(&self, options: BeginOptions<'_>) -> String {
+        let limit = options.idle_limit.map(|limit| self.server_limit.lower_to(limit));
+        [&options.guard.begin(), &limit.unwrap_or_default(), options.setup].concat()
     }
 }
 
 /// How a transaction begins.
 #[derive(Clone, Copy)]
-struct Opening<'a> {
+struct BeginOptions<'a> {
     guard: Guard,
     idle_limit: Option<Duration>,
     setup: &'a str,
@@ -98,30 +98,30 @@ type Begun<P> = (PostgresTx<P>, bool);
 impl<P: Pool> Database<P> {
     /// Begins a handler's transaction, and runs `claim` if that is possible in the same round trip.
     pub(crate) async fn begin_for_caller(&self, idle_limit: Option<Duration>, claim: Option<&str>) -> Result<Begun<P>> {
-        let opening = Opening {
+        let options = BeginOptions {
             guard: self.guard,
             idle_limit,
             setup: &self.setups.for_handlers,
         };
-        let begun = match self.begin(opening, claim).await {
+        let begun = match self.begin(options, claim).await {
             // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
             Err(error) if claim.is_some() && error::code_of::<P::Connection>(&*error).is_some() => {
-                self.begin(opening, None).await
+                self.begin(options, None).await
             }
             begun => begun,
         };
-        begun.map_err(error::of_begin::<P::Connection>)
+        begun.map_err(error::from_begin::<P::Connection>)
     }
 
     /// Begins a transaction for a task of the store itself. `setup` must begin with one of the [`Setups`].
     pub(crate) async fn begin_with(&self, setup: &str) -> Result<PostgresTx<P>> {
-        let opening = Opening {
+        let options = BeginOptions {
             guard: Guard::NoMessage,
             idle_limit: Some(self.own_idle_limit),
             setup,
         };
-        let begun = self.begin(opening, None).await;
-        Ok(begun.map_err(error::of_begin::<P::Connection>)?.0)
+        let begun = self.begin(options, None).await;
+        Ok(begun.map_err(error::from_begin::<P::Connection>)?.0)
     }
 
     pub(crate) async fn begin_read_committed(&self) -> Result<PostgresTx<P>> {
@@ -132,11 +132,11 @@ impl<P: Pool> Database<P> {
         self.begin_with(&self.setups.in_index_order).await
     }
 
-    async fn begin(&self, opening: Opening<'_>, claim: Option<&str>) -> Result<Begun<P>, BoxError> {
+    async fn begin(&self, options: BeginOptions<'_>, claim: Option<&str>) -> Result<Begun<P>, BoxError> {
         let mut tx = PostgresTx {
             conn: Borrowed::acquire(&self.pool).await?,
             identity: None,
-            guard: opening.guard,
+            guard: options.guard,
             chain: Chain::new(),
             spares: Arc::clone(&self.spares),
             broken: false,
@@ -144,11 +144,11 @@ impl<P: Pool> Database<P> {
             is_used: AtomicBool::new(false),
             enqueues: UnfinishedEnqueues::default(),
         };
-        if opening.idle_limit.is_some() && !self.setups.server_limit.is_current() {
-            Box::pin(self.begin_with_server_limit(tx.conn.get_mut(), opening)).await?;
+        if options.idle_limit.is_some() && !self.setups.server_limit.is_current() {
+            Box::pin(self.begin_with_server_limit(tx.conn.get_mut(), options)).await?;
             return Ok((tx, false));
         }
-        let statements = self.setups.statements(opening);
+        let statements = self.setups.statements(options);
         let Some(claim) = claim else {
             P::begin(tx.conn.get_mut(), &statements).await?;
             return Ok((tx, false));
@@ -162,10 +162,14 @@ impl<P: Pool> Database<P> {
     }
 
     /// Reads the server's idle limit inside the transaction, where a pooler cannot switch the connection.
-    async fn begin_with_server_limit(&self, conn: &mut P::Connection, opening: Opening<'_>) -> Result<(), BoxError> {
+    async fn begin_with_server_limit(
+        &self,
+        conn: &mut P::Connection,
+        options: BeginOptions<'_>,
+    ) -> Result<(), BoxError> {
         P::begin(conn, NO_STATEMENT).await?;
         self.setups.server_limit.read(conn).await?;
-        conn.run(&self.setups.statements(opening)).await
+        conn.run(&self.setups.statements(options)).await
     }
 
     pub(crate) fn query<'a>(&self, sql: impl Into<String>) -> Query<'a> {

@@ -9,10 +9,10 @@ use crate::driver::{Connection, Pool};
 use crate::error;
 
 /// A longer chain would gain little more.
-const MOST_TRANSACTIONS: u32 = 16;
+const MAX_TRANSACTIONS: u32 = 16;
 
 /// Bounds the wait of those whom the pool does not see, such as other clients of PgBouncer.
-const LONGEST_CHAIN: Duration = Duration::from_millis(100);
+const MAX_DURATION: Duration = Duration::from_millis(100);
 
 /// The transactions that a connection has had since it left the pool.
 #[derive(Clone, Copy)]
@@ -30,7 +30,7 @@ impl Chain {
     }
 
     fn may_continue(self) -> bool {
-        self.transactions < MOST_TRANSACTIONS && self.began.elapsed() < LONGEST_CHAIN
+        self.transactions < MAX_TRANSACTIONS && self.began.elapsed() < MAX_DURATION
     }
 }
 
@@ -46,8 +46,8 @@ impl<P: Pool> Database<P> {
         }
         let identity = tx.identity.take();
         let statements = format!("{}; BEGIN; {}", tx.guard.commit(), self.setups.for_chained(idle_limit));
-        let answer = tx.conn().run(&statements).await;
-        let Err(error) = answer.map_err(error::of_commit::<P::Connection>) else {
+        let result = tx.conn().run(&statements).await;
+        let Err(error) = result.map_err(error::from_commit::<P::Connection>) else {
             tx.guard = Guard::NoMessage;
             *tx.is_used.get_mut() = false;
             tx.chain.transactions += 1;

@@ -15,18 +15,18 @@ const ROLLBACK_BEFORE_CLOSING: &str = "ROLLBACK TO SAVEPOINT inbox; ROLLBACK AND
 
 impl<P: Pool> PostgresTx<P> {
     pub(crate) async fn commit(mut self) -> Result<()> {
-        if let Err(refusal) = self.enqueues.check() {
-            return Box::pin(self.rollback()).await.and(Err(refusal));
+        if let Err(error) = self.enqueues.check() {
+            return Box::pin(self.rollback()).await.and(Err(error));
         }
         // A commit is never interrupted, because that would make it visible before the standbys have it.
         let identity = self.identity.take();
         let commit = self.guard.commit();
         let ended = if identity.is_some_and(|identity| identity.has_standbys) {
             let ended = P::end(self.conn(), &replicas::confirmed(commit)).await;
-            ended.map_err(error::of_confirmed_commit::<P::Connection>)
+            ended.map_err(error::from_confirmed_commit::<P::Connection>)
         } else {
             let ended = P::end(self.conn(), commit).await;
-            ended.map_err(error::of_commit::<P::Connection>)
+            ended.map_err(error::from_commit::<P::Connection>)
         };
         self.finish(ended, identity).await
     }
@@ -49,7 +49,7 @@ impl<P: Pool> PostgresTx<P> {
             never = keep_cancelling(&self.spares, self.identity) => match never {},
         };
         let identity = self.identity.take();
-        self.finish(ended.map_err(error::of_rollback::<P::Connection>), identity)
+        self.finish(ended.map_err(error::from_rollback::<P::Connection>), identity)
             .await
     }
 
@@ -57,16 +57,16 @@ impl<P: Pool> PostgresTx<P> {
     pub(super) async fn finish(mut self, ended: Result<()>, identity: Option<Identity>) -> Result<()> {
         match ended {
             Ok(()) if !self.broken => {
-                self.conn.give_back();
+                self.conn.release();
                 Ok(())
             }
             Err(error) if error.kind() == ErrorKind::TransactionEnded => match self.was_committed(identity).await {
-                Ok(was_committed) => Err(error::of_early_end::<P::Connection>(error, was_committed)),
-                Err(cause) => Err(error::of_unknown_early_end::<P::Connection>(&error, cause)),
+                Ok(was_committed) => Err(error::from_early_end::<P::Connection>(error, was_committed)),
+                Err(cause) => Err(error::from_unknown_early_end::<P::Connection>(&error, cause)),
             },
             // The error can also be a proxy's, or that of a statement after the commit.
             Err(error) if error.kind() == ErrorKind::Handler => Err(self.prove_rollback(error, identity).await),
-            Err(error) if self.guard.is_declared() => Err(error::of_guarded_end(error)),
+            Err(error) if self.guard.is_declared() => Err(error::from_guarded_end(error)),
             ended => ended,
         }
     }
@@ -75,7 +75,7 @@ impl<P: Pool> PostgresTx<P> {
     pub(super) async fn prove_rollback(&mut self, error: Error, identity: Option<Identity>) -> Error {
         match self.status(identity).await {
             Ok(status) if status.as_deref().is_none_or(|status| status == "aborted") => error,
-            _ => error::of_unproven_rejection(&error),
+            _ => error::from_unproven_rejection(&error),
         }
     }
 

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use inbox_core::{BoxError, Result};
 use parking_lot::Mutex;
 
-use crate::connection::one;
+use crate::connection::single_row;
 use crate::driver::{Connection, Query};
 
 const SETTING: &str = "idle_in_transaction_session_timeout";
 
 /// How long it can take to notice that an administrator has changed the setting.
-const LIFETIME: Duration = Duration::from_mins(5);
+const CACHE_TTL: Duration = Duration::from_mins(5);
 
 /// The idle limit that the pool's connections have anyway.
 ///
@@ -22,20 +22,20 @@ pub(crate) struct ServerLimit(Mutex<Option<(Duration, Instant)>>);
 
 impl ServerLimit {
     pub(crate) fn is_current(&self) -> bool {
-        self.0.lock().is_some_and(|(_, read_at)| read_at.elapsed() < LIFETIME)
+        self.0.lock().is_some_and(|(_, read_at)| read_at.elapsed() < CACHE_TTL)
     }
 
     /// Asks in a transaction that has no limit of the store yet. `SHOW` takes no snapshot.
     pub(crate) async fn read(&self, conn: &mut impl Connection) -> Result<(), BoxError> {
         let rows = conn.query(Query::unprepared(format!("SHOW {SETTING}"))).await?;
-        let shown: String = one(rows)?.take(0)?;
+        let shown: String = single_row(rows)?.take(0)?;
         *self.0.lock() = Some((parse(&shown).unwrap_or(Duration::MAX), Instant::now()));
         Ok(())
     }
 
     /// Returns a statement with its semicolon that sets `limit`, or nothing if the server's limit may be stricter.
     pub(crate) fn lower_to(&self, limit: Duration) -> String {
-        let is_lower = self.0.lock().is_some_and(|(of_server, _)| limit < of_server);
+        let is_lower = self.0.lock().is_some_and(|(server_limit, _)| limit < server_limit);
         match i32::try_from(limit.as_millis()) {
             // PostgreSQL takes 0 for no limit.
             Ok(milliseconds) if is_lower => format!("SET LOCAL {SETTING} = {}; ", milliseconds.max(1)),

@@ -14,7 +14,7 @@ use crate::connection::{SingleQuery, Spares};
 use crate::driver::Query;
 
 /// How long a transaction gets to end by itself. Nearly all do, and a rollback then needs no second connection.
-const GRACE: Duration = Duration::from_millis(250);
+const GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// Selects the process `$1` only while it is in the transaction `$2`. The view omits the high bits of the number.
 const PROCESS: &str = "pg_stat_activity WHERE pid = $1 AND backend_xid::text = ($2 % 4294967296)::text";
@@ -25,7 +25,7 @@ pub(crate) async fn keep_cancelling(spares: &Spares, identity: Option<Identity>)
         return std::future::pending().await;
     };
     loop {
-        tokio::time::sleep(GRACE).await;
+        tokio::time::sleep(GRACE_PERIOD).await;
         let cancel = format!(
             "SELECT count(pg_cancel_backend(pid)) FROM {PROCESS} \
              AND state NOT LIKE 'idle%' AND query NOT LIKE 'ROLLBACK TO SAVEPOINT inbox;%'"
@@ -38,7 +38,7 @@ pub(crate) async fn keep_cancelling(spares: &Spares, identity: Option<Identity>)
 pub(crate) fn terminate_later(spares: Arc<Spares>, identity: Identity) {
     let Ok(runtime) = Handle::try_current() else { return };
     runtime.spawn(async move {
-        tokio::time::sleep(GRACE).await;
+        tokio::time::sleep(GRACE_PERIOD).await;
         let terminate = format!("SELECT count(pg_terminate_backend(pid)) FROM {PROCESS}");
         signal(&spares, terminate, identity).await;
     });

@@ -6,7 +6,7 @@
 use inbox_core::{Error, ErrorKind, Result};
 
 use super::PostgresTx;
-use super::replicas::{COMMITS_WAIT, NOT_CONFIRMED, SEES_POSITIONS, confirmed, lacks_standbys};
+use super::replicas::{CAN_READ_STANDBY_LSNS, COMMITS_WAIT, NOT_CONFIRMED, confirmed, lacks_standbys};
 use crate::driver::{Pool, Query};
 use crate::error;
 
@@ -15,7 +15,7 @@ impl<P: Pool> PostgresTx<P> {
     pub(crate) async fn commit_leases(mut self) -> Result<()> {
         // A role that sees the standbys' positions leaves the wait to the confirmation, which has a time limit.
         let prepare = format!(
-            "SELECT CASE WHEN {} THEN NULL WHEN {SEES_POSITIONS} AND {COMMITS_WAIT}
+            "SELECT CASE WHEN {} THEN NULL WHEN {CAN_READ_STANDBY_LSNS} AND {COMMITS_WAIT}
                  THEN set_config('synchronous_commit', 'local', true) ELSE '' END",
             lacks_standbys()
         );
@@ -27,9 +27,9 @@ impl<P: Pool> PostgresTx<P> {
         let commit = confirmed(self.guard.commit());
         let ended = P::end(self.conn(), &commit).await;
         // The statements were the store's own, so an unknown code is a proxy's word for an outage.
-        ended.map_err(error::of_begin::<P::Connection>)?;
+        ended.map_err(error::from_begin::<P::Connection>)?;
         if !self.broken {
-            self.conn.give_back();
+            self.conn.release();
         }
         Ok(())
     }

@@ -27,7 +27,7 @@ use self::chain::Chain;
 pub(crate) use self::guard::{DECLARE_GUARD, Guard};
 pub(crate) use self::identity::{HAS_STANDBYS, IDENTITY, Identity, identity_row};
 pub(crate) use self::session::COPY_SESSION;
-use crate::connection::{Borrowed, Spares, one, rows, run_statements};
+use crate::connection::{Borrowed, Spares, rows, run_statements, single_row};
 use crate::driver::{Column, Connection, Pool, Query, Row};
 
 /// The server answers this even after a statement has failed.
@@ -125,13 +125,13 @@ impl<P: Pool> PostgresTx<P> {
 
     /// Runs statements without arguments, and ignores their rows.
     pub(crate) async fn run(&mut self, statements: &str) -> Result<()> {
-        let answer = run_statements(self.conn(), statements).await;
-        self.close_if_broken(answer)
+        let result = run_statements(self.conn(), statements).await;
+        self.close_if_broken(result)
     }
 
     /// Runs a query that always has a row.
     pub(crate) async fn row(&mut self, query: Query<'_>) -> Result<Row> {
-        one(self.rows(query).await?)
+        single_row(self.rows(query).await?)
     }
 
     /// Runs a query with one row and one column.

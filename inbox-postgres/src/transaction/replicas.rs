@@ -11,7 +11,7 @@ use inbox_core::store::internal::IDLE_MARGIN;
 use inbox_core::{Error, ErrorKind, Result};
 
 use super::idle_limit::lower_by_query;
-use crate::connection::{SingleQuery, Spares, columns, one, rows, run_statements};
+use crate::connection::{SingleQuery, Spares, columns, rows, run_statements, single_row};
 use crate::driver::{Connection, Query};
 use crate::schema::catalog::SERVER_START;
 
@@ -21,7 +21,7 @@ pub(crate) const COMMITS_WAIT: &str = "\
  AND NOT pg_is_in_recovery())";
 
 /// Whether this role may read the positions of the standbys.
-pub(crate) const SEES_POSITIONS: &str = "pg_has_role('pg_read_all_stats', 'USAGE')";
+pub(crate) const CAN_READ_STANDBY_LSNS: &str = "pg_has_role('pg_read_all_stats', 'USAGE')";
 
 /// How many standbys a commit waits for: 2 for `ANY 2 (a, b, c)`, and 1 for a plain list.
 pub(crate) const REQUIRED_STANDBYS: &str = "\
@@ -30,7 +30,7 @@ coalesce(substring(lower(current_setting('synchronous_standby_names')) \
 
 /// A commit only waits if its transaction has written to the log. The store rolls this back to a savepoint, so readers
 /// of logical replication never get it.
-const WRITE_TO_LOG: &str = "pg_logical_emit_message(true, 'inbox', '')";
+const WRITE_TO_WAL: &str = "pg_logical_emit_message(true, 'inbox', '')";
 
 pub(super) const NOT_CONFIRMED: &str =
     "the synchronous standbys have not confirmed the latest commits; check that they are connected";
@@ -51,7 +51,7 @@ pub(crate) fn confirmation() -> String {
     format!(
         "DO $$ DECLARE target pg_lsn; BEGIN
              IF NOT {COMMITS_WAIT} THEN RETURN; END IF;
-             IF NOT {SEES_POSITIONS} THEN PERFORM {WRITE_TO_LOG}; RETURN; END IF;
+             IF NOT {CAN_READ_STANDBY_LSNS} THEN PERFORM {WRITE_TO_WAL}; RETURN; END IF;
              target := pg_current_wal_flush_lsn();
              FOR pause IN 1..75 LOOP -- milliseconds: about three seconds in all
                  IF (SELECT count(*) FROM pg_stat_get_wal_senders()
@@ -71,14 +71,14 @@ pub(crate) fn confirmed(commit: &str) -> String {
     )
 }
 
-columns! { server_row { COMMITS_WAIT, SEES_POSITIONS, STARTED_AT } }
+columns! { server_row { COMMITS_WAIT, CAN_READ_STANDBY_LSNS, STARTED_AT } }
 
 /// Waits until everything that `conn` has seen of other transactions is as durable as a commit.
 pub(crate) async fn confirm<C: Connection>(spares: &Spares, conn: &mut C) -> Result<()> {
-    let ask = format!("SELECT {COMMITS_WAIT}::text, {SEES_POSITIONS}::text, {SERVER_START}");
-    let mut row = one(rows(conn, Query::unprepared(ask)).await?)?;
+    let ask = format!("SELECT {COMMITS_WAIT}::text, {CAN_READ_STANDBY_LSNS}::text, {SERVER_START}");
+    let mut row = single_row(rows(conn, Query::unprepared(ask)).await?)?;
     let commits_wait = row.take(server_row::COMMITS_WAIT)?;
-    match (commits_wait, row.take(server_row::SEES_POSITIONS)?) {
+    match (commits_wait, row.take(server_row::CAN_READ_STANDBY_LSNS)?) {
         (false, _) => Ok(()),
         (true, true) => run_statements(conn, &confirmation()).await,
         (true, false) => commit_on(spares, row.take(server_row::STARTED_AT)?).await,
@@ -89,7 +89,7 @@ pub(crate) async fn confirm<C: Connection>(spares: &Spares, conn: &mut C) -> Res
 async fn commit_on(spares: &Spares, server: i64) -> Result<()> {
     let setup = format!(
         "{}; SET LOCAL synchronous_commit = on; SET LOCAL lock_timeout = '1s'; SELECT pg_advisory_xact_lock({}); \
-         SAVEPOINT confirm; SELECT {WRITE_TO_LOG}; ROLLBACK TO SAVEPOINT confirm",
+         SAVEPOINT confirm; SELECT {WRITE_TO_WAL}; ROLLBACK TO SAVEPOINT confirm",
         lower_by_query(IDLE_MARGIN),
         spares.confirmation_lock
     );
@@ -100,7 +100,7 @@ async fn commit_on(spares: &Spares, server: i64) -> Result<()> {
     };
     let committed = spares.confirmations.run(&*spares.pool, single).await;
     let committed = committed.map_err(|error| Error::new(ErrorKind::Unavailable, NOT_CONFIRMED).with_source(error));
-    if one(committed?)?.take::<i64>(0)? != server {
+    if single_row(committed?)?.take::<i64>(0)? != server {
         let message = "another server has become the primary during this transaction; run it again";
         return Err(Error::new(ErrorKind::Unavailable, message));
     }

@@ -10,7 +10,7 @@ use crate::driver::{Pool, Query, Row};
 use crate::schema::catalog::{schema_version, skipped_schema};
 
 /// How long an urgent query waits for the pool before it uses the spare connection.
-const POOL_PATIENCE: Duration = Duration::from_millis(50);
+const POOL_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Returns a statement that gives another transaction the same tables and privileges as this one.
 pub(crate) const COPY_SESSION: &str = "\
@@ -64,7 +64,7 @@ impl<P: Pool> Database<P> {
             query,
             end: "COMMIT",
         };
-        if let Ok(Ok(conn)) = tokio::time::timeout(POOL_PATIENCE, Borrowed::acquire(&self.pool)).await {
+        if let Ok(Ok(conn)) = tokio::time::timeout(POOL_TIMEOUT, Borrowed::acquire(&self.pool)).await {
             return conn.run(single).await;
         }
         let session = self.setups.session.get().map_or("", String::as_str);

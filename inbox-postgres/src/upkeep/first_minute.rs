@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 
 use super::Maintenance;
 use crate::driver::{Pool, Query};
-use crate::pending::Pause;
-use crate::pending::sql::bounds::holder_row;
+use crate::pending::Cooldown;
+use crate::pending::sql::bounds::oldest_xid_row;
 use crate::transaction::PostgresTx;
 
 /// A search from the beginning that takes longer has passed many rows.
@@ -20,13 +20,13 @@ const SLOW_SEARCH: Duration = Duration::from_millis(20);
 
 /// Only for the groups whose search is slow.
 #[derive(Default)]
-pub(crate) struct FirstMinutes(Mutex<HashMap<ConsumerGroup, Known>>);
+pub(crate) struct FirstMinutes(Mutex<HashMap<ConsumerGroup, CachedMinute>>);
 
-struct Known {
+struct CachedMinute {
     minute: i64,
     /// A restore brings older records back.
     timeline: String,
-    pause: Pause,
+    cooldown: Cooldown,
 }
 
 impl<P: Pool> Maintenance<'_, P> {
@@ -43,26 +43,26 @@ impl<P: Pool> Maintenance<'_, P> {
     async fn find_first_minute(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<Option<i64>> {
         let minutes = &self.state.first_minutes.0;
         let known = minutes.lock().remove(group);
-        let mut row = tx.row(self.db.query(&self.messages.sql.bounds.holder)).await?;
-        let timeline: String = row.take(holder_row::TIMELINE)?;
-        let holder: Option<String> = row.take(holder_row::HOLDER)?;
-        if holder.is_none() || !self.has_purge_index(tx).await? {
+        let mut row = tx.row(self.db.query(&self.messages.sql.bounds.oldest_xid)).await?;
+        let timeline: String = row.take(oldest_xid_row::TIMELINE)?;
+        let oldest_xid: Option<String> = row.take(oldest_xid_row::OLDEST_XID)?;
+        if oldest_xid.is_none() || !self.has_purge_index(tx).await? {
             return Ok(None);
         }
-        let known = known.filter(|known| known.timeline == timeline && !known.pause.is_over());
+        let known = known.filter(|known| known.timeline == timeline && !known.cooldown.is_over());
         let search = Query::unprepared(&self.state.purge.first_minute).bind(group.as_str());
         let search = search.bind(known.as_ref().map(|known| known.minute));
         let began = Instant::now();
         let minute = tx.value(search).await?;
         let took = began.elapsed();
-        let new_pause = (took >= SLOW_SEARCH).then(|| Pause::after(took, Duration::ZERO));
-        if let Some(pause) = known.map(|known| known.pause).or(new_pause) {
+        let new_cooldown = (took >= SLOW_SEARCH).then(|| Cooldown::after(took, Duration::ZERO));
+        if let Some(cooldown) = known.map(|known| known.cooldown).or(new_cooldown) {
             minutes.lock().insert(
                 group.clone(),
-                Known {
+                CachedMinute {
                     minute,
                     timeline,
-                    pause,
+                    cooldown,
                 },
             );
         }

@@ -2,7 +2,7 @@
 
 mod check;
 mod first_minute;
-mod look_ups;
+mod lookups;
 mod positions;
 mod purge;
 mod setup;
@@ -26,7 +26,7 @@ pub(crate) struct UpkeepState {
     pub(crate) access: sql::access::AccessSql,
     pub(crate) positions: sql::positions::PositionsSql,
     pub(crate) purge: sql::purge::PurgeSql,
-    pub(crate) look_ups: sql::look_ups::LookUpsSql,
+    pub(crate) lookups: sql::lookups::LookupsSql,
     first_minutes: FirstMinutes,
     row_security_warning: Once,
     has_seen_connection_limits: AtomicBool,
@@ -41,7 +41,7 @@ impl UpkeepState {
             access: sql::access::AccessSql::new(names),
             positions: sql::positions::PositionsSql::new(names),
             purge: sql::purge::PurgeSql::new(names),
-            look_ups: sql::look_ups::LookUpsSql::new(names),
+            lookups: sql::lookups::LookupsSql::new(names),
             first_minutes: FirstMinutes::default(),
             row_security_warning: Once::new(),
             has_seen_connection_limits: AtomicBool::new(false),

@@ -7,9 +7,9 @@
 use inbox_core::{Purge, PurgeCursor, Purged, Result};
 
 use super::Maintenance;
-use super::look_ups::micros;
-use super::sql::purge::{by_index_row, by_place_row};
-use crate::connection::one;
+use super::lookups::micros;
+use super::sql::purge::{by_ctid_row, by_index_row};
+use crate::connection::single_row;
 use crate::driver::{Pool, Query};
 use crate::transaction::PostgresTx;
 
@@ -21,11 +21,11 @@ enum Next {
     /// In the index, at the beginning of a minute.
     Index { minute: i64 },
     /// In the table, after a record of a minute.
-    Table { minute: i64, after: Place },
+    Table { minute: i64, after: Ctid },
 }
 
 impl Next {
-    fn within(minute: i64, after: Option<Place>) -> Self {
+    fn within(minute: i64, after: Option<Ctid>) -> Self {
         after.map_or(Self::Index { minute }, |after| Self::Table { minute, after })
     }
 }
@@ -47,7 +47,7 @@ impl From<PurgeCursor> for Next {
             (i64::MIN, ..) => Self::Start { round: position },
             (_, Ok(block), Ok(row @ 1..)) => Self::Table {
                 minute,
-                after: Place { block, row },
+                after: Ctid { block, row },
             },
             _ => Self::Index { minute },
         }
@@ -56,12 +56,12 @@ impl From<PurgeCursor> for Next {
 
 /// A `ctid`. The rows of a block count from 1.
 #[derive(Clone, Copy)]
-struct Place {
+struct Ctid {
     block: u32,
     row: u16,
 }
 
-impl Place {
+impl Ctid {
     fn parse(text: Option<String>) -> Option<Self> {
         let text = text?;
         let (block, row) = text.trim_matches(['(', ')']).split_once(',')?;
@@ -127,12 +127,12 @@ impl<P: Pool> Maintenance<'_, P> {
             tx.rollback().await?;
             return self.purge_anywhere(step).await;
         }
-        let look_at = purge.follows_cursors.then_some(size);
+        let scan_limit = purge.follows_cursors.then_some(size);
         let (removed, next) = match purge.cursor.map_or(Next::Start { round: 0 }, Next::from) {
             Next::Start { round } => {
                 let messages = tx.rows(step.query(&self.state.purge.pending)).await?.len();
                 let first_minute = first_minute.filter(|_| messages == 0);
-                let (removed, next) = self.purge_by_index(&mut tx, step, first_minute, look_at).await?;
+                let (removed, next) = self.purge_by_index(&mut tx, step, first_minute, scan_limit).await?;
                 let is_unfinished = step.is_full(messages as u64) && (purge.follows_cursors || removed > 0);
                 // The records of further discarded messages can be anywhere.
                 let again = Next::Start {
@@ -140,8 +140,8 @@ impl<P: Pool> Maintenance<'_, P> {
                 };
                 (removed, is_unfinished.then_some(again).or(next))
             }
-            Next::Index { minute } => self.purge_by_index(&mut tx, step, Some(minute), look_at).await?,
-            Next::Table { minute, after } => self.purge_by_place(&mut tx, step, minute, after).await?,
+            Next::Index { minute } => self.purge_by_index(&mut tx, step, Some(minute), scan_limit).await?,
+            Next::Table { minute, after } => self.purge_by_ctid(&mut tx, step, minute, after).await?,
         };
         tx.commit().await?;
         Ok(match next {
@@ -160,7 +160,7 @@ impl<P: Pool> Maintenance<'_, P> {
         tx.rows(step.query(&self.state.purge.pending)).await?;
         let rows = tx.rows(step.query(&self.state.purge.anywhere)).await?;
         tx.commit().await?;
-        let removed = one(rows)?.take::<i64>(0)?.unsigned_abs();
+        let removed = single_row(rows)?.take::<i64>(0)?.unsigned_abs();
         Ok(Purged::new(removed, step.is_full(removed)))
     }
 
@@ -169,36 +169,36 @@ impl<P: Pool> Maintenance<'_, P> {
         tx: &mut PostgresTx<P>,
         step: Step<'_>,
         first_minute: Option<i64>,
-        look_at: Option<u32>,
+        scan_limit: Option<u32>,
     ) -> Result<(u64, Option<Next>)> {
         let query = step.query(&self.state.purge.by_index).bind(first_minute);
-        let mut row = tx.row(query.bind(look_at.map(i64::from))).await?;
+        let mut row = tx.row(query.bind(scan_limit.map(i64::from))).await?;
         let removed = row.take::<i64>(by_index_row::REMOVED)?.unsigned_abs();
         if !step.is_full(removed) {
             let finished: Option<i64> = row.take(by_index_row::FINISHED_MINUTE)?;
             return Ok((removed, finished.map(|minute| Next::Index { minute: minute + 1 })));
         }
         let minute = row.take(by_index_row::LAST_MINUTE)?;
-        let after = Place::parse(row.take(by_index_row::LAST_PLACE)?);
+        let after = Ctid::parse(row.take(by_index_row::LAST_CTID)?);
         Ok((removed, Some(Next::within(minute, after))))
     }
 
-    async fn purge_by_place(
+    async fn purge_by_ctid(
         &self,
         tx: &mut PostgresTx<P>,
         step: Step<'_>,
         minute: i64,
-        after: Place,
+        after: Ctid,
     ) -> Result<(u64, Option<Next>)> {
         // A block has room for about 130 records, so this is enough for a group that writes a thirtieth of them.
-        let end = Place {
+        let end = Ctid {
             block: after.block.saturating_add(2 + step.size / 4),
             row: 0,
         };
-        let query = step.query(&self.state.purge.by_place).bind(minute);
+        let query = step.query(&self.state.purge.by_ctid).bind(minute);
         let mut row = tx.row(query.bind(after.text()).bind(end.text())).await?;
-        let after = Place::parse(row.take(by_place_row::LAST_PLACE)?);
-        let removed = row.take::<i64>(by_place_row::REMOVED)?.unsigned_abs();
+        let after = Ctid::parse(row.take(by_ctid_row::LAST_CTID)?);
+        let removed = row.take::<i64>(by_ctid_row::REMOVED)?.unsigned_abs();
         Ok((removed, Some(Next::within(minute, after))))
     }
 }

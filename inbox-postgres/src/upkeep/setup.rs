@@ -9,19 +9,19 @@ use inbox_core::{
 
 use super::Maintenance;
 use super::sql::setup::{SETUP_LOCK, Step};
-use crate::connection::one;
+use crate::connection::single_row;
 use crate::driver::{Connection, Pool, Query};
 use crate::error;
 use crate::transaction::PostgresTx;
 
 /// Other statements queue up behind one that waits to change a table. So a step waits briefly, lets them pass, and
 /// tries again for longer. The longest wait exceeds the second after which an automatic vacuum gives way.
-const SHORTEST_LOCK_WAIT: Duration = Duration::from_millis(50);
-const LONGEST_LOCK_WAIT: Duration = Duration::from_millis(1_500);
+const MIN_LOCK_WAIT: Duration = Duration::from_millis(50);
+const MAX_LOCK_WAIT: Duration = Duration::from_millis(1_500);
 
 /// How long a step tries to get its locks.
-const PATIENCE: Duration = Duration::from_mins(1);
-const INDEX_PATIENCE: Duration = Duration::from_secs(2);
+const STEP_TIMEOUT: Duration = Duration::from_mins(1);
+const INDEX_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Progress<'a> = &'a (dyn Fn(SetupProgress) + Send + Sync);
 
@@ -52,20 +52,21 @@ impl<P: Pool> Maintenance<'_, P> {
         tx.rollback().await?;
         try_rollback(store, &ConsumerGroup::internal()).await?;
         if is_sequence_behind {
-            self.complete(&self.state.positions.repair, PATIENCE, progress).await?;
+            self.complete(&self.state.positions.repair, STEP_TIMEOUT, progress)
+                .await?;
         }
         // The store works without these two.
-        if !has_checkpoints && let Err(error) = self.complete(&sql.create_checkpoints, PATIENCE, &|_| {}).await {
+        if !has_checkpoints && let Err(error) = self.complete(&sql.create_checkpoints, STEP_TIMEOUT, &|_| {}).await {
             if error.is_retryable() {
                 return Err(error);
             }
             log_omission("create the table of checkpoints", &error);
         }
-        if !has_running_index && let Err(error) = self.complete(&sql.index_running, INDEX_PATIENCE, &|_| {}).await {
+        if !has_running_index && let Err(error) = self.complete(&sql.index_running, INDEX_STEP_TIMEOUT, &|_| {}).await {
             log_omission("add the index of running messages", &error);
         }
         if let Some(functions) = &self.state.functions {
-            self.complete(functions, PATIENCE, progress).await?;
+            self.complete(functions, STEP_TIMEOUT, progress).await?;
         }
         Ok(())
     }
@@ -80,14 +81,14 @@ impl<P: Pool> Maintenance<'_, P> {
     /// Runs the steps that this database needs.
     async fn migrate(&self, progress: Progress<'_>) -> Result<()> {
         for step in &self.state.setup.steps {
-            self.complete(step, PATIENCE, progress).await?;
+            self.complete(step, STEP_TIMEOUT, progress).await?;
         }
         Ok(())
     }
 
-    async fn complete(&self, step: &Step, patience: Duration, progress: Progress<'_>) -> Result<()> {
+    async fn complete(&self, step: &Step, timeout: Duration, progress: Progress<'_>) -> Result<()> {
         let mut done = 0;
-        let mut lock_wait = SHORTEST_LOCK_WAIT;
+        let mut lock_wait = MIN_LOCK_WAIT;
         let mut last_advance = Instant::now();
         while let Some(tx) = self.begin_if_needed(step, lock_wait).await? {
             progress(SetupProgress::new(step.name, done));
@@ -98,7 +99,7 @@ impl<P: Pool> Maintenance<'_, P> {
                     last_advance = Instant::now();
                 }
                 Err(error) if !matches!(error.kind(), ErrorKind::Busy | ErrorKind::Conflict) => return Err(error),
-                Err(error) if last_advance.elapsed() > patience => {
+                Err(error) if last_advance.elapsed() > timeout => {
                     let message = format!(
                         "setup could not lock a table for {}; end long transactions, such as a backup, and run it again",
                         step.name
@@ -107,7 +108,7 @@ impl<P: Pool> Maintenance<'_, P> {
                 }
                 Err(_) => {
                     tokio::time::sleep(2 * lock_wait).await;
-                    lock_wait = LONGEST_LOCK_WAIT.min(2 * lock_wait);
+                    lock_wait = MAX_LOCK_WAIT.min(2 * lock_wait);
                 }
             }
         }
@@ -137,10 +138,10 @@ impl<P: Pool> Maintenance<'_, P> {
     }
 
     async fn advance(&self, mut tx: PostgresTx<P>, step: &Step) -> Result<Advance> {
-        let failed = |error| error::of_setup::<P::Connection>(error, &self.state.script());
-        if let Some(portion) = &step.portion {
-            let rows = tx.conn().query(Query::unprepared(portion)).await.map_err(failed)?;
-            if let count @ 1.. = one(rows)?.take::<i64>(0)? {
+        let failed = |error| error::from_setup::<P::Connection>(error, &self.state.script());
+        if let Some(chunk) = &step.chunk {
+            let rows = tx.conn().query(Query::unprepared(chunk)).await.map_err(failed)?;
+            if let count @ 1.. = single_row(rows)?.take::<i64>(0)? {
                 tx.commit().await?;
                 return Ok(Advance::Rows(count.unsigned_abs()));
             }

@@ -262,7 +262,7 @@ UPDATE "inbox_pending" p SET is_behind = false, available_at = CASE WHEN p.avail
          AND (q.state = 'waiting') IS TRUE AND true ORDER BY q.position LIMIT 1) AS next)) LIMIT (SELECT NULL::bigint)) AS wanted (id) WHERE p.event_id = ANY (ARRAY[wanted.id]) AND (p.consumer_group = $1) IS TRUE
          AND p.created_at <= ANY (ARRAY['infinity', now(), CASE WHEN wanted.id IS NOT NULL THEN now() END])
 
--- take.glance
+-- take.probe
 SELECT CASE WHEN (SELECT true FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'running' AND NOT p.is_behind
              AND p.available_at >= coalesce((timestamptz 'epoch' + $3 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at LIMIT 1) THEN 'running' WHEN (SELECT true FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'waiting' AND NOT p.is_behind
              AND p.available_at >= coalesce((timestamptz 'epoch' + $2 * interval '1 microsecond'), '-infinity') AND p.available_at <= now() ORDER BY p.available_at LIMIT 1) THEN 'waiting' END, coalesce(CASE WHEN $2 IS NULL THEN (SELECT true FROM "inbox_pending" q WHERE q.consumer_group COLLATE "POSIX" = $1 AND q.ordering_key COLLATE "POSIX" >= '' AND q.state NOT IN ('dead', 'discarded', 'leased') ORDER BY q.ordering_key COLLATE "POSIX", q.position LIMIT 1) END, false)::text
@@ -398,7 +398,7 @@ WITH seen AS MATERIALIZED (SELECT place, ordering_key, position FROM (SELECT p.c
          )
          SELECT count(*) FROM hinted
 
--- take.give_way
+-- take.hand_over
 WITH rivals AS MATERIALIZED (
              SELECT event_id, ordering_key FROM (SELECT p.event_id, p.ordering_key, p.token FROM "inbox_pending" p
          WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'running' AND NOT p.is_behind
@@ -424,7 +424,7 @@ WITH rivals AS MATERIALIZED (
          )
          SELECT ordering_key FROM busy
 
--- take.give_way_within_bounds
+-- take.hand_over_within_bounds
 WITH rivals AS MATERIALIZED (
              SELECT event_id, ordering_key FROM (SELECT p.* FROM unnest((SELECT $4::text[])) AS asked (key), LATERAL (
              SELECT event_id, ordering_key, token FROM "inbox_pending"
@@ -502,7 +502,7 @@ SELECT p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subjec
                      AND (p.created_at, p.event_id) > (timestamptz 'epoch' + $3 * interval '1 microsecond', $4)
                  ORDER BY p.created_at, p.event_id LIMIT $5
 
--- operators.take_turn
+-- operators.lock
 SELECT pg_advisory_xact_lock(1768841839, to_regclass(E'"inbox_pending"')::oid::int)
 
 -- operators.change
@@ -537,7 +537,7 @@ UPDATE "inbox_pending" p SET state = 'waiting', attempts = 0, available_at = clo
 SELECT (array_agg(q.event_id ORDER BY q.position))[1], count(*) FROM "inbox_pending" q WHERE q.consumer_group COLLATE "POSIX" = $1 AND q.ordering_key COLLATE "POSIX" = coalesce($2, q.ordering_key) AND q.state NOT IN ('dead', 'discarded', 'leased')
                  GROUP BY q.ordering_key HAVING count(*) > 1 ORDER BY count(*) DESC, min(q.position) LIMIT $3
 
--- bounds.holder
+-- bounds.oldest_xid
 SELECT concat_ws(' ', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_last_wal_replay_lsn() END,
              (SELECT oid FROM pg_database WHERE datname = current_database()),
              pg_relation_filenode(to_regclass(E'"inbox_pending"')), pg_relation_filenode(to_regclass(E'"inbox_events"'))), (SELECT id::text FROM (
@@ -560,7 +560,7 @@ SELECT concat_ws(' ', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)
 SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid))::bigint FROM pg_index
                  WHERE indrelid = to_regclass(E'"inbox_pending"') AND current_setting('track_counts')::boolean
 
--- bounds.pass_entries
+-- bounds.scan_entries
 SELECT count(*) FROM ((SELECT 1 FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'waiting' AND NOT p.is_behind
              AND p.available_at >= (timestamptz 'epoch' + $2 * interval '1 microsecond') AND p.available_at <= now() ORDER BY p.available_at LIMIT $3) UNION ALL (SELECT 1 FROM "inbox_pending" p WHERE p.consumer_group COLLATE "POSIX" = $1 AND p.state COLLATE "POSIX" = 'running' AND NOT p.is_behind
              AND p.available_at >= (timestamptz 'epoch' + $2 * interval '1 microsecond') AND p.available_at <= now() ORDER BY p.available_at LIMIT $3) UNION ALL (

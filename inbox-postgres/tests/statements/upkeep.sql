@@ -1,17 +1,17 @@
--- look_ups.unlogged
+-- lookups.unlogged
 SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
                      AND oid = ANY (ARRAY(SELECT relid FROM pg_partition_tree(to_regclass(E'"inbox_events"')) UNION SELECT to_regclass(E'"inbox_events"') UNION SELECT relid FROM pg_partition_tree(to_regclass(E'"inbox_pending"')) UNION SELECT to_regclass(E'"inbox_pending"') UNION SELECT to_regclass(E'"inbox_checkpoints"'))::oid[])
 
--- look_ups.forget_discarded
+-- lookups.forget_discarded
 DELETE FROM "inbox_pending" WHERE consumer_group = $1 AND event_id = $2 AND state = 'discarded'
                  RETURNING event_id
 
--- look_ups.forget
+-- lookups.forget
 DELETE FROM "inbox_events" WHERE consumer_group = $1 AND event_id = $2
                      AND NOT EXISTS (SELECT FROM "inbox_pending" WHERE consumer_group = $1 AND event_id = $2)
                  RETURNING event_id
 
--- look_ups.count_old
+-- lookups.count_old
 SELECT count(*) FROM "inbox_events" AS record
                  WHERE consumer_group = $1 AND processed_at < now() - $2 * interval '1 microsecond'
                    AND NOT EXISTS (SELECT FROM "inbox_pending" AS pending
@@ -20,16 +20,16 @@ SELECT count(*) FROM "inbox_events" AS record
                                          OR available_at >= now() - $2 * interval '1 microsecond'))
                    AND date_trunc('minute', processed_at AT TIME ZONE 'UTC') <= date_trunc('minute', (now() - $2 * interval '1 microsecond') AT TIME ZONE 'UTC')
 
--- look_ups.any_processed
+-- lookups.any_processed
 SELECT event_id FROM "inbox_events" AS record WHERE consumer_group = $1
              AND (SELECT 1 FROM "inbox_pending" WHERE event_id = record.event_id AND consumer_group = $1) IS NULL ORDER BY date_trunc('minute', processed_at AT TIME ZONE 'UTC') LIMIT 1
 
--- look_ups.any_processed_in_sample
+-- lookups.any_processed_in_sample
 SELECT event_id FROM (SELECT event_id, consumer_group FROM "inbox_events" LIMIT 500000) AS record
                  WHERE consumer_group = $1
              AND (SELECT 1 FROM "inbox_pending" WHERE event_id = record.event_id AND consumer_group = $1) IS NULL LIMIT 1
 
--- look_ups.groups
+-- lookups.groups
 WITH RECURSIVE groups AS (
                      (SELECT consumer_group FROM "inbox_events" ORDER BY consumer_group LIMIT 1)
                      UNION ALL
@@ -40,20 +40,20 @@ WITH RECURSIVE groups AS (
                  SELECT consumer_group FROM groups WHERE consumer_group IS NOT NULL
                  UNION ALL SELECT DISTINCT consumer_group FROM "inbox_pending"
 
--- look_ups.count
+-- lookups.count
 SELECT (SELECT count(*) FROM (SELECT FROM "inbox_events" WHERE consumer_group = $1 LIMIT $2) AS counted),
                         (SELECT (extract(epoch FROM min(processed_at)) * 1000000)::bigint FROM "inbox_events"
                          WHERE consumer_group = $1
                            AND date_trunc('minute', processed_at AT TIME ZONE 'UTC') = (SELECT min(date_trunc('minute', processed_at AT TIME ZONE 'UTC')) FROM "inbox_events" WHERE consumer_group = $1))
 
--- look_ups.count_by_minute
+-- lookups.count_by_minute
 SELECT floor(date_part('epoch', now() - processed_at) / 60)::bigint AS minutes_ago, count(*) FROM (
                      SELECT processed_at FROM "inbox_events" WHERE consumer_group = $1
                        AND date_trunc('minute', processed_at AT TIME ZONE 'UTC') >= date_trunc('minute', (now() - interval '1 hour') AT TIME ZONE 'UTC')
                      ORDER BY date_trunc('minute', processed_at AT TIME ZONE 'UTC') DESC LIMIT $2) AS newest
                  GROUP BY minutes_ago
 
--- look_ups.estimate
+-- lookups.estimate
 SELECT (count(*) * (SELECT greatest(1, sum(pg_relation_size(relid)) / 8e6) FROM (SELECT relid FROM pg_partition_tree(to_regclass(E'"inbox_events"')) UNION SELECT to_regclass(E'"inbox_events"')) AS parts))::bigint
                  FROM "inbox_events" TABLESAMPLE SYSTEM (100 / (SELECT greatest(1, sum(pg_relation_size(relid)) / 8e6) FROM (SELECT relid FROM pg_partition_tree(to_regclass(E'"inbox_events"')) UNION SELECT to_regclass(E'"inbox_events"')) AS parts)) REPEATABLE (0)
                  WHERE consumer_group = $1
@@ -110,7 +110,7 @@ WITH bound AS (
                          THEN (array_agg(ctid ORDER BY ctid DESC))[1]::text END
                  FROM locked
 
--- purge.by_place
+-- purge.by_ctid
 WITH seen AS (
                      SELECT count(*), max(ctid) AS last, min(tableoid) AS part FROM (
                          SELECT tableoid, ctid FROM "inbox_events"
@@ -294,7 +294,7 @@ moving dead letters
 -- setup.steps.is_needed
 to_regclass(E'"inbox_events_dead_letters"') IS NOT NULL
 
--- setup.steps.portion
+-- setup.steps.chunk
 WITH letters AS (
     DELETE FROM "inbox_events_dead_letters" WHERE ctid = ANY (ARRAY(SELECT ctid FROM "inbox_events_dead_letters" LIMIT 500)) RETURNING *
 ), claimed AS (

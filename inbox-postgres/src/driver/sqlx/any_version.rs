@@ -182,10 +182,10 @@ pub(in crate::driver) fn cause(error: &(dyn StdError + 'static)) -> Option<Cause
 }
 
 pub(in crate::driver) fn is_stale(error: &(dyn StdError + 'static)) -> bool {
-    let of_server = match error.downcast_ref() {
+    let server_error = match error.downcast_ref() {
         Some(Error::Database(error)) => Some(error),
         _ => error.downcast_ref::<Box<dyn DatabaseError>>(),
     };
-    let of_server = of_server.and_then(|error| error.try_downcast_ref::<PgDatabaseError>());
-    of_server.is_some_and(|error| means_stale_statement(error.code(), error.routine()))
+    let server_error = server_error.and_then(|error| error.try_downcast_ref::<PgDatabaseError>());
+    server_error.is_some_and(|error| means_stale_statement(error.code(), error.routine()))
 }

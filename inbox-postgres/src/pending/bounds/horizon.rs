@@ -28,7 +28,11 @@ impl Horizon {
     /// statements that begin from now on.
     pub(super) fn advance(&mut self, now: Moment, writers: Vec<String>) -> Option<Moment> {
         // A transaction gets another name when it is prepared.
-        let have_ended = |earlier: &[String]| !writers.iter().any(|one| one == PREPARED || earlier.contains(one));
+        let have_ended = |earlier: &[String]| {
+            !writers
+                .iter()
+                .any(|writer| writer == PREPARED || earlier.contains(writer))
+        };
         if let Some((moment, _)) = self.open.take_if(|(_, earlier)| have_ended(earlier)) {
             self.settle(moment);
         }

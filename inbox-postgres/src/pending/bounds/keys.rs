@@ -1,28 +1,28 @@
-//! [`BusyKeys`]: the ordering keys that have left enough deleted rows to be worth a bound. No I/O.
+//! [`HotKeys`]: the ordering keys that have left enough deleted rows to be worth a bound. No I/O.
 
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 
 /// A key is busy after this many messages.
-const BUSY_AFTER: u32 = 16;
+const HOT_AFTER: u32 = 16;
 
 /// Each take sends the bounds of all busy keys, so their size is limited. A key counts with some more bytes for its bound.
-const MOST_BYTES: usize = 128 << 10;
+const MAX_BYTES: usize = 128 << 10;
 const BYTES_PER_BOUND: usize = 16;
 
 /// The counts of the other keys begin again at this size.
-const MOST_COUNTED_BYTES: usize = 2 << 20;
+const MAX_COUNTED_BYTES: usize = 2 << 20;
 
 /// A key without messages gives up its place after this time.
 const KEY_EXPIRY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
-pub(super) struct BusyKeys {
+pub(super) struct HotKeys {
     timeline: String,
     /// With the time of the last message.
-    busy: HashMap<String, Instant>,
-    busy_bytes: usize,
+    hot: HashMap<String, Instant>,
+    hot_bytes: usize,
     counts: HashMap<String, u32>,
     counted_bytes: usize,
     last_message: Option<Instant>,
@@ -34,7 +34,7 @@ const fn size(key: &str) -> usize {
     key.len() + BYTES_PER_BOUND
 }
 
-impl BusyKeys {
+impl HotKeys {
     pub(super) fn on(timeline: String) -> Self {
         Self {
             timeline,
@@ -50,7 +50,7 @@ impl BusyKeys {
         for (key, position) in messages {
             self.last_message = Some(now);
             self.position = self.position.max(Some(position));
-            match self.busy.get_mut(key) {
+            match self.hot.get_mut(key) {
                 Some(last) => *last = now,
                 None => self.count(key, now),
             }
@@ -58,7 +58,7 @@ impl BusyKeys {
     }
 
     fn count(&mut self, key: &str, now: Instant) {
-        if self.counted_bytes > MOST_COUNTED_BYTES {
+        if self.counted_bytes > MAX_COUNTED_BYTES {
             self.counts = HashMap::default();
             self.counted_bytes = 0;
         }
@@ -67,9 +67,9 @@ impl BusyKeys {
             0
         });
         *count = count.saturating_add(1);
-        if *count >= BUSY_AFTER && self.busy_bytes + size(key) <= MOST_BYTES {
-            self.busy_bytes += size(key);
-            self.busy.insert(key.into(), now);
+        if *count >= HOT_AFTER && self.hot_bytes + size(key) <= MAX_BYTES {
+            self.hot_bytes += size(key);
+            self.hot.insert(key.into(), now);
         }
     }
 
@@ -79,8 +79,8 @@ impl BusyKeys {
 
     /// Returns the busy keys.
     pub(super) fn list(&mut self) -> Vec<String> {
-        self.busy.retain(|_, last| last.elapsed() < KEY_EXPIRY);
-        self.busy_bytes = self.busy.keys().map(|key| size(key)).sum();
-        self.busy.keys().cloned().collect()
+        self.hot.retain(|_, last| last.elapsed() < KEY_EXPIRY);
+        self.hot_bytes = self.hot.keys().map(|key| size(key)).sum();
+        self.hot.keys().cloned().collect()
     }
 }

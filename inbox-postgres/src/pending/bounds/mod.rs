@@ -12,10 +12,10 @@
 //! and go, and however seldom it moves. Whether there is a [need] for bounds, and when to look at the [writers], only affect
 //! speed.
 
+mod cooldown;
 mod horizon;
 mod keys;
-mod need;
-mod pause;
+mod old_snapshot;
 mod survey;
 mod writers;
 
@@ -25,15 +25,15 @@ use std::time::{Duration, Instant};
 use inbox_core::{ConsumerGroup, ErrorKind, Result};
 use parking_lot::Mutex;
 
-use self::keys::BusyKeys;
-pub(crate) use self::pause::Pause;
+pub(crate) use self::cooldown::Cooldown;
+use self::keys::HotKeys;
 use self::survey::Survey;
 use super::PendingTable;
 use super::count::CountStart;
 use crate::driver::{Pool, Query};
 
 /// Without bounds, a survey is due once searches have taken this long.
-const WORTH_A_SURVEY: Duration = Duration::from_millis(20);
+const BUDGET_WITHOUT_BOUNDS: Duration = Duration::from_millis(20);
 
 /// The takes of an idle consumer may last this many times as long. They mostly wait for the network or the disk.
 const IDLE_DISCOUNT: u32 = 10;
@@ -46,7 +46,7 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_WITH_BOUNDS: Duration = Duration::from_millis(100);
 
 /// The same after the server has refused a survey.
-const AFTER_REFUSAL: Duration = Duration::from_mins(1);
+const INTERVAL_AFTER_REJECTION: Duration = Duration::from_mins(1);
 
 /// Where the searches in a group's messages begin.
 pub(crate) struct Bounds {
@@ -79,7 +79,7 @@ impl Query<'_> {
 
 /// Keeps the bounds of one group.
 #[derive(Default)]
-pub(crate) struct Surveyor {
+pub(crate) struct BoundsTracker {
     state: Mutex<State>,
     survey: tokio::sync::Mutex<Survey>,
     /// Where the last count with bounds has begun.
@@ -93,7 +93,7 @@ struct State {
     budget: Duration,
     /// How long all searches have taken.
     searched: Duration,
-    keys: BusyKeys,
+    keys: HotKeys,
 }
 
 impl Default for State {
@@ -101,53 +101,53 @@ impl Default for State {
         Self {
             bounds: None,
             next_survey: Instant::now() + SURVEY_INTERVAL,
-            budget: WORTH_A_SURVEY,
+            budget: BUDGET_WITHOUT_BOUNDS,
             searched: Duration::ZERO,
-            keys: BusyKeys::default(),
+            keys: HotKeys::default(),
         }
     }
 }
 
-enum Finding {
+enum SurveyOutcome {
     /// With the time that it took to move them on.
     Bounds(Arc<Bounds>, Duration),
-    NoNeed,
+    NotNeeded,
     /// Also if the survey was cancelled.
     Failed,
-    Refused,
+    Rejected,
 }
 
 /// Plans the next survey when it is dropped. One that keeps failing must leave the time to the takes.
-struct SurveyEnd<'s> {
+struct SurveyGuard<'s> {
     state: &'s Mutex<State>,
     began: Instant,
-    finding: Finding,
+    outcome: SurveyOutcome,
 }
 
-impl Drop for SurveyEnd<'_> {
+impl Drop for SurveyGuard<'_> {
     fn drop(&mut self) {
-        let (bounds, pause, budget) = match &self.finding {
-            Finding::Bounds(bounds, took) => (
+        let (bounds, interval, budget) = match &self.outcome {
+            SurveyOutcome::Bounds(bounds, took) => (
                 Some(Arc::clone(bounds)),
                 INTERVAL_WITH_BOUNDS,
                 *took * SEARCHES_PER_SURVEY,
             ),
-            Finding::NoNeed => (None, SURVEY_INTERVAL, WORTH_A_SURVEY),
-            Finding::Failed => (
+            SurveyOutcome::NotNeeded => (None, SURVEY_INTERVAL, BUDGET_WITHOUT_BOUNDS),
+            SurveyOutcome::Failed => (
                 None,
                 SURVEY_INTERVAL + self.began.elapsed() * SEARCHES_PER_SURVEY,
-                WORTH_A_SURVEY,
+                BUDGET_WITHOUT_BOUNDS,
             ),
-            Finding::Refused => (None, AFTER_REFUSAL, WORTH_A_SURVEY),
+            SurveyOutcome::Rejected => (None, INTERVAL_AFTER_REJECTION, BUDGET_WITHOUT_BOUNDS),
         };
         let mut state = self.state.lock();
         state.bounds = bounds;
-        state.next_survey = Instant::now() + pause;
+        state.next_survey = Instant::now() + interval;
         state.budget = budget;
     }
 }
 
-impl Surveyor {
+impl BoundsTracker {
     /// Returns the bounds, after a survey if one is due. There are none while the server removes deleted rows. Fails only
     /// in an outage. Cancel safe.
     pub(crate) async fn bounds<P: Pool>(
@@ -156,21 +156,21 @@ impl Surveyor {
         group: &ConsumerGroup,
     ) -> Result<Option<Arc<Bounds>>> {
         if let (true, Ok(mut survey)) = (self.is_survey_due(), self.survey.try_lock()) {
-            let mut end = SurveyEnd {
+            let mut guard = SurveyGuard {
                 state: &self.state,
                 began: Instant::now(),
-                finding: Finding::Failed,
+                outcome: SurveyOutcome::Failed,
             };
             // Boxed, because each take would otherwise carry this large future.
             match Box::pin(survey.run(table, group, &self.state)).await {
-                Ok(Some((bounds, took))) => end.finding = Finding::Bounds(Arc::new(bounds), took),
-                Ok(None) => end.finding = Finding::NoNeed,
+                Ok(Some((bounds, took))) => guard.outcome = SurveyOutcome::Bounds(Arc::new(bounds), took),
+                Ok(None) => guard.outcome = SurveyOutcome::NotNeeded,
                 Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
                 Err(error) if error.is_retryable() => {}
                 Err(error) => {
                     let error = format!("{error:#}");
                     tracing::info!(%group, error, "cannot look for long transactions; takes may slow down beside one");
-                    end.finding = Finding::Refused;
+                    guard.outcome = SurveyOutcome::Rejected;
                 }
             }
         }
@@ -189,19 +189,19 @@ impl Surveyor {
     }
 
     /// Notes how long a search has taken.
-    pub(crate) fn spent(&self, time: Duration) {
+    pub(crate) fn record_search(&self, time: Duration) {
         let mut state = self.state.lock();
         state.budget = state.budget.saturating_sub(time);
         state.searched += time;
     }
 
     /// The same for a take of an idle consumer.
-    pub(crate) fn spent_idly(&self, time: Duration) {
-        self.spent(if self.has_bounds() { time } else { time / IDLE_DISCOUNT });
+    pub(crate) fn record_idle_search(&self, time: Duration) {
+        self.record_search(if self.has_bounds() { time } else { time / IDLE_DISCOUNT });
     }
 
     /// Notes the keys and positions of the messages that a take with `bounds` has got.
-    pub(crate) fn taken<'k>(&self, bounds: &Bounds, messages: impl Iterator<Item = (&'k str, i64)>) {
+    pub(crate) fn record_taken<'k>(&self, bounds: &Bounds, messages: impl Iterator<Item = (&'k str, i64)>) {
         self.state.lock().keys.note(&bounds.timeline, messages);
     }
 }

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use inbox_core::{ConsumerGroup, Result};
 use parking_lot::Mutex;
 
-use super::keys::BusyKeys;
-use super::need::Need;
-use super::pause::Pause;
-use super::writers::{Searches, Writers};
+use super::cooldown::Cooldown;
+use super::keys::HotKeys;
+use super::old_snapshot::OldSnapshotDetector;
+use super::writers::{SearchTotals, Writers};
 use super::{Bounds, State};
 use crate::driver::{Pool, Row};
 use crate::pending::PendingTable;
@@ -16,18 +16,18 @@ use crate::pending::sql::bounds::{server_row, times_row};
 use crate::transaction::PostgresTx;
 
 /// The shortest time between two searches from the start.
-const SHORTEST_PAUSE: Duration = Duration::from_secs(2);
+const MIN_COOLDOWN: Duration = Duration::from_secs(2);
 
 /// Each statement of such a search is given up after this time, because takes wait for it.
-const LONGEST_SEARCH: Duration = Duration::from_secs(3);
+const FULL_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the earlier surveys have found.
 #[derive(Default)]
 pub(super) struct Survey {
     timeline: String,
-    need: Need,
+    old_snapshot: OldSnapshotDetector,
     writers: Writers,
-    pause: Pause,
+    cooldown: Cooldown,
 }
 
 impl Survey {
@@ -41,7 +41,7 @@ impl Survey {
     ) -> Result<Option<(Bounds, Duration)>> {
         let mut tx = table.db.begin_in_index_order().await?;
         let began = Instant::now();
-        let found = self.move_on(table, &mut tx, group, state).await?;
+        let found = self.advance(table, &mut tx, group, state).await?;
         let took = began.elapsed();
         tx.rollback().await?;
         let Some((mut bounds, is_first)) = found else {
@@ -49,17 +49,17 @@ impl Survey {
         };
         if is_first {
             tracing::debug!(%group, "a long transaction keeps deleted messages in the table; takes skip them");
-            self.pause = Pause::after(took, SHORTEST_PAUSE);
+            self.cooldown = Cooldown::after(took, MIN_COOLDOWN);
             return Ok(Some((bounds, Duration::ZERO)));
         }
-        if self.pause.is_over() {
+        if self.cooldown.is_over() {
             let began = Instant::now();
             // For the case that it is cancelled.
-            self.pause = Pause::after(LONGEST_SEARCH, SHORTEST_PAUSE);
+            self.cooldown = Cooldown::after(FULL_SEARCH_TIMEOUT, MIN_COOLDOWN);
             if let Err(error) = search_from_the_start(table, group, &mut bounds).await {
                 tracing::debug!(%group, %error, "cannot look for messages behind the bounds; trying again later");
             }
-            self.pause = Pause::after(began.elapsed(), SHORTEST_PAUSE);
+            self.cooldown = Cooldown::after(began.elapsed(), MIN_COOLDOWN);
         }
         Ok(Some((bounds, took)))
     }
@@ -68,25 +68,25 @@ impl Survey {
     fn note_server(&mut self, server: &mut Row, state: &Mutex<State>) -> Result<()> {
         let timeline: String = server.take(server_row::TIMELINE)?;
         let now = server.take(server_row::NOW)?;
-        let holder = server.take(server_row::HOLDER)?;
+        let oldest_xid = server.take(server_row::OLDEST_XID)?;
         let next_transaction = server.take(server_row::NEXT_TRANSACTION)?;
         if timeline != self.timeline || self.writers.is_ahead_of(now) {
             self.timeline = timeline;
-            self.need = Need::default();
+            self.old_snapshot = OldSnapshotDetector::default();
         }
-        self.need.note(Instant::now(), holder, next_transaction);
+        self.old_snapshot.note(Instant::now(), oldest_xid, next_transaction);
         // A first check never finds a need, so nothing is left of another timeline.
-        if !self.need.exists() {
+        if !self.old_snapshot.exists() {
             self.writers = Writers::default();
             let mut state = state.lock();
             state.bounds = None;
-            state.keys = BusyKeys::on(self.timeline.clone());
+            state.keys = HotKeys::on(self.timeline.clone());
         }
         Ok(())
     }
 
     /// Returns the new bounds, and whether they are the first. Each statement must see what was committed before it.
-    async fn move_on<P: Pool>(
+    async fn advance<P: Pool>(
         &mut self,
         table: &PendingTable<'_, P>,
         tx: &mut PostgresTx<P>,
@@ -96,7 +96,7 @@ impl Survey {
         let sql = &table.sql.bounds;
         let mut server = tx.row(table.db.query(&sql.server)).await?;
         self.note_server(&mut server, state)?;
-        if !self.need.exists() {
+        if !self.old_snapshot.exists() {
             return Ok(None);
         }
 
@@ -104,7 +104,7 @@ impl Survey {
         let (earlier, searches, has_keys, keys) = {
             let mut state = state.lock();
             let keys = state.keys.list();
-            let searches = Searches {
+            let searches = SearchTotals {
                 time: state.searched,
                 position: state.keys.position,
             };
@@ -117,14 +117,14 @@ impl Survey {
         let mut positions = None;
         if !keys.is_empty() && settled.position.is_some() && server.take(server_row::HAS_RUNNING_INDEX)? {
             let query = table
-                .on_pending(&sql.positions, group)
+                .group_query(&sql.positions, group)
                 .bind(earlier.as_ref().and_then(|earlier| earlier.positions.clone()))
                 .bind(self.timeline.clone())
                 .bind(keys)
                 .bind(settled.position);
             positions = tx.value(query).await?;
         }
-        let query = table.on_pending(&sql.times, group).bind_times(earlier.as_deref());
+        let query = table.group_query(&sql.times, group).bind_times(earlier.as_deref());
         let mut row = tx.row(query.bind(positions.clone()).bind(settled.time)).await?;
         let bounds = Bounds {
             waiting: row.take(times_row::WAITING)?,
@@ -145,10 +145,10 @@ async fn search_from_the_start<P: Pool>(
     bounds: &mut Bounds,
 ) -> Result<()> {
     let settings = &table.db.setups.with_indexes;
-    let limit = LONGEST_SEARCH.as_millis();
+    let limit = FULL_SEARCH_TIMEOUT.as_millis();
     let setup = format!("{settings}; SET LOCAL statement_timeout = {limit}");
     let mut tx = table.db.begin_with(&setup).await?;
-    let query = table.on_pending(&table.sql.bounds.times, group).bind_times(None);
+    let query = table.group_query(&table.sql.bounds.times, group).bind_times(None);
     let query = query.bind(bounds.positions.clone()).bind(bounds.settled);
     let mut row = tx.row(query).await?;
     bounds.waiting = row.take(times_row::WAITING)?;

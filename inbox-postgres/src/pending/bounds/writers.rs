@@ -17,11 +17,11 @@ use crate::pending::sql::bounds::writers_row;
 use crate::transaction::PostgresTx;
 
 /// Fewer index entries than this cost a search next to nothing.
-const WORTH_A_LOOK: i64 = 100;
+const MIN_NEW_ENTRIES: i64 = 100;
 
 /// What the group's searches have done so far.
 #[derive(Clone, Copy)]
-pub(super) struct Searches {
+pub(super) struct SearchTotals {
     pub(super) time: Duration,
     /// The highest position that they have taken.
     pub(super) position: Option<i64>,
@@ -31,15 +31,15 @@ pub(super) struct Searches {
 pub(super) struct Writers {
     horizon: Horizon,
     /// The server's time at the last look.
-    looked_at: Option<i64>,
-    /// The next look waits until [`Searches::time`] has reached this. So slow looks are rare, also if they settle nothing.
-    paid_off_at: Duration,
+    polled_at: Option<i64>,
+    /// The next look waits until [`SearchTotals::time`] has reached this. So slow looks are rare, also if they settle nothing.
+    next_poll_at: Duration,
 }
 
 impl Writers {
     /// Returns whether the server's clock has gone back behind the last look.
     pub(super) fn is_ahead_of(&self, now: i64) -> bool {
-        self.looked_at.is_some_and(|time| now < time)
+        self.polled_at.is_some_and(|time| now < time)
     }
 
     /// Returns the latest settled moment, after a look if one is due.
@@ -48,12 +48,12 @@ impl Writers {
         table: &PendingTable<'_, P>,
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
-        searches: Searches,
+        searches: SearchTotals,
     ) -> Result<Option<Moment>> {
         let settled = self.horizon.settled();
         let began = Instant::now();
         let is_due = match settled {
-            _ if searches.time < self.paid_off_at => false,
+            _ if searches.time < self.next_poll_at => false,
             Some(moment) => has_grown_since(table, tx, group, moment.time).await?,
             None => true,
         };
@@ -61,7 +61,7 @@ impl Writers {
             return Ok(settled);
         }
 
-        let query = table.on_pending(&table.sql.bounds.writers, group).bind(self.looked_at);
+        let query = table.group_query(&table.sql.bounds.writers, group).bind(self.polled_at);
         let mut row = tx.row(query).await?;
         let now = Moment {
             time: row.take(writers_row::NOW)?,
@@ -69,8 +69,8 @@ impl Writers {
         };
         let writers: String = row.take(writers_row::WRITERS)?;
         let writers = writers.split_whitespace().map(Into::into).collect();
-        self.looked_at = Some(now.time);
-        self.paid_off_at = searches.time + began.elapsed() * SEARCHES_PER_SURVEY;
+        self.polled_at = Some(now.time);
+        self.next_poll_at = searches.time + began.elapsed() * SEARCHES_PER_SURVEY;
         Ok(self.horizon.advance(now, writers))
     }
 }
@@ -89,8 +89,11 @@ async fn has_grown_since<P: Pool>(
     let Some(before) = before else {
         return Ok(true);
     };
-    let search = table.on_pending(&sql.pass_entries, group).bind(time).bind(WORTH_A_LOOK);
+    let search = table
+        .group_query(&sql.scan_entries, group)
+        .bind(time)
+        .bind(MIN_NEW_ENTRIES);
     tx.rows(search).await?;
     let after: Option<i64> = tx.value(table.db.query(&sql.entries_read)).await?;
-    Ok(after.is_none_or(|after| after - before >= WORTH_A_LOOK))
+    Ok(after.is_none_or(|after| after - before >= MIN_NEW_ENTRIES))
 }

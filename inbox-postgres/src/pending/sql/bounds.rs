@@ -1,29 +1,29 @@
 //! Statements that find the [bounds](crate::pending::bounds) of a group, and the conditions with which others use them.
 
-use super::fragments::{POSIX, by_id, moment, previous, queue, ready, ticks};
+use super::fragments::{POSIX, by_id, previous, queue, ready, ticks, timestamp};
 use super::placeholder::Placeholder;
 use crate::connection::columns;
 use crate::schema::catalog::{has_running_index, timeline};
 use crate::schema::{Names, regclass};
 
 /// A survey passes at most this many messages that wait behind another one.
-const MOST_PASSED: u32 = 1_000;
+const MAX_SKIPPED: u32 = 1_000;
 
 /// So many of the oldest messages are counted by their ids, so that the bound for counts can pass dead letters.
-pub(crate) const MOST_STRAGGLERS: usize = 1_000;
+pub(crate) const MAX_STRAGGLERS: usize = 1_000;
 
 /// A few transactions are always open. A snapshot only counts if it needs one from before so many others.
 pub(crate) const RECENT_TRANSACTIONS: i64 = 100;
 
 /// The arguments in which a statement gets the bounds. Each is NULL if there is none.
-pub(super) struct Lowest<'n> {
+pub(super) struct LowerBounds<'n> {
     names: &'n Names,
     waiting: Placeholder,
     running: Placeholder,
     positions: Placeholder,
 }
 
-impl<'n> Lowest<'n> {
+impl<'n> LowerBounds<'n> {
     pub(super) const fn from_argument(names: &'n Names, first: Placeholder) -> Self {
         Self {
             names,
@@ -36,7 +36,7 @@ impl<'n> Lowest<'n> {
     /// Returns an expression for the earliest due time in a state.
     pub(super) fn time(&self, state: &str) -> String {
         let bound = if state == "running" { self.running } else { self.waiting };
-        format!("coalesce({}, '-infinity')", moment(&bound.to_string()))
+        format!("coalesce({}, '-infinity')", timestamp(&bound.to_string()))
     }
 
     /// Returns a condition that holds if there are no bounds.
@@ -68,13 +68,13 @@ fn timeline_of(names: &Names) -> String {
 #[derive(Debug)]
 pub(crate) struct BoundsSql {
     /// Returns the timeline, and the id of the oldest transaction that a snapshot needs, if that is not a recent one.
-    pub(crate) holder: String,
+    pub(crate) oldest_xid: String,
     /// Returns a [`server_row`].
     pub(crate) server: String,
     /// Returns a counter of the table's index entries that this transaction reads, or NULL if the server keeps none.
     pub(crate) entries_read: String,
     /// Takes the group, a time, and a limit of live rows. Reads the entries that takes and counts pass from that time on.
-    pub(crate) pass_entries: String,
+    pub(crate) scan_entries: String,
     /// Takes the group, and a time from which to look for its newest message. Returns a [`writers_row`].
     pub(crate) writers: String,
     /// Takes the group, the bounds, and a settled time. Returns the new bounds for waiting and for running messages.
@@ -88,14 +88,14 @@ pub(crate) struct BoundsSql {
 
 columns! { server_row {
     TIMELINE,
-    /// As in the statement `holder`.
-    HOLDER,
+    /// As in the statement `oldest_xid`.
+    OLDEST_XID,
     NEXT_TRANSACTION,
     NOW,
     HAS_RUNNING_INDEX,
 } }
 
-columns! { holder_row { TIMELINE, HOLDER } }
+columns! { oldest_xid_row { TIMELINE, OLDEST_XID } }
 columns! { times_row { WAITING, RUNNING } }
 
 columns! { writers_row {
@@ -113,19 +113,19 @@ impl BoundsSql {
         let pending = &names.pending;
         let relation = regclass(pending);
         let timeline = timeline_of(names);
-        let holder = holder();
+        let oldest_xid = oldest_xid();
         let now = ticks("statement_timestamp()");
         Self {
-            holder: format!("SELECT {timeline}, {holder}"),
+            oldest_xid: format!("SELECT {timeline}, {oldest_xid}"),
             server: format!(
-                "SELECT {timeline}, {holder}::bigint, txid_snapshot_xmax(txid_current_snapshot()), {now}, {has_index}::text",
+                "SELECT {timeline}, {oldest_xid}::bigint, txid_snapshot_xmax(txid_current_snapshot()), {now}, {has_index}::text",
                 has_index = has_running_index(names),
             ),
             entries_read: format!(
                 "SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid))::bigint FROM pg_index
                  WHERE indrelid = {relation} AND current_setting('track_counts')::boolean"
             ),
-            pass_entries: pass_entries(pending),
+            scan_entries: scan_entries(pending),
             writers: format!(
                 "SELECT {now},
                      (SELECT position FROM {pending} WHERE consumer_group = $1 AND created_at >= coalesce({since}, '-infinity')
@@ -133,7 +133,7 @@ impl BoundsSql {
                      (SELECT coalesce(string_agg(CASE WHEN pid IS NULL THEN '{PREPARED}' ELSE virtualtransaction END, ' '), '')
                       FROM pg_locks WHERE relation = {relation} AND mode = 'RowExclusiveLock'
                           AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))",
-                since = moment("$2"),
+                since = timestamp("$2"),
             ),
             times: times(names),
             positions: positions(names),
@@ -143,8 +143,8 @@ impl BoundsSql {
                 time = ticks("created_at"),
                 stragglers = stragglers(pending),
                 rest = from_bound(pending),
-                settled = moment("$4"),
-                limit = MOST_STRAGGLERS + 1,
+                settled = timestamp("$4"),
+                limit = MAX_STRAGGLERS + 1,
             ),
         }
     }
@@ -152,7 +152,7 @@ impl BoundsSql {
 
 /// Standbys and replication slots belong to no database. A standby itself gets no bounds, because it does not see who is
 /// writing.
-fn holder() -> String {
+fn oldest_xid() -> String {
     format!(
         "(SELECT id::text FROM (
              SELECT unnest(ARRAY[backend_xmin, backend_xid]) AS id FROM pg_stat_activity
@@ -162,8 +162,8 @@ fn holder() -> String {
     )
 }
 
-fn pass_entries(pending: &str) -> String {
-    let since = moment("$2");
+fn scan_entries(pending: &str) -> String {
+    let since = timestamp("$2");
     let [waiting, running] = ["waiting", "running"].map(|state| ready(pending, state, &since, "now()"));
     format!(
         "SELECT count(*) FROM ((SELECT 1 FROM {waiting} LIMIT $3) UNION ALL (SELECT 1 FROM {running} LIMIT $3) UNION ALL (
@@ -180,12 +180,12 @@ pub(super) fn all_messages(pending: &str) -> String {
 
 fn stragglers(pending: &str) -> String {
     let by_id = by_id("SELECT unnest($2::uuid[])");
-    let bound = moment("$3");
+    let bound = timestamp("$3");
     format!("SELECT {COUNTED} FROM {pending} p, {by_id} AND (p.created_at < {bound}) IS TRUE")
 }
 
 fn from_bound(pending: &str) -> String {
-    let bound = moment("$3");
+    let bound = timestamp("$3");
     format!(
         "SELECT {COUNTED} FROM {pending} p WHERE p.consumer_group = $1 AND p.created_at >= coalesce({bound}, '-infinity')"
     )
@@ -195,12 +195,12 @@ fn from_bound(pending: &str) -> String {
 /// brings it forward.
 fn times(names: &Names) -> String {
     let pending = &names.pending;
-    let lowest = Lowest::from_argument(names, Placeholder::GROUP.next());
-    let due = |state| ready(pending, state, &lowest.time(state), &moment("$5"));
+    let lowest = LowerBounds::from_argument(names, Placeholder::GROUP.next());
+    let due = |state| ready(pending, state, &lowest.time(state), &timestamp("$5"));
     format!(
         "SELECT coalesce((SELECT {time} FROM (SELECT *, row_number() OVER () AS number FROM (
                  SELECT p.available_at, CASE WHEN p.ordering_key IS NOT NULL THEN ({previous}) END AS is_held_up
-                 FROM {waiting} OFFSET 0) AS due) AS p WHERE is_held_up IS NOT TRUE OR number = {MOST_PASSED} LIMIT 1), $5),
+                 FROM {waiting} OFFSET 0) AS due) AS p WHERE is_held_up IS NOT TRUE OR number = {MAX_SKIPPED} LIMIT 1), $5),
              coalesce((SELECT {time} FROM {running} LIMIT 1), $5)",
         time = ticks("p.available_at"),
         previous = previous(

@@ -1,6 +1,6 @@
 //! The statement that makes postponed messages due.
 
-use super::fragments::{POSIX, by_id, moment, ticks};
+use super::fragments::{POSIX, by_id, ticks, timestamp};
 use crate::schema::Names;
 
 /// Takes the group, the error, the earliest due time and the limit. Returns the due times that the messages had.
@@ -15,7 +15,7 @@ pub(super) fn bring_forward(Names { pending, .. }: &Names) -> String {
              ORDER BY p.available_at LIMIT $4 FOR UPDATE SKIP LOCKED
          ), changed AS (UPDATE {pending} p SET available_at = clock_timestamp() FROM {found})
          SELECT {due} FROM found",
-        from = moment("$3"),
+        from = timestamp("$3"),
         found = by_id("SELECT event_id FROM found"),
         due = ticks("available_at"),
     )

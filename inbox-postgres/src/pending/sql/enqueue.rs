@@ -11,7 +11,7 @@ use crate::schema::{Names, regclass};
 use crate::transaction::IDENTITY;
 
 /// Fails with `UNDEFINED_OBJECT`. Plain SQL has no other way to raise an error with a text for the server's log.
-const REFUSE: &str = "current_setting('inbox: a message was leased while it was being enqueued')";
+const RAISE_LEASED: &str = "current_setting('inbox: a message was leased while it was being enqueued')";
 
 #[derive(Debug)]
 pub(crate) struct EnqueueSql {
@@ -55,7 +55,7 @@ impl EnqueueSql {
     }
 
     /// Returns the statements that fit the table of records, if that is known.
-    pub(crate) fn fitting(&self) -> Option<&Enqueues> {
+    pub(crate) fn cached(&self) -> Option<&Enqueues> {
         self.has_fingerprints.get().map(|known| self.choose(*known))
     }
 
@@ -90,9 +90,9 @@ impl Enqueues {
                  SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''),
                      (SELECT string_agg(uuid_send(event_id), '') FROM found WHERE state = 'leased'),
                      pg_relation_size({relation}), {HOLD_LOCK},
-                     CASE WHEN count(*) < (SELECT count(*) FROM claimed) THEN {REFUSE} END
+                     CASE WHEN count(*) < (SELECT count(*) FROM claimed) THEN {RAISE_LEASED} END
                  FROM parked",
-                found = find_pending(pending, ids, &looks(skips_pending)),
+                found = find_pending(pending, ids, &checks_pending(skips_pending)),
                 relation = regclass(pending),
             )
         };
@@ -120,7 +120,7 @@ impl Enqueues {
         // makes the plain statement fail.
         let replaces_nothing = format!(
             "({} AND NOT EXISTS (SELECT FROM found WHERE state = 'leased'))",
-            looks(&skips_pending)
+            checks_pending(&skips_pending)
         );
         let batch = format!(
             "inserted AS ({} RETURNING p.event_id), replaced AS ({} {REPLACE} {UNLESS_LEASED} RETURNING p.event_id),
@@ -137,7 +137,7 @@ impl Enqueues {
 
 /// Returns the condition under which a statement looks for pending messages. At SERIALIZABLE, that would make transactions
 /// with different ids conflict.
-fn looks(skips_pending: &str) -> String {
+fn checks_pending(skips_pending: &str) -> String {
     format!("(SELECT {skips_pending} = 1 AND current_setting('transaction_isolation') <> 'serializable')")
 }
 

@@ -16,7 +16,7 @@ pub(super) fn ticks(time: &str) -> String {
 }
 
 /// The reverse of [`ticks`].
-pub(super) fn moment(ticks: &str) -> String {
+pub(super) fn timestamp(ticks: &str) -> String {
     format!("(timestamptz 'epoch' + {ticks} * interval '1 microsecond')")
 }
 

@@ -149,9 +149,9 @@ pub(crate) const PARKED_TEXTS: [(&str, &str); 14] = [
 pub(super) fn insert_messages(pending: &str, condition: &str, has_hints: &str) -> String {
     let mut arrays = String::new();
     let mut texts = String::new();
-    for ((name, usual), number) in PARKED_TEXTS.iter().zip(4..) {
+    for ((name, default_value), number) in PARKED_TEXTS.iter().zip(4..) {
         let _ = write!(arrays, ", unnest((SELECT ${number}::text[])) AS {name}");
-        let _ = write!(texts, ", coalesce({name}, '{usual}') AS {name}");
+        let _ = write!(texts, ", coalesce({name}, '{default_value}') AS {name}");
     }
     format!(
         "INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, error, subject,

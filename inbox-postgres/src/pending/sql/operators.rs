@@ -8,7 +8,7 @@ pub(crate) struct OperatorsSql {
     /// Takes the state or NULL, the last time and id, the limit, and the size below which messages are whole.
     pub(crate) scan: String,
     /// Waits for other changes of the table by operators. They lock many messages, and could deadlock.
-    pub(crate) take_turn: String,
+    pub(crate) lock: String,
     /// Takes the ids, the states and tokens to compare, and the new state. Returns the bytes of the changed ids.
     pub(crate) change: String,
     /// Takes the ids of discarded messages, and hands their keys over to the next ones in their queues. Also
@@ -44,7 +44,7 @@ impl OperatorsSql {
                  ORDER BY p.created_at, p.event_id LIMIT $5"
             ),
             // The first number is "inbo" in ASCII.
-            take_turn: format!(
+            lock: format!(
                 "SELECT pg_advisory_xact_lock(1768841839, {}::oid::int)",
                 regclass(pending)
             ),

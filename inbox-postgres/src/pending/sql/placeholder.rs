@@ -7,10 +7,10 @@ use std::fmt;
 pub(super) struct Placeholder(u8);
 
 impl Placeholder {
-    /// The argument that `on_pending` binds.
+    /// The argument that `group_query` binds.
     pub(super) const GROUP: Self = Self(1);
 
-    /// The two that `on_leases` adds.
+    /// The two that `leases_query` adds.
     pub(super) const LEASED_IDS: Self = Self::GROUP.next();
     pub(super) const TOKENS: Self = Self::LEASED_IDS.next();
 

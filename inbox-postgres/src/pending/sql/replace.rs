@@ -1,6 +1,6 @@
 //! Statements that replace or delete one pending message in any transaction. They take the group and the id first.
 
-use super::fragments::{COLUMNS, bring_forward, by_id, has_id, moment, next_waiting};
+use super::fragments::{COLUMNS, bring_forward, by_id, has_id, next_waiting, timestamp};
 use super::messages::REPLACE;
 use crate::schema::{Names, regclass};
 use crate::transaction::IDENTITY;
@@ -20,7 +20,7 @@ impl ReplaceSql {
     pub(super) fn new(Names { pending, .. }: &Names) -> Self {
         let is_this = format!("{} AND (p.state <> 'leased') IS TRUE", has_id("$2"));
         let columns = format!("{COLUMNS}, p.headers, p.payload, p.position");
-        let answer = |is_done: &str| {
+        let select_result = |is_done: &str| {
             format!(
                 "SELECT previous.*, ({is_done})::int::bigint, pg_relation_size({}), {IDENTITY}
                  FROM (SELECT) AS one LEFT JOIN previous ON true",
@@ -43,13 +43,13 @@ impl ReplaceSql {
                      FROM (SELECT count(*) FROM previous) AS locked
                      {REPLACE} WHERE EXISTS (SELECT FROM previous) RETURNING 1
                  ) {}",
-                answer("EXISTS (SELECT FROM stored)"),
-                published_at = moment("$9"),
-                time = moment("$11"),
+                select_result("EXISTS (SELECT FROM stored)"),
+                published_at = timestamp("$9"),
+                time = timestamp("$11"),
             ),
             delete: format!(
                 "WITH previous AS (DELETE FROM {pending} p WHERE {is_this} RETURNING {columns}) {}",
-                answer(&format!(
+                select_result(&format!(
                     "EXISTS (SELECT FROM previous) OR NOT EXISTS (SELECT FROM {pending} p WHERE {is_this})"
                 )),
             ),

@@ -12,11 +12,11 @@ arguments! {
         per_key: i64,
         lease_micros: i64,
         skipped_keys: Vec<String>,
-        most_bytes: i64,
+        max_bytes: i64,
         /// 1 if an interrupted message is taken alone, and otherwise 0.
         isolates: i64,
         /// How many waiting messages to look at.
-        reach: i64,
+        scan_limit: i64,
     }
 }
 
@@ -24,27 +24,27 @@ arguments! {
     WithoutKeysArguments, WithoutKeysPlaceholders after GROUP {
         limit: i64,
         lease_micros: i64,
-        most_bytes: i64,
+        max_bytes: i64,
     }
 }
 
 arguments! {
     HintsArguments, HintsPlaceholders after GROUP {
         /// How many waiting messages to look at.
-        reach: i64,
+        scan_limit: i64,
     }
 }
 
 arguments! {
-    GiveWayArguments, GiveWayPlaceholders after TOKENS {
+    HandOverArguments, HandOverPlaceholders after TOKENS {
         /// The distinct keys of the new leases.
         keys: Vec<String>,
         /// The last leased position of each key.
         last_positions: Vec<String>,
         /// The messages that were running before.
         interrupted: Vec<Uuid>,
-        /// What the take has returned as [`take_row::FRONT`].
-        front: Option<i64>,
+        /// What the take has returned as [`take_row::FIRST_DUE_AT`].
+        first_due_at: Option<i64>,
         /// 1 if the take had bounds, and otherwise 0.
         has_bounds: i64,
     }
@@ -67,15 +67,15 @@ columns! { take_row after leased_row {
     /// If nothing was leased, there is one row, in which this column and all before it are NULL.
     PREVIOUS_STATE,
     /// The number of waiting messages that it has looked at.
-    LOOKED_AT,
+    SCANNED,
     /// How many of those lack a hint.
     UNHINTED,
     TABLE_SIZE,
     /// The due time of the first waiting message that it has leased.
-    FRONT,
+    FIRST_DUE_AT,
 } }
 
-columns! { glance_row {
+columns! { probe_row {
     /// The state of a message that may be due, where `running` comes first.
     DUE_STATE,
     /// Whether any message has an ordering key. With bounds, it does not look for keys.

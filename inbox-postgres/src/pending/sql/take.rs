@@ -11,7 +11,7 @@
 //! - A message stops waiting by a take or a discard. Both lock it first, and then clear the hint of the next waiting
 //!   message **in a later statement** at READ COMMITTED, which sees every hint that has relied on it. The next message
 //!   is the new witness of those behind it.
-//! - For a take, that statement is `give_way`. It runs before the caller gets the leases, and undoes them if it cannot
+//! - For a take, that statement is `hand_over`. It runs before the caller gets the leases, and undoes them if it cannot
 //!   clear the hint. After a crash in between, the messages are taken again, because nobody can settle them.
 //! - A discard also locks the next message until it commits, because others still count on the discarded one.
 //!
@@ -26,22 +26,22 @@
 //!
 //! [`Bounds`]: crate::pending::bounds::Bounds
 
-use super::bounds::{Lowest, position};
+use super::bounds::{LowerBounds, position};
 use super::fragments::{
-    CLOCK, COLUMNS, IS_RUNNING, POSIX, bring_forward, by_id, clear_hints, has_id, moment, next_token, next_waiting,
-    previous, queue, ready, ticks, update_unlocked,
+    CLOCK, COLUMNS, IS_RUNNING, POSIX, bring_forward, by_id, clear_hints, has_id, next_token, next_waiting, previous,
+    queue, ready, ticks, timestamp, update_unlocked,
 };
 use super::messages::LEASES;
 use super::placeholder::Placeholder;
-use super::signatures::{GiveWayPlaceholders, HintsPlaceholders, TakePlaceholders, WithoutKeysPlaceholders};
+use super::signatures::{HandOverPlaceholders, HintsPlaceholders, TakePlaceholders, WithoutKeysPlaceholders};
 use crate::schema::{Names, regclass};
 use crate::transaction::HAS_STANDBYS;
 
 /// Each statement takes the group first. [`signatures`](super::signatures) has the other arguments, and the rows.
 #[derive(Debug)]
 pub(crate) struct TakeSql {
-    /// Takes the bounds for times. Returns a `glance_row`.
-    pub(crate) glance: String,
+    /// Takes the bounds for times. Returns a `probe_row`.
+    pub(crate) probe: String,
     /// Takes the bounds for times. Returns a row if a waiting message is due that nobody else has locked.
     pub(crate) any_unlocked: String,
     /// Takes `TakeArguments` and the bounds. Returns a `take_row` for each leased message.
@@ -53,10 +53,10 @@ pub(crate) struct TakeSql {
     pub(crate) interrupted_without_keys: String,
     /// Takes `HintsArguments` and the bounds. Returns the number of new hints.
     pub(crate) set_hints: String,
-    /// Takes the ids and tokens of new leases, and `GiveWayArguments`. Returns the busy keys.
-    pub(crate) give_way: String,
+    /// Takes the ids and tokens of new leases, and `HandOverArguments`. Returns the busy keys.
+    pub(crate) hand_over: String,
     /// The same, but it also takes the bounds for positions, and needs the index of running messages.
-    pub(crate) give_way_within_bounds: String,
+    pub(crate) hand_over_within_bounds: String,
     /// Takes the key to start with, and the number of keys to visit. Returns a `sweep_row`.
     pub(crate) sweep: String,
 }
@@ -64,21 +64,21 @@ pub(crate) struct TakeSql {
 impl TakeSql {
     pub(super) fn new(names: &Names) -> Self {
         let pending = &names.pending;
-        let lowest = |argument| Lowest::from_argument(names, argument);
+        let lowest = |argument| LowerBounds::from_argument(names, argument);
         let without_keys = lowest(WithoutKeysPlaceholders::ALL.bounds);
         let interrupted = is_any_due(pending, "running", &without_keys);
         let keys = has_keys(pending, &without_keys);
         let unless =
             |state, obstacles: &[&str]| take_without_keys(pending, state, &obstacles.join(", "), &without_keys);
         Self {
-            glance: glance(pending, &lowest(Placeholder::GROUP.next())),
+            probe: probe(pending, &lowest(Placeholder::GROUP.next())),
             any_unlocked: any_unlocked(pending, &lowest(Placeholder::GROUP.next())),
             take: take(pending, &lowest(TakePlaceholders::ALL.bounds)),
             waiting_without_keys: unless("waiting", &[&keys, &interrupted]),
             interrupted_without_keys: unless("running", &[&keys]),
             set_hints: set_hints(pending, &lowest(HintsPlaceholders::ALL.bounds)),
-            give_way: give_way(pending, &running_among_all(pending)),
-            give_way_within_bounds: give_way(pending, &running_by_key(names)),
+            hand_over: hand_over(pending, &running_among_all(pending)),
+            hand_over_within_bounds: hand_over(pending, &running_by_key(names)),
             sweep: sweep(pending),
         }
     }
@@ -89,11 +89,11 @@ impl TakeSql {
 const BYTES: &str = "octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0)";
 
 /// What a take needs to know of a message. `octet_length` does not load the payload.
-const FACTS: &str = "place, event_id, ordering_key, position, state, bytes";
+const CANDIDATE_COLUMNS: &str = "place, event_id, ordering_key, position, state, bytes";
 
-/// Returns a query for the first `limit` due messages in a state, with their [`FACTS`] and the state of the message in
+/// Returns a query for the first `limit` due messages in a state, with their [`CANDIDATE_COLUMNS`] and the state of the message in
 /// front of them.
-fn due(pending: &str, state: &str, limit: &str, lowest: &Lowest<'_>) -> String {
+fn due(pending: &str, state: &str, limit: &str, lowest: &LowerBounds<'_>) -> String {
     format!(
         "SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, {BYTES} AS bytes,
              p.available_at, CASE WHEN p.ordering_key IS NOT NULL THEN ({previous}) END AS state_in_front
@@ -104,16 +104,16 @@ fn due(pending: &str, state: &str, limit: &str, lowest: &Lowest<'_>) -> String {
 }
 
 /// Returns a table `p` with the due messages in a state that have no hint, in the order in which they became due.
-fn due_now(pending: &str, state: &str, lowest: &Lowest<'_>) -> String {
+fn due_now(pending: &str, state: &str, lowest: &LowerBounds<'_>) -> String {
     ready(pending, state, &lowest.time(state), "now()")
 }
 
-/// Returns an expression that tries to lock the row at `place` if `condition` holds. It is true if that has worked, and
+/// Returns an expression that tries to lock the row at `ctid` if `condition` holds. It is true if that has worked, and
 /// the row is still as the statement saw it. A changed row has another place.
-fn lock_if(pending: &str, condition: &str, place: &str) -> String {
+fn lock_if(pending: &str, condition: &str, ctid: &str) -> String {
     format!(
-        "CASE WHEN {condition} THEN {place} = (
-             SELECT locked.ctid FROM {pending} locked WHERE locked.ctid = {place} FOR UPDATE SKIP LOCKED) END"
+        "CASE WHEN {condition} THEN {ctid} = (
+             SELECT locked.ctid FROM {pending} locked WHERE locked.ctid = {ctid} FOR UPDATE SKIP LOCKED) END"
     )
 }
 
@@ -127,13 +127,13 @@ fn successors_behind(pending: &str, last_leased: &str, time: &str) -> String {
 }
 
 /// Returns an expression that is true if a message in a state is due, and otherwise NULL.
-fn is_any_due(pending: &str, state: &str, lowest: &Lowest<'_>) -> String {
+fn is_any_due(pending: &str, state: &str, lowest: &LowerBounds<'_>) -> String {
     format!("(SELECT true FROM {} LIMIT 1)", due_now(pending, state, lowest))
 }
 
 /// Returns an expression that is true if a waiting or running message has an ordering key, and otherwise NULL. No bound can
 /// help this search, so it is left out while there are some.
-fn has_keys(pending: &str, lowest: &Lowest<'_>) -> String {
+fn has_keys(pending: &str, lowest: &LowerBounds<'_>) -> String {
     let keyed = queue(pending, ">= ''");
     let is_cheap = lowest.is_absent();
     format!(
@@ -141,7 +141,7 @@ fn has_keys(pending: &str, lowest: &Lowest<'_>) -> String {
     )
 }
 
-fn glance(pending: &str, lowest: &Lowest<'_>) -> String {
+fn probe(pending: &str, lowest: &LowerBounds<'_>) -> String {
     let [waiting, running] = ["waiting", "running"].map(|state| is_any_due(pending, state, lowest));
     format!(
         "SELECT CASE WHEN {running} THEN 'running' WHEN {waiting} THEN 'waiting' END, coalesce({}, false)::text",
@@ -149,21 +149,21 @@ fn glance(pending: &str, lowest: &Lowest<'_>) -> String {
     )
 }
 
-fn any_unlocked(pending: &str, lowest: &Lowest<'_>) -> String {
+fn any_unlocked(pending: &str, lowest: &LowerBounds<'_>) -> String {
     let due = due_now(pending, "waiting", lowest);
     format!("SELECT p.event_id FROM {due} LIMIT 1 FOR UPDATE SKIP LOCKED")
 }
 
-fn take(pending: &str, lowest: &Lowest<'_>) -> String {
-    const FRONT: &str = "(SELECT time FROM front)";
+fn take(pending: &str, lowest: &LowerBounds<'_>) -> String {
+    const FIRST_DUE_AT: &str = "(SELECT time FROM front)";
     let TakePlaceholders {
         limit,
         per_key,
         lease_micros,
         skipped_keys,
-        most_bytes,
+        max_bytes,
         isolates,
-        reach,
+        scan_limit,
         ..
     } = TakePlaceholders::ALL;
     let can_run = format!("ordering_key IS NULL OR (state_in_front IS NULL AND ordering_key <> ALL ({skipped_keys}))");
@@ -176,11 +176,11 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
     let successors = successors_behind(
         pending,
         "(SELECT ordering_key, max(position) AS position FROM chosen WHERE ordering_key IS NOT NULL GROUP BY 1) p",
-        FRONT,
+        FIRST_DUE_AT,
     );
     format!(
         "WITH interrupted AS MATERIALIZED (
-             SELECT {FACTS} FROM ({running} OFFSET 0) AS seen WHERE {lock_head}
+             SELECT {CANDIDATE_COLUMNS} FROM ({running} OFFSET 0) AS seen WHERE {lock_head}
              LIMIT CASE {isolates} WHEN 1 THEN least({limit}, 1) ELSE {limit} END
          ), room AS MATERIALIZED (
              SELECT CASE WHEN {isolates} = 1 AND count(*) > 0 THEN 0 ELSE {limit} - count(*) END AS room FROM interrupted
@@ -188,9 +188,9 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
              -- The server only reads as many of these as the other queries ask for.
              SELECT *, row_number() OVER () AS number FROM ({waiting}) AS due
          ), heads AS MATERIALIZED (
-             SELECT {FACTS}, available_at, number FROM seen WHERE {lock_head} LIMIT (SELECT room FROM room)
+             SELECT {CANDIDATE_COLUMNS}, available_at, number FROM seen WHERE {lock_head} LIMIT (SELECT room FROM room)
          ), firsts AS MATERIALIZED (
-             SELECT {FACTS} FROM interrupted UNION ALL SELECT {FACTS} FROM heads
+             SELECT {CANDIDATE_COLUMNS} FROM interrupted UNION ALL SELECT {CANDIDATE_COLUMNS} FROM heads
          ), followers AS (
              -- The keys share what is left of the limit. Each stops at its first message that is locked or not due.
              SELECT follower.* FROM firsts p, LATERAL (
@@ -202,10 +202,10 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
              WHERE p.ordering_key IS NOT NULL AND follower.has_no_gap
              LIMIT (SELECT room FROM room) - (SELECT count(*) FROM heads)
          ), chosen AS MATERIALIZED (
-             SELECT {FACTS} FROM (
+             SELECT {CANDIDATE_COLUMNS} FROM (
                  SELECT *, sum(bytes) OVER (ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before
-                 FROM (SELECT {FACTS} FROM firsts UNION ALL SELECT {FACTS} FROM followers) AS candidates) AS summed
-             WHERE bytes_before < {most_bytes}
+                 FROM (SELECT {CANDIDATE_COLUMNS} FROM firsts UNION ALL SELECT {CANDIDATE_COLUMNS} FROM followers) AS candidates) AS summed
+             WHERE bytes_before < {max_bytes}
          ), front AS MATERIALIZED (
              -- After interrupted messages alone, the hand-over is done, unless a bound has passed the next one in a crash.
              SELECT coalesce(min(available_at), (
@@ -219,16 +219,16 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
          ), summary AS MATERIALIZED (
              SELECT count(*) AS looked_at, count(*) FILTER (
                      WHERE state_in_front = 'waiting' AND event_id NOT IN (SELECT event_id FROM chosen)) AS unhinted,
-                 pg_relation_size({relation}), {front} AS front
+                 pg_relation_size({relation}), {first_due_at} AS front
              FROM (SELECT event_id, state_in_front FROM seen LIMIT (
                  SELECT CASE WHEN count(*) = (SELECT room FROM room) THEN coalesce(max(number), 0) END FROM heads)) AS read
          )
          SELECT taken.*, summary.* FROM summary LEFT JOIN taken ON true",
         running = due(pending, "running", "ALL", lowest),
-        waiting = due(pending, "waiting", &reach.to_string(), lowest),
-        front = ticks(FRONT), is_unbounded = lowest.is_absent(),
+        waiting = due(pending, "waiting", &scan_limit.to_string(), lowest),
+        first_due_at = ticks(FIRST_DUE_AT), is_unbounded = lowest.is_absent(),
         same_key = queue(pending, "= p.ordering_key"),
-        clear = update_unlocked(pending, &bring_forward(FRONT), &by_id(&format!("SELECT event_id FROM ({successors}) AS successors"))),
+        clear = update_unlocked(pending, &bring_forward(FIRST_DUE_AT), &by_id(&format!("SELECT event_id FROM ({successors}) AS successors"))),
         lease = lease(pending, lease_micros, "SELECT place FROM chosen"),
         relation = regclass(pending),
     )
@@ -237,16 +237,16 @@ fn take(pending: &str, lowest: &Lowest<'_>) -> String {
 /// Leases nothing unless all expressions in the list `obstacles` are NULL.
 ///
 /// A row that has changed since the statement began can have got a key, so the locked rows are checked too.
-fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &Lowest<'_>) -> String {
+fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &LowerBounds<'_>) -> String {
     let WithoutKeysPlaceholders {
         limit,
         lease_micros,
-        most_bytes,
+        max_bytes,
         ..
     } = WithoutKeysPlaceholders::ALL;
-    let places = format!(
+    let ctids = format!(
         "SELECT place FROM due WHERE CASE WHEN coalesce({obstacles}) IS NULL
-             THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= {most_bytes} FROM due) END"
+             THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= {max_bytes} FROM due) END"
     );
     format!(
         "WITH due AS MATERIALIZED (
@@ -254,28 +254,28 @@ fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &Lowes
              LIMIT {limit} FOR UPDATE SKIP LOCKED
          ) {lease}, (SELECT pg_relation_size({relation}))",
         ready = due_now(pending, state, lowest),
-        lease = lease(pending, lease_micros, &places),
+        lease = lease(pending, lease_micros, &ctids),
         relation = regclass(pending),
     )
 }
 
-/// Returns a statement that leases the locked rows at `places`, and returns a `leased_row` for each.
+/// Returns a statement that leases the locked rows at `ctids`, and returns a `leased_row` for each.
 ///
 /// It reads the clock only once, because it has all locks by then.
-fn lease(pending: &str, micros: Placeholder, places: &str) -> String {
+fn lease(pending: &str, micros: Placeholder, ctids: &str) -> String {
     let token = next_token(&format!("(SELECT {CLOCK})"));
     format!(
         "UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {token},
              available_at = (SELECT clock_timestamp() + {micros} * interval '1 microsecond'), is_behind = false
-         WHERE p.ctid = ANY (ARRAY({places})) RETURNING {COLUMNS}, p.headers, p.payload, p.position,
+         WHERE p.ctid = ANY (ARRAY({ctids})) RETURNING {COLUMNS}, p.headers, p.payload, p.position,
              {HAS_STANDBYS}"
     )
 }
 
 /// Of each key, looks at the first message that it has seen. The witness is the message in front of it if that is waiting,
 /// and otherwise the first one itself.
-fn set_hints(pending: &str, lowest: &Lowest<'_>) -> String {
-    let HintsPlaceholders { reach, .. } = HintsPlaceholders::ALL;
+fn set_hints(pending: &str, lowest: &LowerBounds<'_>) -> String {
+    let HintsPlaceholders { scan_limit, .. } = HintsPlaceholders::ALL;
     format!(
         "WITH seen AS MATERIALIZED (SELECT place, ordering_key, position FROM ({waiting}) AS due), keys AS MATERIALIZED (
              SELECT p.ordering_key, p.places, CASE WHEN front.state = 'waiting' THEN front.place ELSE p.places[1] END AS witness
@@ -289,7 +289,7 @@ fn set_hints(pending: &str, lowest: &Lowest<'_>) -> String {
              RETURNING 1
          )
          SELECT count(*) FROM hinted",
-        waiting = due(pending, "waiting", &reach.to_string(), lowest),
+        waiting = due(pending, "waiting", &scan_limit.to_string(), lowest),
         previous = previous(pending, "q.ctid AS place, q.state", &lowest.position("p.ordering_key")),
         lock_witness = lock_if(pending, "places <> ARRAY[witness]", "keys.witness"),
         lock_behind = lock_if(pending, "true", "behind.place"),
@@ -298,7 +298,7 @@ fn set_hints(pending: &str, lowest: &Lowest<'_>) -> String {
 
 /// Returns a query for the running messages with the keys of the new leases. It reads the running messages of all keys, which are few.
 fn running_among_all(pending: &str) -> String {
-    let GiveWayPlaceholders { keys, .. } = GiveWayPlaceholders::ALL;
+    let HandOverPlaceholders { keys, .. } = HandOverPlaceholders::ALL;
     format!(
         "SELECT p.event_id, p.ordering_key, p.token FROM {pending} p
          WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = 'running' AND NOT p.is_behind
@@ -308,7 +308,7 @@ fn running_among_all(pending: &str) -> String {
 
 /// The same while the server keeps deleted rows. No bound can skip those among all, because their leases end in the future.
 fn running_by_key(names: &Names) -> String {
-    let GiveWayPlaceholders { keys, bounds, .. } = GiveWayPlaceholders::ALL;
+    let HandOverPlaceholders { keys, bounds, .. } = HandOverPlaceholders::ALL;
     format!(
         "SELECT p.* FROM unnest((SELECT {keys}::text[])) AS asked (key), LATERAL (
              SELECT event_id, ordering_key, token FROM {pending}
@@ -322,17 +322,17 @@ fn running_by_key(names: &Names) -> String {
 /// Undoes new leases whose key is *busy*: another of its messages has a lease that lasts, or is being settled, or the
 /// next one is locked, and has the hint or may be behind a bound. Revokes the other leases of these keys, which have
 /// expired, by setting their token to 0.
-fn give_way(pending: &str, running: &str) -> String {
-    let GiveWayPlaceholders {
+fn hand_over(pending: &str, running: &str) -> String {
+    let HandOverPlaceholders {
         keys,
         last_positions,
         interrupted,
-        front,
+        first_due_at,
         has_bounds,
         ..
-    } = GiveWayPlaceholders::ALL;
-    let rivals = by_id("SELECT event_id FROM rivals");
-    let expired = format!("{rivals} AND (p.state = 'running' AND p.available_at <= now()) IS TRUE");
+    } = HandOverPlaceholders::ALL;
+    let other_leases = by_id("SELECT event_id FROM rivals");
+    let expired = format!("{other_leases} AND (p.state = 'running' AND p.available_at <= now()) IS TRUE");
     let revoke = update_unlocked(pending, "token = 0", &expired);
     format!(
         "WITH rivals AS MATERIALIZED (
@@ -355,7 +355,7 @@ fn give_way(pending: &str, running: &str) -> String {
         successors = successors_behind(
             pending,
             &format!("(SELECT unnest({keys}::text[]) COLLATE \"C\" AS ordering_key, unnest({last_positions}::bigint[]) AS position) p"),
-            &moment(&front.to_string()),
+            &timestamp(&first_due_at.to_string()),
         ),
         // A bound may have passed the time of the take by now.
         clear = update_unlocked(

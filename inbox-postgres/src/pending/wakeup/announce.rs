@@ -14,8 +14,8 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CHANNEL, Topic, Wakeups, in_time};
-use crate::connection::{AnyPool, one};
+use super::{CHANNEL, Topic, Wakeups, with_timeout};
+use crate::connection::{AnyPool, single_row};
 use crate::driver::{Query, SpareConnection};
 
 /// A column that takes an advisory lock until the transaction ends. It never waits. The key is the transaction's number,
@@ -29,19 +29,19 @@ const LOCK_MASK: i64 = 7_597_117_852_314_763_264;
 const BEGIN: &str = "BEGIN; SET LOCAL synchronous_commit = off";
 
 /// How long the task waits for one transaction, and so how long this can hold up the others.
-const WAIT: Duration = Duration::from_millis(20);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The pause after a round. It doubles with each failure.
-const PAUSE: Duration = Duration::from_millis(40);
+const ROUND_DELAY: Duration = Duration::from_millis(40);
 
 /// The pause after a round for a single enqueue. Its producer may wait for that message before it enqueues the next.
-const SHORT_PAUSE: Duration = Duration::from_millis(20);
+const SHORT_DELAY: Duration = Duration::from_millis(20);
 
 /// The pause after a round that follows two pauses' time without any.
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
+const FIRST_DELAY: Duration = Duration::from_millis(10);
 
 /// The longest time between two looks at an open transaction, or at whether the task is still needed.
-const TICK: Duration = Duration::from_secs(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the task watches a transaction, and keeps an unused connection.
 const LIFETIME: Duration = Duration::from_mins(2);
@@ -96,25 +96,25 @@ struct Task {
 impl Task {
     /// Holds on to `wakeups`, so that stores that live for one request share the task and its connection.
     async fn run(mut self, wakeups: Arc<Wakeups>) {
-        let mut pause = PAUSE;
+        let mut delay = ROUND_DELAY;
         let mut last_round = Instant::now();
         loop {
             let newest = self.open.values().max();
-            let patience = newest.map_or(TICK, |since| TICK.min(since.elapsed() / 4));
-            let first = timeout(patience, self.receiver.recv()).await.ok().flatten();
+            let recv_timeout = newest.map_or(MAX_POLL_INTERVAL, |since| MAX_POLL_INTERVAL.min(since.elapsed() / 4));
+            let first = timeout(recv_timeout, self.receiver.recv()).await.ok().flatten();
             self.open.retain(|_, since| since.elapsed() < LIFETIME);
             let new = self.receive(first);
             if !self.open.is_empty() {
                 let idle_time = last_round.elapsed();
-                pause = match self.round(&new).await {
-                    Ok(()) => pause_after(new.len(), idle_time),
+                delay = match self.round(&new).await {
+                    Ok(()) => delay_after(new.len(), idle_time),
                     Err(error) => {
                         log(&error);
-                        (2 * pause.max(PAUSE)).min(LIFETIME / 4)
+                        (2 * delay.max(ROUND_DELAY)).min(LIFETIME / 4)
                     }
                 };
                 last_round = Instant::now();
-                sleep(pause).await;
+                sleep(delay).await;
             } else if last_round.elapsed() > LIFETIME || Arc::strong_count(&wakeups) == 1 || self.pool.has_closed() {
                 // Nobody can send while this lock is held.
                 let mut sender = wakeups.announcer.0.lock();
@@ -139,7 +139,7 @@ impl Task {
     async fn round(&mut self, new: &[Enqueuer]) -> Result<()> {
         // The connection is out of its slot meanwhile, so an error closes it.
         let conn = match self.conn.take() {
-            None => in_time(&*self.pool, self.pool.open_spare()).await?,
+            None => with_timeout(&*self.pool, self.pool.open_spare()).await?,
             conn => conn,
         };
         let Some(mut conn) = conn else {
@@ -168,16 +168,16 @@ impl Task {
             "{BEGIN}; SET LOCAL lock_timeout = {wait}; \
              DO $$ BEGIN PERFORM pg_advisory_xact_lock_shared({key}); {notify} \
              EXCEPTION WHEN lock_not_available THEN END $$; COMMIT",
-            wait = WAIT.as_millis(),
+            wait = LOCK_TIMEOUT.as_millis(),
             key = transaction ^ LOCK_MASK,
             notify = notify(topics.map(|open| open.topic)),
         );
         let start = std::time::Instant::now();
-        let waited = in_time(&*self.pool, conn.run(&statements)).await;
+        let waited = with_timeout(&*self.pool, conn.run(&statements)).await;
         self.can_wait = !matches!(&waited, Err(error) if error.kind() == ErrorKind::Denied);
         waited?;
         // A block returns nothing. But if it has taken less time than the timeout, it has got the lock.
-        if start.elapsed() < WAIT {
+        if start.elapsed() < LOCK_TIMEOUT {
             self.open.retain(|open, _| open.transaction != transaction);
         }
         Ok(())
@@ -185,28 +185,28 @@ impl Task {
 
     /// Sends one notification for each topic of the transactions that have ended, also if they have rolled back.
     async fn announce_ended(&mut self, conn: &mut SpareConnection) -> Result<()> {
-        in_time(&*self.pool, conn.run(BEGIN)).await?;
+        with_timeout(&*self.pool, conn.run(BEGIN)).await?;
         let snapshot = Query::unprepared("SELECT txid_current_snapshot()::text");
-        let snapshot: String = one(in_time(&*self.pool, conn.query(snapshot)).await?)?.take(0)?;
+        let snapshot: String = single_row(with_timeout(&*self.pool, conn.query(snapshot)).await?)?.take(0)?;
         // The oldest open transaction, the first that is too new to have ended, and the open ones before it.
         let mut numbers = snapshot.split([':', ',']).filter_map(|number| number.parse().ok());
-        let too_new: i64 = numbers.nth(1).unwrap_or(0);
+        let xmax: i64 = numbers.nth(1).unwrap_or(0);
         let running: HashSet<i64> = numbers.collect();
-        let is_open = |open: &Enqueuer| open.transaction >= too_new || running.contains(&open.transaction);
+        let is_open = |open: &Enqueuer| open.transaction >= xmax || running.contains(&open.transaction);
         let ended = self.open.keys().filter(|open| !is_open(open));
         let statements = notify(ended.map(|ended| ended.topic)) + "COMMIT";
-        in_time(&*self.pool, conn.run(&statements)).await?;
+        with_timeout(&*self.pool, conn.run(&statements)).await?;
         self.open.retain(|open, _| is_open(open));
         Ok(())
     }
 }
 
 /// Returns the pause after a round for this many new enqueues, which has begun `idle_time` after the round before it.
-fn pause_after(new: usize, idle_time: Duration) -> Duration {
+fn delay_after(new: usize, idle_time: Duration) -> Duration {
     match new {
-        1.. if idle_time >= 2 * PAUSE => FIRST_PAUSE,
-        1 => SHORT_PAUSE,
-        _ => PAUSE,
+        1.. if idle_time >= 2 * ROUND_DELAY => FIRST_DELAY,
+        1 => SHORT_DELAY,
+        _ => ROUND_DELAY,
     }
 }
 
@@ -234,10 +234,10 @@ mod tests {
 
     /// Counts the rounds of one second, if each of them finds this many new enqueues.
     fn rounds_per_second(new: usize) -> u32 {
-        let (mut time, mut pause, mut rounds) = (Duration::ZERO, Duration::ZERO, 0);
+        let (mut time, mut delay, mut rounds) = (Duration::ZERO, Duration::ZERO, 0);
         while time < Duration::from_secs(1) {
-            pause = pause_after(new, pause);
-            time += pause;
+            delay = delay_after(new, delay);
+            time += delay;
             rounds += 1;
         }
         rounds

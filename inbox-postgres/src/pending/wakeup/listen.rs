@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::{CHANNEL, Topic, in_time};
+use super::{CHANNEL, Topic, with_timeout};
 use crate::connection::{AnyPool, Spares};
 use crate::driver::{Listener, OpenListener};
 
@@ -39,7 +39,7 @@ enum State {
     Opening,
     Listening,
     /// The driver or a pooler does not pass notifications on, or the pool is closed.
-    Impossible,
+    Unsupported,
     Failed(Arc<Error>),
 }
 
@@ -54,7 +54,7 @@ impl Listeners {
             match state {
                 State::Opening => {}
                 State::Listening => wake(),
-                State::Impossible => return Ok(()),
+                State::Unsupported => return Ok(()),
                 State::Failed(error) => return Err(Error::new(error.kind(), PROBLEM).with_source(error)),
             }
             tokio::select! {
@@ -85,13 +85,13 @@ impl Listeners {
                         states.send_replace(State::Listening);
                         State::Failed(Arc::new(receive(&*pool, &mut *conn, &to_wake).await))
                     }
-                    Ok(None) => State::Impossible,
+                    Ok(None) => State::Unsupported,
                     Err(error) => State::Failed(Arc::new(error)),
                 }
             };
             let last = tokio::select! {
                 biased;
-                () = closed(&*pool) => State::Impossible,
+                () = closed(&*pool) => State::Unsupported,
                 last = listen => last,
             };
             states.send_replace(last);
@@ -130,15 +130,15 @@ async fn closed(pool: &dyn AnyPool) {
 /// Returns a connection that listens, or `None` if there can be none.
 async fn open(pool: &dyn AnyPool, opener: Option<Arc<dyn OpenListener>>) -> Result<Option<Box<dyn Listener>>> {
     let conn = match opener {
-        Some(opener) => Some(in_time(pool, opener.open()).await?),
-        None => in_time(pool, pool.open_listener()).await?,
+        Some(opener) => Some(with_timeout(pool, opener.open()).await?),
+        None => with_timeout(pool, pool.open_listener()).await?,
     };
     let Some(mut conn) = conn else { return Ok(None) };
     if !gets_notifications(pool, &mut *conn).await? {
         tracing::info!("notifications do not arrive, as behind a pooler in transaction mode; consumers only poll");
         return Ok(None);
     }
-    in_time(pool, conn.run(&format!("LISTEN {CHANNEL}"))).await?;
+    with_timeout(pool, conn.run(&format!("LISTEN {CHANNEL}"))).await?;
     Ok(Some(conn))
 }
 
@@ -146,15 +146,15 @@ async fn open(pool: &dyn AnyPool, opener: Option<Arc<dyn OpenListener>>) -> Resu
 /// would get all notifications of the real channel.
 async fn gets_notifications(pool: &dyn AnyPool, conn: &mut dyn Listener) -> Result<bool> {
     let channel = format!("inbox_probe_{}", Uuid::new_v4().simple());
-    let Some(mut other) = in_time(pool, pool.open_spare()).await? else {
+    let Some(mut other) = with_timeout(pool, pool.open_spare()).await? else {
         return Ok(false);
     };
-    in_time(pool, conn.run(&format!("LISTEN {channel}"))).await?;
-    in_time(pool, other.run(&format!("NOTIFY {channel}"))).await?;
+    with_timeout(pool, conn.run(&format!("LISTEN {channel}"))).await?;
+    with_timeout(pool, other.run(&format!("NOTIFY {channel}"))).await?;
     drop(other);
     let has_arrived = next(pool, conn, Duration::from_secs(2)).await?.is_some();
     // On a real session, the notification arrives before this answer, however slow the server is.
-    in_time(pool, conn.run(&format!("UNLISTEN {channel}"))).await?;
+    with_timeout(pool, conn.run(&format!("UNLISTEN {channel}"))).await?;
     Ok(has_arrived || next(pool, conn, Duration::from_millis(100)).await?.is_some())
 }
 
@@ -168,7 +168,7 @@ async fn receive(pool: &dyn AnyPool, conn: &mut dyn Listener, subscribers: &Subs
                 }
             }
             Ok(None) => {
-                if let Err(error) = in_time(pool, conn.run(&format!("LISTEN {CHANNEL}"))).await {
+                if let Err(error) = with_timeout(pool, conn.run(&format!("LISTEN {CHANNEL}"))).await {
                     return error;
                 }
             }
@@ -178,11 +178,11 @@ async fn receive(pool: &dyn AnyPool, conn: &mut dyn Listener, subscribers: &Subs
 }
 
 /// Returns the payload of the next notification, if one arrives in time.
-async fn next(pool: &dyn AnyPool, conn: &mut dyn Listener, patience: Duration) -> Result<Option<String>> {
-    match timeout(patience, conn.next_payload()).await {
+async fn next(pool: &dyn AnyPool, conn: &mut dyn Listener, max_wait: Duration) -> Result<Option<String>> {
+    match timeout(max_wait, conn.next_payload()).await {
         Ok(Ok(Some(payload))) => Ok(Some(payload)),
         Ok(Ok(None)) => Err(Error::new(ErrorKind::Unavailable, "the connection is lost")),
-        Ok(Err(error)) => Err(pool.error_of_statement(error)),
+        Ok(Err(error)) => Err(pool.statement_error(error)),
         Err(_) => Ok(None),
     }
 }

@@ -26,7 +26,7 @@ use crate::transaction::Identity;
 const CHANNEL: &str = "inbox_wakeups";
 
 /// By the address of the spares, which each of these holds.
-static OF_POOLS: Registry<usize, Wakeups> = Registry::new();
+static BY_POOL: Registry<usize, Wakeups> = Registry::new();
 
 /// What all stores on a pool share to send and receive wake-ups.
 pub(super) struct Wakeups {
@@ -42,7 +42,7 @@ impl Wakeups {
             announcer: Announcer::default(),
             listeners: Listeners::default(),
         };
-        OF_POOLS.get_or_insert(Arc::as_ptr(spares).addr(), Arc::new(new))
+        BY_POOL.get_or_insert(Arc::as_ptr(spares).addr(), Arc::new(new))
     }
 }
 
@@ -55,7 +55,7 @@ impl<P: Pool> PendingTable<'_, P> {
     /// statements must be the qualified ones.
     pub(crate) fn announce(&self, identity: Option<Identity>, group: &ConsumerGroup) {
         // The consumers of this process do not wait for the notification.
-        self.state.groups.note_wakeup(group);
+        self.state.groups.note_notification(group);
         if let Some((identity, wakeups)) = identity.zip(self.state.wakeups.as_ref()) {
             let topic = Topic::of(&self.sql.names, group);
             Announcer::watch(wakeups, identity.transaction, topic);
@@ -68,7 +68,7 @@ impl<P: Pool> PendingTable<'_, P> {
         };
         let topic = Topic::of(&self.statements_of_pool().await?.names, group);
         let wake = || {
-            self.state.groups.note_wakeup(group);
+            self.state.groups.note_notification(group);
             wake();
         };
         wakeups.listeners.listen(&wakeups.spares, topic, &wake).await
@@ -97,9 +97,9 @@ impl fmt::Display for Topic {
 }
 
 /// Gives a call to the driver a time limit, because a connection can be lost without a sign.
-async fn in_time<T>(pool: &dyn AnyPool, call: impl Future<Output = Result<T, BoxError>>) -> Result<T> {
+async fn with_timeout<T>(pool: &dyn AnyPool, call: impl Future<Output = Result<T, BoxError>>) -> Result<T> {
     match tokio::time::timeout(Duration::from_secs(10), call).await {
-        Ok(answer) => answer.map_err(|error| pool.error_of_begin(error)),
-        Err(_) => Err(error::no_answer()),
+        Ok(result) => result.map_err(|error| pool.begin_error(error)),
+        Err(_) => Err(error::timed_out()),
     }
 }

@@ -18,7 +18,7 @@ impl<P: Pool> Maintenance<'_, P> {
     /// Runs the statements that a single claim does not, but for no message. Roll back `tx` afterwards.
     pub(crate) async fn try_privileges(&self, tx: &mut PostgresTx<P>, has_standbys: bool) -> Result<()> {
         let group = ConsumerGroup::new("inbox check")?;
-        self.messages.park_portion(tx, &group, &[]).await?;
+        self.messages.park_chunk(tx, &group, &[]).await?;
         self.messages.settle_all(tx, &group, &[]).await?;
         self.try_guards(tx, has_standbys).await
     }

@@ -29,7 +29,7 @@ impl<P: Pool> Maintenance<'_, P> {
         let mut columns = vec![
             format!("({COPY_SESSION})"),
             format!("({})", schema_version(&self.db.names)),
-            list_of(&sql.look_ups.unlogged),
+            list_of(&sql.lookups.unlogged),
             list_of(&sql.access.with_hidden_rows),
             list_of(&sql.access.unintended_writers),
             whether(&sql.access.may_purge),

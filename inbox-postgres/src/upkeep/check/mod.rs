@@ -21,7 +21,7 @@ use super::Maintenance;
 use crate::connection::columns;
 use crate::driver::{Pool, Row};
 use crate::error;
-use crate::transaction::replicas::{self, COMMITS_WAIT, SEES_POSITIONS};
+use crate::transaction::replicas::{self, CAN_READ_STANDBY_LSNS, COMMITS_WAIT};
 use crate::transaction::{HAS_STANDBYS, PostgresTx};
 
 /// A problem that the server has if `condition` is true.
@@ -71,7 +71,7 @@ fn rules() -> [Rule; 8] {
             remedy: "set synchronous_commit = on".into(),
         },
         Rule {
-            condition: format!("{COMMITS_WAIT} AND NOT {SEES_POSITIONS}"),
+            condition: format!("{COMMITS_WAIT} AND NOT {CAN_READ_STANDBY_LSNS}"),
             severity: Severity::Warning,
             problem: "this role cannot see what the synchronous standbys have received: each commit waits for them \
                       twice, and a failover can lose a message if someone cancels these waits",

@@ -49,7 +49,7 @@ pub(crate) fn install_functions(names: &Names) -> Step {
             "{} IS NOT NULL AND obj_description(to_regprocedure({signature}), 'pg_proc') IS DISTINCT FROM {comment}",
             regclass(&names.pending)
         ),
-        portion: None,
+        chunk: None,
         statements: block(&format!(
             "{statements}EXECUTE 'COMMENT ON FUNCTION ' || {signature} || ' IS ' || quote_literal({comment});"
         )),

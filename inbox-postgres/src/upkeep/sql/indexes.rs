@@ -56,7 +56,7 @@ impl Index {
     }
 
     /// Returns a word of its condition. Each server spells the whole in its own way, and `due` had none in early releases.
-    const fn word_of_condition(self) -> &'static str {
+    const fn predicate_keyword(self) -> &'static str {
         match self {
             Self::Due | Self::List => "",
             Self::Ready => "is_behind",
@@ -74,7 +74,7 @@ pub(crate) fn unusable_indexes(names: &Names) -> String {
             "('{}', '{}', '{}')",
             index.suffix(),
             index.columns(),
-            index.word_of_condition()
+            index.predicate_keyword()
         )
     };
     format!(

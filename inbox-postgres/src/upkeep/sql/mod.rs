@@ -3,7 +3,7 @@
 pub(super) mod access;
 pub(super) mod functions;
 pub(super) mod indexes;
-pub(super) mod look_ups;
+pub(super) mod lookups;
 pub(super) mod positions;
 pub(super) mod purge;
 pub(super) mod setup;

@@ -35,7 +35,7 @@ impl PositionsSql {
             repair: Step {
                 name: "restoring the order of pending messages",
                 is_needed: "true".into(),
-                portion: None,
+                chunk: None,
                 statements: format!(
                     "LOCK TABLE {pending} IN EXCLUSIVE MODE;
                      WITH {}, moved AS (

@@ -13,8 +13,8 @@ const CUTOFF: &str = "(now() - $2 * interval '1 microsecond')";
 /// How many records at each end of the index give the ages. Within a minute, the index has no order of time.
 const SAMPLE: u32 = 1_000;
 
-columns! { by_index_row { REMOVED, LAST_MINUTE, FINISHED_MINUTE, LAST_PLACE } }
-columns! { by_place_row { REMOVED, LAST_PLACE } }
+columns! { by_index_row { REMOVED, LAST_MINUTE, FINISHED_MINUTE, LAST_CTID } }
+columns! { by_ctid_row { REMOVED, LAST_CTID } }
 columns! { ages_row { OLDEST, NEWEST } }
 
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct PurgeSql {
     pub(crate) by_index: String,
     /// Takes a minute, and two `ctid`s between which it looks at one step of old records of that minute. Deletes from one
     /// partition. Returns the number of deleted records, and the last `ctid` if there were enough to look at.
-    pub(crate) by_place: String,
+    pub(crate) by_ctid: String,
     /// Takes only the group, and the first minute or NULL. Returns the minute of the first record without a pending message,
     /// or else the last minute.
     pub(crate) first_minute: String,
@@ -44,7 +44,7 @@ pub(crate) struct PurgeSql {
 
 impl PurgeSql {
     pub(crate) fn new(Names { table, pending, .. }: &Names) -> Self {
-        let is_free = is_free(pending);
+        let has_no_pending = has_no_pending(pending);
         let last_old_minute = format!("date_trunc('minute', {CUTOFF} AT TIME ZONE 'UTC')");
         // The minute uses the index, and the time is exact.
         let is_old = format!("processed_at < (SELECT {CUTOFF})");
@@ -103,7 +103,7 @@ impl PurgeSql {
                      ORDER BY {MINUTE} OFFSET $5 LIMIT 1
                  ), locked AS (
                      SELECT tableoid, ctid, processed_at FROM {table} AS record
-                     WHERE {is_old} AND {is_free} AND {from_minute}
+                     WHERE {is_old} AND {has_no_pending} AND {from_minute}
                          AND {MINUTE} <= coalesce((SELECT minute FROM bound), {last_old_minute})
                      ORDER BY {MINUTE} LIMIT $3 FOR UPDATE SKIP LOCKED
                  ), removed AS (
@@ -118,7 +118,7 @@ impl PurgeSql {
                 bound = number("minute"),
             ),
             // Within one partition, a `ctid` names one row. So this needs no join, which would double its time.
-            by_place: format!(
+            by_ctid: format!(
                 "WITH seen AS (
                      SELECT count(*), max(ctid) AS last, min(tableoid) AS part FROM (
                          SELECT tableoid, ctid FROM {table}
@@ -127,37 +127,37 @@ impl PurgeSql {
                      DELETE FROM {table} WHERE tableoid = (SELECT part FROM seen) AND ctid = ANY (ARRAY(
                          SELECT ctid FROM {table} AS record
                          WHERE tableoid = (SELECT part FROM seen) AND ctid > $5::tid AND ctid <= (SELECT last FROM seen)
-                             AND {is_of_minute} AND {is_old} AND {is_free}
+                             AND {is_of_minute} AND {is_old} AND {has_no_pending}
                          LIMIT $3 FOR UPDATE SKIP LOCKED))
                      RETURNING true
                  )
                  SELECT (SELECT count(*) FROM removed), CASE WHEN count = $3 THEN last::text END FROM seen",
-                is_free = is_free_in_full_step(pending),
+                has_no_pending = has_no_pending_in_bulk(pending),
             ),
-            first_minute: first_minute(table, &is_free),
-            ages: ages(table, &is_free),
+            first_minute: first_minute(table, &has_no_pending),
+            ages: ages(table, &has_no_pending),
         }
     }
 }
 
 /// Returns the condition that a `record` has no pending message. Unlike NOT EXISTS, it cannot become a join that reads them all.
-fn is_free(pending: &str) -> String {
+fn has_no_pending(pending: &str) -> String {
     format!(
         "(SELECT true FROM {pending} p WHERE {}) IS NULL",
         has_id("record.event_id")
     )
 }
 
-/// Like [`is_free`], but reads a small table of pending messages once, which is cheaper than a search for each record. Its size
+/// Like [`has_no_pending`], but reads a small table of pending messages once, which is cheaper than a search for each record. Its size
 /// includes deleted rows. With `unnest`, the planner expects few ids, and so always hashes them.
-fn is_free_in_full_step(pending: &str) -> String {
+fn has_no_pending_in_bulk(pending: &str) -> String {
     const BYTES_PER_RECORD: u32 = 500;
     format!(
         "CASE WHEN (SELECT pg_total_relation_size({}) BETWEEN 1 AND $3 * {BYTES_PER_RECORD})
              THEN record.event_id NOT IN (SELECT unnest(ARRAY(SELECT event_id FROM {pending} WHERE consumer_group = $1)))
              ELSE {} END",
         regclass(pending),
-        is_free(pending)
+        has_no_pending(pending)
     )
 }
 
@@ -173,20 +173,20 @@ fn in_index(table: &str, first: &str) -> String {
     )
 }
 
-fn first_minute(table: &str, is_free: &str) -> String {
+fn first_minute(table: &str, has_no_pending: &str) -> String {
     format!(
-        "SELECT coalesce((SELECT {found} FROM {records} AND {is_free} ORDER BY {MINUTE} LIMIT 1), {now} - 1)",
+        "SELECT coalesce((SELECT {found} FROM {records} AND {has_no_pending} ORDER BY {MINUTE} LIMIT 1), {now} - 1)",
         found = number(MINUTE),
         records = in_index(table, "$2"),
         now = number("date_trunc('minute', now() AT TIME ZONE 'UTC')"),
     )
 }
 
-fn ages(table: &str, is_free: &str) -> String {
+fn ages(table: &str, has_no_pending: &str) -> String {
     let age = |time: &str| format!("(date_part('epoch', clock_timestamp() - {time}) * 1000000)::bigint");
     format!(
         "SELECT (SELECT {oldest} FROM (
-                     SELECT processed_at FROM {from_first} AND {is_free} ORDER BY {MINUTE} LIMIT {SAMPLE}) AS first),
+                     SELECT processed_at FROM {from_first} AND {has_no_pending} ORDER BY {MINUTE} LIMIT {SAMPLE}) AS first),
                 (SELECT {newest} FROM (
                      SELECT processed_at FROM {all} ORDER BY {MINUTE} DESC LIMIT {SAMPLE}) AS last)",
         oldest = age("min(processed_at)"),

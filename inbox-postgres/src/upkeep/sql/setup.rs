@@ -34,7 +34,7 @@ pub(crate) struct Step {
     /// The condition under which the step has to run.
     pub(crate) is_needed: String,
     /// A query that does a part of the work without locking a table, and returns the number of rows that it handled.
-    pub(crate) portion: Option<String>,
+    pub(crate) chunk: Option<String>,
     /// The statements that complete the step.
     pub(crate) statements: String,
 }
@@ -102,7 +102,7 @@ fn create_schema(schema: &str) -> Step {
     Step {
         name: "creating the schema",
         is_needed: format!("to_regnamespace({}) IS NULL", literal(schema)),
-        portion: None,
+        chunk: None,
         statements: format!("CREATE SCHEMA IF NOT EXISTS {schema};"),
     }
 }
@@ -127,7 +127,7 @@ fn create_records(names: &Names, partitions: u16) -> Step {
     Step {
         name: "creating the table of records",
         is_needed: format!("{} IS NULL", regclass(table)),
-        portion: None,
+        chunk: None,
         statements: format!(
             "\
 CREATE TABLE IF NOT EXISTS {table} (
@@ -156,7 +156,7 @@ fn create_pending(names: &Names) -> Step {
     Step {
         name: "creating the table of pending messages",
         is_needed: format!("{} IS NULL", regclass(pending)),
-        portion: None,
+        chunk: None,
         statements: format!(
             "\
 CREATE TABLE IF NOT EXISTS {pending} (
@@ -211,7 +211,7 @@ fn create_checkpoints(names: &Names) -> Step {
     Step {
         name: "creating the table of checkpoints",
         is_needed: format!("NOT {}", has_checkpoints(names)),
-        portion: None,
+        chunk: None,
         statements: block(&format!(
             "EXECUTE 'CREATE TABLE IF NOT EXISTS ' || {}::text\n|| {};",
             schema_of(&names.table),
@@ -228,7 +228,7 @@ fn index_running(names: &Names) -> Step {
     Step {
         name: "indexing running messages",
         is_needed: format!("NOT {}", has_running_index(names)),
-        portion: None,
+        chunk: None,
         statements: Index::Running.create(names),
     }
 }
@@ -239,7 +239,7 @@ fn add_hint(names: &Names) -> Step {
     Step {
         name: "indexing pending messages",
         is_needed: format!("NOT {}", has_hint(names)),
-        portion: None,
+        chunk: None,
         statements: format!(
             "\
 ALTER TABLE {pending} ADD COLUMN is_behind boolean NOT NULL DEFAULT false;
@@ -261,7 +261,7 @@ fn add_answers(names: &Names) -> Step {
     Step {
         name: "adding the column for answers",
         is_needed: has_old_records(names),
-        portion: None,
+        chunk: None,
         statements: format!(
             "ALTER TABLE {table} ADD COLUMN IF NOT EXISTS answer bytea;\n{}",
             save_version(table)
@@ -279,12 +279,12 @@ fn add_answers(names: &Names) -> Step {
 /// | `on trial`, `putting back` | any | nothing, because the message was processed |
 fn move_dead_letters(names: &Names) -> Step {
     let Names { table, pending, .. } = names;
-    let letters = names.other_table("dead_letters");
+    let dead_letters = names.other_table("dead_letters");
     let delete_and_claim = |which: &str| {
         format!(
             "\
 WITH letters AS (
-    DELETE FROM {letters}{which} RETURNING *
+    DELETE FROM {dead_letters}{which} RETURNING *
 ), claimed AS (
     INSERT INTO {table} (event_id, consumer_group) SELECT event_id, consumer_group FROM letters ORDER BY 1, 2
     ON CONFLICT (event_id, consumer_group) DO NOTHING RETURNING event_id, consumer_group
@@ -317,13 +317,13 @@ ON CONFLICT (event_id, consumer_group) DO UPDATE SET
 WHERE p.state = 'leased'"
     );
     let some = delete_and_claim(&format!(
-        " WHERE ctid = ANY (ARRAY(SELECT ctid FROM {letters} LIMIT 500))"
+        " WHERE ctid = ANY (ARRAY(SELECT ctid FROM {dead_letters} LIMIT 500))"
     ));
     let all = delete_and_claim("");
     Step {
         name: "moving dead letters",
-        is_needed: format!("{} IS NOT NULL", regclass(&letters)),
-        portion: Some(format!("{some}, parked AS ({park}) SELECT count(*) FROM letters")),
-        statements: format!("LOCK TABLE {letters};\n{all}\n{park};\nDROP TABLE {letters};"),
+        is_needed: format!("{} IS NOT NULL", regclass(&dead_letters)),
+        chunk: Some(format!("{some}, parked AS ({park}) SELECT count(*) FROM letters")),
+        statements: format!("LOCK TABLE {dead_letters};\n{all}\n{park};\nDROP TABLE {dead_letters};"),
     }
 }

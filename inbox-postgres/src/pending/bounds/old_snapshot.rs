@@ -1,4 +1,4 @@
-//! [`Need`]: whether the server keeps deleted rows for long enough to make bounds worthwhile. No I/O.
+//! [`OldSnapshotDetector`]: whether the server keeps deleted rows for long enough to make bounds worthwhile. No I/O.
 //!
 //! It does not matter which snapshot keeps them. While reports overlap, the oldest one changes all the time.
 
@@ -11,7 +11,7 @@ use crate::pending::sql::bounds::RECENT_TRANSACTIONS;
 const CHECKS_TO_END: u8 = 5;
 
 #[derive(Default)]
-pub(super) struct Need {
+pub(super) struct OldSnapshotDetector {
     last_check: Option<Check>,
     checks_left: u8,
 }
@@ -30,15 +30,15 @@ impl Check {
     }
 }
 
-impl Need {
+impl OldSnapshotDetector {
     /// Notes the ids of the oldest transaction that a snapshot needs, and of the server's next one.
-    pub(super) fn note(&mut self, at: Instant, holder: Option<i64>, next_transaction: i64) {
+    pub(super) fn note(&mut self, at: Instant, oldest_xid: Option<i64>, next_transaction: i64) {
         if let Some(last) = self.last_check {
             if at < last.at + SURVEY_INTERVAL {
                 return;
             }
-            self.checks_left = match holder {
-                Some(holder) if last.found_old(holder) => CHECKS_TO_END,
+            self.checks_left = match oldest_xid {
+                Some(oldest_xid) if last.found_old(oldest_xid) => CHECKS_TO_END,
                 _ => self.checks_left.saturating_sub(1),
             };
         }
@@ -56,13 +56,13 @@ mod tests {
 
     /// Takes the holder's age at each check, on a server with 1,000 transactions per check whose ids wrap around.
     fn needs(ages: &[i64]) -> String {
-        let mut need = Need::default();
+        let mut old_snapshot = OldSnapshotDetector::default();
         let start = Instant::now();
         let check = |(number, age): (u32, &i64)| {
             let next = (1 << 32) - 2_000 + 1_000 * i64::from(number);
-            let holder = (*age > RECENT_TRANSACTIONS).then_some((next - age) % (1 << 32));
-            need.note(start + SURVEY_INTERVAL * number, holder, next);
-            if need.exists() { '+' } else { '-' }
+            let oldest_xid = (*age > RECENT_TRANSACTIONS).then_some((next - age) % (1 << 32));
+            old_snapshot.note(start + SURVEY_INTERVAL * number, oldest_xid, next);
+            if old_snapshot.exists() { '+' } else { '-' }
         };
         (0..).zip(ages).map(check).collect()
     }
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn holder_can_be_another_at_each_check() {
+    fn oldest_xid_can_change_at_each_check() {
         assert_eq!(needs(&[3_000; 10]), "-+++++++++");
     }
 

@@ -8,7 +8,7 @@ columns! { total_row { COUNT, OLDEST } }
 columns! { minute_row { MINUTES_AGO, COUNT } }
 
 #[derive(Debug)]
-pub(crate) struct LookUpsSql {
+pub(crate) struct LookupsSql {
     pub(crate) unlogged: String,
     pub(crate) forget_discarded: String,
     pub(crate) forget: String,
@@ -23,7 +23,7 @@ pub(crate) struct LookUpsSql {
     pub(crate) estimate: String,
 }
 
-impl LookUpsSql {
+impl LookupsSql {
     pub(crate) fn new(names: &Names) -> Self {
         let Names { table, pending, .. } = names;
         let record_parts = parts(table);

@@ -6,10 +6,10 @@ use std::time::Duration;
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, RecordAges, RecordCounts, Result};
 
 use super::Maintenance;
-use super::sql::look_ups::{minute_row, total_row};
+use super::sql::lookups::{minute_row, total_row};
 use super::sql::purge::ages_row;
 use crate::claim::Found;
-use crate::connection::{one, time};
+use crate::connection::{single_row, time};
 use crate::driver::{Pool, Query};
 
 /// The maximum number of records to count. Counting more can take longer than a second.
@@ -33,10 +33,10 @@ impl<P: Pool> Maintenance<'_, P> {
     }
 
     pub(crate) async fn forget(&self, key: &Key) -> Result<bool> {
-        let query = |sql| self.records.keyed(sql, key);
+        let query = |sql| self.records.key_query(sql, key);
         let mut tx = self.db.begin_read_committed().await?;
-        tx.rows(query(&self.state.look_ups.forget_discarded)).await?;
-        let forgotten = tx.rows(query(&self.state.look_ups.forget)).await?;
+        tx.rows(query(&self.state.lookups.forget_discarded)).await?;
+        let forgotten = tx.rows(query(&self.state.lookups.forget)).await?;
         tx.commit().await?;
         Ok(!forgotten.is_empty())
     }
@@ -69,14 +69,14 @@ impl<P: Pool> Maintenance<'_, P> {
         let Some(age) = micros(older_than) else {
             return Ok(0);
         };
-        let count = Query::unprepared(&self.state.look_ups.count_old).bind(group.as_str());
+        let count = Query::unprepared(&self.state.lookups.count_old).bind(group.as_str());
         let rows = self.db.run(count.bind(age)).await?;
-        Ok(one(rows)?.take::<i64>(0)?.unsigned_abs())
+        Ok(single_row(rows)?.take::<i64>(0)?.unsigned_abs())
     }
 
     pub(crate) async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
         let mut groups = BTreeSet::new();
-        for mut row in self.db.run(self.db.query(&self.state.look_ups.groups)).await? {
+        for mut row in self.db.run(self.db.query(&self.state.lookups.groups)).await? {
             // Other programs may have written names that are not valid here.
             groups.extend(ConsumerGroup::new(row.take::<String>(0)?));
         }
@@ -86,14 +86,14 @@ impl<P: Pool> Maintenance<'_, P> {
     pub(crate) async fn count(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
         let mut tx = self.db.begin_read_committed().await?;
         let query = |sql| Query::unprepared(sql).bind(group.as_str());
-        let mut row = tx.row(query(&self.state.look_ups.count).bind(MAX_COUNTED)).await?;
+        let mut row = tx.row(query(&self.state.lookups.count).bind(MAX_COUNTED)).await?;
         let total: i64 = row.take(total_row::COUNT)?;
         let mut counts = RecordCounts::default();
         counts.total = total.unsigned_abs();
         counts.oldest = time(&mut row, total_row::OLDEST)?;
 
         let mut recent = 0;
-        let by_minute = query(&self.state.look_ups.count_by_minute).bind(MAX_COUNTED);
+        let by_minute = query(&self.state.lookups.count_by_minute).bind(MAX_COUNTED);
         for mut row in tx.rows(by_minute).await? {
             let minutes_ago: i64 = row.take(minute_row::MINUTES_AGO)?;
             let count: i64 = row.take(minute_row::COUNT)?;
@@ -104,7 +104,7 @@ impl<P: Pool> Maintenance<'_, P> {
             counts.continue_average();
         }
         if total == MAX_COUNTED {
-            let estimate: i64 = tx.value(query(&self.state.look_ups.estimate)).await?;
+            let estimate: i64 = tx.value(query(&self.state.lookups.estimate)).await?;
             counts.total = counts.total.max(estimate.unsigned_abs());
             counts.is_estimate = true;
         }
@@ -116,9 +116,9 @@ impl<P: Pool> Maintenance<'_, P> {
         let mut tx = self.db.begin_in_index_order().await?;
         let has_index = self.has_purge_index(&mut tx).await?;
         let sql = if has_index {
-            &self.state.look_ups.any_processed
+            &self.state.lookups.any_processed
         } else {
-            &self.state.look_ups.any_processed_in_sample
+            &self.state.lookups.any_processed_in_sample
         };
         let found = tx.rows(Query::unprepared(sql).bind(group.as_str())).await?;
         tx.rollback().await?;
