@@ -1,7 +1,7 @@
-//! Lets `Inbox::enqueue`, `Outbox::send` and timers take the transaction of an HTTP request.
+//! Lets `Inbox::enqueue`, `Outbox::send` and timers accept the transaction of an HTTP request.
 //!
-//! Rust dereferences it by itself only for stores that enqueue in one type of transaction. And it accepts this
-//! implementation only in the store's crate.
+//! Deref coercion only does this automatically for stores that enqueue in a single transaction type. The orphan rule
+//! requires this impl to be in the store's crate.
 
 use std::time::Duration;
 

@@ -24,17 +24,17 @@
 //!
 //! # Drivers
 //!
-//! If you already have a connection pool, or use another driver than sqlx, pass the pool to [`PostgresInbox::new`], and
-//! enable the driver's feature. The handler gets a transaction of this driver.
+//! If you already have a connection pool, or use a driver other than sqlx, enable the driver's feature and pass the
+//! pool to [`PostgresInbox::new`]. Handlers then receive that driver's transaction type.
 //!
 //! | driver | feature | connection pool | your own transactions |
 //! | --- | --- | --- | --- |
 //! | sqlx 0.9 | `sqlx` (default) | `sqlx::PgPool` | `sqlx::PgTransaction` |
-//! | sqlx 0.8 | `sqlx-0_8` | the same | the same |
+//! | sqlx 0.8 | `sqlx-0_8` | as for sqlx 0.9 | as for sqlx 0.9 |
 //! | tokio-postgres | `tokio-postgres` | `deadpool_postgres::Pool` | `Transaction` of deadpool-postgres or tokio-postgres |
 //! | SeaORM | `sea-orm` | `sea_orm::DatabaseConnection` | `sea_orm::DatabaseTransaction` |
 //! | diesel-async 0.9 or 0.10 | `diesel-async` | `diesel_async::pooled_connection::deadpool::Pool` | `AsyncPgConnection` inside `transaction` |
-//! | diesel-async 0.8 | `diesel-async-0_8` | the same | the same |
+//! | diesel-async 0.8 | `diesel-async-0_8` | as for diesel-async 0.9 | as for diesel-async 0.9 |
 //!
 //! All drivers use the same tables, so services with different drivers can share them. To use another driver, implement
 //! the traits in [`driver`].
@@ -74,8 +74,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! SeaORM cannot close connections. If one stops answering, it occupies a place in the pool until the operating system
-//! reports the failure. To prevent this, test returned connections with a time limit, in the `after_release` hook of
+//! SeaORM cannot close connections, so an unresponsive connection occupies a slot in the pool until the operating
+//! system reports the failure. To prevent this, ping returned connections with a timeout in the `after_release` hook of
 //! sqlx's `PgPoolOptions`.
 //!
 //! With diesel-async:
@@ -98,7 +98,7 @@
 //!
 //! # How it works
 //!
-//! To claim a message, the store inserts a row into the table `inbox_events`, in the same transaction as your handler's
+//! To claim a message, the store inserts a row into the `inbox_events` table, in the same transaction as your handler's
 //! changes:
 //!
 //! ```sql
@@ -107,31 +107,30 @@
 //! ```
 //!
 //! If this inserts a row, the message is new. If another open transaction has inserted the same key, PostgreSQL waits
-//! until that transaction ends. [`PostgresInbox::setup_sql`] returns the definition of the table. The table of the
+//! until that transaction ends. [`PostgresInbox::setup_sql`] returns the table definition. A table created by the
 //! Python library nats-outbox works too.
 //!
-//! At the isolation levels REPEATABLE READ and SERIALIZABLE, the insert fails if the other transaction commits. The
-//! error is [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict). If you run the transaction again, it finds the
-//! record.
+//! At the REPEATABLE READ and SERIALIZABLE isolation levels, the insert fails with
+//! [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict) if the other transaction commits. Retrying the transaction
+//! then finds the record.
 //!
-//! Enqueued messages [wake](Builder::wakeups) the consumers of other processes.
+//! Enqueuing a message [notifies](Builder::wakeups) consumers in other processes.
 //!
 //! # Durability
 //!
 //! If PostgreSQL loses a commit, the effects of an acknowledged message are lost. This can happen with
-//! `synchronous_commit = off`, or after a failover to a standby server that has not received the commit.
-//! [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings. The table `inbox_checkpoints` holds the
-//! [checkpoints](inbox_core::Checkpoint), with which a consumer of a log reads such messages again.
+//! `synchronous_commit = off`, or after a failover to a standby that has not received the commit.
+//! [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings. A consumer that reads from a log uses the
+//! [checkpoints](inbox_core::Checkpoint) in the `inbox_checkpoints` table to reread the lost messages.
 //!
-//! With synchronous standbys, the store reports a commit or a duplicate only after they have the record. Grant your role
-//! `pg_read_all_stats`, so that the store can see their positions.
+//! With synchronous standbys, the store reports a commit or a duplicate only once the standbys have the record. Grant
+//! your role `pg_read_all_stats`, so that the store can see their WAL positions.
 //!
 //! # Requirements
 //!
-//! PostgreSQL 12 or later, a tokio runtime, and one of these drivers: sqlx 0.8.6, or 0.9.1 or later;
-//! deadpool-postgres 0.14 or 0.15; SeaORM 2.0; or diesel-async 0.8 to 0.10. Enable the features of sqlx and SeaORM for the
-//! runtime and for TLS in your own `Cargo.toml`:
-//! `sqlx = { version = "0.9.1", features = ["runtime-tokio", "tls-rustls"] }`.
+//! PostgreSQL 12 or later, a tokio runtime, and one of these drivers: sqlx 0.8.6, or 0.9.1 or later; deadpool-postgres
+//! 0.14 or 0.15; SeaORM 2.0; or diesel-async 0.8 to 0.10. For sqlx and SeaORM, enable the runtime and TLS features in
+//! your own `Cargo.toml`: `sqlx = { version = "0.9.1", features = ["runtime-tokio", "tls-rustls"] }`.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

@@ -1,4 +1,4 @@
-//! [`PostgresInbox::connect`], which opens a pool with the options that suit a consumer.
+//! [`PostgresInbox::connect`], which opens a sqlx pool tuned for consumers.
 
 use std::any::Any;
 use std::io;
@@ -14,32 +14,35 @@ use tokio::time::timeout;
 use crate::error;
 use crate::store::PostgresInbox;
 
-/// Enough for 16 handlers, and for the takes, checkpoints and purges beside them.
+/// Enough for 16 concurrent handlers, plus the dequeue, checkpoint and purge queries that run alongside them.
 const MAX_CONNECTIONS: u32 = 20;
 
-/// The pool has tested a connection when it came back, so another test is only worth its round trip after this time.
+/// sqlx already pings a connection when it returns to the pool. If the connection is reused within this time, a second
+/// ping isn't worth the round trip.
 const SKIP_PING_WITHIN: Duration = Duration::from_secs(1);
 
-/// If a connection was only slow, replacing it does no harm.
+/// How long to wait for a ping. This can be short, because replacing a connection that was merely slow is harmless.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pools that `connect` has opened. Each has its own options, and sqlx has no other weak handle to a pool.
+/// The pools that `connect` has opened. sqlx has no weak handle to a pool, so we identify each pool by its connect
+/// options, which it doesn't share with other pools.
 static OPENED_POOLS: Mutex<Vec<Weak<PgConnectOptions>>> = Mutex::new(Vec::new());
 
 impl PostgresInbox<PgPool> {
-    /// Connects to a URL such as `postgres://user:password@host/database`, and creates a store like [`new`](Self::new). Use
-    /// its [`pool`](Self::pool) for your own statements, or to pass it to the [builder](Self::builder).
+    /// Connects to a URL such as `postgres://user:password@host/database`, and creates a store like [`new`](Self::new).
     ///
-    /// The pool opens up to 20 connections. Unlike sqlx's default, it does not test one again that it has tested within the
-    /// last second, which saves a round trip in each transaction. If a test has no answer within a second, the pool replaces
-    /// its idle connections.
+    /// Call [`pool`](Self::pool) to run your own statements on the pool, or to pass it to the [builder](Self::builder).
+    ///
+    /// The pool opens up to 20 connections. Unlike sqlx's default pool, it doesn't ping a connection that it has
+    /// already pinged within the last second, which saves a round trip per transaction. If a ping gets no response
+    /// within a second, the pool replaces its idle connections.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] for a malformed URL, and [`ErrorKind::Denied`] if the server refuses the role. If
-    /// the server does not answer within 30 seconds, the error is retryable.
+    /// Returns [`ErrorKind::InvalidInput`] for a malformed URL, and [`ErrorKind::Denied`] if the server rejects the
+    /// role. If the server does not respond within 30 seconds, the error is retryable.
     pub async fn connect(url: &str) -> Result<Self> {
-        // sqlx takes any scheme, and would connect to the default server for a text such as `host:5432`.
+        // sqlx accepts any URL scheme, so a string such as `host:5432` would silently connect to the default server.
         if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
             return Err(Error::new(ErrorKind::InvalidInput, error::INVALID_URL));
         }
@@ -60,7 +63,7 @@ fn register_pool(pool: &PgPool) {
     opened.push(Arc::downgrade(&pool.connect_options()));
 }
 
-/// Returns whether `pool` is from `connect`, and so has no hook of the application.
+/// Returns whether `connect` opened `pool`, in which case the application has installed no pool hooks.
 pub(super) fn is_from_connect(pool: &dyn Any) -> bool {
     let Some(pool) = pool.downcast_ref::<PgPool>() else {
         return false;
@@ -69,21 +72,23 @@ pub(super) fn is_from_connect(pool: &dyn Any) -> bool {
     OPENED_POOLS.lock().iter().any(|opened| opened.ptr_eq(&options))
 }
 
-/// Tests the idle connections of one pool.
+/// Pings a pool's idle connections before they are reused.
 #[derive(Clone, Default)]
 struct IdlePinger {
-    /// When the last ping without an answer was sent.
+    /// When the most recent ping that timed out was sent.
     last_timed_out_ping: Arc<Mutex<Option<Instant>>>,
 }
 
 impl IdlePinger {
-    /// Returns an error instead of `false`, because the pool then closes the connection without sending anything.
+    /// The pool's `before_acquire` hook. Reports a dead connection with an error instead of `false`, because the pool
+    /// then closes the connection without sending anything on it.
     async fn test(self, connection: &mut PgConnection, idle_for: Duration) -> sqlx::Result<bool> {
         if idle_for <= SKIP_PING_WITHIN {
             return Ok(true);
         }
         let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "an idle connection did not answer");
-        // After a failover, all are silent, and their pings would add up.
+        // After a failover, every idle connection is dead, and their ping timeouts would add up. Once a ping has timed
+        // out, drop the connections that were already idle at that time without pinging them.
         let was_idle_then = self
             .last_timed_out_ping
             .lock()

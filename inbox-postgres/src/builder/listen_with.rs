@@ -1,4 +1,5 @@
-//! Listens on a connection with its own settings. deadpool-postgres discards the notifications of those that it opens.
+//! Opens a separately configured connection for `LISTEN`, because deadpool-postgres discards the notifications that
+//! arrive on its own connections.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -13,11 +14,11 @@ use super::Builder;
 use crate::driver::{Listener, OpenListener};
 
 impl Builder<deadpool_postgres::Pool> {
-    /// Sets how to open the connection on which consumers listen for [wake-ups](Self::wakeups). Without it, they only poll,
-    /// because deadpool-postgres discards notifications.
+    /// Sets how to open the connection on which consumers listen for [notifications](Self::wakeups). Without this
+    /// option they only poll, because deadpool-postgres discards notifications.
     ///
-    /// Pass the same values as to the pool's `Manager`, or ones that lead to the same database without a pooler. The first
-    /// call applies to all stores on the pool.
+    /// Pass the same values as to the pool's `Manager`, or values that reach the same database without a pooler. The
+    /// first call applies to all stores that share the pool.
     pub fn listen_with<T>(self, config: Config, tls: T) -> Self
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
@@ -66,7 +67,7 @@ where
 struct Listening {
     client: Client,
     payloads: UnboundedReceiver<String>,
-    /// Owns the connection.
+    /// The task that drives the connection. Dropping it closes the connection.
     _task: JoinSet<()>,
 }
 

@@ -1,4 +1,4 @@
-//! [`Builder`]: the options of a store.
+//! [`Builder`], which configures a store.
 
 #[cfg(feature = "sqlx")]
 mod connect;
@@ -25,7 +25,7 @@ use crate::transaction::{Database, Guard, Setups};
 use crate::upkeep::UpkeepState;
 
 impl<P: Pool> PostgresInbox<P> {
-    /// Creates a store that uses the table `inbox_events` in the first schema of the connection's `search_path`.
+    /// Creates a store that uses the `inbox_events` table in the first schema of the connection's `search_path`.
     pub fn new(pool: P) -> Self {
         match Self::builder(pool).build() {
             Ok(store) => store,
@@ -33,7 +33,7 @@ impl<P: Pool> PostgresInbox<P> {
         }
     }
 
-    /// Returns a builder, with which you can set the schema, the table, and other options.
+    /// Returns a builder for setting the schema, the table and other options.
     pub fn builder(pool: P) -> Builder<P> {
         Builder {
             spares: Spares::of(&pool),
@@ -70,7 +70,7 @@ pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sql
     longest_wait: Duration,
     prepared: bool,
     is_pool_of_connect: bool,
-    /// `None` unless the application has chosen.
+    /// `None` unless the application has called `chained_transactions`.
     chains_transactions: Option<bool>,
     strictness: Strictness,
     partitions: u16,
@@ -83,7 +83,8 @@ pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sql
 enum Strictness {
     Off,
     On,
-    /// Asked for, but the driver could return a read-only session to the pool.
+    /// Strict transactions were requested, but the driver can't close connections, so a read-only session could return
+    /// to the pool.
     Unsupported,
 }
 
@@ -116,7 +117,7 @@ impl<P> Builder<P> {
     /// This sets PostgreSQL's `lock_timeout` for the whole transaction, so it also applies to the handler's statements.
     /// In transactions that you begin yourself, your own `lock_timeout` applies.
     ///
-    /// It also takes this long, and ten seconds more, to notice that a connection is lost.
+    /// A lost connection is detected after this timeout plus ten seconds.
     pub const fn longest_wait(mut self, longest: Duration) -> Self {
         self.longest_wait = longest;
         self
@@ -126,7 +127,7 @@ impl<P> Builder<P> {
     ///
     /// Set this to `false` if you use a pooler in transaction mode that does not support prepared statements, such as
     /// PgBouncer with `max_prepared_statements = 0`. With sqlx, each statement then takes an additional round trip.
-    /// It also turns off the default of [`chained_transactions`](Self::chained_transactions).
+    /// [`chained_transactions`](Self::chained_transactions) then defaults to `false`.
     ///
     /// SeaORM and diesel-async always prepare statements.
     pub const fn prepared_statements(mut self, prepared: bool) -> Self {
@@ -134,15 +135,17 @@ impl<P> Builder<P> {
         self
     }
 
-    /// Sets whether to keep a handler's own `COMMIT` or `ROLLBACK` from storing anything. The default is `false`, which
-    /// only refuses a `COMMIT` in a batch.
+    /// Sets whether to prevent a handler from storing anything by sending its own `COMMIT` or `ROLLBACK`. The default
+    /// is `false`, which only rejects a `COMMIT` in a batch.
     ///
-    /// With `true`, a handler's `COMMIT` ends the connection, and writes after its `ROLLBACK` fail. So a crash at
-    /// that moment cannot lose or repeat an effect. Each commit closes all cursors of its connection.
+    /// With `true`, a handler's `COMMIT` terminates the connection, and any write after a handler's `ROLLBACK` fails. A
+    /// crash at that point therefore cannot lose or repeat an effect. As a side effect, each commit closes all cursors
+    /// on its connection.
     ///
-    /// **Do not use this with a pooler in transaction mode**, such as PgBouncer. It sets `default_transaction_read_only`
-    /// for the session, and after a failure, the pooler would pass that session to other clients. SeaORM could do the
-    /// same, so [`build`](Self::build) refuses it.
+    /// **Do not use this with a pooler in transaction mode**, such as PgBouncer. The option sets
+    /// `default_transaction_read_only` for the session, and after a failure, the pooler would pass the read-only
+    /// session to other clients. SeaORM's pool has the same problem, so [`build`](Self::build) rejects this option with
+    /// SeaORM.
     pub const fn strict_transactions(mut self, is_strict: bool) -> Self
     where
         P: Pool,
@@ -155,23 +158,28 @@ impl<P> Builder<P> {
         self
     }
 
-    /// Sets whether a busy consumer keeps a connection, and begins its next transaction in the request of the commit.
-    /// The default is `true` for the pool of `PostgresInbox::connect` with
-    /// [prepared statements](Self::prepared_statements), and otherwise `false`.
+    /// Sets whether a busy consumer keeps its connection after a commit, and begins its next transaction in the same
+    /// round trip.
     ///
-    /// **Neither the pool's hooks nor PgBouncer's `server_reset_query_always` act between these transactions.** Turn
-    /// this off if they reset what a handler has set for the session, such as a tenant's role or `search_path`.
+    /// The default is `true` if the pool comes from `PostgresInbox::connect` and [prepared
+    /// statements](Self::prepared_statements) are enabled, and `false` otherwise.
     ///
-    /// A commit returns the connection after 16 transactions or 100 ms, if the pool has no free one, and if no message
-    /// is ready. The option acts only with sqlx, and not with strict transactions, synchronous standbys, shards, steps
-    /// or `compare_payloads` on a broker's consumer.
+    /// **Neither the pool's hooks nor PgBouncer's `server_reset_query_always` run between chained transactions.** Turn
+    /// this off if you rely on them to reset session state that a handler sets, such as a tenant's role or
+    /// `search_path`.
+    ///
+    /// A commit returns the connection to the pool after 16 transactions or 100 ms, when the pool has no free
+    /// connection, or when no message is ready. Chaining works only with sqlx. It is not used with strict transactions,
+    /// synchronous standbys, shards, steps, or `compare_payloads` on a consumer that reads from a broker.
     pub const fn chained_transactions(mut self, are_chained: bool) -> Self {
         self.chains_transactions = Some(are_chained);
         self
     }
 
-    /// Sets into how many partitions `setup` divides a new table of records, by a hash of the message id. The default is
-    /// 1, which is a plain table. An existing table stays as it is, and works with any value.
+    /// Sets the number of partitions with which `setup` creates the records table, hashed by message id. The default is
+    /// 1, which creates a plain table.
+    ///
+    /// An existing table is left unchanged, and works with any value.
     ///
     /// PostgreSQL can vacuum partitions in parallel, which helps with hundreds of millions of records.
     pub const fn hash_partitions(mut self, partitions: u16) -> Self {
@@ -179,32 +187,39 @@ impl<P> Builder<P> {
         self
     }
 
-    /// Sets whether enqueued messages wake the consumers of other processes, and whether this store's consumers listen for
-    /// that. The default is `true`. Consumers poll in any case, so a lost wake-up only delays a message.
+    /// Sets whether to use `LISTEN/NOTIFY`, so that enqueuing a message wakes consumers in other processes. The default
+    /// is `true`.
     ///
-    /// Sending and listening each take one connection outside the pool, which all stores on the pool share. The `NOTIFY`
-    /// is not part of your transaction. Listening does not work through a pooler in transaction mode. With
-    /// tokio-postgres, it needs the option `listen_with`.
+    /// The option covers both sending and listening. Consumers also poll, so a lost notification only delays a message.
+    ///
+    /// Sending and listening each use one connection outside the pool, shared by all stores on that pool. The `NOTIFY`
+    /// is not part of your transaction. Listening does not work through a pooler in transaction mode, and with
+    /// tokio-postgres it requires the `listen_with` option.
     pub const fn wakeups(mut self, has_wakeups: bool) -> Self {
         self.has_wakeups = has_wakeups;
         self
     }
 
-    /// Sets whether batches of 50 or more messages are claimed with a plain `INSERT` while duplicates are rare. The default is
-    /// `true`, which saves the server about a third of a claim's work. The answers are the same either way.
+    /// Sets whether to claim batches of 50 or more messages with a plain `INSERT` as long as duplicates are rare. The
+    /// default is `true`.
     ///
-    /// After an unexpected duplicate, the server logs a violation of the primary key. The store then claims that batch again,
-    /// and uses `ON CONFLICT` for the next ten minutes. Set this to `false` if such an entry would raise an alarm.
+    /// This saves the server about a third of the work of a claim. The results are the same either way.
+    ///
+    /// An unexpected duplicate makes the server log a primary key violation. The store then claims that batch again,
+    /// and uses `ON CONFLICT` for the next ten minutes. Set this to `false` if the log entry would trigger an alert.
     pub const fn optimistic_batches(mut self, is_optimistic: bool) -> Self {
         self.is_optimistic = is_optimistic;
         self
     }
 
-    /// Sets whether `setup` and [`setup_sql`](PostgresInbox::setup_sql) install the functions `inbox_enqueue`, `inbox_send` and
-    /// `inbox_message_id`. The default is `false`, which leaves installed ones as they are.
+    /// Sets whether `setup` and [`setup_sql`](PostgresInbox::setup_sql) install the SQL functions `inbox_enqueue`,
+    /// `inbox_send` and `inbox_message_id`.
     ///
-    /// With them, a trigger or a service in another language can use the queue and the outbox. Ids that are no UUIDs need the
-    /// extension `pgcrypto`. With another [table](Self::table), the names begin like that of its pending messages.
+    /// The default is `false`, which leaves functions that are already installed unchanged.
+    ///
+    /// The functions let a trigger, or a service in another language, use the queue and the outbox. Ids that are not
+    /// UUIDs require the `pgcrypto` extension. With a custom [table](Self::table), the functions get the same name
+    /// prefix as the table of pending messages.
     pub const fn sql_functions(mut self, has_functions: bool) -> Self {
         self.has_functions = has_functions;
         self
@@ -214,8 +229,8 @@ impl<P> Builder<P> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if a name is empty, contains a control character, or is too long. The limit
-    /// is 63 bytes for a schema and 50 bytes for a table. Also if the number of partitions is not from 1 to 256.
+    /// Returns [`ErrorKind::InvalidInput`] if the number of partitions is not between 1 and 256, or if a name is empty,
+    /// contains a control character, or is too long. The limit is 63 bytes for a schema and 50 bytes for a table.
     /// Returns [`ErrorKind::Unsupported`] for strict transactions with SeaORM.
     pub fn build(self) -> Result<PostgresInbox<P>> {
         let names = Names::new(self.schema.as_deref(), &self.table)?;
@@ -238,7 +253,8 @@ impl<P> Builder<P> {
             WaitPolicy::AtMost(longest) => Some(longest),
         };
         let longest_call = self.longest_wait.max(in_flight_after.unwrap_or_default());
-        // Without prepared statements, there is probably a pooler, which may reset the session after each transaction.
+        // Disabling prepared statements suggests a pooler. The application may rely on the pooler to reset the session
+        // after each transaction, which chaining would bypass.
         let chains_by_default = self.is_pool_of_connect && self.prepared;
         let db = Database {
             pool: self.pool,

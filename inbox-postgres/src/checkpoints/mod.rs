@@ -1,4 +1,4 @@
-//! Keeps checkpoints in a table beside the records.
+//! Stores checkpoints in their own table, next to the records table.
 
 mod sql;
 
@@ -14,7 +14,7 @@ use crate::schema::Names;
 use crate::schema::catalog::ROW_SECURITY_REMEDY;
 use crate::transaction::{Database, PostgresTx};
 
-/// What the clones of a store share about checkpoints.
+/// The checkpoint state shared by all clones of a store.
 pub(crate) struct CheckpointsState {
     pub(crate) sql: CheckpointsSql,
 }
@@ -27,16 +27,16 @@ impl CheckpointsState {
     }
 }
 
-/// The operations on checkpoints.
+/// Operations on the checkpoints table.
 pub(crate) struct CheckpointTable<'s, P> {
     pub(crate) db: &'s Database<P>,
     pub(crate) state: &'s CheckpointsState,
 }
 
-/// What the server says before the table is used. A statement that fails instead would cost a connection and a line in
-/// the server's log, at each step of each purge.
+/// The result of checking whether the checkpoints table is usable. We check first instead of letting a statement fail,
+/// because a failure would cost a connection and a server log entry on every step of every purge.
 struct Status {
-    /// What keeps this role from reading.
+    /// Why this role can't read the table, or `None` if it can.
     read_obstacle: Option<Obstacle>,
     may_change: bool,
     now: Duration,
@@ -136,7 +136,10 @@ impl<P: Pool> CheckpointTable<'_, P> {
         }
     }
 
-    /// Reads the status before the rows, so that no swap succeeds if a dump is restored in between.
+    /// Reads the table's status, and then the checkpoints if the table is readable.
+    ///
+    /// The order matters. If a dump is restored between the two reads, the status still has the old timeline (a value
+    /// that changes when commits may be lost), so a later compare-and-swap fails.
     async fn read_if_allowed(&self, group: &ConsumerGroup, prefix: &str) -> Result<(Status, NamesAndValues)> {
         let mut tx = self.db.begin_read_committed().await?;
         let status = self.read_status(&mut tx).await?;
@@ -144,14 +147,16 @@ impl<P: Pool> CheckpointTable<'_, P> {
             None => names_and_values(tx.rows(self.by_prefix(group.as_str(), prefix)).await?)?,
             Some(_) => Vec::new(),
         };
-        // Otherwise the connection is closed, so that the next one can reach the primary.
+        // On a standby, drop the transaction instead. That closes the connection, so the next attempt can reach the
+        // primary.
         if status.read_obstacle != Some(Obstacle::Standby) {
             tx.rollback().await?;
         }
         Ok((status, rows))
     }
 
-    /// Warns if consumers would work without checkpoints. After that, `tx` can only be rolled back.
+    /// Adds a warning to `health` if consumers would have to run without checkpoints. The caller must roll back `tx`
+    /// afterwards.
     pub(crate) async fn check(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
         let table = &self.db.names.checkpoints;
         match self.find_obstacle(tx).await {
@@ -171,7 +176,7 @@ impl<P: Pool> CheckpointTable<'_, P> {
         if status.read_obstacle.is_some() {
             return Ok(status.read_obstacle);
         }
-        // The application may have another table of this name.
+        // Try a real read, because a table with this name might be an unrelated application table.
         names_and_values(tx.rows(self.by_prefix("inbox check", "")).await?)?;
         Ok((!status.may_change).then_some(Obstacle::NoPrivilege))
     }

@@ -1,4 +1,4 @@
-//! Statements on the table of checkpoints. `$1` is the group.
+//! Statements on the checkpoints table. `$1` is the group.
 
 use crate::connection::columns;
 use crate::schema::catalog::{has_checkpoints, timeline, with_hidden_rows};
@@ -9,16 +9,17 @@ columns! { checkpoint_row { NAME, VALUE } }
 
 #[derive(Debug)]
 pub(crate) struct CheckpointsSql {
-    /// Returns a [`status_row`], with the time in microseconds.
+    /// Returns a [`status_row`]. Its `NOW` column is in microseconds since the Unix epoch.
     pub(crate) state: String,
-    /// Takes the prefix.
+    /// Returns the checkpoints whose name starts with the prefix `$2`.
     pub(crate) read: String,
-    /// These take the name, the timeline, and the expected and the new text if there is one. They return a row if they
-    /// have changed one.
+    /// `insert`, `update` and `delete` are compare-and-swap statements. Their arguments are the checkpoint's name, the
+    /// expected timeline, and then the expected and new values where applicable. They return a row on success.
     pub(crate) insert: String,
     pub(crate) update: String,
     pub(crate) delete: String,
-    /// Takes the id of a record, and its expected and its new time in microseconds. Returns the stored time.
+    /// Changes a record's `processed_at` if it has the expected value. Arguments: the id, and the expected and new
+    /// times in microseconds. Returns the stored time.
     pub(crate) redate: String,
 }
 
@@ -39,7 +40,7 @@ impl CheckpointsSql {
                 may_change = ["INSERT", "UPDATE", "DELETE"].map(may).join(" AND "),
                 hidden = with_hidden_rows(&id),
             ),
-            // Every character of a name is less than `~`.
+            // `~` sorts after every character that a name can contain, so this range is a prefix match.
             read: format!(
                 "SELECT name, value FROM {table} WHERE consumer_group = $1 AND name >= $2 AND name < $2 || '~'"
             ),

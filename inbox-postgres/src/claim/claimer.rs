@@ -16,14 +16,15 @@ use crate::transaction::Identity;
 /// can read it.
 pub(crate) const MAX_ATTEMPTS: usize = 3;
 
-/// Who began the transaction in which messages are claimed.
+/// Which side began the transaction in which messages are claimed.
 pub(crate) enum Owner<'a> {
     Application,
-    /// The store, which needs the transaction's identity to end it.
+    /// The store began the transaction. The claim fills in the transaction's [`Identity`], which the store needs when
+    /// it commits or rolls back.
     Store(&'a mut Option<Identity>),
 }
 
-/// The messages of a batch that had no record.
+/// Which messages of a batch were new, and therefore had their records inserted.
 enum Inserted {
     All,
     Only(Vec<Uuid>),
@@ -145,8 +146,8 @@ impl<'a, C: Connection> Claimer<'a, C> {
         run_statements(self.conn, &sql).await
     }
 
-    /// Releases the savepoint, and restores the lock timeout. If the claim failed because of the lock timeout, rolls
-    /// back to the savepoint and returns `None`.
+    /// Releases the savepoint and restores the previous lock timeout. If the claim hit the lock timeout, rolls back to
+    /// the savepoint instead and returns `None`.
     async fn leave_savepoint<T>(&mut self, claim: Result<T>) -> Result<Option<T>> {
         let (claim, sql) = match claim {
             Ok(claim) => (
@@ -199,7 +200,7 @@ impl<'a, C: Connection> Claimer<'a, C> {
         if let Some(claims) = self.leave_savepoint(claims).await? {
             return Ok(claims);
         }
-        // At least one message is in flight. Find out which by claiming them one by one.
+        // Another open transaction has claimed at least one of the messages. Claim them one by one to find out which.
         let mut claims = Vec::with_capacity(deliveries.len());
         for &delivery in deliveries {
             claims.push(self.claim_within(delivery, Duration::ZERO).await?);

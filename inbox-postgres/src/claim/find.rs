@@ -1,4 +1,4 @@
-//! Reads records and their answers.
+//! Reads records and their stored answers.
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Fingerprint, Key, Processed, Result};
@@ -10,7 +10,7 @@ use crate::driver::{Connection, Query, Row};
 use crate::error;
 use crate::transaction::replicas;
 
-/// A record that the server shows.
+/// A record that is visible on the server, though it may not have reached the standbys yet.
 pub(crate) struct Found {
     pub(crate) id: Uuid,
     pub(crate) processed: Processed,
@@ -19,7 +19,7 @@ pub(crate) struct Found {
 }
 
 impl Records {
-    /// Reads the columns of `find` from `first` on. Returns `None` if they are NULL.
+    /// Reads a [`record_row`] that starts at column `first`. Returns `None` if its columns are NULL.
     pub(crate) fn read_record(&self, row: &mut Row, first: usize) -> Result<Option<Found>> {
         let Some(id) = row.take(first + record_row::ID)? else {
             return Ok(None);
@@ -41,7 +41,7 @@ impl Records {
         self.group_query(&self.sql.find, group).bind(ids)
     }
 
-    /// Runs a query such as [`by_ids`](Self::by_ids).
+    /// Runs a record lookup, such as the query from [`by_ids`](Self::by_ids).
     pub(crate) async fn find<C: Connection>(&self, conn: &mut C, find: Query<'_>) -> Result<Vec<Found>> {
         let mut records = Vec::new();
         for mut row in rows(conn, find).await? {
@@ -50,8 +50,8 @@ impl Records {
         Ok(records)
     }
 
-    /// Returns the ids that have a record. It notes the table's size even if none has, because the plan for an empty
-    /// table would otherwise stay.
+    /// Returns the ids that have a record. Updates the known table size even if nothing is found, because the server
+    /// would otherwise keep using a plan that it made for an empty table.
     pub(crate) async fn find_ids<C: Connection>(
         &self,
         conn: &mut C,
@@ -67,7 +67,8 @@ impl Records {
         Ok(found)
     }
 
-    /// Returns records that are as durable as a commit, so that their messages can be acknowledged.
+    /// Looks up records, and waits until any synchronous standbys have them. Acking a duplicate before that could lose
+    /// the message in a failover.
     pub(crate) async fn find_durable<C: Connection>(&self, conn: &mut C, find: Query<'_>) -> Result<Vec<Found>> {
         let records = self.find(conn, find).await?;
         self.wait_until_durable(conn, &records).await?;
@@ -81,7 +82,7 @@ impl Records {
         Ok(())
     }
 
-    /// Returns an answer that is as durable as a commit.
+    /// Returns a message's stored answer, after waiting until any synchronous standbys have it.
     pub(crate) async fn find_durable_answer<C: Connection>(&self, conn: &mut C, key: &Key) -> Result<Option<Vec<u8>>> {
         let rows = conn.query(self.key_query(&self.sql.find_answer, key)).await;
         let mut rows = rows.map_err(|error| error::from_answer::<C>(error, &self.sql.table))?;

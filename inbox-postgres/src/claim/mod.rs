@@ -1,4 +1,4 @@
-//! [`Records`]: the table in which messages are claimed. The claim itself is in [`claimer`].
+//! Claims messages by inserting rows into the records table ([`Records`]). The core logic is in [`claimer`].
 
 mod claimer;
 mod find;
@@ -26,11 +26,13 @@ use crate::driver::{Connection, Pool, Query};
 use crate::error;
 use crate::transaction::{Database, PostgresTx};
 
+/// The statements and cached state for the records table (`inbox_events` by default).
 pub(crate) struct Records {
     pub(crate) sql: ClaimSql,
-    /// How long a claim waits for another transaction before it returns `InFlight`. `None` if it never does.
+    /// How long a claim waits for another transaction before returning `InFlight`. With `None`, a claim never returns
+    /// `InFlight`.
     pub(crate) in_flight_after: Option<Duration>,
-    /// `None` without optimistic batches.
+    /// `None` if optimistic batches are disabled.
     predictor: Option<Mutex<DuplicatePredictor>>,
     violations: Violations,
     size: TableSize,
@@ -51,7 +53,7 @@ impl Records {
         }
     }
 
-    /// Returns a claimer for a transaction of the store.
+    /// Returns a claimer for a transaction that the store began.
     fn claimer<'a, P: Pool>(
         &'a self,
         tx: &'a mut PostgresTx<P>,
@@ -61,7 +63,7 @@ impl Records {
         Claimer::new(self, conn, Owner::Store(identity), group)
     }
 
-    /// Claims a message in a transaction of the store.
+    /// Claims a message in a transaction that the store began.
     pub(crate) async fn claim<P: Pool>(
         &self,
         tx: &mut PostgresTx<P>,
@@ -71,7 +73,9 @@ impl Records {
         let can_start_over = !tx.is_used();
         loop {
             match self.claimer(tx, group).claim_by_policy(delivery).await {
-                // A probe has a new id each time, so it would never learn of an index that rejects all records.
+                // Retry a unique violation right here, until it either clears or repeats often enough to count as a
+                // schema fault. A test claim uses a fresh id on each call, so retries by the caller would never detect
+                // an index that rejects every record.
                 Err(error) if can_start_over && may_be_a_race::<P::Connection>(&error) => {
                     Box::pin(tx.start_over()).await?;
                 }
@@ -80,7 +84,8 @@ impl Records {
         }
     }
 
-    /// Claims a batch in a transaction of the store, [optimistically](optimistic) if that is worth a try.
+    /// Claims a batch in a transaction that the store began. Tries a [plain `INSERT`](optimistic) first if that is
+    /// likely to succeed.
     pub(crate) async fn claim_batch<P: Pool>(
         &self,
         tx: &mut PostgresTx<P>,
@@ -99,7 +104,8 @@ impl Records {
         Ok(claims)
     }
 
-    /// Returns a claim that can be sent with `BEGIN`, unless the wait policy needs further statements.
+    /// Returns a claim statement that can be sent in the same round trip as `BEGIN`, or `None` if the wait policy needs
+    /// additional statements.
     pub(crate) fn claim_at_begin(&self, group: &ConsumerGroup, delivery: Delivery) -> Option<String> {
         let waits = self.in_flight_after.is_none();
         waits.then(|| self.sql.with_values(group, delivery))
@@ -115,17 +121,18 @@ impl Records {
         Ok(())
     }
 
-    /// Creates a query on the records of a group.
+    /// Creates a query on the records table, with the group bound as `$1`.
     pub(crate) fn group_query<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
         Query::new(self.size.tag(sql), self.prepared).bind(group.as_str())
     }
 
-    /// Creates a query whose first arguments are the group and the id.
+    /// Creates a query on the records table, with the group bound as `$1` and the message id as `$2`.
     pub(crate) fn key_query<'a>(&self, sql: &str, key: &'a Key) -> Query<'a> {
         self.group_query(sql, key.group()).bind(key.id().as_uuid())
     }
 
-    /// Binds a batch to one of the statements that insert records.
+    /// Creates the insert for a batch. `choose` picks the statement, and fingerprints are only sent if a message has
+    /// one.
     fn insert_query<'g>(
         &self,
         group: &'g ConsumerGroup,

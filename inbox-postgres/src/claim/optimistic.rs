@@ -1,4 +1,4 @@
-//! Claims a large batch with a plain `INSERT`, if the [`DuplicatePredictor`] knows its duplicates.
+//! Claims a large batch with a plain `INSERT`, relying on the [`DuplicatePredictor`] to identify its duplicates.
 
 use std::time::Instant;
 
@@ -14,15 +14,15 @@ use crate::driver::Pool;
 use crate::error::{self, code};
 use crate::transaction::{Identity, PostgresTx};
 
-/// With fewer messages, the round trips cost much more than the records.
+/// In smaller batches, round trips dominate the cost, so a cheaper insert gains little.
 const MIN_BATCH_SIZE: usize = 50;
 
-/// A batch with what the forecast says of it.
+/// A batch of deliveries, with a prediction of which ones are duplicates.
 pub(crate) struct OptimisticBatch<'g> {
     predictor: &'g Mutex<DuplicatePredictor>,
     group: &'g ConsumerGroup,
     deliveries: &'g [Delivery],
-    /// Whether each is expected to be a duplicate.
+    /// For each delivery, whether we expect it to be a duplicate.
     is_known: Vec<bool>,
 }
 
@@ -41,8 +41,8 @@ impl<'g> OptimisticBatch<'g> {
         }
     }
 
-    /// Reads the records of the known messages, and inserts the others. Returns `None` if it has claimed nothing, because the
-    /// guess is wrong or not worth a try.
+    /// Looks up the records of the expected duplicates and inserts the rest, in one statement. Returns `None`, having
+    /// claimed nothing, if the prediction was wrong or the batch doesn't qualify for a plain `INSERT`.
     pub(crate) async fn claim<P: Pool>(&self, records: &Records, tx: &mut PostgresTx<P>) -> Result<Option<Vec<Claim>>> {
         let new: Vec<Delivery> = self.select(self.deliveries, false).copied().collect();
         if new.len() < MIN_BATCH_SIZE || tx.is_used() || !self.predictor.lock().is_reliable(Instant::now()) {
@@ -64,7 +64,8 @@ impl<'g> OptimisticBatch<'g> {
             inserted = row.take(batch_of_new_row::INSERTED)?;
             found.extend(records.read_record(&mut row, batch_of_new_row::RECORD)?);
         }
-        // Nothing is inserted then. The others may be in flight.
+        // An expected duplicate has no visible record, perhaps because it is still in flight. The statement inserts
+        // nothing in that case, so there is nothing to undo.
         if found.len() + new.len() != self.deliveries.len() {
             return Ok(None);
         }
@@ -83,7 +84,7 @@ impl<'g> OptimisticBatch<'g> {
         tx.start_over().await.map(|()| None)
     }
 
-    /// Tells the forecast the answers.
+    /// Tells the predictor whether the messages that it expected to be new really were.
     pub(crate) fn update_predictor(&self, claims: &[Claim]) {
         let mut predictor = self.predictor.lock();
         self.select(claims, false)

@@ -1,7 +1,8 @@
-//! [`DuplicatePredictor`]: guesses which messages of a batch have a record. No I/O.
+//! [`DuplicatePredictor`] guesses which messages of a batch are duplicates. It performs no I/O.
 //!
-//! A plain `INSERT` costs the server a third less than one with `ON CONFLICT`, but a single duplicate makes it fail, and the
-//! server logs that. So the store only tries it while the forecast has been right. No answer depends on a guess.
+//! A plain `INSERT` costs the server a third less than `INSERT .. ON CONFLICT`, but a single duplicate makes it fail
+//! and adds an error to the server log. We therefore only try it while the predictions have been accurate. A wrong
+//! prediction never changes the result of a claim.
 
 use std::hash::BuildHasher;
 use std::mem;
@@ -11,14 +12,14 @@ use foldhash::HashSet;
 use foldhash::quality::RandomState;
 use inbox_core::{ConsumerGroup, Delivery};
 
-/// At least this many of the last messages are remembered, because most second copies follow the first one closely. Whole fetches
-/// of other partitions can come in between. The hashes take up to 600 kB.
+/// The predictor remembers at least this many recent messages. Most duplicates follow the original closely, but entire
+/// fetches from other partitions can arrive in between. The hashes use up to 600 kB.
 const GENERATION_SIZE: usize = 28_000;
 
-/// The forecast counts as reliable after this many new messages without an unexpected duplicate.
+/// The predictor counts as reliable after this many consecutive new messages without an unexpected duplicate.
 const MIN_STREAK: usize = 10_000;
 
-/// The time after a failed attempt. It bounds the errors in the server's log.
+/// How long to avoid the plain `INSERT` after it has failed. This limits the errors in the server log.
 const FAILURE_COOLDOWN: Duration = Duration::from_mins(10);
 
 #[derive(Default)]
@@ -32,7 +33,8 @@ pub(crate) struct DuplicatePredictor {
 }
 
 impl DuplicatePredictor {
-    /// Returns for each message whether it was claimed a short while ago, and remembers it.
+    /// Returns, for each message, whether it was seen recently and so is probably a duplicate. Also remembers the
+    /// messages for later calls.
     pub(crate) fn recognize(&mut self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Vec<bool> {
         let group = self.hasher.hash_one(group);
         let recognize = |delivery: &Delivery| {
@@ -50,7 +52,7 @@ impl DuplicatePredictor {
         self.streak >= MIN_STREAK && self.failed_at.is_none_or(|time| now >= time + FAILURE_COOLDOWN)
     }
 
-    /// Learns whether a message that it has not recognized was new.
+    /// Records whether a message that we predicted to be new really was new.
     pub(crate) const fn learn(&mut self, was_new: bool) {
         self.streak = if was_new { self.streak.saturating_add(1) } else { 0 };
     }
@@ -87,7 +89,7 @@ mod tests {
 
     #[test]
     fn recognizes_a_duplicate_behind_the_fetches_of_five_other_partitions() {
-        // Kafka's default of 1 MiB, in messages of about 250 bytes.
+        // The number of 250-byte messages in Kafka's default fetch size of 1 MiB.
         const FETCH: usize = 4_000;
         let group = ConsumerGroup::new("billing").unwrap();
         let all = deliveries(1 + 5 * FETCH);

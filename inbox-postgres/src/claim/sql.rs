@@ -7,7 +7,8 @@ use crate::connection::columns;
 use crate::schema::{Names, literal, regclass};
 use crate::transaction::{HAS_STANDBYS, IDENTITY, identity_row};
 
-/// Names the conflict target, so that a violation of another unique index is an error and not a duplicate.
+/// The explicit conflict target ensures that violating any other unique index raises an error, instead of being
+/// mistaken for a duplicate.
 const ON_CONFLICT_DO_NOTHING: &str = "ON CONFLICT (event_id, consumer_group) DO NOTHING";
 
 const ROWS_WITH_FINGERPRINTS: &str = "\
@@ -22,15 +23,17 @@ columns! { batch_of_new_row after identity_row { INSERTED, RECORD } }
 #[derive(Debug)]
 pub(crate) struct ClaimSql {
     pub(super) table: String,
-    /// These do not name the column `fingerprint`, because the table of nats-outbox has none.
+    /// Inserts that omit the `fingerprint` column, so that they also work on a table created by nats-outbox, which
+    /// lacks it.
     pub(crate) plain: Inserts,
-    /// `$3` is the fingerprint or the fingerprints. The nil UUID means none.
+    /// Inserts that take the fingerprint (or an array of them) as `$3`. The nil UUID means no fingerprint.
     pub(crate) with_fingerprint: Inserts,
     /// Returns a [`record_row`] for each id that has a record.
     pub(crate) find: String,
-    /// Returns at least one row: the size of the table, and an id that has a record or NULL.
+    /// Returns the table size and the id for each id that has a record. If none has, returns one row with the table
+    /// size and NULL.
     pub(crate) find_ids: String,
-    /// Returns the size of the table.
+    /// Stores the answer `$3` in a record, and returns the table size.
     pub(crate) write_answer: String,
     pub(crate) find_answer: String,
 }
@@ -38,11 +41,13 @@ pub(crate) struct ClaimSql {
 #[derive(Debug)]
 pub(crate) struct Inserts {
     pub(crate) one: String,
-    /// Returns the transaction's identity if the message is new.
+    /// Inserts one record. Returns the transaction's identity columns if the message is new, and no row otherwise.
     pub(crate) one_with_identity: String,
-    /// Returns one row: the transaction's identity, the number of new ids, and their bytes unless all are new.
+    /// Inserts the missing records of a batch. Returns one row: the transaction's identity, the number of new ids, and
+    /// the new ids as concatenated bytes (NULL if all are new).
     pub(crate) batch: String,
-    /// Fails unless all are new. Also takes further ids, and inserts nothing unless each of those has a record.
+    /// A plain `INSERT`, which fails if any id already has a record. The last argument lists the expected duplicates,
+    /// and nothing is inserted unless all of those have a record.
     ///
     /// Returns at least one row: the transaction's identity, the number of new records, and the columns of
     /// [`ClaimSql::find`] or NULLs.
@@ -71,7 +76,8 @@ impl ClaimSql {
         }
     }
 
-    /// Returns [`Inserts::one_with_identity`] with values in place of the placeholders.
+    /// Returns [`Inserts::one_with_identity`] with its arguments inlined as literals, so that it can be sent together
+    /// with `BEGIN`.
     pub(crate) fn with_values(&self, group: &ConsumerGroup, delivery: Delivery) -> String {
         let (column, value) = match fingerprint(delivery) {
             None => ("", String::new()),
@@ -100,7 +106,8 @@ impl Inserts {
                  SELECT {IDENTITY}, count(*), CASE WHEN count(*) < cardinality($2::uuid[])
                      THEN (SELECT string_agg(uuid_send(event_id), '') FROM claimed) END FROM claimed"
             ),
-            // `has_key` inserts nothing. It fails if the primary key is gone, without which each id would be new.
+            // The `has_key` CTE inserts nothing, but its `ON CONFLICT` fails if the primary key has been dropped.
+            // Without that check, the plain insert would accept every id as new.
             batch_of_new: format!(
                 "WITH known AS MATERIALIZED ({find}),
                      has_key AS (INSERT INTO {target} {many_rows} WHERE false {ON_CONFLICT_DO_NOTHING}),
@@ -115,9 +122,11 @@ impl Inserts {
     }
 }
 
-/// If the table has no column `fingerprint`, this name means the column of `missing`. LIMIT makes the planner look up each
-/// id, instead of reading a group that it expects to be small. The subquery hides the number of ids, so that one plan serves all
-/// calls.
+/// Returns a query with a [`record_row`] for each of the `ids` that has a record.
+///
+/// - If the table has no `fingerprint` column, that name resolves to the NULL column of `missing`.
+/// - `LIMIT 1` makes the planner look up each id, instead of scanning a group that it expects to be small.
+/// - The subquery around `ids` hides their number from the planner, so that one plan serves all calls.
 pub(crate) fn find_records(table: &str, ids: &str) -> String {
     format!(
         "SELECT a.event_id, record.*, {HAS_STANDBYS}, {size}

@@ -1,7 +1,9 @@
-//! [`Violations`]: tells a lost race for a record from a unique index that does not belong on the table.
+//! [`Violations`] decides whether a unique violation is a harmless race or comes from an index that doesn't belong on
+//! the records table.
 //!
-//! During `REINDEX CONCURRENTLY`, `ON CONFLICT` does not cover the new copy of the primary key. So if two transactions claim one id
-//! at the same moment, one can get a unique violation. Its next claim finds the record, whereas another index rejects it again.
+//! During `REINDEX CONCURRENTLY`, `ON CONFLICT` does not cover the primary key index being built. If two transactions
+//! claim the same id at the same moment, the loser can get a unique violation. Its retry then finds the record, whereas
+//! an unrelated unique index would reject the insert every time.
 
 use foldhash::HashMap;
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
@@ -10,18 +12,20 @@ use parking_lot::Mutex;
 use crate::driver::Connection;
 use crate::error::{self, code};
 
-/// An id with this many violations in a row shows a fault of the schema.
+/// After this many consecutive unique violations for one id, we report a schema fault instead of a race.
 const SCHEMA_FAULT_THRESHOLD: u8 = 3;
 
-/// Messages that another process finishes are never removed, so the counts start over at this size.
+/// The map of counts is cleared at this size. Otherwise, entries for messages that another process finishes would
+/// accumulate forever.
 const MAX_KEYS: usize = 10_000;
 
-/// The unique violations in a row of each message that has any.
+/// Counts consecutive unique violations per message.
 #[derive(Default)]
 pub(super) struct Violations(Mutex<HashMap<Key, u8>>);
 
 impl Violations {
-    /// Notes the result of a claim of these ids. Its [conflict](error::of_claim) becomes a fault of the schema if it repeats.
+    /// Updates the counts with the result of claiming `ids`, and passes the result on. A [unique
+    /// violation](error::from_claim) that keeps repeating is converted from a retryable conflict to a schema error.
     pub(super) fn track_result<C: Connection, T>(
         &self,
         group: &ConsumerGroup,
@@ -49,7 +53,7 @@ impl Violations {
         }
     }
 
-    /// Counts a violation for each id, because the server does not say which it was. Returns the highest count.
+    /// Counts a violation against every id, because we can't tell which of them caused it. Returns the highest count.
     fn count(&self, group: &ConsumerGroup, ids: &mut dyn Iterator<Item = MessageId>) -> u8 {
         let keys: Vec<Key> = ids.map(|id| Key::new(group.clone(), id)).collect();
         let mut counts = self.0.lock();
@@ -66,7 +70,7 @@ impl Violations {
     }
 }
 
-/// Returns whether an error is a violation that has not repeated often enough to be a fault of the schema.
+/// Returns whether `error` is a unique violation that still counts as a retryable race, rather than a schema fault.
 pub(super) fn may_be_a_race<C: Connection>(error: &Error) -> bool {
     error.kind() == ErrorKind::Conflict && error::has_code::<C>(error, code::UNIQUE_VIOLATION)
 }

@@ -1,4 +1,5 @@
-//! [`AnyPool`]: a pool without its type. So the work on connections outside the pool is compiled only once.
+//! [`AnyPool`], a type-erased pool. Code that uses connections outside the pool depends on it, and so is compiled once
+//! instead of once per driver.
 
 use std::pin::Pin;
 
@@ -8,7 +9,7 @@ use super::borrowed::{Borrowed, SingleQuery};
 use crate::driver::{Listener, Pool, Row, SpareConnection};
 use crate::error;
 
-/// See [`Pool`] for the methods of the same names.
+/// A dyn-compatible subset of [`Pool`], which documents the methods that have the same names.
 #[async_trait]
 pub(crate) trait AnyPool: Send + Sync {
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError>;
@@ -50,5 +51,6 @@ impl<P: Pool> AnyPool for P {
     }
 }
 
-/// The caller of an `async fn` compiles its body again, so the large ones return this.
+/// A boxed future. Large functions return this instead of being `async fn`, whose body would be compiled again in the
+/// caller.
 pub(crate) type Boxed<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;

@@ -6,7 +6,8 @@ use super::rows;
 use crate::driver::{Pool, Query, Row};
 use crate::error;
 
-/// A connection from the pool that may be in a transaction. Dropping it closes the connection.
+/// A pooled connection that may be in a transaction. Dropping it without calling `release` closes the connection
+/// instead of returning it to the pool.
 pub(crate) struct Borrowed<P: Pool>(Option<P::Connection>);
 
 impl<P: Pool> Borrowed<P> {
@@ -47,11 +48,11 @@ impl<P: Pool> Drop for Borrowed<P> {
     }
 }
 
-/// A transaction with a single query.
+/// A transaction that consists of a single query.
 pub(crate) struct SingleQuery<'a> {
-    /// The statements after `BEGIN`.
+    /// The statements to run after `BEGIN`.
     pub(crate) setup: &'a str,
     pub(crate) query: Query<'a>,
-    /// The last of these statements is `COMMIT` or `ROLLBACK`.
+    /// The statements that end the transaction. The last one must be `COMMIT` or `ROLLBACK`.
     pub(crate) end: &'a str,
 }

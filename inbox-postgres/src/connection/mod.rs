@@ -1,4 +1,4 @@
-//! Connections inside and outside the pool, and how to read their rows.
+//! Pooled and dedicated connections, and helpers for reading result rows.
 
 mod any_pool;
 mod borrowed;
@@ -18,7 +18,8 @@ pub(crate) use self::table_size::TableSize;
 use crate::driver::{Column, Connection, Query, Row};
 use crate::error;
 
-/// Declares a module with the number of each column of a row. The row can begin with the columns of another one.
+/// Declares a module with one index constant per column of a result row. With `after other_row`, the indexes continue
+/// after the columns of `other_row`.
 macro_rules! columns {
     ($row:ident $(after $first:ident)? { $($(#[$doc:meta])* $column:ident),+ $(,)? }) => {
         #[allow(dead_code, non_camel_case_types, clippy::upper_case_acronyms, reason = "the enum only counts")]
@@ -45,7 +46,7 @@ pub(crate) async fn run_statements<C: Connection>(conn: &mut C, statements: &str
     conn.run(statements).await.map_err(error::from_statement::<C>)
 }
 
-/// Returns the row of a query that always has one.
+/// Returns the row of a query that always returns exactly one.
 pub(crate) fn single_row(rows: Vec<Row>) -> Result<Row> {
     let row = rows.into_iter().next();
     row.ok_or_else(|| Error::new(ErrorKind::Store, "the database returned no row"))
@@ -56,8 +57,8 @@ pub(crate) fn values<T: Column, C: FromIterator<T>>(rows: Vec<Row>) -> Result<C>
     rows.into_iter().map(|mut row| row.take(0)).collect()
 }
 
-/// Converts a time to microseconds since 1970. Limits it to the years 1 to 9999, which PostgreSQL and its clients can
-/// represent.
+/// Converts a time to microseconds since the Unix epoch, clamped to the years 1 to 9999, which both PostgreSQL and its
+/// clients can represent.
 pub(crate) fn ticks(time: SystemTime) -> i64 {
     to_ticks(time, MICROSECOND).clamp(-62_135_596_800_000_000, 253_402_300_799_999_999)
 }

@@ -1,4 +1,4 @@
-//! [`Spares`]: the connections outside a pool, which all stores on this pool share.
+//! [`Spares`], the dedicated connections outside a pool. All stores that use the same pool share them.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
@@ -16,10 +16,10 @@ use super::borrowed::SingleQuery;
 use crate::driver::{OpenListener, Pool, Row, SpareConnection};
 use crate::error;
 
-/// By the type and the address of the pool.
+/// The spare connections of each pool, keyed by the pool's type and address.
 static BY_POOL: Registry<(TypeId, usize), Spares> = Registry::new();
 
-/// Finds a value again for as long as somebody holds it.
+/// A map of weak references, which lets callers share a value for as long as any of them keeps it alive.
 pub(crate) struct Registry<K, T>(Mutex<BTreeMap<K, Weak<T>>>);
 
 impl<K: Ord, T> Registry<K, T> {
@@ -38,17 +38,20 @@ impl<K: Ord, T> Registry<K, T> {
     }
 }
 
-/// Each task has its own connection, so that none waits for another.
+/// Dedicated connections for work that must not wait for the pool: renewing leases, interrupting statements, and
+/// waiting for standbys. Each purpose has its own connection, so that they can't block each other.
 pub(crate) struct Spares {
     pub(crate) renewals: SpareSlot,
     pub(crate) interruptions: SpareSlot,
     pub(crate) confirmations: SpareSlot,
-    /// The key of an advisory lock. A commit that waits for standbys keeps its server process even if the client gives
-    /// up, so each pool has only one confirmation at a time.
+    /// The key of an advisory lock that allows only one standby confirmation per pool at a time. A commit that waits
+    /// for standbys occupies a server process even after the client times out, so confirmations would otherwise pile
+    /// up.
     pub(crate) confirmation_lock: i64,
-    /// Opens the listening connection if the pool cannot.
+    /// Opens the `LISTEN` connection for pools that can't open one themselves.
     pub(crate) listener_opener: OnceLock<Arc<dyn OpenListener>>,
-    /// Also keeps the pool's address from passing to a pool of another database.
+    /// Holding the pool also prevents its address, which is our registry key, from being reused by a pool for another
+    /// database.
     pub(crate) pool: Arc<dyn AnyPool>,
 }
 
@@ -69,7 +72,8 @@ impl Spares {
     }
 }
 
-// A panic costs at most a connection or a wake-up. So the auto traits of a store depend only on those of its pool.
+// A panic loses at most a connection or a notification. These impls ensure that a store's unwind safety depends only on
+// its pool type.
 impl UnwindSafe for Spares {}
 
 impl RefUnwindSafe for Spares {}
@@ -80,27 +84,28 @@ impl fmt::Debug for Spares {
     }
 }
 
-/// At most one connection outside the pool, which is opened on demand and closed soon after.
+/// Holds at most one connection outside the pool. The connection is opened on demand and closed a few seconds later.
 #[derive(Default)]
 pub(crate) struct SpareSlot(Arc<tokio::sync::Mutex<Option<SpareConnection>>>);
 
 impl SpareSlot {
-    /// Short, so that the connection neither goes stale nor outlives a closed pool for long. `DROP DATABASE` waits five
-    /// seconds for it.
+    /// How long the connection stays open. This is short so that it neither goes stale nor outlives a closed pool for
+    /// long: `DROP DATABASE` only waits five seconds for other sessions to end.
     const LIFETIME: Duration = Duration::from_secs(3);
 
-    /// How long a transaction may take, including its wait for earlier ones.
+    /// The timeout for one transaction, including the time spent waiting for the slot.
     const TIMEOUT: Duration = Duration::from_secs(5);
 
-    /// Runs a transaction on the spare connection. Uses the pool if none can be opened, for example because the server
-    /// allows no more connections.
+    /// Runs a transaction on the spare connection. Falls back to the pool if a spare connection can't be opened, for
+    /// example because the server is at its connection limit.
     pub(crate) fn run<'a>(&'a self, pool: &'a dyn AnyPool, single: SingleQuery<'a>) -> Boxed<'a, Vec<Row>> {
         let run = async move {
             let mut slot = self.0.lock().await;
             if slot.is_none() {
                 *slot = self.open(pool).await;
             }
-            // The connection is out of its slot during the transaction, so an error or a dropped future closes it.
+            // Take the connection out of the slot during the transaction, so that an error or a dropped future closes
+            // it.
             let Some(mut conn) = slot.take() else {
                 drop(slot);
                 return pool.run(single).await;

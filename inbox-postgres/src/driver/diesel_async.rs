@@ -1,4 +1,4 @@
-//! The asynchronous connections of the query builder Diesel, with the connection pool deadpool.
+//! Driver for diesel-async with a deadpool pool.
 
 mod codes;
 
@@ -75,7 +75,8 @@ impl Pool for DieselPool<AsyncPgConnection> {
             return Err(Error::new(ErrorKind::Handler, message).into());
         }
         conn.run(statements).await?;
-        // Diesel still counts the transaction, and its pool would close the connection.
+        // We ended the transaction with raw SQL, so Diesel still considers it open, and its pool would discard the
+        // connection. Reset Diesel's state.
         *AnsiTransactionManager::transaction_manager_status_mut(&mut **conn) = TransactionManagerStatus::default();
         Ok(())
     }
@@ -119,7 +120,7 @@ impl Transaction for Object<AsyncPgConnection> {
     const QUEUES_STATEMENTS: bool = true;
 }
 
-/// A spare connection. Diesel does not know about its transactions.
+/// A connection outside the pool. Its transactions use raw SQL, so Diesel doesn't track them.
 struct Unpooled(AsyncPgConnection);
 
 impl Connection for Unpooled {
@@ -156,7 +157,8 @@ impl Listener for Unpooled {
     }
 }
 
-/// Returns an error outside of a transaction, where claims could lose messages. The type does not show the difference.
+/// Fails unless `conn` is in a transaction. Diesel uses the same type inside and outside transactions, and a claim that
+/// autocommits could lose its message.
 fn check_transaction(conn: &mut AsyncPgConnection) -> Result<(), BoxError> {
     let depth = AnsiTransactionManager::transaction_manager_status_mut(conn).transaction_depth()?;
     let message = "no transaction is open on this connection; claim messages inside `transaction`";
@@ -182,7 +184,8 @@ fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
     })
 }
 
-/// No version of Diesel reports the routine, so only the English text tells.
+/// Detects a prepared statement that a migration has invalidated. No version of Diesel exposes the error's routine
+/// name, so we have to match the English message.
 fn is_stale(error: &(dyn StdError + 'static)) -> bool {
     matches!(
         error.downcast_ref(),
@@ -190,10 +193,10 @@ fn is_stale(error: &(dyn StdError + 'static)) -> bool {
     )
 }
 
-/// A query for Diesel. Unlike `diesel::sql_query`, it can stay prepared.
+/// Adapts a [`Query`] for Diesel. Unlike `diesel::sql_query`, this can be cached as a prepared statement.
 struct Raw<'a>(Query<'a>);
 
-// Not with `RunQueryDsl`, whose bounds differ between the versions of diesel-async.
+// These methods avoid `RunQueryDsl`, because its trait bounds differ between diesel-async versions.
 impl Raw<'_> {
     async fn rows(self, conn: &mut AsyncPgConnection) -> Result<Vec<Row>, BoxError> {
         let rows = LoadQuery::<_, Row>::internal_load(self, conn).await?;

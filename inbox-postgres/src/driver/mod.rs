@@ -1,12 +1,12 @@
 //! The traits that connect the store to a database driver.
 //!
-//! This crate implements them for the drivers on [its page](crate). For another driver, implement [`Pool`] for its
-//! connection pool and [`Connection`] for a connection from this pool. You can then pass the pool to
-//! [`PostgresInbox::new`](crate::PostgresInbox::new). To claim messages in transactions that your application begins,
-//! implement [`Connection`] and [`Transaction`] for the driver's transaction type.
+//! This crate implements the traits for the drivers listed in the [crate documentation](crate). For another driver,
+//! implement [`Pool`] for its connection pool and [`Connection`] for its pooled connections. You can then pass the pool
+//! to [`PostgresInbox::new`](crate::PostgresInbox::new). To claim messages in transactions that your application
+//! begins, implement [`Connection`] and [`Transaction`] for the driver's transaction type.
 
-/// Implements [`Connection`] for types that contain or borrow another connection. Errors go to the functions `cause`
-/// and `is_stale`.
+/// Implements [`Connection`] for wrapper types by delegating to the inner connection. The calling module must define
+/// the functions `cause` and `is_stale`, which classify errors.
 #[allow(unused_macros, reason = "an application may bring its own driver")]
 macro_rules! forward {
     ($($type:ty: |$outer:ident| $inner:expr),* $(,)?) => {$(
@@ -65,8 +65,8 @@ pub trait Pool: Clone + Send + Sync + 'static {
     /// dereferences to.
     type Connection: Connection + 'static;
 
-    /// Whether [`close`](Self::close) always keeps the connection from returning to the pool.
-    /// [Strict transactions](crate::Builder::strict_transactions) need that.
+    /// Whether [`close`](Self::close) guarantees that the connection never returns to the pool. [Strict
+    /// transactions](crate::Builder::strict_transactions) require this.
     const ALWAYS_CLOSES: bool = true;
 
     /// Whether the driver implements `run_script`.
@@ -74,40 +74,43 @@ pub trait Pool: Clone + Send + Sync + 'static {
     #[deprecated(note = "the store no longer reads it")]
     const RUNS_SCRIPTS: bool = false;
 
-    /// Whether only closing a connection frees the buffers of its largest request and row.
+    /// Whether a connection's buffers stay as large as its largest request or row until the connection is closed.
     #[doc(hidden)]
     const KEEPS_BUFFERS: bool = false;
 
     /// Waits for a free connection.
     fn acquire(&self) -> impl Future<Output = Result<Self::Connection, BoxError>> + Send;
 
-    /// Returns how many connections the pool opens at most. The default implementation returns `None`, for unknown.
+    /// Returns the pool's maximum number of connections. The default implementation returns `None`, meaning unknown.
     fn connection_limit(&self) -> Option<usize> {
         None
     }
 
-    /// Returns the address of something that the clones of this pool share, and that lives as long as they do. Stores on
-    /// pools with the same address share their connections outside the pool.
+    /// Returns an address that identifies this pool. It must point to something that all clones share and that lives as
+    /// long as they do.
     ///
-    /// The default implementation returns `None`, and each store then opens its own.
+    /// Stores whose pools have the same address share the connections that they open outside the pool.
+    ///
+    /// The default implementation returns `None`, in which case each store opens its own connections.
     fn shared_address(&self) -> Option<usize> {
         None
     }
 
     /// Returns whether the application has closed the pool. The store then closes the connection on which it sends
-    /// wake-ups. The default implementation returns `false`.
+    /// notifications. The default implementation returns `false`.
     fn has_closed(&self) -> bool {
         false
     }
 
-    /// Returns whether a connection may run `COMMIT; BEGIN` instead of returning to the pool. The driver must not mind
-    /// that, and nobody may be waiting for a connection.
+    /// Returns whether a connection may run `COMMIT; BEGIN` instead of returning to the pool. Return `true` only if the
+    /// driver tolerates that and no other task is waiting for a connection.
     #[doc(hidden)]
     fn allows_chain(&self) -> bool {
         false
     }
 
-    /// Returns whether the driver drops the codes of errors, so that [`Connection::cause`] must infer them from their texts.
+    /// Returns whether the driver discards SQLSTATE codes, so that [`Connection::cause`] has to infer them from error
+    /// messages.
     #[doc(hidden)]
     fn infers_codes() -> bool {
         false
@@ -134,10 +137,10 @@ pub trait Pool: Clone + Send + Sync + 'static {
         async move { Self::begin(conn, setup).await.map(|()| None) }
     }
 
-    /// Begins a transaction in the same way as [`begin`](Self::begin), runs `query` in the same round trip, and returns
-    /// its row, if it has one. All columns are of the type `bigint`.
+    /// Begins a transaction like [`begin`](Self::begin), runs `query` in the same round trip, and returns the query's
+    /// row, if any. All columns have type `bigint`.
     ///
-    /// Override this method if the driver returns the rows of several statements. The default implementation only
+    /// Override this method if the driver can return rows from a multi-statement query. The default implementation only
     /// begins the transaction, and returns `None`.
     fn begin_with_query(
         conn: &mut Self::Connection,
@@ -148,7 +151,7 @@ pub trait Pool: Clone + Send + Sync + 'static {
         async move { Self::begin(conn, setup).await.map(|()| None) }
     }
 
-    /// Sends the statements of a whole transaction as one simple query. Returns the rows of each, if all have succeeded.
+    /// Sends all statements of a transaction as one simple query. If they all succeed, returns each statement's rows.
     #[doc(hidden)]
     #[deprecated(note = "the store no longer calls it")]
     fn run_script(
@@ -158,12 +161,13 @@ pub trait Pool: Clone + Send + Sync + 'static {
         async { Err(Error::new(ErrorKind::Unsupported, "this driver returns no rows of a simple query").into()) }
     }
 
-    /// Opens a connection with the pool's options that does not count towards the pool's limit. The store uses it to
-    /// renew leases and to cancel statements while handlers occupy the pool. [`Connection::cause`] of the pool's
-    /// connections must understand its errors.
+    /// Opens a connection that has the pool's options but doesn't count toward its size limit.
     ///
-    /// The default implementation returns `None`. The store then waits for the pool, and has no
-    /// [wake-ups](crate::Builder::wakeups).
+    /// The store uses this connection to renew leases and cancel statements while handlers occupy the pool.
+    /// [`Connection::cause`] for the pooled connection type must also recognize this connection's errors.
+    ///
+    /// The default implementation returns `None`. The store then waits for a pooled connection instead, and doesn't use
+    /// [notifications](crate::Builder::wakeups).
     fn open_spare(&self) -> impl Future<Output = Result<Option<SpareConnection>, BoxError>> + Send {
         async { Ok(None) }
     }
@@ -201,13 +205,14 @@ pub trait Connection: Send {
 
     /// Returns the cause of an error from this driver, or `None` if the error is not from this driver.
     ///
-    /// Also recognize the [source](StdError::source) of the driver's error type. It is all that the store sees if a
-    /// handler wraps the error transparently.
+    /// Also recognize the [source](StdError::source) of the driver's error type. If a handler wraps the error
+    /// transparently, the store only sees that source.
     fn cause(error: &(dyn StdError + 'static)) -> Option<Cause>;
 
-    /// Returns whether an error from this driver says that a migration has changed the columns of a prepared statement's result.
-    /// Such an error has the SQLSTATE `0A000` and the routine `RevalidateCachedQuery`. The store then closes the connection, and
-    /// the transaction runs again without using an attempt.
+    /// Returns whether a driver error means that a migration has changed a prepared statement's result columns.
+    ///
+    /// This error has SQLSTATE `0A000` and the routine name `RevalidateCachedQuery`. The store closes the connection,
+    /// and the transaction is retried without counting an attempt.
     ///
     /// Recognize the same types as in [`cause`](Self::cause). The default implementation returns `false`.
     fn is_stale(error: &(dyn StdError + 'static)) -> bool {
@@ -216,7 +221,8 @@ pub trait Connection: Send {
     }
 }
 
-/// The code alone also stands for statements that the server never supports.
+/// Returns whether a server error reports a stale prepared statement. The routine name is needed because `0A000` is
+/// also the code for any unsupported feature.
 #[allow(dead_code, reason = "not every driver reports routines")]
 fn means_stale_statement(code: &str, routine: Option<&str>) -> bool {
     code == "0A000" && routine == Some("RevalidateCachedQuery")
@@ -233,24 +239,26 @@ fn means_stale_statement(code: &str, routine: Option<&str>) -> bool {
     note = "for a driver without a feature, see \"Other drivers\" in the guide (docs/src/other-drivers.md)"
 )]
 pub trait Transaction: Connection {
-    /// Whether the first poll of [`run`](Connection::run) queues its statements for the server, even while earlier ones
-    /// are unanswered, and even if the future is then dropped. The default is `false`.
+    /// Whether the first poll of [`run`](Connection::run) queues its statements for sending, even if earlier statements
+    /// are still awaiting a response, and even if the future is then dropped.
     ///
-    /// If not, an enqueue takes two more round trips, to make the commit fail in case it is cancelled.
+    /// The default is `false`. An enqueue then takes two extra round trips, which ensure that the commit fails if the
+    /// enqueue is cancelled.
     const QUEUES_STATEMENTS: bool = false;
 
-    /// Returns whether the first poll of a prepared query with this text would send it whole. Sends nothing.
+    /// Returns whether this statement is already prepared, so that the first poll of a query would send the complete
+    /// request. Must not send anything itself.
     #[doc(hidden)]
     fn has_prepared(&mut self, _sql: &str) -> bool {
         false
     }
 }
 
-/// A connection outside the pool, as [`Pool::open_spare`] returns it.
+/// A connection outside the pool, returned by [`Pool::open_spare`].
 pub struct SpareConnection(Box<dyn AnyConnection>);
 
 impl SpareConnection {
-    /// Wraps a connection that is in no transaction, and that closes when it is dropped.
+    /// Wraps a connection. It must not be in a transaction, and must close when dropped.
     pub fn new(conn: impl Connection + 'static) -> Self {
         Self(Box::new(conn))
     }
@@ -270,7 +278,7 @@ impl fmt::Debug for SpareConnection {
     }
 }
 
-/// Hides the type of a connection. [`Connection`] cannot be a trait object.
+/// A dyn-compatible subset of [`Connection`], which can't be used as a trait object itself.
 #[async_trait]
 trait AnyConnection: Send {
     async fn run_boxed(&mut self, statements: &str) -> Result<(), BoxError>;
@@ -289,11 +297,11 @@ impl<C: Connection> AnyConnection for C {
     }
 }
 
-/// A connection outside the pool that receives notifications, as [`Pool::open_listener`] returns it. It must close when it
-/// is dropped, and must not reconnect by itself.
+/// A connection outside the pool that receives notifications, returned by [`Pool::open_listener`]. It must close when
+/// dropped, and must not reconnect automatically.
 #[async_trait]
 pub trait Listener: Send {
-    /// Runs a statement, such as `LISTEN`. Keeps the notifications that arrive meanwhile.
+    /// Runs a statement, such as `LISTEN`. Notifications that arrive in the meantime must be buffered.
     ///
     /// # Errors
     ///
@@ -309,7 +317,7 @@ pub trait Listener: Send {
     async fn next_payload(&mut self) -> Result<Option<String>, BoxError>;
 }
 
-/// Opens a [`Listener`] for a pool that cannot.
+/// Opens a [`Listener`] on behalf of a pool that can't open one itself.
 #[async_trait]
 pub(crate) trait OpenListener: Send + Sync {
     async fn open(&self) -> Result<Box<dyn Listener>, BoxError>;
@@ -321,7 +329,7 @@ pub(crate) trait OpenListener: Send + Sync {
 pub struct Query<'a> {
     /// The statement, with the placeholders `$1`, `$2`, and so on.
     pub sql: String,
-    /// The arguments. Send them with the types of their variants, because PostgreSQL cannot infer every type.
+    /// The arguments. Send each with the SQL type of its variant, because PostgreSQL cannot infer every type.
     pub arguments: Vec<Value<'a>>,
     /// Whether to keep the prepared statement on the connection. If this is `false`, drivers should run the statement
     /// without a name, so that it also works with poolers that do not support prepared statements.
@@ -337,12 +345,13 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Creates a query that is rare, or whose best plan depends on its arguments.
+    /// Creates a query that isn't kept as a prepared statement. Use this for rare queries, and for queries whose best
+    /// plan depends on the arguments.
     pub(crate) fn unprepared(sql: impl Into<String>) -> Self {
         Self::new(sql, false)
     }
 
-    /// Returns about how many bytes the arguments have.
+    /// Returns the approximate size of the arguments in bytes.
     pub(crate) fn size(&self) -> usize {
         self.arguments.iter().map(Value::size).sum()
     }
@@ -390,7 +399,7 @@ impl Value<'_> {
     }
 }
 
-/// A row of a result. To create it, collect the values of its columns.
+/// A result row. Create one by collecting its column values from an iterator.
 #[derive(Debug, Clone)]
 pub struct Row(Vec<Value<'static>>);
 
@@ -404,7 +413,7 @@ impl FromIterator<Value<'static>> for Row {
 }
 
 impl Row {
-    /// Returns about how many bytes a row of a query has.
+    /// Returns the approximate size of the row in bytes.
     pub(crate) fn size(&self) -> usize {
         self.0.iter().map(Value::size).sum()
     }
@@ -419,7 +428,7 @@ impl Row {
     }
 }
 
-/// A Rust type for the values of a column.
+/// A Rust type that a column value can be decoded into.
 pub(crate) trait Column: Sized {
     fn read(value: Value<'static>) -> Option<Self>;
 }
@@ -440,7 +449,7 @@ impl Column for bool {
     }
 }
 
-/// The bytes of any number of ids. One such value is cheaper to send and read than a row per id.
+/// Decodes UUIDs that are concatenated into one `bytea`, which is cheaper to send and parse than one row per id.
 impl Column for Vec<Uuid> {
     fn read(value: Value<'static>) -> Option<Self> {
         let bytes = Option::<Vec<u8>>::read(value)?.unwrap_or_default();
@@ -509,7 +518,7 @@ impl From<Vec<String>> for Value<'_> {
 pub enum Cause {
     /// The server returned an error with this SQLSTATE code.
     Server(String),
-    /// The driver failed without an answer from the server. For example, the kind is [`ErrorKind::Unavailable`] if the
-    /// connection broke, and [`ErrorKind::Busy`] if no connection was free in time.
+    /// The driver failed without a response from the server. For example, the kind is [`ErrorKind::Unavailable`] if the
+    /// connection broke, and [`ErrorKind::Busy`] if waiting for a pooled connection timed out.
     Driver(ErrorKind),
 }

@@ -1,4 +1,4 @@
-//! The object-relational mapper SeaORM, which uses sqlx.
+//! Driver for SeaORM, which is built on sqlx.
 
 use std::borrow::Cow;
 use std::error::Error as StdError;
@@ -13,7 +13,7 @@ use sea_orm::{
 
 use super::{Cause, Connection, Listener, Pool, Query, Row, SpareConnection, Transaction, Value};
 
-/// A transaction of the store.
+/// A SeaORM transaction that the store began.
 #[derive(Debug)]
 pub struct PoolTransaction(DatabaseTransaction);
 
@@ -65,14 +65,14 @@ impl Pool for DatabaseConnection {
         conn.run(setup).await
     }
 
-    /// When the transaction is dropped, SeaORM sends a `ROLLBACK`. Because of `AND CHAIN`, there is an empty
-    /// transaction that it can end.
+    /// SeaORM sends `ROLLBACK` when its transaction object is dropped. `AND CHAIN` leaves an empty transaction open for
+    /// that `ROLLBACK` to end.
     async fn end(conn: &mut PoolTransaction, statements: &str) -> Result<(), BoxError> {
         conn.run(&format!("{statements} AND CHAIN")).await
     }
 
-    /// SeaORM cannot close a connection, so the server does, in a way that needs no privilege. If it does not answer,
-    /// the connection returns to the pool, which tests it.
+    /// SeaORM can't close a connection, so we make the server close it by provoking an error with `exit_on_error` on,
+    /// which needs no privilege. If the server doesn't respond, the connection returns to the pool, which pings it.
     fn close(mut conn: PoolTransaction) {
         tokio::spawn(async move {
             let close =
@@ -85,7 +85,7 @@ impl Pool for DatabaseConnection {
 impl Connection for DatabaseTransaction {
     async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
         let rows = self.query_all_raw(statement(query)).await?;
-        // Each row is freed as soon as it is copied.
+        // Consume the driver's rows, so that each is freed as soon as it has been converted.
         let read = |row: sea_orm::QueryResult| row.try_as_pg_row().map(super::sqlx::read);
         Ok(rows.into_iter().filter_map(read).collect::<Result<_, _>>()?)
     }
@@ -133,7 +133,7 @@ fn argument(value: Value<'_>) -> sea_orm::Value {
     }
 }
 
-/// Returns the error of sqlx that an error of SeaORM contains.
+/// Returns the sqlx error wrapped in a SeaORM error, if any.
 fn sqlx_error<'e>(error: &'e (dyn StdError + 'static)) -> Option<&'e sqlx::Error> {
     let at_runtime = match error.downcast_ref() {
         Some(DbErr::Conn(error) | DbErr::Exec(error) | DbErr::Query(error)) => error,
@@ -150,7 +150,7 @@ fn cause(error: &(dyn StdError + 'static)) -> Option<Cause> {
         return super::sqlx::cause(error);
     }
     let Some(error) = error.downcast_ref() else {
-        // Spare connections are those of sqlx.
+        // Connections outside the pool use sqlx directly, so they return plain sqlx errors.
         return super::sqlx::cause(error);
     };
     Some(Cause::Driver(match error {

@@ -1,4 +1,4 @@
-//! The driver sqlx.
+//! Driver for sqlx.
 
 #![allow(
     clippy::duplicate_mod,

@@ -1,4 +1,4 @@
-//! The driver tokio-postgres, with the connection pool deadpool-postgres.
+//! Driver for tokio-postgres with a deadpool-postgres pool.
 
 use std::error::Error as StdError;
 use std::ops::Deref;
@@ -14,8 +14,8 @@ use super::{Cause, Connection, Pool, Query, Row, SpareConnection, Transaction, V
 
 /// A client with an open transaction.
 ///
-/// There is no mutable access to the client, because its methods that need it begin another transaction, and would
-/// commit this one.
+/// There is deliberately no `DerefMut`. The client methods that take `&mut self` begin another transaction, and would
+/// end up committing this one.
 #[derive(Debug)]
 pub struct PoolClient(Object);
 
@@ -78,7 +78,7 @@ impl Pool for deadpool_postgres::Pool {
     }
 }
 
-/// A spare connection.
+/// A connection outside the pool.
 struct Unpooled(ClientWrapper);
 
 /// A client in a transaction.
@@ -106,7 +106,7 @@ impl Connection for Session<'_> {
             Some(statement) => self.client.query(&statement, &untyped(&typed)).await?,
             None => self.client.query_typed(&query.sql, &typed).await?,
         };
-        // Each row is freed as soon as it is copied.
+        // Consume the driver's rows, so that each is freed as soon as it has been converted.
         Ok(rows.into_iter().map(|row| read(&row)).collect::<Result<_, _>>()?)
     }
 

@@ -1,4 +1,4 @@
-//! The SQLSTATE codes that the store knows, and what they mean. A class is the beginning of its codes.
+//! The SQLSTATE codes that the store handles, and their mapping to error kinds. A `_CLASS` constant is a code prefix.
 
 use inbox_core::ErrorKind;
 
@@ -47,7 +47,8 @@ pub(super) fn kind(code: &str) -> ErrorKind {
         LOCK_NOT_AVAILABLE | QUERY_CANCELED => ErrorKind::Busy,
         FAILED_TRANSACTION | NO_TRANSACTION | UNDEFINED_SAVEPOINT => ErrorKind::TransactionEnded,
         INSUFFICIENT_PRIVILEGE | INVALID_AUTHORIZATION | INVALID_PASSWORD => ErrorKind::Denied,
-        // The last four come from a standby, as after a failover, and from a pooler that has switched the connection.
+        // `READ_ONLY_TRANSACTION` and `DATABASE_DROPPED` come from a standby, for example after a failover. The two
+        // statement errors come from a pooler that has switched server connections.
         ADMIN_SHUTDOWN
         | CRASH_SHUTDOWN
         | CANNOT_CONNECT_NOW

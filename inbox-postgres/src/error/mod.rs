@@ -31,7 +31,7 @@ fn parts<C: Connection>(error: &BoxError) -> (ErrorKind, String, String) {
     (kind, code_of::<C>(error).unwrap_or_default(), message_of(error))
 }
 
-/// Returns the first line of an error's message and of each cause that it does not repeat.
+/// Joins the first lines of an error's message and its sources' messages, skipping any that are already included.
 fn message_of(error: &(dyn StdError + 'static)) -> String {
     let mut message = String::new();
     for error in std::iter::successors(Some(error), |&error| error.source()) {
@@ -53,7 +53,7 @@ pub(crate) fn from_statement<C: Connection>(error: BoxError) -> Error {
     };
     let (kind, code, text) = parts::<C>(&error);
     let (kind, message) = match (kind, code.as_str()) {
-        // After an error of this kind, the store closes the connection.
+        // Report a stale prepared statement as `Unavailable`, which makes the store close the connection.
         _ if C::is_stale(&*error) => (
             ErrorKind::Unavailable,
             format!("a table of the inbox was altered after a statement was prepared: {text}; use another connection"),
@@ -66,7 +66,8 @@ pub(crate) fn from_statement<C: Connection>(error: BoxError) -> Error {
             ErrorKind::Schema,
             format!("a table is not suitable for an inbox: {text}; call `setup`, or compare it with `setup_sql`"),
         ),
-        // No statement violates a constraint of the table that `setup` creates, except as `from_claim` says.
+        // Our statements never violate a constraint that `setup` creates (except for the race that `from_claim`
+        // handles), so someone must have added this constraint.
         (_, code) if code.starts_with(code::CONSTRAINT_CLASS) => (ErrorKind::Schema, rejected_by_constraint(&text)),
         (_, code::UNDEFINED_STATEMENT | code::DUPLICATE_STATEMENT) => (
             ErrorKind::Unavailable,
@@ -99,7 +100,8 @@ pub(crate) fn from_statement<C: Connection>(error: BoxError) -> Error {
             ErrorKind::Conflict,
             format!("another transaction conflicts with this one: {text}"),
         ),
-        // At this limit, the server has run out of transaction ids, and refuses writes until a vacuum.
+        // `PROGRAM_LIMIT_EXCEEDED` here means that the server has run out of transaction ids, and rejects writes until
+        // a vacuum runs.
         (ErrorKind::Unavailable, _) | (_, code::PROGRAM_LIMIT_EXCEEDED) => {
             (ErrorKind::Unavailable, format!("the database is unavailable: {text}"))
         }
@@ -108,7 +110,8 @@ pub(crate) fn from_statement<C: Connection>(error: BoxError) -> Error {
     Error::new(kind, message).with_source(error)
 }
 
-/// Converts the error of a claim's insert. During a `REINDEX`, the primary key can reject the loser of a race.
+/// Converts the error of a claim's insert. A unique violation becomes a retryable conflict, because during a `REINDEX`,
+/// the loser of a race for the same id can get one despite `ON CONFLICT`.
 pub(crate) fn from_claim<C: Connection>(error: BoxError) -> Error {
     let (_, code, text) = parts::<C>(&error);
     if code != code::UNIQUE_VIOLATION {
@@ -121,7 +124,7 @@ pub(crate) fn from_claim<C: Connection>(error: BoxError) -> Error {
     Error::new(ErrorKind::Conflict, message).with_source(error)
 }
 
-/// Converts the unique violation of a claim that has had several in a row.
+/// Converts a claim's unique violation to a schema error, once it has repeated too often to be a race.
 pub(crate) fn from_repeated_violation(error: Error) -> Error {
     let text = message_of(error.source().unwrap_or(&error));
     Error::new(ErrorKind::Schema, rejected_by_constraint(&text)).with_source(error)
@@ -145,7 +148,7 @@ pub(crate) fn from_setup<C: Connection>(error: BoxError, sql: &str) -> Error {
     from_statement::<C>(error)
 }
 
-/// Converts the error of a statement that writes or reads an answer.
+/// Converts the error of a statement that writes or reads a stored answer.
 pub(crate) fn from_answer<C: Connection>(error: BoxError, table: &str) -> Error {
     if code_of::<C>(&*error).as_deref() == Some(code::UNDEFINED_COLUMN) {
         let message = format!("{table} has no column for answers; run ALTER TABLE {table} ADD COLUMN answer bytea");
@@ -154,9 +157,9 @@ pub(crate) fn from_answer<C: Connection>(error: BoxError, table: &str) -> Error 
     from_statement::<C>(error)
 }
 
-/// Converts the error of connecting, or of a `BEGIN`, which is when a pooler connects.
+/// Converts an error from connecting, or from `BEGIN`, which is when a pooler connects to the server.
 ///
-/// Proxies have codes of their own, and no table is involved yet. So an error is an outage unless it says otherwise.
+/// Unrecognized errors count as an outage, because proxies use their own codes and no table is involved yet.
 pub(crate) fn from_begin<C: Connection>(error: BoxError) -> Error {
     let error = match error.downcast::<Error>() {
         Ok(error) => return *error,
@@ -164,7 +167,7 @@ pub(crate) fn from_begin<C: Connection>(error: BoxError) -> Error {
     };
     let (kind, code, text) = parts::<C>(&error);
     let (kind, message) = match (kind, code.as_str()) {
-        // The default isolation level is SERIALIZABLE, and this is a standby.
+        // A standby returns this code if the default isolation level is SERIALIZABLE.
         (_, code::FEATURE_NOT_SUPPORTED) => (
             ErrorKind::Unavailable,
             format!("the server is a standby: {text}; connect to the primary"),
@@ -210,7 +213,7 @@ pub(crate) fn from_begin<C: Connection>(error: BoxError) -> Error {
 
 const ENABLE_TLS: &str = "enable it in your driver (for sqlx, with its feature `tls-rustls-ring-native-roots`)";
 
-/// Only sqlx has a kind of error for that.
+/// Returns whether connecting failed because of TLS. Only sqlx has a dedicated error variant for this.
 #[allow(unused_variables, reason = "other drivers are not asked")]
 fn is_about_tls(error: &BoxError) -> bool {
     #[cfg(feature = "sqlx")]
@@ -224,12 +227,13 @@ fn is_about_tls(error: &BoxError) -> bool {
     false
 }
 
-/// Does not quote the URL, which can contain a password.
+/// The message for a malformed URL. It omits the URL, which can contain a password.
 #[cfg(feature = "sqlx")]
 pub(crate) const INVALID_URL: &str =
     "the URL of the database is invalid; write it as postgres://user:password@host/database";
 
-/// Converts the error of opening a new pool. That has no other users, so a timeout is the server's.
+/// Converts an error from opening a new pool. Nobody else is using the pool yet, so a pool timeout means that the
+/// server is unavailable.
 #[cfg(feature = "sqlx")]
 pub(crate) fn from_connect<C: Connection>(error: BoxError) -> Error {
     let (kind, message) = match kind_of::<C>(&*error) {
@@ -263,7 +267,7 @@ pub(crate) fn from_commit<C: Connection>(error: BoxError) -> Error {
         ErrorKind::Conflict | ErrorKind::Busy | ErrorKind::Unavailable => {
             Error::new(kind, format!("the commit failed: {text}"))
         }
-        // The inbox's own table has no deferred constraints.
+        // The inbox's tables have no deferred constraints, so the handler's changes must have caused the failure.
         _ => Error::new(
             ErrorKind::Handler,
             format!("PostgreSQL rejected the handler's changes at the commit: {text}"),
@@ -272,7 +276,8 @@ pub(crate) fn from_commit<C: Connection>(error: BoxError) -> Error {
     converted.with_source(error)
 }
 
-/// Converts the error of a commit that was followed by a wait for standbys. A cancellation may have ended either.
+/// Converts the error of a commit that was sent together with a wait for standbys. A cancellation could have hit either
+/// the commit or the wait, so it makes the outcome unknown.
 pub(crate) fn from_confirmed_commit<C: Connection>(error: BoxError) -> Error {
     match parts::<C>(&error) {
         (ErrorKind::Busy, _, text) => outcome_unknown(&text).with_source(error),
@@ -280,25 +285,27 @@ pub(crate) fn from_confirmed_commit<C: Connection>(error: BoxError) -> Error {
     }
 }
 
-/// Converts an error that looks like a rejected commit, but without proof that the transaction was rolled back.
+/// Converts an apparently rejected commit to `OutcomeUnknown`, for when the server couldn't confirm the rollback.
 pub(crate) fn from_unproven_rejection(error: &Error) -> Error {
     outcome_unknown(&message_of(error.source().unwrap_or(error)))
 }
 
-/// Completes the error of a commit or rollback, if it is unknown whether the transaction was committed before.
+/// Builds the error for a transaction that had already ended when the store tried to commit or roll back, if we
+/// couldn't find out whether it committed.
 pub(crate) fn from_unknown_early_end<C: Connection>(error: &Error, cause: BoxError) -> Error {
     let message = format!("{error}; it is unknown whether the transaction was committed");
     match error.source().and_then(code_of::<C>).as_deref() {
-        // Nothing suggests that the handler has ended it.
+        // A statement failed, but nothing suggests that the handler sent its own `COMMIT` or `ROLLBACK`.
         Some(code::FAILED_TRANSACTION) => Error::new(ErrorKind::OutcomeUnknown, message),
         _ => Error::new(ErrorKind::TransactionEnded, message).with_possible_effects(),
     }
     .with_source(cause)
 }
 
-/// Completes the error of a commit or rollback, once it is proven whether the transaction was committed before.
+/// Builds the error for a transaction that had already ended when the store tried to commit or roll back, once the
+/// server has told us whether it committed.
 pub(crate) fn from_early_end<C: Connection>(error: Error, was_committed: bool) -> Error {
-    // The handler began no other transaction, so each later statement committed itself.
+    // If no transaction is open now, any statements that the handler ran after ending ours were autocommitted.
     let is_autocommit = has_code::<C>(&error, code::NO_TRANSACTION);
     match (was_committed, is_autocommit) {
         (true, true) => error.with_early_end(EarlyEnd::Committed),
@@ -308,7 +315,8 @@ pub(crate) fn from_early_end<C: Connection>(error: Error, was_committed: bool) -
     }
 }
 
-/// Completes the error of a guarded commit or rollback. The guard's work looks like any other broken connection.
+/// Adds a hint to a connection error from a commit or rollback. The guard cursor terminates the session when a handler
+/// sends `COMMIT`, and that is indistinguishable from any other broken connection.
 pub(crate) fn from_guarded_end(error: Error) -> Error {
     if !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown) {
         return error;
@@ -318,14 +326,15 @@ pub(crate) fn from_guarded_end(error: Error) -> Error {
     Error::new(error.kind(), message).with_source(error)
 }
 
-/// Returns whether the error of a rollback belongs to an earlier statement whose future was dropped. sqlx returns such
-/// an error instead of sending the next statement.
+/// Returns whether a rollback's error actually belongs to an earlier statement whose future was dropped. sqlx returns
+/// that leftover error instead of sending the next statement.
 pub(crate) fn is_left_over<C: Connection>(error: &(dyn StdError + 'static)) -> bool {
     let Some(code) = code_of::<C>(error) else { return false };
     !matches!(&*code, code::NO_TRANSACTION | code::UNDEFINED_SAVEPOINT) && code::kind(&code) != ErrorKind::Unavailable
 }
 
-/// Converts the error of a rollback. A server that cannot roll back is lost, whichever code a proxy has for that.
+/// Converts the error of a rollback. Unless the handler had already ended the transaction, a failed rollback counts as
+/// an outage, whichever code a proxy reports.
 pub(crate) fn from_rollback<C: Connection>(error: BoxError) -> Error {
     match parts::<C>(&error) {
         (ErrorKind::TransactionEnded, ..) => ended_by_handler(error),
@@ -333,7 +342,7 @@ pub(crate) fn from_rollback<C: Connection>(error: BoxError) -> Error {
     }
 }
 
-/// Creates the error for a claim that neither inserted a record nor found one in several attempts.
+/// Creates the error for a claim that could neither insert a record nor find an existing one, even after retries.
 pub(crate) fn record_missing(table: &str) -> Error {
     let message = format!(
         "could not claim the message: {table} neither accepts its record nor contains one; remove triggers, rules and \
@@ -361,7 +370,8 @@ fn ended_by_handler(error: BoxError) -> Error {
     .with_source(error)
 }
 
-/// Explains the error of an enqueue whose message somebody has leased after the statement had looked at it.
+/// Converts an enqueue's error to `InFlight` if another consumer leased the message after the statement had checked for
+/// leases.
 pub(crate) fn from_enqueue<C: Connection>(error: Error) -> Error {
     let code = error.source().and_then(code_of::<C>);
     if !matches!(code.as_deref(), Some(code::UNDEFINED_OBJECT | code::UNIQUE_VIOLATION)) {
@@ -373,7 +383,7 @@ pub(crate) fn from_enqueue<C: Connection>(error: Error) -> Error {
     Error::new(ErrorKind::InFlight, message).with_source(error)
 }
 
-/// Returns `true` if the server returned this error, so that this is not an outage.
+/// Returns whether the server itself returned this error, as opposed to being unreachable.
 pub(crate) fn is_from_server<C: Connection>(error: &Error) -> bool {
     error.source().and_then(code_of::<C>).is_some()
 }

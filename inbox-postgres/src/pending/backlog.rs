@@ -1,20 +1,21 @@
-//! What a store remembers about the pending messages of a group between calls. None of it affects correctness.
+//! Per-group heuristics that a store keeps between dequeues to skip unnecessary queries. None of this affects
+//! correctness.
 
 use std::mem;
 use std::time::{Duration, Instant};
 
 use inbox_core::{PendingMessage, PendingState};
 
-/// The result of a cheap look at a group.
+/// The result of a cheap query that checks whether a group has anything to dequeue.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QueueProbe {
-    /// The state of the messages to take next, if any may be due.
+    /// The state of the messages to dequeue next, or `None` if no message is due.
     pub(crate) due: Option<PendingState>,
     /// Whether a waiting or running message has an ordering key.
     pub(crate) has_keys: bool,
 }
 
-/// What has come before a take.
+/// What prompted a dequeue.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum TakeTrigger {
     #[default]
@@ -22,15 +23,18 @@ pub(crate) enum TakeTrigger {
     Notification,
 }
 
+/// Predicts from a group's recent dequeues whether the next one can skip the [`QueueProbe`] query.
 #[derive(Default)]
 pub(crate) struct Backlog {
-    /// Since when takes have done without a glance.
+    /// When dequeues started skipping the probe query, or `None` if the next dequeue must probe.
     busy_since: Option<Instant>,
-    /// As of the last glance.
+    /// Whether the last probe found messages with ordering keys.
     has_keys: bool,
-    /// Whether takes have only got single messages without keys after wake-ups, since one has found nothing.
+    /// Whether the group is mostly idle: a dequeue found nothing, and each one since then followed a notification and
+    /// got a single message without an ordering key.
     pub(super) is_idle: bool,
-    /// Whether the last take after a wake-up has got a message without a key. In a fleet, most get nothing.
+    /// Whether the last dequeue after a notification got a message without an ordering key. With many instances, most
+    /// lose the race and get nothing, so they should probe first.
     trusts_notifications: bool,
     next_trigger: TakeTrigger,
     sweep: Sweep,
@@ -41,7 +45,7 @@ impl Backlog {
         self.next_trigger = TakeTrigger::Notification;
     }
 
-    /// A wake-up counts only for one take.
+    /// Returns what triggered this dequeue, and resets it, so that each notification applies to only one dequeue.
     pub(crate) fn start_take(&mut self) -> TakeTrigger {
         let trigger = mem::take(&mut self.next_trigger);
         if trigger == TakeTrigger::Notification && self.trusts_notifications {
@@ -62,7 +66,7 @@ impl Backlog {
             taken.is_empty() || (is_lone_message && trigger == TakeTrigger::Notification && self.trusts_notifications);
     }
 
-    /// Returns what the next take can assume, or `None` if it should begin with a glance.
+    /// Returns a probe result that the next dequeue can assume without querying, or `None` if it must run the probe.
     pub(crate) fn assumed_probe(&self) -> Option<QueueProbe> {
         self.busy_since.filter(|start| start.elapsed() < Sweep::INTERVAL)?;
         Some(QueueProbe {
@@ -76,12 +80,12 @@ impl Backlog {
         self.has_keys = probe.has_keys;
     }
 
-    /// Notes whether the next take is likely to find a message.
+    /// Records whether the next dequeue is likely to find a message.
     pub(crate) fn set_busy(&mut self, is_busy: bool) {
         self.busy_since = is_busy.then(|| self.busy_since.unwrap_or_else(Instant::now));
     }
 
-    /// Returns the key to start with, if it is time for a sweep.
+    /// Returns the ordering key at which the [`Sweep`] resumes, or `None` if it isn't due yet.
     pub(crate) fn start_sweep(&mut self) -> Option<String> {
         let sweep = &mut self.sweep;
         if sweep.idle_since.is_some_and(|start| start.elapsed() < Sweep::INTERVAL) {
@@ -91,14 +95,16 @@ impl Backlog {
         Some(sweep.next_key.clone())
     }
 
-    /// A sweep that has repaired something continues with the next take.
+    /// Saves the sweep's position. If the sweep repaired anything, it continues on the next dequeue instead of waiting
+    /// for its interval.
     pub(crate) fn end_sweep(&mut self, next_key: String, has_repaired: bool) {
         let idle_since = (!has_repaired).then(Instant::now);
         self.sweep = Sweep { next_key, idle_since };
     }
 }
 
-/// The position of the sweep, which visits the ordering keys of a group in a circle to repair the hints of older versions.
+/// The state of the sweep, which cycles through a group's ordering keys and clears stale `is_behind` flags, such as
+/// those left by older library versions.
 #[derive(Default)]
 struct Sweep {
     next_key: String,

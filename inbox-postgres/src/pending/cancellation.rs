@@ -1,8 +1,9 @@
-//! Makes the commit of the caller's transaction fail after a cancelled call, which may not have sent its messages.
+//! Makes the application's commit fail if an enqueue in its transaction was cancelled, because the messages may never
+//! have reached the server.
 //!
-//! A failed statement would not do: the server then answers `COMMIT` with a rollback, which drivers report as a success.
-//! But at a commit, it runs the query of each open cursor `WITH HOLD`, and reports its error. A rollback closes the cursor,
-//! also one to a savepoint.
+//! Running a failing statement isn't enough: the server would respond to `COMMIT` with a rollback, which drivers report
+//! as success. Instead, we declare a `WITH HOLD` cursor with a failing query. The server runs that query at commit and
+//! reports its error. A rollback, including one to a savepoint, closes the cursor.
 
 use std::pin::pin;
 use std::task::{Context, Waker};
@@ -13,24 +14,26 @@ use inbox_core::uuid::Uuid;
 use crate::connection::run_statements;
 use crate::driver::Transaction;
 
-/// Plain SQL has no better way to raise an error with a text.
+/// A query that always fails. Reading an unknown setting is the best way to raise an error with custom text in plain
+/// SQL.
 const FAIL: &str = "SELECT current_setting('inbox: an enqueue was cancelled, so this transaction must not commit')";
 
-/// The server names it in its error for the next call after a cancellation.
+/// The cursor's name. After a cancellation, the next call fails to declare the cursor again, and this name appears in
+/// the server's error.
 const CURSOR: &str = "inbox_enqueue_was_cancelled";
 
-/// What makes the commit fail.
+/// When to declare the cursor that makes the commit fail after a cancellation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cursor {
-    /// It is declared at the cancellation.
+    /// Declare the cursor when the call is cancelled. Requires a driver that queues statements on the first poll.
     OnDrop,
-    /// It is declared before the call, and closed after it. That takes two round trips.
+    /// Declare the cursor before the call and close it afterwards, which costs two round trips.
     InAdvance,
-    /// The call's first poll sends all that it writes, so a cancellation comes too late to lose anything.
+    /// No cursor is needed, because the call's first poll sends all of its writes, so a cancellation can't lose any.
     NotNeeded,
 }
 
-/// Prevents the commit of a transaction if it is dropped before [`finish`](Self::finish).
+/// Prevents the transaction from committing if this guard is dropped before [`finish`](Self::finish) is called.
 pub(crate) struct CancelGuard<'t, T: Transaction> {
     pub(crate) tx: &'t mut T,
     cursor: Cursor,
@@ -45,7 +48,8 @@ impl<'t, T: Transaction> CancelGuard<'t, T> {
         Ok(Self { tx, cursor })
     }
 
-    /// Returns the call's `result`, unless the transaction cannot commit.
+    /// Disarms the guard and returns the call's `result`. Fails if the cursor can't be closed, since the transaction
+    /// then can't commit.
     pub(crate) async fn finish<R>(mut self, result: Result<R>) -> Result<R> {
         if std::mem::replace(&mut self.cursor, Cursor::NotNeeded) != Cursor::InAdvance {
             return result;
@@ -59,7 +63,8 @@ impl<'t, T: Transaction> CancelGuard<'t, T> {
 impl<T: Transaction> Drop for CancelGuard<'_, T> {
     fn drop(&mut self) {
         if self.cursor == Cursor::OnDrop {
-            // A name that is taken would be a failed statement, which nobody sees.
+            // Use a unique name. With a name that is already in use, the statement would fail, and nobody would see the
+            // error.
             let declare = declare(&format!("inbox_{}", Uuid::new_v4().simple()));
             let _ = pin!(self.tx.run(&declare)).poll(&mut Context::from_waker(Waker::noop()));
         }

@@ -1,4 +1,5 @@
-//! Counts pending messages. Gauges do that all the time, so it uses the [bounds](crate::pending::bounds) too.
+//! Counts pending messages. Metrics gauges call this constantly, so it uses the same [scan
+//! bounds](crate::pending::bounds) as dequeues.
 
 use std::time::Instant;
 
@@ -13,11 +14,12 @@ use super::sql::signatures::{count_row, oldest_row};
 use crate::connection::time;
 use crate::driver::{Pool, Query, Row};
 
-/// Where a count begins.
+/// Where a count starts its index scan, so that it can skip deleted rows.
 #[derive(Clone, Default)]
 pub(super) struct CountStart {
     timeline: String,
-    /// In microseconds since 1970. Only the stragglers were created before.
+    /// The lower bound for `created_at`, in microseconds since the Unix epoch. The only older messages are the
+    /// `stragglers`, such as dead letters, which are looked up by id.
     bound: Option<i64>,
     stragglers: Vec<Uuid>,
 }

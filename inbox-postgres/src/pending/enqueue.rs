@@ -1,4 +1,4 @@
-//! Enqueues messages. This happens between the application's statements, so it cannot rely on the `search_path`.
+//! Enqueues messages. This runs inside the application's transaction, so it cannot rely on the `search_path`.
 
 use foldhash::{HashMap, HashMapExt, HashSet};
 use inbox_core::uuid::Uuid;
@@ -28,7 +28,8 @@ impl<P: Pool> PendingTable<'_, P> {
         guard.finish(results).await
     }
 
-    /// Returns `None` unless the enqueue is a single statement that is known to be prepared.
+    /// Returns `Cursor::NotNeeded` if the enqueue is a single, already prepared statement, which a cancellation can't
+    /// interrupt halfway. Otherwise returns `None`.
     fn cursor_for<T: Transaction>(&self, tx: &mut T, messages: &[Delayed<'_>]) -> Option<Cursor> {
         let statements = self.known_statements().filter(|_| !T::QUEUES_STATEMENTS)?;
         let sql = statements.enqueue.cached()?.for_count(messages.len());
@@ -55,7 +56,7 @@ impl<P: Pool> PendingTable<'_, P> {
         Ok(messages.iter().map(|&(pending, _)| result(pending)).collect())
     }
 
-    /// Enqueues at least one message, and returns the records of the duplicates.
+    /// Enqueues a nonempty chunk of messages, and returns the records of those that were duplicates.
     async fn enqueue_chunk<C: Connection>(
         &self,
         conn: &mut C,
@@ -66,7 +67,8 @@ impl<P: Pool> PendingTable<'_, P> {
         let group = &unresolved[0].0.group;
         let mut duplicates = HashMap::new();
         for attempt in 0..MAX_ATTEMPTS {
-            // Only the first attempt trusts that a pending message has a record. Another program may have deleted it.
+            // Only the first attempt skips ids that already have a pending row. That row normally implies a record, but
+            // another application may have deleted the record.
             let query = self
                 .enqueue_query(sql, group, &unresolved)
                 .bind(i64::from(attempt == 0));
@@ -98,8 +100,8 @@ impl<P: Pool> PendingTable<'_, P> {
         Err(error::record_missing(&self.sql.names.table))
     }
 
-    /// Returns the statement with all arguments but the last. It claims the ids in ascending order, so that batches cannot
-    /// deadlock, and parks the messages in the given order.
+    /// Builds the enqueue query with every argument except the last, which the caller binds. Ids are claimed in
+    /// ascending order so that concurrent batches can't deadlock, while the messages are stored in the caller's order.
     fn enqueue_query<'q>(&self, sql: &Enqueues, group: &'q ConsumerGroup, messages: &[Delayed<'q>]) -> Query<'q> {
         let fingerprint = |pending: &PendingMessage| fingerprint(pending.delivery()).unwrap_or_default();
         let query = self.group_query(sql.for_count(messages.len()), group);
@@ -119,7 +121,8 @@ impl<P: Pool> PendingTable<'_, P> {
         bind_all(query, messages).bind(ids).bind(fingerprints)
     }
 
-    /// Returns the statements that fit the table of records. Only the first call asks the server.
+    /// Returns the enqueue statements for the records table, depending on whether it has a `fingerprint` column. Only
+    /// the first call queries the server.
     async fn enqueue_sql<C: Connection>(&self, conn: &mut C) -> Result<&Enqueues> {
         let sql = &self.sql.enqueue;
         if let Some(known) = sql.cached() {

@@ -1,4 +1,4 @@
-//! Reads pending messages without taking them.
+//! Reads pending messages without leasing them.
 
 use std::collections::HashSet;
 
@@ -46,7 +46,8 @@ impl<P: Pool> PendingTable<'_, P> {
         rows.into_iter().map(|row| read(row, group)).collect()
     }
 
-    /// Runs a query for operators. Fails if messages may be in tables of another version, where it would miss them.
+    /// Runs a read-only query for operator tools. Fails on schema versions that may keep messages in other tables,
+    /// because the query would silently miss them.
     pub(super) async fn inspect(&self, setup: &str, query: Query<'_>) -> Result<Vec<Row>> {
         let mut tx = self.db.begin_with(setup).await?;
         match self.db.version(&mut tx).await? {
@@ -59,8 +60,8 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 }
 
-/// Adds the arguments of a page. Read it in the order of the index: with statistics from before a backlog, the server
-/// would rather sort the whole group for each page.
+/// Binds the keyset pagination arguments. Run the query with the `in_index_order` settings: if the statistics predate a
+/// backlog, the planner would otherwise sort the whole group for each page.
 pub(super) fn bind_page<'q>(query: Query<'q>, after: Option<&PendingMessage>, limit: u32) -> Query<'q> {
     let created_at = after.map_or(0, |last| ticks(last.created_at));
     let id = after.map_or(Uuid::nil(), |last| last.message.id.as_uuid());

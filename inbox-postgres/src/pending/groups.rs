@@ -1,4 +1,4 @@
-//! What a store remembers about each group, to save work. No answer depends on it.
+//! Per-group caches that save work. No result depends on them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use super::backlog::Backlog;
 use super::bounds::BoundsTracker;
 
-/// A group that was not used for this long makes room for others, as with an outbox for each tenant.
+/// A group's state can be evicted after this long without use. This bounds memory when there are many groups, such as
+/// an outbox per tenant.
 const EXPIRY: Duration = Duration::from_mins(10);
 
 #[derive(Default)]
@@ -19,7 +20,7 @@ pub(super) struct GroupState {
     pub(super) tracker: BoundsTracker,
 }
 
-/// With the time of the last use.
+/// Each group's cached state, with the time at which it was last used.
 #[derive(Default)]
 pub(super) struct Groups(Mutex<HashMap<ConsumerGroup, (Arc<GroupState>, Instant)>>);
 
@@ -38,7 +39,8 @@ impl Groups {
         Arc::clone(state)
     }
 
-    /// Ignores a group that this store only writes to.
+    /// Records that the group was notified of a new message. Does nothing if the group has no cached state, as when
+    /// this store only enqueues to it.
     pub(super) fn note_notification(&self, group: &ConsumerGroup) {
         if let Some((state, _)) = self.0.lock().get(group) {
             state.backlog.lock().note_notification();

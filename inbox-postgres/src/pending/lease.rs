@@ -1,4 +1,4 @@
-//! Acquires, renews and ends leases, each in a transaction of its own.
+//! Acquires, renews and ends leases. Each operation runs in its own transaction.
 
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
@@ -20,7 +20,8 @@ impl<P: Pool> PendingTable<'_, P> {
         self.db.remember_session(&mut tx).await?;
         let acquire = self.message_query(&self.sql.messages.acquire, key);
         let leased = tx.rows(acquire.bind(duration_to_micros(lease))).await?;
-        // This needs a separate statement, to see records that were committed while the first one waited.
+        // Check for a record in a separate statement, so that we see one that was committed while the lease statement
+        // waited for a lock.
         let find = self.records.by_ids(key.group(), vec![key.id().as_uuid()]);
         if let Some(found) = self.records.find_durable(tx.conn(), find).await?.pop() {
             tx.rollback().await?;
@@ -44,7 +45,7 @@ impl<P: Pool> PendingTable<'_, P> {
         let remaining: Option<i64> = remaining.into_iter().next().map_or(Ok(None), |mut row| row.take(0))?;
         Ok(Acquired::InFlight(match remaining {
             Some(micros @ 1..) => InFlight::new().retry_after(Duration::from_micros(micros.unsigned_abs())),
-            // The lease has ended, but its holder is committing.
+            // The lease has expired or is gone, but we couldn't take it over because its holder is committing.
             _ => InFlight::new(),
         }))
     }
@@ -81,7 +82,8 @@ impl<P: Pool> PendingTable<'_, P> {
         rows.into_iter().filter_map(due).collect()
     }
 
-    /// Commits new leases on a server with synchronous standbys.
+    /// Commits new leases and waits for the synchronous standbys. If that fails, releases the leases, because they may
+    /// have been stored anyway.
     pub(super) async fn confirm_or_undo(
         &self,
         tx: PostgresTx<P>,
@@ -95,7 +97,8 @@ impl<P: Pool> PendingTable<'_, P> {
         confirmed
     }
 
-    /// Gives back leases that the caller will not get. If they expired, each message would lose an attempt.
+    /// Releases leases that will never reach the caller. If we let them expire instead, each message would lose an
+    /// attempt.
     pub(super) async fn undo_leases(&self, group: &ConsumerGroup, leases: &[Lease]) {
         let setup = format!("{}; SET LOCAL synchronous_commit = local", self.db.setups.with_indexes);
         let release = self.leases_query(&self.sql.messages.release, group, leases);
@@ -105,7 +108,7 @@ impl<P: Pool> PendingTable<'_, P> {
         }
     }
 
-    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    /// Releases leases without counting their attempts. If `reason` is `None`, each message keeps its stored error.
     pub(crate) async fn release(
         &self,
         group: &ConsumerGroup,
@@ -119,7 +122,7 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 }
 
-/// Returns for each lease whether one of the rows has its id.
+/// Returns, for each lease, whether its id appears in `rows`.
 fn were_returned(leases: &[Lease], rows: Vec<Row>) -> Result<Vec<bool>> {
     let ids: HashSet<Uuid> = values(rows)?;
     Ok(leases.iter().map(|lease| ids.contains(&lease.id.as_uuid())).collect())

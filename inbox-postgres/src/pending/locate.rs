@@ -1,5 +1,5 @@
-//! Finds the schemas in which the pool's connections see the tables. Enqueuing happens between the application's
-//! statements, so it cannot rely on the `search_path`.
+//! Resolves the tables' schema-qualified names, as the pool's connections see them. Enqueues need these names because
+//! they run inside the application's transaction, whose `search_path` may differ.
 
 use inbox_core::Result;
 
@@ -9,13 +9,14 @@ use crate::connection::{columns, rows};
 use crate::driver::{Connection, Pool, Query, Row};
 use crate::transaction::PostgresTx;
 
-/// Returns the names of the tables `$1` and `$2` with their schemas, or no row if one is missing.
+/// Returns the schema-qualified names of tables `$1` and `$2`, or no row if either is missing.
 const LOCATE: &str = "\
 SELECT format('%s.%I', r.relnamespace::regnamespace, r.relname), format('%s.%I', p.relnamespace::regnamespace, p.relname)
 FROM pg_class r, pg_class p WHERE r.oid = to_regclass($1) AND p.oid = to_regclass($2)";
 
-/// Extends [`LOCATE`] for a connection of the application, whose `search_path` can differ from the pool's. No other schema
-/// may have such tables, and no `SET` may have led to these.
+/// Extra conditions for running [`LOCATE`] on an application's connection, whose `search_path` can differ from the
+/// pool's. We only trust the result if no other schema has tables with these names, and the session hasn't changed its
+/// `search_path` with `SET`.
 const IF_UNAMBIGUOUS: &str = "\
 AND NOT EXISTS (SELECT FROM pg_class other WHERE other.relname IN (r.relname, p.relname) AND other.oid NOT IN (r.oid, p.oid))
 AND (SELECT setting = reset_val FROM pg_settings WHERE name = 'search_path')";
@@ -23,8 +24,8 @@ AND (SELECT setting = reset_val FROM pg_settings WHERE name = 'search_path')";
 columns! { located_row { RECORDS, PENDING } }
 
 impl<'s, P: Pool> PendingTable<'s, P> {
-    /// Switches to statements that name the schemas. The first call asks `conn`, and another connection only if
-    /// that leaves a doubt, because a pooler may have none to spare.
+    /// Returns a copy of `self` whose statements use schema-qualified names. The first call resolves the names on
+    /// `conn`. It only uses a second connection if the result is ambiguous, because a pooler may have none available.
     pub(crate) async fn with_qualified_names<C: Connection>(&self, conn: &mut C) -> Result<Self> {
         if self.known_statements().is_none() {
             self.qualify(rows(conn, self.locate(IF_UNAMBIGUOUS)).await?)?;
@@ -33,7 +34,7 @@ impl<'s, P: Pool> PendingTable<'s, P> {
         Ok(Self { sql, ..*self })
     }
 
-    /// Returns those statements, for a caller without a connection.
+    /// Returns the schema-qualified statements, resolving the names on one of the store's own connections if necessary.
     pub(super) async fn statements_of_pool(&self) -> Result<&'s Statements> {
         if self.known_statements().is_none() {
             self.qualify(Box::pin(self.db.run_urgently(self.locate(""))).await?)?;
@@ -41,7 +42,8 @@ impl<'s, P: Pool> PendingTable<'s, P> {
         self.known_statements().ok_or_else(|| self.sql.names.tables_missing())
     }
 
-    /// Notes the schemas, if the tables exist. No handler may have used `tx`.
+    /// Resolves and caches the qualified table names, if the tables exist. `tx` must not have been used by a handler,
+    /// which could have changed the `search_path`.
     pub(crate) async fn remember_tables(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if self.known_statements().is_none() {
             self.qualify(tx.rows(self.locate("")).await?)?;

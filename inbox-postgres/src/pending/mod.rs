@@ -35,12 +35,12 @@ use crate::driver::{Pool, Query};
 use crate::schema::Names;
 use crate::transaction::Database;
 
-/// What the clones of a store share about pending messages.
+/// The pending table's statements and caches, shared by all clones of a store.
 pub(crate) struct PendingTableState {
     pub(crate) sql: Statements,
-    /// The statements with the schemas in which the pool's connections find the tables.
+    /// The statements with schema-qualified table names, built once the names have been resolved.
     qualified: OnceLock<Statements>,
-    /// `None` if they are turned off.
+    /// `None` if notifications are disabled.
     wakeups: Option<Arc<Wakeups>>,
     groups: Groups,
     size: TableSize,
@@ -58,17 +58,17 @@ impl PendingTableState {
     }
 }
 
-/// The operations on pending messages.
+/// Operations on the pending table.
 pub(crate) struct PendingTable<'s, P> {
     pub(crate) db: &'s Database<P>,
     pub(crate) records: &'s Records,
     pub(crate) state: &'s PendingTableState,
-    /// Those of the state, or the [qualified](locate) ones.
+    /// The statements to use: either `state.sql` or their [schema-qualified](locate) variant.
     pub(crate) sql: &'s Statements,
 }
 
 impl<P: Pool> PendingTable<'_, P> {
-    /// Creates a query on the pending messages of a group.
+    /// Creates a query on the pending table, with the group bound as `$1`.
     fn group_query<'a>(&self, sql: &str, group: &'a ConsumerGroup) -> Query<'a> {
         self.db.query(self.state.size.tag(sql)).bind(group.as_str())
     }
@@ -79,12 +79,12 @@ impl<P: Pool> PendingTable<'_, P> {
 
     fn leases_query<'a>(&self, sql: &str, group: &'a ConsumerGroup, leases: &[Lease]) -> Query<'a> {
         let ids: Vec<Uuid> = leases.iter().map(|lease| lease.id.as_uuid()).collect();
-        // Drivers only have to support arrays of ids and of texts.
+        // Send the tokens as text, because drivers are only required to support `uuid[]` and `text[]` arrays.
         let tokens: Vec<String> = leases.iter().map(|lease| lease.token.to_string()).collect();
         self.group_query(sql, group).bind(ids).bind(tokens)
     }
 
-    /// Runs a query that returns the changed row. Returns whether there was one.
+    /// Runs an update with a `RETURNING` clause in its own transaction, and returns whether it changed a row.
     async fn change(&self, query: Query<'_>) -> Result<bool> {
         Ok(!self.db.run_with(&self.db.setups.with_indexes, query).await?.is_empty())
     }

@@ -1,4 +1,4 @@
-//! Reads and changes many pending messages, for operators.
+//! Bulk reads and changes of pending messages, for operator tools.
 
 use std::collections::HashSet;
 
@@ -37,7 +37,7 @@ impl<P: Pool> PendingTable<'_, P> {
     ) -> Result<Vec<bool>> {
         let sql = &self.sql.operators;
         let ids: Vec<Uuid> = messages.iter().map(|seen| seen.id.as_uuid()).collect();
-        // Drivers only have to support arrays of ids and of texts.
+        // Send the tokens as text, because drivers are only required to support `uuid[]` and `text[]` arrays.
         let texts = |text: fn(&Revision) -> String| messages.iter().map(text).collect::<Vec<_>>();
         let states = texts(|seen| seen.state.as_str().into());
         let tokens = texts(|seen| seen.token.map(|token| token.to_string()).unwrap_or_default());

@@ -1,4 +1,4 @@
-//! Stores many messages with one statement.
+//! Parks messages, that is, inserts them into the pending table, many per statement.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -16,16 +16,18 @@ use crate::connection::ticks;
 use crate::driver::{Pool, Query};
 use crate::transaction::PostgresTx;
 
-/// A message, and the time until it is due.
+/// A message, and the delay until it is due.
 pub(crate) type Delayed<'m> = (&'m PendingMessage, Duration);
 
-/// A statement is sent when its messages have this many bytes. This bounds the memory of the client and the server.
+/// A batch is split into statements of about this many bytes, which bounds memory use on both the client and the
+/// server.
 const CHUNK_BYTES: usize = 16 << 20;
 
-/// About the memory that the arguments of an empty message take.
+/// The approximate memory that one message's arguments use, in addition to its contents.
 const ROW_BYTES: usize = 512;
 
-/// A larger payload could not be backed up: a value has at most 1 GB, and a dump writes two digits per byte.
+/// The maximum payload size. Larger payloads couldn't be backed up: PostgreSQL limits a value to 1 GB, and a dump
+/// writes two hex digits per byte.
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 500_000_000;
 
 impl<P: Pool> PendingTable<'_, P> {
@@ -39,7 +41,8 @@ impl<P: Pool> PendingTable<'_, P> {
         Ok(ids.map(|id| parked.contains(&id)).collect())
     }
 
-    /// Returns the ids of the messages that were stored. Needs its privileges also without a message.
+    /// Parks messages with one statement, and returns the ids that were stored. The statement runs even for an empty
+    /// slice, which the readiness check uses to test privileges.
     pub(crate) async fn park_chunk(
         &self,
         tx: &mut PostgresTx<P>,
@@ -51,7 +54,8 @@ impl<P: Pool> PendingTable<'_, P> {
         self.state.size.set(row.take(parked_row::TABLE_SIZE)?);
         let parked: Vec<Uuid> = row.take(parked_row::IDS)?;
         if parked.len() < messages.len() && messages.iter().any(|(pending, _)| pending.ordering_key.is_some()) {
-            // Others may have got their hint behind a message that was refused.
+            // A message was rejected, and later messages with its key may have been flagged `is_behind` because of it.
+            // Clear the flags, or they could wait for a message that isn't there.
             let clear = self.group_query(&self.sql.messages.clear_hints, group);
             tx.rows(clear.bind(parked.clone())).await?;
         }
@@ -59,7 +63,7 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 }
 
-/// Divides messages among statements, in their order. Fails if one is too large.
+/// Splits messages into chunks of one statement each, preserving their order. Fails if any payload is too large.
 pub(super) fn chunks<'s, 'm>(messages: &'s [Delayed<'m>]) -> Result<impl Iterator<Item = &'s [Delayed<'m>]>> {
     messages
         .iter()
@@ -75,7 +79,7 @@ pub(super) fn chunks<'s, 'm>(messages: &'s [Delayed<'m>]) -> Result<impl Iterato
     }))
 }
 
-/// Adds the arguments of the statement `park`.
+/// Binds the messages as the column arrays that the `park` statement expects.
 pub(super) fn bind_all<'q>(query: Query<'q>, messages: &[Delayed<'_>]) -> Query<'q> {
     let mut columns = Columns::default();
     let sizes = messages.iter().map(|(pending, _)| pending.message.payload.len());
@@ -100,13 +104,14 @@ pub(super) fn check_size(message: &Message) -> Result<()> {
     Err(Error::new(ErrorKind::InvalidInput, why))
 }
 
-/// The arguments of one statement.
+/// The messages of one `park` statement, transposed into one array per column.
 #[derive(Default)]
 struct Columns {
     ids: Vec<Uuid>,
     payloads: Vec<u8>,
     texts: [Vec<String>; PARKED_TEXTS.len()],
-    /// The keys that have a waiting message in this statement. Their later messages get the hint `is_behind`.
+    /// The ordering keys that already have a waiting message in this statement. Later messages with these keys are
+    /// flagged `is_behind`.
     waiting_keys: HashSet<String>,
 }
 
@@ -138,7 +143,8 @@ impl Columns {
             number(message.published_at.map(ticks)),
         ];
         for ((column, text), (_, default_value)) in self.texts.iter_mut().zip(texts).zip(PARKED_TEXTS) {
-            // `!=` is slow for two empty texts on some processors, because they point to no memory.
+            // Compare bytewise, because `!=` on two empty strings is slow on some CPUs: their pointers don't refer to
+            // mapped memory.
             if !text.bytes().eq(default_value.bytes()) {
                 column.resize_with(self.ids.len(), || default_value.into());
                 column.push(text.into_owned());

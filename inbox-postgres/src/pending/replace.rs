@@ -1,4 +1,4 @@
-//! Replaces and deletes pending messages, between the application's statements.
+//! Replaces or deletes a pending message inside the caller's transaction.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use crate::connection::{rows, single_row, ticks};
 use crate::driver::{Connection, Pool, Query};
 use crate::transaction::Identity;
 
-/// Each further attempt follows the commit of another transaction.
+/// The maximum number of attempts. A retry is only needed when another transaction has just committed a change to the
+/// same message.
 const MAX_ATTEMPTS: usize = 20;
 
 impl<P: Pool> PendingTable<'_, P> {

@@ -1,4 +1,4 @@
-//! Converts between pending messages and the values in their table.
+//! Converts between pending messages and table rows.
 
 use std::time::SystemTime;
 
@@ -15,13 +15,13 @@ pub(super) fn text(text: &str) -> String {
     text.replace('\0', "\u{fffd}")
 }
 
-/// Returns an ordering key as the table and its index can hold it.
+/// Returns the stored form of an ordering key: without NUL characters, and shortened if it is too long for the index.
 pub(super) fn stored_key(key: &str) -> String {
     stored_ordering_key(&text(key)).into_owned()
 }
 
 pub(super) fn state(row: &mut Row, column: usize) -> Result<PendingState> {
-    // A constraint of the table allows only valid names.
+    // The table's CHECK constraint only allows valid state names, so the fallback is never used.
     let name: String = row.take(column)?;
     Ok(PendingState::from_name(&name).unwrap_or(PendingState::Dead))
 }
@@ -55,7 +55,7 @@ pub(super) fn attempt(attempts: i64) -> u32 {
     u32::try_from(attempts.max(0)).unwrap_or(u32::MAX)
 }
 
-/// Adds the original id, subject, origin, headers and payload.
+/// Binds the message's original id, subject, origin, headers and payload, in that order.
 pub(super) fn bind_message<'q>(query: Query<'q>, message: &'q Message) -> Query<'q> {
     let texts = [&message.original_id, &message.subject, &message.origin];
     let query = texts.into_iter().fold(query, |query, value| query.bind(text(value)));

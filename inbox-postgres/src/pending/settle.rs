@@ -1,4 +1,4 @@
-//! Deletes pending messages under their leases.
+//! Settles pending messages: deletes their rows, provided that the caller's lease is still valid.
 
 use foldhash::HashMap;
 use inbox_core::uuid::Uuid;
@@ -36,14 +36,15 @@ impl<P: Pool> PendingTable<'_, P> {
         let mut row = tx.row_with_identity(deletion).await?;
         let running: Vec<Uuid> = row.take(settled_batch_row::RUNNING)?;
         let acquired: Vec<Uuid> = row.take(settled_batch_row::LEASED)?;
-        // A leased message is counted when it is claimed.
+        // Only count running messages here. A message in the `leased` state is counted when it is claimed.
         tx.add_messages(running.len()).await?;
         let mut states: HashMap<_, _> = running.into_iter().map(|id| (id, PendingState::Running)).collect();
         states.extend(acquired.into_iter().map(|id| (id, PendingState::Leased)));
         Ok(leases.iter().map(|lease| states.remove(&lease.id.as_uuid())).collect())
     }
 
-    /// Does not wait for the disk. If the commit is lost, a relay only publishes the messages again.
+    /// Deletes finished messages, and commits without waiting for the WAL flush. If the commit is lost, the outbox
+    /// relay just publishes the messages again.
     pub(crate) async fn delete_finished(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         let setup = format!("{}; SET LOCAL synchronous_commit = off", self.db.setups.with_indexes);
         let deletion = self.leases_query(&self.sql.settle.finish, group, leases);

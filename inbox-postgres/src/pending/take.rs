@@ -1,4 +1,4 @@
-//! Leases due messages. The module `sql::take` explains how they are found.
+//! Dequeues due messages under a lease. The `sql::take` module explains how the queries find them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,35 +20,37 @@ use crate::connection::values;
 use crate::driver::{Pool, Row};
 use crate::transaction::PostgresTx;
 
-/// How many waiting messages a statement looks at besides those that it takes.
+/// How many waiting messages a dequeue may scan beyond its limit, to get past messages that can't run yet.
 const LOOKAHEAD: i64 = 2_000;
 
-/// Passing over fewer messages than this in each take costs less than setting and clearing their hints.
+/// We only set `is_behind` flags once a dequeue has skipped this many messages. Skipping fewer on every dequeue is
+/// cheaper than setting and clearing their flags.
 const MIN_SKIPPED_FOR_HINTS: i64 = 32;
 
-/// The same holds for this many per message that the take has got.
+/// A dequeue may also skip this many messages for each one that it leases before setting `is_behind` flags pays off.
 const SKIPPED_PER_MESSAGE: usize = 4;
 
 const KEYS_PER_SWEEP: i64 = 1_000;
 
-/// What a take has learned in its earlier rounds.
+/// The state of one dequeue, which carries over between its rounds (transactions).
 struct Search {
     take: Take,
-    /// Keys that another consumer has.
+    /// Ordering keys to skip, because another consumer is working on them.
     busy: Vec<String>,
-    /// How many waiting messages to look at.
+    /// The maximum number of waiting messages to scan in the next round.
     scan_limit: i64,
     bounds: Option<Arc<Bounds>>,
 }
 
-/// The result of one transaction.
+/// The result of one dequeue transaction.
 #[derive(Default)]
 struct Round {
-    /// The leased messages with their positions, in that order.
+    /// The leased messages with their positions, sorted by position.
     taken: Vec<(i64, PendingMessage)>,
-    /// Whether another round can find what this one could not.
+    /// Whether this round may have missed due messages that another round would find.
     may_have_missed: bool,
-    /// The next messages of its keys must not be due before this time, in microseconds since 1970.
+    /// The due time of the first waiting message leased, in microseconds since the Unix epoch. The next message of each
+    /// leased ordering key must not be due before this time.
     first_due_at: Option<i64>,
     /// Whether synchronous standbys have to confirm the leases.
     has_standbys: bool,
@@ -59,7 +61,7 @@ impl Round {
         self.taken.iter().map(|(_, pending)| pending.message.lease()).collect()
     }
 
-    /// Returns the messages that have an ordering key, with that key and their position.
+    /// Returns the leased messages that have an ordering key, each with its key and position.
     fn keyed(&self) -> impl Iterator<Item = (&str, i64, &PendingMessage)> {
         let taken = self.taken.iter();
         taken.filter_map(|(position, pending)| Some((pending.ordering_key.as_deref()?, *position, pending)))
@@ -125,11 +127,11 @@ impl<P: Pool> PendingTable<'_, P> {
         }
     }
 
-    /// Hands each key over to its next message. Gives back the messages of keys that another consumer has, and returns
-    /// these keys.
+    /// Hands each leased ordering key over to its next message, so that later dequeues can find that message. If
+    /// another consumer is already working on a key, releases our leases for it. Returns those contended keys.
     ///
-    /// A late commit or a retry can put a message in front of one that is being taken. Both consumers look only after
-    /// they have committed their leases, so at least one of them sees the other.
+    /// Two consumers can lease the same key if a late commit or a retry puts a message ahead of one that is being
+    /// dequeued. Both run this check only after committing their leases, so at least one of them sees the other.
     async fn hand_over(&self, group: &ConsumerGroup, round: &Round, bounds: Option<&Bounds>) -> Result<Vec<String>> {
         let mut leases: Vec<Lease> = Vec::new();
         let mut interrupted: Vec<Uuid> = Vec::new();
@@ -163,7 +165,8 @@ impl<P: Pool> PendingTable<'_, P> {
         let mut tx = self.db.begin_with(&self.db.setups.with_indexes).await?;
         self.db.remember_session(&mut tx).await?;
         let backlog = &self.state.groups.of(group).backlog;
-        // The statement that takes any message is expensive to plan and to start, so cheaper ones come first.
+        // The general dequeue statement is expensive to plan and start, so first try the probe and the cheaper
+        // statement for groups without ordering keys.
         let assumed_probe = backlog.lock().assumed_probe();
         let mut probe = match assumed_probe {
             Some(assumed_probe) => assumed_probe,
@@ -180,7 +183,8 @@ impl<P: Pool> PendingTable<'_, P> {
             round = self.lease_due(&mut tx, group, search).await?;
             backlog.lock().set_busy(!round.taken.is_empty());
         }
-        // With bounds, a sweep is slow, and surveys decide when it is due.
+        // While bounds are in use, the sweep for stale `is_behind` flags is slow, so the bounds survey schedules it
+        // instead.
         if probe.has_keys && search.bounds.is_none() {
             round.may_have_missed |= self.sweep(&mut tx, group).await?;
         }
@@ -205,7 +209,8 @@ impl<P: Pool> PendingTable<'_, P> {
         Ok(probe)
     }
 
-    /// Can lease nothing although messages are due.
+    /// The fast path for groups without ordering keys. It may lease nothing even though messages are due, in which case
+    /// the caller falls back to the general statement.
     async fn lease_without_keys(
         &self,
         tx: &mut PostgresTx<P>,
@@ -238,8 +243,8 @@ impl<P: Pool> PendingTable<'_, P> {
         Ok(round)
     }
 
-    /// Returns `false` if [`lease_due`](Self::lease_due) would find nothing. A glance also sees the messages that
-    /// another consumer is just taking.
+    /// Returns `false` if the expensive [`lease_due`](Self::lease_due) would find nothing. The probe alone can't tell,
+    /// because it also sees messages that another consumer has locked and is about to lease.
     async fn may_lease_due(
         &self,
         tx: &mut PostgresTx<P>,
@@ -271,7 +276,7 @@ impl<P: Pool> PendingTable<'_, P> {
             .bind_bounds(search.bounds.as_deref());
         let mut round = Round::default();
         let mut rows = tx.rows(query).await?;
-        // Each row repeats the summary.
+        // Every row repeats the summary columns, so read them from the first.
         let Some(summary) = rows.first_mut() else {
             return Ok(round);
         };
@@ -291,14 +296,17 @@ impl<P: Pool> PendingTable<'_, P> {
             let query = HintsArguments { scan_limit: scanned }.bind(self.group_query(&self.sql.take.set_hints, group));
             hinted = tx.value(query.bind_bounds(search.bounds.as_deref())).await?;
         }
-        // Setting hints locks messages, so another take may have passed over them.
+        // Retry if we hit the scan limit or set flags. Setting flags locks messages, so a concurrent dequeue may have
+        // skipped them.
         round.may_have_missed = scanned == search.scan_limit || hinted > 0;
-        // The next round looks past the messages that are still in its way.
+        // Extend the next round's scan by the number of scanned messages that remain unflagged, since it has to skip
+        // them again.
         search.scan_limit += (scanned - hinted).max(0);
         Ok(round)
     }
 
-    /// Continues the sweep unless it rests. Returns whether a first message had the hint.
+    /// Checks the next batch of ordering keys for a first message with a stale `is_behind` flag, if the sweep is due.
+    /// Returns whether it cleared any flag.
     pub(crate) async fn sweep(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<bool> {
         let backlog = &self.state.groups.of(group).backlog;
         let Some(first_key) = backlog.lock().start_sweep() else {

@@ -1,13 +1,15 @@
-//! SQL that asks the server's catalogs about the tables, for more than one part of the store.
+//! System catalog queries that several modules share.
 
 use inbox_core::SchemaVersion;
 
 use super::{Names, literal, regclass};
 
-/// The comment on a table, before the version. Unlike a row in another table, reading it needs no further privilege.
+/// The prefix of the table comment that stores the schema version. Unlike a row in a version table, a comment can be
+/// read without additional privileges.
 pub(crate) const VERSION_COMMENT: &str = "inbox-pattern schema ";
 
-/// Distinguishes a server from the one that replaced it.
+/// The server's start time in microseconds, which distinguishes a server from its replacement after a restart or
+/// failover.
 pub(crate) const SERVER_START: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint";
 
 pub(crate) const ROW_SECURITY_REMEDY: &str =
@@ -15,8 +17,8 @@ pub(crate) const ROW_SECURITY_REMEDY: &str =
 
 /// Returns a query for the schema version, which is NULL if the inbox is not set up.
 ///
-/// The comment only tells of newer versions. Known ones are recognized by their tables, because a dump can omit
-/// comments.
+/// The table comment is only used to detect newer versions. Known versions are recognized by their table structure,
+/// because a dump can omit comments.
 pub(crate) fn schema_version(names: &Names) -> String {
     format!(
         "SELECT CASE WHEN {saved} > {current} THEN {saved}
@@ -38,18 +40,20 @@ pub(crate) fn saved_version(table: &str) -> String {
     format!("substring(obj_description({table}, 'pg_class') FROM '^{VERSION_COMMENT}([0-9]{{1,9}})')::bigint")
 }
 
-/// Version 1 wrote a 1 or a 2 on the table of records if it had created that table.
+/// Returns a condition that holds if schema version 1 created the records table. That version wrote 1 or 2 into the
+/// table's comment.
 pub(crate) fn has_old_records(names: &Names) -> String {
     format!("{} <= 2", saved_version(&names.table))
 }
 
+/// Returns a condition that holds if the pending table has the `is_behind` column, which schema version 2 lacks.
 pub(crate) fn has_hint(names: &Names) -> String {
     let pending = regclass(&names.pending);
     format!("EXISTS (SELECT FROM pg_attribute WHERE attrelid = {pending} AND attname = 'is_behind')")
 }
 
-/// Returns the condition that the table of checkpoints is in the schema of the records. One that the `search_path`
-/// finds in another schema belongs to another inbox.
+/// Returns a condition that holds if the checkpoints table exists in the same schema as the records table. A
+/// checkpoints table elsewhere on the `search_path` belongs to another inbox.
 pub(crate) fn has_checkpoints(names: &Names) -> String {
     format!(
         "({} = {}) IS TRUE",
@@ -69,7 +73,8 @@ pub(crate) fn has_running_index(names: &Names) -> String {
     any_running_index(names, "indisvalid")
 }
 
-/// Returns a condition that is true if there is not even an invalid one, which `setup` would leave in place.
+/// Returns a condition that holds if the `running` index doesn't exist at all. An invalid index counts as existing,
+/// because `setup` would leave it in place.
 pub(crate) fn lacks_running_index(names: &Names) -> String {
     format!("NOT {}", any_running_index(names, "true"))
 }
@@ -83,10 +88,10 @@ fn any_running_index(names: &Names, condition: &str) -> String {
     )
 }
 
-/// Returns a query for those of the `tables` in which row security can hide rows from this role.
+/// Returns a query for the `tables` in which row-level security can hide rows from this role.
 ///
-/// Reads, updates and deletes skip rows in silence. Each needs a permissive policy that allows all rows, and no
-/// restrictive one that allows fewer. The role 0 is PUBLIC.
+/// `SELECT`, `UPDATE` and `DELETE` silently skip hidden rows. Each of these commands needs a permissive policy that
+/// allows all rows, and no restrictive policy that allows fewer. Role OID 0 is PUBLIC.
 pub(crate) fn with_hidden_rows(tables: &str) -> String {
     format!(
         "SELECT DISTINCT relation::text
@@ -101,16 +106,17 @@ pub(crate) fn with_hidden_rows(tables: &str) -> String {
     )
 }
 
-/// Returns an expression that changes whenever commits can have been lost. Every role may read its parts:
+/// Returns an expression for the timeline, a string that changes whenever commits may have been lost. Every role can
+/// read its components:
 ///
-/// | part | changes with |
+/// | Component | Changes after |
 /// | --- | --- |
-/// | the server's start | a restart, a failover, a restore of the files |
-/// | the end of the last recovery | the crash of one server process, after which the start stays the same |
-/// | the id of the database | a copy of the database that gets its name |
-/// | the files of both tables | a restore from a dump, which drops or truncates them |
+/// | server start time | a restart, a failover, or a file-level restore |
+/// | WAL position at the end of the last recovery | a backend crash, which leaves the start time unchanged |
+/// | database OID | replacing the database with a copy of the same name |
+/// | file nodes of both tables | restoring a dump, which drops or truncates the tables |
 ///
-/// Amazon Aurora rejects questions about the log.
+/// The WAL position is omitted on Amazon Aurora, which rejects that query.
 pub(crate) fn timeline(table_id: &str, records_id: &str) -> String {
     format!(
         "concat_ws(' ', {SERVER_START}, CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_last_wal_replay_lsn() END,
@@ -119,7 +125,8 @@ pub(crate) fn timeline(table_id: &str, records_id: &str) -> String {
     )
 }
 
-/// Returns a query for the schema in which the `search_path` would find the records, if the role could use it.
+/// Returns a query for a schema that has the records table, but that the `search_path` skips because the role lacks
+/// USAGE on it.
 pub(crate) fn skipped_schema(names: &Names) -> String {
     format!(
         "SELECT name FROM (

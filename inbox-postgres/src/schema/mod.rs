@@ -1,20 +1,20 @@
-//! The names of a store's tables and indexes, and how to quote text.
+//! The names of a store's tables and indexes, and SQL quoting helpers.
 
 pub(crate) mod catalog;
 
 use inbox_core::{Error, ErrorKind, Result, check_name};
 
-/// Names as they appear in SQL: quoted, and for tables with their schema.
+/// Object names, quoted for use in SQL. Table names are schema-qualified if a schema is set.
 #[derive(Clone)]
 pub(crate) struct Names {
     pub(crate) schema: Option<String>,
-    /// The table of records.
+    /// The records table.
     pub(crate) table: String,
-    /// The table of pending messages.
+    /// The pending messages table.
     pub(crate) pending: String,
-    /// The table of checkpoints.
+    /// The checkpoints table.
     pub(crate) checkpoints: String,
-    /// The name of the table of records, as it was set.
+    /// The name of the records table as configured, without quotes or schema.
     pub(crate) base: String,
 }
 
@@ -40,12 +40,12 @@ impl Names {
         Error::new(ErrorKind::Schema, message)
     }
 
-    /// Returns the name of the table of records without a schema.
+    /// Returns the quoted name of the records table, without its schema.
     pub(crate) fn bare_table(&self) -> String {
         quoted(&self.base)
     }
 
-    /// Returns the name of another table or a function without a schema.
+    /// Returns the quoted name of a related table or function, without its schema.
     pub(crate) fn bare_sibling(&self, suffix: &str) -> String {
         quoted(&sibling(&self.base, suffix))
     }
@@ -59,7 +59,8 @@ impl Names {
     }
 }
 
-/// Returns the unquoted name of a table or function that belongs to the records in `table`.
+/// Derives the unquoted name of a related table or function from the records table's name, such as `inbox_pending` from
+/// `inbox_events`.
 pub(crate) fn sibling(table: &str, suffix: &str) -> String {
     format!("{}_{suffix}", table.strip_suffix("_events").unwrap_or(table))
 }
@@ -75,12 +76,12 @@ fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Quotes text. With an E, backslashes have the same meaning whatever the server's settings are.
+/// Quotes a string literal. The `E'...'` syntax makes backslash escapes independent of the server's settings.
 pub(crate) fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
 }
 
-/// Returns an expression for the id of a table in the catalog, which is NULL if the table does not exist.
+/// Returns an expression for a table's OID, which is NULL if the table does not exist.
 pub(crate) fn regclass(table: &str) -> String {
     format!("to_regclass({})", literal(table))
 }

@@ -13,12 +13,14 @@ impl<P: Pool> Checkpoints for PostgresInbox<P> {
         self.checkpoint_table().read(group, prefix).await
     }
 
-    /// Does not wait for synchronous standbys. One that has the row also has all commits before it.
+    /// Does not wait for synchronous standbys. Replication is ordered, so a standby that has the checkpoint also has
+    /// every earlier commit.
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
         self.checkpoint_table().swap(group, swap).await
     }
 
-    /// Does not wait for the disk. The checkpoint that relies on the new time comes after it in the log.
+    /// Commits without waiting for the WAL flush. This is safe because any checkpoint that relies on the new timestamp
+    /// comes later in the WAL.
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
         self.checkpoint_table().redate(key, expected, new).await
     }
@@ -27,7 +29,8 @@ impl<P: Pool> Checkpoints for PostgresInbox<P> {
         self.upkeep().recorded_ids(group, ids).await
     }
 
-    /// Without the [index for purging](PostgresInbox::setup_sql), it reads at most 500,000 records, and never returns `false`.
+    /// If the table lacks the [purge index](PostgresInbox::setup_sql), reads at most 500,000 records, and returns an
+    /// error instead of `false` when it finds no processed message.
     async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
         self.upkeep().finds_processed(group).await
     }

@@ -19,8 +19,8 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
         Ok(claim)
     }
 
-    /// Takes one round trip if all messages are new, and usually two otherwise. One more guards the batch against a
-    /// handler's `COMMIT`.
+    /// Takes one round trip if all messages are new, and usually two otherwise. Protecting the batch against a
+    /// handler's own `COMMIT` takes one more.
     async fn try_claim_batch(
         &self,
         tx: &mut PostgresTx<P>,

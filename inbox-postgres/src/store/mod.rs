@@ -1,4 +1,5 @@
-//! [`PostgresInbox`]: puts the parts together. Each file here implements traits by calling them.
+//! [`PostgresInbox`], which ties the other modules together. Each submodule implements store traits by delegating to
+//! them.
 
 mod checkpoints;
 mod claim;
@@ -71,7 +72,7 @@ pub struct PostgresInbox<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature 
     pub(crate) longest_wait: Duration,
 }
 
-/// What the clones of a store share.
+/// The state shared by all clones of a store.
 pub(crate) struct Parts {
     pub(crate) records: Records,
     pub(crate) pending: PendingTableState,
@@ -80,7 +81,8 @@ pub(crate) struct Parts {
     pub(crate) churn: Mutex<ChurnWarning>,
 }
 
-// Only caches change here, and no answer depends on them. So the auto traits of a store depend only on those of its pool.
+// Only caches are mutated here, and no result depends on them. This impl ensures that a store's unwind safety depends
+// only on its pool type.
 impl RefUnwindSafe for Parts {}
 
 impl<P: Pool> PostgresInbox<P> {

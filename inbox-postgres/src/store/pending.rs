@@ -14,7 +14,7 @@ use crate::driver::{Pool, Transaction};
 use crate::pending::{CancelGuard, Cursor};
 use crate::transaction::PostgresTx;
 
-// Each method for batches runs one or two statements, however many messages there are.
+// Each batch method runs one or two statements, regardless of the number of messages.
 with_single_forms!(
     PostgresTx<P>,
     impl<P: Pool> Pending for PostgresInbox<P> {
@@ -133,7 +133,7 @@ with_single_forms!(
 );
 
 impl<P: Pool> PostgresInbox<P> {
-    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    /// Releases leases without counting their attempts. If `reason` is `None`, each message keeps its stored error.
     async fn give_back(
         &self,
         group: &ConsumerGroup,
@@ -145,11 +145,12 @@ impl<P: Pool> PostgresInbox<P> {
     }
 }
 
-/// Enqueues messages in a transaction that you began with your database driver. They go to the tables that the store's
-/// pool uses, whatever the transaction's `search_path` is.
+/// Enqueues messages in a transaction that you began with your database driver. The messages go to the tables that the
+/// store's pool uses, regardless of the transaction's `search_path`.
 ///
-/// A call that fails or is cancelled leaves no record without its message, or makes PostgreSQL reject the whole transaction.
-/// A commit after a cancellation stores the messages, or fails.
+/// A failed or cancelled call can't cause a record to be committed without its message: either the call leaves no such
+/// record, or PostgreSQL rejects the whole transaction. Committing after a cancellation either stores the messages or
+/// fails.
 #[async_trait]
 impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
     async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {

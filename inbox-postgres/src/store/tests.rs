@@ -1,4 +1,4 @@
-//! Keeps the statements, as the server gets them, in `tests/statements`. `UPDATE_EXPECT=1` writes these files again.
+//! Snapshot test of the rendered SQL in `tests/statements`. Run it with `UPDATE_EXPECT=1` to regenerate the snapshots.
 
 use std::fmt::{Debug, Write};
 
@@ -7,7 +7,8 @@ use expect_test::expect_file;
 use super::PostgresInbox;
 use crate::schema::catalog::{schema_version, skipped_schema};
 
-/// Writes each text under the path of its field. `Debug` finds them, so that no new statement is forgotten.
+/// Renders every string in `statements`, labeled with its field path. The strings are extracted from the `Debug`
+/// output, so new statements are included automatically.
 fn render(name: &str, statements: &dyn Debug) -> String {
     const INDENT: usize = 4;
     let mut rendered = String::new();

@@ -51,8 +51,8 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         tx.rollback().await
     }
 
-    /// Also fails if the role lacks a privilege that a consumer needs, if the driver does not understand the server's
-    /// errors, and while synchronous standbys are missing, because every commit would wait for them.
+    /// Also fails if the role lacks a privilege that consumers need, or if the driver can't interpret the server's
+    /// errors. Fails while too few synchronous standbys are connected, because every commit would block.
     async fn ready(&self) -> Result<()> {
         self.upkeep().ready().await
     }
@@ -78,7 +78,8 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     }
 
     fn can_begin_early(&self) -> bool {
-        // Declaring the guard takes a snapshot.
+        // Declaring the cursor that guards against a handler's `COMMIT` takes a snapshot, which a transaction that
+        // begins early must not have.
         !self.db.guard.is_declared()
     }
 
@@ -99,16 +100,16 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         Some(&mut tx.enqueues)
     }
 
-    /// Takes one round trip for a new message, and two for a duplicate. Waits for another open transaction with the
-    /// same message, whatever the wait policy is.
+    /// Takes one round trip for a new message, and two for a duplicate. If another open transaction has enqueued the
+    /// same message, waits for it regardless of the wait policy.
     async fn enqueue(&self, tx: &mut PostgresTx<P>, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         self.enqueue_batch(tx, &[(message, delay)]).await?.remove(0)
     }
 
     /// Takes one round trip, and one more if there are duplicates. Waits like [`enqueue`](Self::enqueue).
     ///
-    /// A batch of more than 30,000 messages or 16 MB takes more. If two such batches overlap, one can fail with
-    /// [`ErrorKind::Conflict`].
+    /// A batch of more than 30,000 messages or 16 MB takes additional round trips. If two batches of that size contain
+    /// the same messages, one of them can fail with [`ErrorKind::Conflict`].
     async fn enqueue_batch(
         &self,
         tx: &mut PostgresTx<P>,

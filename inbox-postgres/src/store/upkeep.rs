@@ -11,8 +11,8 @@ use super::PostgresInbox;
 use crate::driver::Pool;
 
 impl<P: Pool> PostgresInbox<P> {
-    /// Returns a script that does the same as [`Upkeep::setup`]: it creates the tables, or
-    /// migrates those of an older version. It can run any number of times.
+    /// Returns an SQL script equivalent to [`Upkeep::setup`], which creates the tables or migrates them from an older
+    /// version. The script is idempotent.
     ///
     /// Use it if the application's role may not create or change tables: run it as a privileged role, then grant the
     /// application's role SELECT, INSERT, UPDATE and DELETE on the new tables.
@@ -23,11 +23,12 @@ impl<P: Pool> PostgresInbox<P> {
 
 #[async_trait]
 impl<P: Pool> Upkeep for PostgresInbox<P> {
-    /// Creates the tables if they do not exist, and also the schema if one was set, or migrates those of an older
-    /// version. Then tries a claim, to report existing tables that are not suitable. The table of nats-outbox is
-    /// suitable. If the tables were moved without their sequence, restores the order of pending messages.
+    /// Creates any missing tables (and the schema, if one was set), or migrates them from an older version.
     ///
-    /// A role that may not create the table of checkpoints gets no error. Consumers then work without them.
+    /// Then runs a test claim to detect existing tables that are incompatible. A table created by nats-outbox is
+    /// compatible. If the tables were moved without their sequence, also restores the order of pending messages.
+    ///
+    /// It is not an error if the role may not create the checkpoints table. Consumers then run without checkpoints.
     async fn setup(&self) -> Result<()> {
         self.setup_with_progress(&|_| {}).await
     }
@@ -62,9 +63,9 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         self.upkeep().purge_step(purge).await
     }
 
-    /// In a minute with more than a thousand records, an age can be off by up to a minute. Returns
-    /// [`ErrorKind::Unsupported`](inbox_core::ErrorKind::Unsupported) if the table has no
-    /// [index for purging](PostgresInbox::setup_sql).
+    /// Ages can be off by up to a minute if more than a thousand records fall within the same minute. Returns
+    /// [`ErrorKind::Unsupported`](inbox_core::ErrorKind::Unsupported) if the table lacks the [purge
+    /// index](PostgresInbox::setup_sql).
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
         self.upkeep().record_ages(group).await
     }
@@ -77,12 +78,12 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         self.upkeep().count_old(group, older_than).await
     }
 
-    /// Reads the whole table if it has no [index for purging](PostgresInbox::setup_sql).
+    /// Scans the whole table if it lacks the [purge index](PostgresInbox::setup_sql).
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
         self.upkeep().groups().await
     }
 
-    /// Counts up to 500,000 records, and otherwise estimates their number from a sample of the table.
+    /// Counts exactly up to 500,000 records. Beyond that, estimates the count from a sample of the table.
     async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
         self.upkeep().count(group).await
     }

@@ -1,4 +1,4 @@
-//! [`Database`]: begins the transactions of handlers, and those for the store's own tasks.
+//! [`Database`] begins transactions, both for handlers and for the store's internal queries.
 
 use std::panic::RefUnwindSafe;
 use std::sync::atomic::AtomicBool;
@@ -15,47 +15,48 @@ use crate::driver::{Connection, Pool, Query, Row};
 use crate::error;
 use crate::schema::Names;
 
-/// Settings for transactions that change pending messages. A backlog grows faster than the table's statistics follow,
-/// and reading indexes in their order is right at every size.
+/// Planner settings that force index scans, for transactions that change pending messages. A backlog can grow faster
+/// than the table's statistics are updated, and an ordered index scan performs well at every table size.
 const PLAN_WITH_INDEXES: &str = "\
 SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off; \
 SET LOCAL plan_cache_mode = force_generic_plan";
 
-/// A pool, with all that a store needs to run transactions on it.
+/// A connection pool, plus the settings that a store needs to run transactions on it.
 #[derive(Clone)]
 pub(crate) struct Database<P> {
     pub(crate) pool: P,
     pub(crate) spares: Arc<Spares>,
     pub(crate) names: Arc<Names>,
     pub(crate) setups: Arc<Setups>,
-    /// The guard with which a handler's transaction begins.
+    /// The initial protection of a handler's transaction against the handler's own `COMMIT`.
     pub(crate) guard: Guard,
-    /// The idle limit for a task of the store itself.
+    /// The `idle_in_transaction_session_timeout` for the store's internal transactions.
     pub(crate) own_idle_limit: Duration,
     pub(crate) prepared: bool,
     pub(crate) chains_transactions: bool,
 }
 
-/// The statements after `BEGIN`. Each of the texts sets the savepoint `inbox`.
+/// The statements to run after `BEGIN`, for each kind of transaction. Every variant creates the `inbox` savepoint.
 pub(crate) struct Setups {
     for_handlers: String,
-    /// For a task of the store itself. Each of its statements sees what was committed before.
+    /// For internal transactions. Uses READ COMMITTED, so that each statement sees all earlier commits.
     pub(crate) read_committed: String,
-    /// For such a task that changes pending messages.
+    /// For internal transactions that change pending messages. Uses READ COMMITTED and forces index scans.
     pub(crate) with_indexes: String,
-    /// For one that reads indexes in their order, whatever the statistics say.
+    /// For internal transactions that must scan indexes in order, regardless of table statistics. Also disables
+    /// sorting.
     pub(crate) in_index_order: String,
     pub(super) server_limit: ServerLimit,
-    /// A statement that repeats the settings of the pool's connections.
+    /// A statement that applies the pooled connections' `search_path` and role to a connection outside the pool.
     pub(crate) session: OnceLock<String>,
 }
 
-// Only a cache changes here. So the auto traits of a store depend only on those of its pool.
+// Only caches are mutated here. This impl ensures that a store's unwind safety depends only on its pool type.
 impl RefUnwindSafe for Setups {}
 
 impl Setups {
     pub(crate) fn new(longest_wait: Duration) -> Self {
-        // PostgreSQL takes 0 for no timeout.
+        // Use at least 1 ms, because PostgreSQL treats 0 as no timeout.
         let lock_timeout = longest_wait.as_millis().clamp(1, i32::MAX as u128);
         let for_handlers = format!("SET LOCAL lock_timeout = {lock_timeout}; SAVEPOINT inbox");
         let read_committed = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {for_handlers}");
@@ -77,14 +78,15 @@ impl Setups {
         })
     }
 
-    /// The limit comes before the savepoint, because a failed statement would otherwise undo it.
+    /// Returns the statements to run after `BEGIN`. The idle timeout is set before the savepoint, because a failed
+    /// statement reverts any setting made after the savepoint.
     fn statements(&self, options: BeginOptions<'_>) -> String {
         let limit = options.idle_limit.map(|limit| self.server_limit.lower_to(limit));
         [&options.guard.begin(), &limit.unwrap_or_default(), options.setup].concat()
     }
 }
 
-/// How a transaction begins.
+/// Options for beginning a transaction.
 #[derive(Clone, Copy)]
 struct BeginOptions<'a> {
     guard: Guard,
@@ -92,11 +94,11 @@ struct BeginOptions<'a> {
     setup: &'a str,
 }
 
-/// A transaction, and whether its first request has inserted a record.
+/// A new transaction, and whether a claim sent together with `BEGIN` inserted a record.
 type Begun<P> = (PostgresTx<P>, bool);
 
 impl<P: Pool> Database<P> {
-    /// Begins a handler's transaction, and runs `claim` if that is possible in the same round trip.
+    /// Begins a handler's transaction. Also runs `claim` if the driver can do so in the same round trip.
     pub(crate) async fn begin_for_caller(&self, idle_limit: Option<Duration>, claim: Option<&str>) -> Result<Begun<P>> {
         let options = BeginOptions {
             guard: self.guard,
@@ -104,7 +106,8 @@ impl<P: Pool> Database<P> {
             setup: &self.setups.for_handlers,
         };
         let begun = match self.begin(options, claim).await {
-            // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
+            // The error may have come from the claim, so retry with only `BEGIN`. The caller then claims the message
+            // separately, and gets the claim's error there.
             Err(error) if claim.is_some() && error::code_of::<P::Connection>(&*error).is_some() => {
                 self.begin(options, None).await
             }
@@ -113,7 +116,7 @@ impl<P: Pool> Database<P> {
         begun.map_err(error::from_begin::<P::Connection>)
     }
 
-    /// Begins a transaction for a task of the store itself. `setup` must begin with one of the [`Setups`].
+    /// Begins an internal transaction. `setup` must start with one of the strings in [`Setups`].
     pub(crate) async fn begin_with(&self, setup: &str) -> Result<PostgresTx<P>> {
         let options = BeginOptions {
             guard: Guard::NoMessage,
@@ -161,7 +164,8 @@ impl<P: Pool> Database<P> {
         Ok((tx, true))
     }
 
-    /// Reads the server's idle limit inside the transaction, where a pooler cannot switch the connection.
+    /// Begins a transaction and refreshes the cached value of the server's idle timeout. We read the value inside the
+    /// transaction, where a pooler can't switch server connections.
     async fn begin_with_server_limit(
         &self,
         conn: &mut P::Connection,

@@ -1,4 +1,5 @@
-//! Begins a busy consumer's next transaction in the request of a commit, on the same connection.
+//! Transaction chaining: a busy consumer commits and begins its next transaction in one round trip, keeping its
+//! connection.
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +9,14 @@ use super::{Database, Guard, PostgresTx};
 use crate::driver::{Connection, Pool};
 use crate::error;
 
-/// A longer chain would gain little more.
+/// The maximum number of transactions in a chain. Longer chains gain little.
 const MAX_TRANSACTIONS: u32 = 16;
 
-/// Bounds the wait of those whom the pool does not see, such as other clients of PgBouncer.
+/// The maximum duration of a chain. This limits the delay for waiters that our pool can't see, such as other PgBouncer
+/// clients.
 const MAX_DURATION: Duration = Duration::from_millis(100);
 
-/// The transactions that a connection has had since it left the pool.
+/// Tracks how long a connection has been out of the pool, and how many transactions it has run.
 #[derive(Clone, Copy)]
 pub(super) struct Chain {
     began: Instant,
@@ -57,13 +59,14 @@ impl<P: Pool> Database<P> {
             ErrorKind::TransactionEnded | ErrorKind::OutcomeUnknown => {
                 tx.finish(Err(error), identity).await.map(|()| None)
             }
-            // A statement after the `COMMIT` may have failed.
+            // The error may come from a statement after `COMMIT`, so check whether the transaction really rolled back.
             _ => Err(tx.prove_rollback(error, identity).await),
         }
     }
 
     fn may_chain(&self, tx: &PostgresTx<P>) -> bool {
-        // Without an identity, nothing says whether there are standbys, or what became of a failed commit.
+        // Chaining requires the transaction's identity. Without it, we know neither whether the server has synchronous
+        // standbys, nor how to look up the outcome of a failed commit.
         let needs_no_standby = tx.identity.is_some_and(|identity| !identity.has_standbys);
         let is_plain_commit =
             needs_no_standby && tx.guard != Guard::Strict && !tx.broken && tx.enqueues.check().is_ok();

@@ -1,4 +1,5 @@
-//! Ends a transaction, and finds out what became of one that a handler has ended.
+//! Commits and rolls back transactions. If a handler has already ended the transaction, asks the server for its
+//! outcome.
 
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use super::{Identity, PostgresTx, replicas};
 use crate::driver::{Connection, Pool, Query};
 use crate::error;
 
-/// Rolls back, but leaves a transaction open. A pooler then also closes its own connection, whose server process has the stale
-/// statement.
+/// Rolls back a connection that has a stale prepared statement, but leaves a new transaction open. When we then
+/// disconnect, a pooler also closes its server connection, which is where the stale statement lives.
 const ROLLBACK_BEFORE_CLOSING: &str = "ROLLBACK TO SAVEPOINT inbox; ROLLBACK AND CHAIN";
 
 impl<P: Pool> PostgresTx<P> {
@@ -18,7 +19,8 @@ impl<P: Pool> PostgresTx<P> {
         if let Err(error) = self.enqueues.check() {
             return Box::pin(self.rollback()).await.and(Err(error));
         }
-        // A commit is never interrupted, because that would make it visible before the standbys have it.
+        // Clear the identity, so that `Drop` never interrupts the commit. Interrupting its wait would make the commit
+        // visible before the standbys have it.
         let identity = self.identity.take();
         let commit = self.guard.commit();
         let ended = if identity.is_some_and(|identity| identity.has_standbys) {
@@ -53,7 +55,8 @@ impl<P: Pool> PostgresTx<P> {
             .await
     }
 
-    /// Returns the connection to the pool if the transaction ended as planned. If it ended earlier, finds out how.
+    /// Handles the result of a commit or rollback. Returns the connection to the pool on success. If the transaction
+    /// had already ended, asks the server whether it committed.
     pub(super) async fn finish(mut self, ended: Result<()>, identity: Option<Identity>) -> Result<()> {
         match ended {
             Ok(()) if !self.broken => {
@@ -64,14 +67,16 @@ impl<P: Pool> PostgresTx<P> {
                 Ok(was_committed) => Err(error::from_early_end::<P::Connection>(error, was_committed)),
                 Err(cause) => Err(error::from_unknown_early_end::<P::Connection>(&error, cause)),
             },
-            // The error can also be a proxy's, or that of a statement after the commit.
+            // The server seems to have rejected the handler's changes. But the error could also come from a proxy, or
+            // from a statement after `COMMIT`, so verify the rollback.
             Err(error) if error.kind() == ErrorKind::Handler => Err(self.prove_rollback(error, identity).await),
             Err(error) if self.guard.is_declared() => Err(error::from_guarded_end(error)),
             ended => ended,
         }
     }
 
-    /// Returns the `error` of a commit if the server confirms that nothing is stored. Otherwise, the outcome is unknown.
+    /// Returns a failed commit's `error` unchanged if the server confirms that nothing was stored. Otherwise, converts
+    /// it to `OutcomeUnknown`.
     pub(super) async fn prove_rollback(&mut self, error: Error, identity: Option<Identity>) -> Error {
         match self.status(identity).await {
             Ok(status) if status.as_deref().is_none_or(|status| status == "aborted") => error,
@@ -79,8 +84,8 @@ impl<P: Pool> PostgresTx<P> {
         }
     }
 
-    /// Asks the server about this very transaction. A record would prove nothing: a failed statement frees the claims
-    /// at once, so another consumer may have written it.
+    /// Asks the server whether this specific transaction committed. Checking for the message's record would prove
+    /// nothing: a failed statement releases our claims immediately, so another consumer may have written that record.
     async fn was_committed(&mut self, identity: Option<Identity>) -> Result<bool, BoxError> {
         let Some(identity) = identity else { return Ok(false) };
         let is_committed = self.status(Some(identity)).await?.as_deref() == Some("committed");
@@ -90,7 +95,8 @@ impl<P: Pool> PostgresTx<P> {
         Ok(is_committed)
     }
 
-    /// Returns what became of the transaction, or `None` if it has claimed nothing. Fails if the connection is lost.
+    /// Returns the transaction's `txid_status`, or `None` if it has claimed nothing and so has no known id. Fails if
+    /// the connection is lost.
     async fn status(&mut self, identity: Option<Identity>) -> Result<Option<String>, BoxError> {
         self.conn().run("ROLLBACK; BEGIN").await?;
         let transaction = identity.map(|identity| identity.transaction);

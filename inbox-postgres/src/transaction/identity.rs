@@ -1,21 +1,22 @@
-//! [`Identity`], by which the store asks the server about one of its transactions.
+//! [`Identity`], which lets the store look up or interrupt one of its transactions on the server.
 
 use inbox_core::Result;
 
 use crate::connection::columns;
 use crate::driver::Row;
 
-/// A column that is not 0 if the server has synchronous standbys.
+/// A SQL expression that is nonzero if the server is configured with synchronous standbys.
 pub(crate) const HAS_STANDBYS: &str = "octet_length(current_setting('synchronous_standby_names'))::bigint";
 
-/// The three columns of an [`Identity`]. Statements that claim, settle or park return them, so they cost no round trip.
+/// The three columns of an [`Identity`]. Statements that claim, settle or park messages also return these columns,
+/// which avoids an extra round trip.
 pub(crate) const IDENTITY: &str = "\
 txid_current_if_assigned(), pg_backend_pid()::bigint, \
 octet_length(current_setting('synchronous_standby_names'))::bigint";
 
 columns! { identity_row { TRANSACTION, PROCESS, HAS_STANDBYS } }
 
-/// A transaction as the server knows it. A pooler can move a client to another process, so both numbers are needed.
+/// A transaction's id and backend PID. We need both, because a pooler can move a client to another backend.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Identity {
     pub(crate) transaction: i64,
@@ -24,13 +25,14 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Reads the first columns of `row` into `known`. Keeps an earlier identity, because a handler may have begun
-    /// another transaction since. A transaction that has written nothing has none.
+    /// Reads an identity from the first columns of `row` into `known`. An identity that is already known is kept,
+    /// because a handler may since have begun a different transaction. If the transaction hasn't written anything, it
+    /// has no id yet, and `known` stays `None`.
     pub(crate) fn remember(known: &mut Option<Self>, row: &mut Row) -> Result<()> {
         Self::remember_from(known, row, 0)
     }
 
-    /// The same for the columns from `first` on.
+    /// Like [`remember`](Self::remember), but the identity starts at column `first`.
     pub(crate) fn remember_from(known: &mut Option<Self>, row: &mut Row, first: usize) -> Result<()> {
         if let (None, Some(transaction)) = (&known, row.take(first + identity_row::TRANSACTION)?) {
             *known = Some(Self {

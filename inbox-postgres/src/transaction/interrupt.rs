@@ -1,7 +1,7 @@
-//! Stops a statement that a cancelled handler left running. The server does not notice a closed connection during a
-//! statement, so the transaction would keep its claims until the statement ends.
+//! Stops a statement that a cancelled handler left running. The server doesn't notice a closed connection while it
+//! executes a statement, so the transaction would hold its claims until the statement finished.
 //!
-//! It signals the server process from another connection, which works with every driver and pooler.
+//! We signal the backend from another connection, which works with every driver and pooler.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,13 +13,16 @@ use super::Identity;
 use crate::connection::{SingleQuery, Spares};
 use crate::driver::Query;
 
-/// How long a transaction gets to end by itself. Nearly all do, and a rollback then needs no second connection.
+/// How long to let a transaction end on its own before signaling its backend. Nearly all end in time, so a rollback
+/// rarely needs a second connection.
 const GRACE_PERIOD: Duration = Duration::from_millis(250);
 
-/// Selects the process `$1` only while it is in the transaction `$2`. The view omits the high bits of the number.
+/// Selects backend `$1`, but only while it is still in transaction `$2`. `backend_xid` has only the low 32 bits of the
+/// transaction id.
 const PROCESS: &str = "pg_stat_activity WHERE pid = $1 AND backend_xid::text = ($2 % 4294967296)::text";
 
-/// Cancels the transaction's statements, except for its rollback, until the future is dropped.
+/// Repeatedly cancels whichever statement the transaction is running, except for our own rollback. Runs until the
+/// future is dropped.
 pub(crate) async fn keep_cancelling(spares: &Spares, identity: Option<Identity>) -> Infallible {
     let Some(identity) = identity else {
         return std::future::pending().await;
@@ -34,7 +37,8 @@ pub(crate) async fn keep_cancelling(spares: &Spares, identity: Option<Identity>)
     }
 }
 
-/// Ends the server process of a closed connection in the background, if it is still in the transaction.
+/// Spawns a task that terminates the backend of a closed connection, if it is still in the transaction after the grace
+/// period.
 pub(crate) fn terminate_later(spares: Arc<Spares>, identity: Identity) {
     let Ok(runtime) = Handle::try_current() else { return };
     runtime.spawn(async move {
@@ -47,7 +51,7 @@ pub(crate) fn terminate_later(spares: Arc<Spares>, identity: Identity) {
 async fn signal(spares: &Spares, sql: String, identity: Identity) {
     const PROBLEM: &str = "cannot interrupt a transaction; it keeps its locks until its statement ends";
     let single = SingleQuery {
-        // The role that logged in may signal its own processes. A role that a hook of the pool has set may not.
+        // Switch back to the login role, which may signal its own backends. A role set by a pool hook may not.
         setup: "SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE",
         query: Query::unprepared(sql).bind(identity.process).bind(identity.transaction),
         end: "ROLLBACK",

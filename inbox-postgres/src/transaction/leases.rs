@@ -1,7 +1,8 @@
 //! Commits leases on a server with synchronous standbys.
 //!
-//! A publish or a step cannot be undone, so its message must be as durable as a commit. But if the caller gives up a
-//! waiting commit, the messages lose an attempt. So this commit fails instead of waiting for long, wherever it can.
+//! Publishing a message or running a pre-transaction step can't be undone, so the leased message must have reached the
+//! standbys first. But if the caller times out while the commit waits for them, each message loses an attempt. Wherever
+//! possible, this commit therefore fails fast instead of waiting.
 
 use inbox_core::{Error, ErrorKind, Result};
 
@@ -11,9 +12,11 @@ use crate::driver::{Pool, Query};
 use crate::error;
 
 impl<P: Pool> PostgresTx<P> {
-    /// Commits, and confirms that. After an error, the leases may be stored.
+    /// Commits, and waits until the synchronous standbys have the commit. The leases may be stored even if this returns
+    /// an error.
     pub(crate) async fn commit_leases(mut self) -> Result<()> {
-        // A role that sees the standbys' positions leaves the wait to the confirmation, which has a time limit.
+        // Fail early (NULL) if too few standbys are connected. If the role can read their WAL positions, commit locally
+        // and wait in the confirmation instead, which has a timeout.
         let prepare = format!(
             "SELECT CASE WHEN {} THEN NULL WHEN {CAN_READ_STANDBY_LSNS} AND {COMMITS_WAIT}
                  THEN set_config('synchronous_commit', 'local', true) ELSE '' END",
@@ -21,12 +24,13 @@ impl<P: Pool> PostgresTx<P> {
         );
         let prepared: Option<String> = self.value(Query::unprepared(prepare)).await?;
         if prepared.is_none() {
-            // This closes the connection, so that the next one can reach a new primary.
+            // Returning drops the transaction and closes its connection, so the next attempt can reach a new primary.
             return Err(Error::new(ErrorKind::Unavailable, NOT_CONFIRMED));
         }
         let commit = confirmed(self.guard.commit());
         let ended = P::end(self.conn(), &commit).await;
-        // The statements were the store's own, so an unknown code is a proxy's word for an outage.
+        // No handler ran in this transaction, so treat errors like those of `BEGIN`: an unrecognized code is a proxy
+        // reporting an outage.
         ended.map_err(error::from_begin::<P::Connection>)?;
         if !self.broken {
             self.conn.release();

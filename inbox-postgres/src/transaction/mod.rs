@@ -1,4 +1,4 @@
-//! [`PostgresTx`], an open transaction of the store. A [`Database`] begins it, and [`commit`] ends it.
+//! [`PostgresTx`], a transaction that the store began. [`Database`] begins it, and the [`commit`] module ends it.
 
 mod begin;
 mod chain;
@@ -30,11 +30,11 @@ pub(crate) use self::session::COPY_SESSION;
 use crate::connection::{Borrowed, Spares, rows, run_statements, single_row};
 use crate::driver::{Column, Connection, Pool, Query, Row};
 
-/// The server answers this even after a statement has failed.
+/// An empty statement, which the server accepts even in a failed transaction.
 const NO_STATEMENT: &str = ";";
 
-/// A connection that [keeps its buffers](Pool::KEEPS_BUFFERS) is closed after a request or a row of this size. Below it,
-/// opening another one would take longer than the transfer.
+/// If the driver [never shrinks its buffers](Pool::KEEPS_BUFFERS), we close a connection that has transferred a request
+/// or row of this size. For smaller transfers, reconnecting would take longer than the transfer itself.
 const MAX_BUFFER_BYTES: usize = 2 << 20;
 
 /// An open transaction on a connection from the store's pool. Handlers write their changes through it:
@@ -51,25 +51,26 @@ const MAX_BUFFER_BYTES: usize = 2 << 20;
 /// # Ok(()) }
 /// ```
 ///
-/// The transaction dereferences to a type of your database driver, such as sqlx's `PgConnection`. To set a savepoint
-/// with sqlx, call `begin` on it. **Do not send `COMMIT` or `ROLLBACK`**, because the store does that. If a handler
-/// sends one of them, the store returns [`ErrorKind::TransactionEnded`]. In a batch, and with
-/// [strict transactions](crate::Builder::strict_transactions), a `COMMIT` stores nothing and ends the connection.
+/// The transaction dereferences to your database driver's connection type, such as sqlx's `PgConnection`. To create a
+/// savepoint with sqlx, call `begin` on it. **Do not send `COMMIT` or `ROLLBACK`**, because the store does that. If a
+/// handler sends either, the store returns [`ErrorKind::TransactionEnded`]. In a batch, and with [strict
+/// transactions](crate::Builder::strict_transactions), a `COMMIT` stores nothing and terminates the connection.
 ///
-/// Dropping the transaction closes the connection, and the server then rolls back. If a message was claimed, this and a
-/// rollback also stop a statement that is still running.
+/// Dropping the transaction closes the connection, and the server then rolls back. Once a message has been claimed,
+/// dropping or rolling back the transaction also stops any statement that is still running.
 pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(feature = "sqlx"))] P: Pool> {
     conn: Borrowed<P>,
-    /// Known from the first claim until the transaction ends.
+    /// The transaction id and backend PID. Set from the first claim until the transaction ends.
     identity: Option<Identity>,
     guard: Guard,
     chain: Chain,
     spares: Arc<Spares>,
     /// Whether to close the connection after the transaction.
     broken: bool,
-    /// Whether a migration has outdated a statement that the server process has prepared.
+    /// Whether a migration has invalidated a prepared statement on this connection.
     is_stale: bool,
-    /// Whether anybody has had the connection since the beginning. Some drivers write through a shared reference.
+    /// Whether anyone has accessed the connection since the transaction began. This is atomic because some drivers run
+    /// statements through a shared reference.
     is_used: AtomicBool,
     pub(crate) enqueues: UnfinishedEnqueues,
 }
@@ -79,7 +80,8 @@ impl<P: Pool> PostgresTx<P> {
         self.run(NO_STATEMENT).await
     }
 
-    /// Notes that the transaction has claimed or settled this many more messages, and [guards](guard) a batch.
+    /// Records that the transaction has claimed or settled `count` more messages. Once it has more than one, declares
+    /// the [guard] cursor, which blocks a handler's own `COMMIT`.
     pub(crate) async fn add_messages(&mut self, count: usize) -> Result<()> {
         self.guard = match (self.guard, count) {
             (Guard::Declared | Guard::Strict, _) | (_, 0) => return Ok(()),
@@ -96,8 +98,8 @@ impl<P: Pool> PostgresTx<P> {
         self.is_used.load(Ordering::Relaxed)
     }
 
-    /// Undoes all statements, also a failed one. The transaction must have written nothing, for example because it was
-    /// [unused](Self::is_used).
+    /// Rolls back to the start of the transaction, which also recovers from a failed statement. Call this only if there
+    /// are no earlier writes to lose, for example because the transaction was [unused](Self::is_used).
     pub(crate) async fn start_over(&mut self) -> Result<()> {
         self.run("ROLLBACK TO SAVEPOINT inbox").await
     }
@@ -118,7 +120,8 @@ impl<P: Pool> PostgresTx<P> {
         self.close_if_broken(rows)
     }
 
-    /// Closes the connection after the transaction, if it would keep a large buffer in the pool.
+    /// Marks the connection for closing after the transaction, if this transfer would leave it with a large buffer that
+    /// the driver never frees.
     pub(crate) fn note_transfer(&mut self, bytes: impl FnOnce() -> usize) {
         self.broken |= P::KEEPS_BUFFERS && bytes() >= MAX_BUFFER_BYTES;
     }
@@ -129,7 +132,7 @@ impl<P: Pool> PostgresTx<P> {
         self.close_if_broken(result)
     }
 
-    /// Runs a query that always has a row.
+    /// Runs a query that always returns one row.
     pub(crate) async fn row(&mut self, query: Query<'_>) -> Result<Row> {
         single_row(self.rows(query).await?)
     }
@@ -139,22 +142,26 @@ impl<P: Pool> PostgresTx<P> {
         self.row(query).await?.take(0)
     }
 
-    /// Runs a query whose only row starts with the transaction's identity.
+    /// Runs a query whose single row starts with the [`IDENTITY`] columns, and remembers that identity.
     pub(crate) async fn row_with_identity(&mut self, query: Query<'_>) -> Result<Row> {
         let mut row = self.row(query).await?;
         Identity::remember(&mut self.identity, &mut row)?;
         Ok(row)
     }
 
-    /// Closes the connection after the transaction if `result` says that the server does not answer or is no longer the
-    /// primary, or that a handler may have left another role behind. The next attempt then uses another connection.
+    /// Marks the connection for closing after the transaction, so that the next attempt uses a different one, if
+    /// `result` is one of these errors:
+    ///
+    /// - `Unavailable`: the server is unresponsive or no longer the primary.
+    /// - `Denied`: a handler may have left the session with a different role.
     pub(crate) fn close_if_broken<T>(&mut self, result: Result<T>) -> Result<T> {
         self.broken |=
             matches!(&result, Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Denied));
         result
     }
 
-    /// Closes the connection after the transaction if it is stale, according to this cause of a handler's error.
+    /// Returns whether `cause`, from a handler's error, reports a stale prepared statement. If so, marks the connection
+    /// for closing after the transaction.
     pub(crate) fn close_if_stale(&mut self, cause: &(dyn StdError + 'static)) -> bool {
         let is_stale = P::Connection::is_stale(cause);
         self.is_stale |= is_stale;

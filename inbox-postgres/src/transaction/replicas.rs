@@ -1,11 +1,13 @@
 //! Waits for synchronous standbys.
 //!
-//! A commit can be visible on the primary before a standby has it: after a restart of the primary, or if someone
-//! cancelled its wait. In the second case, `COMMIT` even succeeds, with a warning that drivers hide. A failover would
-//! lose such a commit, so the store confirms its commits, its leases, and the records of duplicates.
+//! A commit can be visible on the primary before a standby has it, either after the primary restarts or if someone
+//! cancels the commit's wait. In the second case, `COMMIT` even succeeds, with a warning that drivers hide. A failover
+//! would lose that commit. The store therefore *confirms* that the standbys have its commits, its leases, and the
+//! records of any duplicates it reports.
 //!
-//! A role that may read the standbys' positions compares them with the primary's, which is proof. Any other role
-//! commits an empty transaction, which waits for everything before it, unless that wait is cancelled too.
+//! If the role can read the standbys' WAL positions, we compare them with the primary's, which is conclusive.
+//! Otherwise, we commit an empty transaction. That waits for all earlier commits to replicate, unless this wait is
+//! cancelled too.
 
 use inbox_core::store::internal::IDLE_MARGIN;
 use inbox_core::{Error, ErrorKind, Result};
@@ -15,12 +17,12 @@ use crate::connection::{SingleQuery, Spares, columns, rows, run_statements, sing
 use crate::driver::{Connection, Query};
 use crate::schema::catalog::SERVER_START;
 
-/// Whether this session's commits wait for standbys.
+/// A condition that holds if this session's commits wait for synchronous standbys.
 pub(crate) const COMMITS_WAIT: &str = "\
 (current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') NOT IN ('off', 'local') \
  AND NOT pg_is_in_recovery())";
 
-/// Whether this role may read the positions of the standbys.
+/// A condition that holds if this role can read the standbys' WAL positions.
 pub(crate) const CAN_READ_STANDBY_LSNS: &str = "pg_has_role('pg_read_all_stats', 'USAGE')";
 
 /// How many standbys a commit waits for: 2 for `ANY 2 (a, b, c)`, and 1 for a plain list.
@@ -28,15 +30,17 @@ pub(crate) const REQUIRED_STANDBYS: &str = "\
 coalesce(substring(lower(current_setting('synchronous_standby_names')) \
                    FROM '^[[:space:]]*(?:any|first)?[[:space:]]*([0-9]+)[[:space:]]*[(]')::int, 1)";
 
-/// A commit only waits if its transaction has written to the log. The store rolls this back to a savepoint, so readers
-/// of logical replication never get it.
+/// Writes a dummy WAL record, because a commit only waits for standbys if its transaction has written to the WAL. We
+/// roll the write back to a savepoint, so logical replication consumers never see it.
 const WRITE_TO_WAL: &str = "pg_logical_emit_message(true, 'inbox', '')";
 
 pub(super) const NOT_CONFIRMED: &str =
     "the synchronous standbys have not confirmed the latest commits; check that they are connected";
 
-/// A role that may not see the states of standbys counts all of them. Commits ask the same function. The view
-/// `pg_stat_replication` leaves out a sender without a session, such as a provider's background worker.
+/// Counts the connected synchronous standbys. If the role can't see `sync_state`, every standby is counted.
+///
+/// Like the confirmation after a commit, this calls `pg_stat_get_wal_senders` directly. The `pg_stat_replication` view
+/// omits WAL senders without a session, such as a hosting provider's background worker.
 const STANDBYS: &str = "SELECT count(*) FROM pg_stat_get_wal_senders() WHERE sync_state IS DISTINCT FROM 'async'";
 
 /// Returns an expression that is true if a commit would wait for a standby that is not connected.
@@ -44,9 +48,10 @@ pub(crate) fn lacks_standbys() -> String {
     format!("CASE WHEN {COMMITS_WAIT} THEN {REQUIRED_STANDBYS} > ({STANDBYS}) END")
 }
 
-/// Returns a block that waits until the standbys have all that is committed, or else makes the next commit wait for it.
+/// Returns a `DO` block that waits until the standbys have everything committed so far. If the role can't read their
+/// positions, the block instead writes to the WAL, so that the next commit waits.
 ///
-/// The view `pg_stat_replication` would not show a standby that connects during the transaction.
+/// The block avoids the `pg_stat_replication` view, which wouldn't show a standby that connects during the transaction.
 pub(crate) fn confirmation() -> String {
     format!(
         "DO $$ DECLARE target pg_lsn; BEGIN
@@ -63,7 +68,7 @@ pub(crate) fn confirmation() -> String {
     )
 }
 
-/// Extends statements that end with `COMMIT`, so that they confirm the commit in the same round trip.
+/// Extends `commit`, whose last statement is `COMMIT`, to also wait for the standbys in the same round trip.
 pub(crate) fn confirmed(commit: &str) -> String {
     format!(
         "{commit} AND CHAIN; SAVEPOINT confirm; {}; ROLLBACK TO confirm; RELEASE confirm; COMMIT",
@@ -73,7 +78,7 @@ pub(crate) fn confirmed(commit: &str) -> String {
 
 columns! { server_row { COMMITS_WAIT, CAN_READ_STANDBY_LSNS, STARTED_AT } }
 
-/// Waits until everything that `conn` has seen of other transactions is as durable as a commit.
+/// Waits until the synchronous standbys have every commit that `conn` has seen so far.
 pub(crate) async fn confirm<C: Connection>(spares: &Spares, conn: &mut C) -> Result<()> {
     let ask = format!("SELECT {COMMITS_WAIT}::text, {CAN_READ_STANDBY_LSNS}::text, {SERVER_START}");
     let mut row = single_row(rows(conn, Query::unprepared(ask)).await?)?;
@@ -85,7 +90,8 @@ pub(crate) async fn confirm<C: Connection>(spares: &Spares, conn: &mut C) -> Res
     }
 }
 
-/// Commits an empty transaction on another connection, which must lead to the same server.
+/// Waits for the standbys by committing an empty transaction on a spare connection. Fails if that connection reaches a
+/// different server, which we detect by comparing its start time with `server`.
 async fn commit_on(spares: &Spares, server: i64) -> Result<()> {
     let setup = format!(
         "{}; SET LOCAL synchronous_commit = on; SET LOCAL lock_timeout = '1s'; SELECT pg_advisory_xact_lock({}); \

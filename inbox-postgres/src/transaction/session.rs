@@ -1,4 +1,5 @@
-//! What the pool's sessions see, and how a spare connection gets to see the same.
+//! Reads the schema version and session settings through pooled connections, and applies those settings to spare
+//! connections outside the pool.
 
 use std::time::Duration;
 
@@ -9,17 +10,18 @@ use crate::connection::{Borrowed, SingleQuery};
 use crate::driver::{Pool, Query, Row};
 use crate::schema::catalog::{schema_version, skipped_schema};
 
-/// How long an urgent query waits for the pool before it uses the spare connection.
+/// How long an urgent query waits for a pooled connection before it falls back to a spare connection.
 const POOL_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Returns a statement that gives another transaction the same tables and privileges as this one.
+/// A query that generates a statement for copying this session's `search_path` and role to another transaction.
 pub(crate) const COPY_SESSION: &str = "\
 SELECT format('SELECT set_config(''search_path'', %L, true), set_config(''role'', %L, true)',
               current_setting('search_path'), current_setting('role'))";
 
 impl<P: Pool> Database<P> {
-    /// Notes the settings of a connection from the pool before the first lease. Hooks of the pool may have set them,
-    /// and not all of those can run on a spare connection.
+    /// Caches a pooled connection's `search_path` and role, so that lease renewals on a spare connection can use them.
+    /// Pool hooks may have set these, and not all hooks can run on a spare connection. Call this before the first
+    /// lease.
     pub(crate) async fn remember_session(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if self.setups.session.get().is_none() {
             let statement = tx.value(Query::unprepared(COPY_SESSION)).await?;
@@ -29,7 +31,8 @@ impl<P: Pool> Database<P> {
     }
 
     pub(crate) async fn version(&self, tx: &mut PostgresTx<P>) -> Result<Option<SchemaVersion>> {
-        // Programs read the version at their start, before `enqueue` may need a spare connection.
+        // Applications check the version at startup, so this caches the settings before `enqueue` can need a spare
+        // connection.
         self.remember_session(tx).await?;
         let number: Option<i64> = tx.value(self.query(schema_version(&self.names))).await?;
         if number.is_none() {
@@ -43,7 +46,8 @@ impl<P: Pool> Database<P> {
         version.ok_or_else(|| self.names.tables_missing())?.require_current()
     }
 
-    /// Fails if the tables only seem to be missing. `setup` would create others, in which every message is new.
+    /// Fails if the tables only appear to be missing because the role lacks USAGE on their schema. Otherwise `setup`
+    /// would create a second set of tables, in which every message would be new.
     async fn require_usable_schema(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if self.names.schema.is_some() {
             return Ok(()); // The server reports that itself.
@@ -56,7 +60,7 @@ impl<P: Pool> Database<P> {
         Err(Error::new(ErrorKind::Denied, message))
     }
 
-    /// Like [`run`](Self::run), but does not wait for an exhausted pool.
+    /// Like [`run`](Self::run), but falls back to a spare connection if the pool is exhausted.
     pub(crate) async fn run_urgently(&self, query: Query<'_>) -> Result<Vec<Row>> {
         let setup = self.setups.server_limit.lower_to(self.own_idle_limit) + &self.setups.with_indexes;
         let mut single = SingleQuery {

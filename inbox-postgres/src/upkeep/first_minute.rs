@@ -1,7 +1,9 @@
-//! Finds the minute in which a group's records begin, without passing purged records again and again.
+//! Finds the minute of a group's oldest remaining record, without rescanning the index entries of purged records each
+//! time.
 //!
-//! While a backup holds a snapshot, the index for purging keeps them. Records can still turn up before a known minute, such as
-//! that of a discarded dead letter. So the search starts from the beginning whenever that is cheap, and otherwise now and then.
+//! While a long-lived snapshot (such as a backup) is open, the purge index keeps those entries, so we cache the minute
+//! and resume from it. Purgeable records can still appear before the cached minute, for example when a dead letter is
+//! discarded. We therefore scan from the start of the index whenever that is cheap, and periodically otherwise.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,23 +17,26 @@ use crate::pending::Cooldown;
 use crate::pending::sql::bounds::oldest_xid_row;
 use crate::transaction::PostgresTx;
 
-/// A search from the beginning that takes longer has passed many rows.
+/// A scan from the start of the index that takes this long has skipped many rows, so its result is worth caching.
 const SLOW_SEARCH: Duration = Duration::from_millis(20);
 
-/// Only for the groups whose search is slow.
+/// The cached first minute per group. Only groups whose scan was slow have an entry.
 #[derive(Default)]
 pub(crate) struct FirstMinutes(Mutex<HashMap<ConsumerGroup, CachedMinute>>);
 
 struct CachedMinute {
     minute: i64,
-    /// A restore brings older records back.
+    /// The cached minute is only valid while the timeline is unchanged, because a restore brings older records back.
     timeline: String,
     cooldown: Cooldown,
 }
 
 impl<P: Pool> Maintenance<'_, P> {
-    /// Returns the minute from which to look for records without a pending message, or `None` for the beginning. It needs a
-    /// connection of its own, and fails only in an outage, because a role may lack the privileges for it.
+    /// Returns the minute at which to start scanning for purgeable records (those without a pending message), or `None`
+    /// to scan from the start of the index.
+    ///
+    /// Acquires its own connection. Only an outage is returned as an error, because the role may lack the privileges
+    /// for this optimization.
     pub(crate) async fn first_minute(&self, group: &ConsumerGroup) -> Result<Option<i64>> {
         let mut tx = self.db.begin_in_index_order().await?;
         match self.find_first_minute(&mut tx, group).await {

@@ -45,7 +45,8 @@ impl<P: Pool> Maintenance<'_, P> {
         self.ages_from(group, self.first_minute(group).await?).await
     }
 
-    /// The search for the oldest record would pass those of the whole backlog, so it begins where there are none.
+    /// Returns the age of the group's newest record. The query also looks for the oldest processed record, which would
+    /// scan the whole backlog, so we start that search far in the future.
     pub(crate) async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
         const MINUTE_IN_YEAR_9999: i64 = 4_223_000_000;
         Ok(self.ages_from(group, Some(MINUTE_IN_YEAR_9999)).await?.newest)
@@ -77,7 +78,7 @@ impl<P: Pool> Maintenance<'_, P> {
     pub(crate) async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
         let mut groups = BTreeSet::new();
         for mut row in self.db.run(self.db.query(&self.state.lookups.groups)).await? {
-            // Other programs may have written names that are not valid here.
+            // Skip names that aren't valid consumer groups, which other applications may have written.
             groups.extend(ConsumerGroup::new(row.take::<String>(0)?));
         }
         Ok(groups.into_iter().filter(|group| !group.is_internal()).collect())
@@ -135,7 +136,8 @@ impl<P: Pool> Maintenance<'_, P> {
     }
 }
 
-/// Returns an age in microseconds, or `None` if PostgreSQL has no time that long ago. It has none before 4713 BC.
+/// Converts an age to microseconds. Returns `None` if it reaches back too far for PostgreSQL, whose timestamps start in
+/// 4713 BC.
 pub(crate) fn micros(age: Duration) -> Option<i64> {
     const OLDEST: i64 = 6_000 * 365 * 24 * 60 * 60 * 1_000_000;
     i64::try_from(age.as_micros()).ok().filter(|age| *age <= OLDEST)

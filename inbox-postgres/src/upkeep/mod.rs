@@ -1,4 +1,4 @@
-//! Sets up and checks the tables, and looks up and purges records.
+//! Maintenance: table setup, health checks, record lookups and purging.
 
 mod check;
 mod first_minute;
@@ -18,10 +18,10 @@ use crate::pending::PendingTable;
 use crate::schema::Names;
 use crate::transaction::Database;
 
-/// What the clones of a store share for their upkeep: the statements, and what earlier calls have found.
+/// The maintenance statements and cached results shared by all clones of a store.
 pub(crate) struct UpkeepState {
     pub(crate) setup: sql::setup::SetupSql,
-    /// Installs the SQL functions, if the application has asked for them.
+    /// The setup step that installs the SQL functions, if the application has enabled them.
     pub(crate) functions: Option<sql::setup::Step>,
     pub(crate) access: sql::access::AccessSql,
     pub(crate) positions: sql::positions::PositionsSql,
@@ -49,14 +49,14 @@ impl UpkeepState {
         }
     }
 
-    /// Returns all steps of the setup, for a database client.
+    /// Returns all setup steps as a SQL script that can be run with a database client.
     pub(crate) fn script(&self) -> String {
         let functions = self.functions.as_ref().map(sql::setup::Step::for_script);
         self.setup.script.clone() + &functions.unwrap_or_default()
     }
 }
 
-/// The operations of the upkeep. They reach all tables.
+/// The maintenance operations, with access to all of the store's tables.
 pub(crate) struct Maintenance<'s, P> {
     pub(crate) db: &'s Database<P>,
     pub(crate) records: &'s Records,

@@ -1,5 +1,5 @@
-//! Notices that the sequence for positions is behind the table. Logical replication copies rows, but not the state of
-//! sequences, so new messages would overtake those that were moved.
+//! Detects that the sequence for the pending table's `position` column is behind the table's rows. Logical replication
+//! copies rows but not sequence values, so new messages would overtake the replicated ones.
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{Health, Result};
@@ -8,11 +8,12 @@ use super::Maintenance;
 use crate::driver::{Pool, Query};
 use crate::transaction::PostgresTx;
 
-/// How many messages `check` looks at. No index helps, and it has to be fast.
+/// The maximum number of messages that `check` scans. No index supports this query, and the check has to be fast.
 const MAX_CHECKED: i64 = 100_000;
 
 impl<P: Pool> Maintenance<'_, P> {
-    /// Looks at no more than `limit` messages. Roll back `tx` afterwards.
+    /// Returns whether an existing message has a position that the sequence hasn't reached. Scans at most `limit`
+    /// messages. This inserts a dummy row, so roll back `tx` afterwards.
     pub(crate) async fn is_sequence_behind(&self, tx: &mut PostgresTx<P>, limit: Option<i64>) -> Result<bool> {
         let query = Query::unprepared(&self.state.positions.are_ahead);
         tx.value(query.bind(Uuid::new_v4()).bind(limit)).await

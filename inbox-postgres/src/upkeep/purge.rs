@@ -1,8 +1,9 @@
-//! Deletes old records in steps, each of which continues where the last one has ended.
+//! Deletes old records in steps, each of which resumes where the previous step ended.
 //!
-//! The index for purging leads to a minute, but not to a place within it. Each step would have to pass all records of the
-//! minute that earlier steps have kept or deleted. But the records of a busy minute lie close together in the table. So
-//! steps follow them there, and return to the index when they run out. The index finds whatever they have missed.
+//! The purge index has one-minute resolution, so an index scan can't resume in the middle of a minute. Each step would
+//! rescan all entries of that minute that earlier steps kept or deleted. But the records of a busy minute are
+//! physically close together, so steps continue through the table by `ctid`, and return to the index when they find no
+//! more. The index scan picks up anything they missed.
 
 use inbox_core::{Purge, PurgeCursor, Purged, Result};
 
@@ -13,14 +14,15 @@ use crate::connection::single_row;
 use crate::driver::{Pool, Query};
 use crate::transaction::PostgresTx;
 
-/// Where a step begins.
+/// Where the next purge step starts. This is the decoded form of a [`PurgeCursor`].
 #[derive(Clone, Copy)]
 enum Next {
-    /// At the pending messages, and then at the oldest record. The number shows the caller that the purge advances.
+    /// Delete expired pending rows, and then start at the oldest record. `round` only makes the cursor change, which
+    /// shows the caller that the purge is making progress.
     Start { round: u128 },
-    /// In the index, at the beginning of a minute.
+    /// Scan the purge index from the start of `minute`.
     Index { minute: i64 },
-    /// In the table, after a record of a minute.
+    /// Scan the table for records from `minute`, starting after the given `ctid`.
     Table { minute: i64, after: Ctid },
 }
 
@@ -54,7 +56,7 @@ impl From<PurgeCursor> for Next {
     }
 }
 
-/// A `ctid`. The rows of a block count from 1.
+/// A row's physical location in a table. Row numbers within a block start at 1.
 #[derive(Clone, Copy)]
 struct Ctid {
     block: u32,
@@ -76,7 +78,7 @@ impl Ctid {
     }
 }
 
-/// The arguments of all statements of a step.
+/// The arguments that all statements of a purge step share.
 #[derive(Clone, Copy)]
 struct Step<'a> {
     group: &'a str,
@@ -134,7 +136,8 @@ impl<P: Pool> Maintenance<'_, P> {
                 let first_minute = first_minute.filter(|_| messages == 0);
                 let (removed, next) = self.purge_by_index(&mut tx, step, first_minute, scan_limit).await?;
                 let is_unfinished = step.is_full(messages as u64) && (purge.follows_cursors || removed > 0);
-                // The records of further discarded messages can be anywhere.
+                // If more discarded messages remain, start over next time, because their records can be anywhere in the
+                // index.
                 let again = Next::Start {
                     round: round.wrapping_add(1),
                 };
@@ -154,7 +157,7 @@ impl<P: Pool> Maintenance<'_, P> {
         tx.value(Query::unprepared(&self.state.purge.has_index)).await
     }
 
-    /// Leaves it to the server to find old records, and has no cursor.
+    /// Deletes one step's worth of old records without a cursor, and lets the planner choose how to find them.
     async fn purge_anywhere(&self, step: Step<'_>) -> Result<Purged> {
         let mut tx = self.db.begin_read_committed().await?;
         tx.rows(step.query(&self.state.purge.pending)).await?;
@@ -190,7 +193,8 @@ impl<P: Pool> Maintenance<'_, P> {
         minute: i64,
         after: Ctid,
     ) -> Result<(u64, Option<Next>)> {
-        // A block has room for about 130 records, so this is enough for a group that writes a thirtieth of them.
+        // Limit the scan to a range of blocks. A block holds about 130 records, so the range fills a step as long as
+        // the group wrote at least one record in 30.
         let end = Ctid {
             block: after.block.saturating_add(2 + step.size / 4),
             row: 0,

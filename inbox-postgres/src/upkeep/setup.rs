@@ -14,18 +14,19 @@ use crate::driver::{Connection, Pool, Query};
 use crate::error;
 use crate::transaction::PostgresTx;
 
-/// Other statements queue up behind one that waits to change a table. So a step waits briefly, lets them pass, and
-/// tries again for longer. The longest wait exceeds the second after which an automatic vacuum gives way.
+/// The range of lock timeouts for a setup step. Other queries queue behind DDL that is waiting for a table lock, so a
+/// step waits briefly, backs off to let them through, and retries with a doubled timeout. The maximum exceeds the one
+/// second after which autovacuum yields its lock.
 const MIN_LOCK_WAIT: Duration = Duration::from_millis(50);
 const MAX_LOCK_WAIT: Duration = Duration::from_millis(1_500);
 
-/// How long a step tries to get its locks.
+/// How long a setup step keeps retrying for its locks without making progress.
 const STEP_TIMEOUT: Duration = Duration::from_mins(1);
 const INDEX_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Progress<'a> = &'a (dyn Fn(SetupProgress) + Send + Sync);
 
-/// What one transaction has done of a step.
+/// The progress that one transaction made on a setup step.
 enum Advance {
     Rows(u64),
     Finished,
@@ -55,7 +56,7 @@ impl<P: Pool> Maintenance<'_, P> {
             self.complete(&self.state.positions.repair, STEP_TIMEOUT, progress)
                 .await?;
         }
-        // The store works without these two.
+        // The checkpoints table and the `running` index are optional, so setup can succeed without them.
         if !has_checkpoints && let Err(error) = self.complete(&sql.create_checkpoints, STEP_TIMEOUT, &|_| {}).await {
             if error.is_retryable() {
                 return Err(error);
@@ -115,9 +116,11 @@ impl<P: Pool> Maintenance<'_, P> {
         Ok(())
     }
 
-    /// Waits for other processes that are setting up, and returns a transaction if the step is then still needed.
+    /// Takes the advisory lock that serializes setup across processes. Returns the transaction if the step is still
+    /// needed at that point.
     async fn begin_if_needed(&self, step: &Step, lock_wait: Duration) -> Result<Option<PostgresTx<P>>> {
-        // Reading any table makes the session notice tables that were created while it waited.
+        // The dummy read of `pg_class` refreshes the session's catalog cache, so that it sees tables created while it
+        // waited for the lock.
         let setup = format!(
             "{}; SET LOCAL lock_timeout = '1min'; SELECT pg_advisory_xact_lock({SETUP_LOCK}); \
              SELECT FROM pg_class LIMIT 0; SET LOCAL lock_timeout = {}",

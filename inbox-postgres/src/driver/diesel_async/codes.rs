@@ -1,18 +1,18 @@
-//! The SQLSTATE of an error.
+//! Determines the SQLSTATE of a Diesel error.
 //!
-//! Diesel 2.4 reports it. Diesel 2.3 keeps only a kind for a few codes, and the text. So with that version alone, the store must
-//! read PostgreSQL's English texts, and refuses a server that speaks another language.
+//! Diesel 2.4 exposes the code. Diesel 2.3 only keeps the message, and an error kind for a few codes. With 2.3, we
+//! infer the code from PostgreSQL's English messages, and reject a server that uses another language.
 
 use diesel::result::{DatabaseErrorInformation, DatabaseErrorKind};
 
 type Information = dyn DatabaseErrorInformation + Send + Sync;
 
-/// `internal_error`. The store believes no error with this code to be temporary, and lets the server prove what became of a
-/// commit.
+/// The code for unrecognized messages (`internal_error`). The store never treats it as transient, and if a commit fails
+/// with it, asks the server whether the transaction committed.
 const UNKNOWN: &str = "XX000";
 
-/// The beginning and the end of a text, and its code. The first match counts. The middle is ignored, because it can contain a
-/// user's data.
+/// Maps a message's prefix and suffix to its SQLSTATE. The first match wins. The middle of a message is ignored,
+/// because it can contain user data.
 const TEXTS: &[(&str, &str, &str)] = &[
     ("deadlock detected", "", "40P01"),
     ("canceling statement due to lock timeout", "", "55P03"),
@@ -62,7 +62,7 @@ const TEXTS: &[(&str, &str, &str)] = &[
     ("unrecognized configuration parameter ", "", "42704"),
 ];
 
-/// Returns `None` if the error is not the server's.
+/// Returns the error's SQLSTATE, or `None` if the error didn't come from the server.
 pub(super) fn of(kind: DatabaseErrorKind, error: &Information) -> Option<String> {
     match report(error) {
         Report::Code(code) => code,
@@ -101,7 +101,8 @@ impl<T: ToString> From<Option<T>> for Report {
     }
 }
 
-/// No feature tells the version of diesel. But the compiler prefers diesel's own method, if it has one, to that of this trait.
+/// A fallback `sqlstate` method for Diesel 2.3. We can't detect Diesel's version with `cfg`, but method resolution
+/// prefers Diesel's own `sqlstate` over this one if it exists.
 #[allow(dead_code, reason = "only diesel 2.3 needs it")]
 trait WithoutCodes {
     fn sqlstate(&self) -> Report {

@@ -1,4 +1,5 @@
-//! What all versions of sqlx share. The module of each version includes this file, and provides the names of its own crates.
+//! Code shared by all supported sqlx versions. Each version's module includes this file and supplies the imports from
+//! that version's crates.
 
 use std::error::Error as StdError;
 
@@ -32,7 +33,8 @@ impl Pool for PgPool {
         self.is_closed()
     }
 
-    /// sqlx does not say whether somebody waits, but nobody does while a connection is free.
+    /// sqlx doesn't expose whether a task is waiting for a connection, but none can be while a connection is idle or
+    /// the pool can still grow.
     fn allows_chain(&self) -> bool {
         let can_grow = self.size() < self.options().get_max_connections();
         (can_grow || self.num_idle() > 0) && !self.is_closed()
@@ -52,18 +54,19 @@ impl Pool for PgPool {
 
     async fn begin(conn: &mut Self::Connection, setup: &str) -> Result<(), BoxError> {
         let guard = conn.begin_with(trusted(format!("BEGIN; {setup}"))).await?;
-        // sqlx counts this transaction on the connection, so that `begin` in a handler sets a savepoint. sqlx's guard
-        // would return the connection to the pool in any state, so the store takes over from it.
+        // Beginning through sqlx makes it track the transaction, so that a handler's `begin` creates a savepoint. We
+        // leak sqlx's guard and end the transaction ourselves, because the guard would let the connection return to the
+        // pool in any state.
         std::mem::forget(guard);
         Ok(())
     }
 
     async fn end(conn: &mut Self::Connection, statements: &str) -> Result<(), BoxError> {
         conn.run(&format!("{statements} AND CHAIN")).await?;
-        // Otherwise, they would keep the size of the largest statement, which can be a handler's.
+        // Without this, the buffers would stay as large as the largest statement, which may have been a handler's.
         conn.shrink_buffers();
-        // sqlx still counts the transaction. The pool sends the queued ROLLBACK when it tests the returned
-        // connection. Because of AND CHAIN, there is an empty transaction that this ROLLBACK can end.
+        // sqlx still considers the transaction open, so queue a `ROLLBACK`, which the pool sends when it pings the
+        // returned connection. `AND CHAIN` above left an empty transaction for that `ROLLBACK` to end.
         while conn.is_in_transaction() {
             queue_rollback(conn).await;
         }
@@ -75,7 +78,8 @@ impl Pool for PgPool {
     }
 }
 
-/// Returns a pool with the same options, unless `pool` is closed. Only a pool runs the hook `after_connect`.
+/// Returns a single-connection pool with the same options, or `None` if `pool` is closed. We need a pool because a
+/// plain connection wouldn't run the application's `after_connect` hook.
 fn pool_of_one(pool: &PgPool) -> Option<PgPool> {
     let options = pool.options().clone().min_connections(0).max_connections(1);
     (!pool.is_closed()).then(|| options.connect_lazy_with((*pool.connect_options()).clone()))
@@ -97,9 +101,9 @@ impl Listener for Listening {
 
 impl Connection for PgConnection {
     async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
-        // Each row is converted while it is in the processor's cache, and the driver can use its buffer again.
+        // Convert each row as it arrives, while it is still in the CPU cache. This also lets sqlx reuse its buffer.
         let rows = prepare(&query).try_map(|row| read(&row)).fetch_all(&mut *self).await?;
-        // The store does not see the end of the application's own transactions.
+        // Shrink the buffers now, because this may be an application's transaction, whose end the store never sees.
         if query.size() >= LARGE_QUERY_BYTES {
             self.shrink_buffers();
         }
@@ -147,7 +151,7 @@ fn prepare<'q>(query: &'q Query<'_>) -> SqlxQuery<'q, Postgres, PgArguments> {
 pub(in crate::driver) fn read(row: &PgRow) -> Result<Row, Error> {
     let value = |column: &PgColumn| -> Result<Value<'static>, Error> {
         let index = column.ordinal();
-        // sqlx need not check a type again.
+        // We match on the column type here, so sqlx's own type check can be skipped.
         Ok(match column.type_info().name() {
             "UUID" => Value::Uuid(row.try_get_unchecked(index)?),
             "INT8" => Value::BigInt(row.try_get_unchecked(index)?),

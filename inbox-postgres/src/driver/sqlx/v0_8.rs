@@ -28,5 +28,6 @@ fn queue_rollback(conn: &mut PgConnection) -> Ready<()> {
     ready(())
 }
 
-/// This version cannot tell whether it has prepared a statement, so each enqueue guards itself against a cancellation.
+/// sqlx 0.8 can't tell us whether a statement is already prepared, so every enqueue pays the extra round trips that
+/// protect against cancellation.
 impl Transaction for SqlxTransaction<'_, Postgres> {}

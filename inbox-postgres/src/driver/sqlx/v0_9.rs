@@ -17,14 +17,16 @@ use crate::driver::Transaction;
 #[path = "any_version.rs"]
 pub(in crate::driver) mod any_version;
 
-/// sqlx refuses this statement inside a transaction, and its guard then queues a `ROLLBACK`.
+/// Queues a `ROLLBACK` indirectly: sqlx rejects `begin_with` inside a transaction, and its drop guard then queues the
+/// rollback.
 async fn queue_rollback(conn: &mut PgConnection) {
     drop(conn.begin_with("").await);
 }
 
 impl Transaction for SqlxTransaction<'_, Postgres> {
-    /// sqlx has no method for this. But it looks a statement up by its text alone, and if it has none, it cannot ask the server
-    /// to prepare one with more parameters than the protocol allows.
+    /// sqlx has no API for this, so we poll a prepare call with more parameters than the protocol allows. sqlx looks up
+    /// its statement cache by SQL text alone, so a cached statement is returned at once. Any other statement fails
+    /// before a request reaches the server.
     fn has_prepared(&mut self, sql: &str) -> bool {
         static TOO_MANY: LazyLock<Vec<PgTypeInfo>> =
             LazyLock::new(|| vec![<i64 as Type<Postgres>>::type_info(); 1 << 16]);

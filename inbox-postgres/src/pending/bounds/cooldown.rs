@@ -1,16 +1,17 @@
-//! [`Cooldown`]: keeps searches from the start of an index rare.
+//! [`Cooldown`] rate-limits the expensive scans from the start of an index.
 
 use std::time::{Duration, Instant};
 
-/// Such searches get one part in so many of the time.
+/// A cooldown lasts this many times as long as the scan before it, which limits these scans to about a thirtieth of the
+/// time.
 const COOLDOWN_FACTOR: u32 = 30;
 
-/// The time after a search in which no other begins.
+/// The period after a scan from the start of an index during which no other such scan may begin.
 #[derive(Default, Clone, Copy)]
 pub(crate) struct Cooldown(Option<Instant>);
 
 impl Cooldown {
-    /// Begins after a search that `took` so long, and lasts `at_least` so long.
+    /// Starts a cooldown proportional to the scan's duration `took`, but no shorter than `at_least`.
     pub(crate) fn after(took: Duration, at_least: Duration) -> Self {
         Self(Some(Instant::now() + at_least.max(took * COOLDOWN_FACTOR)))
     }

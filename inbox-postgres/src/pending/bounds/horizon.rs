@@ -1,11 +1,12 @@
-//! [`Horizon`]: what no open transaction can still commit. No I/O.
+//! [`Horizon`] tracks the point before which no open transaction can still commit a message. It performs no I/O.
 //!
-//! A transaction locks the table of pending messages before it reads the clock or gets a position, and until its commit is
-//! visible. So once all that had this lock at some moment have ended, the times and positions up to that moment are *settled*.
+//! A writer locks the pending table before it reads the clock or is assigned a position, and holds the lock until its
+//! commit is visible. Once every transaction that held the lock at some moment has ended, no more rows can appear with
+//! a time or position up to that moment. We call that moment *settled*.
 
 use crate::pending::sql::bounds::PREPARED;
 
-/// A time in microseconds since 1970, and a position that was assigned before it.
+/// A time in microseconds since the Unix epoch, and a message position that was assigned before that time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Moment {
     pub(super) time: i64,
@@ -15,7 +16,8 @@ pub(super) struct Moment {
 #[derive(Default)]
 pub(super) struct Horizon {
     settled: Option<Moment>,
-    /// The next moment to be settled, and the transactions that were writing just after it.
+    /// A moment that isn't settled yet, and the write transactions that were open just after it. It becomes settled
+    /// once they have all ended.
     open: Option<(Moment, Vec<String>)>,
 }
 
@@ -24,10 +26,11 @@ impl Horizon {
         self.settled
     }
 
-    /// Takes a moment, and the transactions that were writing just after it. Returns the latest moment that is settled for the
-    /// statements that begin from now on.
+    /// Records the write transactions that were open just after `now`. Returns the latest settled moment: statements
+    /// that begin from here on see every message written up to it.
     pub(super) fn advance(&mut self, now: Moment, writers: Vec<String>) -> Option<Moment> {
-        // A transaction gets another name when it is prepared.
+        // A transaction's identifier changes when it is prepared for two-phase commit, so any prepared transaction
+        // could be one of the earlier writers.
         let have_ended = |earlier: &[String]| {
             !writers
                 .iter()

@@ -1,32 +1,34 @@
-//! [`HotKeys`]: the ordering keys that have left enough deleted rows to be worth a bound. No I/O.
+//! [`HotKeys`] tracks the ordering keys that have left enough deleted rows to deserve their own position bound. It
+//! performs no I/O.
 
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 
-/// A key is busy after this many messages.
+/// An ordering key becomes hot once this many of its messages have been dequeued.
 const HOT_AFTER: u32 = 16;
 
-/// Each take sends the bounds of all busy keys, so their size is limited. A key counts with some more bytes for its bound.
+/// The limit on the total size of hot keys, because every dequeue sends all their bounds to the server. Each key counts
+/// as its length plus [`BYTES_PER_BOUND`].
 const MAX_BYTES: usize = 128 << 10;
 const BYTES_PER_BOUND: usize = 16;
 
-/// The counts of the other keys begin again at this size.
+/// The limit on the total size of the keys in `counts`. When it is exceeded, all counts are reset.
 const MAX_COUNTED_BYTES: usize = 2 << 20;
 
-/// A key without messages gives up its place after this time.
+/// An ordering key stops being hot after this long without a message.
 const KEY_EXPIRY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct HotKeys {
     timeline: String,
-    /// With the time of the last message.
+    /// The hot keys, each with the time at which its last message was dequeued.
     hot: HashMap<String, Instant>,
     hot_bytes: usize,
     counts: HashMap<String, u32>,
     counted_bytes: usize,
     last_message: Option<Instant>,
-    /// The highest position of any message.
+    /// The highest position among the dequeued messages that have an ordering key.
     pub(super) position: Option<i64>,
 }
 
@@ -77,7 +79,7 @@ impl HotKeys {
         self.last_message.is_some_and(|last| last.elapsed() < KEY_EXPIRY)
     }
 
-    /// Returns the busy keys.
+    /// Drops expired keys, and returns the remaining hot keys.
     pub(super) fn list(&mut self) -> Vec<String> {
         self.hot.retain(|_, last| last.elapsed() < KEY_EXPIRY);
         self.hot_bytes = self.hot.keys().map(|key| size(key)).sum();

@@ -1,16 +1,17 @@
-//! Keeps takes fast while a backup or a report holds a snapshot.
+//! Keeps dequeues fast while a backup or a long report holds an old snapshot.
 //!
-//! The server then keeps all deleted rows, and a search from the start of an index passes them again each time. So *surveys*
-//! find out where the group's live rows begin, and takes start at these [`Bounds`].
+//! The server can't vacuum deleted rows during that time, so every scan from the start of an index has to skip them
+//! again. A periodic query, the *survey*, therefore finds where a group's live rows begin, and dequeues start their
+//! scans at these lower [`Bounds`].
 //!
-//! A bound rests on evidence. It never passes a message that can run, nor what an [open transaction](horizon) may still
-//! commit, nor a dead letter of its key. The bounds for times also rely on the clock, and on the hand-over that `sql::take`
-//! describes. They only decide when a message is found, and a search from the start corrects them now and then. The order of a
-//! key relies on neither.
+//! A bound only advances based on what the survey has observed. It never moves past a runnable message, a row that an
+//! [open transaction](horizon) may still commit, or a dead letter with the same ordering key. The time bounds also rely
+//! on the clock, and on the key handover described in `sql::take`. They only affect how soon a message is found, and an
+//! occasional scan from the start of the index corrects them. The order of messages within a key relies on neither.
 //!
-//! None of that evidence concerns a snapshot, and it does not expire. So a bound holds on its timeline whichever snapshots come
-//! and go, and however seldom it moves. Whether there is a [need] for bounds, and when to look at the [writers], only affect
-//! speed.
+//! These observations don't depend on any particular snapshot and don't expire. A bound stays valid as snapshots come
+//! and go, however rarely it advances, until the timeline changes (meaning that commits may have been lost). [Whether
+//! to use bounds](old_snapshot), and how often to check for open [writers], only affect performance.
 
 mod cooldown;
 mod horizon;
@@ -32,66 +33,71 @@ use super::PendingTable;
 use super::count::CountStart;
 use crate::driver::{Pool, Query};
 
-/// Without bounds, a survey is due once searches have taken this long.
+/// While a group has no bounds, a survey (the check for whether it needs them) is due once its queries have taken this
+/// much time in total.
 const BUDGET_WITHOUT_BOUNDS: Duration = Duration::from_millis(20);
 
-/// The takes of an idle consumer may last this many times as long. They mostly wait for the network or the disk.
+/// An idle consumer's dequeue time is divided by this factor before it counts toward the survey budget, because that
+/// time is mostly network or disk latency.
 const IDLE_DISCOUNT: u32 = 10;
 
-/// With bounds, a survey is due once they have taken this many times as long as the last survey, or else after [`SURVEY_INTERVAL`].
+/// While a group has bounds, they are refreshed once its queries have taken this many times as long as the last refresh
+/// (survey), or otherwise after [`SURVEY_INTERVAL`].
 const SEARCHES_PER_SURVEY: u32 = 4;
 
-/// The shortest time between two surveys, without and with bounds.
+/// The minimum interval between surveys while a group has no bounds.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum interval between surveys while a group has bounds.
 const INTERVAL_WITH_BOUNDS: Duration = Duration::from_millis(100);
 
-/// The same after the server has refused a survey.
+/// The minimum interval before retrying a survey that the server rejected, for example for lack of privileges.
 const INTERVAL_AFTER_REJECTION: Duration = Duration::from_mins(1);
 
-/// Where the searches in a group's messages begin.
+/// Lower bounds for index scans over a group's pending messages, which let the scans skip deleted rows that can't be
+/// vacuumed yet.
 pub(crate) struct Bounds {
-    /// The earliest due times, in microseconds since 1970.
+    /// The earliest due times to scan for waiting and running messages, in microseconds since the Unix epoch.
     pub(crate) waiting: i64,
     pub(crate) running: i64,
-    /// The lowest position of each busy key, in the form that the server reads. `None` without such keys, or if the table lacks
-    /// the index that their hand-over then needs.
+    /// The lowest position to scan for each hot ordering key, as JSON for the server. `None` if there are no hot keys,
+    /// or if the table lacks the `running` index, which the key handover needs in order to use these bounds.
     pub(crate) positions: Option<String>,
-    /// Whether this store has lately taken a message with an ordering key.
+    /// Whether this store has recently dequeued a message with an ordering key.
     pub(crate) has_keys: bool,
-    /// No open transaction has written a message before this time.
+    /// No transaction that is still open has written a message before this time.
     pub(crate) settled: i64,
     pub(crate) timeline: String,
 }
 
 impl Query<'_> {
-    /// Adds the bounds for waiting and for running messages.
+    /// Binds the time bounds for waiting and running messages as the next two arguments.
     pub(crate) fn bind_times(self, bounds: Option<&Bounds>) -> Self {
         self.bind(bounds.map(|bounds| bounds.waiting))
             .bind(bounds.map(|bounds| bounds.running))
     }
 
-    /// Adds those, and the bounds for positions.
+    /// Binds the two time bounds and then the position bounds as the next three arguments.
     pub(crate) fn bind_bounds(self, bounds: Option<&Bounds>) -> Self {
         self.bind_times(bounds)
             .bind(bounds.and_then(|bounds| bounds.positions.clone()))
     }
 }
 
-/// Keeps the bounds of one group.
+/// Maintains one group's [`Bounds`], and decides when to run the survey that refreshes them.
 #[derive(Default)]
 pub(crate) struct BoundsTracker {
     state: Mutex<State>,
     survey: tokio::sync::Mutex<Survey>,
-    /// Where the last count with bounds has begun.
+    /// Where the last bounded count of pending messages started its scan.
     pub(super) count_start: Mutex<Option<CountStart>>,
 }
 
 struct State {
     bounds: Option<Arc<Bounds>>,
     next_survey: Instant,
-    /// How much more time searches may take before the next survey.
+    /// How much more time the group's queries may take before the next survey is due.
     budget: Duration,
-    /// How long all searches have taken.
+    /// The total time that the group's queries have taken.
     searched: Duration,
     keys: HotKeys,
 }
@@ -109,15 +115,16 @@ impl Default for State {
 }
 
 enum SurveyOutcome {
-    /// With the time that it took to move them on.
+    /// The new bounds, and how long it took to compute them.
     Bounds(Arc<Bounds>, Duration),
     NotNeeded,
-    /// Also if the survey was cancelled.
+    /// The survey failed or was cancelled.
     Failed,
     Rejected,
 }
 
-/// Plans the next survey when it is dropped. One that keeps failing must leave the time to the takes.
+/// Stores a survey's outcome and schedules the next survey on drop, so this also happens on cancellation. A failed
+/// survey backs off in proportion to its duration, so that repeated failures don't starve dequeues.
 struct SurveyGuard<'s> {
     state: &'s Mutex<State>,
     began: Instant,
@@ -148,8 +155,8 @@ impl Drop for SurveyGuard<'_> {
 }
 
 impl BoundsTracker {
-    /// Returns the bounds, after a survey if one is due. There are none while the server removes deleted rows. Fails only
-    /// in an outage. Cancel safe.
+    /// Returns the group's bounds, refreshing them first if a survey is due. Returns `None` while the server is able to
+    /// vacuum deleted rows. Fails only during an outage. Cancel safe.
     pub(crate) async fn bounds<P: Pool>(
         &self,
         table: &PendingTable<'_, P>,
@@ -161,7 +168,7 @@ impl BoundsTracker {
                 began: Instant::now(),
                 outcome: SurveyOutcome::Failed,
             };
-            // Boxed, because each take would otherwise carry this large future.
+            // Box this large future, so that it doesn't inflate the future of every dequeue.
             match Box::pin(survey.run(table, group, &self.state)).await {
                 Ok(Some((bounds, took))) => guard.outcome = SurveyOutcome::Bounds(Arc::new(bounds), took),
                 Ok(None) => guard.outcome = SurveyOutcome::NotNeeded,
@@ -188,19 +195,20 @@ impl BoundsTracker {
         is_outdated || (state.next_survey <= now && state.budget.is_zero())
     }
 
-    /// Notes how long a search has taken.
+    /// Charges a query's duration to the budget that triggers the next survey.
     pub(crate) fn record_search(&self, time: Duration) {
         let mut state = self.state.lock();
         state.budget = state.budget.saturating_sub(time);
         state.searched += time;
     }
 
-    /// The same for a take of an idle consumer.
+    /// Like [`record_search`](Self::record_search), but for a dequeue by an idle consumer, which is discounted while
+    /// there are no bounds.
     pub(crate) fn record_idle_search(&self, time: Duration) {
         self.record_search(if self.has_bounds() { time } else { time / IDLE_DISCOUNT });
     }
 
-    /// Notes the keys and positions of the messages that a take with `bounds` has got.
+    /// Records the ordering keys and positions of messages that were dequeued using `bounds`, to detect hot keys.
     pub(crate) fn record_taken<'k>(&self, bounds: &Bounds, messages: impl Iterator<Item = (&'k str, i64)>) {
         self.state.lock().keys.note(&bounds.timeline, messages);
     }

@@ -1,13 +1,15 @@
-//! [`OldSnapshotDetector`]: whether the server keeps deleted rows for long enough to make bounds worthwhile. No I/O.
+//! [`OldSnapshotDetector`] decides whether old snapshots block vacuum for long enough to make scan bounds worthwhile.
+//! It performs no I/O.
 //!
-//! It does not matter which snapshot keeps them. While reports overlap, the oldest one changes all the time.
+//! We don't track any particular snapshot, because with overlapping reports, the oldest one keeps changing.
 
 use std::time::Instant;
 
 use super::SURVEY_INTERVAL;
 use crate::pending::sql::bounds::RECENT_TRANSACTIONS;
 
-/// Bounds end after so many checks in a row without a lasting snapshot. That gives the next one time to be noticed.
+/// Bounds are dropped after this many consecutive checks find no old snapshot. The delay gives us time to detect the
+/// next snapshot if one follows shortly.
 const CHECKS_TO_END: u8 = 5;
 
 #[derive(Default)]
@@ -23,7 +25,7 @@ struct Check {
 }
 
 impl Check {
-    /// Returns whether a transaction was already old at this check. Ids wrap around after 32 bits.
+    /// Returns whether `transaction` was already old at the time of this check. Transaction ids wrap around at 32 bits.
     fn found_old(self, transaction: i64) -> bool {
         let age = (self.next_transaction - transaction).rem_euclid(1 << 32);
         RECENT_TRANSACTIONS < age && age < 1 << 31
@@ -31,7 +33,8 @@ impl Check {
 }
 
 impl OldSnapshotDetector {
-    /// Notes the ids of the oldest transaction that a snapshot needs, and of the server's next one.
+    /// Records a check. `oldest_xid` is the oldest transaction id that any snapshot still needs, and `next_transaction`
+    /// is the next id that the server will assign.
     pub(super) fn note(&mut self, at: Instant, oldest_xid: Option<i64>, next_transaction: i64) {
         if let Some(last) = self.last_check {
             if at < last.at + SURVEY_INTERVAL {
@@ -54,7 +57,8 @@ impl OldSnapshotDetector {
 mod tests {
     use super::*;
 
-    /// Takes the holder's age at each check, on a server with 1,000 transactions per check whose ids wrap around.
+    /// Simulates one check per entry of `ages`, the age of the oldest needed transaction id, and returns `+` for each
+    /// check that wants bounds. The server runs 1,000 transactions per check, and its ids wrap around.
     fn needs(ages: &[i64]) -> String {
         let mut old_snapshot = OldSnapshotDetector::default();
         let start = Instant::now();

@@ -1,4 +1,4 @@
-//! [`Survey`]: finds out whether a group needs bounds, and moves them on.
+//! [`Survey`] checks whether a group needs lower bounds for its index scans, and advances them.
 
 use std::time::{Duration, Instant};
 
@@ -15,13 +15,13 @@ use crate::pending::PendingTable;
 use crate::pending::sql::bounds::{server_row, times_row};
 use crate::transaction::PostgresTx;
 
-/// The shortest time between two searches from the start.
+/// The minimum interval between scans from the start of the index, which ignore the bounds.
 const MIN_COOLDOWN: Duration = Duration::from_secs(2);
 
-/// Each statement of such a search is given up after this time, because takes wait for it.
+/// The statement timeout for a scan from the start of the index. Dequeues are blocked while the scan runs.
 const FULL_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the earlier surveys have found.
+/// The state that carries over from one survey (refresh of a group's bounds) to the next.
 #[derive(Default)]
 pub(super) struct Survey {
     timeline: String,
@@ -31,8 +31,8 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Returns the new bounds and the time that it took to move them on, or `None` if there is no need for them, or if
-    /// nothing is settled yet.
+    /// Returns the new bounds and how long it took to compute them. Returns `None` if the group needs no bounds, or if
+    /// open write transactions don't allow any yet.
     pub(super) async fn run<P: Pool>(
         &mut self,
         table: &PendingTable<'_, P>,
@@ -54,7 +54,7 @@ impl Survey {
         }
         if self.cooldown.is_over() {
             let began = Instant::now();
-            // For the case that it is cancelled.
+            // Start a worst-case cooldown first, in case this future is dropped during the scan.
             self.cooldown = Cooldown::after(FULL_SEARCH_TIMEOUT, MIN_COOLDOWN);
             if let Err(error) = search_from_the_start(table, group, &mut bounds).await {
                 tracing::debug!(%group, %error, "cannot look for messages behind the bounds; trying again later");
@@ -64,7 +64,8 @@ impl Survey {
         Ok(Some((bounds, took)))
     }
 
-    /// Notes a [`server_row`], and forgets the bounds if they no longer hold or are no longer needed.
+    /// Processes a [`server_row`]. Drops the bounds if they are no longer needed, or no longer valid because the
+    /// timeline changed or the server's clock went backward.
     fn note_server(&mut self, server: &mut Row, state: &Mutex<State>) -> Result<()> {
         let timeline: String = server.take(server_row::TIMELINE)?;
         let now = server.take(server_row::NOW)?;
@@ -75,7 +76,8 @@ impl Survey {
             self.old_snapshot = OldSnapshotDetector::default();
         }
         self.old_snapshot.note(Instant::now(), oldest_xid, next_transaction);
-        // A first check never finds a need, so nothing is left of another timeline.
+        // This also clears all state after a reset above, because a new detector's first check never reports an old
+        // snapshot.
         if !self.old_snapshot.exists() {
             self.writers = Writers::default();
             let mut state = state.lock();
@@ -85,7 +87,8 @@ impl Survey {
         Ok(())
     }
 
-    /// Returns the new bounds, and whether they are the first. Each statement must see what was committed before it.
+    /// Computes the new bounds, and returns them with a flag that is true if the group had none before. `tx` must be
+    /// READ COMMITTED, so that each statement sees all earlier commits.
     async fn advance<P: Pool>(
         &mut self,
         table: &PendingTable<'_, P>,
@@ -100,7 +103,8 @@ impl Survey {
             return Ok(None);
         }
 
-        // Before the look at the writers, so that this position was assigned by then.
+        // Read the highest dequeued position before checking for open writers, so that the position is known to have
+        // been assigned before that check.
         let (earlier, searches, has_keys, keys) = {
             let mut state = state.lock();
             let keys = state.keys.list();
@@ -138,7 +142,8 @@ impl Survey {
     }
 }
 
-/// Lowers the bounds for times to the messages that handwritten SQL, an older version or the clock has put behind them.
+/// Scans from the start of the index, and lowers the time bounds to include any messages that ended up below them
+/// because of manual SQL, an older library version, or a clock change.
 async fn search_from_the_start<P: Pool>(
     table: &PendingTable<'_, P>,
     group: &ConsumerGroup,
@@ -153,7 +158,8 @@ async fn search_from_the_start<P: Pool>(
     let mut row = tx.row(query).await?;
     bounds.waiting = row.take(times_row::WAITING)?;
     bounds.running = row.take(times_row::RUNNING)?;
-    // This passes the deleted rows of all keys too. The next search finds what it has repaired.
+    // The sweep for stale `is_behind` flags also has to skip every key's deleted rows, so it runs here. The next scan
+    // from the start finds the messages that it repairs.
     table.sweep(&mut tx, group).await?;
     tx.commit().await
 }

@@ -1,9 +1,10 @@
-//! [`Writers`]: looks at the transactions that may be writing messages, if that pays.
+//! [`Writers`] polls `pg_locks` for transactions that may be writing messages, but only when that is worth the cost.
 //!
-//! For each look, the server copies all its locks, and a backup has one for each table. All that a look gains is to let bounds
-//! pass what the group has written since the settled moment. So an idle group needs none.
+//! Each poll makes the server copy its entire lock table, and a backup holds a lock on every table. The only benefit is
+//! that the bounds can advance past rows that the group has written since the last settled moment (see [`Horizon`]), so
+//! an idle group never needs to poll.
 //!
-//! Leaving a look out is always safe: a settled moment stays settled, and the bounds stay in front of it.
+//! Skipping a poll is always safe: a settled moment stays settled, and the bounds never advance past it.
 
 use std::time::{Duration, Instant};
 
@@ -16,33 +17,36 @@ use crate::pending::PendingTable;
 use crate::pending::sql::bounds::writers_row;
 use crate::transaction::PostgresTx;
 
-/// Fewer index entries than this cost a search next to nothing.
+/// We only poll `pg_locks` once the group has this many new index entries. Skipping fewer entries costs a scan almost
+/// nothing.
 const MIN_NEW_ENTRIES: i64 = 100;
 
-/// What the group's searches have done so far.
+/// Running totals for the group's queries.
 #[derive(Clone, Copy)]
 pub(super) struct SearchTotals {
     pub(super) time: Duration,
-    /// The highest position that they have taken.
+    /// The highest position dequeued so far, among messages with an ordering key.
     pub(super) position: Option<i64>,
 }
 
 #[derive(Default)]
 pub(super) struct Writers {
     horizon: Horizon,
-    /// The server's time at the last look.
+    /// The server's time at the last poll of `pg_locks`.
     polled_at: Option<i64>,
-    /// The next look waits until [`SearchTotals::time`] has reached this. So slow looks are rare, also if they settle nothing.
+    /// Don't poll `pg_locks` again until [`SearchTotals::time`] reaches this value. This keeps slow polls rare, even if
+    /// they don't advance the horizon.
     next_poll_at: Duration,
 }
 
 impl Writers {
-    /// Returns whether the server's clock has gone back behind the last look.
+    /// Returns whether the server's clock has gone backward since the last poll of `pg_locks`.
     pub(super) fn is_ahead_of(&self, now: i64) -> bool {
         self.polled_at.is_some_and(|time| now < time)
     }
 
-    /// Returns the latest settled moment, after a look if one is due.
+    /// Returns the latest moment before which no open transaction can still commit a message. Polls `pg_locks` first if
+    /// a poll is due.
     pub(super) async fn settled<P: Pool>(
         &mut self,
         table: &PendingTable<'_, P>,
@@ -75,9 +79,10 @@ impl Writers {
     }
 }
 
-/// Returns whether the group may have enough index entries after a time to be worth a look.
+/// Returns whether the group may have gained enough index entries since `time` to justify polling `pg_locks`.
 ///
-/// No query returns the rows that other processes have deleted, but the server counts the entries that a search passes.
+/// A query can't see rows that other processes have deleted. Instead, we scan the index range and compare the server's
+/// counter of entries read before and after.
 async fn has_grown_since<P: Pool>(
     table: &PendingTable<'_, P>,
     tx: &mut PostgresTx<P>,

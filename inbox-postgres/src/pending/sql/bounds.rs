@@ -1,4 +1,5 @@
-//! Statements that find the [bounds](crate::pending::bounds) of a group, and the conditions with which others use them.
+//! Statements that compute a group's [scan bounds](crate::pending::bounds), and the SQL fragments with which other
+//! statements apply them.
 
 use super::fragments::{POSIX, by_id, previous, queue, ready, ticks, timestamp};
 use super::placeholder::Placeholder;
@@ -6,16 +7,19 @@ use crate::connection::columns;
 use crate::schema::catalog::{has_running_index, timeline};
 use crate::schema::{Names, regclass};
 
-/// A survey passes at most this many messages that wait behind another one.
+/// When advancing the time bound, skip at most this many messages that are queued behind another message with their
+/// ordering key.
 const MAX_SKIPPED: u32 = 1_000;
 
-/// So many of the oldest messages are counted by their ids, so that the bound for counts can pass dead letters.
+/// Up to this many of the oldest messages (the stragglers) are counted by id. This lets the lower bound for counts
+/// advance past long-lived rows such as dead letters.
 pub(crate) const MAX_STRAGGLERS: usize = 1_000;
 
-/// A few transactions are always open. A snapshot only counts if it needs one from before so many others.
+/// A snapshot only counts as old if it needs a transaction more than this many ids in the past, since a few recent
+/// transactions are always open.
 pub(crate) const RECENT_TRANSACTIONS: i64 = 100;
 
-/// The arguments in which a statement gets the bounds. Each is NULL if there is none.
+/// The placeholders through which a statement receives the scan bounds. Each argument is NULL if that bound isn't set.
 pub(super) struct LowerBounds<'n> {
     names: &'n Names,
     waiting: Placeholder,
@@ -33,7 +37,7 @@ impl<'n> LowerBounds<'n> {
         }
     }
 
-    /// Returns an expression for the earliest due time in a state.
+    /// Returns an expression for the lower bound on the due time of messages in `state`.
     pub(super) fn time(&self, state: &str) -> String {
         let bound = if state == "running" { self.running } else { self.waiting };
         format!("coalesce({}, '-infinity')", timestamp(&bound.to_string()))
@@ -44,14 +48,16 @@ impl<'n> LowerBounds<'n> {
         format!("{} IS NULL", self.waiting)
     }
 
-    /// Returns an expression for the lowest position of a key.
+    /// Returns an expression for the lower bound on the positions of an ordering key's messages.
     pub(super) fn position(&self, key: &str) -> String {
         position(self.names, self.positions, key)
     }
 }
 
-/// The argument is a JSON object that has the positions under the name of a timeline. So a server that has lost commits, and
-/// may assign the same positions again, finds none.
+/// Returns an expression for the lower bound on an ordering key's positions.
+///
+/// `argument` is a JSON object that nests the bounds under the timeline on which they were computed. A server that has
+/// lost commits may reuse positions, but it has a different timeline, so it finds no bound.
 pub(super) fn position(names: &Names, argument: Placeholder, key: &str) -> String {
     format!(
         "coalesce(((SELECT CASE WHEN {argument} IS NOT NULL THEN {argument}::jsonb -> {timeline} END) ->> {key})::bigint,
@@ -67,28 +73,34 @@ fn timeline_of(names: &Names) -> String {
 
 #[derive(Debug)]
 pub(crate) struct BoundsSql {
-    /// Returns the timeline, and the id of the oldest transaction that a snapshot needs, if that is not a recent one.
+    /// Returns the timeline, and the oldest transaction id that any snapshot still needs (NULL if that id is recent).
     pub(crate) oldest_xid: String,
     /// Returns a [`server_row`].
     pub(crate) server: String,
-    /// Returns a counter of the table's index entries that this transaction reads, or NULL if the server keeps none.
+    /// Returns the server's count of the pending table's index entries that this transaction has read, or NULL if
+    /// `track_counts` is off.
     pub(crate) entries_read: String,
-    /// Takes the group, a time, and a limit of live rows. Reads the entries that takes and counts pass from that time on.
+    /// Scans the index ranges that dequeues and counts use, so that `entries_read` reveals their size. Arguments: the
+    /// group, the time to start at, and a limit on live rows.
     pub(crate) scan_entries: String,
-    /// Takes the group, and a time from which to look for its newest message. Returns a [`writers_row`].
+    /// Returns a [`writers_row`]. Arguments: the group, and the time from which to search for the group's newest
+    /// message.
     pub(crate) writers: String,
-    /// Takes the group, the bounds, and a settled time. Returns the new bounds for waiting and for running messages.
+    /// Returns the new time bounds for waiting and running messages. Arguments: the group, the current bounds, and the
+    /// settled time, which the new bounds must not exceed.
     pub(crate) times: String,
-    /// Takes the group, the bounds for positions, their timeline, the keys, and a settled position. Returns the new bounds.
+    /// Returns the new position bounds as JSON. Arguments: the group, the current position bounds, the timeline, the
+    /// ordering keys, and the settled position, which the new bounds must not exceed.
     pub(crate) positions: String,
-    /// Takes the group, the stragglers, the bound for counts, and a settled time. Returns the id and the time of the oldest
-    /// messages before that time, and of one more than can be stragglers.
+    /// Returns the id and creation time of the group's oldest messages, up to [`MAX_STRAGGLERS`] plus one. Arguments:
+    /// the group, the current straggler ids, the lower bound for counts, and the settled time, before which the
+    /// messages must have been created.
     pub(crate) oldest: String,
 }
 
 columns! { server_row {
     TIMELINE,
-    /// As in the statement `oldest_xid`.
+    /// The oldest transaction id that any snapshot still needs, or NULL if that id is recent.
     OLDEST_XID,
     NEXT_TRANSACTION,
     NOW,
@@ -105,7 +117,7 @@ columns! { writers_row {
     WRITERS,
 } }
 
-/// The name of all prepared transactions among the writers.
+/// The identifier that stands for any prepared (two-phase) transaction in the list of writers.
 pub(crate) const PREPARED: &str = "prepared";
 
 impl BoundsSql {
@@ -150,8 +162,10 @@ impl BoundsSql {
     }
 }
 
-/// Standbys and replication slots belong to no database. A standby itself gets no bounds, because it does not see who is
-/// writing.
+/// Returns an expression for the oldest transaction id that holds back vacuum, or NULL if it is recent.
+///
+/// Standbys and replication slots count too, although they belong to no database. On a standby, the result is always
+/// NULL, which disables bounds, because a standby can't see which transactions are writing.
 fn oldest_xid() -> String {
     format!(
         "(SELECT id::text FROM (
@@ -173,7 +187,8 @@ fn scan_entries(pending: &str) -> String {
 
 const COUNTED: &str = "p.event_id, p.state, p.available_at, p.created_at";
 
-/// Returns a query for all messages of the group, given the stragglers `$2` and the bound for counts `$3`.
+/// Returns a query for all of the group's messages. It looks up the old messages in `$2` by id, and scans the rest from
+/// the `created_at` bound `$3`.
 pub(super) fn all_messages(pending: &str) -> String {
     format!("{} UNION ALL {}", stragglers(pending), from_bound(pending))
 }
@@ -191,8 +206,11 @@ fn from_bound(pending: &str) -> String {
     )
 }
 
-/// A message that waits behind another one can do so for days, and must not hold the bound back. The hand-over of its key
-/// brings it forward.
+/// Returns the query that advances the time bounds.
+///
+/// The bound skips messages that are queued behind another message with their ordering key, because they can wait for
+/// days and would hold the bound back. When the key is handed over to such a message, its due time is moved up, which
+/// puts it back in range.
 fn times(names: &Names) -> String {
     let pending = &names.pending;
     let lowest = LowerBounds::from_argument(names, Placeholder::GROUP.next());
@@ -213,7 +231,8 @@ fn times(names: &Names) -> String {
     )
 }
 
-/// An operator can put a dead or discarded message back into its queue, so the bound of its key stays in front of it.
+/// Returns the query that advances the position bounds. A key's bound never passes its dead or discarded messages,
+/// because an operator can requeue them.
 fn positions(names: &Names) -> String {
     let pending = &names.pending;
     format!(

@@ -3,9 +3,11 @@
 use super::fragments::{POSIX, by_id, ticks, timestamp};
 use crate::schema::Names;
 
-/// Takes the group, the error, the earliest due time and the limit. Returns the due times that the messages had.
+/// Returns a statement that makes postponed messages due now, and returns their previous due times. Arguments: the
+/// group, the error text to match, the earliest due time to consider, and the limit.
 ///
-/// It reads the index of ready messages in its order. A message with the hint `is_behind` could not run anyway.
+/// The statement scans the `ready` index in order. That index omits messages flagged `is_behind`, which couldn't run
+/// yet anyway.
 pub(super) fn bring_forward(Names { pending, .. }: &Names) -> String {
     format!(
         "WITH found AS MATERIALIZED (

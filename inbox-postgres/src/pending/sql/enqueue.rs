@@ -1,7 +1,8 @@
-//! Statements that claim and park new messages. They do not read their keys' other messages: see `sql::take`.
+//! Statements that claim new messages and insert them into the pending table. They never read other messages with the
+//! same ordering key (see `sql::take`).
 //!
-//! Each writes both the records and the messages, or fails. So a caller that cancels it, or ignores its error, cannot commit
-//! a record without its message.
+//! Each statement writes both the records and the messages, or fails. A caller that cancels it or ignores its error
+//! therefore can't commit a record without its message.
 
 use std::sync::OnceLock;
 
@@ -10,29 +11,31 @@ use crate::pending::wakeup::HOLD_LOCK;
 use crate::schema::{Names, regclass};
 use crate::transaction::IDENTITY;
 
-/// Fails with `UNDEFINED_OBJECT`. Plain SQL has no other way to raise an error with a text for the server's log.
+/// An expression that fails with `UNDEFINED_OBJECT`. Reading an unknown setting is the only way in plain SQL to raise
+/// an error with custom text for the server log.
 const RAISE_LEASED: &str = "current_setting('inbox: a message was leased while it was being enqueued')";
 
 #[derive(Debug)]
 pub(crate) struct EnqueueSql {
-    /// Returns the number of columns `fingerprint`, or no row if the table is missing. That of nats-outbox has none.
+    /// Returns 1 if the records table has a `fingerprint` column and 0 if not, as in a table created by nats-outbox.
+    /// Returns no row if the table is missing.
     pub(crate) count_fingerprints: String,
-    /// The result of that statement.
+    /// The cached result of `count_fingerprints`.
     has_fingerprints: OnceLock<bool>,
     plain: Enqueues,
     with_fingerprint: Enqueues,
 }
 
-/// These take the group first. Their last arguments are the *claims*: the ids in ascending order, their fingerprints (the nil
-/// UUID for none), and whether to leave out the ids of pending messages (0 or 1).
+/// The enqueue statements. The first argument is the group. The last three are the ids in ascending order, their
+/// fingerprints (the nil UUID for none), and whether to skip ids that already have a pending row (0 or 1).
 ///
-/// They return the transaction's identity, the bytes of the new ids, those of the ids that were leased, and the size of
-/// the table.
+/// Both statements return the transaction's identity, the new ids, the ids that someone else has leased, and the
+/// pending table's size. The id lists are concatenated bytes.
 #[derive(Debug)]
 pub(crate) struct Enqueues {
-    /// Takes one message, and no arrays.
+    /// Enqueues one message, passed as scalar arguments.
     one: String,
-    /// Takes the arguments of `park`.
+    /// Enqueues a batch, passed as the same arrays as for the `park` statement.
     batch: String,
 }
 
@@ -54,12 +57,13 @@ impl EnqueueSql {
         }
     }
 
-    /// Returns the statements that fit the table of records, if that is known.
+    /// Returns the statements for the records table, or `None` if we don't know yet whether it has a `fingerprint`
+    /// column.
     pub(crate) fn cached(&self) -> Option<&Enqueues> {
         self.has_fingerprints.get().map(|known| self.choose(*known))
     }
 
-    /// Remembers whether the records have fingerprints, and returns the statements that fit.
+    /// Caches whether the records table has a `fingerprint` column, and returns the matching statements.
     pub(crate) fn choose(&self, has_fingerprints: bool) -> &Enqueues {
         if *self.has_fingerprints.get_or_init(|| has_fingerprints) {
             &self.with_fingerprint
@@ -75,11 +79,12 @@ impl Enqueues {
         if messages == 1 { &self.one } else { &self.batch }
     }
 
-    /// `column` and `value` complete the record.
+    /// `column` and `value` add the fingerprint to the record's insert. Both are empty for a table without
+    /// fingerprints.
     fn new(Names { table, pending, .. }: &Names, column: &str, value: &str) -> Self {
         let statement = |ids: &str, claims: &str, skips_pending: &str, parked: &str| {
-            // A handler that has settled a message is updating its record, and the insert would wait for it. Others still
-            // see the pending message.
+            // Skip ids that already have a pending row. A handler that is processing such a message has locked its
+            // record, so the insert would block until the handler commits. The pending row stays visible until then.
             format!(
                 "WITH found AS MATERIALIZED ({found}), claimed AS (
                      INSERT INTO {table} (consumer_group, event_id{column})
@@ -108,16 +113,17 @@ impl Enqueues {
         );
 
         let [ids, fingerprints, skips_pending] = [4, 5, 6].map(|number| format!("${}", PARKED_TEXTS.len() + number));
-        // The subqueries hide the number of ids, so that one plan serves all calls.
+        // The subqueries hide the number of ids from the planner, so that one plan serves all calls.
         let ids = format!("(SELECT {ids}::uuid[])::uuid[]");
         let claims = format!("SELECT unnest({ids}), unnest((SELECT {fingerprints}::uuid[]))");
-        // This also makes all claims precede the first message. With a duplicate, a hint might lack its witness.
+        // Only set `is_behind` flags if every message is new, because a skipped duplicate could be the predecessor that
+        // a flag relies on. The count also forces all claims to finish before the first message is inserted.
         let are_all_new = "(SELECT count(*) = cardinality($2::uuid[]) FROM claimed)";
-        // `IS TRUE` prevents a join, which could change the order.
+        // `IS TRUE` keeps the planner from using a join, which could reorder the messages.
         let is_new = format!("({are_all_new} OR event_id IN (SELECT event_id FROM claimed)) IS TRUE");
         let insert_if = |condition: &str| insert_messages(pending, &format!("{condition} AND {is_new}"), are_all_new);
-        // `ON CONFLICT` would look for each id again, and write twice to the log. A lease that has begun since the look
-        // makes the plain statement fail.
+        // Use a plain `INSERT` if there is no lease to replace, because `ON CONFLICT` would look up each id again and
+        // write to the WAL twice. If a lease was acquired since our check, the plain insert fails.
         let replaces_nothing = format!(
             "({} AND NOT EXISTS (SELECT FROM found WHERE state = 'leased'))",
             checks_pending(&skips_pending)
@@ -135,17 +141,18 @@ impl Enqueues {
     }
 }
 
-/// Returns the condition under which a statement looks for pending messages. At SERIALIZABLE, that would make transactions
-/// with different ids conflict.
+/// Returns the condition under which an enqueue checks for existing pending rows. The check is skipped at SERIALIZABLE,
+/// where the read would make transactions with unrelated ids conflict.
 fn checks_pending(skips_pending: &str) -> String {
     format!("(SELECT {skips_pending} = 1 AND current_setting('transaction_isolation') <> 'serializable')")
 }
 
-/// Returns a query for the pending messages with the `ids`, which reads nothing unless `condition` holds.
+/// Returns a query for the pending messages with the given `ids`. It reads nothing unless `condition` holds.
 ///
-/// It runs in the application's transaction, so no setting keeps the planner from reading the whole table. But the planner
-/// expects many rows of the series, and that the limit takes few. So it avoids a sort, and uses the primary key for all but the
-/// smallest tables, whatever the statistics say. Neither the series nor the limit changes the result.
+/// The query runs in the application's transaction, where our planner settings don't prevent a sequential scan.
+/// Instead, `generate_series` makes the planner expect many rows, of which the `LIMIT` needs few. It therefore avoids a
+/// sort and uses the primary key on all but the smallest tables, regardless of statistics. Neither trick changes the
+/// result.
 fn find_pending(pending: &str, ids: &str, condition: &str) -> String {
     format!(
         "SELECT p.event_id, p.state, p.available_at <= clock_timestamp() AS is_due, generate_series(1, (SELECT 1))

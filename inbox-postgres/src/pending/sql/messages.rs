@@ -7,20 +7,20 @@ use super::fragments::{CLOCK, COLUMNS, STATE, clear_hints, has_id, next_token, q
 use crate::schema::{Names, regclass};
 use crate::transaction::{HAS_STANDBYS, IDENTITY};
 
-/// The leases with the ids `$2` and the tokens `$3`. The subqueries hide their number, so that one plan serves all
-/// calls. With the unknown limit, the planner expects a single lease, and looks it up even if the table has no
-/// statistics.
+/// A `FROM` item for the leases with ids `$2` and tokens `$3`. The subqueries hide the array length from the planner,
+/// so that one plan serves all calls. The opaque `LIMIT` makes it expect a single lease, and so use index lookups even
+/// if the table has no statistics.
 pub(super) const LEASES: &str = "\
 (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[])) LIMIT (SELECT cardinality($2))) \
 AS lease (event_id, token)";
 
-/// Whether the lease on a message is still valid.
+/// A condition that holds if `lease` is still the current lease on message `p`.
 pub(super) const HAS_LEASE: &str = "(p.token = lease.token AND p.state IN ('running', 'leased')) IS TRUE";
 
-/// The lease with the id `$2` and the token `$3`.
+/// A `FROM` item for the single lease with id `$2` and token `$3`.
 pub(super) const LEASE: &str = "(SELECT $2, $3) AS lease (event_id, token)";
 
-/// Lets a new pending message replace the row `p`. A condition can follow.
+/// An upsert clause that overwrites the existing row `p` with the new message. The caller can append a `WHERE` clause.
 pub(crate) const REPLACE: &str = "\
 ON CONFLICT (event_id, consumer_group) DO UPDATE SET
     state = excluded.state, attempts = excluded.attempts, available_at = excluded.available_at,
@@ -29,29 +29,31 @@ ON CONFLICT (event_id, consumer_group) DO UPDATE SET
     ordering_key = excluded.ordering_key, headers = excluded.headers, payload = excluded.payload,
     created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind";
 
-/// The condition that nobody else holds a lease on that row.
+/// A `WHERE` clause for [`REPLACE`] that leaves the existing row alone if someone else holds a lease on it.
 pub(crate) const UNLESS_LEASED: &str =
     "WHERE p.state IN ('waiting', 'dead') OR p.token = excluded.token OR p.available_at <= clock_timestamp()";
 
 #[derive(Debug)]
 pub(crate) struct MessagesSql {
-    /// Returns the transaction's identity, the bytes of all stored ids, and the size of the table.
+    /// Inserts a batch of messages. Returns the transaction's identity, the stored ids as concatenated bytes, and the
+    /// table size.
     pub(crate) park: String,
-    /// Takes the ids of messages that the transaction has parked.
+    /// Clears the `is_behind` flag of the messages `$2`, which this transaction has just parked.
     pub(crate) clear_hints: String,
     pub(crate) acquire: String,
     pub(crate) remaining: String,
     pub(crate) renew: String,
     pub(crate) fail: String,
-    /// Like `fail`, and also takes the state to store.
+    /// Like `fail`, but for a dead letter that blocks its ordering key. `$6` is the state to store.
     pub(crate) block: String,
-    /// Takes the leases, the new error or NULL, and the delay.
+    /// Releases leases without counting the attempt. Arguments: the leases, the new error or NULL, and the delay.
     pub(crate) release: String,
     pub(crate) blocked_keys: String,
     pub(crate) find: String,
     pub(crate) list: String,
     pub(crate) count: String,
-    /// Like `count`, and also takes the stragglers and the bound for counts.
+    /// Like `count`, but skips deleted rows. It looks up the old messages in `$2` by id, and scans the rest from the
+    /// `created_at` bound `$3`.
     pub(crate) count_within: String,
 }
 
@@ -87,8 +89,8 @@ impl MessagesSql {
                 "SELECT (extract(epoch FROM available_at - clock_timestamp()) * 1000000)::bigint
                  FROM {pending} p WHERE {is_this}"
             ),
-            // Skips a row if an open transaction has locked it to settle the message. The old version of the row is
-            // still visible, so the lease counts as valid.
+            // Skips rows that an open transaction has locked to settle their message. The old row version is still
+            // visible, so those leases are reported as valid.
             renew: format!(
                 "WITH renewed AS ({}) SELECT p.event_id FROM {pending} p, {LEASES} WHERE {is_leased}",
                 update_unlocked(
@@ -105,7 +107,8 @@ impl MessagesSql {
                      state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
                  FROM {LEASES} WHERE {is_leased} RETURNING p.event_id"
             ),
-            // Looks for the last message, because the index still has entries of deleted ones before the first.
+            // Scans each key backward from its last message, because the index still has entries for deleted messages
+            // before the first.
             blocked_keys: format!(
                 "SELECT asked.key FROM unnest((SELECT $2::text[])) AS asked (key),
                      LATERAL (SELECT FROM {same_key} ORDER BY q.position DESC LIMIT 1) AS last",
@@ -124,8 +127,11 @@ impl MessagesSql {
     }
 }
 
-/// The texts that `park` takes of each message, as one array each, and their usual values. An array may leave those out at
-/// its end. An empty number is NULL. `role` is empty without an ordering key, and otherwise `first` or `behind`.
+/// The `text[]` arguments of the `park` statement, one per column, with their default values. Trailing defaults can be
+/// omitted from an array.
+///
+/// For numeric columns, an empty string means NULL. `role` is empty for a message without an ordering key, and
+/// otherwise `first` or `behind`.
 pub(crate) const PARKED_TEXTS: [(&str, &str); 14] = [
     ("state", "waiting"),
     ("attempts", "0"),
@@ -143,9 +149,10 @@ pub(crate) const PARKED_TEXTS: [(&str, &str); 14] = [
     ("published_at", ""),
 ];
 
-/// Returns a statement that stores the messages that meet a `condition` as rows `p`, with their hints if `has_hints` holds.
+/// Returns an `INSERT` (aliased `p`) of the messages that satisfy `condition`. Their `is_behind` flags are only set if
+/// the SQL condition `has_hints` holds.
 ///
-/// `$3` contains all payloads, and the [`PARKED_TEXTS`] follow.
+/// `$2` holds the ids and `$3` the concatenated payloads. The [`PARKED_TEXTS`] arrays follow.
 pub(super) fn insert_messages(pending: &str, condition: &str, has_hints: &str) -> String {
     let mut arrays = String::new();
     let mut texts = String::new();
@@ -166,8 +173,8 @@ pub(super) fn insert_messages(pending: &str, condition: &str, has_hints: &str) -
     )
 }
 
-/// Does not lock or wait for an existing row, except to take over a lease that has ended. Otherwise, other consumers
-/// that try to acquire the message could stop its holder from renewing or settling the lease.
+/// Returns the statement that acquires a lease. It never locks or waits for an existing row, except to take over an
+/// expired lease. Otherwise, competing consumers could block the lease's holder from renewing or settling it.
 fn acquire(pending: &str, is_this: &str) -> String {
     let token = next_token(CLOCK);
     format!(

@@ -1,4 +1,4 @@
-//! The statements on pending messages. Each store builds them once, with the names of its tables.
+//! The statements on the pending table. Each store builds them once, using its own table names.
 
 pub(crate) mod bounds;
 mod bring_forward;
@@ -17,7 +17,7 @@ use crate::schema::Names;
 
 pub(crate) struct Statements {
     pub(crate) names: Names,
-    /// The claim's statement, with these names.
+    /// The claim module's record lookup, rendered with the table name in `names`.
     pub(crate) find_records: String,
     pub(crate) bounds: bounds::BoundsSql,
     pub(crate) bring_forward: String,

@@ -1,22 +1,26 @@
-//! The statements with which operators read and change many pending messages. `$1` is the group.
+//! Statements with which operator tools read and change pending messages in bulk. `$1` is the group.
 
 use super::fragments::{COLUMNS, STATE, bring_forward, by_id, has_id, next_waiting, queue};
 use crate::schema::{Names, regclass};
 
 #[derive(Debug)]
 pub(crate) struct OperatorsSql {
-    /// Takes the state or NULL, the last time and id, the limit, and the size below which messages are whole.
+    /// Returns a page of messages. Arguments: the state or NULL, the creation time and id at which the previous page
+    /// ended, the limit, and the size below which headers and payload are included.
     pub(crate) scan: String,
-    /// Waits for other changes of the table by operators. They lock many messages, and could deadlock.
+    /// Takes an advisory lock that serializes operators' bulk changes to the table. Each change locks many rows, so
+    /// concurrent changes could deadlock.
     pub(crate) lock: String,
-    /// Takes the ids, the states and tokens to compare, and the new state. Returns the bytes of the changed ids.
+    /// Changes the state of messages with compare-and-swap. Arguments: the ids, their expected states and tokens, and
+    /// the new state. Returns the changed ids as concatenated bytes.
     pub(crate) change: String,
-    /// Takes the ids of discarded messages, and hands their keys over to the next ones in their queues. Also
-    /// locks those that have no hint, so that they get none before the commit.
+    /// Hands the ordering key of each discarded message in `$2` over to the next waiting message. That message is
+    /// locked even if it isn't flagged `is_behind`, so that nobody can flag it before we commit.
     pub(crate) unblock: String,
-    /// Takes the id, the state and token to compare, the headers and the payload.
+    /// Replaces a message's headers and payload, and requeues it. Arguments: the id, the expected state and token, the
+    /// headers, and the payload.
     pub(crate) repair: String,
-    /// Takes the ordering key or NULL, and the limit.
+    /// Returns the ordering keys with the longest queues. Arguments: a single key to report or NULL, and the limit.
     pub(crate) queues: String,
 }
 
@@ -25,7 +29,8 @@ impl OperatorsSql {
         let is_this = has_id("$2");
         let is_seen = has_id("seen.event_id");
         let is_small = "octet_length(p.headers) + octet_length(p.payload) < $6";
-        // Each search ends at the key's next discarded message, so that none passes over all of them.
+        // Each search for a successor stops at the key's next discarded message. Otherwise, every search could scan
+        // past all of them.
         let next_in_line = format!(
             "SELECT next.event_id FROM (
                  SELECT p.ordering_key, p.position,
@@ -43,12 +48,12 @@ impl OperatorsSql {
                      AND (p.created_at, p.event_id) > (timestamptz 'epoch' + $3 * interval '1 microsecond', $4)
                  ORDER BY p.created_at, p.event_id LIMIT $5"
             ),
-            // The first number is "inbo" in ASCII.
+            // The first lock key is "inbo" in ASCII.
             lock: format!(
                 "SELECT pg_advisory_xact_lock(1768841839, {}::oid::int)",
                 regclass(pending)
             ),
-            // With the unknown limit, the planner expects one message, and looks each up by its primary key.
+            // The opaque `LIMIT` makes the planner expect a single message, and so look up each one by primary key.
             change: format!(
                 "WITH changed AS (
                      UPDATE {pending} p SET state = $5, is_behind = false,

@@ -1,16 +1,16 @@
-//! Names for the arguments of statements. The compiler turns them into numbers.
+//! Named statement arguments, which are mapped to `$n` placeholders at compile time.
 
 use std::fmt;
 
-/// Stands for an argument in a statement, such as `$2`.
+/// A positional placeholder, such as `$2`.
 #[derive(Clone, Copy)]
 pub(super) struct Placeholder(u8);
 
 impl Placeholder {
-    /// The argument that `group_query` binds.
+    /// The consumer group, which `group_query` binds.
     pub(super) const GROUP: Self = Self(1);
 
-    /// The two that `leases_query` adds.
+    /// The lease ids and tokens, which `leases_query` binds after the group.
     pub(super) const LEASED_IDS: Self = Self::GROUP.next();
     pub(super) const TOKENS: Self = Self::LEASED_IDS.next();
 
@@ -25,8 +25,9 @@ impl fmt::Display for Placeholder {
     }
 }
 
-/// Declares a struct with the arguments of a statement, and one with their placeholders. Both get their order from this one
-/// list. The bounds come last, and the caller binds those that the statement takes.
+/// Declares a struct with a statement's argument values, and a matching struct with their placeholders. Both come from
+/// one field list, so their order can't diverge. Scan bounds follow these arguments, and the caller binds the ones that
+/// the statement uses.
 macro_rules! arguments {
     ($values:ident, $placeholders:ident after $previous:ident { $($(#[$doc:meta])* $name:ident: $type:ty,)+ }) => {
         pub(crate) struct $values {

@@ -1,18 +1,22 @@
-//! Statements that replace or delete one pending message in any transaction. They take the group and the id first.
+//! Statements that replace or delete one pending message, in the store's or the application's transaction. `$1` is the
+//! group and `$2` the id.
 
 use super::fragments::{COLUMNS, bring_forward, by_id, has_id, next_waiting, timestamp};
 use super::messages::REPLACE;
 use crate::schema::{Names, regclass};
 use crate::transaction::IDENTITY;
 
-/// The first two return one row: the previous message or NULLs, its position, whether the statement has done its work (0 or
-/// 1), the size of the table, and the identity. It has not if another transaction has inserted the row meanwhile.
+/// `store` and `delete` return one row: the previous message (or NULLs), its position, a success flag (0 or 1), the
+/// table size, and the transaction's identity. The flag is 0 if another transaction inserted the row concurrently, and
+/// the caller must then retry.
 #[derive(Debug)]
 pub(crate) struct ReplaceSql {
-    /// Also takes the token, original id, subject, origin, headers, payload, time of publication, and the delay or the time.
+    /// Inserts or replaces the message. Further arguments: the token, original id, subject, origin, headers, payload,
+    /// publication time, delay, and due time (or NULL).
     pub(crate) store: String,
     pub(crate) delete: String,
-    /// Takes the group, and the ordering key and the position of a deleted message. See `sql::take`.
+    /// Hands an ordering key over to its next message (see `sql::take`). Arguments: the group, and the removed
+    /// message's ordering key and position.
     pub(crate) hand_over: String,
 }
 
@@ -33,7 +37,8 @@ impl ReplaceSql {
             next_waiting(pending, "true")
         );
         Self {
-            // An update, because a transaction that waits for the row then finds its new version.
+            // Update the row instead of deleting and reinserting it, so that a transaction waiting for its lock finds
+            // the new version.
             store: format!(
                 "WITH previous AS MATERIALIZED (SELECT {columns} FROM {pending} p WHERE {is_this} FOR UPDATE), stored AS (
                      INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, subject,

@@ -1,4 +1,5 @@
-//! Statements that delete pending messages under their leases. `$1` is the group, `$2` the ids, and `$3` the tokens.
+//! Statements that delete pending messages whose lease is still valid. `$1` is the group, `$2` the ids, and `$3` the
+//! tokens.
 
 use super::fragments::has_id;
 use super::messages::{HAS_LEASE, LEASE, LEASES};
@@ -11,11 +12,13 @@ string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'leased')";
 
 #[derive(Debug)]
 pub(crate) struct SettleSql {
-    /// Takes one id and token. Returns the transaction's identity and the previous state, unless the lease is lost.
+    /// Settles a single message. Returns the transaction's identity and the message's previous state, or no row if the
+    /// lease was lost.
     pub(crate) one: String,
-    /// Returns the transaction's identity, and the bytes of the ids that were running and of those that were leased.
+    /// Settles a batch. Returns the transaction's identity, the ids that were `running`, and the ids that were
+    /// `leased`. Both lists are concatenated bytes.
     pub(crate) batch: String,
-    /// Leaves the records as they are, and returns no rows.
+    /// Deletes a batch without updating its records. Returns no rows.
     pub(crate) finish: String,
 }
 
@@ -23,8 +26,8 @@ impl SettleSql {
     pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
         let has_leased_id = has_id("lease.event_id");
         let delete = |leases| format!("DELETE FROM {pending} p USING {leases} WHERE {has_leased_id} AND {HAS_LEASE}");
-        // A running message has a record since it was parked. Its time becomes that of this attempt. Unlike an UPDATE,
-        // ON CONFLICT always finds it by the primary key.
+        // A running message already got its record when it was parked, so we only set `processed_at` to the time of
+        // this attempt. We use an upsert because, unlike `UPDATE`, it always finds the record by primary key.
         let settle = |delete: &str, order: &str, columns: &str| {
             format!(
                 "WITH settled AS ({delete} RETURNING p.event_id, p.state), processed AS (

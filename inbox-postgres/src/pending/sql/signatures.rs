@@ -1,4 +1,5 @@
-//! The arguments and columns of the statements on pending messages. Times are in microseconds since 1970.
+//! The arguments and result columns of the statements on the pending table. Times are in microseconds since the Unix
+//! epoch.
 
 use inbox_core::uuid::Uuid;
 
@@ -13,9 +14,9 @@ arguments! {
         lease_micros: i64,
         skipped_keys: Vec<String>,
         max_bytes: i64,
-        /// 1 if an interrupted message is taken alone, and otherwise 0.
+        /// 1 if a message whose lease expired must be dequeued on its own, and 0 otherwise.
         isolates: i64,
-        /// How many waiting messages to look at.
+        /// The maximum number of waiting messages to scan.
         scan_limit: i64,
     }
 }
@@ -30,60 +31,63 @@ arguments! {
 
 arguments! {
     HintsArguments, HintsPlaceholders after GROUP {
-        /// How many waiting messages to look at.
+        /// The maximum number of waiting messages to scan.
         scan_limit: i64,
     }
 }
 
 arguments! {
     HandOverArguments, HandOverPlaceholders after TOKENS {
-        /// The distinct keys of the new leases.
+        /// The distinct ordering keys of the new leases.
         keys: Vec<String>,
-        /// The last leased position of each key.
+        /// The highest leased position for each entry of `keys`.
         last_positions: Vec<String>,
-        /// The messages that were running before.
+        /// The messages that were already `running`, with an expired lease, before this dequeue.
         interrupted: Vec<Uuid>,
-        /// What the take has returned as [`take_row::FIRST_DUE_AT`].
+        /// The dequeue's [`take_row::FIRST_DUE_AT`] column.
         first_due_at: Option<i64>,
-        /// 1 if the take had bounds, and otherwise 0.
+        /// 1 if the dequeue used scan bounds, and 0 otherwise.
         has_bounds: i64,
     }
 }
 
-// A whole message: the fragment `COLUMNS`, headers and payload.
+// A complete message: the `COLUMNS` fragment, followed by the headers and payload.
 columns! { message_row {
     ID, STATE, ATTEMPTS, TOKEN, ORIGINAL_ID, ERROR, SUBJECT, ORIGIN, ORDERING_KEY,
     PUBLISHED_AT, CREATED_AT, AVAILABLE_AT, HEADERS, PAYLOAD,
 } }
 
-// What follows a whole message that was leased.
+// A newly leased message.
 columns! { leased_row after message_row { POSITION, HAS_STANDBYS } }
 
-// What follows those in a take without keys.
+// A row of the dequeue statements for groups without ordering keys.
 columns! { without_keys_row after leased_row { TABLE_SIZE } }
 
-// What follows those in a take of any messages.
+// A row of the general dequeue statement.
 columns! { take_row after leased_row {
-    /// If nothing was leased, there is one row, in which this column and all before it are NULL.
+    /// The message's state before it was leased. If nothing was leased, the statement returns one row, in which this
+    /// and all preceding columns are NULL.
     PREVIOUS_STATE,
-    /// The number of waiting messages that it has looked at.
+    /// The number of waiting messages that the statement scanned.
     SCANNED,
-    /// How many of those lack a hint.
+    /// How many scanned messages were skipped because they queue behind a waiting message, but aren't flagged
+    /// `is_behind` yet.
     UNHINTED,
     TABLE_SIZE,
-    /// The due time of the first waiting message that it has leased.
+    /// The due time of the first waiting message that the statement leased.
     FIRST_DUE_AT,
 } }
 
 columns! { probe_row {
-    /// The state of a message that may be due, where `running` comes first.
+    /// The state of the messages that may be due, or NULL if none is. `running` takes priority over `waiting`.
     DUE_STATE,
-    /// Whether any message has an ordering key. With bounds, it does not look for keys.
+    /// Whether any message has an ordering key. Always false while scan bounds are in use, because the check is
+    /// skipped.
     HAS_KEYS,
 } }
 
 columns! { sweep_row {
-    /// The key to continue with, or NULL at the end.
+    /// The ordering key at which to resume, or NULL if the sweep has reached the last key.
     NEXT_KEY,
     CLEARED_HINTS,
 } }

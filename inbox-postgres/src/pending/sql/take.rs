@@ -1,28 +1,33 @@
-//! Statements that find and lease due messages, at a cost that does not depend on the backlog.
+//! Statements that find and lease due messages, at a cost that does not depend on the size of the backlog.
 //!
-//! Of the messages with one ordering key, only the first can run. `take` looks for an earlier message itself, so the
-//! order depends on nothing else. To keep a backlog out of its way, the hint `is_behind` takes a message out of the
-//! index of ready messages. A first message with the hint would never run, so the hand-over of a key keeps one rule:
+//! Among messages with the same ordering key, only the first can run. The `take` statement checks for an earlier
+//! message itself, so ordering depends on nothing else. To avoid scanning a long queue on every dequeue, we set the
+//! `is_behind` flag (the *hint*) on the later messages, which removes them from the `ready` index. A flagged message at
+//! the head of its queue would never run, so we maintain this invariant:
 //!
-//! **A message has the hint only while an earlier one with its key is waiting.** Call that one its *witness*.
+//! **A message is flagged only while an earlier message with its key is waiting.** That earlier message is its
+//! *witness*.
 //!
-//! - The hint is only set while nobody else can change the witness. `park` sets it behind a message of the same
-//!   statement, which nobody else sees yet. `set_hints` locks the witness, and checks that it is unchanged.
-//! - A message stops waiting by a take or a discard. Both lock it first, and then clear the hint of the next waiting
-//!   message **in a later statement** at READ COMMITTED, which sees every hint that has relied on it. The next message
-//!   is the new witness of those behind it.
-//! - For a take, that statement is `hand_over`. It runs before the caller gets the leases, and undoes them if it cannot
-//!   clear the hint. After a crash in between, the messages are taken again, because nobody can settle them.
-//! - A discard also locks the next message until it commits, because others still count on the discarded one.
+//! - The flag is only set while nobody else can change the witness. `park` sets it when the witness is inserted by the
+//!   same statement, and so isn't visible to others yet. `set_hints` locks the witness and checks that it is unchanged.
+//! - A message stops waiting when it is dequeued or discarded. Both operations lock it first, and then *hand over* the
+//!   key by clearing the flag of the next waiting message. They do so **in a later statement** at READ COMMITTED, which
+//!   sees every flag that relied on the old witness. The next message becomes the witness for those behind it.
+//! - For a dequeue, that later statement is `hand_over` (called `give_way` in an SQL comment). It runs before the
+//!   caller gets the leases, and undoes them if it can't clear the flag. If the process crashes in between, nobody can
+//!   settle the messages, so they are dequeued again.
+//! - A discard also keeps the next message locked until it commits, because other transactions still see the discarded
+//!   message as a witness.
 //!
-//! The next message is also brought forward: it is due no earlier than the first message of that take. So [`Bounds`] may pass a
-//! message for as long as another one waits in front of it.
+//! A handover also raises the next message's due time to at least that of the first message in the dequeue. This is why
+//! the scan [`Bounds`] can safely advance past a message while another one waits ahead of it.
 //!
-//! The transactions of applications and handlers have no part in this: `enqueue`, `park` and `settle` neither read nor
-//! lock other messages of a key. So their isolation level does not matter, nor how late they commit, and they wait for
-//! nobody. A message that arrives without a hint is in the index of ready messages, where the next take finds it.
+//! Application and handler transactions take no part in this protocol: `enqueue`, `park` and `settle` neither read nor
+//! lock other messages with the same key. Their isolation level and commit time therefore don't matter, and they never
+//! wait. A message inserted without the flag is in the `ready` index, where the next dequeue finds it.
 //!
-//! Older versions of this library do not keep the rule, nor does a handwritten `DELETE`. `sweep` repairs what they leave.
+//! Older versions of this library and manual `DELETE`s can break the invariant. `sweep` clears the stale flags that
+//! they leave.
 //!
 //! [`Bounds`]: crate::pending::bounds::Bounds
 
@@ -37,27 +42,33 @@ use super::signatures::{HandOverPlaceholders, HintsPlaceholders, TakePlaceholder
 use crate::schema::{Names, regclass};
 use crate::transaction::HAS_STANDBYS;
 
-/// Each statement takes the group first. [`signatures`](super::signatures) has the other arguments, and the rows.
+/// The dequeue statements. `$1` is always the group. [`signatures`](super::signatures) defines the other arguments and
+/// the result rows.
 #[derive(Debug)]
 pub(crate) struct TakeSql {
-    /// Takes the bounds for times. Returns a `probe_row`.
+    /// Cheaply checks whether any message is due. Arguments: the time bounds. Returns a `probe_row`.
     pub(crate) probe: String,
-    /// Takes the bounds for times. Returns a row if a waiting message is due that nobody else has locked.
+    /// Returns a row if a waiting message is due and not locked by another transaction. Arguments: the time bounds.
     pub(crate) any_unlocked: String,
-    /// Takes `TakeArguments` and the bounds. Returns a `take_row` for each leased message.
+    /// The general dequeue, which handles ordering keys. Arguments: `TakeArguments` and the scan bounds. Returns a
+    /// `take_row` per leased message.
     pub(crate) take: String,
-    /// Takes `WithoutKeysArguments` and the bounds for times. Leases the next waiting messages if the group has no keys, all
-    /// fit, and no message is interrupted. Returns a `without_keys_row` for each.
+    /// A cheaper dequeue of waiting messages. It leases nothing if the group has ordering keys, the batch exceeds the
+    /// byte limit, or a running message's lease has expired. Arguments: `WithoutKeysArguments` and the time bounds.
+    /// Returns a `without_keys_row` per leased message.
     pub(crate) waiting_without_keys: String,
-    /// The same for interrupted messages.
+    /// Like `waiting_without_keys`, but dequeues running messages whose lease has expired.
     pub(crate) interrupted_without_keys: String,
-    /// Takes `HintsArguments` and the bounds. Returns the number of new hints.
+    /// Sets `is_behind` on messages that queue behind a waiting message. Arguments: `HintsArguments` and the scan
+    /// bounds. Returns the number of messages flagged.
     pub(crate) set_hints: String,
-    /// Takes the ids and tokens of new leases, and `HandOverArguments`. Returns the busy keys.
+    /// Hands ordering keys over to their next messages after a dequeue. Arguments: the new leases' ids and tokens, and
+    /// `HandOverArguments`. Returns the contended keys, whose new leases it has undone.
     pub(crate) hand_over: String,
-    /// The same, but it also takes the bounds for positions, and needs the index of running messages.
+    /// Like `hand_over`, but with the position bounds as an additional argument. Requires the `running` index.
     pub(crate) hand_over_within_bounds: String,
-    /// Takes the key to start with, and the number of keys to visit. Returns a `sweep_row`.
+    /// Clears stale `is_behind` flags. Arguments: the ordering key to start at, and the number of keys to check.
+    /// Returns a `sweep_row`.
     pub(crate) sweep: String,
 }
 
@@ -84,15 +95,16 @@ impl TakeSql {
     }
 }
 
-/// What counts towards the bytes of a take: the payload, and headers and errors beyond their usual size. Older versions
-/// have stored errors of any length.
+/// A message's size for the dequeue's byte limit: its payload, plus whatever its headers and error add beyond 8 KiB.
+/// The error is included because older versions stored errors of any length.
 const BYTES: &str = "octet_length(payload) + greatest(octet_length(headers) + octet_length(error) - 8192, 0)";
 
-/// What a take needs to know of a message. `octet_length` does not load the payload.
+/// The columns needed to decide whether to lease a message. `place` is the row's `ctid`, and `bytes` comes from
+/// `octet_length`, which doesn't load the payload.
 const CANDIDATE_COLUMNS: &str = "place, event_id, ordering_key, position, state, bytes";
 
-/// Returns a query for the first `limit` due messages in a state, with their [`CANDIDATE_COLUMNS`] and the state of the message in
-/// front of them.
+/// Returns a query for the first `limit` due messages in `state`. Each row has the [`CANDIDATE_COLUMNS`], and the state
+/// of the preceding message with the same ordering key.
 fn due(pending: &str, state: &str, limit: &str, lowest: &LowerBounds<'_>) -> String {
     format!(
         "SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, {BYTES} AS bytes,
@@ -103,13 +115,14 @@ fn due(pending: &str, state: &str, limit: &str, lowest: &LowerBounds<'_>) -> Str
     )
 }
 
-/// Returns a table `p` with the due messages in a state that have no hint, in the order in which they became due.
+/// Returns a `FROM ... ORDER BY` fragment for the due messages `p` in `state`, in due order. It omits messages flagged
+/// `is_behind`.
 fn due_now(pending: &str, state: &str, lowest: &LowerBounds<'_>) -> String {
     ready(pending, state, &lowest.time(state), "now()")
 }
 
-/// Returns an expression that tries to lock the row at `ctid` if `condition` holds. It is true if that has worked, and
-/// the row is still as the statement saw it. A changed row has another place.
+/// Returns an expression that tries to lock the row at `ctid` if `condition` holds. It is true if the lock was acquired
+/// and the row hasn't changed since the statement's snapshot. An update would have given the row a different `ctid`.
 fn lock_if(pending: &str, condition: &str, ctid: &str) -> String {
     format!(
         "CASE WHEN {condition} THEN {ctid} = (
@@ -117,7 +130,8 @@ fn lock_if(pending: &str, condition: &str, ctid: &str) -> String {
     )
 }
 
-/// Returns a query for the next waiting message after each `p` in `last_leased`, if it has the hint or is due before `time`.
+/// Returns a query for the next waiting message after each `p` in `last_leased`. It only returns those that need
+/// updating, because they are flagged `is_behind` or due before `time`.
 fn successors_behind(pending: &str, last_leased: &str, time: &str) -> String {
     let next = next_waiting(pending, "true");
     format!(
@@ -131,8 +145,8 @@ fn is_any_due(pending: &str, state: &str, lowest: &LowerBounds<'_>) -> String {
     format!("(SELECT true FROM {} LIMIT 1)", due_now(pending, state, lowest))
 }
 
-/// Returns an expression that is true if a waiting or running message has an ordering key, and otherwise NULL. No bound can
-/// help this search, so it is left out while there are some.
+/// Returns an expression that is true if a waiting or running message has an ordering key, and NULL otherwise. Scan
+/// bounds can't speed up this search, so it is skipped (NULL) while they are in use.
 fn has_keys(pending: &str, lowest: &LowerBounds<'_>) -> String {
     let keyed = queue(pending, ">= ''");
     let is_cheap = lowest.is_absent();
@@ -234,9 +248,11 @@ fn take(pending: &str, lowest: &LowerBounds<'_>) -> String {
     )
 }
 
-/// Leases nothing unless all expressions in the list `obstacles` are NULL.
+/// Returns a dequeue statement for groups without ordering keys. It leases nothing unless all the comma-separated
+/// expressions in `obstacles` are NULL.
 ///
-/// A row that has changed since the statement began can have got a key, so the locked rows are checked too.
+/// The locked rows are checked for keys again, because a concurrent update may have given one a key since the statement
+/// began.
 fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &LowerBounds<'_>) -> String {
     let WithoutKeysPlaceholders {
         limit,
@@ -259,9 +275,9 @@ fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &Lower
     )
 }
 
-/// Returns a statement that leases the locked rows at `ctids`, and returns a `leased_row` for each.
+/// Returns a statement that leases the already locked rows at `ctids`, and returns a `leased_row` for each.
 ///
-/// It reads the clock only once, because it has all locks by then.
+/// The clock is read once rather than per row, which is safe because the statement already holds all its locks.
 fn lease(pending: &str, micros: Placeholder, ctids: &str) -> String {
     let token = next_token(&format!("(SELECT {CLOCK})"));
     format!(
@@ -272,8 +288,11 @@ fn lease(pending: &str, micros: Placeholder, ctids: &str) -> String {
     )
 }
 
-/// Of each key, looks at the first message that it has seen. The witness is the message in front of it if that is waiting,
-/// and otherwise the first one itself.
+/// Returns the statement that sets `is_behind` on scanned messages.
+///
+/// For each ordering key, it first locks the witness, the waiting message that justifies the flags. That is the
+/// predecessor of the key's first scanned message if the predecessor is waiting, and otherwise the first scanned
+/// message itself.
 fn set_hints(pending: &str, lowest: &LowerBounds<'_>) -> String {
     let HintsPlaceholders { scan_limit, .. } = HintsPlaceholders::ALL;
     format!(
@@ -296,7 +315,8 @@ fn set_hints(pending: &str, lowest: &LowerBounds<'_>) -> String {
     )
 }
 
-/// Returns a query for the running messages with the keys of the new leases. It reads the running messages of all keys, which are few.
+/// Returns a query for the running messages that share an ordering key with the new leases. It scans all of the group's
+/// running messages, which are few.
 fn running_among_all(pending: &str) -> String {
     let HandOverPlaceholders { keys, .. } = HandOverPlaceholders::ALL;
     format!(
@@ -306,7 +326,8 @@ fn running_among_all(pending: &str) -> String {
     )
 }
 
-/// The same while the server keeps deleted rows. No bound can skip those among all, because their leases end in the future.
+/// Like [`running_among_all`], but looks up each key in the `running` index. This is used while deleted rows can't be
+/// vacuumed. A time bound can't skip deleted running messages, because their lease expiry is in the future.
 fn running_by_key(names: &Names) -> String {
     let HandOverPlaceholders { keys, bounds, .. } = HandOverPlaceholders::ALL;
     format!(
@@ -319,9 +340,13 @@ fn running_by_key(names: &Names) -> String {
     )
 }
 
-/// Undoes new leases whose key is *busy*: another of its messages has a lease that lasts, or is being settled, or the
-/// next one is locked, and has the hint or may be behind a bound. Revokes the other leases of these keys, which have
-/// expired, by setting their token to 0.
+/// Returns the statement that hands ordering keys over after a dequeue, and undoes the new leases of *busy* keys. A key
+/// is busy if:
+///
+/// - another of its messages has an unexpired lease or is being settled, or
+/// - its next message is locked, so we can't update it, and is flagged `is_behind` or may be below a scan bound.
+///
+/// Expired leases on other messages with the leased keys are revoked by setting their token to 0.
 fn hand_over(pending: &str, running: &str) -> String {
     let HandOverPlaceholders {
         keys,
@@ -357,7 +382,7 @@ fn hand_over(pending: &str, running: &str) -> String {
             &format!("(SELECT unnest({keys}::text[]) COLLATE \"C\" AS ordering_key, unnest({last_positions}::bigint[]) AS position) p"),
             &timestamp(&first_due_at.to_string()),
         ),
-        // A bound may have passed the time of the take by now.
+        // Use the current time, because a scan bound may have advanced past the dequeue's due time by now.
         clear = update_unlocked(
             pending,
             &bring_forward("clock_timestamp()"),
@@ -366,7 +391,8 @@ fn hand_over(pending: &str, running: &str) -> String {
     )
 }
 
-/// Jumps from the first message of each key to that of the next key, with one index lookup each.
+/// Returns the statement that clears stale `is_behind` flags from the first message of each ordering key. It jumps from
+/// key to key with one index lookup each.
 fn sweep(pending: &str) -> String {
     let first_where = |comparison| {
         format!(

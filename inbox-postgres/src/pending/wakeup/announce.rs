@@ -1,7 +1,8 @@
-//! Sends notifications for the transactions of this process that have enqueued messages.
+//! Sends `NOTIFY` after this process's transactions that enqueued messages have ended.
 //!
-//! A task works in rounds, with a pause after each. For a single new transaction, it waits a moment on the server, so
-//! that the notification follows the commit at once. For all others, it looks which have ended.
+//! A background task works in rounds, with a delay after each. If a round has a single new transaction, the task
+//! briefly waits on that transaction's advisory lock, so that the notification immediately follows the commit. For all
+//! other transactions, it polls the server to see which have ended.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write;
@@ -18,52 +19,54 @@ use super::{CHANNEL, Topic, Wakeups, with_timeout};
 use crate::connection::{AnyPool, single_row};
 use crate::driver::{Query, SpareConnection};
 
-/// A column that takes an advisory lock until the transaction ends. It never waits. The key is the transaction's number,
-/// mixed with [`LOCK_MASK`].
+/// A select-list expression that takes an advisory lock until the transaction ends, so that the notifying task can wait
+/// for the commit. It never blocks. The lock key is the transaction id XOR [`LOCK_MASK`].
 pub(crate) const HOLD_LOCK: &str = "pg_try_advisory_xact_lock(txid_current_if_assigned() # 7597117852314763264)::text";
 
-/// The bytes of "inbox", which keep the keys away from those of the application.
+/// "inbox" in ASCII, in the high bytes. This keeps our advisory lock keys from colliding with the application's.
 const LOCK_MASK: i64 = 7_597_117_852_314_763_264;
 
-/// A notification is not durable anyway.
+/// Notifications aren't durable, so there is no point in waiting for the WAL flush.
 const BEGIN: &str = "BEGIN; SET LOCAL synchronous_commit = off";
 
-/// How long the task waits for one transaction, and so how long this can hold up the others.
+/// How long the task waits for a single transaction to end. This also limits how long that wait can delay other
+/// notifications.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The pause after a round. It doubles with each failure.
+/// The default delay between notification rounds. It doubles with each consecutive failure.
 const ROUND_DELAY: Duration = Duration::from_millis(40);
 
-/// The pause after a round for a single enqueue. Its producer may wait for that message before it enqueues the next.
+/// The delay after a round with a single enqueue. It is shorter because the producer may be waiting for that message to
+/// be processed before it enqueues the next.
 const SHORT_DELAY: Duration = Duration::from_millis(20);
 
-/// The pause after a round that follows two pauses' time without any.
+/// The delay after the first round that follows a quiet period of at least twice [`ROUND_DELAY`].
 const FIRST_DELAY: Duration = Duration::from_millis(10);
 
-/// The longest time between two looks at an open transaction, or at whether the task is still needed.
+/// The maximum interval between checks of whether an open transaction has ended, or whether the task can exit.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the task watches a transaction, and keeps an unused connection.
+/// How long the task watches an open transaction, and how long it keeps an unused connection.
 const LIFETIME: Duration = Duration::from_mins(2);
 
-/// How many enqueues can wait for the next round. Further ones are not announced.
+/// The maximum number of enqueues buffered for the next round. Any beyond that get no notification.
 const CAPACITY: usize = 16_384;
 
-/// A transaction, and whom it wakes.
+/// A transaction that has enqueued messages, and the topic to notify when it ends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Enqueuer {
     transaction: i64,
     topic: Topic,
 }
 
-/// Starts the task on demand, and passes transactions to it.
+/// Starts the notifying task on demand, and sends it the transactions to watch.
 #[derive(Default)]
 pub(crate) struct Announcer(Mutex<Option<Sender<Enqueuer>>>);
 
 impl Announcer {
     pub(super) fn watch(wakeups: &Arc<Wakeups>, transaction: i64, topic: Topic) {
         let mut slot = wakeups.announcer.0.lock();
-        // The task may have ended with its runtime.
+        // The channel can be closed if the runtime that ran the task has shut down.
         if slot.as_ref().is_none_or(Sender::is_closed) {
             let Ok(runtime) = Handle::try_current() else { return };
             let (sender, receiver) = mpsc::channel(CAPACITY);
@@ -86,15 +89,16 @@ impl Announcer {
 struct Task {
     pool: Arc<dyn AnyPool>,
     receiver: Receiver<Enqueuer>,
-    /// The transactions that are not announced yet, and since when the task knows them.
+    /// The transactions that still need a notification, each with the time at which the task last received it.
     open: HashMap<Enqueuer, Instant>,
     conn: Option<SpareConnection>,
-    /// False if the role may not use `plpgsql`.
+    /// Whether we can wait for a transaction in a `DO` block. False if the role may not use `plpgsql`.
     can_wait: bool,
 }
 
 impl Task {
-    /// Holds on to `wakeups`, so that stores that live for one request share the task and its connection.
+    /// Runs the task. It keeps `wakeups` alive, so that short-lived stores, such as one per request, share the task and
+    /// its connection.
     async fn run(mut self, wakeups: Arc<Wakeups>) {
         let mut delay = ROUND_DELAY;
         let mut last_round = Instant::now();
@@ -116,7 +120,7 @@ impl Task {
                 last_round = Instant::now();
                 sleep(delay).await;
             } else if last_round.elapsed() > LIFETIME || Arc::strong_count(&wakeups) == 1 || self.pool.has_closed() {
-                // Nobody can send while this lock is held.
+                // Senders hold this lock too, so nothing can arrive between the check and the shutdown.
                 let mut sender = wakeups.announcer.0.lock();
                 if self.receiver.is_empty() {
                     *sender = None;
@@ -126,7 +130,7 @@ impl Task {
         }
     }
 
-    /// Adds what has arrived to the open transactions, and returns those that are new.
+    /// Moves `first` and any other queued enqueues into `self.open`, and returns the ones that weren't there yet.
     fn receive(&mut self, first: Option<Enqueuer>) -> Vec<Enqueuer> {
         let now = Instant::now();
         let others = std::iter::from_fn(|| self.receiver.try_recv().ok());
@@ -137,7 +141,7 @@ impl Task {
     }
 
     async fn round(&mut self, new: &[Enqueuer]) -> Result<()> {
-        // The connection is out of its slot meanwhile, so an error closes it.
+        // Take the connection out of `self` for the round, so that an error drops and closes it.
         let conn = match self.conn.take() {
             None => with_timeout(&*self.pool, self.pool.open_spare()).await?,
             conn => conn,
@@ -160,10 +164,11 @@ impl Task {
         Ok(())
     }
 
-    /// Waits for the lock of the transaction, and notifies in the same round trip.
+    /// Waits for `transaction` to end by acquiring its advisory lock, and sends the notifications in the same round
+    /// trip.
     async fn announce_at_end(&mut self, conn: &mut SpareConnection, transaction: i64) -> Result<()> {
         let topics = self.open.keys().filter(|open| open.transaction == transaction);
-        // The block keeps the timeout out of the server's log.
+        // Catching the lock timeout in a `DO` block keeps it out of the server log.
         let statements = format!(
             "{BEGIN}; SET LOCAL lock_timeout = {wait}; \
              DO $$ BEGIN PERFORM pg_advisory_xact_lock_shared({key}); {notify} \
@@ -176,19 +181,22 @@ impl Task {
         let waited = with_timeout(&*self.pool, conn.run(&statements)).await;
         self.can_wait = !matches!(&waited, Err(error) if error.kind() == ErrorKind::Denied);
         waited?;
-        // A block returns nothing. But if it has taken less time than the timeout, it has got the lock.
+        // A `DO` block can't return a result. But if it finished before the lock timeout, it must have acquired the
+        // lock and sent the notifications.
         if start.elapsed() < LOCK_TIMEOUT {
             self.open.retain(|open, _| open.transaction != transaction);
         }
         Ok(())
     }
 
-    /// Sends one notification for each topic of the transactions that have ended, also if they have rolled back.
+    /// Sends one notification per topic for the watched transactions that have ended, whether they committed or rolled
+    /// back.
     async fn announce_ended(&mut self, conn: &mut SpareConnection) -> Result<()> {
         with_timeout(&*self.pool, conn.run(BEGIN)).await?;
         let snapshot = Query::unprepared("SELECT txid_current_snapshot()::text");
         let snapshot: String = single_row(with_timeout(&*self.pool, conn.query(snapshot)).await?)?.take(0)?;
-        // The oldest open transaction, the first that is too new to have ended, and the open ones before it.
+        // The snapshot's format is `xmin:xmax:xip,...`. A transaction is still open if its id is at least `xmax` or
+        // appears in the `xip` list.
         let mut numbers = snapshot.split([':', ',']).filter_map(|number| number.parse().ok());
         let xmax: i64 = numbers.nth(1).unwrap_or(0);
         let running: HashSet<i64> = numbers.collect();
@@ -201,7 +209,7 @@ impl Task {
     }
 }
 
-/// Returns the pause after a round for this many new enqueues, which has begun `idle_time` after the round before it.
+/// Returns the delay after a round that handled `new` enqueues and started `idle_time` after the previous round.
 fn delay_after(new: usize, idle_time: Duration) -> Duration {
     match new {
         1.. if idle_time >= 2 * ROUND_DELAY => FIRST_DELAY,
@@ -210,7 +218,7 @@ fn delay_after(new: usize, idle_time: Duration) -> Duration {
     }
 }
 
-/// Returns a statement with a semicolon for each distinct topic.
+/// Returns a `NOTIFY` statement, ending in a semicolon, for each distinct topic.
 fn notify(topics: impl Iterator<Item = Topic>) -> String {
     let mut statements = String::new();
     for topic in topics.collect::<HashSet<Topic>>() {
@@ -232,7 +240,7 @@ fn log(error: &Error) {
 mod tests {
     use super::*;
 
-    /// Counts the rounds of one second, if each of them finds this many new enqueues.
+    /// Counts the rounds in one second if each round finds `new` enqueues.
     fn rounds_per_second(new: usize) -> u32 {
         let (mut time, mut delay, mut rounds) = (Duration::ZERO, Duration::ZERO, 0);
         while time < Duration::from_secs(1) {

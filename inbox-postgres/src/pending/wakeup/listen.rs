@@ -1,4 +1,4 @@
-//! Receives notifications on one connection per pool, which is open while a consumer listens.
+//! Receives notifications on one `LISTEN` connection per pool, which stays open while any consumer is listening.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -15,30 +15,31 @@ use super::{CHANNEL, Topic, with_timeout};
 use crate::connection::{AnyPool, Spares};
 use crate::driver::{Listener, OpenListener};
 
-/// After this long without a notification, the connection is tested. This also keeps firewalls from dropping it.
+/// We ping the connection after this long without a notification. This also keeps firewalls from dropping it as idle.
 const PING_AFTER: Duration = Duration::from_secs(10);
 
-/// All calls of `listen` on one pool.
+/// Multiplexes all `listen` calls on a pool onto one connection.
 #[derive(Default)]
 pub(crate) struct Listeners {
     session: Mutex<Weak<Session>>,
 }
 
-/// The time of one connection. Dropping it closes the connection.
+/// One `LISTEN` connection and its subscribers. Dropping the session closes the connection.
 struct Session {
     subscribers: Arc<Subscribers>,
     state: watch::Receiver<State>,
     _task: JoinSet<()>,
 }
 
-/// By the payload that wakes them.
+/// The channels that wake subscribers, keyed by notification payload.
 type Subscribers = Mutex<HashMap<String, watch::Sender<()>>>;
 
 #[derive(Clone)]
 enum State {
     Opening,
     Listening,
-    /// The driver or a pooler does not pass notifications on, or the pool is closed.
+    /// Notifications can't be received, because the driver or a pooler doesn't deliver them, or because the pool is
+    /// closed.
     Unsupported,
     Failed(Arc<Error>),
 }
@@ -119,15 +120,15 @@ impl Session {
     }
 }
 
-/// Completes soon after the application has closed the pool. A consumer may still run then, as at the end of a test, but its
-/// connection would make `DROP DATABASE` fail.
+/// Completes soon after the application closes the pool. A consumer may still be running at that point, for example at
+/// the end of a test, and its `LISTEN` connection would make `DROP DATABASE` fail.
 async fn closed(pool: &dyn AnyPool) {
     while !pool.has_closed() {
         sleep(Duration::from_secs(1)).await;
     }
 }
 
-/// Returns a connection that listens, or `None` if there can be none.
+/// Opens a connection and runs `LISTEN` on it. Returns `None` if notifications aren't available.
 async fn open(pool: &dyn AnyPool, opener: Option<Arc<dyn OpenListener>>) -> Result<Option<Box<dyn Listener>>> {
     let conn = match opener {
         Some(opener) => Some(with_timeout(pool, opener.open()).await?),
@@ -142,8 +143,9 @@ async fn open(pool: &dyn AnyPool, opener: Option<Arc<dyn OpenListener>>) -> Resu
     Ok(Some(conn))
 }
 
-/// Tries a channel that nobody else uses. A pooler in transaction mode gives the server's session to other clients, which
-/// would get all notifications of the real channel.
+/// Tests whether notifications reach `conn`, using a throwaway channel. We can't test with the real channel: a pooler
+/// in transaction mode would pass the listening session to other clients, which would then receive all our
+/// notifications.
 async fn gets_notifications(pool: &dyn AnyPool, conn: &mut dyn Listener) -> Result<bool> {
     let channel = format!("inbox_probe_{}", Uuid::new_v4().simple());
     let Some(mut other) = with_timeout(pool, pool.open_spare()).await? else {
@@ -153,7 +155,8 @@ async fn gets_notifications(pool: &dyn AnyPool, conn: &mut dyn Listener) -> Resu
     with_timeout(pool, other.run(&format!("NOTIFY {channel}"))).await?;
     drop(other);
     let has_arrived = next(pool, conn, Duration::from_secs(2)).await?.is_some();
-    // On a real session, the notification arrives before this answer, however slow the server is.
+    // On a direct connection, the notification arrives before the response to `UNLISTEN`, however slow the server is.
+    // One short wait afterwards is therefore enough.
     with_timeout(pool, conn.run(&format!("UNLISTEN {channel}"))).await?;
     Ok(has_arrived || next(pool, conn, Duration::from_millis(100)).await?.is_some())
 }
@@ -177,7 +180,7 @@ async fn receive(pool: &dyn AnyPool, conn: &mut dyn Listener, subscribers: &Subs
     }
 }
 
-/// Returns the payload of the next notification, if one arrives in time.
+/// Returns the payload of the next notification, or `None` if none arrives within `max_wait`.
 async fn next(pool: &dyn AnyPool, conn: &mut dyn Listener, max_wait: Duration) -> Result<Option<String>> {
     match timeout(max_wait, conn.next_payload()).await {
         Ok(Ok(Some(payload))) => Ok(Some(payload)),

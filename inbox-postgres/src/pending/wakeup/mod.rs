@@ -1,7 +1,8 @@
-//! Wakes the consumers of other processes when a message is committed. A wake-up is only a hint, because they also poll.
+//! Uses `LISTEN/NOTIFY` to wake consumers in other processes when a message is committed. Notifications only reduce
+//! latency, because consumers also poll.
 //!
-//! `NOTIFY` takes a global lock at commit, so it stays out of the application's transaction. Instead, the [`Announcer`]
-//! waits for the end of that transaction on a spare connection, and notifies from there.
+//! `NOTIFY` takes a global lock at commit, so we keep it out of the application's transaction. Instead, the
+//! [`Announcer`] waits on a dedicated connection for that transaction to end, and sends `NOTIFY` from there.
 
 mod announce;
 mod listen;
@@ -22,13 +23,14 @@ use crate::error;
 use crate::schema::Names;
 use crate::transaction::Identity;
 
-/// The channel of all notifications. Their payload is a [`Topic`].
+/// The channel for all notifications. The payload is a [`Topic`].
 const CHANNEL: &str = "inbox_wakeups";
 
-/// By the address of the spares, which each of these holds.
+/// Each pool's notification state, keyed by the address of the pool's [`Spares`]. An entry keeps its `Spares` alive, so
+/// the address can't be reused.
 static BY_POOL: Registry<usize, Wakeups> = Registry::new();
 
-/// What all stores on a pool share to send and receive wake-ups.
+/// The state for sending and receiving notifications, shared by all stores on a pool.
 pub(super) struct Wakeups {
     spares: Arc<Spares>,
     announcer: Announcer,
@@ -51,10 +53,11 @@ impl<P: Pool> PendingTable<'_, P> {
         self.state.wakeups.is_some()
     }
 
-    /// Wakes the group's consumers when the transaction has ended. It must have evaluated [`HOLD_LOCK`], and the store's
-    /// statements must be the qualified ones.
+    /// Notifies the group's consumers once the transaction has ended. The transaction must have evaluated
+    /// [`HOLD_LOCK`], and `self` must use the schema-qualified statements, because the topic includes the table's
+    /// qualified name.
     pub(crate) fn announce(&self, identity: Option<Identity>, group: &ConsumerGroup) {
-        // The consumers of this process do not wait for the notification.
+        // Record the notification locally right away, because consumers in this process don't wait for the `NOTIFY`.
         self.state.groups.note_notification(group);
         if let Some((identity, wakeups)) = identity.zip(self.state.wakeups.as_ref()) {
             let topic = Topic::of(&self.sql.names, group);
@@ -75,12 +78,14 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 }
 
-/// A hash of a table and a group. Every role can listen, and must not learn the names. A collision only costs a poll.
+/// A notification payload: a hash of the pending table's name and the group. We hash them because any role can
+/// `LISTEN`, and must not learn the names. A collision only causes an extra poll.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Topic(u64);
 
 impl Topic {
-    /// FNV-1a, which is the same in every build. Skips quotes, because the server writes only those that are needed.
+    /// Hashes with FNV-1a, which is stable across builds. Quotes in the table name are ignored, because names resolved
+    /// by the server are only quoted where necessary.
     fn of(qualified: &Names, group: &ConsumerGroup) -> Self {
         let table = qualified.pending.bytes().filter(|&byte| byte != b'"');
         let bytes = table.chain([0]).chain(group.as_str().bytes());
@@ -96,7 +101,7 @@ impl fmt::Display for Topic {
     }
 }
 
-/// Gives a call to the driver a time limit, because a connection can be lost without a sign.
+/// Runs a driver call with a timeout, because a connection can be lost silently.
 async fn with_timeout<T>(pool: &dyn AnyPool, call: impl Future<Output = Result<T, BoxError>>) -> Result<T> {
     match tokio::time::timeout(Duration::from_secs(10), call).await {
         Ok(result) => result.map_err(|error| pool.begin_error(error)),

@@ -1,4 +1,5 @@
-//! Finds out what the role may see and do, before a message depends on it.
+//! Checks the role's privileges and row-level security up front, so that problems don't first surface on a real
+//! message.
 
 use inbox_core::{ConsumerGroup, Health, Result};
 
@@ -15,7 +16,8 @@ fn row_security_problem(table: &str) -> String {
 }
 
 impl<P: Pool> Maintenance<'_, P> {
-    /// Runs the statements that a single claim does not, but for no message. Roll back `tx` afterwards.
+    /// Checks the privileges that a single claim doesn't exercise, by parking and settling an empty batch and running
+    /// the commit guards. Roll back `tx` afterwards.
     pub(crate) async fn try_privileges(&self, tx: &mut PostgresTx<P>, has_standbys: bool) -> Result<()> {
         let group = ConsumerGroup::new("inbox check")?;
         self.messages.park_chunk(tx, &group, &[]).await?;
@@ -23,14 +25,16 @@ impl<P: Pool> Maintenance<'_, P> {
         self.try_guards(tx, has_standbys).await
     }
 
-    /// Runs the statements that guard and confirm a commit. `tx` must have no guard yet. Roll it back afterwards.
+    /// Checks that the role can declare the guard cursor, query a transaction's status, and wait for standbys. `tx`
+    /// must not have the cursor yet. Roll it back afterwards.
     pub(crate) async fn try_guards(&self, tx: &mut PostgresTx<P>, has_standbys: bool) -> Result<()> {
         let confirmation = has_standbys.then(replicas::confirmation).unwrap_or_default();
         let status = "SELECT pg_catalog.txid_status(txid_current_if_assigned())";
         tx.run(&format!("{DECLARE_GUARD}; {status}; {confirmation}")).await
     }
 
-    /// Reports what no failing statement would show.
+    /// Reports the access problems that a test claim wouldn't reveal: hidden rows, a missing DELETE privilege, and
+    /// roles with unintended write access.
     pub(crate) fn report_access(&self, catalog: &mut Row, health: &mut Health) -> Result<()> {
         let names = &self.db.names;
         for table in &take_list(catalog, catalog_row::WITH_HIDDEN_ROWS)? {
@@ -52,7 +56,8 @@ impl<P: Pool> Maintenance<'_, P> {
         Ok(())
     }
 
-    /// This is no error, because each tenant can have a consumer of its own.
+    /// Logs a warning, once, if row-level security can hide rows from this role. This isn't an error, because a
+    /// deployment may run a separate consumer per tenant.
     pub(crate) async fn warn_of_row_security(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if let Some(mut row) = tx.rows(self.db.query(&self.state.access.with_hidden_rows)).await?.pop() {
             let table: String = row.take(0)?;

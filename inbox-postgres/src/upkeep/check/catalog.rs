@@ -1,4 +1,4 @@
-//! What a check reads from the server's catalogs. That is one query, because the server can be far away.
+//! Reads the system catalogs for the health check. Uses a single query, because latency to the server can be high.
 
 use inbox_core::{Error, ErrorKind, Result};
 
@@ -21,8 +21,8 @@ columns! { catalog_row {
 } }
 
 impl<P: Pool> Maintenance<'_, P> {
-    /// Returns a [`catalog_row`], followed by whether each of the `conditions` is true.
-    /// Also works without the tables, and remembers the session.
+    /// Returns a [`catalog_row`], followed by one boolean column for each of the `conditions`. Works even if the
+    /// inbox's tables don't exist. Also caches the session's `search_path` and role.
     pub(crate) async fn read_catalog(&self, tx: &mut PostgresTx<P>, conditions: &[&str]) -> Result<Row> {
         let sql = self.state;
         let pending = regclass(&self.db.names.pending);
@@ -56,7 +56,8 @@ fn whether(condition: &str) -> String {
     format!("(({condition}) IS TRUE)::text")
 }
 
-/// Returns a column with all texts that a query finds. Drivers need not read arrays.
+/// Returns an expression that collects a query's rows into a JSON array, because drivers aren't required to decode SQL
+/// arrays.
 fn list_of(query: &str) -> String {
     format!("to_json(ARRAY({query}))::text")
 }

@@ -1,5 +1,5 @@
-//! Finds a `CONNECTION LIMIT` with which the spare connections take the place of the pool's. A pool then only reports that
-//! it had no free connection in time.
+//! Warns if a `CONNECTION LIMIT` is exhausted, or too low for the pool plus our dedicated connections. The only other
+//! symptom is a pool timeout.
 
 use std::sync::atomic::Ordering;
 
@@ -10,13 +10,15 @@ use crate::driver::{Pool, Query};
 use crate::transaction::PostgresTx;
 use crate::upkeep::Maintenance;
 
-/// Those that renew leases, stop statements and wait for standbys.
+/// The number of connections outside the pool: one each for renewing leases, interrupting statements, and waiting for
+/// standbys.
 const SPARES: i64 = 3;
 
-/// One sends wake-ups, and one listens.
+/// The additional connections for notifications: one for `NOTIFY` and one for `LISTEN`.
 const SPARES_FOR_WAKEUPS: i64 = 2;
 
-/// Returns who has a limit, the limit, and the open connections that count towards it. Superusers have none.
+/// Returns the connection limits of the current role and database: the limit's owner, its value, and the number of open
+/// connections that count toward it. Returns nothing for superusers, who are exempt.
 pub(crate) const LIMITS: &str = "\
 SELECT owner, allowed::bigint, used FROM (
     SELECT format('ROLE %I', rolname), rolconnlimit, (SELECT count(*) FROM pg_stat_activity WHERE usesysid = r.oid)
@@ -55,13 +57,14 @@ impl<P: Pool> Maintenance<'_, P> {
         Ok(())
     }
 
-    /// Looks once per store. `tx` may be fit only for a rollback afterwards.
+    /// Logs any connection limit warnings, once per store. The query can fail, so the caller must roll back `tx`
+    /// afterwards.
     pub(crate) async fn warn_of_connection_limits(&self, tx: &mut PostgresTx<P>) {
         if self.state.has_seen_connection_limits.swap(true, Ordering::Relaxed) {
             return;
         }
         let mut health = Health::new();
-        // Consumers also work if they may not read these catalogs.
+        // Ignore a failure, because consumers don't need access to these catalogs.
         if let Err(error) = self.check_connection_limits(tx, &mut health).await {
             tracing::debug!(%error, "cannot read the limits of connections");
         }

@@ -1,4 +1,5 @@
-//! Reports indexes that are gone or changed, as after a tool for schemas has compared the tables with its own model.
+//! Reports missing or altered indexes, for example after a schema migration tool has synced the tables to its own
+//! model.
 
 use inbox_core::{Health, Result};
 
@@ -11,7 +12,7 @@ pub(super) fn report_indexes(names: &Names, catalog: &mut Row, health: &mut Heal
     let suffixes = take_list(catalog, catalog_row::UNUSABLE_INDEXES)?;
     let mut unusable = Index::ALL.to_vec();
     unusable.retain(|index| suffixes.iter().any(|suffix| suffix == index.suffix()));
-    // The tables of older releases lack this one, and work well without it.
+    // Tables created by older releases lack the `running` index and work well without it, so only add a note.
     if unusable == [Index::Running] && catalog.take(catalog_row::LACKS_RUNNING_INDEX)? {
         health.note(format!(
             "{} lacks the index of running messages, so ordering keys slow down during a backup; call `setup` as the \

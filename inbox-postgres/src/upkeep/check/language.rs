@@ -1,4 +1,5 @@
-//! Checks that a driver which [infers the codes of errors](Pool::infers_codes) understands the server.
+//! Checks that the server's error messages are in English, for drivers that [infer error codes](Pool::infers_codes)
+//! from them.
 
 use inbox_core::{Error, ErrorKind, Health, Result};
 
@@ -25,19 +26,20 @@ impl<P: Pool> Maintenance<'_, P> {
         Ok(())
     }
 
-    /// Provokes an error, because `lc_messages` can be empty, and the server's environment then decides.
+    /// Provokes a known error and checks that the driver recognizes it. Reading `lc_messages` isn't enough: if it is
+    /// empty, the server's environment determines the language.
     async fn understands_errors(&self) -> Result<bool> {
         if !P::infers_codes() {
             return Ok(true);
         }
         let mut tx = self.db.begin_read_committed().await?;
         let provoked = tx.run("RELEASE SAVEPOINT inbox_checks_the_language").await;
-        // This fails if the error was that of a lost connection.
+        // If the error above was really a lost connection, the rollback fails too and reports that.
         tx.rollback().await?;
         match provoked {
-            // By this code, the store notices that a handler has replaced its transaction.
+            // This is the code that tells the store that a handler has replaced its transaction.
             Err(error) if error::has_code::<P::Connection>(&error, code::UNDEFINED_SAVEPOINT) => Ok(true),
-            // A cancelled statement, for example, says nothing about the language.
+            // Other recognized errors, such as a cancelled statement, tell us nothing about the language.
             Err(error) if error.kind() != ErrorKind::Store => Err(error),
             _ => Ok(false),
         }

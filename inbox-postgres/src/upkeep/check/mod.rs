@@ -1,4 +1,4 @@
-//! Looks for settings and tables with which PostgreSQL can lose commits or refuse claims.
+//! Health and readiness checks. They look for settings and table definitions that can lose commits or make claims fail.
 
 mod access;
 mod catalog;
@@ -24,7 +24,7 @@ use crate::error;
 use crate::transaction::replicas::{self, CAN_READ_STANDBY_LSNS, COMMITS_WAIT};
 use crate::transaction::{HAS_STANDBYS, PostgresTx};
 
-/// A problem that the server has if `condition` is true.
+/// A configuration problem to report if the SQL `condition` is true.
 struct Rule {
     condition: String,
     severity: Severity,
@@ -54,7 +54,7 @@ fn rules() -> [Rule; 8] {
             remedy: "use a database with the encoding UTF8".into(),
         },
         Rule {
-            // A sender with a database serves logical replication, and not a standby.
+            // Only count WAL senders without a database. The others serve logical replication, not a standby.
             condition: format!(
                 "NOT {COMMITS_WAIT} AND NOT pg_is_in_recovery() AND (current_setting('synchronous_standby_names') <> ''
                  OR EXISTS (SELECT FROM pg_stat_replication JOIN pg_stat_activity USING (pid) WHERE datid IS NULL))"
@@ -86,7 +86,8 @@ fn rules() -> [Rule; 8] {
             remedy: "grant EXECUTE on pg_cancel_backend and pg_terminate_backend to the role that logs in".into(),
         },
         Rule {
-            // The listener sends a statement after ten seconds of silence. Servers before version 14 lack the setting.
+            // The `LISTEN` connection sends a keepalive after ten idle seconds. We query `pg_settings` because the
+            // setting doesn't exist before PostgreSQL 14.
             condition: "EXISTS (SELECT FROM pg_settings WHERE CASE name WHEN 'idle_session_timeout'
                                 THEN setting::bigint BETWEEN 1 AND 14999 END)"
                 .into(),
@@ -125,7 +126,7 @@ impl<P: Pool> Maintenance<'_, P> {
         self.require_language().await
     }
 
-    /// Tries a claim through `store`, as an application would.
+    /// Runs the health check, including a test claim made through `store` as an application would make it.
     pub(crate) async fn check(&self, store: &(impl Pending<Tx = PostgresTx<P>> + Transactions)) -> Result<Health> {
         let mut health = Health::new();
         if !self.db.guard.is_declared() {
@@ -148,7 +149,8 @@ impl<P: Pool> Maintenance<'_, P> {
         Ok(health)
     }
 
-    /// Returns the record that the trial has written, if there was one.
+    /// Runs the checks that need a transaction. Returns the key of the test claim's record, or `None` if the test claim
+    /// was skipped.
     async fn examine(
         &self,
         store: &impl Pending<Tx = PostgresTx<P>>,
@@ -173,7 +175,7 @@ impl<P: Pool> Maintenance<'_, P> {
             );
         }
         if catalog.take::<Option<i64>>(catalog_row::VERSION)? != Some(SchemaVersion::CURRENT.get().into()) {
-            // This finds the reason.
+            // The catalog shows an unexpected version. This call returns an error that explains why.
             self.db.require_current_version(tx).await?;
         }
         self.report_access(&mut catalog, health)?;
@@ -182,10 +184,11 @@ impl<P: Pool> Maintenance<'_, P> {
                 "too few synchronous standbys are connected: commits wait until they are back",
                 "start the standbys in synchronous_standby_names",
             );
-            // The trial would wait for them too.
+            // Skip the test claim, which would also block on the missing standbys.
             return Ok(None);
         }
-        // First, because the trial would take a missing privilege for standbys that do not answer.
+        // Check these privileges before the test claim, which would misreport a missing privilege as unresponsive
+        // standbys.
         self.try_guards(tx, catalog.take(catalog_row::HAS_STANDBYS)?).await?;
         let record = write_test_message(store, tx).await?;
         self.check_positions(tx, health).await?;
@@ -194,7 +197,8 @@ impl<P: Pool> Maintenance<'_, P> {
         Ok(Some(record))
     }
 
-    /// Also returns the rest of the row, which comes with the same query.
+    /// Reports the server settings that violate [`rules`]. Returns the catalog row from the same query, for the
+    /// remaining checks.
     async fn check_settings(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<Row> {
         let rules = rules();
         let conditions = rules.each_ref().map(|rule| rule.condition.as_str());

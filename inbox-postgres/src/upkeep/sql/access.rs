@@ -1,4 +1,4 @@
-//! Queries about what the role may see and do.
+//! Queries about privileges and row-level security.
 
 use crate::schema::catalog::with_hidden_rows;
 use crate::schema::{Names, regclass};
@@ -7,9 +7,9 @@ use crate::schema::{Names, regclass};
 pub(crate) struct AccessSql {
     /// Returns the tables in which row security can hide rows from this role.
     pub(crate) with_hidden_rows: String,
-    /// A condition.
+    /// A condition that holds if this role may delete records.
     pub(crate) may_purge: String,
-    /// Returns the roles that can write to a table, although nobody may have meant them to.
+    /// Returns the roles whose write access to the inbox's tables may be unintended.
     pub(crate) unintended_writers: String,
 }
 
@@ -25,10 +25,14 @@ impl AccessSql {
     }
 }
 
-/// Returns a query for PUBLIC and the roles that get each new table, if they can write to one of the `tables`.
+/// Returns a query for the roles that can write to one of the `tables` through a grant to PUBLIC or through default
+/// privileges.
 ///
-/// It leaves out the role through which this one has its own access. An owner needs none, but can be a member of all. Row
-/// security keeps a role out unless a policy lets it write. One that may bypass that is trusted on purpose.
+/// Roles that the current role inherits from are omitted, since they may be the source of its own access. That doesn't
+/// apply if it owns the table: an owner needs no grant, yet can be a member of every role.
+///
+/// With row-level security enabled, a role only counts if a policy lets it write. A role that can bypass row-level
+/// security is assumed to be trusted.
 fn unintended_writers(tables: &str) -> String {
     format!(
         "SELECT DISTINCT CASE held.grantee WHEN 0 THEN 'PUBLIC' ELSE held.grantee::regrole::text END

@@ -1,7 +1,8 @@
-//! The step that installs `message_id`, `enqueue` and `send`, for triggers and for services in other languages.
+//! The setup step that installs the SQL functions `message_id`, `enqueue` and `send`, for triggers and for services in
+//! other languages.
 //!
-//! Their bodies are templates for PostgreSQL's `format`, because only the server knows the schemas of the tables. So they work
-//! with any `search_path`.
+//! The function bodies are templates for PostgreSQL's `format`, because only the server knows which schemas the tables
+//! are in. The installed functions use qualified names, and so work with any `search_path`.
 
 use inbox_core::MessageId;
 
@@ -10,13 +11,14 @@ use crate::pending::sql::messages::{REPLACE, UNLESS_LEASED};
 use crate::schema::catalog::schema_of;
 use crate::schema::{Names, literal, regclass};
 
-/// Raise this when a function changes, so that `setup` replaces it.
+/// Increment this when a function changes, so that `setup` replaces the installed functions.
 const VERSION: u32 = 1;
 
-/// Matches UTF-8 in hexadecimal digits that has only what Rust takes for white space. Bytes mean the same in each locale.
+/// A regex for hex-encoded UTF-8 that contains only whitespace, as Rust defines it. Matching bytes makes the result
+/// independent of the locale.
 const BLANK: &str = "'^(0[9a-d]|20|c285|c2a0|e19a80|e2808[0-9a]|e280a[89f]|e2819f|e38080)*$'";
 
-/// The same for text with a control character.
+/// A regex for hex-encoded UTF-8 that contains a control character.
 const HAS_CONTROL: &str = "'^(..)*([01].|7f|c2[89].)'";
 
 pub(crate) fn install_functions(names: &Names) -> Step {
@@ -63,7 +65,7 @@ fn signature(payload: &str) -> String {
     )
 }
 
-/// Follows [`MessageId::new`].
+/// The SQL equivalent of [`MessageId::new`].
 fn message_id_body() -> String {
     format!(
         r#"
@@ -92,9 +94,10 @@ END
     )
 }
 
-/// Follows `sql::enqueue`. An error undoes the record too.
+/// The PL/pgSQL equivalent of the statements in `pending::sql::enqueue`. Any error also rolls back the record.
 ///
-/// The lock on the record of a duplicate is written to the log, so the commit waits until a synchronous standby has that record.
+/// For a duplicate, the function locks the existing record. The row lock is written to the WAL, which makes the
+/// caller's commit wait until the synchronous standbys have that record.
 fn enqueue_body() -> String {
     format!(
         "
@@ -150,7 +153,7 @@ END
     )
 }
 
-/// Follows `Outbox::send`.
+/// The PL/pgSQL equivalent of `Outbox::send`.
 const SEND: &str = "
 DECLARE
     outbox text := nullif(consumer_group, '') || '-outbox';

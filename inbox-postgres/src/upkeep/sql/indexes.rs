@@ -1,4 +1,4 @@
-//! The indexes of pending messages that this version uses, and how to recognize them.
+//! The indexes that this version needs on the pending table, and how to recognize them in the catalog.
 
 use crate::pending::sql::fragments::{IS_QUEUED, IS_RUNNING, POSIX};
 use crate::schema::{Names, regclass};
@@ -15,7 +15,7 @@ pub(crate) enum Index {
 impl Index {
     pub(crate) const ALL: [Self; 5] = [Self::Due, Self::List, Self::Ready, Self::Queued, Self::Running];
 
-    /// Returns the end of its name.
+    /// Returns the suffix of the index's name.
     pub(crate) const fn suffix(self) -> &'static str {
         match self {
             Self::Due => "due",
@@ -48,14 +48,15 @@ impl Index {
         format!("CREATE INDEX IF NOT EXISTS {name} ON {pending}{definition};")
     }
 
-    /// Returns statements on one line that replace whatever index has its name in the table's quoted `schema`.
-    /// Without that, they could drop the index of another inbox on the `search_path`.
+    /// Returns one line of SQL that drops and recreates the index. `schema` is the table's quoted schema. Without it,
+    /// `DROP INDEX` could hit another inbox's index on the `search_path`.
     pub(crate) fn repair(self, names: &Names, schema: &str) -> String {
         let create = self.create(names).replace("\n    ", " ");
         format!("DROP INDEX IF EXISTS {schema}.{}; {create}", names.index(self.suffix()))
     }
 
-    /// Returns a word of its condition. Each server spells the whole in its own way, and `due` had none in early releases.
+    /// Returns a word that must appear in the index's `WHERE` clause. We can't compare the whole clause, because
+    /// servers format it differently, and the `due` index had none in early releases.
     const fn predicate_keyword(self) -> &'static str {
         match self {
             Self::Due | Self::List => "",
@@ -66,8 +67,8 @@ impl Index {
     }
 }
 
-/// Returns a query for the suffix of each index that is missing, invalid or different. Names do not count, because the indexes of
-/// a renamed table keep theirs.
+/// Returns a query for the suffixes of indexes that are missing, invalid or altered. Indexes are matched by definition
+/// instead of by name, because they keep their names when a table is renamed.
 pub(crate) fn unusable_indexes(names: &Names) -> String {
     let row = |index: Index| {
         format!(

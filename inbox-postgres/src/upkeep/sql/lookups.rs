@@ -13,9 +13,10 @@ pub(crate) struct LookupsSql {
     pub(crate) forget_discarded: String,
     pub(crate) forget: String,
     pub(crate) count_old: String,
-    /// Returns a row if the group has a record without a pending message. Needs the index for purging.
+    /// Returns a row if the group has a processed message, that is, a record without a pending row. Requires the purge
+    /// index.
     pub(crate) any_processed: String,
-    /// The same without that index, among some of the table's records.
+    /// Like `any_processed`, for tables without the purge index. Only scans the first 500,000 records.
     pub(crate) any_processed_in_sample: String,
     pub(crate) groups: String,
     pub(crate) count: String,
@@ -29,7 +30,7 @@ impl LookupsSql {
         let record_parts = parts(table);
         let pending_parts = parts(pending);
         let scale = format!("(SELECT greatest(1, sum(pg_relation_size(relid)) / 8e6) FROM ({record_parts}) AS parts)");
-        // For `NOT EXISTS`, the server may read all pending messages.
+        // Use a scalar subquery, because the planner may turn `NOT EXISTS` into a scan of all pending messages.
         let is_processed = format!(
             "consumer_group = $1
              AND (SELECT 1 FROM {pending} WHERE event_id = record.event_id AND consumer_group = $1) IS NULL"
@@ -67,7 +68,7 @@ impl LookupsSql {
                 "SELECT event_id FROM (SELECT event_id, consumer_group FROM {table} LIMIT 500000) AS record
                  WHERE {is_processed} LIMIT 1"
             ),
-            // Jumps from each group to the next one in the index for purging.
+            // A loose index scan: jumps from each group to the next in the purge index.
             groups: format!(
                 "WITH RECURSIVE groups AS (
                      (SELECT consumer_group FROM {table} ORDER BY consumer_group LIMIT 1)
@@ -85,7 +86,7 @@ impl LookupsSql {
                          WHERE consumer_group = $1
                            AND {MINUTE} = (SELECT min({MINUTE}) FROM {table} WHERE consumer_group = $1))"
             ),
-            // Counts the newest records first.
+            // Scans newest first, so that the limit cuts off the oldest minutes.
             count_by_minute: format!(
                 "SELECT floor(date_part('epoch', now() - processed_at) / 60)::bigint AS minutes_ago, count(*) FROM (
                      SELECT processed_at FROM {table} WHERE consumer_group = $1
@@ -93,7 +94,8 @@ impl LookupsSql {
                      ORDER BY {MINUTE} DESC LIMIT $2) AS newest
                  GROUP BY minutes_ago"
             ),
-            // Reads about 8 MB of the table. These are the same blocks each time, so that the result does not jump.
+            // Samples about 8 MB of the table. `REPEATABLE` picks the same blocks each time, which keeps the estimate
+            // stable.
             estimate: format!(
                 "SELECT (count(*) * {scale})::bigint
                  FROM {table} TABLESAMPLE SYSTEM (100 / {scale}) REPEATABLE (0)

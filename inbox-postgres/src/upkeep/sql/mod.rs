@@ -1,4 +1,4 @@
-//! The statements for setup, checks, purges and look-ups.
+//! The statements for setup, checks, purges and lookups.
 
 pub(super) mod access;
 pub(super) mod functions;

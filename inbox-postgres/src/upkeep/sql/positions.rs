@@ -1,14 +1,14 @@
 //! Statements that compare the positions of pending messages with the sequence that assigns them.
 //!
-//! They insert a row to learn the next position, because that needs no privilege on the sequence.
+//! The statements find the next position by inserting a dummy row, which requires no privilege on the sequence.
 
 use super::setup::Step;
 use crate::schema::Names;
 
 #[derive(Debug)]
 pub(crate) struct PositionsSql {
-    /// Takes an unused id, and how many messages to look at (NULL for all). Returns whether one with an ordering key
-    /// has a position that the sequence has not reached. Must be rolled back.
+    /// Returns whether a message with an ordering key has a position that the sequence hasn't reached. Arguments: an
+    /// unused id for the dummy row, and the maximum number of messages to scan (NULL for all). Must be rolled back.
     pub(crate) are_ahead: String,
     pub(crate) repair: Step,
 }
@@ -16,7 +16,8 @@ pub(crate) struct PositionsSql {
 impl PositionsSql {
     pub(crate) fn new(Names { pending, .. }: &Names) -> Self {
         const NIL: &str = "'00000000-0000-0000-0000-000000000000'";
-        // A statement only sees rows that got their position before it began.
+        // Concurrent inserts can't cause a false positive, because a statement only sees rows that got their position
+        // before it began.
         const IS_AHEAD: &str = "ordering_key IS NOT NULL AND position >= (SELECT position FROM next)";
         let next = |id| {
             format!(
@@ -30,8 +31,8 @@ impl PositionsSql {
                      SELECT FROM (SELECT ordering_key, position FROM {pending} LIMIT $2) AS p WHERE {IS_AHEAD})::text",
                 next("$1"),
             ),
-            // Moves the messages from before the move below 1. Advancing the sequence would leave those that have
-            // arrived since in front of them.
+            // Shifts the positions of the replicated messages below 1, ahead of anything the sequence assigns. Just
+            // advancing the sequence would leave messages that arrived after the move in front of them.
             repair: Step {
                 name: "restoring the order of pending messages",
                 is_needed: "true".into(),

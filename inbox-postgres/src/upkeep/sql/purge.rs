@@ -1,16 +1,17 @@
-//! Statements that delete old records. `$1` is the group, `$2` the age in microseconds, and `$3` the size of a step.
-//! Minutes count from 1970.
+//! Statements that delete old records. `$1` is the group, `$2` the minimum age in microseconds, and `$3` the step size
+//! (the maximum number of rows to delete). Minutes are counted from the Unix epoch.
 
 use crate::connection::columns;
 use crate::pending::sql::fragments::{by_id, has_id};
 use crate::schema::{Names, regclass};
 
-/// The expression in the index for purging.
+/// The indexed expression of the purge index: `processed_at`, truncated to the minute.
 pub(super) const MINUTE: &str = "date_trunc('minute', processed_at AT TIME ZONE 'UTC')";
 
 const CUTOFF: &str = "(now() - $2 * interval '1 microsecond')";
 
-/// How many records at each end of the index give the ages. Within a minute, the index has no order of time.
+/// How many records to read at each end of the purge index to find the oldest and newest age. Reading just one isn't
+/// enough, because entries within a minute aren't ordered by time.
 const SAMPLE: u32 = 1_000;
 
 columns! { by_index_row { REMOVED, LAST_MINUTE, FINISHED_MINUTE, LAST_CTID } }
@@ -19,26 +20,30 @@ columns! { ages_row { OLDEST, NEWEST } }
 
 #[derive(Debug)]
 pub(crate) struct PurgeSql {
-    /// Returns whether the table has the index for purging. The table of another library may not.
+    /// Returns whether the records table has the purge index. A table created by another library may lack it.
     pub(crate) has_index: String,
-    /// Takes only the age, and returns a group with records to delete.
+    /// Returns a group that has records to delete. Its only argument is the age.
     pub(crate) find_group: String,
-    /// Returns the ids of the deleted messages.
+    /// Deletes old discarded messages and long-expired leases, and returns their ids.
     pub(crate) pending: String,
-    /// Works on every table, and returns the number of deleted records.
+    /// Deletes old records without requiring the purge index, and returns how many it deleted.
     pub(crate) anywhere: String,
-    /// Takes the first minute or NULL, and how many records to look at, or NULL for all. Always finishes a minute.
+    /// Deletes old records in purge index order. `$4` is the minute to start at, or NULL. `$5` is the number of records
+    /// to scan, or NULL for no limit. That limit is rounded up to the end of a minute.
     ///
-    /// Returns the number of deleted records, their last minute, and the last minute that it has looked at unless that is
-    /// the end. If all records are from one minute, and the server can read a range of rows, also returns their last `ctid`.
+    /// Returns a [`by_index_row`]: the number of deleted records, their latest minute, and the last minute scanned
+    /// (NULL if the scan reached the end). If all deleted records are from one minute and the server supports `ctid`
+    /// range scans (PostgreSQL 14 and later), also returns their highest `ctid`.
     pub(crate) by_index: String,
-    /// Takes a minute, and two `ctid`s between which it looks at one step of old records of that minute. Deletes from one
-    /// partition. Returns the number of deleted records, and the last `ctid` if there were enough to look at.
+    /// Deletes old records of minute `$4` between the `ctid`s `$5` and `$6`. It considers at most one step's worth of
+    /// records, and deletes from a single partition. Returns the number deleted, and the last `ctid` if it found a full
+    /// step.
     pub(crate) by_ctid: String,
-    /// Takes only the group, and the first minute or NULL. Returns the minute of the first record without a pending message,
-    /// or else the last minute.
+    /// Returns the minute of the oldest record without a pending message, or the previous minute if there is none.
+    /// Arguments: the group, and the minute to start at or NULL.
     pub(crate) first_minute: String,
-    /// Takes the same, and returns the ages of the oldest and the newest record.
+    /// Returns the ages of the oldest and newest records. Arguments: the group, and the minute at which to start
+    /// looking for the oldest, or NULL.
     pub(crate) ages: String,
 }
 
@@ -46,11 +51,12 @@ impl PurgeSql {
     pub(crate) fn new(Names { table, pending, .. }: &Names) -> Self {
         let has_no_pending = has_no_pending(pending);
         let last_old_minute = format!("date_trunc('minute', {CUTOFF} AT TIME ZONE 'UTC')");
-        // The minute uses the index, and the time is exact.
+        // Conditions on the minute can use the index. This condition adds the exact cutoff.
         let is_old = format!("processed_at < (SELECT {CUTOFF})");
         let minute = "(timestamp 'epoch' + $4 * interval '1 minute')";
         let from_minute = format!("consumer_group = $1 AND {MINUTE} >= coalesce({minute}, '-infinity')");
-        // `IS TRUE` keeps the planner from using an index. The server computes a subquery once, and not for each row.
+        // `IS TRUE` keeps the planner from using an index here. The subqueries make the server compute each bound once
+        // instead of per row.
         let is_of_minute = format!(
             "(consumer_group = $1 AND processed_at >= (SELECT {minute} AT TIME ZONE 'UTC')
               AND processed_at < (SELECT ({minute} + interval '1 minute') AT TIME ZONE 'UTC')) IS TRUE"
@@ -71,8 +77,8 @@ impl PurgeSql {
                                            OR available_at >= now() - $1 * interval '1 microsecond'))
                  LIMIT 1 FOR UPDATE SKIP LOCKED"
             ),
-            // Deletes discarded messages, whose records can then be deleted, too. After them, deletes leases of
-            // messages that were never redelivered.
+            // Deletes old discarded messages first, which makes their records purgeable. Then deletes the expired
+            // leases of messages that were never redelivered.
             pending: format!(
                 "DELETE FROM {pending} p USING {} RETURNING event_id",
                 by_id(&format!(
@@ -95,7 +101,7 @@ impl PurgeSql {
                  )
                  SELECT count(*) FROM removed"
             ),
-            // A `ctid` saves a search in the primary key.
+            // Deleting by `ctid` saves a primary key lookup per record.
             by_index: format!(
                 "WITH bound AS (
                      SELECT {MINUTE} AS minute FROM {table}
@@ -117,7 +123,8 @@ impl PurgeSql {
                 last_minute = number(&format!("max({MINUTE})")),
                 bound = number("minute"),
             ),
-            // Within one partition, a `ctid` names one row. So this needs no join, which would double its time.
+            // A `ctid` is unique within a partition, so restricting the delete to one partition avoids a join, which
+            // would double the run time.
             by_ctid: format!(
                 "WITH seen AS (
                      SELECT count(*), max(ctid) AS last, min(tableoid) AS part FROM (
@@ -140,7 +147,8 @@ impl PurgeSql {
     }
 }
 
-/// Returns the condition that a `record` has no pending message. Unlike NOT EXISTS, it cannot become a join that reads them all.
+/// Returns a condition that holds if `record` has no pending message. Unlike `NOT EXISTS`, this form can't be planned
+/// as a join that scans the whole pending table.
 fn has_no_pending(pending: &str) -> String {
     format!(
         "(SELECT true FROM {pending} p WHERE {}) IS NULL",
@@ -148,8 +156,8 @@ fn has_no_pending(pending: &str) -> String {
     )
 }
 
-/// Like [`has_no_pending`], but reads a small table of pending messages once, which is cheaper than a search for each record. Its size
-/// includes deleted rows. With `unnest`, the planner expects few ids, and so always hashes them.
+/// Like [`has_no_pending`], but if the pending table is small, reads it once instead of doing a lookup per record. The
+/// size check includes deleted rows. `unnest` makes the planner expect few ids, so that it always hashes them.
 fn has_no_pending_in_bulk(pending: &str) -> String {
     const BYTES_PER_RECORD: u32 = 500;
     format!(
@@ -165,7 +173,8 @@ fn number(minute: &str) -> String {
     format!("(date_part('epoch', {minute}) / 60)::bigint")
 }
 
-/// Returns a table of the group's records in the index, from the minute with a number on, unless that is NULL.
+/// Returns a `FROM ... WHERE` fragment for the group's records from minute `first` on, or all of them if `first` is
+/// NULL.
 fn in_index(table: &str, first: &str) -> String {
     format!(
         "{table} AS record WHERE consumer_group = $1

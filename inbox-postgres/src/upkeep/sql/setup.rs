@@ -1,7 +1,7 @@
-//! The tables, and the steps that create them or migrate them from older schema versions.
+//! The table definitions, and the steps that create the tables or migrate them from older schema versions.
 //!
-//! Each step is one transaction, and decides from the catalog whether it is needed. So `setup` and the script of
-//! `setup_sql` can be interrupted, repeated, and run at the same time.
+//! Each step is one transaction, and checks the catalog to decide whether it is needed. Both `setup` and the
+//! `setup_sql` script can therefore be interrupted, repeated, and run concurrently.
 
 use std::fmt::Write as _;
 
@@ -19,11 +19,11 @@ pub(crate) const SETUP_LOCK: i64 = 0x69_6e62_6f78;
 #[derive(Debug)]
 pub(crate) struct SetupSql {
     pub(crate) steps: Vec<Step>,
-    /// An addition to the current version. The store works without it.
+    /// Creates the checkpoints table. This step is optional: the store works without the table.
     pub(crate) create_checkpoints: Step,
-    /// Another such addition.
+    /// Creates the `running` index. This step is optional: the store works without the index.
     pub(crate) index_running: Step,
-    /// All steps, for a database client.
+    /// All steps as a SQL script that can be run with a database client.
     pub(crate) script: String,
 }
 
@@ -31,9 +31,10 @@ pub(crate) struct SetupSql {
 pub(crate) struct Step {
     /// What the step does, as `setup` reports it.
     pub(crate) name: &'static str,
-    /// The condition under which the step has to run.
+    /// A SQL condition that holds if the step has to run.
     pub(crate) is_needed: String,
-    /// A query that does a part of the work without locking a table, and returns the number of rows that it handled.
+    /// A query that does part of the work without locking a table, and returns the number of rows that it handled.
+    /// `setup` repeats it until it returns 0.
     pub(crate) chunk: Option<String>,
     /// The statements that complete the step.
     pub(crate) statements: String,
@@ -47,7 +48,8 @@ impl SetupSql {
             create_pending(names),
             add_hint(names),
             move_dead_letters(names),
-            // Last, so that the table of records is locked only briefly even if the script runs in one transaction.
+            // This step comes last, so that the records table is locked only briefly even if the whole script runs in
+            // one transaction.
             add_answers(names),
         ]);
         let mut script = block(&format!(
@@ -71,7 +73,8 @@ impl SetupSql {
 
 impl Step {
     pub(crate) fn for_script(&self) -> String {
-        // Reading any table makes the session notice what was created while it waited.
+        // The dummy read of `pg_class` refreshes the session's catalog cache, so that it sees objects created while it
+        // waited for the lock.
         let block = block(&format!(
             "SET LOCAL lock_timeout = '1min';\nPERFORM pg_advisory_xact_lock({SETUP_LOCK});\n\
              PERFORM FROM pg_class LIMIT 0;\nSET LOCAL lock_timeout = '2s';\n\
@@ -82,7 +85,7 @@ impl Step {
     }
 }
 
-/// Wraps statements in a block, between quotes that no name in them contains.
+/// Wraps statements in a `DO` block, choosing a dollar-quote tag that doesn't occur in them.
 pub(super) fn block(statements: &str) -> String {
     let mut tag = String::from("$inbox");
     while statements.contains(&tag) {
@@ -107,9 +110,10 @@ fn create_schema(schema: &str) -> Step {
     }
 }
 
-/// This order of columns needs the least padding. The collation "C" compares groups byte for byte. The index is for
-/// purging. It contains times in whole minutes, because PostgreSQL stores equal keys only once: 7 bytes per record
-/// instead of 30.
+/// Creates the records table and its purge index.
+///
+/// The column order minimizes padding, and the "C" collation compares groups bytewise. The index truncates times to the
+/// minute, because PostgreSQL stores equal index keys only once. That takes 7 bytes per record instead of 30.
 fn create_records(names: &Names, partitions: u16) -> Step {
     let table = &names.table;
     let purge_index = names.index("purge");
@@ -144,12 +148,14 @@ CREATE INDEX IF NOT EXISTS {purge_index} ON {table}
     }
 }
 
-/// `position` is the order in which messages were parked. Only programs of version 2 use the index `order`.
+/// Creates the pending table. `position` is the order in which messages were stored. The `order` index is only used by
+/// applications built for schema version 2.
 ///
-/// A take adds a second entry to `list` for each message, so its pages leave room for that.
+/// Dequeuing a message adds a second entry for it to the `list` index, so that index has a low fill factor.
 ///
-/// In tables from earlier releases, they do not, `due` also has waiting and running messages, and `order` those without a
-/// key. That only costs time.
+/// Tables created by earlier releases have slightly different indexes, which only affects performance: `list` has the
+/// default fill factor, `due` also covers waiting and running messages, and `order` also covers messages without an
+/// ordering key.
 fn create_pending(names: &Names) -> Step {
     let pending = &names.pending;
     let order_index = names.index("order");
@@ -189,14 +195,16 @@ CREATE INDEX IF NOT EXISTS {order_index} ON {pending} (consumer_group, ordering_
             due_index = Index::Due.create(names),
             list_index = Index::List.create(names),
             indexes_for_take = indexes_for_take(names),
-            // Later, it would find the rows that `setup` has tried, and leave the statistics of a table that stays empty.
+            // Create this index now. Built later, it would see the rolled-back test rows from `setup`, and record
+            // statistics that tell the planner that the table stays empty.
             index_running = index_running(names).statements,
             save_version = save_version(pending),
         ),
     }
 }
 
-/// The schema of the records need not be the first one of the `search_path`, so only the server knows its name.
+/// Creates the checkpoints table in the same schema as the records table. This needs dynamic SQL, because that schema
+/// may not be first on the `search_path`, so only the server knows its name.
 fn create_checkpoints(names: &Names) -> Step {
     let definition = format!(
         "\
@@ -233,7 +241,8 @@ fn index_running(names: &Names) -> Step {
     }
 }
 
-/// From version 2. `take` sets the hints as it meets the messages. Long keys get the form of `stored_ordering_key`.
+/// Migrates from schema version 2 by adding the `is_behind` column and the dequeue indexes. Dequeues set the flag
+/// later, as they encounter messages. Also shortens long ordering keys as `stored_ordering_key` does.
 fn add_hint(names: &Names) -> Step {
     let pending = &names.pending;
     Step {
@@ -254,8 +263,8 @@ UPDATE {pending}
     }
 }
 
-/// From version 1. A new column without a default only changes the catalog. With the new comment, programs of that
-/// version refuse the table.
+/// Migrates from schema version 1 by adding the `answer` column. It has no default, so only the catalog changes. The
+/// updated version comment makes applications built for version 1 reject the table.
 fn add_answers(names: &Names) -> Step {
     let table = &names.table;
     Step {
@@ -269,12 +278,13 @@ fn add_answers(names: &Names) -> Step {
     }
 }
 
-/// From version 1, which kept dead letters in a table of their own. Whether one may be retried depends on its record:
+/// Migrates from schema version 1, which kept dead letters in a separate table. Whether a dead letter may be retried
+/// depends on its record:
 ///
 /// | old state | record | result |
 /// | --- | --- | --- |
 /// | any | none | a dead letter with a new record, so that a redelivery and a retry cannot both run |
-/// | `dead` | written with the letter | a dead letter |
+/// | `dead` | written with the dead letter | a dead letter |
 /// | `dead` | written later | discarded, because the message was processed after its first record was deleted |
 /// | `on trial`, `putting back` | any | nothing, because the message was processed |
 fn move_dead_letters(names: &Names) -> Step {
