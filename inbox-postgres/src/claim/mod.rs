@@ -74,8 +74,8 @@ impl Records {
         loop {
             match self.claimer(tx, group).claim_by_policy(delivery).await {
                 // Retry a unique violation right here, until it either clears or repeats often enough to count as a
-                // schema fault. A test claim uses a fresh id on each call, so retries by the caller would never detect
-                // an index that rejects every record.
+                // schema fault. `Inbox::probe` claims a fresh id on each call, so its own retries would never detect an
+                // index that rejects every record.
                 Err(error) if can_start_over && may_be_a_race::<P::Connection>(&error) => {
                     Box::pin(tx.start_over()).await?;
                 }

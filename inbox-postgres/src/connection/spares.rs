@@ -38,8 +38,8 @@ impl<K: Ord, T> Registry<K, T> {
     }
 }
 
-/// Dedicated connections for work that must not wait for the pool: renewing leases, interrupting statements, and
-/// waiting for standbys. Each purpose has its own connection, so that they can't block each other.
+/// Dedicated connections for work that must not wait for the pool: urgent queries such as lease renewals, interrupting
+/// statements, and waiting for standbys. Each purpose has its own connection, so that they can't block each other.
 pub(crate) struct Spares {
     pub(crate) renewals: SpareSlot,
     pub(crate) interruptions: SpareSlot,

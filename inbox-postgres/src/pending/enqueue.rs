@@ -29,7 +29,7 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 
     /// Returns `Cursor::NotNeeded` if the enqueue is a single, already prepared statement, which a cancellation can't
-    /// interrupt halfway. Otherwise returns `None`.
+    /// interrupt halfway. Returns `None` otherwise, and for drivers that queue statements, which don't need this check.
     fn cursor_for<T: Transaction>(&self, tx: &mut T, messages: &[Delayed<'_>]) -> Option<Cursor> {
         let statements = self.known_statements().filter(|_| !T::QUEUES_STATEMENTS)?;
         let sql = statements.enqueue.cached()?.for_count(messages.len());

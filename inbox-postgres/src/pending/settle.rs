@@ -1,4 +1,4 @@
-//! Settles pending messages: deletes their rows, provided that the caller's lease is still valid.
+//! Settles pending messages: deletes their rows, provided that the caller's fencing token is still the current one.
 
 use foldhash::HashMap;
 use inbox_core::uuid::Uuid;

@@ -19,9 +19,9 @@ SELECT format('SELECT set_config(''search_path'', %L, true), set_config(''role''
               current_setting('search_path'), current_setting('role'))";
 
 impl<P: Pool> Database<P> {
-    /// Caches a pooled connection's `search_path` and role, so that lease renewals on a spare connection can use them.
-    /// Pool hooks may have set these, and not all hooks can run on a spare connection. Call this before the first
-    /// lease.
+    /// Caches a pooled connection's `search_path` and role, so that urgent queries on a spare connection, such as lease
+    /// renewals, can use them. Pool hooks may have set these, and not all hooks can run on a spare connection. Call
+    /// this before the first lease.
     pub(crate) async fn remember_session(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if self.setups.session.get().is_none() {
             let statement = tx.value(Query::unprepared(COPY_SESSION)).await?;

@@ -18,7 +18,8 @@ use crate::transaction::PostgresTx;
 /// The minimum interval between scans from the start of the index, which ignore the bounds.
 const MIN_COOLDOWN: Duration = Duration::from_secs(2);
 
-/// The statement timeout for a scan from the start of the index. Dequeues are blocked while the scan runs.
+/// The statement timeout for a scan from the start of the index. The scan runs inside a dequeue or count, which has to
+/// wait for it.
 const FULL_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that carries over from one survey (refresh of a group's bounds) to the next.

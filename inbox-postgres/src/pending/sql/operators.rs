@@ -20,7 +20,8 @@ pub(crate) struct OperatorsSql {
     /// Replaces a message's headers and payload, and requeues it. Arguments: the id, the expected state and token, the
     /// headers, and the payload.
     pub(crate) repair: String,
-    /// Returns the ordering keys with the longest queues. Arguments: a single key to report or NULL, and the limit.
+    /// Returns the first message's id and the queue length for the ordering keys with the longest queues, omitting
+    /// queues of one message. Arguments: a single key to report or NULL, and the limit.
     pub(crate) queues: String,
 }
 

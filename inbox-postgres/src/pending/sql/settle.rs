@@ -1,5 +1,5 @@
-//! Statements that delete pending messages whose lease is still valid. `$1` is the group, `$2` the ids, and `$3` the
-//! tokens.
+//! Statements that delete pending messages if the caller's fencing token is still current, even if its lease has
+//! expired. `$1` is the group, `$2` the ids, and `$3` the tokens.
 
 use super::fragments::has_id;
 use super::messages::{HAS_LEASE, LEASE, LEASES};

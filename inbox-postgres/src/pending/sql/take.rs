@@ -23,8 +23,9 @@
 //! the scan [`Bounds`] can safely advance past a message while another one waits ahead of it.
 //!
 //! Application and handler transactions take no part in this protocol: `enqueue`, `park` and `settle` neither read nor
-//! lock other messages with the same key. Their isolation level and commit time therefore don't matter, and they never
-//! wait. A message inserted without the flag is in the `ready` index, where the next dequeue finds it.
+//! lock other messages with the same key. Their isolation level and commit time therefore don't matter, and the
+//! protocol never makes them wait. A message inserted without the flag is in the `ready` index, where the next dequeue
+//! finds it.
 //!
 //! Older versions of this library and manual `DELETE`s can break the invariant. `sweep` clears the stale flags that
 //! they leave.
