@@ -13,7 +13,7 @@ pub(crate) const DOES_NOT_EXIST: u16 = 1305;
 pub(crate) const IN_TRANSACTION: u16 = 1568;
 
 /// `ER_XAER_RMFAIL`: the statement would end an XA transaction, or the server has already rolled that back.
-pub(crate) const REFUSED_IN_XA: u16 = 1399;
+pub(crate) const REJECTED_IN_XA: u16 = 1399;
 
 const DUPLICATE_KEY: u16 = 1062;
 const UNKNOWN_COLUMN: u16 = 1054;
@@ -68,7 +68,7 @@ const OFFLINE: &[u16] = &[
 const READ_ONLY: &[u16] = &[1290, 1836, 1792, 1874, 1881, 1036, 3989];
 
 /// The password is wrong, missing or expired; the host is not allowed; the account is locked (MySQL, MariaDB).
-const REFUSED_LOGIN: &[u16] = &[1045, 1698, 1820, 1862, 1130, 3118, 4151];
+const LOGIN_REJECTED: &[u16] = &[1045, 1698, 1820, 1862, 1130, 3118, 4151];
 
 /// Returns the number of a server error, and 0 for other errors.
 pub(crate) fn number(error: &sqlx::Error) -> u16 {
@@ -92,7 +92,7 @@ pub(crate) fn is_read_only(error: &sqlx::Error) -> bool {
 }
 
 /// Returns whether a transaction could not begin because the server no longer suits XA.
-pub(crate) fn has_other_features(error: &sqlx::Error) -> bool {
+pub(crate) fn is_xa_unsupported(error: &sqlx::Error) -> bool {
     NO_XA.contains(&number(error))
 }
 
@@ -133,9 +133,9 @@ pub(crate) fn classify(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
 
 /// The driver's error has the server's as its source.
 pub(crate) fn is_out_of_space(cause: &(dyn StdError + 'static)) -> bool {
-    let of_server = cause.downcast_ref::<Box<dyn DatabaseError>>();
-    let of_server = of_server.and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
-    of_server.is_some_and(|error| OUT_OF_SPACE.contains(&error.number()))
+    let server_error = cause.downcast_ref::<Box<dyn DatabaseError>>();
+    let server_error = server_error.and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
+    server_error.is_some_and(|error| OUT_OF_SPACE.contains(&error.number()))
 }
 
 fn kind_of_number(number: u16) -> ErrorKind {
@@ -144,7 +144,7 @@ fn kind_of_number(number: u16) -> ErrorKind {
         PACKET_TOO_LARGE => ErrorKind::InvalidInput,
         _ if is(CONFLICT) => ErrorKind::Conflict,
         _ if is(BUSY) => ErrorKind::Busy,
-        _ if is(MISSING_PRIVILEGE) || is(REFUSED_LOGIN) => ErrorKind::Denied,
+        _ if is(MISSING_PRIVILEGE) || is(LOGIN_REJECTED) => ErrorKind::Denied,
         _ if is(CONNECTION_LIMIT) || is(OVERLOADED) || is(OUT_OF_SPACE) || is(OFFLINE) || is(READ_ONLY) => {
             ErrorKind::Unavailable
         }
@@ -162,7 +162,7 @@ fn convert(kind: ErrorKind, error: sqlx::Error) -> Error {
         return Error::new(ErrorKind::Schema, message).with_source(error);
     }
     let message = match kind {
-        ErrorKind::Denied if REFUSED_LOGIN.contains(&number(&error)) => {
+        ErrorKind::Denied if LOGIN_REJECTED.contains(&number(&error)) => {
             format!("access was denied: {error}; check the user and the password")
         }
         ErrorKind::Denied => {
@@ -236,7 +236,7 @@ pub(crate) fn of_answer(error: sqlx::Error, table: &str) -> Error {
 /// Converts the error of connecting, or of a statement that begins a transaction. No message is to blame for it, so an
 /// unknown error is an outage. Proxies have numbers of their own, and some send them only for the first statement.
 pub(crate) fn of_begin(error: sqlx::Error) -> Error {
-    if has_other_features(&error) {
+    if is_xa_unsupported(&error) {
         let message = "the server's replication has changed; run the transaction again";
         return Error::new(ErrorKind::Unavailable, message).with_source(error);
     }
@@ -309,7 +309,7 @@ pub(crate) fn committed_while_running() -> String {
         .stored_text()
 }
 
-pub(crate) fn refused_end() -> Error {
+pub(crate) fn early_end_rejected() -> Error {
     let message = "the server has refused a statement that would end the transaction, such as COMMIT, ROLLBACK or CREATE \
                    TABLE, and nothing is stored; remove this statement from the handler";
     Error::new(ErrorKind::TransactionEnded, message).with_early_end(EarlyEnd::RolledBack)

@@ -15,7 +15,7 @@ use crate::connection::script::{self, parse};
 use crate::error;
 use crate::schema::fragments::MICROSECOND;
 use crate::store::MySqlInbox;
-use crate::transaction::repeat_after_conflict;
+use crate::transaction::retry_on_conflict;
 
 #[async_trait]
 impl Checkpoints for MySqlInbox {
@@ -28,8 +28,8 @@ impl Checkpoints for MySqlInbox {
     }
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
-        repeat_after_conflict(|| async {
-            let mut tx = self.sessions.begin_own().await?;
+        retry_on_conflict(|| async {
+            let mut tx = self.sessions.begin_internal().await?;
             let first = sql::timeline(&self.sessions.schema, tx.session.features.replication);
             let statements = vec![first, sql::swap(&self.sessions.schema, group, swap)];
             let is_swapped = match script::try_run(&mut tx.conn, statements).await {
@@ -49,8 +49,8 @@ impl Checkpoints for MySqlInbox {
 
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
         let [expected, new] = [expected, new].map(|time| to_ticks(time, MICROSECOND));
-        repeat_after_conflict(|| async {
-            let mut tx = self.sessions.begin_own().await?;
+        retry_on_conflict(|| async {
+            let mut tx = self.sessions.begin_internal().await?;
             let redate = sql::redate(&self.sessions.schema, key, expected, new);
             let replies = tx.script(redate.into()).await?;
             tx.commit().await?;
@@ -77,7 +77,7 @@ impl Checkpoints for MySqlInbox {
 impl MySqlInbox {
     /// Runs statements in a transaction that is rolled back. Returns the timeline, and their rows.
     pub(crate) async fn with_timeline(&self, statements: &[String]) -> Result<(String, Vec<MySqlRow>)> {
-        let mut tx = self.sessions.begin_own().await?;
+        let mut tx = self.sessions.begin_internal().await?;
         let first = sql::timeline(&self.sessions.schema, tx.session.features.replication);
         let replies = script::try_run(&mut tx.conn, [&[first], statements].concat()).await;
         let replies = replies.map_err(|error| error::of_checkpoints(error, &self.sessions.schema.checkpoints));

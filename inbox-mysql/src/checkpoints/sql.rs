@@ -69,7 +69,7 @@ pub(crate) fn swap(schema: &Schema, group: &ConsumerGroup, swap: CheckpointSwap<
 }
 
 /// Fails if the table, a column or a privilege is missing. Locks and changes nothing.
-pub(crate) fn try_privileges(schema: &Schema) -> [String; 4] {
+pub(crate) fn probe_privileges(schema: &Schema) -> [String; 4] {
     let table = &schema.checkpoints;
     [
         format!("SELECT consumer_group, name, content FROM {table} WHERE FALSE"),
@@ -95,9 +95,9 @@ pub(crate) fn redate(schema: &Schema, key: &Key, expected: i64, new: i64) -> [St
 /// Selects a row if the group has a record without a pending message.
 pub(crate) fn any_processed(schema: &Schema, group: &ConsumerGroup) -> String {
     let table = &schema.table;
-    let is_free = schema.is_free();
+    let not_pending = schema.not_pending();
     let is_group = is_group(group);
-    format!("SELECT 1 FROM {table} r WHERE {is_group} AND {is_free} ORDER BY processed_at LIMIT 1")
+    format!("SELECT 1 FROM {table} r WHERE {is_group} AND {not_pending} ORDER BY processed_at LIMIT 1")
 }
 
 /// An expression for a status variable. Both tables need no privilege.

@@ -6,11 +6,11 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, Processed, Result};
 use sqlx::MySqlConnection;
 
-use super::sql::Records;
+use super::sql::RecordSql;
 use super::{Claims, RECORDS_PER_STATEMENT, find_records};
-use crate::connection::script::{self, Protocol, Sending};
+use crate::connection::script::{self, Protocol, SendMode};
 use crate::error;
-use crate::schema::fragments::{LIST_SIZE, ReadLock};
+use crate::schema::fragments::{MAX_IN_LIST, ReadLock};
 use crate::transaction::{Clock, MySqlTx};
 
 /// The maximum number of messages in a batch. Its statements are then far below the default `max_allowed_packet`.
@@ -20,28 +20,32 @@ pub(crate) const MAX_BATCH: usize = 10_000;
 pub(crate) struct Claimer<'t> {
     claims: &'t Claims,
     conn: &'t mut MySqlConnection,
-    sql: &'t Records,
+    sql: &'t RecordSql,
     group: &'t ConsumerGroup,
     /// The records of the group that the transaction is known to have written.
     written: &'t [Uuid],
     clock: Clock,
     /// Whether autocommit may be on.
-    is_callers: bool,
+    is_caller_tx: bool,
     /// That of a batch.
     protocol: Protocol,
 }
 
 impl<'t> Claimer<'t> {
-    pub(super) fn of_store(claims: &'t Claims, tx: &'t mut MySqlTx, group: &'t ConsumerGroup) -> Self {
+    pub(super) fn in_store_tx(claims: &'t Claims, tx: &'t mut MySqlTx, group: &'t ConsumerGroup) -> Self {
         Self {
             clock: tx.clock(),
-            is_callers: false,
+            is_caller_tx: false,
             written: tx.written.get(group).map_or(&[], Vec::as_slice),
-            ..Self::of_caller(claims, &mut tx.conn, group)
+            ..Self::in_caller_tx(claims, &mut tx.conn, group)
         }
     }
 
-    pub(crate) const fn of_caller(claims: &'t Claims, conn: &'t mut MySqlConnection, group: &'t ConsumerGroup) -> Self {
+    pub(crate) const fn in_caller_tx(
+        claims: &'t Claims,
+        conn: &'t mut MySqlConnection,
+        group: &'t ConsumerGroup,
+    ) -> Self {
         Self {
             claims,
             conn,
@@ -49,13 +53,13 @@ impl<'t> Claimer<'t> {
             group,
             written: &[],
             clock: Clock::Statement,
-            is_callers: true,
+            is_caller_tx: true,
             protocol: Protocol::Prepared,
         }
     }
 
     /// Uses other statements, and prepares none for a batch.
-    pub(crate) const fn unprepared(mut self, sql: &'t Records) -> Self {
+    pub(crate) const fn unprepared(mut self, sql: &'t RecordSql) -> Self {
         self.sql = sql;
         self.protocol = Protocol::Text;
         self
@@ -69,12 +73,12 @@ impl<'t> Claimer<'t> {
         let insert = self.sql.claim(self.group, delivery);
         match insert.execute(&mut *self.conn).await {
             Ok(_) => Ok(Claim::New),
-            Err(error) => self.rejected(delivery, error).await,
+            Err(error) => self.resolve_rejected(delivery, error).await,
         }
     }
 
     /// Returns the answer to a claim whose record the server has rejected.
-    pub(crate) async fn rejected(&mut self, delivery: Delivery, error: sqlx::Error) -> Result<Claim> {
+    pub(crate) async fn resolve_rejected(&mut self, delivery: Delivery, error: sqlx::Error) -> Result<Claim> {
         if !error::is_duplicate(&error) {
             return Err(error::of_statement(error));
         }
@@ -100,7 +104,7 @@ impl<'t> Claimer<'t> {
         // At least one message is a duplicate, so the statement has inserted nothing. A small batch saves the round trips
         // of a look at the records.
         let mut duplicates = HashMap::new();
-        if deliveries.len() > LIST_SIZE {
+        if deliveries.len() > MAX_IN_LIST {
             duplicates = self.lock_visible_records(deliveries).await?;
         }
         let mut others = deliveries.to_vec();
@@ -142,21 +146,21 @@ impl<'t> Claimer<'t> {
 
     /// Inserts records in statements of this size. Returns how many each has inserted, and locks the others.
     async fn insert_or_ignore(&mut self, deliveries: &[Delivery], size: usize) -> Result<Vec<u64>> {
-        let sending = if self.is_callers {
-            self.claims.sessions.sending_for_caller(self.conn).await?
+        let send_mode = if self.is_caller_tx {
+            self.claims.sessions.send_mode_for_caller(self.conn).await?
         } else {
-            Sending::Together
+            SendMode::Pipelined
         };
         let insert = |deliveries| self.sql.claim_or_ignore(self.group, deliveries, self.clock);
         let inserts = deliveries.chunks(size).map(insert).collect();
-        Ok(sending.run(self.conn, inserts).await?.changed)
+        Ok(send_mode.run(self.conn, inserts).await?.changed)
     }
 
     /// Reads the records that have rejected claims, and waits until they are durable.
     async fn find_duplicates(&mut self, ids: &[Uuid], lock: ReadLock) -> Result<HashMap<Uuid, Processed>> {
         let found = find_records(self.conn, self.sql, self.group, ids, lock).await?;
         if !ids.iter().all(|id| self.written.contains(id)) {
-            self.claims.replicas.confirm(self.conn, found.primary).await?;
+            self.claims.replicas.confirm(self.conn, found.server_id).await?;
         }
         Ok(found.records)
     }

@@ -12,12 +12,12 @@ use inbox_core::{Claim, ConsumerGroup, Delivery, Fingerprint, Key, Processed, Re
 use sqlx::MySqlConnection;
 
 pub(crate) use self::insert::{Claimer, MAX_BATCH};
-pub(crate) use self::sql::Records;
+pub(crate) use self::sql::RecordSql;
 use crate::connection::script::{self, Replies, columns, parse};
 use crate::error;
 use crate::schema::fragments::{MICROSECOND, ReadLock, bind_key, keyed, query};
-use crate::transaction::unfinished::{self, Times};
-use crate::transaction::{MySqlTx, Primary, Replicas, Sessions};
+use crate::transaction::unfinished::{self, RecordTimes};
+use crate::transaction::{MySqlTx, Replicas, ServerId, Sessions};
 
 /// The number of records that one statement reads without a lock, or locks by inserting them again.
 const RECORDS_PER_STATEMENT: usize = 500;
@@ -27,15 +27,15 @@ const ANSWER_OVERHEAD: usize = 512;
 
 /// Records, and where they were read.
 #[derive(Default)]
-pub(crate) struct Found {
+pub(crate) struct FoundRecords {
     pub(crate) records: HashMap<Uuid, Processed>,
-    pub(crate) primary: Option<Primary>,
+    pub(crate) server_id: Option<ServerId>,
 }
 
 /// The part of the store that writes and reads records.
 pub(crate) struct Claims {
     sessions: Arc<Sessions>,
-    pub(crate) sql: Records,
+    pub(crate) sql: RecordSql,
     pub(crate) replicas: Replicas,
 }
 
@@ -43,7 +43,7 @@ impl Claims {
     pub(crate) fn new(sessions: &Arc<Sessions>) -> Result<Self> {
         Ok(Self {
             sessions: Arc::clone(sessions),
-            sql: Records::new(&sessions.schema),
+            sql: RecordSql::new(&sessions.schema),
             replicas: Replicas::new(Arc::clone(sessions))?,
         })
     }
@@ -61,7 +61,7 @@ impl Claims {
                 let script = self.script(&tx, group, delivery)?;
                 let is_new = tx.start(Some(&script)).await?;
                 if is_new {
-                    remember_new(&mut tx, group, delivery);
+                    track_new_claim(&mut tx, group, delivery);
                 }
                 Ok((tx, is_new))
             };
@@ -75,15 +75,15 @@ impl Claims {
     }
 
     pub(crate) async fn claim(&self, tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let claim = match tx.traces {
-            None => Claimer::of_store(self, tx, group).claim(delivery).await,
+        let claim = match tx.markers {
+            None => Claimer::in_store_tx(self, tx, group).claim(delivery).await,
             Some(_) => self.claim_with_witness(tx, group, delivery).await,
         };
         let claim = tx.close_if_broken(claim)?;
         if claim.is_new() {
-            remember_new(tx, group, delivery);
+            track_new_claim(tx, group, delivery);
         }
-        remember_unfinished(tx, std::slice::from_ref(&claim));
+        track_unfinished(tx, std::slice::from_ref(&claim));
         Ok(claim)
     }
 
@@ -93,16 +93,20 @@ impl Claims {
         match replies.collect(&mut tx.conn, script).await {
             Ok(()) => Ok(Claim::New),
             Err(error) if !replies.changed.is_empty() => Err(error::of_statement(error)),
-            Err(error) => Claimer::of_store(self, tx, group).rejected(delivery, error).await,
+            Err(error) => {
+                Claimer::in_store_tx(self, tx, group)
+                    .resolve_rejected(delivery, error)
+                    .await
+            }
         }
     }
 
     /// Returns the statements that insert a record, and its witness if it needs one. If they succeed, call
-    /// [`remember_new`].
+    /// [`track_new_claim`].
     fn script(&self, tx: &MySqlTx, group: &ConsumerGroup, delivery: Delivery) -> Result<String> {
         let claim = self.sql.claim_in_script(group, &[delivery], tx.clock());
-        let Some(traces) = &tx.traces else { return Ok(claim) };
-        let witness = traces.next_witness(tx.session.shared.database()?, group, &[delivery.id().as_uuid()]);
+        let Some(markers) = &tx.markers else { return Ok(claim) };
+        let witness = markers.next_witness(tx.session.shared.database()?, group, &[delivery.id().as_uuid()]);
         Ok(format!("{claim}; {witness}"))
     }
 
@@ -112,13 +116,13 @@ impl Claims {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        let claims = Claimer::of_store(self, tx, group).claim_batch(deliveries).await;
+        let claims = Claimer::in_store_tx(self, tx, group).claim_batch(deliveries).await;
         let claims = tx.close_if_broken(claims)?;
         let new = deliveries.iter().zip(&claims).filter(|(_, claim)| claim.is_new());
         let new: Vec<Uuid> = new.map(|(delivery, _)| delivery.id().as_uuid()).collect();
         tx.add_witness(group, &new, new.len()).await?;
-        tx.remember(group, new);
-        remember_unfinished(tx, &claims);
+        tx.track_written(group, new);
+        track_unfinished(tx, &claims);
         Ok(claims)
     }
 
@@ -132,18 +136,18 @@ impl Claims {
     }
 
     pub(crate) async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
-        let mut tx = self.sessions.begin_own().await?;
+        let mut tx = self.sessions.begin_internal().await?;
         let rows = keyed(&self.sql.find_answer, key).fetch_all(&mut *tx.conn).await;
         let rows = rows.map_err(|error| error::of_answer(error, &self.sessions.schema.table))?;
-        let (answer, primary): (_, Option<i64>) = rows.first().map(columns).transpose()?.unwrap_or_default();
-        self.replicas.confirm(&mut tx.conn, primary.map(Primary)).await?;
+        let (answer, server_id): (_, Option<i64>) = rows.first().map(columns).transpose()?.unwrap_or_default();
+        self.replicas.confirm(&mut tx.conn, server_id.map(ServerId)).await?;
         tx.roll_back().await?;
         Ok(answer)
     }
 
     /// Reads records in a separate transaction.
     pub(crate) async fn find(&self, group: &ConsumerGroup, ids: &[Uuid]) -> Result<HashMap<Uuid, Processed>> {
-        let mut tx = self.sessions.begin_own().await?;
+        let mut tx = self.sessions.begin_internal().await?;
         let found = find_records(&mut tx.conn, &self.sql, group, ids, ReadLock::None).await?;
         tx.roll_back().await?;
         Ok(found.records)
@@ -151,7 +155,7 @@ impl Claims {
 
     /// Erases what the guard has left of messages whose handlers have committed too early, but have succeeded.
     pub(crate) async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
-        let mut tx = self.sessions.begin_own().await?;
+        let mut tx = self.sessions.begin_internal().await?;
         let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
         let found = find_records(&mut tx.conn, &self.sql, group, &ids, ReadLock::Exclusive).await?;
         let mut statements = Vec::new();
@@ -164,34 +168,34 @@ impl Claims {
             }
         }
         tx.script(statements).await?;
-        unfinished::dismiss_at(&mut tx, &self.sql.witnesses, &unfinished::times(found.records.values())).await?;
+        unfinished::prune_at(&mut tx, &self.sql.witnesses, &unfinished::times(found.records.values())).await?;
         tx.commit().await
     }
 }
 
 pub(crate) async fn find_records(
     conn: &mut MySqlConnection,
-    sql: &Records,
+    sql: &RecordSql,
     group: &ConsumerGroup,
     ids: &[Uuid],
     lock: ReadLock,
-) -> Result<Found> {
+) -> Result<FoundRecords> {
     let size = match lock {
         ReadLock::None => RECORDS_PER_STATEMENT,
         ReadLock::Shared | ReadLock::Exclusive => 1,
     };
     let find = ids.chunks(size).map(|ids| sql.find(group, ids, lock)).collect();
-    let mut found = Found::default();
-    let mut with_witness = Times::new();
+    let mut found = FoundRecords::default();
+    let mut with_witness = RecordTimes::new();
     for row in &script::run(conn, find).await?.rows {
-        let (id, time, fingerprint, primary): (Uuid, Option<i64>, Option<Uuid>, Option<i64>) = columns(row)?;
+        let (id, time, fingerprint, server_id): (Uuid, Option<i64>, Option<Uuid>, Option<i64>) = columns(row)?;
         let processed = Processed::new(
             time.and_then(|time| from_ticks(time, MICROSECOND)),
             fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes())),
         );
         found.records.insert(id, processed);
-        found.primary = primary.map(Primary);
-        if parse(row, Records::HAS_WITNESS)? {
+        found.server_id = server_id.map(ServerId);
+        if parse(row, RecordSql::HAS_WITNESS)? {
             with_witness.extend(time);
         }
     }
@@ -203,15 +207,15 @@ pub(crate) async fn find_records(
     Ok(found)
 }
 
-fn remember_new(tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) {
-    if let Some(traces) = &mut tx.traces {
-        traces.add_witness();
+fn track_new_claim(tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) {
+    if let Some(markers) = &mut tx.markers {
+        markers.add_witness();
     }
-    tx.remember(group, [delivery.id().as_uuid()]);
+    tx.track_written(group, [delivery.id().as_uuid()]);
 }
 
 /// Remembers which witnesses may no longer be needed when `tx` has parked these messages.
-fn remember_unfinished(tx: &mut MySqlTx, claims: &[Claim]) {
+fn track_unfinished(tx: &mut MySqlTx, claims: &[Claim]) {
     let records = claims.iter().filter_map(|claim| match claim {
         Claim::Duplicate(processed) => Some(processed),
         _ => None,

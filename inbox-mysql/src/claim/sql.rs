@@ -8,32 +8,32 @@ use crate::schema::Schema;
 use crate::schema::fragments::{
     BYTES, EPOCH, IS_KEY, MySqlQuery, ReadLock, TIME, are_messages, is_message, literal, query, shared,
 };
-use crate::transaction::{Clock, Witnesses};
+use crate::transaction::{Clock, WitnessSql};
 
-const PRIMARY: &str = "CAST(@@server_id AS SIGNED)";
+const SERVER_ID: &str = "CAST(@@server_id AS SIGNED)";
 
-pub(crate) struct Records {
-    pub(crate) witnesses: Witnesses,
+pub(crate) struct RecordSql {
+    pub(crate) witnesses: WitnessSql,
     table: String,
     into: String,
     /// Selects the pending message of the record `r`.
-    its_row: String,
+    pending_row: String,
     claim: SqlStr,
     pub(crate) write_answer: SqlStr,
     pub(crate) find_answer: SqlStr,
 }
 
-impl Records {
+impl RecordSql {
     pub(crate) fn new(schema: &Schema) -> Self {
         let table = &schema.table;
         let into = format!("INTO {table} (event_id, consumer_group, fingerprint, processed_at)");
 
         Self {
-            witnesses: Witnesses::new(schema),
+            witnesses: WitnessSql::new(schema),
             claim: shared(format!("INSERT {into} VALUES (?, ?, ?, {TIME})")),
             write_answer: shared(format!("UPDATE {table} SET answer = {BYTES} WHERE {IS_KEY}")),
-            find_answer: shared(format!("SELECT answer, {PRIMARY} FROM {table} WHERE {IS_KEY}")),
-            its_row: schema.its_row(),
+            find_answer: shared(format!("SELECT answer, {SERVER_ID} FROM {table} WHERE {IS_KEY}")),
+            pending_row: schema.pending_row(),
             table: table.clone(),
             into,
         }
@@ -92,7 +92,7 @@ impl Records {
             _ => ("FORCE INDEX (PRIMARY)", are_messages(group, ids)),
         };
         format!(
-            "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), fingerprint, {PRIMARY}, {} \
+            "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), fingerprint, {SERVER_ID}, {} \
              FROM {} r {index} WHERE {condition} {}",
             self.witnesses.exist_for_record(),
             self.table,
@@ -124,7 +124,7 @@ impl Records {
             "DELETE r FROM {} r FORCE INDEX (PRIMARY) WHERE {} AND NOT EXISTS ({})",
             self.table,
             is_message(group, id),
-            self.its_row
+            self.pending_row
         )
     }
 }

@@ -16,15 +16,15 @@ use tokio::time::{sleep, timeout};
 use crate::error::is_connection_limit;
 
 /// One each for renewing leases, stopping a statement, and waiting for replicas.
-const SPARES: u32 = 3;
+const MAX_SPARES: u32 = 3;
 
-const SPARE_IDLE_TIME: Duration = Duration::from_mins(1);
+const SPARE_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long urgent work waits for a pool that seems to have room.
-const HEAD_START: Duration = Duration::from_millis(100);
+const POOL_HEAD_START: Duration = Duration::from_millis(100);
 
 /// How often urgent work looks whether a spare connection is back. A pool of sqlx cannot wait without opening another.
-const RETURN_POLL: Duration = Duration::from_millis(2);
+const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The pools that stores use.
 static IN_USE: Mutex<Vec<Weak<Connections>>> = Mutex::new(Vec::new());
@@ -44,7 +44,7 @@ pub(crate) struct Connections {
 
 impl Connections {
     /// All stores on one pool share its spare connections.
-    pub(crate) fn of(pool: &MySqlPool) -> Arc<Self> {
+    pub(crate) fn for_pool(pool: &MySqlPool) -> Arc<Self> {
         let mut in_use = IN_USE.lock();
         in_use.retain(|known| known.strong_count() > 0);
         // The clones of a pool share their options.
@@ -62,20 +62,20 @@ impl Connections {
 
     /// Returns a connection, even if handlers occupy the whole pool.
     pub(crate) async fn acquire_urgently(&self, at_limit: AtLimit) -> sqlx::Result<PoolConnection<MySql>> {
-        let mut pooled = pin!(acquire_to_the_end(&self.pool));
+        let mut pooled = pin!(acquire_detached(&self.pool));
         let spare = async {
             if self.pool.num_idle() > 0 || self.pool.size() < self.pool.options().get_max_connections() {
-                sleep(HEAD_START).await;
+                sleep(POOL_HEAD_START).await;
             }
             self.acquire_spare().await
         };
         tokio::select! {
             biased;
-            answer = &mut pooled => match answer {
+            result = &mut pooled => match result {
                 Err(error) if is_connection_limit(&error) && self.has_spare() => self.acquire_spare().await,
-                answer => answer,
+                result => result,
             },
-            answer = spare => match answer {
+            result = spare => match result {
                 Ok(spare) => Ok(spare),
                 Err(error) if is_connection_limit(&error) && at_limit == AtLimit::Fail => Err(error),
                 // The pool may still get a connection back.
@@ -89,17 +89,17 @@ impl Connections {
         let spares = self.spares();
         let acquire = async {
             loop {
-                match acquire_to_the_end(spares).await {
+                match acquire_detached(spares).await {
                     Err(error) if is_connection_limit(&error) && self.has_spare() => {}
-                    answer => return answer,
+                    result => return result,
                 }
                 while self.has_spare() && spares.num_idle() == 0 {
-                    sleep(RETURN_POLL).await;
+                    sleep(SPARE_POLL_INTERVAL).await;
                 }
             }
         };
-        let answer = timeout(spares.options().get_acquire_timeout(), Box::pin(acquire)).await;
-        answer.unwrap_or(Err(sqlx::Error::PoolTimedOut))
+        let result = timeout(spares.options().get_acquire_timeout(), Box::pin(acquire)).await;
+        result.unwrap_or(Err(sqlx::Error::PoolTimedOut))
     }
 
     fn has_spare(&self) -> bool {
@@ -107,25 +107,25 @@ impl Connections {
     }
 
     fn spares(&self) -> &MySqlPool {
-        let address = (*self.pool.connect_options()).clone();
+        let connect_options = (*self.pool.connect_options()).clone();
         let spares = self.spares.get_or_init(|| {
             // The options include the application's hooks.
             self.pool
                 .options()
                 .clone()
                 .min_connections(0)
-                .max_connections(SPARES)
-                .idle_timeout(SPARE_IDLE_TIME)
-                .connect_lazy_with(address.clone())
+                .max_connections(MAX_SPARES)
+                .idle_timeout(SPARE_IDLE_TIMEOUT)
+                .connect_lazy_with(connect_options.clone())
         });
         // The application may have changed the password since then.
-        spares.set_connect_options(address);
+        spares.set_connect_options(connect_options);
         spares
     }
 }
 
 /// Continues if the caller stops waiting. Otherwise, the pool would close the connection that it is testing or opening.
-async fn acquire_to_the_end(pool: &MySqlPool) -> sqlx::Result<PoolConnection<MySql>> {
+async fn acquire_detached(pool: &MySqlPool) -> sqlx::Result<PoolConnection<MySql>> {
     let acquired = tokio::spawn(pool.acquire()).await;
     acquired.unwrap_or(Err(sqlx::Error::WorkerCrashed))
 }

@@ -54,7 +54,7 @@ impl Replies {
 
 /// Runs statements in their order. Takes no round trip if there are none.
 pub(crate) async fn run(conn: &mut MySqlConnection, statements: Vec<String>) -> Result<Replies> {
-    Sending::Together.run(conn, statements).await
+    SendMode::Pipelined.run(conn, statements).await
 }
 
 /// Like [`run`], for callers that look at the driver's error.
@@ -85,16 +85,16 @@ pub(crate) async fn rows_of_each<const N: usize>(
 /// and reports the abort instead of the last reply. But a statement that runs with autocommit is stored by itself, and makes
 /// the server forget the abort. Only a `SELECT` does not.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sending {
-    Together,
+pub(crate) enum SendMode {
+    Pipelined,
     OneByOne,
 }
 
-impl Sending {
+impl SendMode {
     /// Runs statements in their order.
     pub(crate) async fn run(self, conn: &mut MySqlConnection, statements: Vec<String>) -> Result<Replies> {
         let requests = match self {
-            Self::Together => requests(statements),
+            Self::Pipelined => requests(statements),
             Self::OneByOne => statements,
         };
         send(conn, requests).await.map_err(error::of_statement)

@@ -51,17 +51,17 @@ impl Bounds {
 }
 
 #[derive(Default)]
-pub(crate) struct Searches(Mutex<HashMap<ConsumerGroup, Group>>);
+pub(crate) struct BoundsTracker(Mutex<HashMap<ConsumerGroup, GroupState>>);
 
 #[derive(Default)]
-struct Group {
+struct GroupState {
     /// How much longer than a round trip the last searches from the start have taken.
     delays: VecDeque<Duration>,
     /// With the time of the next search from the start.
     bounds: Option<(Bounds, Instant)>,
 }
 
-impl Searches {
+impl BoundsTracker {
     /// Returns `None` if the next search begins at the start.
     pub(crate) fn bounds(&self, group: &ConsumerGroup, now: Instant) -> Option<Bounds> {
         let (bounds, until) = self.0.lock().get(group)?.bounds?;
@@ -78,7 +78,7 @@ impl Searches {
     /// Notes the result of a search from the start, and how much longer than a round trip it has taken.
     pub(crate) fn restart(&self, group: &ConsumerGroup, found: Bounds, delay: Duration, now: Instant) {
         let mut groups = self.0.lock();
-        let Group { delays, bounds } = groups.entry(group.clone()).or_default();
+        let GroupState { delays, bounds } = groups.entry(group.clone()).or_default();
         delays.push_front(delay);
         delays.truncate(SLOW_SEARCHES);
         let is_slow = delays.len() == SLOW_SEARCHES && delays.iter().all(|delay| *delay >= SLOW_DELAY);
@@ -92,17 +92,17 @@ mod tests {
 
     #[test]
     fn bounds_need_several_slow_searches_and_last_a_few_seconds_at_most() {
-        let searches = Searches::default();
+        let tracker = BoundsTracker::default();
         let group = ConsumerGroup::new("billing").unwrap();
         let found = Bounds::after(&[], 5 * COMMIT_MARGIN);
         let now = Instant::now();
         for _ in 0..SLOW_SEARCHES {
-            assert_eq!(searches.bounds(&group, now), None);
-            searches.restart(&group, found, Duration::from_secs(1), now);
+            assert_eq!(tracker.bounds(&group, now), None);
+            tracker.restart(&group, found, Duration::from_secs(1), now);
         }
-        assert_eq!(searches.bounds(&group, now), Some(found));
-        assert_eq!(searches.bounds(&group, now + MAX_INTERVAL), None);
-        searches.restart(&group, found, Duration::ZERO, now);
-        assert_eq!(searches.bounds(&group, now), None);
+        assert_eq!(tracker.bounds(&group, now), Some(found));
+        assert_eq!(tracker.bounds(&group, now + MAX_INTERVAL), None);
+        tracker.restart(&group, found, Duration::ZERO, now);
+        assert_eq!(tracker.bounds(&group, now), None);
     }
 }

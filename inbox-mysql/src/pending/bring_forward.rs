@@ -17,7 +17,7 @@ impl PendingMessages {
         from: SystemTime,
         limit: u32,
     ) -> Result<Vec<SystemTime>> {
-        let mut tx = self.sessions.begin_own().await?;
+        let mut tx = self.sessions.begin_internal().await?;
         let find = self.sql.find_postponed(group, reason, ticks(from), limit);
         let found = tx.script(vec![find]).await?;
         let ids: Vec<Uuid> = found.ids()?;

@@ -17,20 +17,20 @@ use sqlx::MySqlConnection;
 use super::PendingMessages;
 use super::insert::{Inserts, NewRow};
 use super::sql::Statements;
-use crate::claim::{Claimer, Records, find_records};
-use crate::connection::script::{self, Replies, Sending};
+use crate::claim::{Claimer, RecordSql, find_records};
+use crate::connection::script::{self, Replies, SendMode};
 use crate::error;
-use crate::schema::fragments::{LIST_SIZE, ReadLock};
+use crate::schema::fragments::{MAX_IN_LIST, ReadLock};
 
 /// The number of messages that one statement claims.
-const CLAIMS: usize = 1_000;
+const CLAIMS_PER_STATEMENT: usize = 1_000;
 
 /// The records that were there before, by message id.
 type Duplicates = HashMap<Uuid, Processed>;
 
 /// Statements that name the database, because they can run after a handler's `USE`.
-pub(super) struct Qualified {
-    records: Records,
+pub(super) struct QualifiedSql {
+    records: RecordSql,
     pub(super) pending: Statements,
 }
 
@@ -51,12 +51,12 @@ impl PendingMessages {
 
         let mut deliveries: Vec<Delivery> = rows.iter().map(|row| row.pending.delivery()).collect();
         deliveries.sort_unstable_by_key(|delivery| delivery.id().as_uuid());
-        let sending = self.sessions.sending_for_caller(conn).await?;
+        let send_mode = self.sessions.send_mode_for_caller(conn).await?;
         let mut duplicates = Duplicates::new();
         enqueues.begin();
-        for deliveries in deliveries.chunks(CLAIMS) {
+        for deliveries in deliveries.chunks(CLAIMS_PER_STATEMENT) {
             duplicates.extend(match deliveries {
-                [delivery] if messages.len() == 1 && sending == Sending::Together => {
+                [delivery] if messages.len() == 1 && send_mode == SendMode::Pipelined => {
                     self.claim_one(conn, sql, group, *delivery).await?
                 }
                 _ => self.claim_many(conn, sql, group, deliveries).await?,
@@ -73,17 +73,17 @@ impl PendingMessages {
             }
         }
         enqueues.finish();
-        let answer = |&(pending, _): &(&PendingMessage, Duration)| {
+        let outcome = |&(pending, _): &(&PendingMessage, Duration)| {
             record_of(pending).map_or(Ok(Enqueued::New), |record| Enqueued::duplicate_of(pending, record))
         };
-        Ok(messages.iter().map(answer).collect())
+        Ok(messages.iter().map(outcome).collect())
     }
 
     /// Like [`claim_many`](Self::claim_many), but in one round trip if the message is new.
     async fn claim_one(
         &self,
         conn: &mut MySqlConnection,
-        sql: &Qualified,
+        sql: &QualifiedSql,
         group: &ConsumerGroup,
         delivery: Delivery,
     ) -> Result<Duplicates> {
@@ -94,8 +94,8 @@ impl PendingMessages {
             Ok(()) if replies.changed.last() == Some(&1) => Ok(Duplicates::new()),
             Ok(()) => self.claim_many(conn, sql, group, &[delivery]).await,
             Err(error) => {
-                let mut claimer = Claimer::of_caller(&self.claims, conn, group).unprepared(&sql.records);
-                let claim = claimer.rejected(delivery, error).await?;
+                let mut claimer = Claimer::in_caller_tx(&self.claims, conn, group).unprepared(&sql.records);
+                let claim = claimer.resolve_rejected(delivery, error).await?;
                 Ok(duplicate(delivery, &claim).into_iter().collect())
             }
         }
@@ -105,19 +105,19 @@ impl PendingMessages {
     async fn claim_many(
         &self,
         conn: &mut MySqlConnection,
-        sql: &Qualified,
+        sql: &QualifiedSql,
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Duplicates> {
         let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
-        let find = ids.chunks(LIST_SIZE).map(|ids| sql.pending.find_running(group, ids));
+        let find = ids.chunks(MAX_IN_LIST).map(|ids| sql.pending.find_running(group, ids));
         let running: Vec<Uuid> = script::run(conn, find.collect()).await?.ids()?;
         let mut found = find_records(conn, &sql.records, group, &running, ReadLock::None).await?;
-        self.claims.replicas.confirm(conn, found.primary).await?;
+        self.claims.replicas.confirm(conn, found.server_id).await?;
 
         let mut others = deliveries.to_vec();
         others.retain(|delivery| !found.records.contains_key(&delivery.id().as_uuid()));
-        let mut claimer = Claimer::of_caller(&self.claims, conn, group).unprepared(&sql.records);
+        let mut claimer = Claimer::in_caller_tx(&self.claims, conn, group).unprepared(&sql.records);
         let claims = claimer.claim_batch(&others).await?;
         for (delivery, claim) in others.into_iter().zip(&claims) {
             found.records.extend(duplicate(delivery, claim));
@@ -127,7 +127,7 @@ impl PendingMessages {
 
     /// Needs another connection only if the store has had no transaction yet, and `conn` is not in the URL's database. The
     /// `USE` may then be the application's, or that of a hook of the pool.
-    pub(super) async fn qualified_statements(&self, conn: &mut MySqlConnection) -> Result<&Qualified> {
+    pub(super) async fn qualified_statements(&self, conn: &mut MySqlConnection) -> Result<&QualifiedSql> {
         if self.sessions.database().is_err()
             && let Some(expected) = self.sessions.connections.pool.connect_options().get_database()
         {
@@ -138,8 +138,8 @@ impl PendingMessages {
             Box::pin(self.sessions.begin_urgently()).await?.roll_back().await?;
         }
         let schema = &self.sessions.database()?.schema;
-        Ok(self.qualified.get_or_init(|| Qualified {
-            records: Records::new(schema),
+        Ok(self.qualified.get_or_init(|| QualifiedSql {
+            records: RecordSql::new(schema),
             pending: Statements::new(&schema.pending),
         }))
     }

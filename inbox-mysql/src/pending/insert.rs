@@ -9,7 +9,7 @@ use inbox_core::{PendingMessage, PendingState, Result, duration_to_micros, store
 use sqlx::{AssertSqlSafe, MySqlConnection};
 
 use super::sql::Statements;
-use crate::connection::script::{self, Protocol, REQUEST_SIZE, Sending};
+use crate::connection::script::{self, Protocol, REQUEST_SIZE, SendMode};
 use crate::error;
 use crate::schema::fragments::{EPOCH, MySqlQuery, NOW, bind_key, literal, ticks};
 
@@ -29,7 +29,7 @@ pub(super) struct Inserts<'s> {
     sql: &'s Statements,
     protocol: Protocol,
     /// The bytes of a request that are left for rows.
-    room: usize,
+    row_budget: usize,
 }
 
 impl<'s> Inserts<'s> {
@@ -40,7 +40,7 @@ impl<'s> Inserts<'s> {
             _ => Ok(Self {
                 sql,
                 protocol,
-                room: limit.saturating_sub(STATEMENT_OVERHEAD).max(ROW_OVERHEAD),
+                row_budget: limit.saturating_sub(STATEMENT_OVERHEAD).max(ROW_OVERHEAD),
             }),
         }
     }
@@ -58,9 +58,9 @@ impl<'s> Inserts<'s> {
     /// Inserts rows, up to the first request in which a message has a row already. Returns how many it has inserted. Marks
     /// those that are behind a waiting one among them.
     pub(super) async fn insert_new(&self, conn: &mut MySqlConnection, rows: &mut [NewRow<'_>]) -> Result<usize> {
-        let mut guarded = HashSet::new();
+        let mut seen_keys = HashSet::new();
         for row in rows.iter_mut().filter(|row| row.state == PendingState::Waiting) {
-            row.is_behind = row.ordering_key.clone().is_some_and(|key| !guarded.insert(key));
+            row.is_behind = row.ordering_key.clone().is_some_and(|key| !seen_keys.insert(key));
         }
         let mut inserted = 0;
         while inserted < rows.len() {
@@ -80,8 +80,8 @@ impl<'s> Inserts<'s> {
     /// Inserts a row in place of the message's old one, if there is any. Returns `false` if someone holds a lease on it.
     pub(super) async fn replace(&self, conn: &mut MySqlConnection, row: &NewRow<'_>) -> Result<bool> {
         let PendingMessage { group, message, .. } = row.pending;
-        let make_room = self.sql.make_room(group, message.id.as_uuid(), message.token);
-        script::run(conn, vec![make_room]).await?;
+        let delete_replaceable = self.sql.delete_replaceable(group, message.id.as_uuid(), message.token);
+        script::run(conn, vec![delete_replaceable]).await?;
         self.insert(conn, std::slice::from_ref(row)).await
     }
 
@@ -90,7 +90,7 @@ impl<'s> Inserts<'s> {
         let mut size = 0_usize;
         let fitting = rows.iter().take(ROWS_PER_INSERT).take_while(|row| {
             size = size.saturating_add(row.size_in(self.protocol));
-            size <= self.room.min(BYTES_PER_INSERT)
+            size <= self.row_budget.min(BYTES_PER_INSERT)
         });
         &rows[..fitting.count().max(1)]
     }
@@ -104,7 +104,9 @@ impl<'s> Inserts<'s> {
                 let query = rows.iter().fold(query, |query, row| row.bind(query));
                 script::is_inserted(query.execute(conn).await)
             }
-            (Protocol::Text, [row]) if row.size_in(Protocol::Text) > self.room => self.insert_in_parts(conn, row).await,
+            (Protocol::Text, [row]) if row.size_in(Protocol::Text) > self.row_budget => {
+                self.insert_in_parts(conn, row).await
+            }
             (Protocol::Text, _) => {
                 let values = |row: &NewRow| row.in_script(&row.contents().map(literal));
                 let rows: Vec<_> = rows.iter().map(values).collect();
@@ -121,9 +123,9 @@ impl<'s> Inserts<'s> {
         let mut collect = vec![clear.clone()];
         for (variable, content) in variables.iter().zip(row.contents()) {
             let append = |part| format!("SET {variable} = CONCAT({variable}, {})", literal(part));
-            collect.extend(content.chunks(self.room / 2).map(append));
+            collect.extend(content.chunks(self.row_budget / 2).map(append));
         }
-        Sending::OneByOne.run(conn, collect).await?;
+        SendMode::OneByOne.run(conn, collect).await?;
         let insert = self.sql.insert(&[row.in_script(&variables)]);
         let is_inserted = script::is_inserted(script::try_run(conn, vec![insert]).await)?;
         // Otherwise, the connection would keep their memory.
@@ -146,8 +148,8 @@ pub(super) struct NewRow<'m> {
 
 impl<'m> NewRow<'m> {
     pub(super) fn new(pending: &'m PendingMessage, delay: Duration) -> Self {
-        let as_it_is = (pending.state, pending.message.token);
-        let (state, token) = Blocker::of(pending).map_or(as_it_is, |row| (row.state, row.token));
+        let unchanged = (pending.state, pending.message.token);
+        let (state, token) = Blocker::of(pending).map_or(unchanged, |row| (row.state, row.token));
         Self {
             pending,
             state,

@@ -15,14 +15,14 @@ use super::row;
 use crate::claim::find_records;
 use crate::connection::script::{self, get};
 use crate::error;
-use crate::schema::fragments::{LIST_SIZE, ReadLock, bind_key, for_ids, keyed, query};
+use crate::schema::fragments::{MAX_IN_LIST, ReadLock, bind_key, for_ids, keyed, query};
 use crate::transaction::MySqlTx;
 
 /// Counts an attempt of messages that `tx` has locked, leases them, and returns them in the same order.
 pub(super) async fn grant(queues: &mut Queues<'_>, ids: &[Uuid], duration: Duration) -> Result<Vec<PendingMessage>> {
     let Queues { tx, sql, group } = queues;
     let mut statements = for_ids(ids, |ids| sql.lease(group, ids, duration));
-    statements.extend(ids.chunks(LIST_SIZE).map(|ids| sql.find_all(group, ids)));
+    statements.extend(ids.chunks(MAX_IN_LIST).map(|ids| sql.find_all(group, ids)));
     let mut leased = HashMap::new();
     for row in tx.script(statements).await?.rows {
         let pending = row::message(&row, group)?;
@@ -35,8 +35,8 @@ impl PendingMessages {
     pub(crate) async fn acquire(&self, key: &Key, duration: Duration) -> Result<Acquired> {
         let group = key.group();
         let id = key.id().as_uuid();
-        self.give_back_unconfirmed(group).await?;
-        let mut tx = self.sessions.begin_own().await?;
+        self.release_unconfirmed(group).await?;
+        let mut tx = self.sessions.begin_internal().await?;
         let rows = tx.rows(keyed(&self.sql.remaining, key)).await?;
         let remaining: Option<Option<i64>> = rows.first().map(|row| get(row, 0)).transpose()?;
         let is_ours = match remaining {
@@ -54,11 +54,11 @@ impl PendingMessages {
         // Look for a record only now, to see one that was committed while the first statements waited.
         let found = find_records(&mut tx.conn, &self.claims.sql, group, &[id], ReadLock::None).await?;
         if let Some(processed) = found.records.get(&id) {
-            self.claims.replicas.confirm(&mut tx.conn, found.primary).await?;
+            self.claims.replicas.confirm(&mut tx.conn, found.server_id).await?;
             tx.roll_back().await?;
             return Ok(Acquired::Duplicate(*processed));
         }
-        self.confirm(tx, group, &leased).await?;
+        self.commit_and_track(tx, group, &leased).await?;
         Ok(match (leased.first(), remaining.flatten()) {
             (Some(leased), _) => Acquired::Leased(leased.message.lease()),
             (None, Some(micros @ 1..)) => {
@@ -76,7 +76,7 @@ impl PendingMessages {
         leases: &[Lease],
     ) -> Result<Vec<Option<PendingState>>> {
         // A statement cannot return the state, so try one state after the other.
-        let error = tx.traces.is_some().then(error::committed_while_running);
+        let error = tx.markers.is_some().then(error::committed_while_running);
         let as_running = |lease| match &error {
             Some(error) => self.sql.settle_as_dead(group, lease, error),
             None => self.sql.settle(group, lease, PendingState::Running),
@@ -94,11 +94,11 @@ impl PendingMessages {
             }
         }
         let others = tx.script(statements).await?.changed;
-        if let Some(traces) = &mut tx.traces {
-            traces.add_dead_letters(group, &settled);
+        if let Some(markers) = &mut tx.markers {
+            markers.add_dead_letters(group, &settled);
         }
         tx.add_witness(group, &[], settled.len()).await?;
-        tx.remember(group, settled.iter().map(|lease| lease.id.as_uuid()));
+        tx.track_written(group, settled.iter().map(|lease| lease.id.as_uuid()));
         let states = running.into_iter().zip(others).map(|changed| match changed {
             (0, 0) => None,
             (0, _) => Some(PendingState::Leased),
@@ -133,7 +133,7 @@ impl PendingMessages {
         reason: Option<&str>,
         delay: Duration,
     ) -> Result<Vec<bool>> {
-        let mut tx = self.sessions.begin_own().await?;
+        let mut tx = self.sessions.begin_internal().await?;
         let release = |lease| self.sql.release(group, lease, reason, delay);
         let changed = tx.script(leases.iter().map(release).collect()).await?.changed;
         tx.commit().await?;

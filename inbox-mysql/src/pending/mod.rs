@@ -4,12 +4,12 @@ mod bounds;
 mod bring_forward;
 mod enqueue;
 mod insert;
+mod key_conflicts;
 mod lease;
 mod operators;
 mod ordering;
 mod park;
 mod replace;
-mod rivals;
 mod row;
 pub(crate) mod savepoint;
 mod search;
@@ -20,8 +20,8 @@ mod unconfirmed;
 
 use std::sync::{Arc, OnceLock};
 
-use self::bounds::Searches;
-use self::enqueue::Qualified;
+use self::bounds::BoundsTracker;
+use self::enqueue::QualifiedSql;
 use self::sql::Statements;
 use self::sweep::Sweeps;
 use self::unconfirmed::Unconfirmed;
@@ -33,9 +33,9 @@ pub(crate) struct PendingMessages {
     sessions: Arc<Sessions>,
     claims: Arc<Claims>,
     pub(crate) sql: Statements,
-    qualified: OnceLock<Qualified>,
+    qualified: OnceLock<QualifiedSql>,
     sweeps: Sweeps,
-    searches: Searches,
+    bounds_tracker: BoundsTracker,
     unconfirmed: Unconfirmed,
 }
 
@@ -47,7 +47,7 @@ impl PendingMessages {
             sql: Statements::new(&sessions.schema.pending),
             qualified: OnceLock::new(),
             sweeps: Sweeps::default(),
-            searches: Searches::default(),
+            bounds_tracker: BoundsTracker::default(),
             unconfirmed: Unconfirmed::default(),
         }
     }

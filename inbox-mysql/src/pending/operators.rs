@@ -52,9 +52,9 @@ impl PendingMessages {
     }
 
     pub(crate) async fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-        let mut tx = self.sessions.begin_own().await?;
-        let has_many = page.after.is_some() || !tx.select(self.sql.has_many(group, page)).await?.is_empty();
-        let rows = tx.select(self.sql.scan(group, page, has_many)).await?;
+        let mut tx = self.sessions.begin_internal().await?;
+        let is_multi_page = page.after.is_some() || !tx.select(self.sql.is_multi_page(group, page)).await?.is_empty();
+        let rows = tx.select(self.sql.scan(group, page, is_multi_page)).await?;
         tx.roll_back().await?;
         let scanned = |row| {
             Ok(Scanned {
@@ -72,7 +72,7 @@ impl PendingMessages {
         change: PendingChange,
         messages: &[Revision],
     ) -> Result<Vec<bool>> {
-        let mut tx = self.sessions.begin_own().await?;
+        let mut tx = self.sessions.begin_internal().await?;
         let changed = change_in(Queues::new(&mut tx, &self.sql, group), change, messages).await?;
         tx.commit().await?;
         Ok(changed)
@@ -80,7 +80,7 @@ impl PendingMessages {
 
     pub(crate) async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
         let message = &repaired.message;
-        let mut tx = self.sessions.begin_own().await?;
+        let mut tx = self.sessions.begin_internal().await?;
         let headers = message.headers.to_json();
         let size = headers.len() + message.payload.len() + REPAIR_OVERHEAD;
         let limit = tx.max_allowed_packet().await?;
@@ -128,11 +128,11 @@ async fn change_in(mut queues: Queues<'_>, change: PendingChange, messages: &[Re
     queues.tx.script(updates).await?;
     if change == PendingChange::Discard {
         let freed_keys: HashSet<_> = matching.into_iter().filter_map(|message| message.blocked_key).collect();
-        queues.hand_over(freed_keys).await?;
+        queues.unmark_next(freed_keys).await?;
     }
     let changed: HashSet<Uuid> = ids.into_iter().collect();
-    let answers = messages.iter().map(|seen| changed.contains(&seen.id.as_uuid()));
-    Ok(answers.collect())
+    let results = messages.iter().map(|seen| changed.contains(&seen.id.as_uuid()));
+    Ok(results.collect())
 }
 
 /// Locks and returns the messages that are still as the operator saw them.
@@ -144,7 +144,7 @@ async fn lock_matching(queues: &mut Queues<'_>, messages: &[Revision]) -> Result
     let mut ids: Vec<Uuid> = revisions.keys().copied().collect();
     ids.sort_unstable();
 
-    let mut locked = StoredRevision::select(tx, for_ids(&ids, |ids| sql.lock_free(group, ids))).await?;
+    let mut locked = StoredRevision::select(tx, for_ids(&ids, |ids| sql.lock_skip_locked(group, ids))).await?;
     let locked_ids: HashSet<Uuid> = locked.iter().map(|message| message.id).collect();
     ids.retain(|id| !locked_ids.contains(id));
 

@@ -33,7 +33,7 @@ use super::row::{Entry, ids};
 use super::sql::Statements;
 use super::sql::queue::IfLocked;
 use crate::connection::server::Replication;
-use crate::schema::fragments::{LIST_SIZE, for_ids};
+use crate::schema::fragments::{MAX_IN_LIST, for_ids};
 use crate::transaction::MySqlTx;
 
 /// One message for each of some ordering keys.
@@ -47,7 +47,7 @@ pub(super) struct Queues<'t> {
 }
 
 /// The first waiting messages of some keys. A key without a waiting message is in neither field.
-pub(super) struct Guards {
+pub(super) struct Predecessors {
     /// Those that this transaction has locked.
     locked: ByKey,
     /// The keys of those that another transaction has locked or changed.
@@ -67,8 +67,10 @@ impl<'t> Queues<'t> {
     }
 
     /// Like [`heads`](Self::heads), but faster if all queues are empty.
-    pub(super) async fn rare_heads(&mut self, keys: &[&[u8]]) -> Result<ByKey> {
-        let any = keys.chunks(LIST_SIZE).map(|keys| self.sql.of_any_key(self.group, keys));
+    pub(super) async fn heads_if_any(&mut self, keys: &[&[u8]]) -> Result<ByKey> {
+        let any = keys
+            .chunks(MAX_IN_LIST)
+            .map(|keys| self.sql.of_any_key(self.group, keys));
         if self.tx.script(any.collect()).await?.rows.is_empty() {
             return Ok(ByKey::new());
         }
@@ -95,7 +97,12 @@ impl<'t> Queues<'t> {
 
     /// Locks and unmarks the first waiting message of `keys`, and the one that remains after the `leaving` messages, which
     /// the caller has locked. For a key that is [missed](Guards::missed), the caller must not end a wait.
-    pub(super) async fn guard(&mut self, keys: &[&[u8]], leaving: &[Entry], if_locked: IfLocked) -> Result<Guards> {
+    pub(super) async fn lock_predecessors(
+        &mut self,
+        keys: &[&[u8]],
+        leaving: &[Entry],
+        if_locked: IfLocked,
+    ) -> Result<Predecessors> {
         let mut lengths: BTreeMap<&[u8], usize> = keys.iter().map(|key| (*key, 1)).collect();
         for key in leaving.iter().filter(|entry| entry.is_waiting()).filter_map(Entry::key) {
             *lengths.entry(key).or_insert(1) += 1;
@@ -104,10 +111,10 @@ impl<'t> Queues<'t> {
         let mut first = Entry::select(self.tx, lengths.into_iter().map(read).collect()).await?;
         let leaving: HashSet<Uuid> = leaving.iter().map(|entry| entry.id).collect();
         first.retain(|entry| !leaving.contains(&entry.id));
-        first.dedup_by(|next, one| next.ordering_key == one.ordering_key);
+        first.dedup_by(|next, previous| next.ordering_key == previous.ordering_key);
 
         let locked = by_key(self.lock(&first.iter().collect::<Vec<_>>(), if_locked).await?);
-        let mut unmarked = ids(locked.values().filter(|guard| guard.is_behind));
+        let mut unmarked = ids(locked.values().filter(|predecessor| predecessor.is_behind));
         if self.tx.session.features.replication == Replication::Galera {
             unmarked = ids(locked.values());
             self.set_behind(&unmarked, true).await?;
@@ -115,26 +122,26 @@ impl<'t> Queues<'t> {
         self.set_behind(&unmarked, false).await?;
         let keys = first.into_iter().filter_map(|entry| entry.ordering_key);
         let missed = keys.filter(|key| !locked.contains_key(key)).collect();
-        Ok(Guards { locked, missed })
+        Ok(Predecessors { locked, missed })
     }
 
     /// Unmarks the first waiting message of keys from whose queues the transaction has removed a message.
-    pub(super) async fn hand_over(&mut self, mut keys: HashSet<Vec<u8>>) -> Result<()> {
+    pub(super) async fn unmark_next(&mut self, mut keys: HashSet<Vec<u8>>) -> Result<()> {
         while !keys.is_empty() {
             let remaining: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-            keys = self.guard(&remaining, &[], IfLocked::Wait).await?.missed;
+            keys = self.lock_predecessors(&remaining, &[], IfLocked::Wait).await?.missed;
         }
         Ok(())
     }
 
     /// Marks those waiting messages that are behind a guard, unless another transaction has locked them.
-    pub(super) async fn mark(&mut self, followers: &[Entry], guards: &Guards) -> Result<()> {
-        let is_guarded = |entry: &&Entry| {
-            let guard = entry.key().and_then(|key| guards.locked.get(key));
-            guard.is_some_and(|guard| guard.cursor.position < entry.cursor.position)
+    pub(super) async fn mark(&mut self, followers: &[Entry], predecessors: &Predecessors) -> Result<()> {
+        let has_predecessor = |entry: &&Entry| {
+            let predecessor = entry.key().and_then(|key| predecessors.locked.get(key));
+            predecessor.is_some_and(|predecessor| predecessor.cursor.position < entry.cursor.position)
         };
-        let guarded: Vec<&Entry> = followers.iter().filter(is_guarded).collect();
-        let locked = self.lock(&guarded, IfLocked::Skip).await?;
+        let markable: Vec<&Entry> = followers.iter().filter(has_predecessor).collect();
+        let locked = self.lock(&markable, IfLocked::Skip).await?;
         self.set_behind(&ids(&locked), true).await
     }
 

@@ -29,14 +29,14 @@ impl PendingMessages {
         for row in rest {
             let is_parked = inserts.replace(&mut tx.conn, row).await;
             parked.push(tx.close_if_broken(is_parked)?);
-            if let Some(traces) = &mut tx.traces {
-                traces.keep(&row.pending.key());
+            if let Some(markers) = &mut tx.markers {
+                markers.keep(&row.pending.key());
             }
         }
         let keys = old.into_iter().filter_map(|entry| entry.ordering_key).collect();
-        Queues::new(tx, &self.sql, group).hand_over(keys).await?;
+        Queues::new(tx, &self.sql, group).unmark_next(keys).await?;
         let times = tx.unfinished.clone();
-        unfinished::dismiss_at(tx, &self.claims.sql.witnesses, &times).await?;
+        unfinished::prune_at(tx, &self.claims.sql.witnesses, &times).await?;
         Ok(parked)
     }
 
@@ -48,7 +48,7 @@ impl PendingMessages {
     ) -> Result<Vec<String>> {
         let stored: Vec<Cow<str>> = keys.iter().map(|key| stored_ordering_key(key)).collect();
         let stored: Vec<&[u8]> = stored.iter().map(|key| key.as_bytes()).collect();
-        let heads = Queues::new(tx, &self.sql, group).rare_heads(&stored).await?;
+        let heads = Queues::new(tx, &self.sql, group).heads_if_any(&stored).await?;
         let keys = keys.iter().zip(stored);
         let blocked = keys.filter(|(_, stored)| heads.contains_key(*stored));
         Ok(blocked.map(|(key, _)| key.clone()).collect())

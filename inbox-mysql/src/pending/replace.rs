@@ -22,11 +22,11 @@ impl PendingMessages {
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
         let sql = self.qualified_statements(conn).await?;
-        let sending = self.sessions.sending_for_caller(conn).await?;
+        let send_mode = self.sessions.send_mode_for_caller(conn).await?;
         let group = key.group();
         let id = key.id().as_uuid();
         enqueues.begin();
-        let removed = sending.run(conn, sql.pending.remove(group, id)).await?.rows;
+        let removed = send_mode.run(conn, sql.pending.remove(group, id)).await?.rows;
         let [found] = &removed[..] else {
             return Err(Error::not_enqueued(key));
         };
@@ -38,7 +38,7 @@ impl PendingMessages {
             let next = sql.pending.next_waiting(group, ordering_key.as_bytes(), position);
             let next: Vec<_> = script::run(conn, vec![next]).await?.ids()?;
             let unmark = next.into_iter().map(|id| sql.pending.unmark(group, id));
-            sending.run(conn, unmark.collect()).await?;
+            send_mode.run(conn, unmark.collect()).await?;
         }
         if let Some((message, due)) = new {
             let now = from_ticks(get(found, row::SERVER_TIME)?, MICROSECOND).unwrap_or(std::time::UNIX_EPOCH);

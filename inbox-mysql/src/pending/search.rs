@@ -8,8 +8,8 @@ use std::collections::{HashMap, HashSet};
 use inbox_core::{PendingState, Result, Take};
 
 use super::bounds::Bounds;
+use super::key_conflicts::BusyKeys;
 use super::ordering::{ByKey, Queues};
-use super::rivals::BusyKeys;
 use super::row::Entry;
 use super::sql::queue::{Cursor, IfLocked};
 
@@ -28,7 +28,7 @@ pub(super) struct Search {
 
 /// What a search has found in one transaction.
 #[derive(Default)]
-pub(super) struct Found {
+pub(super) struct SearchResult {
     /// Locked messages whose turn it is, in the order in which they became due.
     pub(super) heads: Vec<Entry>,
     /// Waiting messages that are behind another waiting one, and have no mark.
@@ -51,8 +51,8 @@ impl Search {
         take: Take,
         due: &[Entry],
         busy: &BusyKeys,
-    ) -> Result<Found> {
-        let mut found = Found::default();
+    ) -> Result<SearchResult> {
+        let mut found = SearchResult::default();
         for (state, after) in [PendingState::Running, PendingState::Waiting]
             .into_iter()
             .zip(&mut self.after)
@@ -60,8 +60,8 @@ impl Search {
             if !due.iter().any(|entry| entry.state == state && !entry.is_behind) {
                 continue;
             }
-            let is_alone = state == PendingState::Running && take.isolates_interrupted;
-            let limit = if is_alone { take.limit.min(1) } else { take.limit } as usize;
+            let is_isolated = state == PendingState::Running && take.isolates_interrupted;
+            let limit = if is_isolated { take.limit.min(1) } else { take.limit } as usize;
             let mut heads = ByKey::new();
             let mut page = MAX_PAGE.min(limit);
             while found.heads.len() < limit && !found.has_many_followers() {
@@ -81,7 +81,7 @@ impl Search {
                 }
                 page = MAX_PAGE.min(page * GROWTH);
             }
-            if is_alone && !found.heads.is_empty() {
+            if is_isolated && !found.heads.is_empty() {
                 break;
             }
         }
@@ -89,7 +89,7 @@ impl Search {
     }
 }
 
-impl Found {
+impl SearchResult {
     /// Returns whether the search has stopped early, so that they can be marked.
     pub(super) const fn has_many_followers(&self) -> bool {
         self.followers.len() >= MAX_MARKS
@@ -105,12 +105,12 @@ impl Found {
     ) -> Result<()> {
         // A late commit can give a key another first message between two reads.
         let chosen: HashSet<&[u8]> = self.heads.iter().filter_map(Entry::key).collect();
-        let has_turn = |entry: &&Entry| {
+        let is_next = |entry: &&Entry| {
             entry
                 .key()
                 .is_none_or(|key| heads.get(key).is_some_and(|head| head.id == entry.id) && !chosen.contains(key))
         };
-        let wanted: Vec<&Entry> = candidates.iter().filter(has_turn).collect();
+        let wanted: Vec<&Entry> = candidates.iter().filter(is_next).collect();
         let mut remaining = wanted.as_slice();
         while !remaining.is_empty() && self.heads.len() < limit {
             let (next, rest) = remaining.split_at(remaining.len().min(limit - self.heads.len()));

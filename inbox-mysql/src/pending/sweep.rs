@@ -21,7 +21,7 @@ const STEPS: usize = 10;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A take waits for its sweep and holds locks meanwhile. So a sweep begins no further step after this time.
-const MAX_TIME: Duration = Duration::from_millis(500);
+const TIME_BUDGET: Duration = Duration::from_millis(500);
 
 /// It replaces the interval after such a slow sweep.
 const SLOW_INTERVAL: Duration = Duration::from_secs(20);
@@ -49,7 +49,7 @@ impl Sweeps {
         for _ in 0..STEPS {
             let step = sql.of_next_keys(group, key.as_deref(), ROWS_PER_STEP);
             let entries = Entry::select(tx, vec![step]).await?;
-            for queue in entries.chunk_by(|one, next| one.ordering_key == next.ordering_key) {
+            for queue in entries.chunk_by(|previous, next| previous.ordering_key == next.ordering_key) {
                 if queue[0].is_behind {
                     locks.push(sql.lock_due(group, queue[0].id, queue[0].state));
                 }
@@ -58,14 +58,14 @@ impl Sweeps {
             key = entries
                 .get(ROWS_PER_STEP - 1)
                 .and_then(|last| last.ordering_key.clone());
-            if key.is_none() || began.elapsed() >= MAX_TIME {
+            if key.is_none() || began.elapsed() >= TIME_BUDGET {
                 break;
             }
         }
         let wrong: Vec<_> = tx.script(locks).await?.ids()?;
         tx.script(for_ids(&wrong, |ids| sql.set_behind(group, ids, false)))
             .await?;
-        let interval = if began.elapsed() >= MAX_TIME {
+        let interval = if began.elapsed() >= TIME_BUDGET {
             SLOW_INTERVAL
         } else {
             INTERVAL

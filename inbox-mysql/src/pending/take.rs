@@ -10,36 +10,36 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, PendingMessage, Result, Take};
 
 use super::bounds::Bounds;
+use super::key_conflicts::{self, BusyKeys};
 use super::ordering::Queues;
-use super::rivals::{self, BusyKeys};
 use super::row::{Entry, ids};
-use super::search::{Found, Search};
+use super::search::{Search, SearchResult};
 use super::sql::queue::IfLocked;
 use super::{PendingMessages, lease};
 use crate::connection::script::{get, parse};
-use crate::schema::fragments::LIST_SIZE;
-use crate::transaction::{MySqlTx, repeat_after_conflict};
+use crate::schema::fragments::MAX_IN_LIST;
+use crate::transaction::{MySqlTx, retry_on_conflict};
 
 /// The number of payloads that are measured before anything is known about their sizes.
-const FIRST_MEASURED: usize = 8;
+const INITIAL_SAMPLE_SIZE: usize = 8;
 
 impl PendingMessages {
     pub(crate) async fn take(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        self.give_back_unconfirmed(group).await?;
+        self.release_unconfirmed(group).await?;
         let mut busy = BusyKeys::new();
         loop {
             let mut taken = self.commit_leases(group, take, &mut busy).await?;
             if taken.is_empty() {
                 return Ok(taken);
             }
-            let keys = repeat_after_conflict(|| self.give_way(group, &taken)).await;
+            let keys = retry_on_conflict(|| self.resolve_key_conflicts(group, &taken)).await;
             if keys.is_err() {
                 // The leases are committed. If they expired, each message would lose an attempt.
                 let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
                 let _ = self.release(group, &leases, None, Duration::ZERO).await;
             }
             busy.extend(keys?);
-            taken.retain(|pending| !rivals::is_busy(&busy, pending));
+            taken.retain(|pending| !key_conflicts::is_busy(&busy, pending));
             if !taken.is_empty() {
                 return Ok(taken);
             }
@@ -56,7 +56,7 @@ impl PendingMessages {
         let mut search = None;
         loop {
             let (mut tx, due) = self.begin_with_due(group).await?;
-            let begin_search = || Search::within(self.searches.bounds(group, Instant::now()));
+            let begin_search = || Search::within(self.bounds_tracker.bounds(group, Instant::now()));
             let mut queues = Queues::new(&mut tx, &self.sql, group);
             let found = search
                 .get_or_insert_with(begin_search)
@@ -65,7 +65,7 @@ impl PendingMessages {
             let taken = lease_found(&mut queues, take, &found, busy).await?;
             let needs_sweep = due.iter().any(|entry| entry.is_behind) && self.sweeps.is_due(group, taken.is_empty());
             let has_unmarked = needs_sweep && self.sweeps.run(&mut tx, &self.sql, group).await?;
-            self.confirm(tx, group, &taken).await?;
+            self.commit_and_track(tx, group, &taken).await?;
             if !taken.is_empty() {
                 return Ok(taken);
             }
@@ -80,19 +80,19 @@ impl PendingMessages {
 
     /// Begins a transaction, and returns the first due message of each kind.
     async fn begin_with_due(&self, group: &ConsumerGroup) -> Result<(MySqlTx, Vec<Entry>)> {
-        let asked = Instant::now();
-        let mut tx = self.sessions.begin_own().await?;
+        let requested_at = Instant::now();
+        let mut tx = self.sessions.begin_internal().await?;
         let began = Instant::now();
-        let bounds = self.searches.bounds(group, began);
+        let bounds = self.bounds_tracker.bounds(group, began);
         let rows = tx.script(self.sql.any_due(group, bounds)).await?.rows;
         let due: Vec<Entry> = rows.iter().skip(1).map(Entry::read).collect::<Result<_>>()?;
         let now = rows.first().map(|row| get(row, 0)).transpose()?;
         let found = Bounds::after(&due, now.unwrap_or_default());
         if bounds.is_some() {
-            self.searches.advance(group, found);
+            self.bounds_tracker.advance(group, found);
         } else {
-            let delay = began.elapsed().saturating_sub(began - asked);
-            self.searches.restart(group, found, delay, Instant::now());
+            let delay = began.elapsed().saturating_sub(began - requested_at);
+            self.bounds_tracker.restart(group, found, delay, Instant::now());
         }
         Ok((tx, due))
     }
@@ -102,20 +102,20 @@ impl PendingMessages {
 async fn lease_found(
     queues: &mut Queues<'_>,
     take: Take,
-    found: &Found,
+    found: &SearchResult,
     busy: &mut BusyKeys,
 ) -> Result<Vec<PendingMessage>> {
     let mut chosen = found.heads.clone();
-    if chosen.iter().all(|head| can_share(head, take)) {
+    if chosen.iter().all(|head| can_batch(head, take)) {
         add_followers(queues, take, &mut chosen).await?;
     }
     chosen.truncate(count_fitting(queues, &ids(&chosen), take.bytes.max(1)).await?);
 
     let keys: Vec<&[u8]> = found.followers.iter().filter_map(Entry::key).collect();
-    let guards = queues.guard(&keys, &chosen, IfLocked::Skip).await?;
-    queues.mark(&found.followers, &guards).await?;
-    chosen.retain(|entry| entry.key().is_none_or(|key| !guards.missed.contains(key)));
-    busy.extend(guards.missed);
+    let predecessors = queues.lock_predecessors(&keys, &chosen, IfLocked::Skip).await?;
+    queues.mark(&found.followers, &predecessors).await?;
+    chosen.retain(|entry| entry.key().is_none_or(|key| !predecessors.missed.contains(key)));
+    busy.extend(predecessors.missed);
 
     let mut leased = lease::grant(queues, &ids(&chosen), take.lease).await?;
     let states: HashMap<Uuid, _> = chosen.iter().map(|entry| (entry.id, entry.state)).collect();
@@ -126,7 +126,7 @@ async fn lease_found(
 }
 
 /// Returns whether a message may be taken together with others.
-fn can_share(entry: &Entry, take: Take) -> bool {
+fn can_batch(entry: &Entry, take: Take) -> bool {
     entry.is_due() && (entry.is_waiting() || !take.isolates_interrupted)
 }
 
@@ -139,16 +139,16 @@ async fn add_followers(queues: &mut Queues<'_>, take: Take, chosen: &mut Vec<Ent
     let mut ends: Vec<Entry> = chosen.iter().filter(|head| head.key().is_some()).cloned().collect();
     let mut length = 1;
     while !ends.is_empty() && length < per_key && chosen.len() < limit {
-        let room = limit - chosen.len();
-        let share = room.div_ceil(ends.len()).min(per_key - length);
+        let remaining = limit - chosen.len();
+        let share = remaining.div_ceil(ends.len()).min(per_key - length);
         let read = |end: &Entry| Some(queues.sql.of_key(queues.group, end.key()?, end.cursor.position, share));
         let next = Entry::select(queues.tx, ends.iter().filter_map(read).collect()).await?;
-        let runs: Vec<&[Entry]> = next.chunk_by(|one, next| one.key() == next.key()).collect();
+        let runs: Vec<&[Entry]> = next.chunk_by(|previous, next| previous.key() == next.key()).collect();
         let mut wanted = Vec::new();
         for run in &runs {
-            wanted.extend(run.iter().take_while(|entry| can_share(entry, take)));
+            wanted.extend(run.iter().take_while(|entry| can_batch(entry, take)));
         }
-        wanted.truncate(room);
+        wanted.truncate(remaining);
         let locked = queues.lock(&wanted, IfLocked::Skip).await?;
         let mut locked: HashMap<Uuid, Entry> = locked.into_iter().map(|entry| (entry.id, entry)).collect();
         ends.clear();
@@ -174,10 +174,10 @@ async fn count_fitting(queues: &mut Queues<'_>, ids: &[Uuid], bytes: usize) -> R
     }
     let mut count = 0;
     let mut sum = 0;
-    let mut step = FIRST_MEASURED;
+    let mut step = INITIAL_SAMPLE_SIZE;
     while count < ids.len() && sum < bytes {
         let next = &ids[count..][..step.min(ids.len() - count)];
-        let queries = next.chunks(LIST_SIZE).map(|ids| queues.sql.sizes(queues.group, ids));
+        let queries = next.chunks(MAX_IN_LIST).map(|ids| queues.sql.sizes(queues.group, ids));
         let mut sizes: HashMap<Uuid, u32> = HashMap::new();
         for row in &queues.tx.script(queries.collect()).await?.rows {
             sizes.insert(get(row, 0)?, parse(row, 1)?);

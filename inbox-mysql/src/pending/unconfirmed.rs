@@ -55,7 +55,12 @@ impl Drop for Guard<'_> {
 
 impl PendingMessages {
     /// Commits a transaction that has leased these messages.
-    pub(super) async fn confirm(&self, tx: MySqlTx, group: &ConsumerGroup, leased: &[PendingMessage]) -> Result<()> {
+    pub(super) async fn commit_and_track(
+        &self,
+        tx: MySqlTx,
+        group: &ConsumerGroup,
+        leased: &[PendingMessage],
+    ) -> Result<()> {
         if tx.session.features.replication != Replication::SemiSync {
             return tx.commit().await;
         }
@@ -64,12 +69,12 @@ impl PendingMessages {
     }
 
     /// Takes no round trip if there are none.
-    pub(super) async fn give_back_unconfirmed(&self, group: &ConsumerGroup) -> Result<()> {
+    pub(super) async fn release_unconfirmed(&self, group: &ConsumerGroup) -> Result<()> {
         let Some(leases) = self.unconfirmed.0.lock().remove(group) else {
             return Ok(());
         };
         let mut guard = self.unconfirmed.guard(group, leases);
-        let mut tx = self.sessions.begin_own().await?;
+        let mut tx = self.sessions.begin_internal().await?;
 
         // A message that somebody has taken since then may be locked for as long as its handler runs.
         let find = |(lease, _): &(Lease, PendingState)| self.sql.find_later_lease(group, lease);

@@ -81,12 +81,12 @@ pub(crate) fn bind_key(query: MySqlQuery, key: &Key) -> MySqlQuery {
 }
 
 /// The maximum number of values after `IN`. Servers stop using the index for very long lists.
-pub(crate) const LIST_SIZE: usize = 100;
+pub(crate) const MAX_IN_LIST: usize = 100;
 
 /// Builds statements that lock or change rows. Lists are much faster, but in a small table the server may read all rows
 /// for them, and wait for a handler. So a few ids get a statement each.
 pub(crate) fn for_ids(ids: &[Uuid], build: impl Fn(&[Uuid]) -> String) -> Vec<String> {
-    let size = if ids.len() < LIST_SIZE { 1 } else { LIST_SIZE };
+    let size = if ids.len() < MAX_IN_LIST { 1 } else { MAX_IN_LIST };
     ids.chunks(size).map(build).collect()
 }
 

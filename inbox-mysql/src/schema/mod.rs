@@ -53,13 +53,13 @@ impl Schema {
     }
 
     /// Selects the pending message `p` of the record `r`.
-    pub(crate) fn its_row(&self) -> String {
+    pub(crate) fn pending_row(&self) -> String {
         let pending = &self.pending;
         format!("SELECT 1 FROM {pending} p WHERE p.event_id = r.event_id AND p.consumer_group = r.consumer_group")
     }
 
     /// Whether the record `r` has no pending message. For `NOT EXISTS`, the server may read all of them.
-    pub(crate) fn is_free(&self) -> String {
+    pub(crate) fn not_pending(&self) -> String {
         let pending = &self.pending;
         format!(
             "(SELECT 1 FROM {pending} p FORCE INDEX (PRIMARY) \
@@ -147,7 +147,7 @@ CREATE TABLE IF NOT EXISTS {pending} (
     }
 
     /// Fails if the server is too old, or if an index is missing.
-    pub(crate) fn try_locks(&self) -> String {
+    pub(crate) fn probe_locks(&self) -> String {
         format!(
             "SELECT 1 FROM {} FORCE INDEX (by_turn, by_ordering_key) LIMIT 0 FOR UPDATE SKIP LOCKED",
             self.pending
@@ -155,25 +155,25 @@ CREATE TABLE IF NOT EXISTS {pending} (
     }
 
     /// Fails if an index for purging and listing is missing.
-    pub(crate) fn try_indexes(&self) -> [String; 2] {
+    pub(crate) fn probe_indexes(&self) -> [String; 2] {
         [(&self.table, "by_age"), (&self.pending, "by_due_time, by_position")]
             .map(|(table, indexes)| format!("SELECT 1 FROM {table} FORCE INDEX ({indexes}) LIMIT 0"))
     }
 
     /// Fails if the user lacks a privilege that a claim does not need.
-    pub(crate) fn try_privileges(&self, deletes_records: bool) -> Vec<String> {
+    pub(crate) fn probe_privileges(&self, deletes_records: bool) -> Vec<String> {
         let Self { table, pending, .. } = self;
-        let is_nobody = is_message(&ConsumerGroup::internal(), Uuid::nil());
+        let matches_nothing = is_message(&ConsumerGroup::internal(), Uuid::nil());
         let mut statements = vec![
-            format!("UPDATE {table} SET processed_at = processed_at WHERE {is_nobody}"),
+            format!("UPDATE {table} SET processed_at = processed_at WHERE {matches_nothing}"),
             format!(
                 "INSERT INTO {pending} (event_id, consumer_group, state, attempts, token) \
                      SELECT x'00', x'00', 'dead', 0, 0 FROM DUAL WHERE FALSE"
             ),
-            format!("UPDATE {pending} SET token = token WHERE {is_nobody}"),
-            format!("DELETE FROM {pending} WHERE {is_nobody}"),
+            format!("UPDATE {pending} SET token = token WHERE {matches_nothing}"),
+            format!("DELETE FROM {pending} WHERE {matches_nothing}"),
         ];
-        statements.extend(deletes_records.then(|| format!("DELETE FROM {table} WHERE {is_nobody}")));
+        statements.extend(deletes_records.then(|| format!("DELETE FROM {table} WHERE {matches_nothing}")));
         statements
     }
 
@@ -193,8 +193,8 @@ CREATE TABLE IF NOT EXISTS {pending} (
     /// Selects the names of views that stand in for the tables.
     pub(crate) fn views(&self) -> String {
         [&self.is_table, &self.is_pending]
-            .map(|is_it| {
-                format!("SELECT table_name FROM information_schema.tables WHERE {is_it} AND table_type = 'VIEW'")
+            .map(|condition| {
+                format!("SELECT table_name FROM information_schema.tables WHERE {condition} AND table_type = 'VIEW'")
             })
             .join(" UNION ALL ")
     }

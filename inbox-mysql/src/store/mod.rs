@@ -18,7 +18,7 @@ use sqlx::{MySql, MySqlPool, Transaction};
 use crate::claim::{Claimer, Claims};
 use crate::error;
 use crate::pending::PendingMessages;
-use crate::transaction::{MySqlTx, Sessions, repeat_after_conflict};
+use crate::transaction::{MySqlTx, Sessions, retry_on_conflict};
 
 /// A store that keeps its records in a table of MySQL or MariaDB, and connects through a pool of
 /// [`sqlx`](crate::sqlx). Cheap to clone.
@@ -113,7 +113,7 @@ impl<'c> ClaimIn<Transaction<'c, MySql>> for MySqlInbox {
         group: &ConsumerGroup,
         delivery: Delivery,
     ) -> Result<Claim> {
-        Claimer::of_caller(&self.claims, tx, group).claim(delivery).await
+        Claimer::in_caller_tx(&self.claims, tx, group).claim(delivery).await
     }
 
     async fn claim_batch_in(
@@ -122,7 +122,7 @@ impl<'c> ClaimIn<Transaction<'c, MySql>> for MySqlInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        Claimer::of_caller(&self.claims, tx, group)
+        Claimer::in_caller_tx(&self.claims, tx, group)
             .claim_batch(deliveries)
             .await
     }
@@ -161,12 +161,12 @@ impl Transactions for MySqlInbox {
     }
 
     async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
-        repeat_after_conflict(|| self.claims.mark_processed(group, deliveries)).await
+        retry_on_conflict(|| self.claims.mark_processed(group, deliveries)).await
     }
 
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
-        let mut tx = self.sessions.begin_own().await?;
-        tx.traces = None; // no handler runs
+        let mut tx = self.sessions.begin_internal().await?;
+        tx.markers = None; // no handler runs
         self.settle_batch(&mut tx, group, leases).await?;
         tx.commit().await
     }
@@ -176,7 +176,7 @@ impl Transactions for MySqlInbox {
     }
 
     async fn ready(&self) -> Result<()> {
-        ready::try_version_and_claim(self).await
+        ready::check_ready(self).await
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {

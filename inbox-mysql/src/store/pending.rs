@@ -12,7 +12,7 @@ use sqlx::{MySql, Transaction};
 
 use super::MySqlInbox;
 use crate::pending::savepoint::all_or_nothing;
-use crate::transaction::{MySqlTx, repeat_after_conflict};
+use crate::transaction::{MySqlTx, retry_on_conflict};
 
 with_single_forms!(
     MySqlTx,
@@ -24,11 +24,11 @@ with_single_forms!(
         }
 
         async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-            repeat_after_conflict(|| self.pending.take(group, take)).await
+            retry_on_conflict(|| self.pending.take(group, take)).await
         }
 
         async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-            repeat_after_conflict(|| self.pending.acquire(key, lease)).await
+            retry_on_conflict(|| self.pending.acquire(key, lease)).await
         }
 
         async fn settle_batch(
@@ -42,7 +42,7 @@ with_single_forms!(
 
         /// Opens a spare connection if the pool has none left.
         async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-            repeat_after_conflict(|| self.pending.renew(group, leases, duration)).await
+            retry_on_conflict(|| self.pending.renew(group, leases, duration)).await
         }
 
         async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> { self.pending.fail(key, token, error, retry_after).await }
@@ -53,7 +53,7 @@ with_single_forms!(
             key: &Key,
             new: Option<(&PendingMessage, Due)>,
         ) -> Result<Option<PendingMessage>> {
-            if tx.traces.as_ref().is_some_and(|traces| traces.has_settled(key)) {
+            if tx.markers.as_ref().is_some_and(|markers| markers.has_settled(key)) {
                 return Ok(None);
             }
             tx.session.restores_database = true;
@@ -82,7 +82,7 @@ with_single_forms!(
             from: SystemTime,
             limit: u32,
         ) -> Result<Vec<SystemTime>> {
-            repeat_after_conflict(|| self.pending.bring_forward(group, reason, from, limit)).await
+            retry_on_conflict(|| self.pending.bring_forward(group, reason, from, limit)).await
         }
 
         async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> { self.pending.count(group).await }
@@ -97,11 +97,11 @@ with_single_forms!(
             change: PendingChange,
             messages: &[Revision],
         ) -> Result<Vec<bool>> {
-            repeat_after_conflict(|| self.pending.change_batch(group, change, messages)).await
+            retry_on_conflict(|| self.pending.change_batch(group, change, messages)).await
         }
 
         async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-            repeat_after_conflict(|| self.pending.repair(repaired)).await
+            retry_on_conflict(|| self.pending.repair(repaired)).await
         }
 
         async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
@@ -119,7 +119,7 @@ impl MySqlInbox {
         reason: Option<&str>,
         delay: Duration,
     ) -> Result<Vec<bool>> {
-        repeat_after_conflict(|| self.pending.release(group, leases, reason, delay)).await
+        retry_on_conflict(|| self.pending.release(group, leases, reason, delay)).await
     }
 }
 

@@ -13,23 +13,23 @@ use crate::transaction::MySqlTx;
 
 /// Tries to claim a message, and rolls back. Also fails if a privilege is missing, or if commits would wait for a
 /// replica in vain.
-pub(crate) async fn try_version_and_claim(store: &MySqlInbox) -> Result<()> {
+pub(crate) async fn check_ready(store: &MySqlInbox) -> Result<()> {
     let mut tx = begin_on_current_version(store).await?;
     let key = unused_key()?;
     let _ = store.claims.claim(&mut tx, key.group(), key.id().into()).await?;
     let ids = [key.id().as_uuid()];
     let found = find_records(&mut tx.conn, &store.claims.sql, key.group(), &ids, ReadLock::None).await?;
-    tx.script(needed_privileges(&tx)).await?;
+    tx.script(probe_consumer_privileges(&tx)).await?;
     // Otherwise, it would write to the disk for nothing.
     if tx.session.features.replication != Replication::None {
-        store.claims.replicas.confirm(&mut tx.conn, found.primary).await?;
+        store.claims.replicas.confirm(&mut tx.conn, found.server_id).await?;
     }
     tx.roll_back().await
 }
 
 /// Begins a transaction, unless the tables have another version. Missing tables are left to its statements.
 pub(crate) async fn begin_on_current_version(store: &MySqlInbox) -> Result<MySqlTx> {
-    let mut tx = store.sessions.begin_own().await?;
+    let mut tx = store.sessions.begin_internal().await?;
     if let Some(version) = read_version(store, &mut tx).await? {
         version.require_current()?;
     }
@@ -54,8 +54,8 @@ pub(crate) fn version_of(table: &MySqlRow) -> Result<SchemaVersion> {
 }
 
 /// Returns statements that fail unless the user has the privileges that consumers need. They lock and change nothing.
-pub(crate) fn needed_privileges(tx: &MySqlTx) -> Vec<String> {
+pub(crate) fn probe_consumer_privileges(tx: &MySqlTx) -> Vec<String> {
     // With XA, only a purge deletes records.
     let deletes_records = !tx.session.features.uses_xa;
-    tx.session.shared.schema.try_privileges(deletes_records)
+    tx.session.shared.schema.probe_privileges(deletes_records)
 }

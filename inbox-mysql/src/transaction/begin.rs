@@ -12,12 +12,12 @@ use sqlx::mysql::MySqlRow;
 use sqlx::pool::PoolConnection;
 use sqlx::{AssertSqlSafe, Connection, MySql, MySqlConnection, MySqlPool, Row};
 
-use super::guard::Traces;
+use super::markers::EarlyCommitMarkers;
 use super::session::Session;
-use super::sql::Witnesses;
-use super::unfinished::Times;
+use super::sql::WitnessSql;
+use super::unfinished::RecordTimes;
 use super::{MySqlTx, State};
-use crate::connection::script::{self, Sending};
+use crate::connection::script::{self, SendMode};
 use crate::connection::server::{Features, Replication};
 use crate::connection::{AtLimit, Connections};
 use crate::error;
@@ -25,15 +25,15 @@ use crate::schema::Schema;
 use crate::schema::fragments::MySqlQuery;
 
 /// How often a server with a binary log is asked for its features, because its replication can change at any time.
-const FEATURES_LIFETIME: Duration = Duration::from_secs(10);
+const FEATURES_TTL: Duration = Duration::from_secs(10);
 
 /// How often the store runs a transaction of its own again after a conflict.
-const REPEATS: u64 = 10;
+const MAX_CONFLICT_RETRIES: u64 = 10;
 
 /// The database of the pool's connections. Its statements name it, because they can run after a handler's `USE`.
 pub(crate) struct Database {
     pub(super) name: String,
-    pub(super) witnesses: Witnesses,
+    pub(super) witnesses: WitnessSql,
     pub(crate) schema: Schema,
     /// Whether records have the column `answer`, which a table of another program may lack.
     pub(crate) has_answers: bool,
@@ -52,7 +52,7 @@ pub(crate) struct Sessions {
 impl Sessions {
     pub(crate) fn new(pool: &MySqlPool, schema: Schema, longest_wait: Duration) -> Self {
         Self {
-            connections: Connections::of(pool),
+            connections: Connections::for_pool(pool),
             longest_wait,
             features: Mutex::new(None),
             schema,
@@ -71,11 +71,11 @@ impl Sessions {
     }
 
     /// Begins a transaction for a task of the store itself.
-    pub(crate) async fn begin_own(self: &Arc<Self>) -> Result<MySqlTx> {
+    pub(crate) async fn begin_internal(self: &Arc<Self>) -> Result<MySqlTx> {
         Box::pin(self.begin(Some(self.longest_wait + IDLE_MARGIN))).await
     }
 
-    /// Like [`begin_own`](Self::begin_own), even if handlers occupy the whole pool.
+    /// Like [`begin_internal`](Self::begin_own), even if handlers occupy the whole pool.
     pub(crate) async fn begin_urgently(self: &Arc<Self>) -> Result<MySqlTx> {
         self.begin_urgently_or(AtLimit::WaitForPool).await
     }
@@ -93,7 +93,7 @@ impl Sessions {
 
     /// Runs a query in a separate transaction.
     pub(crate) async fn read(self: &Arc<Self>, query: MySqlQuery) -> Result<Vec<MySqlRow>> {
-        let mut tx = self.begin_own().await?;
+        let mut tx = self.begin_internal().await?;
         let rows = tx.rows(query).await?;
         tx.roll_back().await?;
         Ok(rows)
@@ -101,7 +101,7 @@ impl Sessions {
 
     /// Like [`read`](Self::read), for a query that is not prepared.
     pub(crate) async fn read_text(self: &Arc<Self>, query: String) -> Result<Vec<MySqlRow>> {
-        let mut tx = self.begin_own().await?;
+        let mut tx = self.begin_internal().await?;
         let rows = tx.select(query).await?;
         tx.roll_back().await?;
         Ok(rows)
@@ -109,8 +109,8 @@ impl Sessions {
 
     /// Runs a statement in a separate transaction. Returns whether it changed a row.
     pub(crate) async fn change(self: &Arc<Self>, query: impl Fn() -> MySqlQuery) -> Result<bool> {
-        repeat_after_conflict(|| async {
-            let mut tx = self.begin_own().await?;
+        retry_on_conflict(|| async {
+            let mut tx = self.begin_internal().await?;
             let is_changed = tx.change(query()).await?;
             tx.commit().await?;
             Ok(is_changed)
@@ -137,7 +137,7 @@ impl Sessions {
             let schema = self.schema.in_database(&name);
             self.database.get_or_init(|| Database {
                 name,
-                witnesses: Witnesses::new(&schema),
+                witnesses: WitnessSql::new(&schema),
                 schema,
                 has_answers,
             });
@@ -146,22 +146,22 @@ impl Sessions {
     }
 
     /// Returns how to send statements in a transaction that may be the caller's, where autocommit is on.
-    pub(crate) async fn sending_for_caller(&self, conn: &mut MySqlConnection) -> Result<Sending> {
+    pub(crate) async fn send_mode_for_caller(&self, conn: &mut MySqlConnection) -> Result<SendMode> {
         let known = *self.features.lock();
         let features = match known {
             Some((features, _)) => features,
             None => self.features(conn).await.map_err(error::of_statement)?,
         };
         Ok(match features.replication {
-            Replication::Galera => Sending::OneByOne,
-            Replication::None | Replication::Async | Replication::SemiSync => Sending::Together,
+            Replication::Galera => SendMode::OneByOne,
+            Replication::None | Replication::Async | Replication::SemiSync => SendMode::Pipelined,
         })
     }
 
     /// Asks the server for its features, unless they are known.
     async fn features(&self, conn: &mut MySqlConnection) -> sqlx::Result<Features> {
         if let Some((known, read_at)) = *self.features.lock()
-            && (!known.replication.can_change() || read_at.elapsed() < FEATURES_LIFETIME)
+            && (!known.replication.can_change() || read_at.elapsed() < FEATURES_TTL)
         {
             return Ok(known);
         }
@@ -173,16 +173,16 @@ impl Sessions {
 
 /// Runs a transaction without a handler. The nodes of a cluster do not see each other's locks, so where a transaction
 /// would wait or skip a row on a single server, it gets a conflict.
-pub(crate) async fn repeat_after_conflict<T, F>(transaction: impl Fn() -> F) -> Result<T>
+pub(crate) async fn retry_on_conflict<T, F>(transaction: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
-    for pause in 0..REPEATS {
+    for backoff_ms in 0..MAX_CONFLICT_RETRIES {
         match transaction().await {
             Err(error) if error.kind() == ErrorKind::Conflict => {}
             result => return result,
         }
-        tokio::time::sleep(Duration::from_millis(pause)).await;
+        tokio::time::sleep(Duration::from_millis(backoff_ms)).await;
     }
     transaction().await
 }
@@ -198,8 +198,8 @@ impl MySqlTx {
             session: Session::new(sessions, idle_limit),
             conn,
             written: HashMap::new(),
-            traces: None,
-            unfinished: Times::new(),
+            markers: None,
+            unfinished: RecordTimes::new(),
             enqueues: UnfinishedEnqueues::default(),
             state: State::Open,
         };
@@ -207,7 +207,7 @@ impl MySqlTx {
         tx.session.features = sessions.features(&mut tx.conn).await.map_err(error::of_begin)?;
         let found = sessions.find_database(&mut tx.conn, None).await;
         found.map_err(error::of_begin)?;
-        tx.traces = (!tx.session.features.uses_xa).then(|| Traces::new(tx.session.lock));
+        tx.markers = (!tx.session.features.uses_xa).then(|| EarlyCommitMarkers::new(tx.session.lock));
         Ok(tx)
     }
 
@@ -221,7 +221,7 @@ impl MySqlTx {
             drop(guard);
             guard = self.conn.begin_with("SAVEPOINT inbox").await;
         }
-        if guard.as_ref().is_err_and(error::has_other_features) {
+        if guard.as_ref().is_err_and(error::is_xa_unsupported) {
             *self.session.shared.features.lock() = None;
         }
         // sqlx counts this transaction on the connection, so that `begin` in a handler sets a savepoint. sqlx's guard

@@ -12,25 +12,25 @@ use sqlx::{Connection, MySqlConnection};
 use tokio::time::timeout;
 
 use super::begin::Sessions;
-use super::guard::ROLLBACKS;
+use super::markers::ROLLBACKS;
 use super::session::Kill;
 use super::sql::HAS_COMMITTED_NOTHING;
 use super::{MySqlTx, State, unfinished};
 use crate::connection::script::{self, Replies, parse};
 use crate::connection::server::{Replication, VALUE};
-use crate::error::{self, DOES_NOT_EXIST, REFUSED_IN_XA, is_conflict, may_have_rolled_back, number};
+use crate::error::{self, DOES_NOT_EXIST, REJECTED_IN_XA, is_conflict, may_have_rolled_back, number};
 
 /// How long a rollback waits for a running statement before it stops it.
 const KILL_AFTER: Duration = Duration::from_millis(200);
 
 /// How long the server may take to restore the settings of a connection. After that, the connection is closed.
-const RESTORE_TIME: Duration = Duration::from_secs(10);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a look-up through another connection may take. The inbox waits five seconds for a rollback.
-const LOOKUP_TIME: Duration = Duration::from_secs(3);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait for the deletion of witnesses that list no unfinished message. They do no harm if they stay.
-const CLEANUP_TIME: Duration = Duration::from_secs(1);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The column in the reply to `SHOW ERRORS`.
 const ERROR_CODE: usize = 1;
@@ -41,13 +41,13 @@ SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; COMMIT; \
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_status'";
 
 pub(super) async fn commit(mut tx: MySqlTx) -> Result<()> {
-    let was_lent = tx.state == State::Lent;
+    let was_used = tx.state == State::UsedByHandler;
     // Never kill a commit: it would stop waiting for the replicas.
     tx.state = State::Open;
     let mut replies = Replies::default();
     let mut statements = vec!["RELEASE SAVEPOINT inbox".to_owned()];
-    if let Some(traces) = tx.traces.as_ref().filter(|traces| !traces.witnesses().is_empty()) {
-        statements.extend(traces.erase(tx.session.shared.database()?));
+    if let Some(markers) = tx.markers.as_ref().filter(|markers| !markers.witnesses().is_empty()) {
+        statements.extend(markers.erase(tx.session.shared.database()?));
     }
     let replication = tx.session.features.replication;
     statements.extend(match replication {
@@ -77,38 +77,38 @@ pub(super) async fn commit(mut tx: MySqlTx) -> Result<()> {
         Err(error) => return Err(error::of_commit(error)),
     };
     let has_conflicted = number(&error) != DOES_NOT_EXIST;
-    let end = match examine(&mut tx, was_lent && !has_conflicted).await {
+    let end = match classify_early_end(&mut tx, was_used && !has_conflicted).await {
         Ok(EarlyEnd::RolledBack) if has_conflicted => return Err(error::of_commit(error)),
         Ok(end) => end,
         Err(error) => return Err(error::outcome_unknown(error)),
     };
     if end == EarlyEnd::Committed {
         // All handlers have succeeded. If this fails, operators are asked to check effects that are complete.
-        let _ = timeout(LOOKUP_TIME, erase_traces(&mut tx)).await;
+        let _ = timeout(LOOKUP_TIMEOUT, erase_markers(&mut tx)).await;
     } else if end == EarlyEnd::PartlyCommitted {
-        let _ = timeout(CLEANUP_TIME, dismiss_witnesses(&mut tx)).await;
+        let _ = timeout(CLEANUP_TIMEOUT, prune_witnesses(&mut tx)).await;
     }
     Err(error::ended_early(end).with_source(error))
 }
 
-async fn erase_traces(tx: &mut MySqlTx) -> Result<()> {
-    let Some(traces) = &tx.traces else { return Ok(()) };
-    let mut statements = traces.erase(tx.session.shared.database()?);
+async fn erase_markers(tx: &mut MySqlTx) -> Result<()> {
+    let Some(markers) = &tx.markers else { return Ok(()) };
+    let mut statements = markers.erase(tx.session.shared.database()?);
     statements.push("COMMIT".into());
     tx.script(statements).await.map(drop)
 }
 
 /// Keeps only the witnesses of unfinished messages. The process may die before it has parked these.
-async fn dismiss_witnesses(tx: &mut MySqlTx) -> Result<()> {
-    let Some(traces) = &tx.traces else { return Ok(()) };
+async fn prune_witnesses(tx: &mut MySqlTx) -> Result<()> {
+    let Some(markers) = &tx.markers else { return Ok(()) };
     let sql = &tx.session.shared.database()?.witnesses;
-    unfinished::dismiss(&mut tx.conn, sql, traces.witnesses()).await?;
+    unfinished::prune(&mut tx.conn, sql, markers.witnesses()).await?;
     tx.script(vec!["COMMIT".into()]).await.map(drop)
 }
 
 /// Returns the connection of a committed transaction to the pool, if the server confirms that it has its settings back.
 async fn return_connection(mut tx: MySqlTx) {
-    if let Ok(Ok(())) = timeout(RESTORE_TIME, tx.conn.flush()).await {
+    if let Ok(Ok(())) = timeout(RESTORE_TIMEOUT, tx.conn.flush()).await {
         tx.set_ended().await;
     }
 }
@@ -131,11 +131,11 @@ fn require_replica(replies: &Replies) -> Result<()> {
 }
 
 pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
-    let was_lent = tx.state == State::Lent;
+    let was_used = tx.state == State::UsedByHandler;
     let mut last_errors = stop_statement(&mut tx).await.map_err(error::of_rollback)?;
     tx.state = State::Open;
     let mut replies = Replies::default();
-    let show = if was_lent { "SHOW ERRORS; " } else { "" };
+    let show = if was_used { "SHOW ERRORS; " } else { "" };
     let rollback = format!(
         "{show}RELEASE SAVEPOINT inbox; {}; {}",
         tx.session.rollback(),
@@ -145,9 +145,9 @@ pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
     for row in &replies.rows {
         last_errors.push(parse(row, ERROR_CODE)?);
     }
-    let was_refused = last_errors.contains(&REFUSED_IN_XA);
+    let was_rejected = last_errors.contains(&REJECTED_IN_XA);
     let error = match rolled_back {
-        Ok(()) if was_refused => return Err(error::refused_end()),
+        Ok(()) if was_rejected => return Err(error::early_end_rejected()),
         Ok(()) => {
             tx.set_ended().await;
             return Ok(());
@@ -155,14 +155,14 @@ pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
         Err(error) if may_have_rolled_back(number(&error)) => error,
         Err(error) => return Err(error::of_rollback(error)),
     };
-    if !was_lent {
+    if !was_used {
         // Only a handler can have committed.
         return Ok(());
     }
     let was_stopped = number(&error) != DOES_NOT_EXIST || last_errors.iter().copied().any(may_have_rolled_back);
-    let end = examine(&mut tx, !was_stopped).await?;
+    let end = classify_early_end(&mut tx, !was_stopped).await?;
     if end.stores_claims() {
-        let _ = timeout(CLEANUP_TIME, dismiss_witnesses(&mut tx)).await;
+        let _ = timeout(CLEANUP_TIMEOUT, prune_witnesses(&mut tx)).await;
     }
     // The handler's error may not show the conflict: its type can hide the driver's error, and after a deadlock, the
     // rollback to a savepoint fails like the call of a missing procedure.
@@ -174,7 +174,7 @@ pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
             ErrorKind::Conflict,
             "the server has rolled back the transaction, because of a conflict; run it again",
         )),
-        EarlyEnd::RolledBack if !was_refused => Ok(()),
+        EarlyEnd::RolledBack if !was_rejected => Ok(()),
         end => Err(error::ended_early(end).with_source(error)),
     }
 }
@@ -182,20 +182,20 @@ pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
 /// Finds out what is stored of a transaction that has ended too early, and ends the one that has followed it.
 ///
 /// A handler `may_have_continued` after that end, unless the server's rollback is the last thing that has happened.
-async fn examine(tx: &mut MySqlTx, may_have_continued: bool) -> Result<EarlyEnd> {
+async fn classify_early_end(tx: &mut MySqlTx, may_have_continued: bool) -> Result<EarlyEnd> {
     // Without traces, the server refuses a handler's commit.
-    let Some(traces) = &tx.traces else {
+    let Some(markers) = &tx.markers else {
         return Ok(EarlyEnd::RolledBack);
     };
     let sessions = Arc::clone(&tx.session.shared);
-    let rollbacks = traces.rollbacks;
-    let Some(proof) = traces.proof(sessions.database()?) else {
+    let rollbacks = markers.rollbacks;
+    let Some(proof) = markers.proof(sessions.database()?) else {
         return Ok(EarlyEnd::RolledBack);
     };
     drain(&mut tx.conn).await.map_err(error::of_statement)?;
     // What followed a handler's commit may belong to other handlers that have succeeded, and whose records are stored.
     let is_complete = matches!(has_undone_nothing(tx, rollbacks).await, Ok(true))
-        && matches!(is_found_by_others(&sessions, proof.clone()).await, Ok(true))
+        && matches!(is_visible_to_others(&sessions, proof.clone()).await, Ok(true))
         && tx.script(vec!["COMMIT".into()]).await.is_ok();
     let find = vec!["ROLLBACK".into(), "UNLOCK TABLES".into(), proof];
     if tx.script(find).await?.rows.is_empty() && !is_complete {
@@ -228,12 +228,12 @@ async fn has_undone_nothing(tx: &mut MySqlTx, before: Option<u64>) -> Result<boo
 }
 
 /// Returns whether another connection finds a row in time. The transaction's own would also find an uncommitted one.
-async fn is_found_by_others(sessions: &Arc<Sessions>, query: String) -> Result<bool> {
+async fn is_visible_to_others(sessions: &Arc<Sessions>, query: String) -> Result<bool> {
     let find = async {
         let mut other = sessions.begin_urgently().await?;
         Ok(!other.select(query).await?.is_empty())
     };
-    timeout(LOOKUP_TIME, Box::pin(find)).await.unwrap_or(Ok(false))
+    timeout(LOOKUP_TIMEOUT, Box::pin(find)).await.unwrap_or(Ok(false))
 }
 
 /// Like [`drain`], but stops a statement that a cancelled handler has left running.

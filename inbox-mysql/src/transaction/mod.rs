@@ -2,7 +2,7 @@
 
 mod begin;
 mod commit;
-mod guard;
+mod markers;
 mod replicas;
 mod session;
 mod sql;
@@ -21,19 +21,19 @@ use sqlx::pool::PoolConnection;
 use sqlx::{Connection, MySql, MySqlConnection};
 use tokio::runtime::Handle;
 
-pub(crate) use self::begin::{Sessions, repeat_after_conflict};
-use self::guard::{ROLLBACKS, Traces};
-pub(crate) use self::replicas::{Primary, Replicas};
+pub(crate) use self::begin::{Sessions, retry_on_conflict};
+use self::markers::{EarlyCommitMarkers, ROLLBACKS};
+pub(crate) use self::replicas::{Replicas, ServerId};
 use self::session::{Kill, Session};
-pub(crate) use self::sql::{Clock, List, Witnesses};
-use self::unfinished::Times;
+pub(crate) use self::sql::{Clock, WitnessList, WitnessSql};
+use self::unfinished::RecordTimes;
 use crate::connection::script::{self, Replies, parse};
 use crate::connection::server::VALUE;
 use crate::error;
 use crate::schema::fragments::MySqlQuery;
 
 /// How long a dropped transaction tries to stop its statement.
-const KILL_TIME: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An open transaction on a connection from the store's pool. Handlers write their changes through it:
 ///
@@ -61,9 +61,9 @@ pub struct MySqlTx {
     /// The records that this transaction has written, by claiming or settling their messages.
     pub(crate) written: HashMap<ConsumerGroup, Vec<Uuid>>,
     /// `None` if no handler can commit the transaction.
-    pub(crate) traces: Option<Traces>,
+    pub(crate) markers: Option<EarlyCommitMarkers>,
     /// The times of the unfinished records that its claims have found.
-    pub(crate) unfinished: Times,
+    pub(crate) unfinished: RecordTimes,
     pub(crate) enqueues: UnfinishedEnqueues,
     state: State,
 }
@@ -75,14 +75,14 @@ enum State {
     Open,
     /// A handler has used the connection. Closing it is not enough, because the server notices that only after the
     /// current statement.
-    Lent,
+    UsedByHandler,
     /// The server has confirmed the end of the transaction. The connection returns to the pool.
     Ended,
 }
 
 impl MySqlTx {
     pub(crate) const fn clock(&self) -> Clock {
-        match self.traces {
+        match self.markers {
             Some(_) => Clock::Transaction,
             None => Clock::Statement,
         }
@@ -90,8 +90,8 @@ impl MySqlTx {
 
     /// Commits, unless an enqueue is unfinished.
     pub(crate) async fn commit(self) -> Result<()> {
-        if let Err(refusal) = self.enqueues.check() {
-            return self.roll_back().await.and(Err(refusal));
+        if let Err(error) = self.enqueues.check() {
+            return self.roll_back().await.and(Err(error));
         }
         Box::pin(commit::commit(self)).await
     }
@@ -113,23 +113,23 @@ impl MySqlTx {
     }
 
     /// Remembers that the transaction has written these records.
-    pub(crate) fn remember(&mut self, group: &ConsumerGroup, ids: impl IntoIterator<Item = Uuid>) {
+    pub(crate) fn track_written(&mut self, group: &ConsumerGroup, ids: impl IntoIterator<Item = Uuid>) {
         self.written.entry(group.clone()).or_default().extend(ids);
     }
 
     /// Inserts a witness that lists the `claimed` messages, if a handler could commit. It is for `count` messages, which
     /// includes settled ones.
     pub(crate) async fn add_witness(&mut self, group: &ConsumerGroup, claimed: &[Uuid], count: usize) -> Result<()> {
-        let Some(traces) = self.traces.as_ref().filter(|_| count > 0) else {
+        let Some(markers) = self.markers.as_ref().filter(|_| count > 0) else {
             return Ok(());
         };
-        let mut statements = vec![traces.next_witness(self.session.shared.database()?, group, claimed)];
-        statements.extend((count > 1 && traces.witnesses().is_empty()).then(|| ROLLBACKS.to_owned()));
+        let mut statements = vec![markers.next_witness(self.session.shared.database()?, group, claimed)];
+        statements.extend((count > 1 && markers.witnesses().is_empty()).then(|| ROLLBACKS.to_owned()));
         let counter = self.script(statements).await?.rows.pop();
         let rollbacks = counter.map(|row| parse(&row, VALUE)).transpose()?;
-        if let Some(traces) = &mut self.traces {
-            traces.add_witness();
-            traces.rollbacks = traces.rollbacks.or(rollbacks);
+        if let Some(markers) = &mut self.markers {
+            markers.add_witness();
+            markers.rollbacks = markers.rollbacks.or(rollbacks);
         }
         Ok(())
     }
@@ -176,9 +176,9 @@ impl Drop for MySqlTx {
         if self.state != State::Ended {
             self.conn.close_on_drop();
         }
-        if let (State::Lent, Ok(runtime)) = (self.state, Handle::try_current()) {
+        if let (State::UsedByHandler, Ok(runtime)) = (self.state, Handle::try_current()) {
             let session = self.session.clone();
-            runtime.spawn(async move { tokio::time::timeout(KILL_TIME, session.kill(Kill::Connection)).await });
+            runtime.spawn(async move { tokio::time::timeout(KILL_TIMEOUT, session.kill(Kill::Connection)).await });
         }
     }
 }
@@ -200,7 +200,7 @@ impl AsMut<MySqlConnection> for MySqlTx {
 
 impl DerefMut for MySqlTx {
     fn deref_mut(&mut self) -> &mut MySqlConnection {
-        self.state = State::Lent;
+        self.state = State::UsedByHandler;
         &mut self.conn
     }
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use sqlx::MySqlConnection;
 
 use super::begin::Sessions;
-use super::sql::empty_change;
+use super::sql::barrier_write;
 use crate::connection::AtLimit;
 use crate::connection::script::{self, parse};
 use crate::connection::server::{Replication, Variables};
@@ -23,11 +23,11 @@ use crate::error;
 use crate::schema::unused_key;
 
 /// How long the store relies on a setting that it has read. Administrators can change it at any time.
-const SETTING_LIFETIME: Duration = Duration::from_secs(1);
+const SETTING_TTL: Duration = Duration::from_secs(1);
 
 /// The `server_id` of the server from which a record was read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Primary(pub(crate) i64);
+pub(crate) struct ServerId(pub(crate) i64);
 
 /// What a commit may still wait for when others can already see it.
 #[derive(Clone, Copy)]
@@ -35,13 +35,13 @@ enum Wait {
     Nothing,
     Disk,
     /// The disk, but the server refuses the change that would wait for it.
-    DiskWithoutChange,
+    DiskWithoutBarrier,
     Replica,
 }
 
 #[derive(Clone, Copy)]
 struct Setting {
-    primary: Primary,
+    server_id: ServerId,
     read_at: Instant,
     wait: Wait,
 }
@@ -49,20 +49,20 @@ struct Setting {
 pub(crate) struct Replicas {
     sessions: Arc<Sessions>,
     setting: Mutex<Option<Setting>>,
-    /// The statements of an [`empty_change`].
+    /// The statements of an [`barrier_write`].
     ///
     /// It is always the same row. A commit waits on the server even after its connection is closed. Later changes
     /// then end with a lock timeout, so they do not use up the server's connections.
-    change: Vec<String>,
+    barrier: Vec<String>,
     /// Where and when the last confirmed change began. It is locked during a change.
-    confirmed: tokio::sync::Mutex<Option<(Primary, Instant)>>,
+    confirmed: tokio::sync::Mutex<Option<(ServerId, Instant)>>,
     warning: Once,
 }
 
 impl Replicas {
     pub(crate) fn new(sessions: Arc<Sessions>) -> Result<Self> {
         Ok(Self {
-            change: empty_change(&sessions.schema, &unused_key()?),
+            barrier: barrier_write(&sessions.schema, &unused_key()?),
             sessions,
             setting: Mutex::default(),
             confirmed: tokio::sync::Mutex::default(),
@@ -70,49 +70,49 @@ impl Replicas {
         })
     }
 
-    /// Waits until what `conn` has read from `primary` is as durable as a commit.
-    pub(crate) async fn confirm(&self, conn: &mut MySqlConnection, primary: Option<Primary>) -> Result<()> {
-        let Some(primary) = primary else { return Ok(()) };
-        match self.read_setting(conn, primary).await? {
+    /// Waits until what `conn` has read from `server_id` is as durable as a commit.
+    pub(crate) async fn confirm(&self, conn: &mut MySqlConnection, server_id: Option<ServerId>) -> Result<()> {
+        let Some(server_id) = server_id else { return Ok(()) };
+        match self.read_setting(conn, server_id).await? {
             Wait::Nothing => Ok(()),
-            Wait::Replica => self.wait_in_time(primary, AtLimit::WaitForPool).await,
-            Wait::Disk => self.wait_for_the_disk(conn, primary).await,
-            Wait::DiskWithoutChange => check_for_a_crash(conn).await,
+            Wait::Replica => self.wait_with_timeout(server_id, AtLimit::WaitForPool).await,
+            Wait::Disk => self.wait_for_disk(conn, server_id).await,
+            Wait::DiskWithoutBarrier => check_for_crash(conn).await,
         }
     }
 
-    async fn wait_for_the_disk(&self, conn: &mut MySqlConnection, primary: Primary) -> Result<()> {
-        match self.wait_in_time(primary, AtLimit::Fail).await {
+    async fn wait_for_disk(&self, conn: &mut MySqlConnection, server_id: ServerId) -> Result<()> {
+        match self.wait_with_timeout(server_id, AtLimit::Fail).await {
             // An application that only claims may lack the table or its privileges, which `check` reports.
             Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Schema) => {
-                self.remember(primary, Instant::now(), Wait::Nothing);
+                self.cache_setting(server_id, Instant::now(), Wait::Nothing);
                 Ok(())
             }
             Err(error) => {
-                let Some(refusal) = refusal_in(&error) else {
+                let Some(rejection) = rejection_cause(&error) else {
                     return Err(error);
                 };
-                self.warning.call_once(|| warn_of(refusal));
-                self.remember(primary, Instant::now(), Wait::DiskWithoutChange);
-                check_for_a_crash(conn).await
+                self.warning.call_once(|| warn_barrier_rejected(rejection));
+                self.cache_setting(server_id, Instant::now(), Wait::DiskWithoutBarrier);
+                check_for_crash(conn).await
             }
-            Ok(()) => check_for_a_crash(conn).await,
+            Ok(()) => check_for_crash(conn).await,
         }
     }
 
-    async fn wait_in_time(&self, primary: Primary, at_limit: AtLimit) -> Result<()> {
-        let change = Box::pin(self.wait_for_a_change(primary, at_limit));
-        match tokio::time::timeout(self.sessions.longest_wait, change).await {
+    async fn wait_with_timeout(&self, server_id: ServerId, at_limit: AtLimit) -> Result<()> {
+        let barrier = Box::pin(self.wait_for_barrier(server_id, at_limit));
+        match tokio::time::timeout(self.sessions.longest_wait, barrier).await {
             Ok(Err(error)) if error.is_retryable() => Err(unconfirmed().with_source(error)),
             Ok(committed) => committed,
             Err(_) => Err(unconfirmed()),
         }
     }
 
-    async fn read_setting(&self, conn: &mut MySqlConnection, primary: Primary) -> Result<Wait> {
+    async fn read_setting(&self, conn: &mut MySqlConnection, server_id: ServerId) -> Result<Wait> {
         if let Some(known) = *self.setting.lock()
-            && known.primary == primary
-            && known.read_at.elapsed() < SETTING_LIFETIME
+            && known.server_id == server_id
+            && known.read_at.elapsed() < SETTING_TTL
         {
             return Ok(known.wait);
         }
@@ -123,32 +123,36 @@ impl Replicas {
             _ if settings.is_on("log_bin") && settings.semi_sync().is_some() => Wait::Replica,
             _ => Wait::Nothing,
         };
-        self.remember(primary, read_at, wait);
+        self.cache_setting(server_id, read_at, wait);
         Ok(wait)
     }
 
-    fn remember(&self, primary: Primary, read_at: Instant, wait: Wait) {
-        *self.setting.lock() = Some(Setting { primary, read_at, wait });
+    fn cache_setting(&self, server_id: ServerId, read_at: Instant, wait: Wait) {
+        *self.setting.lock() = Some(Setting {
+            server_id,
+            read_at,
+            wait,
+        });
     }
 
     /// Waits until a change is confirmed that began after this call. Callers that wait together share one.
-    async fn wait_for_a_change(&self, primary: Primary, at_limit: AtLimit) -> Result<()> {
+    async fn wait_for_barrier(&self, server_id: ServerId, at_limit: AtLimit) -> Result<()> {
         let called_at = Instant::now();
         let mut confirmed = self.confirmed.lock().await;
-        if confirmed.is_none_or(|(server, began_at)| server != primary || began_at <= called_at) {
+        if confirmed.is_none_or(|(server, began_at)| server != server_id || began_at <= called_at) {
             let began_at = Instant::now();
-            self.commit_a_change(primary, at_limit).await?;
-            *confirmed = Some((primary, began_at));
+            self.commit_barrier(server_id, at_limit).await?;
+            *confirmed = Some((server_id, began_at));
         }
         Ok(())
     }
 
-    async fn commit_a_change(&self, primary: Primary, at_limit: AtLimit) -> Result<()> {
+    async fn commit_barrier(&self, server_id: ServerId, at_limit: AtLimit) -> Result<()> {
         let mut tx = self.sessions.begin_urgently_or(at_limit).await?;
-        let mut change = self.change.clone();
-        change.push("SELECT @@server_id".to_owned());
+        let mut barrier = self.barrier.clone();
+        barrier.push("SELECT @@server_id".to_owned());
         // After a failover, this connection may lead to a server that never got the record.
-        if Primary(parse(&tx.script(change).await?.rows[0], 0)?) != primary {
+        if ServerId(parse(&tx.script(barrier).await?.rows[0], 0)?) != server_id {
             return Err(unconfirmed());
         }
         tx.commit().await
@@ -156,19 +160,19 @@ impl Replicas {
 }
 
 /// Fails if the server has crashed since `conn` has read the record, and so may have lost it.
-async fn check_for_a_crash(conn: &mut MySqlConnection) -> Result<()> {
+async fn check_for_crash(conn: &mut MySqlConnection) -> Result<()> {
     script::run(conn, vec!["DO 0".into()]).await.map(drop)
 }
 
 /// Returns the server's answer that it allows no change. A timeout is none, because the disk may be its cause.
-fn refusal_in(error: &Error) -> Option<&sqlx::Error> {
+fn rejection_cause(error: &Error) -> Option<&sqlx::Error> {
     let cause = error.downcast_ref::<sqlx::Error>();
     cause.filter(|cause| error::is_connection_limit(cause) || error::is_read_only(cause))
 }
 
-fn warn_of(refusal: &sqlx::Error) {
+fn warn_barrier_rejected(rejection: &sqlx::Error) {
     tracing::warn!(
-        error = %refusal,
+        error = %rejection,
         "cannot wait until the record of a duplicate is on the disk, so a power failure can undo the effects of a \
          message that was acknowledged; allow three connections beside the pool, on a server that is not read-only"
     );

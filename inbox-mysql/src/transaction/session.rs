@@ -120,7 +120,7 @@ impl Session {
         if self.restores_database
             && let Ok(database) = self.shared.database()
         {
-            // First, while autocommit is still off: see `Sending`.
+            // First, while autocommit is still off: see `SendMode`.
             sql = format!("USE {}; {sql}", quoted(&database.name));
         }
         sql

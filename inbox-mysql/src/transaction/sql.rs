@@ -1,4 +1,4 @@
-//! Statements of transactions, and the format of their [witnesses](super::guard).
+//! Statements of transactions, and the format of their [witnesses](super::markers).
 //!
 //! A witness is a record in the internal group, without a fingerprint. It has the same time as the records that it
 //! lists, so a claim finds it with one look into the index `by_age`.
@@ -38,7 +38,7 @@ pub(crate) const HAS_COMMITTED_NOTHING: &str =
 /// Inserts a row and deletes it again. This leaves nothing, but reaches the server's logs.
 ///
 /// The row is no record, because the transaction that waits for this one may have locked gaps between the records.
-pub(super) fn empty_change(Schema { pending, .. }: &Schema, key: &Key) -> Vec<String> {
+pub(super) fn barrier_write(Schema { pending, .. }: &Schema, key: &Key) -> Vec<String> {
     let id = literal(key.id().as_uuid());
     let group = literal(key.group().as_str());
     let columns = "event_id, consumer_group, state, attempts, token";
@@ -66,12 +66,12 @@ impl Clock {
 }
 
 /// The messages of a witness. Its column `answer` has the group, a zero byte, and the ids.
-pub(crate) struct List {
+pub(crate) struct WitnessList {
     pub(crate) group: ConsumerGroup,
     pub(crate) ids: Vec<Uuid>,
 }
 
-impl List {
+impl WitnessList {
     pub(crate) fn encode(group: &ConsumerGroup, ids: &[Uuid]) -> Vec<u8> {
         let mut bytes = [group.as_str().as_bytes(), &[0]].concat();
         bytes.extend(ids.iter().flat_map(Uuid::as_bytes));
@@ -88,7 +88,7 @@ impl List {
     }
 }
 
-pub(crate) struct Witnesses {
+pub(crate) struct WitnessSql {
     schema: Schema,
     /// Selects the id, the time in microseconds since 1970, and `answer` if the table has this column.
     select: String,
@@ -96,7 +96,7 @@ pub(crate) struct Witnesses {
     is_stored: String,
 }
 
-impl Witnesses {
+impl WitnessSql {
     pub(crate) fn new(schema: &Schema) -> Self {
         let table = &schema.table;
         Self {
@@ -153,7 +153,7 @@ impl Witnesses {
             self.schema.table,
             is_group(group),
             time(micros),
-            self.schema.its_row()
+            self.schema.pending_row()
         )
     }
 

@@ -1,6 +1,6 @@
 //! Finds the messages whose records a handler has committed before they were processed.
 //!
-//! A message is *unfinished* while a stored [witness](super::guard) lists it, its record has the witness's time, and
+//! A message is *unfinished* while a stored [witness](super::markers) lists it, its record has the witness's time, and
 //! it is not pending. So parking, forgetting and purging end this, also in older programs, and processing it later
 //! changes the time. Nobody has to change a list.
 
@@ -12,15 +12,15 @@ use sqlx::mysql::MySqlRow;
 use sqlx::{MySqlConnection, Row};
 
 use super::MySqlTx;
-use super::sql::{List, Witnesses};
+use super::sql::{WitnessList, WitnessSql};
 use crate::connection::script::{self, columns, get, parse};
 use crate::schema::fragments::{ReadLock, ticks};
 
 /// The times of some records, in microseconds since 1970. They are sorted, so that locks cannot deadlock.
-pub(crate) type Times = BTreeSet<i64>;
+pub(crate) type RecordTimes = BTreeSet<i64>;
 
 /// Returns the times of those records that are unfinished.
-pub(crate) fn times<'p>(records: impl IntoIterator<Item = &'p Processed>) -> Times {
+pub(crate) fn times<'p>(records: impl IntoIterator<Item = &'p Processed>) -> RecordTimes {
     let unfinished = records.into_iter().filter(|record| record.is_unfinished);
     unfinished.filter_map(|record| record.at.map(ticks)).collect()
 }
@@ -30,13 +30,13 @@ pub(crate) struct Witness {
     id: Uuid,
     time: i64,
     /// Its messages that are still unfinished. Older programs, and tables without answers, keep no list.
-    pub(crate) list: Option<List>,
+    pub(crate) list: Option<WitnessList>,
 }
 
 impl Witness {
     fn from_row(row: &MySqlRow) -> Result<Self> {
         let list: Option<&[u8]> = row.try_get_unchecked("answer").unwrap_or_default();
-        let list = list.and_then(List::decode);
+        let list = list.and_then(WitnessList::decode);
         let (id, time) = columns(row)?;
         Ok(Self { id, time, list })
     }
@@ -47,7 +47,7 @@ impl Witness {
 }
 
 /// Runs queries that select witnesses, and finds their unfinished messages.
-pub(crate) async fn read(conn: &mut MySqlConnection, sql: &Witnesses, queries: Vec<String>) -> Result<Vec<Witness>> {
+pub(crate) async fn read(conn: &mut MySqlConnection, sql: &WitnessSql, queries: Vec<String>) -> Result<Vec<Witness>> {
     let rows = script::run(conn, queries).await?.rows;
     let mut witnesses: Vec<Witness> = rows.iter().map(Witness::from_row).collect::<Result<_>>()?;
     let candidates = witnesses.iter().enumerate().filter_map(|(number, witness)| {
@@ -69,9 +69,9 @@ pub(crate) async fn read(conn: &mut MySqlConnection, sql: &Witnesses, queries: V
 /// Returns a group's unfinished messages whose records have these times.
 pub(crate) async fn find(
     conn: &mut MySqlConnection,
-    sql: &Witnesses,
+    sql: &WitnessSql,
     group: &ConsumerGroup,
-    times: &Times,
+    times: &RecordTimes,
 ) -> Result<HashSet<Uuid>> {
     let witnesses = read(conn, sql, times.iter().map(|time| sql.at(*time)).collect()).await?;
     let lists = witnesses.into_iter().filter_map(|witness| witness.list);
@@ -80,14 +80,14 @@ pub(crate) async fn find(
 }
 
 /// Deletes those of these witnesses that have no unfinished message.
-pub(crate) async fn dismiss(conn: &mut MySqlConnection, sql: &Witnesses, witnesses: &[Uuid]) -> Result<()> {
+pub(crate) async fn prune(conn: &mut MySqlConnection, sql: &WitnessSql, witnesses: &[Uuid]) -> Result<()> {
     // Without the locks, two transactions that park the last two messages would each leave the witness to the other.
     let locks = witnesses.iter().map(|id| sql.find(*id, ReadLock::Exclusive));
-    delete_needless(conn, sql, locks.collect()).await
+    prune_matching(conn, sql, locks.collect()).await
 }
 
 /// Runs queries that select witnesses, and deletes those that have no unfinished message.
-pub(crate) async fn delete_needless(conn: &mut MySqlConnection, sql: &Witnesses, queries: Vec<String>) -> Result<()> {
+pub(crate) async fn prune_matching(conn: &mut MySqlConnection, sql: &WitnessSql, queries: Vec<String>) -> Result<()> {
     let mut witnesses = read(conn, sql, queries).await?;
     witnesses.retain(|witness| !witness.is_needed());
     let delete = witnesses.iter().map(|witness| sql.delete(witness.id));
@@ -95,8 +95,8 @@ pub(crate) async fn delete_needless(conn: &mut MySqlConnection, sql: &Witnesses,
 }
 
 /// [Dismisses](dismiss) the witnesses with these times.
-pub(crate) async fn dismiss_at(tx: &mut MySqlTx, sql: &Witnesses, times: &Times) -> Result<()> {
+pub(crate) async fn prune_at(tx: &mut MySqlTx, sql: &WitnessSql, times: &RecordTimes) -> Result<()> {
     let find = times.iter().map(|time| sql.at(*time)).collect();
     let witnesses: Vec<Uuid> = tx.script(find).await?.ids()?;
-    dismiss(&mut tx.conn, sql, &witnesses).await
+    prune(&mut tx.conn, sql, &witnesses).await
 }

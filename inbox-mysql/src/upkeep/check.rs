@@ -6,16 +6,16 @@ use inbox_core::store::internal::{Consequence, answered, require_rolled_back, un
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, ErrorKind, Health, Result};
 
-use super::facts::Facts;
-use super::trial;
+use super::probe;
+use super::server_info::ServerInfo;
 use crate::claim::MAX_BATCH;
 use crate::connection::server::{Features, Variables};
 use crate::error;
 use crate::store::MySqlInbox;
-use crate::transaction::{List, MySqlTx, unfinished};
+use crate::transaction::{MySqlTx, WitnessList, unfinished};
 
 /// A day, in milliseconds. A shorter wait for a replica may end before somebody has repaired it.
-const SHORTEST_REPLICA_TIMEOUT: u64 = 86_400_000;
+const MIN_REPLICA_TIMEOUT_MS: u64 = 86_400_000;
 
 /// How many witnesses `check` reads.
 const CHECKED_WITNESSES: u32 = 1_000;
@@ -26,43 +26,43 @@ const NAMED_MESSAGES: usize = 10;
 /// The trials share a transaction, which saves round trips. A refused statement does not end it.
 pub(super) async fn check(store: &MySqlInbox) -> Result<Health> {
     let mut health = Health::new();
-    let mut tx = store.sessions.begin_own().await?;
-    let facts = Facts::read(&mut tx, &store.sessions.schema).await?;
-    check_server(&mut health, store, &facts, tx.session.features);
-    let tried = try_statements(store, tx, &facts, &mut health).await;
-    passes(tried, Consequence::NoClaims, &mut health)?;
+    let mut tx = store.sessions.begin_internal().await?;
+    let info = ServerInfo::read(&mut tx, &store.sessions.schema).await?;
+    check_server(&mut health, store, &info, tx.session.features);
+    let result = run_probes(store, tx, &info, &mut health).await;
+    report_probe(result, Consequence::NoClaims, &mut health)?;
     Ok(health)
 }
 
 /// Fails if messages cannot be claimed, and adds other problems to `health`.
-async fn try_statements(store: &MySqlInbox, mut tx: MySqlTx, facts: &Facts, health: &mut Health) -> Result<()> {
-    if let Some(version) = facts.version {
+async fn run_probes(store: &MySqlInbox, mut tx: MySqlTx, info: &ServerInfo, health: &mut Health) -> Result<()> {
+    if let Some(version) = info.version {
         version.require_current()?;
     }
     // Later, this would find the witness of the trial itself.
     report_unfinished(store, &mut tx, health).await?;
-    let record = trial::try_claims(store, &mut tx, &facts.of_other_engines).await?;
-    let queue = trial::try_queue(store, &mut tx, facts.view.as_deref()).await;
-    if passes(queue, Consequence::NoQueue, health)? {
-        passes(trial::try_upkeep(store, &mut tx).await, Consequence::NoUpkeep, health)?;
+    let record = probe::probe_claims(store, &mut tx, &info.non_innodb_tables).await?;
+    let queue = probe::probe_queue(store, &mut tx, info.view.as_deref()).await;
+    if report_probe(queue, Consequence::NoQueue, health)? {
+        report_probe(probe::probe_upkeep(store, &mut tx).await, Consequence::NoUpkeep, health)?;
     }
-    let checkpoints = trial::try_checkpoints(&mut tx, &store.sessions.schema).await;
-    passes(checkpoints, Consequence::NoCheckpoints, health)?;
+    let checkpoints = probe::probe_checkpoints(&mut tx, &store.sessions.schema).await;
+    report_probe(checkpoints, Consequence::NoCheckpoints, health)?;
     tx.roll_back().await?;
     require_rolled_back(store, &record).await
 }
 
-fn passes(tried: Result<()>, consequence: Consequence, health: &mut Health) -> Result<bool> {
-    match tried {
+fn report_probe(result: Result<()>, consequence: Consequence, health: &mut Health) -> Result<bool> {
+    match result {
         Err(error) if error.kind() == ErrorKind::Conflict => Err(error),
-        tried => consequence.unless(answered(tried, error::is_from_server), health),
+        result => consequence.unless(answered(result, error::is_from_server), health),
     }
 }
 
-fn check_server(health: &mut Health, store: &MySqlInbox, facts: &Facts, features: Features) {
-    let Facts { settings, status, .. } = facts;
+fn check_server(health: &mut Health, store: &MySqlInbox, info: &ServerInfo, features: Features) {
+    let ServerInfo { settings, status, .. } = info;
     check_disk(health, settings);
-    check_buffer_pool(health, settings, facts.size_of_records);
+    check_buffer_pool(health, settings, info.size_of_records);
     if settings.is_on("wsrep_on") {
         check_galera(health, settings, status);
     } else if !settings.get("group_replication_group_name").is_empty() {
@@ -72,7 +72,7 @@ fn check_server(health: &mut Health, store: &MySqlInbox, facts: &Facts, features
         );
     } else if let Some(prefix) = settings.semi_sync() {
         check_semi_sync(health, prefix, settings, status);
-    } else if facts.has_replicas || status.number("slaves_connected") > 0 {
+    } else if info.has_replicas || status.number("slaves_connected") > 0 {
         health.warning(
             "commits do not wait for the server's replicas: a failover can lose the effects of acknowledged messages",
             "use semi-synchronous replication if a replica can become the primary",
@@ -93,11 +93,11 @@ fn check_server(health: &mut Health, store: &MySqlInbox, facts: &Facts, features
             "set it to DEFAULT for the store's connections",
         );
     }
-    if !facts.of_other_engines.is_empty() {
+    if !info.non_innodb_tables.is_empty() {
         health.warning(
             format!(
                 "changes to these tables are not rolled back when a handler fails: {}",
-                facts.of_other_engines.join(", ")
+                info.non_innodb_tables.join(", ")
             ),
             "run ALTER TABLE .. ENGINE = InnoDB on those that handlers write to",
         );
@@ -194,7 +194,7 @@ fn check_semi_sync(health: &mut Health, prefix: &str, settings: &Variables, stat
         );
     }
     let timeout = settings.number(&format!("{prefix}_timeout"));
-    if timeout < SHORTEST_REPLICA_TIMEOUT {
+    if timeout < MIN_REPLICA_TIMEOUT_MS {
         health.warning(
             format!("commits succeed without a replica after {timeout} ms: {RISK}"),
             format!("set {prefix}_timeout to 4294967295"),
@@ -236,10 +236,10 @@ async fn report_unfinished(store: &MySqlInbox, tx: &mut MySqlTx, health: &mut He
             ),
         );
     }
-    let mut lists: Vec<List> = witnesses.into_iter().filter_map(|witness| witness.list).collect();
+    let mut lists: Vec<WitnessList> = witnesses.into_iter().filter_map(|witness| witness.list).collect();
     lists.retain(|list| !list.ids.is_empty());
-    lists.sort_by(|one, other| one.group.cmp(&other.group));
-    for lists in lists.chunk_by(|one, next| one.group == next.group) {
+    lists.sort_by(|a, b| a.group.cmp(&b.group));
+    for lists in lists.chunk_by(|a, b| a.group == b.group) {
         let ids = || lists.iter().flat_map(|list| &list.ids);
         let named: Vec<String> = ids().take(NAMED_MESSAGES).map(Uuid::to_string).collect();
         health.warning(

@@ -1,11 +1,11 @@
 //! Sets up and checks the whole store, and finds, counts and deletes records.
 
 mod check;
-mod facts;
+mod probe;
 mod purge;
+mod server_info;
 mod setup;
 mod sql;
-mod trial;
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::error;
 use crate::schema::fragments::{MICROSECOND, ReadLock, keyed};
 use crate::store::MySqlInbox;
 use crate::store::ready::read_version;
-use crate::transaction::{MySqlTx, repeat_after_conflict, unfinished};
+use crate::transaction::{MySqlTx, retry_on_conflict, unfinished};
 
 /// The number of records that the server can count in much less than a second.
 const MAX_COUNT: u64 = 200_000;
@@ -32,12 +32,12 @@ impl MySqlInbox {
     async fn delete_record(&self, key: &Key) -> Result<bool> {
         let group = key.group();
         let id = key.id().as_uuid();
-        let mut tx = self.sessions.begin_own().await?;
+        let mut tx = self.sessions.begin_internal().await?;
         tx.change(keyed(&self.pending.sql.forget_discarded, key)).await?;
         let found = find_records(&mut tx.conn, &self.claims.sql, group, &[id], ReadLock::Exclusive).await?;
         let deleted = tx.script(vec![self.claims.sql.delete(group, id)]).await?.changed;
         let times = unfinished::times(found.records.values());
-        unfinished::dismiss_at(&mut tx, &self.claims.sql.witnesses, &times).await?;
+        unfinished::prune_at(&mut tx, &self.claims.sql.witnesses, &times).await?;
         tx.commit().await?;
         Ok(deleted == [1])
     }
@@ -68,8 +68,8 @@ impl Upkeep for MySqlInbox {
     }
 
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
-        repeat_after_conflict(|| async {
-            let mut tx = self.sessions.begin_own().await?;
+        retry_on_conflict(|| async {
+            let mut tx = self.sessions.begin_internal().await?;
             let version = read_version(self, &mut tx).await?;
             tx.roll_back().await?;
             Ok(version)
@@ -81,7 +81,7 @@ impl Upkeep for MySqlInbox {
     /// tables of the database that do not take part in transactions, missing privileges, and
     /// [unfinished](inbox_core::Processed::is_unfinished) messages.
     async fn check(&self) -> Result<Health> {
-        repeat_after_conflict(|| check::check(self)).await
+        retry_on_conflict(|| check::check(self)).await
     }
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {
@@ -95,7 +95,7 @@ impl Upkeep for MySqlInbox {
         if self.find(key).await?.is_none() || self.pending.is_leased(key).await? {
             return Ok(false);
         }
-        repeat_after_conflict(|| self.delete_record(key)).await
+        retry_on_conflict(|| self.delete_record(key)).await
     }
 
     async fn purge(&self, purge: &Purge) -> Result<Purged> {
@@ -132,7 +132,7 @@ impl Upkeep for MySqlInbox {
 
     /// Counts exactly if the group has at most 200,000 records.
     async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
-        let mut tx = self.sessions.begin_own().await?;
+        let mut tx = self.sessions.begin_internal().await?;
         let mut counts = RecordCounts::default();
         let count = sql::count_by_minute(&self.sessions.schema, group).bind(MAX_COUNT);
         for row in &tx.rows(count).await? {

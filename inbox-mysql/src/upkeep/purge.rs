@@ -7,19 +7,19 @@ use sqlx::mysql::MySqlRow;
 use super::sql::OldRows;
 use crate::connection::script::{columns, parse};
 use crate::store::MySqlInbox;
-use crate::transaction::{MySqlTx, repeat_after_conflict, unfinished};
+use crate::transaction::{MySqlTx, retry_on_conflict, unfinished};
 
 /// The time of a cursor that has not reached the records yet. Its position counts the steps.
 const BEFORE_RECORDS: i64 = i64::MIN;
 
 /// The column of a page that follows the id and the time.
-const IS_FREE: usize = 2;
+const NOT_PENDING: usize = 2;
 
 /// An old record, as it was read without a lock.
 struct OldRecord {
     cursor: PurgeCursor,
     /// Whether it has no pending message.
-    is_free: bool,
+    not_pending: bool,
 }
 
 /// Looks at no more than [`Purge::step`] rows of each table.
@@ -32,18 +32,18 @@ pub(crate) async fn step(
     let sql = &OldRows::new(&store.sessions.schema, group, purge);
     let after = cursor.filter(|cursor| cursor.time != BEFORE_RECORDS);
     // These come first, because the cursor passes each record only once.
-    if after.is_none() && repeat_after_conflict(|| delete_ended(store, sql)).await? {
+    if after.is_none() && retry_on_conflict(|| delete_ended(store, sql)).await? {
         return Ok(Purged::new(0, true).continued_at(PurgeCursor {
             time: BEFORE_RECORDS,
             position: cursor.map_or(0, |cursor| cursor.position + 1),
         }));
     }
-    repeat_after_conflict(|| delete_page(store, sql, purge, after)).await
+    retry_on_conflict(|| delete_page(store, sql, purge, after)).await
 }
 
 /// Deletes discarded messages and leases that are old. Returns whether there may be more.
 async fn delete_ended(store: &MySqlInbox, sql: &OldRows<'_>) -> Result<bool> {
-    let mut tx = store.sessions.begin_own().await?;
+    let mut tx = store.sessions.begin_internal().await?;
     let ended: Vec<Uuid> = tx.script(vec![sql.lock_ended()]).await?.ids()?;
     tx.script(sql.delete_pending(&ended)).await?;
     tx.commit().await?;
@@ -56,7 +56,7 @@ async fn delete_page(
     purge: &Purge,
     after: Option<PurgeCursor>,
 ) -> Result<Purged> {
-    let mut tx = store.sessions.begin_own().await?;
+    let mut tx = store.sessions.begin_internal().await?;
     if tx.session.features.can_write_without_waiting
         && let Some((first, last)) = read_range(&mut tx, sql, after).await?
     {
@@ -69,7 +69,7 @@ async fn delete_page(
             // A late commit has made the range too large, or a record is locked.
             Ok(_) | Err(_) => tx.roll_back().await?,
         }
-        tx = store.sessions.begin_own().await?;
+        tx = store.sessions.begin_internal().await?;
     }
 
     let page = read_page(&mut tx, sql, after).await?;
@@ -80,7 +80,7 @@ async fn delete_page(
         // Last, because a witness is needed as long as one of its records exists.
         let witnesses = &store.claims.sql.witnesses;
         let old = witnesses.oldest(purge.older_than, sql.limit);
-        unfinished::delete_needless(&mut tx.conn, witnesses, vec![old]).await?;
+        unfinished::prune_matching(&mut tx.conn, witnesses, vec![old]).await?;
         Purged::new(removed, false)
     };
     tx.commit().await?;
@@ -92,7 +92,7 @@ async fn read_page(tx: &mut MySqlTx, sql: &OldRows<'_>, after: Option<PurgeCurso
     let entry = |row| {
         Ok(OldRecord {
             cursor: cursor_of(row)?,
-            is_free: parse(row, IS_FREE)?,
+            not_pending: parse(row, NOT_PENDING)?,
         })
     };
     rows.iter().map(entry).collect()
@@ -119,7 +119,7 @@ async fn read_range(
 }
 
 async fn delete_unlocked(tx: &mut MySqlTx, sql: &OldRows<'_>, page: &[OldRecord]) -> Result<u64> {
-    let free = page.iter().filter(|entry| entry.is_free);
+    let free = page.iter().filter(|entry| entry.not_pending);
     let mut free: Vec<Uuid> = free.map(|entry| Uuid::from_u128(entry.cursor.position)).collect();
     // Neighbours in the table then go together.
     free.sort_unstable();

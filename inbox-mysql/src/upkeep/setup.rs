@@ -6,20 +6,20 @@ use inbox_core::store::try_rollback;
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Result, SchemaVersion, SetupProgress, Upkeep};
 use sqlx::{AssertSqlSafe, raw_sql};
 
-use super::facts::{OTHER_ENGINES, texts};
-use super::trial;
+use super::probe;
+use super::server_info::{NON_INNODB_TABLES, texts};
 use crate::connection::script;
 use crate::store::MySqlInbox;
 use crate::store::ready::begin_on_current_version;
-use crate::transaction::repeat_after_conflict;
+use crate::transaction::retry_on_conflict;
 use crate::{checkpoints, error};
 
 /// How long each attempt of a migration waits for transactions that use pending messages, in seconds. New ones wait
 /// behind it, so the first attempts give up soon.
-const MIGRATION_WAITS: [u64; 8] = [1, 1, 2, 2, 4, 8, 16, 32];
+const MIGRATION_LOCK_TIMEOUTS: [u64; 8] = [1, 1, 2, 2, 4, 8, 16, 32];
 
 /// The time between these attempts, in which consumers catch up.
-const MIGRATION_PAUSE: Duration = Duration::from_millis(500);
+const MIGRATION_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 type Progress<'p> = &'p (dyn Fn(SetupProgress) + Send + Sync);
 
@@ -38,11 +38,11 @@ impl MySqlInbox {
         self.create_or_migrate(progress).await?;
         try_rollback(self, &ConsumerGroup::internal()).await?;
         let schema = &self.sessions.schema;
-        let trial = checkpoints::sql::try_privileges(schema);
-        if self.with_timeline(&trial).await.is_err() {
+        let probe = checkpoints::sql::probe_privileges(schema);
+        if self.with_timeline(&probe).await.is_err() {
             // Consumers work without this table, so the user need not be able to create it. `check` reports it.
             let create = || self.change_schema(checkpoints::sql::create(schema), self.sessions.longest_wait.as_secs());
-            let _ = repeat_after_conflict(create).await;
+            let _ = retry_on_conflict(create).await;
         }
         Ok(())
     }
@@ -56,11 +56,11 @@ impl MySqlInbox {
         }
         // Check first whether the tables can be used, because creating tables needs more privileges, and some clusters
         // stop all writes for it. Without privileges, a missing table is reported as `Denied`.
-        match self.try_tables().await {
+        match self.probe_tables().await {
             Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Denied) => {}
-            tried => return tried,
+            result => return result,
         }
-        repeat_after_conflict(|| async {
+        retry_on_conflict(|| async {
             let created = raw_sql(AssertSqlSafe(self.sessions.schema.create()))
                 .execute(&self.pool)
                 .await;
@@ -71,11 +71,11 @@ impl MySqlInbox {
         if self.schema_version().await? == Some(SchemaVersion::V2) {
             self.migrate(progress).await?;
         }
-        self.try_tables().await
+        self.probe_tables().await
     }
 
     async fn migrate(&self, progress: Progress<'_>) -> Result<()> {
-        for wait in MIGRATION_WAITS {
+        for wait in MIGRATION_LOCK_TIMEOUTS {
             progress(SetupProgress::new("indexing pending messages", 0));
             let Err(error) = self.change_schema(self.sessions.schema.migrate(), wait).await else {
                 return Ok(());
@@ -87,7 +87,7 @@ impl MySqlInbox {
             if !matches!(error.kind(), ErrorKind::Busy | ErrorKind::Conflict) {
                 return Err(error);
             }
-            tokio::time::sleep(MIGRATION_PAUSE).await;
+            tokio::time::sleep(MIGRATION_RETRY_DELAY).await;
         }
         let message = format!(
             "could not migrate {}, because other transactions kept using it; end them, and call `setup` again",
@@ -106,11 +106,11 @@ impl MySqlInbox {
     }
 
     /// Tries to claim and to park a message, and rolls back.
-    async fn try_tables(&self) -> Result<()> {
-        repeat_after_conflict(|| async {
+    async fn probe_tables(&self) -> Result<()> {
+        retry_on_conflict(|| async {
             let mut tx = begin_on_current_version(self).await?;
-            let others = texts(&tx.select(OTHER_ENGINES.into()).await?, 0)?;
-            trial::try_claims(self, &mut tx, &others).await?;
+            let others = texts(&tx.select(NON_INNODB_TABLES.into()).await?, 0)?;
+            probe::probe_claims(self, &mut tx, &others).await?;
             tx.roll_back().await
         })
         .await

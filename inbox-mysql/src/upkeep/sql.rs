@@ -16,13 +16,15 @@ const IDS_PER_LOCK: usize = 500;
 /// Selects the ages in microseconds of the oldest record without a pending message, and of the newest record.
 pub(crate) fn ages(schema: &Schema, group: &ConsumerGroup) -> String {
     let table = &schema.table;
-    let is_free = schema.is_free();
+    let not_pending = schema.not_pending();
     let is_group = is_group(group);
     let age = format!(
         "SELECT TIMESTAMPDIFF(MICROSECOND, processed_at, {NOW}) FROM {table} r \
              WHERE {is_group} AND processed_at IS NOT NULL"
     );
-    format!("SELECT ({age} AND {is_free} ORDER BY processed_at LIMIT 1), ({age} ORDER BY processed_at DESC LIMIT 1)")
+    format!(
+        "SELECT ({age} AND {not_pending} ORDER BY processed_at LIMIT 1), ({age} ORDER BY processed_at DESC LIMIT 1)"
+    )
 }
 
 /// Selects only the second of the [`ages`], for which the server reads one entry of an index.
@@ -34,11 +36,11 @@ pub(crate) fn newest_age(Schema { table, .. }: &Schema, group: &ConsumerGroup) -
 /// Counts the records that a purge would delete. Takes their age in microseconds, twice.
 pub(crate) fn count_old(schema: &Schema, group: &ConsumerGroup) -> MySqlQuery {
     let table = &schema.table;
-    let its_row = schema.its_row();
+    let pending_row = schema.pending_row();
     let is_old = format!("r.consumer_group = ? AND r.processed_at < {NOW} - INTERVAL ? MICROSECOND");
     let count = format!(
         "SELECT COUNT(*) FROM {table} r WHERE {is_old} AND NOT EXISTS ( \
-             {its_row} AND (p.state <> 'discarded' OR p.available_at >= {NOW} - INTERVAL ? MICROSECOND))"
+             {pending_row} AND (p.state <> 'discarded' OR p.available_at >= {NOW} - INTERVAL ? MICROSECOND))"
     );
     grouped(&shared(count), group)
 }
@@ -78,7 +80,7 @@ pub(crate) struct OldRows<'p> {
     group: &'p ConsumerGroup,
     /// The group's records `r`, read by their age.
     by_age: String,
-    is_free: String,
+    not_pending: String,
     cutoff: String,
     pub(super) limit: u32,
 }
@@ -89,7 +91,7 @@ impl<'p> OldRows<'p> {
             schema,
             group,
             by_age: format!("{} r FORCE INDEX (by_age) WHERE {}", schema.table, is_group(group)),
-            is_free: schema.is_free(),
+            not_pending: schema.not_pending(),
             cutoff: format!("{NOW} - INTERVAL {} MICROSECOND", duration_to_micros(purge.older_than)),
             limit: purge.step.get(),
         }
@@ -110,9 +112,9 @@ impl<'p> OldRows<'p> {
     /// Selects the next old records: their ids, their times in microseconds since 1970, and whether they have no pending
     /// message.
     pub(crate) fn page(&self, after: Option<PurgeCursor>) -> String {
-        let Self { is_free, limit, .. } = self;
+        let Self { not_pending, limit, .. } = self;
         let records = self.in_order(after);
-        format!("SELECT {}, {is_free} FROM {records} LIMIT {limit}", cursor())
+        format!("SELECT {}, {not_pending} FROM {records} LIMIT {limit}", cursor())
     }
 
     /// Selects the id and the time of the first record of a [page](Self::page), and those of the last if it is full.
@@ -131,9 +133,11 @@ impl<'p> OldRows<'p> {
 
     /// Selects a row if a record from `first` to `last` has a pending message.
     pub(crate) fn any_to_keep(&self, first: PurgeCursor, last: PurgeCursor) -> String {
-        let Self { by_age, is_free, .. } = self;
+        let Self {
+            by_age, not_pending, ..
+        } = self;
         format!(
-            "SELECT 1 FROM {by_age} AND {} AND {} AND NOT ({is_free}) LIMIT 1",
+            "SELECT 1 FROM {by_age} AND {} AND {} AND NOT ({not_pending}) LIMIT 1",
             compare_by_age(">", ">=", first),
             compare_by_age("<", "<=", last)
         )
@@ -160,23 +164,25 @@ impl<'p> OldRows<'p> {
 
     /// Keeps a record if its message has just become pending: a redelivery would then be new.
     pub(crate) fn delete_records(&self, ids: &[Uuid]) -> Vec<String> {
-        delete(&self.schema.table, self.group, ids, &self.is_free)
+        delete(&self.schema.table, self.group, ids, &self.not_pending)
     }
 
     /// Like [`delete_records`](Self::delete_records), for all from `first` to `last`. On MariaDB, these statements fail at
     /// once if they meet a lock, and so does the rest of the transaction.
     pub(crate) fn delete_range(&self, first: PurgeCursor, last: PurgeCursor) -> Vec<String> {
-        let Self { by_age, is_free, .. } = self;
+        let Self {
+            by_age, not_pending, ..
+        } = self;
         let table = &self.schema.table;
         // A scan also locks the record at which it stops. So the ends are deleted by their ids.
         let between = format!(
-            "DELETE r FROM {by_age} AND {} AND {} AND {is_free}",
+            "DELETE r FROM {by_age} AND {} AND {} AND {not_pending}",
             compare_by_age(">", ">", first),
             compare_by_age("<", "<", last)
         );
         let end = |record: PurgeCursor| {
             format!(
-                "DELETE r FROM {table} r FORCE INDEX (PRIMARY) WHERE {} AND processed_at = {} AND {is_free}",
+                "DELETE r FROM {table} r FORCE INDEX (PRIMARY) WHERE {} AND processed_at = {} AND {not_pending}",
                 is_message(self.group, Uuid::from_u128(record.position)),
                 time(record.time)
             )

@@ -22,17 +22,17 @@ impl Statements {
     /// Locks those that are still postponed, unless another transaction has locked them. Selects their ids.
     pub(crate) fn lock_postponed(&self, group: &ConsumerGroup, reason: &str, ids: &[Uuid]) -> String {
         let table = &self.table;
-        let are_these = are_messages(group, ids);
+        let has_ids = are_messages(group, ids);
         let is_postponed = is_postponed(reason);
         format!(
-            "SELECT event_id FROM {table} FORCE INDEX (PRIMARY) WHERE {are_these} AND {is_postponed} FOR UPDATE SKIP LOCKED"
+            "SELECT event_id FROM {table} FORCE INDEX (PRIMARY) WHERE {has_ids} AND {is_postponed} FOR UPDATE SKIP LOCKED"
         )
     }
 
     pub(crate) fn make_due(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
         let table = &self.table;
-        let are_these = are_messages(group, ids);
-        format!("UPDATE {table} FORCE INDEX (PRIMARY) SET available_at = {NOW} WHERE {are_these}")
+        let has_ids = are_messages(group, ids);
+        format!("UPDATE {table} FORCE INDEX (PRIMARY) SET available_at = {NOW} WHERE {has_ids}")
     }
 }
 

@@ -117,7 +117,7 @@ impl Statements {
     }
 
     /// Deletes a message's row, unless someone else holds a lease on it.
-    pub(crate) fn make_room(&self, group: &ConsumerGroup, id: Uuid, token: i64) -> String {
+    pub(crate) fn delete_replaceable(&self, group: &ConsumerGroup, id: Uuid, token: i64) -> String {
         let delete = self.delete(group, id);
         format!("{delete} AND (state IN ('waiting', 'dead') OR token = {token} OR available_at <= {NOW})")
     }

@@ -8,21 +8,21 @@ use crate::schema::fragments::{NOW, are_messages, is_group, literal};
 
 impl Statements {
     /// Selects a row if a scan has more than one page.
-    pub(crate) fn has_many(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> String {
+    pub(crate) fn is_multi_page(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> String {
         let table = &self.table;
-        let is_asked = is_asked(group, page);
+        let filter = filter(group, page);
         let limit = page.limit;
-        format!("SELECT 1 FROM {table} FORCE INDEX (by_due_time) WHERE {is_asked} LIMIT 1 OFFSET {limit}")
+        format!("SELECT 1 FROM {table} FORCE INDEX (by_due_time) WHERE {filter} LIMIT 1 OFFSET {limit}")
     }
 
     /// Selects messages, whether they are whole, and their positions.
     ///
     /// No index has a group's messages in order. So a few are sorted, and many are picked from those of all groups.
-    pub(crate) fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>, has_many: bool) -> String {
+    pub(crate) fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>, is_multi_page: bool) -> String {
         let Self { table, columns, .. } = self;
-        let is_asked = is_asked(group, page);
+        let filter = filter(group, page);
         let limit = page.limit;
-        let index = if has_many { "by_position" } else { "by_due_time" };
+        let index = if is_multi_page { "by_position" } else { "by_due_time" };
         let after = page.after.map_or(0, |last| last.position);
         let content = match page.whole_below {
             // To measure a payload, the server would read it.
@@ -34,7 +34,7 @@ impl Statements {
         };
         format!(
             "SELECT {columns}, {content}, position \
-             FROM {table} FORCE INDEX ({index}) WHERE {is_asked} AND position > {after} ORDER BY position LIMIT {limit}"
+             FROM {table} FORCE INDEX ({index}) WHERE {filter} AND position > {after} ORDER BY position LIMIT {limit}"
         )
     }
 
@@ -46,7 +46,7 @@ impl Statements {
     }
 
     /// Like [`read`](Self::read), but locks the messages, and skips those that another transaction has locked.
-    pub(crate) fn lock_free(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
+    pub(crate) fn lock_skip_locked(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
         format!("{} FOR UPDATE SKIP LOCKED", self.read(group, ids))
     }
 
@@ -70,18 +70,18 @@ impl Statements {
     pub(crate) fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> String {
         let table = &self.table;
         let is_group = is_group(group);
-        let is_asked = ordering_key.map_or("IS NOT NULL".to_owned(), |key| format!("= {}", literal(key)));
+        let filter = ordering_key.map_or("IS NOT NULL".to_owned(), |key| format!("= {}", literal(key)));
         format!(
             "SELECT event_id, messages FROM (\
                  SELECT MIN(position) AS head, COUNT(*) AS messages FROM {table} FORCE INDEX (by_ordering_key) \
-                 WHERE {is_group} AND blocked_key {is_asked} \
+                 WHERE {is_group} AND blocked_key {filter} \
                  GROUP BY blocked_key HAVING COUNT(*) > 1 ORDER BY messages DESC, head LIMIT {limit}) q \
              JOIN {table} ON position = head ORDER BY messages DESC, head"
         )
     }
 }
 
-fn is_asked(group: &ConsumerGroup, page: ScanPage<'_>) -> String {
+fn filter(group: &ConsumerGroup, page: ScanPage<'_>) -> String {
     let is_group = is_group(group);
     match page.state {
         Some(PendingState::Dead) => {

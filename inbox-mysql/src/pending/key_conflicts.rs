@@ -17,25 +17,32 @@ pub(super) type BusyKeys = HashSet<Vec<u8>>;
 
 impl PendingMessages {
     /// Gives back the messages of busy keys, and returns these keys. Revokes the expired leases of rivals.
-    pub(super) async fn give_way(&self, group: &ConsumerGroup, taken: &[PendingMessage]) -> Result<BusyKeys> {
+    pub(super) async fn resolve_key_conflicts(
+        &self,
+        group: &ConsumerGroup,
+        taken: &[PendingMessage],
+    ) -> Result<BusyKeys> {
         let keys: HashSet<&[u8]> = taken.iter().filter_map(key_of).collect();
         if keys.is_empty() {
             return Ok(BusyKeys::new());
         }
         let own: HashSet<Uuid> = taken.iter().map(|pending| pending.message.id.as_uuid()).collect();
         let mut tx = self.sessions.begin_urgently().await?;
-        let mut rivals = Entry::select(&mut tx, vec![self.sql.leased(group)]).await?;
-        rivals.retain(|entry| {
+        let mut competitors = Entry::select(&mut tx, vec![self.sql.leased(group)]).await?;
+        competitors.retain(|entry| {
             !own.contains(&entry.id) && entry.ordering_key.as_deref().is_some_and(|key| keys.contains(key))
         });
 
-        let expired = rivals.iter().filter(|rival| rival.is_due());
+        let expired = competitors.iter().filter(|competitor| competitor.is_due());
         let locks = expired
-            .map(|rival| self.sql.lock_due(group, rival.id, PendingState::Running))
+            .map(|competitor| self.sql.lock_due(group, competitor.id, PendingState::Running))
             .collect();
         let abandoned: HashSet<Uuid> = tx.script(locks).await?.ids()?;
-        rivals.retain(|rival| !abandoned.contains(&rival.id));
-        let busy: BusyKeys = rivals.into_iter().filter_map(|rival| rival.ordering_key).collect();
+        competitors.retain(|competitor| !abandoned.contains(&competitor.id));
+        let busy: BusyKeys = competitors
+            .into_iter()
+            .filter_map(|competitor| competitor.ordering_key)
+            .collect();
 
         let mut statements: Vec<String> = abandoned.iter().map(|id| self.sql.revoke(group, *id)).collect();
         for pending in taken.iter().filter(|pending| is_busy(&busy, pending)) {

@@ -1,4 +1,4 @@
-//! [`Facts`]: what a check reads about the server and the tables. That is one request, because the server can be far away.
+//! [`ServerInfo`]: what a check reads about the server and the tables. That is one request, because the server can be far away.
 
 use inbox_core::{Result, SchemaVersion};
 use sqlx::mysql::MySqlRow;
@@ -11,20 +11,20 @@ use crate::store::ready::version_of;
 use crate::transaction::MySqlTx;
 
 /// The tables of the connection's database that do not take part in transactions.
-pub(crate) const OTHER_ENGINES: &str = "\
+pub(crate) const NON_INNODB_TABLES: &str = "\
 SELECT CONCAT('`', REPLACE(table_name, '`', '``'), '`') FROM information_schema.tables
 WHERE table_schema = DATABASE() AND table_type = 'BASE TABLE' AND engine <> 'InnoDB'";
 
 /// The column in the reply to `SHOW PROCESSLIST`.
 const COMMAND: usize = 4;
 
-pub(crate) struct Facts {
+pub(crate) struct ServerInfo {
     pub(crate) settings: Variables,
     pub(crate) status: Variables,
     /// MySQL has no variable for this, and shows their connections only with the privilege PROCESS.
     pub(crate) has_replicas: bool,
     /// The tables of the database that do not roll back.
-    pub(crate) of_other_engines: Vec<String>,
+    pub(crate) non_innodb_tables: Vec<String>,
     /// The server's estimate of the bytes in the table of records and its indexes.
     pub(crate) size_of_records: u64,
     pub(crate) version: Option<SchemaVersion>,
@@ -32,7 +32,7 @@ pub(crate) struct Facts {
     pub(crate) view: Option<String>,
 }
 
-impl Facts {
+impl ServerInfo {
     /// Also works without the tables.
     pub(crate) async fn read(tx: &mut MySqlTx, schema: &Schema) -> Result<Self> {
         let queries = [
@@ -40,7 +40,7 @@ impl Facts {
             STATUS,
             // MySQL 9 fails to read `information_schema.processlist` while any statement has a binary argument.
             "SHOW PROCESSLIST",
-            OTHER_ENGINES,
+            NON_INNODB_TABLES,
             &schema.size_of_records(),
             &schema.version(),
             &schema.views(),
@@ -52,7 +52,7 @@ impl Facts {
             settings: Variables::of(&settings).map_err(error::of_statement)?,
             status: Variables::of(&status).map_err(error::of_statement)?,
             has_replicas: commands.iter().any(|command| command.starts_with("Binlog Dump")),
-            of_other_engines: texts(&others, 0)?,
+            non_innodb_tables: texts(&others, 0)?,
             size_of_records: size.last().map_or(Ok(0), |table| parse(table, 0))?,
             version: version.last().map(version_of).transpose()?,
             view: texts(&views, 0)?.pop(),

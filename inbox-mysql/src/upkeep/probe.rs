@@ -9,26 +9,26 @@ use crate::connection::script::{self, get};
 use crate::pending::sql::queue::Cursor;
 use crate::schema::{Schema, unused_key};
 use crate::store::MySqlInbox;
-use crate::store::ready::needed_privileges;
+use crate::store::ready::probe_consumer_privileges;
 use crate::transaction::MySqlTx;
 use crate::{checkpoints, error};
 
 /// Claims and parks a message, and returns its key. It writes nothing to a table of another engine.
-pub(crate) async fn try_claims(store: &MySqlInbox, tx: &mut MySqlTx, of_other_engines: &[String]) -> Result<Key> {
+pub(crate) async fn probe_claims(store: &MySqlInbox, tx: &mut MySqlTx, non_innodb_tables: &[String]) -> Result<Key> {
     let schema = &store.sessions.schema;
     for table in [&schema.table, &schema.pending] {
-        if of_other_engines.contains(table) {
+        if non_innodb_tables.contains(table) {
             let message = format!("the table {table} cannot roll back; run ALTER TABLE {table} ENGINE = InnoDB");
             return Err(Error::new(ErrorKind::Schema, message));
         }
     }
     let record = write_test_message(store, tx).await?;
-    tx.script(vec![schema.try_locks()]).await?;
+    tx.script(vec![schema.probe_locks()]).await?;
     Ok(record)
 }
 
 /// Fails with [`ErrorKind::Schema`] if pending messages would be hidden, or get the wrong order.
-pub(crate) async fn try_queue(store: &MySqlInbox, tx: &mut MySqlTx, view: Option<&str>) -> Result<()> {
+pub(crate) async fn probe_queue(store: &MySqlInbox, tx: &mut MySqlTx, view: Option<&str>) -> Result<()> {
     let schema = &store.sessions.schema;
     if let Some(name) = view {
         let message = format!("{name} is a view, which can hide rows; use the table itself");
@@ -51,7 +51,7 @@ async fn new_message_is_last(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<boo
     let sql = &store.pending.sql;
     let key = unused_key()?;
     // The trial of the privileges returns no rows, so it can share this request.
-    let mut statements = needed_privileges(tx);
+    let mut statements = probe_consumer_privileges(tx);
     statements.push(store.sessions.schema.last_position());
     let last = tx.script(statements).await?.rows.pop();
     let last: i64 = last.map(|row| get(&row, 0)).transpose()?.unwrap_or_default();
@@ -67,16 +67,16 @@ async fn new_message_is_last(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<boo
 }
 
 /// Fails if the user or the tables do not allow purging and listing messages.
-pub(crate) async fn try_upkeep(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<()> {
-    let mut statements = store.sessions.schema.try_privileges(true);
-    statements.extend(store.sessions.schema.try_indexes());
+pub(crate) async fn probe_upkeep(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<()> {
+    let mut statements = store.sessions.schema.probe_privileges(true);
+    statements.extend(store.sessions.schema.probe_indexes());
     tx.script(statements).await.map(drop)
 }
 
 /// Fails unless the user can read and change the checkpoints.
-pub(crate) async fn try_checkpoints(tx: &mut MySqlTx, schema: &Schema) -> Result<()> {
+pub(crate) async fn probe_checkpoints(tx: &mut MySqlTx, schema: &Schema) -> Result<()> {
     let mut statements = vec![checkpoints::sql::timeline(schema, tx.session.features.replication)];
-    statements.extend(checkpoints::sql::try_privileges(schema));
-    let tried = script::try_run(&mut tx.conn, statements).await.map(drop);
-    tried.map_err(|error| error::of_checkpoints(error, &schema.checkpoints))
+    statements.extend(checkpoints::sql::probe_privileges(schema));
+    let result = script::try_run(&mut tx.conn, statements).await.map(drop);
+    result.map_err(|error| error::of_checkpoints(error, &schema.checkpoints))
 }

@@ -1,4 +1,4 @@
-//! [`Traces`]: what a transaction writes only for the case that a handler commits it.
+//! [`EarlyCommitMarkers`]: what a transaction writes only for the case that a handler commits it.
 //!
 //! The store erases the traces just before its own commit. So they are stored only if someone else has committed, and
 //! then they tell what has happened, even if the process dies in the next moment.
@@ -12,13 +12,13 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Key, Lease};
 
 use super::begin::Database;
-use super::sql::{List, witness_id};
+use super::sql::{WitnessList, witness_id};
 use crate::schema::fragments::ReadLock;
 
 /// Shows how many transactions and statements the server has undone on this connection.
 pub(crate) const ROLLBACKS: &str = "SHOW SESSION STATUS LIKE 'Handler_rollback'";
 
-pub(crate) struct Traces {
+pub(crate) struct EarlyCommitMarkers {
     transaction: Uuid,
     witnesses: Vec<Uuid>,
     /// The settled messages, with their tokens.
@@ -27,7 +27,7 @@ pub(crate) struct Traces {
     pub(crate) rollbacks: Option<u64>,
 }
 
-impl Traces {
+impl EarlyCommitMarkers {
     pub(crate) const fn new(transaction: Uuid) -> Self {
         Self {
             transaction,
@@ -39,7 +39,7 @@ impl Traces {
 
     /// Returns the statement that inserts the next witness. Call [`add_witness`](Self::add_witness) if it succeeds.
     pub(crate) fn next_witness(&self, database: &Database, group: &ConsumerGroup, claimed: &[Uuid]) -> String {
-        let list = database.has_answers.then(|| List::encode(group, claimed));
+        let list = database.has_answers.then(|| WitnessList::encode(group, claimed));
         database.witnesses.insert(self.next_id(), list.as_deref())
     }
 
