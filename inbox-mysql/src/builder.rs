@@ -1,4 +1,4 @@
-//! [`Builder`].
+//! Constructors and configuration for [`MySqlInbox`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use crate::schema::Schema;
 use crate::store::MySqlInbox;
 use crate::transaction::Sessions;
 
-/// A year, which is the most that the server accepts.
+/// One year, the largest lock wait timeout that the server accepts.
 const MAX_WAIT_SECONDS: u64 = 31_536_000;
 
 impl MySqlInbox {
-    /// Creates a store that uses the table `inbox_events` in the connection's database.
+    /// Creates a store that uses the `inbox_events` table in the connection's database.
     pub fn new(pool: MySqlPool) -> Self {
         match Self::builder(pool).build() {
             Ok(store) => store,
@@ -24,7 +24,7 @@ impl MySqlInbox {
         }
     }
 
-    /// Returns a builder, with which you can set the table and other options.
+    /// Returns a builder for setting the table name and other options.
     pub fn builder(pool: MySqlPool) -> Builder {
         Builder {
             pool,
@@ -50,15 +50,16 @@ impl Builder {
         self
     }
 
-    /// Sets how long the store's transactions wait for a lock, such as that of another consumer that is processing the
-    /// same message. The default is 5 seconds. After that, the statement fails with
-    /// [`ErrorKind::Busy`](inbox_core::ErrorKind::Busy), which is retryable.
+    /// Sets the lock wait timeout of the store's transactions. The default is 5 seconds.
     ///
-    /// The server waits for whole seconds, at least one. The limit also applies to the handler's statements. In
-    /// transactions that you begin yourself, the connection's `innodb_lock_wait_timeout` applies, which is 50 seconds
-    /// by default.
+    /// A claim waits for a lock when, for example, another consumer is processing the same message. When the timeout
+    /// expires, the statement fails with [`ErrorKind::Busy`](inbox_core::ErrorKind::Busy), which is retryable.
     ///
-    /// It also takes this long, and ten seconds more, to notice that a connection is lost.
+    /// The timeout is rounded up to whole seconds, with a minimum of one, and also applies to the handler's statements.
+    /// Transactions that you begin yourself use the connection's `innodb_lock_wait_timeout` instead, which defaults to
+    /// 50 seconds.
+    ///
+    /// Detecting a lost connection takes this timeout plus ten seconds.
     pub const fn longest_wait(mut self, longest: Duration) -> Self {
         self.longest_wait = longest;
         self

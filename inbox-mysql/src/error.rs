@@ -1,4 +1,4 @@
-//! Converts driver errors to inbox errors, by the server's error number.
+//! Converts driver errors to inbox errors, based on the server's error number.
 
 use std::error::Error as StdError;
 
@@ -9,10 +9,10 @@ use sqlx::mysql::MySqlDatabaseError;
 /// `ER_SP_DOES_NOT_EXIST`, the error for a missing procedure, function or savepoint.
 pub(crate) const DOES_NOT_EXIST: u16 = 1305;
 
-/// `ER_CANT_CHANGE_TX_CHARACTERISTICS`: a transaction is open.
+/// `ER_CANT_CHANGE_TX_CHARACTERISTICS`: the isolation level cannot be set because a transaction is already open.
 pub(crate) const IN_TRANSACTION: u16 = 1568;
 
-/// `ER_XAER_RMFAIL`: the statement would end an XA transaction, or the server has already rolled that back.
+/// `ER_XAER_RMFAIL`: the statement would end an XA transaction, or the server has already rolled that transaction back.
 pub(crate) const REJECTED_IN_XA: u16 = 1399;
 
 const DUPLICATE_KEY: u16 = 1062;
@@ -27,44 +27,51 @@ const NEEDS_ROW_LOGGING: u16 = 1665;
 /// The table does not exist, or no database is selected.
 const NO_TABLE: &[u16] = &[1146, 1046];
 
-/// A column, an index or a default is missing; a value is too long or has the wrong type; a view allows no inserts.
+/// Errors that indicate a wrong table definition: a missing column, index or default, a value that is too long or has
+/// the wrong type, or a view that does not allow inserts.
 const UNSUITABLE_TABLE: &[u16] = &[UNKNOWN_COLUMN, 1176, 1364, 1406, 1366, 1471];
 
-/// A unique key, a foreign key, or a check of MySQL or MariaDB. No claim violates one of those that `setup` creates.
+/// Violations of a unique key, a foreign key or a `CHECK` constraint (MySQL, MariaDB). The constraints that `setup`
+/// creates never make a claim fail, so these errors point to a constraint that someone else added.
 const VIOLATED_CONSTRAINT: &[u16] = &[DUPLICATE_KEY, 1452, 3819, 4025];
 
-/// The test for a binary log has set a wrong value, or Galera does not support XA.
+/// Errors from beginning an XA transaction on a server where we can no longer use XA. 1231: `Session::begin`
+/// deliberately sets `autocommit` to an invalid value if the binary log is on. 1235: Galera does not support XA.
 const NO_XA: &[u16] = &[1231, 1235];
 
-/// A savepoint is missing; a wait for a lock has ended (with `innodb_rollback_on_timeout`); there are too many locks.
+/// Errors after which the whole transaction may have been rolled back: a missing savepoint, a lock wait timeout (with
+/// `innodb_rollback_on_timeout`), or too many locks.
 const POSSIBLE_ROLLBACK: &[u16] = &[DOES_NOT_EXIST, 1205, 1206];
 
-/// A deadlock or a conflict with another node of Galera; a row (MariaDB) or a table has changed after the snapshot;
-/// Group Replication has refused the commit.
+/// Transaction conflicts: a deadlock or a conflict with another Galera node, a row (MariaDB) or table that changed
+/// after the snapshot was taken, or a commit rejected by Group Replication.
 const CONFLICT: &[u16] = &[1213, 1020, 1412, 3101];
 
-/// A lock was not free in time, or at once; the statement was interrupted, or took too long (MySQL, MariaDB).
+/// A lock wait timed out, a `NOWAIT` lock was unavailable, or the statement was interrupted or exceeded its execution
+/// timeout (MySQL, MariaDB).
 const BUSY: &[u16] = &[1205, 3572, 1317, 3024, 1969];
 
-/// For the database, a table, a column or an operation.
+/// The user lacks a privilege for the database, a table, a column or an operation.
 const MISSING_PRIVILEGE: &[u16] = &[1044, 1142, 1143, 1227];
 
 /// The disk or the table is full.
 const OUT_OF_SPACE: &[u16] = &[1021, 1114];
 
-/// Too many connections of all users, of this user, or per hour. An account's other limits also have the last number.
+/// A connection limit was reached: server-wide, per user, or per hour. The server also uses 1226 for an account's other
+/// resource limits.
 const CONNECTION_LIMIT: &[u16] = &[1040, 1203, 1226];
 
-/// Too many threads, transactions or prepared statements (closing the connection deletes its own); no memory.
+/// The server is out of memory, or has too many threads, transactions or prepared statements. Closing a connection
+/// frees its prepared statements.
 const OVERLOADED: &[u16] = &[1135, 1637, 1461, 1037, 1041];
 
-/// The server is stopping, starting or in `offline_mode`; it is not part of its Galera cluster or replication group; it
-/// has ended the connection; its network has failed.
+/// The server is shutting down, starting up or in `offline_mode`, has left its Galera cluster or replication group, has
+/// closed the connection, or has had a network error.
 const OFFLINE: &[u16] = &[
     1053, 3168, 3032, 1047, 3100, 1152, 1184, 1927, 3169, 4031, 1158, 1159, 1160, 1161,
 ];
 
-/// The server, the transaction, InnoDB, the table or the database is read-only, as after a failover or in a recovery.
+/// The server, transaction, InnoDB, table or database is read-only, for example after a failover or during recovery.
 const READ_ONLY: &[u16] = &[1290, 1836, 1792, 1874, 1881, 1036, 3989];
 
 /// The password is wrong, missing or expired; the host is not allowed; the account is locked (MySQL, MariaDB).
@@ -91,12 +98,13 @@ pub(crate) fn is_read_only(error: &sqlx::Error) -> bool {
     READ_ONLY.contains(&number(error))
 }
 
-/// Returns whether a transaction could not begin because the server no longer suits XA.
+/// Returns whether a transaction failed to begin because the server's replication has changed and XA is no longer
+/// usable.
 pub(crate) fn is_xa_unsupported(error: &sqlx::Error) -> bool {
     NO_XA.contains(&number(error))
 }
 
-/// Returns whether the whole transaction may be undone after the error with this number.
+/// Returns whether the server may have rolled back the whole transaction when it returned this error number.
 pub(crate) fn may_have_rolled_back(number: u16) -> bool {
     POSSIBLE_ROLLBACK.contains(&number) || is_conflict(number)
 }
@@ -121,8 +129,10 @@ pub(crate) fn kind_of(error: &sqlx::Error) -> ErrorKind {
     }
 }
 
-/// Returns the kind of a driver error, or of the server's error in it. Only that is among the causes of a type that wraps
-/// the driver's error with `#[error(transparent)]`.
+/// Returns the kind of a `sqlx::Error` or of a bare `DatabaseError`, and `None` for other types.
+///
+/// If an application wraps `sqlx::Error` with `#[error(transparent)]`, only the inner `DatabaseError` appears in the
+/// source chain.
 pub(crate) fn classify(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
     if let Some(error) = error.downcast_ref::<Box<dyn DatabaseError>>() {
         let error: &MySqlDatabaseError = error.try_downcast_ref()?;
@@ -131,7 +141,8 @@ pub(crate) fn classify(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
     error.downcast_ref().map(kind_of)
 }
 
-/// The driver's error has the server's as its source.
+/// Returns whether `cause` is the server's error for a full disk or table. We only need to match `DatabaseError`,
+/// because it is the source of the `sqlx::Error`.
 pub(crate) fn is_out_of_space(cause: &(dyn StdError + 'static)) -> bool {
     let server_error = cause.downcast_ref::<Box<dyn DatabaseError>>();
     let server_error = server_error.and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
@@ -179,7 +190,7 @@ fn convert(kind: ErrorKind, error: sqlx::Error) -> Error {
     Error::new(kind, message).with_source(error)
 }
 
-/// Describes an error that says that the server or its tables do not suit the inbox.
+/// Returns a message with a remedy if the error means that the server or its tables are unsuitable for the inbox.
 fn schema_problem(error: &sqlx::Error) -> Option<String> {
     Some(match number(error) {
         UNKNOWN_DATABASE => format!("the database does not exist: {error}; create it, or correct the URL"),
@@ -210,9 +221,10 @@ pub(crate) fn of_setup(error: sqlx::Error, sql: &str) -> Error {
     of_statement(error)
 }
 
-/// Converts the error of a statement on the table of checkpoints.
+/// Converts the error of a statement on the checkpoints table.
 pub(crate) fn of_checkpoints(error: sqlx::Error, table: &str) -> Error {
-    // A user who has no privilege for a table is not told whether it exists.
+    // The server does not tell an unprivileged user whether a table exists, so the message covers both a missing table
+    // and a missing grant.
     if kind_of(&error) == ErrorKind::Denied {
         let message = format!(
             "access to the checkpoints was denied: {error}; call `setup` as a privileged user, and grant this user \
@@ -223,7 +235,7 @@ pub(crate) fn of_checkpoints(error: sqlx::Error, table: &str) -> Error {
     of_statement(error)
 }
 
-/// Converts the error of a statement that writes or reads an answer.
+/// Converts the error of a statement that writes or reads a handler's stored answer.
 pub(crate) fn of_answer(error: sqlx::Error, table: &str) -> Error {
     if number(&error) == UNKNOWN_COLUMN {
         let message =
@@ -233,8 +245,10 @@ pub(crate) fn of_answer(error: sqlx::Error, table: &str) -> Error {
     of_statement(error)
 }
 
-/// Converts the error of connecting, or of a statement that begins a transaction. No message is to blame for it, so an
-/// unknown error is an outage. Proxies have numbers of their own, and some send them only for the first statement.
+/// Converts an error from connecting or from beginning a transaction.
+///
+/// No message can have caused the error, so we treat unknown errors as an outage. Proxies use their own error numbers,
+/// and some report a failure only on the first statement.
 pub(crate) fn of_begin(error: sqlx::Error) -> Error {
     if is_xa_unsupported(&error) {
         let message = "the server's replication has changed; run the transaction again";
@@ -258,8 +272,8 @@ const fn unknown_as_outage(kind: ErrorKind) -> ErrorKind {
 /// Converts the error of a commit.
 pub(crate) fn of_commit(error: sqlx::Error) -> Error {
     match kind_of(&error) {
-        // The server may have committed before the connection broke, or before somebody interrupted the statement. A
-        // proxy that loses its server, and a node that loses its cluster, report this with numbers of their own.
+        // The server may have committed before the connection broke or the statement was interrupted. Unknown errors
+        // count too: a proxy that loses its backend, or a node that loses its cluster, uses its own error numbers.
         ErrorKind::Unavailable | ErrorKind::Busy | ErrorKind::Store => outcome_unknown(error),
         kind => Error::new(kind, format!("the commit failed: {error}")).with_source(error),
     }
@@ -301,7 +315,8 @@ pub(crate) fn ended_early(end: EarlyEnd) -> Error {
         .with_traces()
 }
 
-/// Returns the error text of a message from the store whose transaction a handler has committed.
+/// Returns the error text of the dead letter that remains if a handler commits early while processing a pending
+/// message.
 pub(crate) fn committed_while_running() -> String {
     let message = "a handler has committed the transaction before its end";
     Error::new(ErrorKind::TransactionEnded, message)
@@ -315,7 +330,7 @@ pub(crate) fn early_end_rejected() -> Error {
     Error::new(ErrorKind::TransactionEnded, message).with_early_end(EarlyEnd::RolledBack)
 }
 
-/// Returns the error for a message or an answer whose request would have `size` bytes.
+/// Returns the error for a message or stored answer whose request of `size` bytes exceeds `max_allowed_packet`.
 pub(crate) fn too_large(what: &str, size: usize, max_allowed_packet: usize) -> Error {
     let message = format!(
         "{what} is too large to store: it needs {size} bytes, and the server's max_allowed_packet is \
@@ -324,7 +339,7 @@ pub(crate) fn too_large(what: &str, size: usize, max_allowed_packet: usize) -> E
     Error::new(ErrorKind::InvalidInput, message)
 }
 
-/// Returns `true` if the server returned this error, so that this is not an outage.
+/// Returns `true` if the error is a response from the server, as opposed to a failure to reach it.
 pub(crate) fn is_from_server(error: &Error) -> bool {
     let error: Option<&sqlx::Error> = error.downcast_ref();
     error.is_some_and(|error| error.as_database_error().is_some())

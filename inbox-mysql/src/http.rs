@@ -1,7 +1,7 @@
-//! Lets `Inbox::enqueue`, `Outbox::send` and timers take the transaction of an HTTP request.
+//! Lets `Inbox::enqueue`, `Outbox::send` and timers accept the transaction of an HTTP request.
 //!
-//! Rust dereferences it by itself only for stores that enqueue in one type of transaction. And it accepts this
-//! implementation only in the store's crate.
+//! Deref coercion does not apply here, because this store implements `EnqueueIn` for more than one transaction type.
+//! The orphan rule requires the forwarding impl to live in this crate.
 
 use std::time::Duration;
 

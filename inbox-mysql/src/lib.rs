@@ -24,37 +24,37 @@
 //!
 //! # How it works
 //!
-//! To claim a message, the store inserts a row into the table `inbox_events`, in the same transaction as your handler's
+//! To claim a message, the store inserts a row into the `inbox_events` table, in the same transaction as your handler's
 //! changes:
 //!
 //! ```sql
 //! INSERT INTO inbox_events (event_id, consumer_group, fingerprint, processed_at) VALUES (?, 'billing', NULL, ?)
 //! ```
 //!
-//! If this inserts a row, the message is new. If another open transaction has inserted the same key, the server waits
-//! until that transaction ends. [`MySqlInbox::setup_sql`] returns the definition of the table.
+//! If the insert succeeds, the message is new. If another open transaction has inserted the same key, the insert blocks
+//! until that transaction ends. [`MySqlInbox::setup_sql`] returns the table definition.
 //!
 //! # Transactions
 //!
-//! The store's transactions use the isolation level READ COMMITTED. At REPEATABLE READ, the default of MySQL, the
-//! server also locks the gaps between records, so claims of different messages can deadlock. If this happens in a
-//! transaction that you began yourself, the claim returns [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict): run
-//! the transaction again.
+//! The store's transactions run at READ COMMITTED. At REPEATABLE READ, MySQL's default, the server also takes gap
+//! locks, so claims of different messages can deadlock. If that happens in a transaction that you began yourself, the
+//! claim returns [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict), and you should retry the transaction.
 //!
-//! Statements such as `CREATE TABLE` and `TRUNCATE` commit the open transaction, unless the server refuses them. If a
-//! handler runs one of them, the store returns
+//! Statements such as `CREATE TABLE` and `TRUNCATE` implicitly commit the open transaction, unless the server rejects
+//! them. If a handler runs such a statement, the store returns
 //! [`ErrorKind::TransactionEnded`](inbox_core::ErrorKind::TransactionEnded). If the process or its connection dies
-//! before that, later claims report the messages as [unfinished](inbox_core::Processed::is_unfinished).
+//! before the store can return that error, later claims report the transaction's messages as
+//! [unfinished](inbox_core::Processed::is_unfinished).
 //!
 //! # Durability
 //!
 //! If the server loses a commit, the effects of an acknowledged message are lost. This can happen if
 //! `innodb_flush_log_at_trx_commit` is not 1, or after a failover to a replica that has not received the commit. Tables
-//! must use the engine InnoDB, because other engines do not roll back.
-//! [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings and tables.
+//! must use InnoDB, because other storage engines cannot roll back. [`Upkeep::check`](inbox_core::Upkeep::check)
+//! reports unsafe settings and tables.
 //!
-//! The store works on Galera, also with consumers on different nodes. With semi-synchronous replication, it reports a
-//! duplicate only after a replica has the record.
+//! The store supports Galera, including consumers connected to different nodes. With semi-synchronous replication, the
+//! store reports a duplicate only after a replica has received the record.
 //!
 //! # Requirements
 //!

@@ -1,4 +1,4 @@
-//! Keeps checkpoints in a table of their own, which an older database lacks.
+//! Stores checkpoints (a group's progress in a broker's log) in a separate table, which older databases lack.
 
 pub(crate) mod sql;
 
@@ -75,13 +75,15 @@ impl Checkpoints for MySqlInbox {
 }
 
 impl MySqlInbox {
-    /// Runs statements in a transaction that is rolled back. Returns the timeline, and their rows.
+    /// Runs statements in a transaction and rolls it back. Returns the server's [timeline](sql::timeline) and the
+    /// statements' rows.
     pub(crate) async fn with_timeline(&self, statements: &[String]) -> Result<(String, Vec<MySqlRow>)> {
         let mut tx = self.sessions.begin_internal().await?;
         let first = sql::timeline(&self.sessions.schema, tx.session.features.replication);
         let replies = script::try_run(&mut tx.conn, [&[first], statements].concat()).await;
         let replies = replies.map_err(|error| error::of_checkpoints(error, &self.sessions.schema.checkpoints));
-        // Each step of a purge asks, so a database without checkpoints must not cost a connection.
+        // Roll back explicitly if the table is missing or inaccessible, because dropping `tx` closes the connection.
+        // Every purge step reads the checkpoints, so a database without them would lose a connection per step.
         let kind = replies.as_ref().err().map(inbox_core::Error::kind);
         if matches!(kind, None | Some(ErrorKind::Schema | ErrorKind::Denied)) {
             tx.roll_back().await?;
@@ -96,7 +98,7 @@ fn timeline(row: &MySqlRow) -> Result<String> {
     Ok(parts.join("/"))
 }
 
-/// Reads a column of any type.
+/// Reads a column of any type as text. NULL becomes an empty string.
 fn text(row: &MySqlRow, column: usize) -> Result<String> {
     let bytes: Option<&[u8]> = parse(row, column)?;
     Ok(String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned())

@@ -1,4 +1,4 @@
-//! The table of checkpoints, and its statements.
+//! SQL for the checkpoints table.
 
 use inbox_core::{CheckpointSwap, ConsumerGroup, Key};
 
@@ -20,15 +20,16 @@ CREATE TABLE IF NOT EXISTS {} (
     )
 }
 
-/// Selects one row, whose columns together are the timeline.
+/// Selects one row whose columns together form the timeline: an identifier that changes when the database may have lost
+/// commits, such as after a restart or failover.
 pub(crate) fn timeline(schema: &Schema, replication: Replication) -> String {
     if replication == Replication::Galera {
-        // The nodes agree on these. The second changes whenever one joins or leaves.
+        // Both values are the same on every node. `wsrep_cluster_conf_id` changes whenever a node joins or leaves.
         let [cluster, members] = ["wsrep_cluster_state_uuid", "wsrep_cluster_conf_id"].map(status);
         return format!("SELECT {cluster}, {members}");
     }
-    // The server counts its uptime to the beginning of the statement, so the difference is exactly the second in
-    // which it started. Restoring a dump creates the table of records again.
+    // `Uptime` is measured at the start of the statement, so `UNIX_TIMESTAMP() - Uptime` is exactly the second in which
+    // the server started. The records table's `create_time` changes when a dump is restored.
     format!(
         "SELECT @@hostname, @@port, @@server_id, /*!80000 @@server_uuid, */ UNIX_TIMESTAMP() - {}, \
                      (SELECT UNIX_TIMESTAMP(create_time) FROM information_schema.tables WHERE {})",
@@ -37,7 +38,8 @@ pub(crate) fn timeline(schema: &Schema, replication: Replication) -> String {
     )
 }
 
-/// Selects the time in microseconds since 1970, and then the names and texts.
+/// Selects the server's time in microseconds since 1970, then the name and content of each of the group's rows whose
+/// name starts with `prefix`.
 pub(crate) fn read(schema: &Schema, group: &ConsumerGroup, prefix: &str) -> [String; 2] {
     let first = literal(prefix);
     let end = literal([prefix.as_bytes(), &[0xff]].concat());
@@ -51,7 +53,8 @@ pub(crate) fn read(schema: &Schema, group: &ConsumerGroup, prefix: &str) -> [Str
     ]
 }
 
-/// Changes no row, or fails with a duplicate key, unless the row is as expected.
+/// Builds a compare-and-swap on a checkpoint row. If the row does not match `swap.expected`, the statement affects no
+/// rows or fails with a duplicate key error.
 pub(crate) fn swap(schema: &Schema, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> String {
     let table = &schema.checkpoints;
     let name = literal(swap.name);
@@ -68,7 +71,8 @@ pub(crate) fn swap(schema: &Schema, group: &ConsumerGroup, swap: CheckpointSwap<
     }
 }
 
-/// Fails if the table, a column or a privilege is missing. Locks and changes nothing.
+/// Returns statements that fail if the checkpoints table, a column or a privilege is missing. They lock and change
+/// nothing.
 pub(crate) fn probe_privileges(schema: &Schema) -> [String; 4] {
     let table = &schema.checkpoints;
     [
@@ -79,7 +83,8 @@ pub(crate) fn probe_privileges(schema: &Schema) -> [String; 4] {
     ]
 }
 
-/// Changes the time of a record if it is as expected, and selects it. All are in microseconds since 1970.
+/// Sets a record's `processed_at` to `new` if it equals `expected`, then selects the stored value. All times are in
+/// microseconds since 1970.
 pub(crate) fn redate(schema: &Schema, key: &Key, expected: i64, new: i64) -> [String; 2] {
     let table = &schema.table;
     let is_key = is_message(key.group(), key.id().as_uuid());
@@ -100,7 +105,8 @@ pub(crate) fn any_processed(schema: &Schema, group: &ConsumerGroup) -> String {
     format!("SELECT 1 FROM {table} r WHERE {is_group} AND {not_pending} ORDER BY processed_at LIMIT 1")
 }
 
-/// An expression for a status variable. Both tables need no privilege.
+/// Returns a subquery for a global status variable. MariaDB and MySQL expose these in different tables, neither of
+/// which requires a privilege.
 fn status(name: &str) -> String {
     format!(
         "(SELECT variable_value FROM /*M! information_schema.global_status */ \

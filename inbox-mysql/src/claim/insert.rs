@@ -1,4 +1,4 @@
-//! Inserts records, and reads those that reject a claim.
+//! Inserts records to claim messages, and reads the existing record when a claim hits a duplicate key.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,7 @@ use crate::error;
 use crate::schema::fragments::{MAX_IN_LIST, ReadLock};
 use crate::transaction::{Clock, MySqlTx};
 
-/// The maximum number of messages in a batch. Its statements are then far below the default `max_allowed_packet`.
+/// The maximum number of messages in a batch, which keeps its statements far below the default `max_allowed_packet`.
 pub(crate) const MAX_BATCH: usize = 10_000;
 
 /// Claims messages of one group in one transaction.
@@ -22,12 +22,13 @@ pub(crate) struct Claimer<'t> {
     conn: &'t mut MySqlConnection,
     sql: &'t RecordSql,
     group: &'t ConsumerGroup,
-    /// The records of the group that the transaction is known to have written.
+    /// The ids of the group's records that this transaction is known to have written. Duplicates of these records need
+    /// no durability wait.
     written: &'t [Uuid],
     clock: Clock,
-    /// Whether autocommit may be on.
+    /// Whether the transaction may belong to the application, in which case autocommit may be on.
     is_caller_tx: bool,
-    /// That of a batch.
+    /// Whether a batch is inserted with a prepared statement or with literals.
     protocol: Protocol,
 }
 
@@ -58,7 +59,7 @@ impl<'t> Claimer<'t> {
         }
     }
 
-    /// Uses other statements, and prepares none for a batch.
+    /// Switches to the statements in `sql`, and makes batches use literals instead of prepared statements.
     pub(crate) const fn unprepared(mut self, sql: &'t RecordSql) -> Self {
         self.sql = sql;
         self.protocol = Protocol::Text;
@@ -66,10 +67,10 @@ impl<'t> Claimer<'t> {
     }
 
     pub(crate) async fn claim(&mut self, delivery: Delivery) -> Result<Claim> {
-        // Error 1062 says that there is a record. The server then keeps a shared lock on this record, so that nobody can
-        // delete it before the claim has read it. The transaction stays usable. The alternatives are worse: INSERT IGNORE
-        // hides other errors, and with ON DUPLICATE KEY UPDATE, the driver cannot distinguish a new record from an
-        // existing one.
+        // A duplicate key error (1062) means that the record exists. The transaction stays usable, and holds a shared
+        // lock on the record, so nobody can delete it before we read it. The alternatives are worse: INSERT IGNORE
+        // hides other errors, and with ON DUPLICATE KEY UPDATE the driver cannot tell a new record from an existing
+        // one.
         let insert = self.sql.claim(self.group, delivery);
         match insert.execute(&mut *self.conn).await {
             Ok(_) => Ok(Claim::New),
@@ -77,7 +78,8 @@ impl<'t> Claimer<'t> {
         }
     }
 
-    /// Returns the answer to a claim whose record the server has rejected.
+    /// Handles a failed `INSERT` of a record. Returns `Claim::Duplicate` if the record already exists, and `error`
+    /// otherwise.
     pub(crate) async fn resolve_rejected(&mut self, delivery: Delivery, error: sqlx::Error) -> Result<Claim> {
         if !error::is_duplicate(&error) {
             return Err(error::of_statement(error));
@@ -86,7 +88,7 @@ impl<'t> Claimer<'t> {
         let mut duplicates = self.find_duplicates(&[id], ReadLock::Shared).await?;
         match duplicates.remove(&id) {
             Some(processed) => Ok(Claim::Duplicate(processed)),
-            // Another unique key has rejected the record.
+            // No record exists, so the insert violated a unique key other than the primary key.
             None => Err(error::of_statement(error)),
         }
     }
@@ -101,8 +103,9 @@ impl<'t> Claimer<'t> {
             Err(error) if error::is_duplicate(&error) => error,
             Err(error) => return Err(error::of_statement(error)),
         };
-        // At least one message is a duplicate, so the statement has inserted nothing. A small batch saves the round trips
-        // of a look at the records.
+        // At least one message is a duplicate, so the INSERT wrote nothing. For a large batch, look up the existing
+        // records and retry without them. A small batch skips the lookup's round trips and uses one INSERT IGNORE per
+        // message.
         let mut duplicates = HashMap::new();
         if deliveries.len() > MAX_IN_LIST {
             duplicates = self.lock_visible_records(deliveries).await?;
@@ -115,7 +118,7 @@ impl<'t> Claimer<'t> {
             let ignored: Vec<Uuid> = ignored.map(|(delivery, _)| delivery.id().as_uuid()).collect();
             let found = self.find_duplicates(&ignored, ReadLock::Shared).await?;
             if found.len() < ignored.len() {
-                // The server has ignored a row for another reason.
+                // INSERT IGNORE skipped a row for some reason other than an existing record.
                 return Err(error::of_statement(error));
             }
             duplicates.extend(found);
@@ -125,9 +128,10 @@ impl<'t> Claimer<'t> {
         Ok(deliveries.iter().map(claim).collect())
     }
 
-    /// Returns the records that the transaction sees, and locks them as a rejected claim does.
+    /// Returns the existing records that this transaction can see, and takes shared locks on them with `INSERT IGNORE`.
     ///
-    /// A read with a lock would need a statement per record: for a list, the server may lock other rows and gaps, too.
+    /// A locking read would need one statement per record, because with an `IN` list the server may also lock other
+    /// rows and gaps.
     async fn lock_visible_records(&mut self, deliveries: &[Delivery]) -> Result<HashMap<Uuid, Processed>> {
         let mut ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
         let seen = find_records(self.conn, self.sql, self.group, &ids, ReadLock::None).await?;
@@ -135,7 +139,8 @@ impl<'t> Claimer<'t> {
         let mut visible = deliveries.to_vec();
         visible.retain(|delivery| seen.records.contains_key(&delivery.id().as_uuid()));
         let inserted = self.insert_or_ignore(&visible, RECORDS_PER_STATEMENT).await?;
-        // Only now are they certainly committed, whatever the isolation level is.
+        // Read the records again. Only now that we hold their locks are they certain to be committed, at any isolation
+        // level.
         let locked = self.find_duplicates(&ids, ReadLock::None).await?;
         if inserted.iter().any(|&rows| rows > 0) || locked.len() < ids.len() {
             let message = "a record was deleted while its message was being claimed; run the transaction again";
@@ -144,7 +149,8 @@ impl<'t> Claimer<'t> {
         Ok(locked)
     }
 
-    /// Inserts records in statements of this size. Returns how many each has inserted, and locks the others.
+    /// Runs `INSERT IGNORE` with `size` records per statement, and returns the number of rows that each statement
+    /// inserted. Records that already exist get a shared lock.
     async fn insert_or_ignore(&mut self, deliveries: &[Delivery], size: usize) -> Result<Vec<u64>> {
         let send_mode = if self.is_caller_tx {
             self.claims.sessions.send_mode_for_caller(self.conn).await?
@@ -156,7 +162,7 @@ impl<'t> Claimer<'t> {
         Ok(send_mode.run(self.conn, inserts).await?.changed)
     }
 
-    /// Reads the records that have rejected claims, and waits until they are durable.
+    /// Reads the existing records of duplicate messages, and waits until those records are durable.
     async fn find_duplicates(&mut self, ids: &[Uuid], lock: ReadLock) -> Result<HashMap<Uuid, Processed>> {
         let found = find_records(self.conn, self.sql, self.group, ids, lock).await?;
         if !ids.iter().all(|id| self.written.contains(id)) {
@@ -174,7 +180,8 @@ impl<'t> Claimer<'t> {
             let insert = self.sql.claim_in_script(self.group, deliveries, self.clock);
             return script::try_run(self.conn, vec![insert]).await.map(drop);
         }
-        // Keep the prepared statement only for round sizes, because a server allows a limited number of them.
+        // Cache the prepared statement only for common batch sizes, because the server limits the number of prepared
+        // statements.
         let is_round = deliveries.len().is_multiple_of(10) || deliveries.len().is_power_of_two();
         let mut insert = self.sql.claim_all(self.group, deliveries, self.clock);
         let inserted = insert.build().persistent(is_round).execute(&mut *self.conn).await;

@@ -19,13 +19,13 @@ use crate::schema::fragments::{MICROSECOND, ReadLock, bind_key, keyed, query};
 use crate::transaction::unfinished::{self, RecordTimes};
 use crate::transaction::{MySqlTx, Replicas, ServerId, Sessions};
 
-/// The number of records that one statement reads without a lock, or locks by inserting them again.
+/// The number of records per statement in a non-locking read, or in an `INSERT IGNORE` that locks existing records.
 const RECORDS_PER_STATEMENT: usize = 500;
 
-/// More than the bytes that are sent along with an answer.
+/// An upper bound on the request size, in bytes, beyond the stored answer itself.
 const ANSWER_OVERHEAD: usize = 512;
 
-/// Records, and where they were read.
+/// The records that a lookup found, and the id of the server that returned them.
 #[derive(Default)]
 pub(crate) struct FoundRecords {
     pub(crate) records: HashMap<Uuid, Processed>,
@@ -48,7 +48,8 @@ impl Claims {
         })
     }
 
-    /// Begins a transaction, and claims a message in the same request. Returns whether the message is known to be new.
+    /// Begins a transaction and, if `claim` is given, claims that message in the same request. The flag is `true` if
+    /// the claim succeeded. Otherwise the caller must still claim the message.
     pub(crate) async fn begin_with(
         &self,
         idle_limit: Option<Duration>,
@@ -66,7 +67,8 @@ impl Claims {
                 Ok((tx, is_new))
             };
             match begin.await {
-                // The claim may have failed. In this case, the inbox gets the error when it claims the message again.
+                // The error may have come from the claim. Fall back to a plain begin, so that the inbox gets the error
+                // when it claims the message separately.
                 Err(error) if error::is_from_server(&error) => {}
                 result => return result,
             }
@@ -101,8 +103,8 @@ impl Claims {
         }
     }
 
-    /// Returns the statements that insert a record, and its witness if it needs one. If they succeed, call
-    /// [`track_new_claim`].
+    /// Returns the SQL that inserts a record and, unless the transaction uses XA, its witness (a marker row that
+    /// detects an early commit). Call [`track_new_claim`] if the SQL succeeds.
     fn script(&self, tx: &MySqlTx, group: &ConsumerGroup, delivery: Delivery) -> Result<String> {
         let claim = self.sql.claim_in_script(group, &[delivery], tx.clock());
         let Some(markers) = &tx.markers else { return Ok(claim) };
@@ -153,7 +155,8 @@ impl Claims {
         Ok(found.records)
     }
 
-    /// Erases what the guard has left of messages whose handlers have committed too early, but have succeeded.
+    /// Removes the early-commit markers of messages whose handlers succeeded even though the transaction was committed
+    /// early, so that the messages no longer count as unfinished or dead.
     pub(crate) async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
         let mut tx = self.sessions.begin_internal().await?;
         let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
@@ -214,7 +217,8 @@ fn track_new_claim(tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) 
     tx.track_written(group, [delivery.id().as_uuid()]);
 }
 
-/// Remembers which witnesses may no longer be needed when `tx` has parked these messages.
+/// Records the timestamps of the unfinished duplicates in `claims`. If `tx` later parks those messages, it uses the
+/// timestamps to find and prune their witnesses (early-commit marker rows).
 fn track_unfinished(tx: &mut MySqlTx, claims: &[Claim]) {
     let records = claims.iter().filter_map(|claim| match claim {
         Claim::Duplicate(processed) => Some(processed),

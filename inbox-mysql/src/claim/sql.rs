@@ -1,4 +1,4 @@
-//! Statements for records.
+//! SQL for the records table.
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Delivery};
@@ -16,7 +16,7 @@ pub(crate) struct RecordSql {
     pub(crate) witnesses: WitnessSql,
     table: String,
     into: String,
-    /// Selects the pending message of the record `r`.
+    /// A correlated subquery that selects the pending message for the record aliased `r`.
     pending_row: String,
     claim: SqlStr,
     pub(crate) write_answer: SqlStr,
@@ -62,13 +62,14 @@ impl RecordSql {
         insert
     }
 
-    /// Like [`claim_all`](Self::claim_all), but with the values in the statement, so that it can share a request.
+    /// Like [`claim_all`](Self::claim_all), but inlines the values so that the statement can share a request with
+    /// others.
     pub(crate) fn claim_in_script(&self, group: &ConsumerGroup, batch: &[Delivery], clock: Clock) -> String {
         format!("INSERT {} VALUES {}", self.into, rows(group, batch, clock))
     }
 
-    /// Two statements, of which the second claims the message unless the query `obstacle` finds a row. As a part of the
-    /// `INSERT`, that query would take locks.
+    /// Returns two statements that claim the message unless the `obstacle` query finds a row. The query runs separately
+    /// because it would take locks as a subquery of the `INSERT`.
     pub(crate) fn claim_unless(&self, obstacle: &str, group: &ConsumerGroup, delivery: Delivery) -> String {
         format!(
             "SELECT EXISTS ({obstacle}) INTO @inbox_found; INSERT {} SELECT {} FROM DUAL WHERE @inbox_found = 0",
@@ -77,15 +78,18 @@ impl RecordSql {
         )
     }
 
-    /// Claims after which the server continues with the next statement, even if a message is a duplicate.
+    /// Claims messages with `INSERT IGNORE`, so that a duplicate does not abort the remaining statements of the
+    /// request.
     pub(crate) fn claim_or_ignore(&self, group: &ConsumerGroup, batch: &[Delivery], clock: Clock) -> String {
         format!("INSERT IGNORE {} VALUES {}", self.into, rows(group, batch, clock))
     }
 
-    /// The column of [`find`](Self::find) that follows the id, the time, the fingerprint and the primary.
+    /// The index of the "has a witness" column in the result of [`find`](Self::find), after the id, time, fingerprint
+    /// and server id.
     pub(super) const HAS_WITNESS: usize = 4;
 
-    /// Selects records, and whether a witness has their time. The lock is only for the records.
+    /// Selects records, each with a flag for whether a committed witness (an early-commit marker row) has the same
+    /// timestamp. `lock` applies to the records only.
     pub(crate) fn find(&self, group: &ConsumerGroup, ids: &[Uuid], lock: ReadLock) -> String {
         let (index, condition) = match ids {
             [id] => ("", is_message(group, *id)),
@@ -109,7 +113,8 @@ impl RecordSql {
         )
     }
 
-    /// Gives a record another time than its witness has.
+    /// Advances a record's timestamp by one millisecond. The record then no longer matches its witness (early-commit
+    /// marker row), so the message stops counting as unfinished.
     pub(crate) fn advance_time(&self, group: &ConsumerGroup, id: Uuid) -> String {
         format!(
             "UPDATE {} FORCE INDEX (PRIMARY) SET processed_at = processed_at + INTERVAL 1000 MICROSECOND WHERE {}",
@@ -118,7 +123,8 @@ impl RecordSql {
         )
     }
 
-    /// Deletes a record, unless its message is pending: a redelivery would then be new.
+    /// Deletes a record unless its message is pending. Without the record, a redelivery of the pending message would be
+    /// claimed as new.
     pub(crate) fn delete(&self, group: &ConsumerGroup, id: Uuid) -> String {
         format!(
             "DELETE r FROM {} r FORCE INDEX (PRIMARY) WHERE {} AND NOT EXISTS ({})",

@@ -1,8 +1,9 @@
-//! Lets the server end a transaction whose client is frozen or cut off.
+//! Sets idle timeouts, so that the server aborts a transaction whose client has frozen or lost its network.
 
 use std::time::Duration;
 
-/// In a transaction, MariaDB prefers each of the others to the first, unless it is 0.
+/// The session variables that limit how long a connection may be idle. Inside a transaction, MariaDB lets each `idle_*`
+/// variable override `wait_timeout`, unless that variable is 0.
 pub(crate) const VARIABLES: [&str; 4] = [
     "wait_timeout",
     "idle_transaction_timeout",
@@ -10,12 +11,13 @@ pub(crate) const VARIABLES: [&str; 4] = [
     "idle_write_transaction_timeout",
 ];
 
-/// Which of the [`VARIABLES`] the server has, and are not 0.
+/// One flag for each of the [`VARIABLES`], set if the server has that variable and its value is not 0.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct IdleVariables(pub(crate) [bool; VARIABLES.len()]);
 
 impl IdleVariables {
-    /// Returns further assignments for a `SET`, which lower each variable to `limit`, rounded up to seconds.
+    /// Returns assignments to append to a `SET` statement. They save each timeout in a user variable, then lower it to
+    /// at most `limit`, rounded up to whole seconds.
     pub(crate) fn lower_to(self, limit: Duration) -> String {
         let seconds = u32::try_from(limit.as_millis().div_ceil(1_000))
             .unwrap_or(u32::MAX)

@@ -1,4 +1,4 @@
-//! The application's pool, and spare connections for work that cannot wait for it.
+//! The application's connection pool, plus a few spare connections for urgent work that cannot wait for that pool.
 
 mod idle;
 pub(crate) mod script;
@@ -15,25 +15,27 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::is_connection_limit;
 
-/// One each for renewing leases, stopping a statement, and waiting for replicas.
+/// The size of the spare pool: one connection each for renewing leases, killing a statement, and waiting for replicas.
 const MAX_SPARES: u32 = 3;
 
 const SPARE_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// How long urgent work waits for a pool that seems to have room.
+/// How long urgent work waits for the main pool before it also tries the spare pool. Applies only if the main pool has
+/// an idle connection or can still grow.
 const POOL_HEAD_START: Duration = Duration::from_millis(100);
 
-/// How often urgent work looks whether a spare connection is back. A pool of sqlx cannot wait without opening another.
+/// How often to poll for a spare connection to become idle. We poll because `Pool::acquire` would try to open another
+/// connection instead of just waiting.
 const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The pools that stores use.
+/// Registry of the pools in use, so that stores on the same pool can share spare connections.
 static IN_USE: Mutex<Vec<Weak<Connections>>> = Mutex::new(Vec::new());
 
-/// What urgent work does if there is no spare connection, and the server's limit allows none.
+/// What urgent work does if no spare connection exists and the server's connection limit prevents opening one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AtLimit {
     WaitForPool,
-    /// For callers that may hold all connections of the pool themselves.
+    /// Return the error. For callers that may hold every pooled connection themselves, and so would wait in vain.
     Fail,
 }
 
@@ -43,11 +45,11 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    /// All stores on one pool share its spare connections.
+    /// Returns the shared instance for `pool`, so that all stores on one pool use the same spare connections.
     pub(crate) fn for_pool(pool: &MySqlPool) -> Arc<Self> {
         let mut in_use = IN_USE.lock();
         in_use.retain(|known| known.strong_count() > 0);
-        // The clones of a pool share their options.
+        // Clones of a pool share one options struct, so its address identifies the pool.
         let is_same = |known: &Arc<Self>| std::ptr::eq(known.pool.options(), pool.options());
         if let Some(known) = in_use.iter().filter_map(Weak::upgrade).find(is_same) {
             return known;
@@ -60,7 +62,7 @@ impl Connections {
         new
     }
 
-    /// Returns a connection, even if handlers occupy the whole pool.
+    /// Returns a connection even if handlers have exhausted the main pool, by racing it against the spare pool.
     pub(crate) async fn acquire_urgently(&self, at_limit: AtLimit) -> sqlx::Result<PoolConnection<MySql>> {
         let mut pooled = pin!(acquire_detached(&self.pool));
         let spare = async {
@@ -78,13 +80,14 @@ impl Connections {
             result = spare => match result {
                 Ok(spare) => Ok(spare),
                 Err(error) if is_connection_limit(&error) && at_limit == AtLimit::Fail => Err(error),
-                // The pool may still get a connection back.
+                // No spare is available, but a connection may still be returned to the main pool.
                 Err(_) => pooled.await,
             },
         }
     }
 
-    /// Waits for a spare connection that exists, if the server allows no further one.
+    /// Acquires a spare connection. If the server's connection limit prevents opening a new one, waits for an existing
+    /// spare to become idle.
     async fn acquire_spare(&self) -> sqlx::Result<PoolConnection<MySql>> {
         let spares = self.spares();
         let acquire = async {
@@ -109,7 +112,7 @@ impl Connections {
     fn spares(&self) -> &MySqlPool {
         let connect_options = (*self.pool.connect_options()).clone();
         let spares = self.spares.get_or_init(|| {
-            // The options include the application's hooks.
+            // Clone the main pool's options, so that the application's hooks also run on spare connections.
             self.pool
                 .options()
                 .clone()
@@ -118,13 +121,14 @@ impl Connections {
                 .idle_timeout(SPARE_IDLE_TIMEOUT)
                 .connect_lazy_with(connect_options.clone())
         });
-        // The application may have changed the password since then.
+        // The application may have changed the password since the spare pool was created.
         spares.set_connect_options(connect_options);
         spares
     }
 }
 
-/// Continues if the caller stops waiting. Otherwise, the pool would close the connection that it is testing or opening.
+/// Acquires a connection in a spawned task, which keeps running if the caller is cancelled. Cancelling `Pool::acquire`
+/// would close the connection that the pool is testing or opening.
 async fn acquire_detached(pool: &MySqlPool) -> sqlx::Result<PoolConnection<MySql>> {
     let acquired = tokio::spawn(pool.acquire()).await;
     acquired.unwrap_or(Err(sqlx::Error::WorkerCrashed))

@@ -8,26 +8,26 @@ use sqlx::{AssertSqlSafe, Decode, Either, FromRow, MySql, MySqlConnection, Row, 
 
 use crate::error;
 
-/// The size in bytes after which further statements take another round trip. It is far below the default
+/// Once a request reaches this many bytes, further statements go into a new request. The value is far below the default
 /// `max_allowed_packet`.
 pub(crate) const REQUEST_SIZE: usize = 256 * 1024;
 
-/// What the server has replied to some statements.
+/// The server's replies to a sequence of statements.
 #[derive(Default)]
 pub(crate) struct Replies {
     /// The rows of all statements.
     pub(crate) rows: Vec<MySqlRow>,
-    /// The number of changed rows, for each statement that has succeeded.
+    /// The affected row count of each statement that succeeded.
     pub(crate) changed: Vec<u64>,
 }
 
 impl Replies {
-    /// Runs statements that are separated by semicolons, and adds their replies. The server stops at the first error.
+    /// Runs semicolon-separated statements and appends their replies to `self`. The server stops at the first error.
     pub(crate) async fn collect(&mut self, conn: &mut MySqlConnection, sql: String) -> sqlx::Result<()> {
         self.collect_until(conn, sql, usize::MAX).await
     }
 
-    /// Like [`collect`](Self::collect), but stops reading when it has the replies of this many statements.
+    /// Like [`collect`](Self::collect), but stops reading once `self` holds the replies to `count` statements.
     pub(crate) async fn collect_until(
         &mut self,
         conn: &mut MySqlConnection,
@@ -52,12 +52,12 @@ impl Replies {
     }
 }
 
-/// Runs statements in their order. Takes no round trip if there are none.
+/// Runs statements in order, in as few requests as possible. An empty list costs no round trip.
 pub(crate) async fn run(conn: &mut MySqlConnection, statements: Vec<String>) -> Result<Replies> {
     SendMode::Pipelined.run(conn, statements).await
 }
 
-/// Like [`run`], for callers that look at the driver's error.
+/// Like [`run`], but returns the raw sqlx error for the caller to inspect.
 pub(crate) async fn try_run(conn: &mut MySqlConnection, statements: Vec<String>) -> sqlx::Result<Replies> {
     send(conn, requests(statements)).await
 }
@@ -74,16 +74,16 @@ pub(crate) async fn rows_of_each<const N: usize>(
             rows.push(row);
         }
     }
-    // The driver notes the end of the request only when it is asked for more.
+    // Read the stream to its end, or sqlx does not register that the request has finished.
     while replies.try_next().await?.is_some() {}
     Ok(results)
 }
 
-/// Whether statements that write may share a request.
+/// Whether several write statements may be sent in one request. This is unsafe on Galera while autocommit is on.
 ///
-/// If another node of Galera aborts a transaction between two statements of a request, the server runs the remaining ones,
-/// and reports the abort instead of the last reply. But a statement that runs with autocommit is stored by itself, and makes
-/// the server forget the abort. Only a `SELECT` does not.
+/// If another Galera node aborts a transaction between two statements of a request, the server still runs the remaining
+/// statements, and reports the abort in place of the last reply. With autocommit on, however, each remaining statement
+/// commits by itself and makes the server forget the abort. Only a `SELECT` is harmless.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SendMode {
     Pipelined,
@@ -91,7 +91,7 @@ pub(crate) enum SendMode {
 }
 
 impl SendMode {
-    /// Runs statements in their order.
+    /// Runs statements in order, either pipelined or with one request each.
     pub(crate) async fn run(self, conn: &mut MySqlConnection, statements: Vec<String>) -> Result<Replies> {
         let requests = match self {
             Self::Pipelined => requests(statements),
@@ -113,12 +113,13 @@ async fn send(conn: &mut MySqlConnection, requests: Vec<String>) -> sqlx::Result
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Prepared,
-    /// As literals. This is for calls that applications can cancel before they use the connection again. If sqlx is cancelled
-    /// while it prepares a statement, it misreads the reply later, and the connection hangs.
+    /// Values are inlined as literals. Used for calls that an application may cancel and then keep using the
+    /// connection: if sqlx is cancelled while preparing a statement, it later misreads the reply and the connection
+    /// hangs.
     Text,
 }
 
-/// Joins statements to as few requests as the server accepts.
+/// Joins statements into as few requests as possible, starting a new request after [`REQUEST_SIZE`] bytes.
 pub(crate) fn requests(statements: Vec<String>) -> Vec<String> {
     let mut requests: Vec<String> = Vec::new();
     for statement in statements {
@@ -130,7 +131,7 @@ pub(crate) fn requests(statements: Vec<String>) -> Vec<String> {
     requests
 }
 
-/// Returns `false` if an `INSERT` has failed because one of its rows exists.
+/// Maps the result of an `INSERT` to `true` on success and `false` on a duplicate key error.
 pub(crate) fn is_inserted<T>(result: sqlx::Result<T>) -> Result<bool> {
     match result {
         Ok(_) => Ok(true),
@@ -139,14 +140,15 @@ pub(crate) fn is_inserted<T>(result: sqlx::Result<T>) -> Result<bool> {
     }
 }
 
-/// Returns the size in bytes of the largest request. After a larger one, the server closes the connection, which looks
-/// like an outage.
+/// Returns the maximum request size in bytes. The server closes the connection on a larger request, which would be
+/// mistaken for an outage.
 pub(crate) async fn max_allowed_packet(conn: &mut MySqlConnection) -> Result<usize> {
     let replies = run(conn, vec!["SELECT @@max_allowed_packet".into()]).await?;
     Ok(parse::<u32>(&replies.rows[0], 0)? as usize)
 }
 
-/// Fails if a request with `size` bytes is too large. Takes a round trip only for large ones.
+/// Fails if a request of `size` bytes would exceed `max_allowed_packet`. Queries the server only if `size` is above
+/// [`REQUEST_SIZE`].
 pub(crate) async fn check_size(conn: &mut MySqlConnection, what: &str, size: usize) -> Result<()> {
     if size > REQUEST_SIZE {
         let limit = max_allowed_packet(conn).await?;
@@ -167,7 +169,8 @@ pub(crate) fn get<'r, T: Decode<'r, MySql> + Type<MySql>>(row: &'r MySqlRow, col
     row.try_get(column).map_err(error::of_statement)
 }
 
-/// Reads a column of a statement that was not prepared, if its type differs between MySQL and MariaDB.
+/// Reads a column without sqlx's type check, for unprepared statements whose column type differs between MySQL and
+/// MariaDB.
 pub(crate) fn parse<'r, T: Decode<'r, MySql>>(row: &'r MySqlRow, column: usize) -> Result<T> {
     row.try_get_unchecked(column).map_err(error::of_statement)
 }

@@ -1,4 +1,4 @@
-//! Finds out what kind of server the store is connected to.
+//! Detects the server's type, replication mode and capabilities.
 
 use std::collections::HashMap;
 
@@ -8,7 +8,8 @@ use sqlx::{MySqlConnection, Row, raw_sql};
 use super::idle::{self, IdleVariables};
 use crate::error;
 
-/// Unlike `SELECT @@name`, this statement does not fail if the server lacks a variable.
+/// Reads the server settings that the store depends on. Unlike `SELECT @@name`, `SHOW VARIABLES` does not fail if a
+/// variable does not exist.
 pub(crate) const SETTINGS: &str = "\
 SHOW VARIABLES WHERE variable_name LIKE 'rpl_semi_sync%' OR variable_name IN (
     'innodb_flush_log_at_trx_commit', 'version', 'log_bin', 'sync_binlog', 'group_replication_group_name',
@@ -19,10 +20,10 @@ pub(crate) const STATUS: &str = "\
 SHOW GLOBAL STATUS WHERE variable_name LIKE 'Rpl_semi_sync%'
     OR variable_name IN ('wsrep_cluster_size', 'Slaves_connected')";
 
-/// The column with the value, in the reply to `SHOW VARIABLES` or `SHOW STATUS`.
+/// The index of the value column in the result of `SHOW VARIABLES` or `SHOW STATUS`.
 pub(crate) const VALUE: usize = 1;
 
-/// Variables of the server, by their names in lower case.
+/// Server variables, keyed by lowercase name.
 pub(crate) struct Variables(HashMap<String, String>);
 
 impl Variables {
@@ -40,7 +41,7 @@ impl Variables {
         Ok(Self(variables))
     }
 
-    /// Returns a value, which is empty if the server has no such variable.
+    /// Returns a variable's value, or an empty string if the server has no such variable.
     pub(crate) fn get(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
     }
@@ -65,7 +66,7 @@ impl Variables {
         }
     }
 
-    /// If commits wait for a replica, returns the prefix of the variables for that, which depends on the server.
+    /// If semi-synchronous replication is enabled, returns the prefix of its variables, which varies by server.
     pub(crate) fn semi_sync(&self) -> Option<&'static str> {
         ["rpl_semi_sync_master", "rpl_semi_sync_source"]
             .into_iter()
@@ -84,22 +85,24 @@ pub(crate) enum Replication {
 }
 
 impl Replication {
-    /// Returns whether an administrator can change this without a restart.
+    /// Returns whether an administrator can change the replication mode without restarting the server.
     pub(crate) const fn can_change(self) -> bool {
         matches!(self, Self::Async | Self::SemiSync)
     }
 }
 
-/// What a transaction must know about the server before it begins.
+/// The server capabilities that determine how the store begins and ends a transaction.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Features {
     pub(crate) replication: Replication,
-    /// Some versions of Galera refuse `GET_LOCK`.
+    /// Whether `GET_LOCK` works. Some Galera versions reject it.
     pub(crate) has_named_locks: bool,
-    /// Whether transactions begin with `XA START`. The server then refuses all statements that would end them early.
+    /// Whether transactions begin with `XA START`, which makes the server reject any statement that would end them
+    /// early.
     ///
-    /// This is only harmless on MariaDB without a binary log. With one, a crash leaves such transactions prepared, with
-    /// their locks, until an administrator ends them. MySQL refuses temporary tables in them, and Galera has none.
+    /// XA is only safe on MariaDB without a binary log. With a binary log, a crash leaves XA transactions prepared and
+    /// holding their locks until an administrator resolves them. MySQL rejects temporary tables in XA transactions, and
+    /// Galera does not support XA.
     pub(crate) uses_xa: bool,
     /// Whether `innodb_lock_wait_timeout` can be 0. MySQL waits for at least a second.
     pub(crate) can_write_without_waiting: bool,

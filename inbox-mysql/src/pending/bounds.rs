@@ -1,10 +1,12 @@
-//! [`Bounds`]: where the search for due messages begins while a backup or a report holds a snapshot. No I/O.
+//! Chooses where the search for due messages starts while a backup or report holds a long-lived snapshot. Does no I/O.
 //!
-//! The server then keeps the index entries of deleted rows, and a search from the start passes them again each time. If that
-//! has become slow, searches begin at the first due message that the last one has found.
+//! While a snapshot is open, InnoDB cannot purge the index entries of deleted rows, so every *full search* (one from
+//! the start of the index) has to skip them again. Once that becomes slow, searches start at a lower bound: the first
+//! due message that the previous search found.
 //!
-//! A late commit can put a message before that. So a search from the start follows every few seconds. Bounds only decide when a
-//! message is found. Its key's queue is always read from the start, so the order does not depend on them.
+//! A transaction that commits late can insert a message before the bound, so we still run a full search every few
+//! seconds. Bounds only affect when a message is found, never the order, because an ordering key's queue is always read
+//! from the start.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -14,20 +16,23 @@ use parking_lot::Mutex;
 
 use super::row::Entry;
 
-/// A search from the start is slow if it takes this much longer than a round trip.
+/// A search from the start of the index counts as slow if it takes at least this much longer than a round trip.
 const SLOW_DELAY: Duration = Duration::from_millis(3);
 
-/// So many in a row must be slow, because a busy machine delays single ones too.
+/// The number of consecutive slow searches after which we start using bounds. One is not enough, because a busy machine
+/// also causes occasional slow searches.
 const SLOW_SEARCHES: usize = 8;
 
-/// Searches from the start get one part in so many of the time, but are at most `MAX_INTERVAL` apart.
+/// While bounds are in use, the interval between full index searches is this multiple of the last one's delay, up to
+/// `MAX_INTERVAL`. This limits the share of time spent on them.
 const INTERVAL_PER_DELAY: u32 = 30;
 const MAX_INTERVAL: Duration = Duration::from_secs(4);
 
-/// Most transactions commit within this many microseconds after their enqueue.
+/// How far a bound must stay behind the current time, in microseconds. Most transactions commit within this long after
+/// enqueuing a message, so their messages do not land before the bound.
 const COMMIT_MARGIN: i64 = 1_000_000;
 
-/// The earliest due times, in microseconds since 1970.
+/// The due time at which a search starts for each message state, in microseconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Bounds {
     pub(crate) running: i64,
@@ -35,7 +40,8 @@ pub(crate) struct Bounds {
 }
 
 impl Bounds {
-    /// Returns the bounds after a search that has found the first `due` message of each state at the time `now`.
+    /// Computes the next bounds from a search that ran at `now`. `due` holds the first due message that the search
+    /// found in each state.
     pub(crate) fn after(due: &[Entry], now: i64) -> Self {
         let first = |state| {
             let firsts = due.iter().filter(|entry| entry.state == state && !entry.is_behind);
@@ -55,27 +61,28 @@ pub(crate) struct BoundsTracker(Mutex<HashMap<ConsumerGroup, GroupState>>);
 
 #[derive(Default)]
 struct GroupState {
-    /// How much longer than a round trip the last searches from the start have taken.
+    /// How much longer than a round trip each recent full search took, newest first.
     delays: VecDeque<Duration>,
-    /// With the time of the next search from the start.
+    /// The current bounds, and the time at which they expire and the next full search is due.
     bounds: Option<(Bounds, Instant)>,
 }
 
 impl BoundsTracker {
-    /// Returns `None` if the next search begins at the start.
+    /// Returns the bounds for the group's next search, or `None` if it must search from the start of the index.
     pub(crate) fn bounds(&self, group: &ConsumerGroup, now: Instant) -> Option<Bounds> {
         let (bounds, until) = self.0.lock().get(group)?.bounds?;
         (now < until).then_some(bounds)
     }
 
-    /// Notes the result of a search within the bounds.
+    /// Updates the group's bounds with the result of a bounded search.
     pub(crate) fn advance(&self, group: &ConsumerGroup, found: Bounds) {
         if let Some((bounds, _)) = self.0.lock().get_mut(group).and_then(|group| group.bounds.as_mut()) {
             *bounds = found;
         }
     }
 
-    /// Notes the result of a search from the start, and how much longer than a round trip it has taken.
+    /// Records the result of a full search, which took `delay` longer than a round trip. Enables bounds if enough
+    /// consecutive searches were slow, and disables them otherwise.
     pub(crate) fn restart(&self, group: &ConsumerGroup, found: Bounds, delay: Duration, now: Instant) {
         let mut groups = self.0.lock();
         let GroupState { delays, bounds } = groups.entry(group.clone()).or_default();

@@ -1,4 +1,5 @@
-//! Makes postponed messages due. They keep waiting, so their [queues](super::ordering) stay as they are.
+//! Makes postponed messages due immediately. They stay in the `waiting` state, so the [ordering-key
+//! queues](super::ordering) need no update.
 
 use std::time::SystemTime;
 

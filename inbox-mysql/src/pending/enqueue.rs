@@ -1,10 +1,11 @@
-//! Enqueues messages. This happens between the application's statements, so it cannot rely on the current database.
+//! Enqueues messages in the application's transaction. The application may have sent `USE`, so all table names are
+//! qualified.
 //!
-//! A handler's transaction locks the record of the message that it has settled, and a claim would wait for that. So
-//! running messages are found by a read without a lock, and are not claimed. Only committed messages are taken, so this is
-//! right even in a transaction that reads uncommitted rows.
+//! A handler that is processing a pending message holds a lock on its record, and claiming the same id would block on
+//! that lock. We therefore find running messages with a non-locking read, and treat them as duplicates without claiming
+//! them. This is correct even at READ UNCOMMITTED, because only a committed message can be dequeued.
 //!
-//! Applications can cancel an enqueue, so it prepares no statement: see `Protocol::Text`.
+//! An application may cancel an enqueue, so this module prepares no statements (see `Protocol::Text`).
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -25,17 +26,18 @@ use crate::schema::fragments::{MAX_IN_LIST, ReadLock};
 /// The number of messages that one statement claims.
 const CLAIMS_PER_STATEMENT: usize = 1_000;
 
-/// The records that were there before, by message id.
+/// The records that already existed before the enqueue, by message id.
 type Duplicates = HashMap<Uuid, Processed>;
 
-/// Statements that name the database, because they can run after a handler's `USE`.
+/// Statements with database-qualified table names, which still work after a handler has sent `USE`.
 pub(super) struct QualifiedSql {
     records: RecordSql,
     pub(super) pending: Statements,
 }
 
 impl PendingMessages {
-    /// Notes in `enqueues` whether a record may lack its message.
+    /// Claims the messages and inserts a pending row for each new one. `enqueues` tracks the window in which a record
+    /// exists without its row, so that the transaction cannot commit after an interruption.
     pub(crate) async fn enqueue(
         &self,
         conn: &mut MySqlConnection,
@@ -67,7 +69,8 @@ impl PendingMessages {
         rows.retain(|row| record_of(row.pending).is_none());
         let inserted = inserts.insert_new(conn, &mut rows).await?;
         for row in &rows[inserted..] {
-            // A row without a record is a lease, which may have expired. It is in no queue.
+            // The message had no record but may have a pending row. Such a row is a lease, possibly expired. Leases
+            // belong to no ordering-key queue, so replacing one needs no queue update.
             if !inserts.replace(conn, row).await? {
                 return Err(Error::not_enqueued(&row.pending.key()));
             }
@@ -101,7 +104,8 @@ impl PendingMessages {
         }
     }
 
-    /// Claims the messages that are not running.
+    /// Claims the messages and returns the duplicates. Running messages count as duplicates without a claim, which
+    /// would block on their handlers' locks.
     async fn claim_many(
         &self,
         conn: &mut MySqlConnection,
@@ -125,8 +129,11 @@ impl PendingMessages {
         Ok(found.records)
     }
 
-    /// Needs another connection only if the store has had no transaction yet, and `conn` is not in the URL's database. The
-    /// `USE` may then be the application's, or that of a hook of the pool.
+    /// Returns the statements with database-qualified table names, and detects the pool's database on first use.
+    ///
+    /// Detection needs a second connection only if the store has not begun a transaction yet and `conn` is not in the
+    /// database named by the URL. In that case, we cannot tell whether the `USE` came from the application or from a
+    /// pool hook.
     pub(super) async fn qualified_statements(&self, conn: &mut MySqlConnection) -> Result<&QualifiedSql> {
         if self.sessions.database().is_err()
             && let Some(expected) = self.sessions.connections.pool.connect_options().get_database()
@@ -148,7 +155,7 @@ impl PendingMessages {
 const fn duplicate(delivery: Delivery, claim: &Claim) -> Option<(Uuid, Processed)> {
     match *claim {
         Claim::Duplicate(record) => Some((delivery.id().as_uuid(), record)),
-        // A claim waits for other transactions, so nothing is in flight.
+        // `InFlight` cannot occur here, because a MySQL claim blocks until the competing transaction ends.
         Claim::New | Claim::InFlight(_) => None,
     }
 }

@@ -15,25 +15,26 @@ use crate::schema::fragments::{EPOCH, MySqlQuery, NOW, bind_key, literal, ticks}
 
 const ROWS_PER_INSERT: usize = 500;
 
-/// A request is copied several times on its way to the server, which may accept up to a gigabyte.
+/// The size limit for a multi-row `INSERT`. The server may accept up to a gigabyte, but a request is copied several
+/// times on its way there.
 const BYTES_PER_INSERT: usize = 4 << 20;
 
-/// More than the bytes that a row needs for its id, group, numbers and lengths.
+/// An upper bound on the bytes that a row needs for its id, group, numeric columns and length prefixes.
 const ROW_OVERHEAD: usize = 512;
 
-/// More than the bytes of a statement without its rows.
+/// An upper bound on the size of an `INSERT` statement without its rows, in bytes.
 const STATEMENT_OVERHEAD: usize = 1_024;
 
-/// How to insert some rows.
+/// Inserts pending rows, and splits them into requests that fit the server's packet limit.
 pub(super) struct Inserts<'s> {
     sql: &'s Statements,
     protocol: Protocol,
-    /// The bytes of a request that are left for rows.
+    /// The number of bytes in a request that are available for rows.
     row_budget: usize,
 }
 
 impl<'s> Inserts<'s> {
-    /// Fails if one of the rows is larger than `limit`, the size of the largest request.
+    /// Fails if any row is larger than `limit`, the maximum request size in bytes.
     pub(super) fn new(sql: &'s Statements, protocol: Protocol, limit: usize, rows: &[NewRow]) -> Result<Self> {
         match rows.iter().map(NewRow::size).max() {
             Some(largest) if largest > limit => Err(error::too_large("the message", largest, limit)),
@@ -45,7 +46,7 @@ impl<'s> Inserts<'s> {
         }
     }
 
-    /// Like [`new`](Self::new), for [`Protocol::Text`]. Asks the server for its limit only if the rows are large.
+    /// Like [`new`](Self::new), for [`Protocol::Text`]. Queries `max_allowed_packet` only if the rows are large.
     pub(super) async fn as_text(conn: &mut MySqlConnection, sql: &'s Statements, rows: &[NewRow<'_>]) -> Result<Self> {
         let sizes = rows.iter().map(|row| row.size_in(Protocol::Text));
         let limit = match sizes.fold(0, usize::saturating_add) {
@@ -55,8 +56,10 @@ impl<'s> Inserts<'s> {
         Self::new(sql, Protocol::Text, limit, rows)
     }
 
-    /// Inserts rows, up to the first request in which a message has a row already. Returns how many it has inserted. Marks
-    /// those that are behind a waiting one among them.
+    /// Inserts rows in order, and stops at the first request that hits a duplicate key. Returns the number of rows
+    /// inserted.
+    ///
+    /// Sets `is_behind` on each waiting row that follows another waiting row with the same ordering key in `rows`.
     pub(super) async fn insert_new(&self, conn: &mut MySqlConnection, rows: &mut [NewRow<'_>]) -> Result<usize> {
         let mut seen_keys = HashSet::new();
         for row in rows.iter_mut().filter(|row| row.state == PendingState::Waiting) {
@@ -70,14 +73,15 @@ impl<'s> Inserts<'s> {
             }
             inserted += request.len();
         }
-        // The guards of the others may not be stored.
+        // Clear `is_behind` on the rows that were not inserted, because the rows ahead of them may never be stored.
         for row in &mut rows[inserted..] {
             row.is_behind = false;
         }
         Ok(inserted)
     }
 
-    /// Inserts a row in place of the message's old one, if there is any. Returns `false` if someone holds a lease on it.
+    /// Inserts a row, replacing the message's existing row if there is one. Returns `false` if someone else holds a
+    /// lease on the existing row.
     pub(super) async fn replace(&self, conn: &mut MySqlConnection, row: &NewRow<'_>) -> Result<bool> {
         let PendingMessage { group, message, .. } = row.pending;
         let delete_replaceable = self.sql.delete_replaceable(group, message.id.as_uuid(), message.token);
@@ -85,7 +89,7 @@ impl<'s> Inserts<'s> {
         self.insert(conn, std::slice::from_ref(row)).await
     }
 
-    /// Returns the first rows that fit into a request, and at least one.
+    /// Returns the longest prefix of `rows` that fits in one request, but always at least one row.
     fn next_request<'r, 'm>(&self, rows: &'r [NewRow<'m>]) -> &'r [NewRow<'m>] {
         let mut size = 0_usize;
         let fitting = rows.iter().take(ROWS_PER_INSERT).take_while(|row| {
@@ -99,7 +103,8 @@ impl<'s> Inserts<'s> {
     async fn insert(&self, conn: &mut MySqlConnection, rows: &[NewRow<'_>]) -> Result<bool> {
         match (self.protocol, rows) {
             (Protocol::Prepared, _) => {
-                // A server allows a limited number of prepared statements, so keep only the usual one.
+                // Cache only the common single-row statement, because the server limits the number of prepared
+                // statements.
                 let query = sqlx::query(AssertSqlSafe(self.sql.park(rows.len()))).persistent(rows.len() == 1);
                 let query = rows.iter().fold(query, |query, row| row.bind(query));
                 script::is_inserted(query.execute(conn).await)
@@ -115,7 +120,7 @@ impl<'s> Inserts<'s> {
         }
     }
 
-    /// Inserts a row whose literals are too long for a request, by collecting its contents in variables.
+    /// Inserts a row whose hex literals do not fit in one request, by first assembling its values in user variables.
     async fn insert_in_parts(&self, conn: &mut MySqlConnection, row: &NewRow<'_>) -> Result<bool> {
         let variables: [String; 6] = std::array::from_fn(|column| format!("@inbox_content_{column}"));
         let clear = variables.each_ref().map(|variable| format!("{variable} = x''"));
@@ -128,7 +133,7 @@ impl<'s> Inserts<'s> {
         SendMode::OneByOne.run(conn, collect).await?;
         let insert = self.sql.insert(&[row.in_script(&variables)]);
         let is_inserted = script::is_inserted(script::try_run(conn, vec![insert]).await)?;
-        // Otherwise, the connection would keep their memory.
+        // Clear the variables, or the server would hold their memory for the life of the connection.
         script::run(conn, vec![clear]).await?;
         Ok(is_inserted)
     }
@@ -136,7 +141,7 @@ impl<'s> Inserts<'s> {
 
 pub(super) struct NewRow<'m> {
     pub(super) pending: &'m PendingMessage,
-    /// As it is stored.
+    /// The value for the `state` column. A dead letter that blocks its ordering key is stored as waiting or running.
     state: PendingState,
     token: i64,
     /// `None` for a dead letter.
@@ -170,7 +175,7 @@ impl<'m> NewRow<'m> {
         self.ordering_key.as_deref().map(str::as_bytes)
     }
 
-    /// Returns the last columns.
+    /// Returns the variable-length values that make up the last six columns of the `INSERT`.
     fn contents(&self) -> [&[u8]; 6] {
         let message = &self.pending.message;
         [
@@ -183,13 +188,14 @@ impl<'m> NewRow<'m> {
         ]
     }
 
-    /// Returns an upper limit for the row's bytes in a request.
+    /// Returns an upper bound on the row's size in a prepared statement's request, in bytes.
     fn size(&self) -> usize {
         let values = self.contents().into_iter().chain(self.ordering_key());
         ROW_OVERHEAD + values.map(<[u8]>::len).sum::<usize>()
     }
 
-    /// Returns the same for a request with this protocol. A literal has two digits per byte.
+    /// Returns an upper bound on the row's size in a request that uses `protocol`. Hex literals take two digits per
+    /// byte.
     fn size_in(&self, protocol: Protocol) -> usize {
         match protocol {
             Protocol::Prepared => self.size(),
@@ -197,7 +203,8 @@ impl<'m> NewRow<'m> {
         }
     }
 
-    /// Returns the row's values for a statement. `contents` are literals or variables for the last columns.
+    /// Returns the row as a `VALUES` tuple of literals. `contents` holds the literals or user variables for the last
+    /// six columns.
     fn in_script(&self, contents: &[String; 6]) -> String {
         let PendingMessage { group, message, .. } = self.pending;
         let number = |number: Option<i64>| number.map_or("NULL".into(), |number| number.to_string());

@@ -1,8 +1,8 @@
-//! Keeps two consumers from having messages with the same ordering key.
+//! Prevents two consumers from holding messages with the same ordering key at the same time.
 //!
-//! A late commit or a retry can put a message in front of one that is being taken. Both consumers look for *rivals*
-//! only after they have committed their leases, so at least one of them sees the other. Unlike a lock, this also works
-//! between the nodes of a cluster.
+//! A late commit or a retry can put a message ahead of one that is being dequeued, so two consumers can each lease what
+//! they see as the head of the queue. Each consumer checks for competing leases only after committing its own, so at
+//! least one of them sees the other. Unlike a lock, this also works across cluster nodes.
 
 use std::collections::HashSet;
 
@@ -12,11 +12,13 @@ use inbox_core::{ConsumerGroup, PendingMessage, PendingState, Result};
 use super::PendingMessages;
 use super::row::Entry;
 
-/// Ordering keys of which another message has a lease that lasts, or is being settled.
+/// Ordering keys that another consumer is using: another message with the key has an unexpired lease, or is locked by
+/// the transaction that is completing it.
 pub(super) type BusyKeys = HashSet<Vec<u8>>;
 
 impl PendingMessages {
-    /// Gives back the messages of busy keys, and returns these keys. Revokes the expired leases of rivals.
+    /// Checks newly leased messages for competing leases on the same ordering key, and revokes competing leases that
+    /// have expired. If a key is still busy, undoes our own leases for that key. Returns the busy keys.
     pub(super) async fn resolve_key_conflicts(
         &self,
         group: &ConsumerGroup,

@@ -18,7 +18,8 @@ use crate::error;
 use crate::schema::fragments::{MAX_IN_LIST, ReadLock, bind_key, for_ids, keyed, query};
 use crate::transaction::MySqlTx;
 
-/// Counts an attempt of messages that `tx` has locked, leases them, and returns them in the same order.
+/// Leases messages that the transaction has already locked, and increments their attempt counts. Returns the messages
+/// in the order of `ids`.
 pub(super) async fn grant(queues: &mut Queues<'_>, ids: &[Uuid], duration: Duration) -> Result<Vec<PendingMessage>> {
     let Queues { tx, sql, group } = queues;
     let mut statements = for_ids(ids, |ids| sql.lease(group, ids, duration));
@@ -40,9 +41,10 @@ impl PendingMessages {
         let rows = tx.rows(keyed(&self.sql.remaining, key)).await?;
         let remaining: Option<Option<i64>> = rows.first().map(|row| get(row, 0)).transpose()?;
         let is_ours = match remaining {
-            // If another consumer inserts its lease at the same time, this inserts nothing.
+            // If another consumer inserts a lease concurrently, this INSERT hits a duplicate key and that consumer
+            // wins.
             None => script::is_inserted(keyed(&self.sql.create_lease, key).execute(&mut *tx.conn).await)?,
-            // Skips the row if an open transaction has locked it to settle the message.
+            // The lease has expired. SKIP LOCKED skips the row if its holder has locked it to complete the message.
             Some(Some(..=0)) => {
                 let lock = self.sql.lock_due(group, id, PendingState::Leased);
                 !tx.select(lock).await?.is_empty()
@@ -51,7 +53,7 @@ impl PendingMessages {
         };
         let mut queues = Queues::new(&mut tx, &self.sql, group);
         let leased = grant(&mut queues, is_ours.then_some(id).as_slice(), duration).await?;
-        // Look for a record only now, to see one that was committed while the first statements waited.
+        // Check for a record last, so that we see one that was committed while the statements above were blocked.
         let found = find_records(&mut tx.conn, &self.claims.sql, group, &[id], ReadLock::None).await?;
         if let Some(processed) = found.records.get(&id) {
             self.claims.replicas.confirm(&mut tx.conn, found.server_id).await?;
@@ -64,7 +66,7 @@ impl PendingMessages {
             (None, Some(micros @ 1..)) => {
                 Acquired::InFlight(InFlight::new().retry_after(Duration::from_micros(micros.unsigned_abs())))
             }
-            // The lease has ended, but its holder is committing.
+            // We did not get the lease and know no expiry: for example, it has expired but its holder is committing.
             (None, _) => Acquired::InFlight(InFlight::new()),
         })
     }
@@ -75,7 +77,7 @@ impl PendingMessages {
         group: &ConsumerGroup,
         leases: &[Lease],
     ) -> Result<Vec<Option<PendingState>>> {
-        // A statement cannot return the state, so try one state after the other.
+        // MySQL cannot return a row's previous state from the write, so try `running` first and then `leased`.
         let error = tx.markers.is_some().then(error::committed_while_running);
         let as_running = |lease| match &error {
             Some(error) => self.sql.settle_as_dead(group, lease, error),
@@ -86,7 +88,8 @@ impl PendingMessages {
         let mut settled = Vec::new();
         for (lease, changed) in leases.iter().zip(&running) {
             if *changed > 0 {
-                // The message has a record since it was parked.
+                // The record was written when the message was stored as pending. Update its timestamp to the processing
+                // time.
                 statements.push(self.claims.sql.set_time(group, lease.id.as_uuid()));
                 settled.push(*lease);
             } else {
@@ -116,7 +119,8 @@ impl PendingMessages {
             statements.push(if valid.contains(&lease.id.as_uuid()) {
                 self.sql.renew(group, lease, duration)
             } else {
-                // If an open transaction has settled the message, its row is locked but still visible: the lease is valid.
+                // We could not lock the row. The lease is still valid if the row is visible, because an open
+                // transaction has locked it to complete the message.
                 self.sql.find_lease(group, lease)
             });
         }
@@ -125,7 +129,7 @@ impl PendingMessages {
         Ok(leases.iter().map(|lease| valid.contains(&lease.id.as_uuid())).collect())
     }
 
-    /// Ends leases without counting their attempts. A `reason` becomes the error of their messages.
+    /// Releases leases without counting the attempts. If given, `reason` replaces each message's error text.
     pub(crate) async fn release(
         &self,
         group: &ConsumerGroup,
@@ -156,8 +160,8 @@ impl PendingMessages {
         self.sessions.change(|| bind_key(block(), key).bind(token)).await
     }
 
-    /// Returns whether a consumer is processing the pending message. A statement that changes it would then wait for
-    /// the consumer's transaction.
+    /// Returns whether a consumer is processing the pending message, in which case modifying its row would block on
+    /// that consumer's transaction.
     pub(crate) async fn is_leased(&self, key: &Key) -> Result<bool> {
         let leased = self.sessions.read(keyed(&self.sql.find_any_lease, key)).await?;
         Ok(!leased.is_empty())

@@ -28,7 +28,7 @@ use self::unconfirmed::Unconfirmed;
 use crate::claim::Claims;
 use crate::transaction::Sessions;
 
-/// The part of the store that keeps pending messages.
+/// The part of the store that manages pending messages.
 pub(crate) struct PendingMessages {
     sessions: Arc<Sessions>,
     claims: Arc<Claims>,

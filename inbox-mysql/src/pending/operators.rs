@@ -1,4 +1,4 @@
-//! Reads and changes many pending messages, for operators.
+//! Operator actions on pending messages: listing, counting, retrying, discarding and repairing.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,7 +15,7 @@ use crate::error;
 use crate::schema::fragments::{MICROSECOND, bind_key, for_ids, grouped, keyed, query, ticks};
 use crate::transaction::MySqlTx;
 
-/// More than the bytes that a repair needs besides the headers and the payload.
+/// An upper bound on the size of a repair request beyond the headers and payload, in bytes.
 const REPAIR_OVERHEAD: usize = 512;
 
 impl PendingMessages {
@@ -120,7 +120,8 @@ impl PendingMessages {
     }
 }
 
-/// Locks the messages, compares them, and changes those that match.
+/// Locks the messages and applies `change` to those that still match the revision that the operator saw. Returns
+/// whether each message was changed.
 async fn change_in(mut queues: Queues<'_>, change: PendingChange, messages: &[Revision]) -> Result<Vec<bool>> {
     let matching = lock_matching(&mut queues, messages).await?;
     let ids: Vec<Uuid> = matching.iter().map(|message| message.id).collect();
@@ -135,7 +136,7 @@ async fn change_in(mut queues: Queues<'_>, change: PendingChange, messages: &[Re
     Ok(results.collect())
 }
 
-/// Locks and returns the messages that are still as the operator saw them.
+/// Locks and returns the messages whose state and token still match the revision that the operator saw.
 async fn lock_matching(queues: &mut Queues<'_>, messages: &[Revision]) -> Result<Vec<StoredRevision>> {
     let Queues { tx, sql, group } = queues;
 
@@ -148,7 +149,8 @@ async fn lock_matching(queues: &mut Queues<'_>, messages: &[Revision]) -> Result
     let locked_ids: HashSet<Uuid> = locked.iter().map(|message| message.id).collect();
     ids.retain(|id| !locked_ids.contains(id));
 
-    // Whoever holds a lock may change nothing, so a lock is no reason to give up. A handler's message does not match.
+    // Wait for the skipped rows that still match, because the transaction holding the lock may not change them. We
+    // never wait for a handler here, because a message that is being processed does not match.
     let mut busy = StoredRevision::select(tx, for_ids(&ids, |ids| sql.read(group, ids))).await?;
     busy.retain(matches);
     let locks = busy.iter().map(|message| sql.lock_one(group, message.id));
@@ -158,7 +160,7 @@ async fn lock_matching(queues: &mut Queues<'_>, messages: &[Revision]) -> Result
     Ok(locked)
 }
 
-/// What a change needs to know of a stored message.
+/// The columns of a pending row that are needed to check and apply an operator's change.
 struct StoredRevision {
     id: Uuid,
     state: PendingState,

@@ -1,28 +1,32 @@
-//! The *queue* of an ordering key: its waiting and running messages, in the order in which they were parked.
+//! Maintains the *queue* of each ordering key: the key's waiting and running messages, in insertion order.
 //!
-//! A message may be *marked* with `is_behind`, so that the search for due messages does not read it. The order does not
-//! depend on the marks, because each message is compared with its queue before it is taken. A missing mark is set then.
-//! But a mark on the first message would stop its key. So each marked message has a *guard*: an earlier message of its
-//! queue that is **waiting**.
+//! A message may be *marked* by setting `is_behind`, so that the search for due messages skips it. Marks are only an
+//! optimization: each message is checked against its queue before it is dequeued, and a missing mark is set at that
+//! point. A mark on the head of a queue, however, would stall the key. The invariant is that every marked message has a
+//! *predecessor*: an earlier **waiting** message in the same queue.
 //!
-//! # Why no mark is left without a guard
+//! # Why every marked message has a predecessor
 //!
-//! 1. A transaction marks a message only while it has locked a guard for it, or has inserted one in the same call.
-//! 2. A transaction that ends a wait, by taking, discarding or replacing a message, first locks that message. **Then** it
-//!    reads the first waiting message that remains, locks it, and unmarks it.
-//! 3. A message that starts to wait again is unmarked.
+//! 1. A transaction marks a message only while it holds the lock on a predecessor, or has inserted one in the same
+//!    call.
+//! 2. A transaction that moves a message out of `waiting` (by dequeuing, discarding or replacing it) first locks that
+//!    message. **Then** it reads the first remaining waiting message, locks it, and unmarks it.
+//! 3. A message that returns to `waiting` is unmarked.
 //!
-//! By 1, nobody can end a guard's wait before the marks behind it are committed. By 2, whoever ends it reads afterwards,
-//! so it sees these messages. The one that it locks is either the marked message, or its new guard, for which the same
-//! holds. Each step is part of one transaction, so a crash undoes all or nothing.
+//! By rule 1, a predecessor cannot leave `waiting` until the marks that depend on it are committed. By rule 2, the
+//! transaction that removes the predecessor reads the queue afterwards, so it sees the marked messages. The message
+//! that it locks and unmarks is either the marked message itself or that message's new predecessor, to which the same
+//! argument applies. Each rule is applied within one transaction, so a crash cannot leave it half done.
 //!
-//! Step 2 needs a fresh read, and runs only in the store's transactions, at READ COMMITTED. A caller's transaction only
-//! inserts, and marks nothing behind a message of others. So neither its snapshot at REPEATABLE READ nor the time of its
-//! commit matters, and it holds no lock that a take needs. A handler's transaction deletes a running message, which is no
-//! guard, so it locks no other one.
+//! Rule 2 needs a fresh read, and runs only in the store's transactions, at READ COMMITTED. An enqueue in an
+//! application's transaction only inserts, and never marks a message based on another transaction's rows. Its
+//! REPEATABLE READ snapshot and its commit time therefore do not matter, and it holds no lock that a dequeue needs. A
+//! handler's transaction deletes a running message, which is never a predecessor, so it locks no other message. The
+//! exception is `replace`, which can run under the application's snapshot and then relies on the sweep.
 //!
-//! The nodes of Galera do not see each other's locks, but only one of two transactions that write a row commits. So there,
-//! a locked guard is also written. Older programs do not keep these rules; a [sweep](super::sweep) cleans up after them.
+//! Galera nodes do not see each other's locks, but of two transactions that write the same row, only one commits. On
+//! Galera, we therefore also write each predecessor that we lock. Older versions of this library do not follow these
+//! rules, so a [sweep](super::sweep) removes the stale marks that they leave.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -36,21 +40,22 @@ use crate::connection::server::Replication;
 use crate::schema::fragments::{MAX_IN_LIST, for_ids};
 use crate::transaction::MySqlTx;
 
-/// One message for each of some ordering keys.
+/// Maps an ordering key to one of its messages.
 pub(super) type ByKey = HashMap<Vec<u8>, Entry>;
 
-/// The queues of a group, as one transaction of the store sees them.
+/// Operations on a group's ordering-key queues within one of the store's transactions.
 pub(super) struct Queues<'t> {
     pub(super) tx: &'t mut MySqlTx,
     pub(super) sql: &'t Statements,
     pub(super) group: &'t ConsumerGroup,
 }
 
-/// The first waiting messages of some keys. A key without a waiting message is in neither field.
+/// The result of trying to lock the first waiting message of several ordering keys. A key with no waiting message
+/// appears in neither field.
 pub(super) struct Predecessors {
-    /// Those that this transaction has locked.
+    /// The messages that this transaction has locked, by ordering key.
     locked: ByKey,
-    /// The keys of those that another transaction has locked or changed.
+    /// The keys whose first waiting message was locked or changed by another transaction.
     pub(super) missed: HashSet<Vec<u8>>,
 }
 
@@ -66,7 +71,8 @@ impl<'t> Queues<'t> {
         Ok(by_key(Entry::select(self.tx, queries.collect()).await?))
     }
 
-    /// Like [`heads`](Self::heads), but faster if all queues are empty.
+    /// Like [`heads`](Self::heads), but first checks whether any key has a message, which is faster when all queues are
+    /// empty.
     pub(super) async fn heads_if_any(&mut self, keys: &[&[u8]]) -> Result<ByKey> {
         let any = keys
             .chunks(MAX_IN_LIST)
@@ -77,8 +83,8 @@ impl<'t> Queues<'t> {
         self.heads(keys).await
     }
 
-    /// Locks those messages that have no holder, and still have the state and the position with which they were read.
-    /// Returns them as they are now, in the same order.
+    /// Locks the entries that are waiting or whose lease has expired. Returns those whose state and position have not
+    /// changed since they were read, with their current values and in the original order.
     pub(super) async fn lock(&mut self, entries: &[&Entry], if_locked: IfLocked) -> Result<Vec<Entry>> {
         let ids = ids(entries.iter().copied());
         let lock = |ids: &[Uuid]| self.sql.lock(self.group, ids, if_locked);
@@ -95,8 +101,11 @@ impl<'t> Queues<'t> {
         Ok(unchanged.collect())
     }
 
-    /// Locks and unmarks the first waiting message of `keys`, and the one that remains after the `leaving` messages, which
-    /// the caller has locked. For a key that is [missed](Guards::missed), the caller must not end a wait.
+    /// Locks the first waiting message of each ordering key in `keys`, and clears its `is_behind` mark.
+    ///
+    /// `leaving` holds locked messages that the caller is about to dequeue. For their keys, this locks and unmarks the
+    /// first waiting message that will remain. If a key is reported as [missed](Predecessors::missed), the caller must
+    /// not move any of its messages out of `waiting`.
     pub(super) async fn lock_predecessors(
         &mut self,
         keys: &[&[u8]],
@@ -125,7 +134,8 @@ impl<'t> Queues<'t> {
         Ok(Predecessors { locked, missed })
     }
 
-    /// Unmarks the first waiting message of keys from whose queues the transaction has removed a message.
+    /// Clears `is_behind` on the first waiting message of each key, waiting for locks if necessary. Call this after
+    /// removing a message from those keys' queues.
     pub(super) async fn unmark_next(&mut self, mut keys: HashSet<Vec<u8>>) -> Result<()> {
         while !keys.is_empty() {
             let remaining: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
@@ -134,7 +144,8 @@ impl<'t> Queues<'t> {
         Ok(())
     }
 
-    /// Marks those waiting messages that are behind a guard, unless another transaction has locked them.
+    /// Sets `is_behind` on the `followers` that come after a locked predecessor with the same ordering key. Skips rows
+    /// that another transaction has locked.
     pub(super) async fn mark(&mut self, followers: &[Entry], predecessors: &Predecessors) -> Result<()> {
         let has_predecessor = |entry: &&Entry| {
             let predecessor = entry.key().and_then(|key| predecessors.locked.get(key));

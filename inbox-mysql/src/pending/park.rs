@@ -1,4 +1,4 @@
-//! Parks messages in a transaction of the store.
+//! Parks messages (stores them as pending, for a retry or as dead letters) in one of the store's transactions.
 
 use std::borrow::Cow;
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! Replaces and deletes pending messages, between the application's statements.
+//! Replaces and deletes pending messages, such as timers, in the application's transaction.
 //!
-//! At REPEATABLE READ, a lock on a missing row covers its whole gap in the index, so transactions with different timers would
-//! deadlock. So each call first inserts a placeholder unless the row exists, and then locks only that one row.
+//! At REPEATABLE READ, locking a missing row takes a gap lock, so transactions that set different timers would
+//! deadlock. To avoid this, each call first inserts a placeholder if the row does not exist, and then locks only that
+//! row.
 
 use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{Error, Key, PendingMessage, PendingState, Result, from_ticks};
@@ -13,7 +14,8 @@ use crate::connection::script::{self, get};
 use crate::schema::fragments::MICROSECOND;
 
 impl PendingMessages {
-    /// Notes in `enqueues` whether the change is half done.
+    /// Deletes the pending message for `key`, inserts `new` if given, and returns the previous message. `enqueues`
+    /// tracks the window in which the change is half done.
     pub(crate) async fn replace(
         &self,
         conn: &mut MySqlConnection,
@@ -33,7 +35,8 @@ impl PendingMessages {
         let previous = Some(row::message(found, group)?).filter(|previous| previous.state != PendingState::Leased);
 
         if let Some(ordering_key) = previous.as_ref().and_then(|previous| previous.ordering_key.as_deref()) {
-            // See `ordering`. A sweep finds a message that the caller's snapshot hides.
+            // Clear `is_behind` on the next message with this ordering key, or the key would stall (see `ordering`). If
+            // the caller's snapshot hides that message, the periodic sweep clears the mark later.
             let position = get(found, row::POSITION)?;
             let next = sql.pending.next_waiting(group, ordering_key.as_bytes(), position);
             let next: Vec<_> = script::run(conn, vec![next]).await?.ids()?;

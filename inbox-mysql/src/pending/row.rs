@@ -1,4 +1,4 @@
-//! Reads rows of the table of pending messages.
+//! Decodes rows of the pending table.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +11,7 @@ use crate::connection::script::{columns, get};
 use crate::schema::fragments::MICROSECOND;
 use crate::transaction::MySqlTx;
 
-// The columns of a whole message.
+// Column indexes in queries that select a whole message.
 const ID: usize = 0;
 const STATE: usize = 1;
 const ATTEMPTS: usize = 2;
@@ -27,22 +27,23 @@ const AVAILABLE_AT: usize = 11;
 const HEADERS: usize = 12;
 const PAYLOAD: usize = 13;
 
-// Those that follow if it is removed.
+// Extra columns returned by `Statements::remove`.
 pub(super) const POSITION: usize = 14;
 pub(super) const SERVER_TIME: usize = 15;
 
-// Those that follow in a scan.
+// Extra columns returned by `Statements::scan`.
 pub(super) const IS_WHOLE: usize = 14;
 pub(super) const SCAN_POSITION: usize = 15;
 
 type EntryColumns<'r> = (Uuid, Option<Vec<u8>>, &'r str, bool, Option<i64>, i64, Option<i64>);
 
-/// What decides when it is a pending message's turn.
+/// The scheduling columns of a pending message, which determine when it can be dequeued.
 #[derive(Clone)]
 pub(crate) struct Entry {
     pub(crate) id: Uuid,
     pub(crate) ordering_key: Option<Vec<u8>>,
-    /// As it is stored: a dead letter that blocks its key is waiting or running, and never due.
+    /// The raw `state` column. A dead letter that blocks its ordering key is stored as waiting or running, and is never
+    /// due.
     pub(crate) state: PendingState,
     pub(crate) is_behind: bool,
     pub(crate) cursor: Cursor,
@@ -91,7 +92,7 @@ pub(crate) fn ids<'e>(entries: impl IntoIterator<Item = &'e Entry>) -> Vec<Uuid>
 }
 
 pub(crate) fn state(name: &str) -> PendingState {
-    // The column's type allows only valid names.
+    // The column is an ENUM of valid names, so the fallback is never used.
     PendingState::from_name(name).unwrap_or(PendingState::Dead)
 }
 

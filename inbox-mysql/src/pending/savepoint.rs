@@ -1,7 +1,7 @@
-//! Undoes an enqueue that has failed or was cancelled in the caller's transaction. The server undoes only a failed
-//! statement, and a caller that commits anyway would store records without their messages.
+//! Uses a savepoint to undo a failed or cancelled enqueue in the application's transaction. The server rolls back only
+//! the failed statement, so an application that commits anyway would store records without their messages.
 //!
-//! The savepoint is sqlx's, because dropping that queues its rollback in front of the connection's next statement.
+//! We use sqlx's savepoint type because dropping it queues a rollback ahead of the connection's next statement.
 
 use std::mem::ManuallyDrop;
 
@@ -23,33 +23,36 @@ pub(crate) async fn all_or_nothing<T>(
         }),
         Err(error) => Err(error),
     };
-    // Otherwise, the connection keeps the memory of large messages when it returns to the pool.
+    // Without this, the connection would return to the pool with buffers sized for the largest message.
     conn.shrink_buffers();
     let (error, is_safe) = match attempt {
         Ok(Ok(value)) => return Ok(value),
         Ok(Err(error)) => (error, conn.flush().await.err().as_ref().is_none_or(has_ended)),
-        // sqlx rolls back the whole transaction, and would commit each further statement by itself.
+        // Creating the savepoint failed. sqlx then rolls back the whole transaction, and the application's later
+        // statements would each autocommit.
         Err(error) => {
             let is_safe = has_ended(&error);
             (error::of_statement(error), is_safe)
         }
     };
     if !is_safe {
-        // Nothing else keeps the caller from going on. The reply is always an error.
+        // Killing our own connection is the only way to stop the application from continuing with a broken transaction.
+        // The statement always returns an error.
         let _ = script::try_run(conn, vec!["KILL CONNECTION_ID()".into()]).await;
     }
     Err(error)
 }
 
 async fn begin(conn: &mut MySqlConnection) -> sqlx::Result<Transaction<'_, MySql>> {
-    // A cancellation leaks this small future. If it were dropped, sqlx would roll back the whole transaction in silence.
+    // Deliberately leak this small future on cancellation. Dropping it would make sqlx silently roll back the whole
+    // transaction.
     let mut begin = ManuallyDrop::new(Box::pin(conn.begin()));
     let savepoint = begin.as_mut().await;
     drop(ManuallyDrop::into_inner(begin));
     savepoint
 }
 
-/// Returns whether the error of a savepoint shows that the server has ended the transaction by itself.
+/// Returns whether an error from a savepoint statement shows that the server has already ended the transaction.
 fn has_ended(error: &sqlx::Error) -> bool {
     matches!(error, sqlx::Error::BeginFailed) || may_have_rolled_back(number(error))
 }

@@ -1,7 +1,8 @@
-//! Finds and locks the due messages that are the first of their queues.
+//! Finds and locks due messages that are at the head of their ordering key's queue.
 //!
-//! The search reads pages of *candidates*: messages that are due and not [marked](super::ordering). It compares them with
-//! the queues of their ordering keys, and collects those that should be marked. So a backlog is read only once.
+//! The search pages through *candidates*: due messages that are not [marked](super::ordering) with `is_behind`. It
+//! checks each candidate against its key's queue, and collects those that should be marked. Later searches skip marked
+//! messages, so a backlog is read only once.
 
 use std::collections::{HashMap, HashSet};
 
@@ -18,10 +19,11 @@ const MAX_PAGE: usize = 1_000;
 /// The factor by which each page is larger than the one before it.
 const GROWTH: usize = 10;
 
-/// The number of marks after which a transaction commits, so that its work is not lost if the caller stops waiting.
+/// The number of messages to mark with `is_behind` after which the search stops and commits. This preserves progress on
+/// a large backlog if the caller times out.
 const MAX_MARKS: usize = 1_000;
 
-/// How far a search has come among the interrupted and the waiting messages.
+/// The progress of a search, with one cursor for running messages whose lease has expired and one for waiting messages.
 pub(super) struct Search {
     after: [Cursor; 2],
 }
@@ -29,11 +31,12 @@ pub(super) struct Search {
 /// What a search has found in one transaction.
 #[derive(Default)]
 pub(super) struct SearchResult {
-    /// Locked messages whose turn it is, in the order in which they became due.
+    /// Locked messages that are next in their queues, in the order in which they became due.
     pub(super) heads: Vec<Entry>,
-    /// Waiting messages that are behind another waiting one, and have no mark.
+    /// Waiting messages that follow another waiting message with the same ordering key, but are not yet marked with
+    /// `is_behind`.
     pub(super) followers: Vec<Entry>,
-    /// The least position of a waiting message that was read, by ordering key.
+    /// For each ordering key, the lowest position of any waiting message read so far.
     first_waiting: HashMap<Vec<u8>, i64>,
 }
 
@@ -44,7 +47,7 @@ impl Search {
         }
     }
 
-    /// Continues the search in the states of the `due` messages.
+    /// Continues the search from the saved cursors. Skips a state if `due` has no unmarked message in that state.
     pub(super) async fn run(
         &mut self,
         queues: &mut Queues<'_>,
@@ -69,7 +72,8 @@ impl Search {
                 let mut candidates = Entry::select(queues.tx, vec![read]).await?;
                 *after = candidates.last().map_or(*after, |last| last.cursor);
                 let is_last_page = candidates.len() < page;
-                // Each key costs a statement. Takes that have lost their keys would leave a slow server no time for the winner.
+                // Skip keys that another consumer holds, because reading a key's queue costs a statement. On a slow
+                // server, consumers that keep rereading busy keys would starve the consumer that holds them.
                 candidates.retain(|entry| entry.key().is_none_or(|key| !busy.contains(key)));
                 let mut keys: Vec<&[u8]> = candidates.iter().filter_map(Entry::key).collect();
                 keys.retain(|key| !heads.contains_key(*key));
@@ -90,12 +94,12 @@ impl Search {
 }
 
 impl SearchResult {
-    /// Returns whether the search has stopped early, so that they can be marked.
+    /// Returns whether the search has collected so many followers that it must stop and mark them with `is_behind`.
     pub(super) const fn has_many_followers(&self) -> bool {
         self.followers.len() >= MAX_MARKS
     }
 
-    /// Locks candidates that are the first of their queues, until there are `limit`.
+    /// Locks candidates that are at the head of their queues, until `self.heads` has `limit` messages.
     async fn add_heads(
         &mut self,
         queues: &mut Queues<'_>,
@@ -103,7 +107,7 @@ impl SearchResult {
         heads: &ByKey,
         limit: usize,
     ) -> Result<()> {
-        // A late commit can give a key another first message between two reads.
+        // Never pick two messages with one key. A late commit can change the head of a queue between two reads.
         let chosen: HashSet<&[u8]> = self.heads.iter().filter_map(Entry::key).collect();
         let is_next = |entry: &&Entry| {
             entry

@@ -1,7 +1,8 @@
-//! Finds messages that are marked as behind another one, although they are the first of their ordering key.
+//! Clears stale `is_behind` marks from messages that are actually at the head of their ordering key's queue.
 //!
-//! Only older programs leave such marks: those for schema version 2 do not know them, and later ones set them without
-//! locking a guard. Each sweep reads a limited number of rows, and continues where the last one ended.
+//! Older versions of this library leave such marks: those for schema version 2 do not know the column, and later ones
+//! set it without locking a predecessor. `replace` can also leave one if the application's snapshot hides the next
+//! message. Each sweep reads a bounded number of rows, and resumes where the previous sweep stopped.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -17,18 +18,20 @@ use crate::transaction::MySqlTx;
 const ROWS_PER_STEP: usize = 50;
 const STEPS: usize = 10;
 
-/// The time between two sweeps after the last key, and while there are other messages to take.
+/// The interval between sweeps. If a sweep stopped before the last ordering key and there is nothing to dequeue, the
+/// next sweep starts without waiting.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A take waits for its sweep and holds locks meanwhile. So a sweep begins no further step after this time.
+/// A sweep starts no further step after running for this long, because the dequeue that triggered it is waiting and
+/// holds locks.
 const TIME_BUDGET: Duration = Duration::from_millis(500);
 
-/// It replaces the interval after such a slow sweep.
+/// Replaces `INTERVAL` after a sweep that used up its `TIME_BUDGET`.
 const SLOW_INTERVAL: Duration = Duration::from_secs(20);
 
 struct LastSweep {
     next_at: Instant,
-    /// `None` if it reached the last key.
+    /// The ordering key after which the next sweep resumes, or `None` if the sweep reached the last key.
     key: Option<Vec<u8>>,
 }
 
@@ -41,7 +44,7 @@ impl Sweeps {
         self.0.lock().get(group).is_none_or(is_due)
     }
 
-    /// Removes wrong marks from due messages. Returns whether there were any.
+    /// Clears `is_behind` on due messages that are at the head of their queues. Returns whether any were found.
     pub(crate) async fn run(&self, tx: &mut MySqlTx, sql: &Statements, group: &ConsumerGroup) -> Result<bool> {
         let mut key = self.0.lock().get(group).and_then(|last| last.key.clone());
         let mut locks = Vec::new();
@@ -54,7 +57,8 @@ impl Sweeps {
                     locks.push(sql.lock_due(group, queue[0].id, queue[0].state));
                 }
             }
-            // The next step skips the remaining messages of the last key.
+            // Resume after the last key on this page. Only the head of each queue matters, so the rest of that key's
+            // messages are skipped.
             key = entries
                 .get(ROWS_PER_STEP - 1)
                 .and_then(|last| last.ordering_key.clone());

@@ -1,7 +1,8 @@
-//! Leases due messages, at a cost that does not depend on how many are pending.
+//! Dequeues due messages under a lease, at a cost that does not depend on the number of pending messages.
 //!
-//! A take [finds](super::search) the first messages of as many keys as fit, and fills the rest with their followers. It
-//! [hands their keys over](super::ordering), leases them, and after its commit looks for [rivals].
+//! A dequeue [finds](super::search) the heads of as many ordering-key queues as fit in the batch, and fills the
+//! remaining space with the messages that follow them. It then [unmarks the next message](super::ordering) in each
+//! queue and leases the batch. After committing, it checks for [competing leases](key_conflicts).
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ use crate::connection::script::{get, parse};
 use crate::schema::fragments::MAX_IN_LIST;
 use crate::transaction::{MySqlTx, retry_on_conflict};
 
-/// The number of payloads that are measured before anything is known about their sizes.
+/// The number of payload sizes to query in the first step, before we have an average size to estimate from.
 const INITIAL_SAMPLE_SIZE: usize = 8;
 
 impl PendingMessages {
@@ -34,7 +35,8 @@ impl PendingMessages {
             }
             let keys = retry_on_conflict(|| self.resolve_key_conflicts(group, &taken)).await;
             if keys.is_err() {
-                // The leases are committed. If they expired, each message would lose an attempt.
+                // The leases are already committed, so release them. Letting them expire would cost each message an
+                // attempt.
                 let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
                 let _ = self.release(group, &leases, None, Duration::ZERO).await;
             }
@@ -46,7 +48,8 @@ impl PendingMessages {
         }
     }
 
-    /// Takes one round trip between the beginning and the commit if nothing is due.
+    /// Finds due messages, leases them and commits. If nothing is due, this takes one round trip besides the begin and
+    /// the commit.
     async fn commit_leases(
         &self,
         group: &ConsumerGroup,
@@ -69,7 +72,8 @@ impl PendingMessages {
             if !taken.is_empty() {
                 return Ok(taken);
             }
-            // If first messages were found, their keys have become busy.
+            // Restart the search if the sweep unmarked messages, or if we found queue heads but leased nothing, which
+            // means that their keys have become busy.
             if has_unmarked || !found.heads.is_empty() {
                 search = None;
             } else if !found.has_many_followers() {
@@ -78,7 +82,8 @@ impl PendingMessages {
         }
     }
 
-    /// Begins a transaction, and returns the first due message of each kind.
+    /// Begins a transaction, and returns the first due message of each kind: expired lease, waiting, and marked with
+    /// `is_behind`.
     async fn begin_with_due(&self, group: &ConsumerGroup) -> Result<(MySqlTx, Vec<Entry>)> {
         let requested_at = Instant::now();
         let mut tx = self.sessions.begin_internal().await?;
@@ -98,7 +103,8 @@ impl PendingMessages {
     }
 }
 
-/// Leases first messages with their followers, and marks other followers. Adds the keys that it cannot hand over to `busy`.
+/// Leases the queue heads in `found` and as many of the messages behind them as fit, and marks `found.followers` with
+/// `is_behind`. If a key's next waiting message cannot be locked, skips that key and adds it to `busy`.
 async fn lease_found(
     queues: &mut Queues<'_>,
     take: Take,
@@ -125,17 +131,20 @@ async fn lease_found(
     Ok(leased)
 }
 
-/// Returns whether a message may be taken together with others.
+/// Returns whether a message may be dequeued in a batch with others. It must be due, and must not need isolation
+/// because its lease expired.
 fn can_batch(entry: &Entry, take: Take) -> bool {
     entry.is_due() && (entry.is_waiting() || !take.isolates_interrupted)
 }
 
-/// Locks the messages that follow the `chosen` ones without a gap, and appends them. The keys share the room equally, and
-/// what one does not use goes to the others in the next round.
+/// Fills the batch by locking the messages that directly follow the `chosen` ones in their queues, and appending them.
+/// The ordering keys share the remaining space equally. Space that a key does not use goes to the others in the next
+/// iteration.
 async fn add_followers(queues: &mut Queues<'_>, take: Take, chosen: &mut Vec<Entry>) -> Result<()> {
     let limit = take.limit as usize;
     let per_key = take.per_key as usize;
-    // The last message of each key that may have more. All these keys have `length` messages so far.
+    // The last chosen message of each key that may have more messages. Each of these keys has `length` messages in the
+    // batch so far.
     let mut ends: Vec<Entry> = chosen.iter().filter(|head| head.key().is_some()).cloned().collect();
     let mut length = 1;
     while !ends.is_empty() && length < per_key && chosen.len() < limit {
@@ -165,9 +174,10 @@ async fn add_followers(queues: &mut Queues<'_>, take: Take, chosen: &mut Vec<Ent
     Ok(())
 }
 
-/// Returns how many of the messages begin before their payloads have reached `bytes`.
+/// Returns how many of `ids` fit in a payload budget of `bytes`, including the message that reaches the budget.
 ///
-/// The server reads a payload to measure it, though it does not send it. So each step measures only as many as may fit.
+/// The server has to read a payload to compute its length, even though it does not send it. Each step therefore
+/// measures only as many messages as are likely to fit.
 async fn count_fitting(queues: &mut Queues<'_>, ids: &[Uuid], bytes: usize) -> Result<usize> {
     if bytes == usize::MAX || ids.len() < 2 {
         return Ok(ids.len());

@@ -1,7 +1,8 @@
-//! Gives back leases whose commit no replica has confirmed, so that they cost no attempt.
+//! Releases leases whose commit no semi-synchronous replica acknowledged, so that the messages do not lose an attempt.
 //!
-//! The server completes such a commit when a replica returns, even if the caller has stopped waiting. Until then, it
-//! keeps the rows locked. So the group's next call gives the leases back, and takes nothing more before that succeeds.
+//! The server completes such a commit when a replica reconnects, even if the caller has timed out, and keeps the rows
+//! locked until then. The group's next dequeue or `acquire` therefore releases those leases first, and leases nothing
+//! new until that succeeds.
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,13 +14,13 @@ use super::PendingMessages;
 use crate::connection::server::Replication;
 use crate::transaction::MySqlTx;
 
-/// Each has the state that its message had before.
+/// Leases, each paired with the state that its message had before it was leased.
 type Leases = Vec<(Lease, PendingState)>;
 
 #[derive(Default)]
 pub(super) struct Unconfirmed(Mutex<HashMap<ConsumerGroup, Leases>>);
 
-/// Notes its leases as unconfirmed when it is dropped.
+/// A drop guard that records its leases as unconfirmed unless the commit succeeds.
 struct Guard<'u> {
     all: &'u Unconfirmed,
     group: &'u ConsumerGroup,
@@ -54,7 +55,8 @@ impl Drop for Guard<'_> {
 }
 
 impl PendingMessages {
-    /// Commits a transaction that has leased these messages.
+    /// Commits the transaction that leased the messages in `leased`. With semi-synchronous replication, a failed or
+    /// cancelled commit records the leases as unconfirmed, to be released later.
     pub(super) async fn commit_and_track(
         &self,
         tx: MySqlTx,
@@ -68,7 +70,7 @@ impl PendingMessages {
         self.unconfirmed.guard(group, with_states.collect()).commit(tx).await
     }
 
-    /// Takes no round trip if there are none.
+    /// Releases the group's leases whose commit was never confirmed. Takes no round trip if there are none.
     pub(super) async fn release_unconfirmed(&self, group: &ConsumerGroup) -> Result<()> {
         let Some(leases) = self.unconfirmed.0.lock().remove(group) else {
             return Ok(());
@@ -76,7 +78,7 @@ impl PendingMessages {
         let mut guard = self.unconfirmed.guard(group, leases);
         let mut tx = self.sessions.begin_internal().await?;
 
-        // A message that somebody has taken since then may be locked for as long as its handler runs.
+        // Skip messages that another consumer has leased since. Their rows may be locked for as long as a handler runs.
         let find = |(lease, _): &(Lease, PendingState)| self.sql.find_later_lease(group, lease);
         let taken: HashSet<Uuid> = tx.script(guard.leases.iter().map(find).collect()).await?.ids()?;
         guard.leases.retain(|(lease, _)| !taken.contains(&lease.id.as_uuid()));

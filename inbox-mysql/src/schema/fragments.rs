@@ -1,9 +1,9 @@
-//! Parts that several statements share, and how values get into statements.
+//! Shared SQL fragments, and helpers for binding or inlining values.
 //!
-//! Statements that share a round trip cannot be prepared, so they are built with their values. These are numbers and
-//! hexadecimal literals, never users' text.
+//! Statements that share a round trip cannot be prepared, so their values are inlined. We inline only numbers and
+//! hexadecimal literals, never user-supplied text.
 //!
-//! A statement that can wait for locks selects its rows by their primary key, see [`for_ids`].
+//! A statement that may wait for locks selects its rows by primary key. See [`for_ids`].
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -18,16 +18,17 @@ pub(crate) type MySqlQuery = Query<'static, MySql, MySqlArguments>;
 
 pub(crate) const NOW: &str = "UTC_TIMESTAMP(6)";
 
-/// The time of a record. It is a whole millisecond, because some older programs recognise their own records by the
-/// digits after that.
+/// The timestamp for a new record. It has millisecond precision because some older versions use the microsecond digits
+/// to recognize their own records.
 pub(crate) const TIME: &str = "UTC_TIMESTAMP(3)";
 
 pub(crate) const EPOCH: &str = "TIMESTAMP'1970-01-01 00:00:00'";
 
-/// A parameter for bytes that may be empty. In MariaDB's mode `EMPTY_STRING_IS_NULL`, these arrive as NULL.
+/// A placeholder for a byte string that may be empty. MariaDB's `EMPTY_STRING_IS_NULL` mode turns an empty parameter
+/// into NULL, so we convert it back.
 pub(crate) const BYTES: &str = "COALESCE(?, x'')";
 
-/// Selects the message that [`bind_key`] binds.
+/// A condition that matches one message. Bind its parameters with [`bind_key`].
 pub(crate) const IS_KEY: &str = "event_id = ? AND consumer_group = ?";
 
 /// Returns a hexadecimal literal such as `x'0f'`, which is safe in SQL whatever the bytes are.
@@ -40,7 +41,7 @@ pub(crate) fn literals(values: &[impl AsRef<[u8]>]) -> String {
     values.iter().map(literal).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the time that is this many microseconds after 1970.
+/// Returns a SQL expression for the timestamp `micros` microseconds after 1970.
 pub(crate) fn time(micros: i64) -> String {
     format!("{EPOCH} + INTERVAL {micros} MICROSECOND")
 }
@@ -83,8 +84,11 @@ pub(crate) fn bind_key(query: MySqlQuery, key: &Key) -> MySqlQuery {
 /// The maximum number of values after `IN`. Servers stop using the index for very long lists.
 pub(crate) const MAX_IN_LIST: usize = 100;
 
-/// Builds statements that lock or change rows. Lists are much faster, but in a small table the server may read all rows
-/// for them, and wait for a handler. So a few ids get a statement each.
+/// Calls `build` to create locking or modifying statements for `ids`: one per id for a few ids, otherwise one per `IN`
+/// list.
+///
+/// `IN` lists are much faster, but on a small table the server may execute them as a full scan and block on a row that
+/// a handler has locked.
 pub(crate) fn for_ids(ids: &[Uuid], build: impl Fn(&[Uuid]) -> String) -> Vec<String> {
     let size = if ids.len() < MAX_IN_LIST { 1 } else { MAX_IN_LIST };
     ids.chunks(size).map(build).collect()
@@ -92,13 +96,13 @@ pub(crate) fn for_ids(ids: &[Uuid], build: impl Fn(&[Uuid]) -> String) -> Vec<St
 
 pub(crate) const MICROSECOND: Duration = Duration::from_micros(1);
 
-/// Converts a time to microseconds since 1970. Limits it to the years 1 to 9999, which the server can represent.
+/// Converts a time to microseconds since 1970, clamped to the years 1 to 9999 that the server can represent.
 pub(crate) fn ticks(time: SystemTime) -> i64 {
     to_ticks(time, MICROSECOND).clamp(-62_135_596_800_000_000, 253_402_300_799_999_999)
 }
 
-/// The lock with which a record is read. With a lock, the statement sees what is committed now, and not a snapshot that
-/// the transaction took earlier.
+/// The lock to take when reading a record. A locking read sees the latest committed data instead of the transaction's
+/// snapshot.
 #[derive(Clone, Copy)]
 pub(crate) enum ReadLock {
     None,

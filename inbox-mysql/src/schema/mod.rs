@@ -7,25 +7,26 @@ use inbox_core::{ConsumerGroup, Key, MessageId, Result, SchemaVersion};
 
 use self::fragments::{is_message, literal};
 
-/// The comment of the table of pending messages, without the version's number. A comment changes in the same statement
-/// as the table, and reading it needs no further privilege.
+/// The pending table's `COMMENT` is this prefix followed by the schema version. We keep the version there because a
+/// comment changes atomically with the `ALTER TABLE`, and reading it needs no extra privilege.
 pub(crate) const VERSION_COMMENT: &str = "inbox schema version ";
 
-// What version 3 has added. Older programs keep working, because the column has a default and is only a hint.
+// The column and index added in schema version 3. Older versions of this library keep working, because the column has a
+// default and is only a hint.
 const IS_BEHIND: &str = "is_behind      BOOLEAN NOT NULL DEFAULT FALSE";
 const BY_TURN: &str = "KEY by_turn (consumer_group, state, is_behind, available_at, position)";
 
 #[derive(Clone)]
 pub(crate) struct Schema {
-    /// The table of records, quoted.
+    /// The quoted name of the records table.
     pub(crate) table: String,
-    /// The table of pending messages, quoted.
+    /// The quoted name of the pending table.
     pub(crate) pending: String,
-    /// The table of checkpoints, quoted.
+    /// The quoted name of the checkpoints table.
     pub(crate) checkpoints: String,
-    /// Selects the table of records in `information_schema`.
+    /// A condition that matches the records table in `information_schema`.
     pub(crate) is_table: String,
-    /// The same for the table of pending messages.
+    /// A condition that matches the pending table in `information_schema`.
     is_pending: String,
 }
 
@@ -42,7 +43,8 @@ impl Schema {
         }
     }
 
-    /// Returns the same tables with the name of their database, for statements that can run after a handler's `USE`.
+    /// Returns a copy in which the records and pending tables are qualified with `database`, for statements that may
+    /// run after a handler has sent `USE`.
     pub(crate) fn in_database(&self, database: &str) -> Self {
         let database = quoted(database);
         Self {
@@ -52,13 +54,14 @@ impl Schema {
         }
     }
 
-    /// Selects the pending message `p` of the record `r`.
+    /// Returns a correlated subquery that selects the pending message (alias `p`) for the record aliased `r`.
     pub(crate) fn pending_row(&self) -> String {
         let pending = &self.pending;
         format!("SELECT 1 FROM {pending} p WHERE p.event_id = r.event_id AND p.consumer_group = r.consumer_group")
     }
 
-    /// Whether the record `r` has no pending message. For `NOT EXISTS`, the server may read all of them.
+    /// Returns a condition that is true if the record aliased `r` has no pending message. We use a scalar subquery
+    /// because the server may scan all pending messages for `NOT EXISTS`.
     pub(crate) fn not_pending(&self) -> String {
         let pending = &self.pending;
         format!(
@@ -67,15 +70,16 @@ impl Schema {
         )
     }
 
-    /// Creates the tables of records and of pending messages, if they are missing.
+    /// Creates the records table and the pending table if they do not exist.
     pub(crate) fn create(&self) -> String {
         let Self { table, pending, .. } = self;
         let version = SchemaVersion::CURRENT;
-        // VARBINARY compares groups byte for byte, including spaces at the end. Times are in UTC, whatever the session's
-        // time zone is. A TIMESTAMP would end in 2038. In one of MariaDB's modes, '' is NULL, but SPACE(0) is not.
+        // VARBINARY compares groups byte for byte, including trailing spaces. Times are DATETIME in UTC, regardless of
+        // the session's time zone, because TIMESTAMP ends in 2038. Empty defaults use SPACE(0) because MariaDB's
+        // EMPTY_STRING_IS_NULL mode treats '' as NULL.
         //
-        // `position` is the order in which messages were parked. `blocked_key` is the ordering key while later messages
-        // with it must wait.
+        // `position` is the order in which messages were stored. `blocked_key` equals the ordering key for as long as
+        // the message blocks later messages with that key.
         format!(
             "\
 CREATE TABLE IF NOT EXISTS {table} (
@@ -116,7 +120,7 @@ CREATE TABLE IF NOT EXISTS {pending} (
         )
     }
 
-    /// Migrates version 2. This is one statement, so it happens completely or not at all.
+    /// Migrates from schema version 2. This is a single statement, so the migration is atomic.
     pub(crate) fn migrate(&self) -> String {
         format!(
             "ALTER TABLE {}\n    ADD {IS_BEHIND},\n    ADD {BY_TURN},\n    COMMENT = '{VERSION_COMMENT}{}'",
@@ -125,7 +129,8 @@ CREATE TABLE IF NOT EXISTS {pending} (
         )
     }
 
-    /// Runs [`migrate`](Self::migrate) unless that was done. MySQL has no `ADD COLUMN IF NOT EXISTS`.
+    /// Returns SQL that runs [`migrate`](Self::migrate) only if the table has not been migrated yet. It uses `PREPARE`
+    /// because MySQL has no `ADD COLUMN IF NOT EXISTS`.
     pub(crate) fn migrate_once(&self) -> String {
         format!(
             "SET @inbox_migration = IF({}, 'DO 0', {});\n\
@@ -137,7 +142,7 @@ CREATE TABLE IF NOT EXISTS {pending} (
         )
     }
 
-    /// Selects the comment of the table of pending messages, and whether it has the column of version 3.
+    /// Selects the pending table's comment, and whether the table has the `is_behind` column added in version 3.
     pub(crate) fn version(&self) -> String {
         format!(
             "SELECT table_comment, {} FROM information_schema.tables WHERE {}",
@@ -146,7 +151,8 @@ CREATE TABLE IF NOT EXISTS {pending} (
         )
     }
 
-    /// Fails if the server is too old, or if an index is missing.
+    /// Returns a query that fails if the server is too old for `SKIP LOCKED`, or if an index needed for dequeuing is
+    /// missing.
     pub(crate) fn probe_locks(&self) -> String {
         format!(
             "SELECT 1 FROM {} FORCE INDEX (by_turn, by_ordering_key) LIMIT 0 FOR UPDATE SKIP LOCKED",
@@ -154,13 +160,14 @@ CREATE TABLE IF NOT EXISTS {pending} (
         )
     }
 
-    /// Fails if an index for purging and listing is missing.
+    /// Returns queries that fail if an index needed for purging or listing is missing.
     pub(crate) fn probe_indexes(&self) -> [String; 2] {
         [(&self.table, "by_age"), (&self.pending, "by_due_time, by_position")]
             .map(|(table, indexes)| format!("SELECT 1 FROM {table} FORCE INDEX ({indexes}) LIMIT 0"))
     }
 
-    /// Fails if the user lacks a privilege that a claim does not need.
+    /// Returns no-op statements that fail if the user lacks one of the privileges that the store needs beyond those for
+    /// a claim.
     pub(crate) fn probe_privileges(&self, deletes_records: bool) -> Vec<String> {
         let Self { table, pending, .. } = self;
         let matches_nothing = is_message(&ConsumerGroup::internal(), Uuid::nil());
@@ -182,7 +189,7 @@ CREATE TABLE IF NOT EXISTS {pending} (
         format!("SELECT position FROM {} ORDER BY position DESC LIMIT 1", self.pending)
     }
 
-    /// Selects an estimate of the bytes that the records and their indexes take.
+    /// Selects the estimated size in bytes of the records table and its indexes.
     pub(crate) fn size_of_records(&self) -> String {
         format!(
             "SELECT COALESCE(data_length + index_length, 0) FROM information_schema.tables WHERE {}",
@@ -190,7 +197,7 @@ CREATE TABLE IF NOT EXISTS {pending} (
         )
     }
 
-    /// Selects the names of views that stand in for the tables.
+    /// Selects the names of any inbox tables that are actually views.
     pub(crate) fn views(&self) -> String {
         [&self.is_table, &self.is_pending]
             .map(|condition| {
@@ -199,7 +206,8 @@ CREATE TABLE IF NOT EXISTS {pending} (
             .join(" UNION ALL ")
     }
 
-    /// Selects the connection's database, and whether records have answers. A table that is still missing will.
+    /// Selects the connection's current database, and whether the records table has an `answer` column. A missing table
+    /// counts as having the column, because `setup` creates it with one.
     pub(crate) fn database(&self) -> String {
         format!(
             "SELECT DATABASE(), COALESCE(MAX(column_name = 'answer'), 1) FROM information_schema.columns WHERE {}",
@@ -219,7 +227,8 @@ pub(crate) fn quoted(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 
-/// Returns a string literal. It is readable unless there is a backslash, whose meaning depends on `sql_mode`.
+/// Returns a SQL string literal. Text with a backslash is hex-encoded, because the meaning of a backslash depends on
+/// `sql_mode`. Other text stays readable.
 fn text(text: &str) -> String {
     if text.contains('\\') {
         format!("_utf8mb4 {}", literal(text))

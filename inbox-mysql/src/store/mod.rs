@@ -1,4 +1,4 @@
-//! [`MySqlInbox`]: the public type, which implements the traits by calling its parts.
+//! The public [`MySqlInbox`] type, which implements the store traits by delegating to the other modules.
 
 mod pending;
 pub(crate) mod ready;
@@ -20,8 +20,7 @@ use crate::error;
 use crate::pending::PendingMessages;
 use crate::transaction::{MySqlTx, Sessions, retry_on_conflict};
 
-/// A store that keeps its records in a table of MySQL or MariaDB, and connects through a pool of
-/// [`sqlx`](crate::sqlx). Cheap to clone.
+/// An inbox store backed by MySQL or MariaDB tables, accessed through a [`sqlx`](crate::sqlx) pool. Cheap to clone.
 ///
 /// You can also claim messages in your own transactions and savepoints:
 ///
@@ -70,14 +69,15 @@ impl MySqlInbox {
 impl InboxStore for MySqlInbox {
     type Tx = MySqlTx;
 
-    /// Takes one round trip for a new message, and two for a duplicate. With semi-synchronous replication, a duplicate
-    /// also waits for a replica, and without a binary log, for the disk.
+    /// Takes one round trip for a new message, and two for a duplicate. A duplicate also waits until its record is
+    /// durable: on a replica with semi-synchronous replication, or on disk if the server has no binary log.
     async fn try_claim(&self, tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
         self.claims.claim(tx, group, delivery).await
     }
 
-    /// Takes one round trip if all messages are new, and three otherwise, or about five for more than 100 messages. Takes one
-    /// more to prepare the statement, unless the size of the batch is a multiple of ten or a power of two.
+    /// Takes one round trip if all messages are new. A batch with duplicates takes three, or about five if it has more
+    /// than 100 messages. Preparing the statement takes one more, unless the batch size is a multiple of ten or a power
+    /// of two.
     async fn try_claim_batch(
         &self,
         tx: &mut MySqlTx,
@@ -100,11 +100,12 @@ impl InboxStore for MySqlInbox {
     }
 }
 
-/// Claims messages in a transaction that you began with sqlx. If this is a savepoint, write the effects in the same
-/// savepoint.
+/// Claims messages in a transaction that you began with sqlx. If that transaction is a savepoint, write the effects in
+/// the same savepoint.
 ///
-/// After a deadlock, the server has rolled back the **whole** transaction, but it accepts further statements, and
-/// commits them. So if a claim or one of your statements fails, do not continue: run the transaction again.
+/// After a deadlock, the server rolls back the **whole** transaction, but still accepts further statements and
+/// autocommits them. If a claim or one of your own statements fails, do not continue: retry the transaction from the
+/// start.
 #[async_trait]
 impl<'c> ClaimIn<Transaction<'c, MySql>> for MySqlInbox {
     async fn claim_in(

@@ -111,7 +111,8 @@ with_single_forms!(
 );
 
 impl MySqlInbox {
-    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    /// Releases leases without counting the attempts. If `reason` is `None`, each message keeps its previous error
+    /// text.
     async fn give_back(
         &self,
         group: &ConsumerGroup,
@@ -123,13 +124,14 @@ impl MySqlInbox {
     }
 }
 
-/// Enqueues messages in a transaction that you began with sqlx. They go to the database that the store's pool uses,
-/// even after a `USE`.
+/// Enqueues messages in a transaction that you began with sqlx. The messages go to the database of the store's pool,
+/// even if your transaction has sent `USE`.
 ///
-/// Enqueuing reads a table. At REPEATABLE READ, the first read of a transaction fixes its snapshot.
+/// Enqueuing reads a table. At REPEATABLE READ, this establishes the transaction's snapshot if it is the first read.
 ///
-/// A call that fails or is cancelled is undone by a savepoint, which costs two round trips. If that fails, the store ends
-/// the connection. sqlx offers no way to refuse the commit after a cancellation, so the inbox logs a warning.
+/// Each call runs in a savepoint, which costs two round trips and undoes the call if it fails or is cancelled. If the
+/// savepoint itself fails, the store kills the connection. sqlx offers no way to prevent your commit after a
+/// cancellation, so the inbox logs a warning instead.
 #[async_trait]
 impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
     async fn enqueue_in(

@@ -1,4 +1,4 @@
-//! Tries whether a consumer can start.
+//! The readiness check, which verifies that a consumer can start.
 
 use inbox_core::{Result, SchemaVersion};
 use sqlx::mysql::MySqlRow;
@@ -11,8 +11,8 @@ use crate::schema::fragments::ReadLock;
 use crate::schema::{VERSION_COMMENT, unused_key};
 use crate::transaction::MySqlTx;
 
-/// Tries to claim a message, and rolls back. Also fails if a privilege is missing, or if commits would wait for a
-/// replica in vain.
+/// Checks the schema version, claims a dummy message and rolls back. Also fails if a privilege is missing, or if
+/// commits would block because no replica confirms them.
 pub(crate) async fn check_ready(store: &MySqlInbox) -> Result<()> {
     let mut tx = begin_on_current_version(store).await?;
     let key = unused_key()?;
@@ -20,14 +20,15 @@ pub(crate) async fn check_ready(store: &MySqlInbox) -> Result<()> {
     let ids = [key.id().as_uuid()];
     let found = find_records(&mut tx.conn, &store.claims.sql, key.group(), &ids, ReadLock::None).await?;
     tx.script(probe_consumer_privileges(&tx)).await?;
-    // Otherwise, it would write to the disk for nothing.
+    // Without replication there is no replica to check, and `confirm` would only cause a pointless disk write.
     if tx.session.features.replication != Replication::None {
         store.claims.replicas.confirm(&mut tx.conn, found.server_id).await?;
     }
     tx.roll_back().await
 }
 
-/// Begins a transaction, unless the tables have another version. Missing tables are left to its statements.
+/// Begins a transaction, and fails if the schema version is not the current one. Missing tables are not an error here:
+/// the caller's statements will report them.
 pub(crate) async fn begin_on_current_version(store: &MySqlInbox) -> Result<MySqlTx> {
     let mut tx = store.sessions.begin_internal().await?;
     if let Some(version) = read_version(store, &mut tx).await? {
@@ -44,7 +45,8 @@ pub(crate) async fn read_version(store: &MySqlInbox, tx: &mut MySqlTx) -> Result
 pub(crate) fn version_of(table: &MySqlRow) -> Result<SchemaVersion> {
     let comment: Option<&str> = parse(table, 0)?;
     let number = comment.and_then(|comment| comment.strip_prefix(VERSION_COMMENT)?.parse().ok());
-    // Version 2 has no comment, and tools that copy tables may drop it.
+    // Infer the version from the columns if the table has no version comment. Version 2 never had one, and tools that
+    // copy tables may drop it.
     let by_columns = if parse(table, 1)? {
         SchemaVersion::CURRENT
     } else {
@@ -55,7 +57,7 @@ pub(crate) fn version_of(table: &MySqlRow) -> Result<SchemaVersion> {
 
 /// Returns statements that fail unless the user has the privileges that consumers need. They lock and change nothing.
 pub(crate) fn probe_consumer_privileges(tx: &MySqlTx) -> Vec<String> {
-    // With XA, only a purge deletes records.
+    // With XA there are no early-commit marker rows to delete, so only a purge needs DELETE on the records table.
     let deletes_records = !tx.session.features.uses_xa;
     tx.session.shared.schema.probe_privileges(deletes_records)
 }

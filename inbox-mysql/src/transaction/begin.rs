@@ -1,4 +1,4 @@
-//! Begins transactions, and runs those that the store needs for itself.
+//! Begins transactions, and provides helpers for the store's internal transactions.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -24,25 +24,27 @@ use crate::error;
 use crate::schema::Schema;
 use crate::schema::fragments::MySqlQuery;
 
-/// How often a server with a binary log is asked for its features, because its replication can change at any time.
+/// How long to cache the detected features of a server with a binary log, where semi-synchronous replication can be
+/// turned on or off at any time.
 const FEATURES_TTL: Duration = Duration::from_secs(10);
 
-/// How often the store runs a transaction of its own again after a conflict.
+/// The maximum number of times that an internal transaction is retried after a conflict.
 const MAX_CONFLICT_RETRIES: u64 = 10;
 
-/// The database of the pool's connections. Its statements name it, because they can run after a handler's `USE`.
+/// The database that the pool connects to. The statements here use qualified table names, because they may run after a
+/// handler has sent `USE`.
 pub(crate) struct Database {
     pub(super) name: String,
     pub(super) witnesses: WitnessSql,
     pub(crate) schema: Schema,
-    /// Whether records have the column `answer`, which a table of another program may lack.
+    /// Whether the records table has an `answer` column. A table created by another application may not.
     pub(crate) has_answers: bool,
 }
 
-/// What all transactions of a store share.
+/// State shared by all of a store's transactions.
 pub(crate) struct Sessions {
     pub(crate) connections: Arc<Connections>,
-    /// How long a statement waits for a lock. These are whole seconds.
+    /// The lock wait timeout, always a whole number of seconds.
     pub(crate) longest_wait: Duration,
     features: Mutex<Option<(Features, Instant)>>,
     pub(crate) schema: Schema,
@@ -70,12 +72,12 @@ impl Sessions {
         Ok(tx)
     }
 
-    /// Begins a transaction for a task of the store itself.
+    /// Begins a transaction for the store's own work, with an idle timeout slightly longer than the lock wait timeout.
     pub(crate) async fn begin_internal(self: &Arc<Self>) -> Result<MySqlTx> {
         Box::pin(self.begin(Some(self.longest_wait + IDLE_MARGIN))).await
     }
 
-    /// Like [`begin_internal`](Self::begin_own), even if handlers occupy the whole pool.
+    /// Like [`begin_internal`](Self::begin_internal), but uses a spare connection if handlers have exhausted the pool.
     pub(crate) async fn begin_urgently(self: &Arc<Self>) -> Result<MySqlTx> {
         self.begin_urgently_or(AtLimit::WaitForPool).await
     }
@@ -118,7 +120,7 @@ impl Sessions {
         .await
     }
 
-    /// Returns the pool's database, which is known from the first transaction on.
+    /// Returns the pool's database, which is detected when the first transaction begins.
     pub(crate) fn database(&self) -> Result<&Database> {
         let message = "the pool's connections have no database; name one in the URL";
         self.database
@@ -126,7 +128,8 @@ impl Sessions {
             .ok_or_else(|| Error::new(ErrorKind::Schema, message))
     }
 
-    /// Asks a connection from the pool for its database, unless that is known. Ignores any but the `expected` one.
+    /// Detects and caches the current database of `conn`, unless the database is already known. If `expected` is given,
+    /// any other database is ignored.
     pub(crate) async fn find_database(&self, conn: &mut MySqlConnection, expected: Option<&str>) -> sqlx::Result<()> {
         if self.database.get().is_none()
             && let Some(row) = script::try_run(conn, vec![self.schema.database()]).await?.rows.pop()
@@ -145,7 +148,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Returns how to send statements in a transaction that may be the caller's, where autocommit is on.
+    /// Returns how to send writes in a transaction that may belong to the application. Autocommit is on in such a
+    /// transaction, which makes pipelining unsafe on Galera.
     pub(crate) async fn send_mode_for_caller(&self, conn: &mut MySqlConnection) -> Result<SendMode> {
         let known = *self.features.lock();
         let features = match known {
@@ -158,7 +162,7 @@ impl Sessions {
         })
     }
 
-    /// Asks the server for its features, unless they are known.
+    /// Returns the server's features, and queries the server if they are not cached or the cached value has expired.
     async fn features(&self, conn: &mut MySqlConnection) -> sqlx::Result<Features> {
         if let Some((known, read_at)) = *self.features.lock()
             && (!known.replication.can_change() || read_at.elapsed() < FEATURES_TTL)
@@ -171,8 +175,10 @@ impl Sessions {
     }
 }
 
-/// Runs a transaction without a handler. The nodes of a cluster do not see each other's locks, so where a transaction
-/// would wait or skip a row on a single server, it gets a conflict.
+/// Runs a transaction that involves no handler, and retries it with a short backoff after a conflict.
+///
+/// Cluster nodes do not see each other's locks. Where a transaction would block or skip a locked row on a single
+/// server, it fails with a conflict on a cluster.
 pub(crate) async fn retry_on_conflict<T, F>(transaction: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
@@ -188,7 +194,8 @@ where
 }
 
 impl MySqlTx {
-    /// Learns what a transaction must know about the server. [`start`](Self::start) must follow.
+    /// Wraps a connection and detects the server's features and database. Call [`start`](Self::start) next to begin the
+    /// transaction.
     pub(crate) async fn prepare(
         sessions: &Arc<Sessions>,
         conn: PoolConnection<MySql>,
@@ -203,7 +210,7 @@ impl MySqlTx {
             enqueues: UnfinishedEnqueues::default(),
             state: State::Open,
         };
-        // Only now, so that the connection is closed if this is cancelled.
+        // Query the server only after `tx` owns the connection, so that a cancellation closes the connection.
         tx.session.features = sessions.features(&mut tx.conn).await.map_err(error::of_begin)?;
         let found = sessions.find_database(&mut tx.conn, None).await;
         found.map_err(error::of_begin)?;
@@ -211,8 +218,8 @@ impl MySqlTx {
         Ok(tx)
     }
 
-    /// Begins the transaction, and runs a `claim` in the same request. Returns `false` if that has changed nothing,
-    /// because there is a record.
+    /// Begins the transaction, and runs the `claim` SQL in the same request. Returns `false` if the claim hit an
+    /// existing record. The transaction is open in either case.
     pub(crate) async fn start(&mut self, claim: Option<&str>) -> Result<bool> {
         let begin = self.session.begin(claim);
         let mut guard = self.conn.begin_with(AssertSqlSafe(begin)).await;
@@ -224,8 +231,8 @@ impl MySqlTx {
         if guard.as_ref().is_err_and(error::is_xa_unsupported) {
             *self.session.shared.features.lock() = None;
         }
-        // sqlx counts this transaction on the connection, so that `begin` in a handler sets a savepoint. sqlx's guard
-        // would return the connection to the pool in any state, so `MySqlTx` takes over from it.
+        // `begin_with` raises sqlx's transaction depth, so that a handler's `begin` creates a savepoint. We forget
+        // sqlx's guard because it would return the connection to the pool in any state. `MySqlTx` does the cleanup.
         std::mem::forget(guard.map_err(error::of_begin)?);
         Ok(is_new)
     }

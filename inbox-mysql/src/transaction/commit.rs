@@ -1,7 +1,7 @@
-//! Commits and rolls back, and finds out what is stored if a transaction has ended before that.
+//! Commit and rollback, including working out what was stored if the transaction had already ended.
 //!
-//! Both first release the savepoint that was set at the beginning. If the handler or the server has ended the
-//! transaction, this fails, and the server skips the following statements.
+//! Both start by releasing the savepoint created when the transaction began. If a handler or the server has ended the
+//! transaction early, the release fails and the server skips the rest of the request.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,29 +20,32 @@ use crate::connection::script::{self, Replies, parse};
 use crate::connection::server::{Replication, VALUE};
 use crate::error::{self, DOES_NOT_EXIST, REJECTED_IN_XA, is_conflict, may_have_rolled_back, number};
 
-/// How long a rollback waits for a running statement before it stops it.
+/// How long a rollback waits for a running statement before sending `KILL QUERY`.
 const KILL_AFTER: Duration = Duration::from_millis(200);
 
-/// How long the server may take to restore the settings of a connection. After that, the connection is closed.
+/// The timeout for restoring a connection's session settings after a commit. If it expires, we close the connection.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a look-up through another connection may take. The inbox waits five seconds for a rollback.
+/// The timeout for a lookup on a second connection, and for erasing markers after an early commit. The inbox allows
+/// five seconds for the whole rollback.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long to wait for the deletion of witnesses that list no unfinished message. They do no harm if they stay.
+/// The timeout for deleting witnesses (early-commit marker rows) that no longer list an unfinished message. Leftover
+/// rows are harmless.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The column in the reply to `SHOW ERRORS`.
+/// The index of the error code column in the result of `SHOW ERRORS`.
 const ERROR_CODE: usize = 1;
 
-/// If somebody kills a commit that waits for a replica, MariaDB reports success. Only a counter shows it.
+/// Commits with semi-synchronous replication, and reads the counter of unacknowledged commits before and after. If a
+/// commit is killed while waiting for a replica, MariaDB reports success, and only this counter reveals the problem.
 const COMMIT_WITH_REPLICA: &str = "\
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; COMMIT; \
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_status'";
 
 pub(super) async fn commit(mut tx: MySqlTx) -> Result<()> {
     let was_used = tx.state == State::UsedByHandler;
-    // Never kill a commit: it would stop waiting for the replicas.
+    // Make sure that dropping `tx` does not send KILL: a killed commit would stop waiting for the replicas.
     tx.state = State::Open;
     let mut replies = Replies::default();
     let mut statements = vec!["RELEASE SAVEPOINT inbox".to_owned()];
@@ -55,11 +58,11 @@ pub(super) async fn commit(mut tx: MySqlTx) -> Result<()> {
         _ => tx.session.commit(),
     });
     let awaited = match replication {
-        // The caller need not wait for the statements after COMMIT.
+        // Return as soon as COMMIT has succeeded. A background task reads the remaining replies.
         Replication::None | Replication::Async => statements.len(),
         Replication::SemiSync | Replication::Galera => usize::MAX,
     };
-    // In the same request as the commit.
+    // Restore the session settings in the same request as the commit.
     let last = statements.len() - 1;
     statements[last] = format!("{}; {}", statements[last], tx.session.restore());
     let committed = async {
@@ -83,7 +86,8 @@ pub(super) async fn commit(mut tx: MySqlTx) -> Result<()> {
         Err(error) => return Err(error::outcome_unknown(error)),
     };
     if end == EarlyEnd::Committed {
-        // All handlers have succeeded. If this fails, operators are asked to check effects that are complete.
+        // All handlers succeeded and their effects are stored, so remove the early-commit markers. If the removal
+        // fails, operators will be asked to check effects that are in fact complete.
         let _ = timeout(LOOKUP_TIMEOUT, erase_markers(&mut tx)).await;
     } else if end == EarlyEnd::PartlyCommitted {
         let _ = timeout(CLEANUP_TIMEOUT, prune_witnesses(&mut tx)).await;
@@ -98,7 +102,8 @@ async fn erase_markers(tx: &mut MySqlTx) -> Result<()> {
     tx.script(statements).await.map(drop)
 }
 
-/// Keeps only the witnesses of unfinished messages. The process may die before it has parked these.
+/// Deletes this transaction's witnesses (early-commit marker rows), except those that list an unfinished message. Those
+/// must stay because the process may die before it has stored the messages as dead letters.
 async fn prune_witnesses(tx: &mut MySqlTx) -> Result<()> {
     let Some(markers) = &tx.markers else { return Ok(()) };
     let sql = &tx.session.shared.database()?.witnesses;
@@ -106,14 +111,16 @@ async fn prune_witnesses(tx: &mut MySqlTx) -> Result<()> {
     tx.script(vec!["COMMIT".into()]).await.map(drop)
 }
 
-/// Returns the connection of a committed transaction to the pool, if the server confirms that it has its settings back.
+/// Returns a committed transaction's connection to the pool once the server confirms that the session settings are
+/// restored.
 async fn return_connection(mut tx: MySqlTx) {
     if let Ok(Ok(())) = timeout(RESTORE_TIMEOUT, tx.conn.flush()).await {
         tx.set_ended().await;
     }
 }
 
-/// Fails if the replies to [`COMMIT_WITH_REPLICA`] show that a commit has ended its wait, although commits should wait.
+/// Fails if the replies to [`COMMIT_WITH_REPLICA`] show that a commit finished without a replica's acknowledgment,
+/// although semi-synchronous replication is active.
 fn require_replica(replies: &Replies) -> Result<()> {
     let values: Vec<&str> = replies
         .rows
@@ -156,7 +163,7 @@ pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
         Err(error) => return Err(error::of_rollback(error)),
     };
     if !was_used {
-        // Only a handler can have committed.
+        // No handler has used the connection, so nothing can have been committed early.
         return Ok(());
     }
     let was_stopped = number(&error) != DOES_NOT_EXIST || last_errors.iter().copied().any(may_have_rolled_back);
@@ -164,8 +171,9 @@ pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
     if end.stores_claims() {
         let _ = timeout(CLEANUP_TIMEOUT, prune_witnesses(&mut tx)).await;
     }
-    // The handler's error may not show the conflict: its type can hide the driver's error, and after a deadlock, the
-    // rollback to a savepoint fails like the call of a missing procedure.
+    // Detect conflicts from the server's last errors, because the handler's error may not reveal them. Its type can
+    // hide the driver's error, and after a deadlock, rolling back to a savepoint fails with the same error number as
+    // calling a missing procedure.
     let has_conflicted = last_errors
         .iter()
         .any(|last| *last == DOES_NOT_EXIST || is_conflict(*last));
@@ -179,11 +187,13 @@ pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
     }
 }
 
-/// Finds out what is stored of a transaction that has ended too early, and ends the one that has followed it.
+/// Determines what was stored by a transaction that ended early, and ends the new transaction that the server has
+/// implicitly started since.
 ///
-/// A handler `may_have_continued` after that end, unless the server's rollback is the last thing that has happened.
+/// `may_have_continued` says whether a handler may have run more statements after the early end. It is `false` if the
+/// last thing that happened was a rollback by the server.
 async fn classify_early_end(tx: &mut MySqlTx, may_have_continued: bool) -> Result<EarlyEnd> {
-    // Without traces, the server refuses a handler's commit.
+    // There are no markers in an XA transaction, where the server rejects a handler's COMMIT.
     let Some(markers) = &tx.markers else {
         return Ok(EarlyEnd::RolledBack);
     };
@@ -193,13 +203,14 @@ async fn classify_early_end(tx: &mut MySqlTx, may_have_continued: bool) -> Resul
         return Ok(EarlyEnd::RolledBack);
     };
     drain(&mut tx.conn).await.map_err(error::of_statement)?;
-    // What followed a handler's commit may belong to other handlers that have succeeded, and whose records are stored.
+    // If a handler committed early and nothing was rolled back, commit the remaining work too. That work may belong to
+    // other handlers in the batch, which succeeded and whose records are already stored.
     let is_complete = matches!(has_undone_nothing(tx, rollbacks).await, Ok(true))
         && matches!(is_visible_to_others(&sessions, proof.clone()).await, Ok(true))
         && tx.script(vec!["COMMIT".into()]).await.is_ok();
     let find = vec!["ROLLBACK".into(), "UNLOCK TABLES".into(), proof];
     if tx.script(find).await?.rows.is_empty() && !is_complete {
-        // A commit after the rollback has stored effects without their records.
+        // The records were rolled back. If a handler committed after that, its effects are stored without records.
         let is_undone = !may_have_continued || has_committed_nothing(tx).await;
         return Ok(if is_undone {
             EarlyEnd::RolledBack
@@ -227,7 +238,8 @@ async fn has_undone_nothing(tx: &mut MySqlTx, before: Option<u64>) -> Result<boo
     Ok(rollbacks.is_some() && rollbacks == before)
 }
 
-/// Returns whether another connection finds a row in time. The transaction's own would also find an uncommitted one.
+/// Returns whether `query` finds a row on a second connection before the timeout. The transaction's own connection
+/// would also see uncommitted rows.
 async fn is_visible_to_others(sessions: &Arc<Sessions>, query: String) -> Result<bool> {
     let find = async {
         let mut other = sessions.begin_urgently().await?;
@@ -236,7 +248,7 @@ async fn is_visible_to_others(sessions: &Arc<Sessions>, query: String) -> Result
     timeout(LOOKUP_TIMEOUT, Box::pin(find)).await.unwrap_or(Ok(false))
 }
 
-/// Like [`drain`], but stops a statement that a cancelled handler has left running.
+/// Like [`drain`], but kills any statement that a cancelled handler has left running.
 async fn stop_statement(tx: &mut MySqlTx) -> sqlx::Result<Vec<u16>> {
     let errors = {
         let mut drained = pin!(drain(&mut tx.conn));
@@ -244,19 +256,19 @@ async fn stop_statement(tx: &mut MySqlTx) -> sqlx::Result<Vec<u16>> {
             return errors;
         }
         loop {
-            // If this fails, the statement may still end by itself.
+            // Ignore a failed KILL, because the statement may still finish by itself.
             let _ = tx.session.kill(Kill::Query).await;
             if let Ok(errors) = timeout(KILL_AFTER, &mut drained).await {
                 break errors;
             }
         }
     };
-    // The handler was cancelled at an unknown point of the protocol.
+    // The handler was cancelled at an unknown point in the wire protocol, so the connection is not safe to reuse.
     tx.conn.close_on_drop();
     errors
 }
 
-/// Waits for the replies that nobody has read, and returns the numbers of the errors among them.
+/// Reads all outstanding replies on the connection, and returns the error numbers among them.
 async fn drain(conn: &mut MySqlConnection) -> sqlx::Result<Vec<u16>> {
     let mut errors = Vec::new();
     loop {

@@ -32,7 +32,7 @@ use crate::connection::server::VALUE;
 use crate::error;
 use crate::schema::fragments::MySqlQuery;
 
-/// How long a dropped transaction tries to stop its statement.
+/// How long the background task of a dropped transaction may spend killing the connection.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An open transaction on a connection from the store's pool. Handlers write their changes through it:
@@ -58,11 +58,13 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct MySqlTx {
     pub(crate) conn: PoolConnection<MySql>,
     pub(crate) session: Session,
-    /// The records that this transaction has written, by claiming or settling their messages.
+    /// The ids of the records that this transaction has written, by claiming a message or completing a pending one.
     pub(crate) written: HashMap<ConsumerGroup, Vec<Uuid>>,
-    /// `None` if no handler can commit the transaction.
+    /// The rows written to detect a handler's own `COMMIT`. `None` if no handler can commit, because the transaction
+    /// uses XA or runs no handler.
     pub(crate) markers: Option<EarlyCommitMarkers>,
-    /// The times of the unfinished records that its claims have found.
+    /// The timestamps of the unfinished records (left by a handler's early commit) that this transaction's claims have
+    /// found.
     pub(crate) unfinished: RecordTimes,
     pub(crate) enqueues: UnfinishedEnqueues,
     state: State,
@@ -71,10 +73,10 @@ pub struct MySqlTx {
 /// What must happen to the connection if the transaction is dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Only statements of the store can be running, and they end soon. The connection is closed.
+    /// Only the store's own statements can be running, and they finish quickly. Closing the connection is enough.
     Open,
-    /// A handler has used the connection. Closing it is not enough, because the server notices that only after the
-    /// current statement.
+    /// A handler has used the connection and may have left a long statement running. We also send `KILL`, because the
+    /// server notices a closed connection only after the current statement.
     UsedByHandler,
     /// The server has confirmed the end of the transaction. The connection returns to the pool.
     Ended,
@@ -88,7 +90,7 @@ impl MySqlTx {
         }
     }
 
-    /// Commits, unless an enqueue is unfinished.
+    /// Commits the transaction. If an enqueue was left half done, rolls back and returns an error instead.
     pub(crate) async fn commit(self) -> Result<()> {
         if let Err(error) = self.enqueues.check() {
             return self.roll_back().await.and(Err(error));
@@ -100,15 +102,15 @@ impl MySqlTx {
         Box::pin(commit::rollback(self)).await
     }
 
-    /// Lets the connection return to the pool, after the server has ended the transaction.
+    /// Lets the connection return to the pool. Call this only after the server has ended the transaction.
     async fn set_ended(&mut self) {
-        // sqlx still counts the transaction. The next call makes sqlx queue a ROLLBACK, which the pool sends when it
-        // tests the returned connection. Without a transaction, a ROLLBACK does nothing.
+        // sqlx still believes that a transaction is open. An empty `begin_with` resets its depth counter and queues a
+        // ROLLBACK, which the pool sends when it tests the returned connection. That ROLLBACK is a no-op.
         drop(self.conn.begin_with("").await);
         if !self.conn.is_in_transaction() {
             self.state = State::Ended;
         }
-        // Otherwise, the idle connection keeps the memory of its largest request.
+        // Without this, the idle connection would keep a buffer the size of its largest request.
         self.conn.shrink_buffers();
     }
 
@@ -117,8 +119,11 @@ impl MySqlTx {
         self.written.entry(group.clone()).or_default().extend(ids);
     }
 
-    /// Inserts a witness that lists the `claimed` messages, if a handler could commit. It is for `count` messages, which
-    /// includes settled ones.
+    /// Inserts a witness (a marker row that detects an early commit) listing the `claimed` messages, if a handler could
+    /// commit this transaction.
+    ///
+    /// `count` is the number of messages that the witness covers, including pending messages that were settled instead
+    /// of claimed. Does nothing if `count` is 0.
     pub(crate) async fn add_witness(&mut self, group: &ConsumerGroup, claimed: &[Uuid], count: usize) -> Result<()> {
         let Some(markers) = self.markers.as_ref().filter(|_| count > 0) else {
             return Ok(());
@@ -139,7 +144,7 @@ impl MySqlTx {
         self.close_if_broken(rows.map_err(error::of_statement))
     }
 
-    /// Runs a statement. Returns whether it has changed a row.
+    /// Runs a statement and returns whether it affected any rows.
     pub(crate) async fn change(&mut self, query: MySqlQuery) -> Result<bool> {
         let done = query.execute(&mut *self.conn).await;
         Ok(self.close_if_broken(done.map_err(error::of_statement))?.rows_affected() > 0)
@@ -161,8 +166,11 @@ impl MySqlTx {
         self.close_if_broken(limit)
     }
 
-    /// Closes the connection after the transaction if `result` says that the server does not answer or is no longer the
-    /// primary, or that a privilege is missing: only a new connection gets what is granted on a database.
+    /// Passes `result` through, and marks the connection to be closed after the transaction if the error requires a new
+    /// one.
+    ///
+    /// That is the case if the server is unresponsive or no longer the primary, or if a privilege is missing:
+    /// database-level grants only take effect on new connections.
     pub(crate) fn close_if_broken<T>(&mut self, result: Result<T>) -> Result<T> {
         if matches!(&result, Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Denied)) {
             self.conn.close_on_drop();
@@ -191,7 +199,7 @@ impl Deref for MySqlTx {
     }
 }
 
-/// As with a transaction of sqlx, `tx.as_mut()` is the same as `&mut **tx`.
+/// As with a sqlx transaction, `tx.as_mut()` is equivalent to `&mut **tx`.
 impl AsMut<MySqlConnection> for MySqlTx {
     fn as_mut(&mut self) -> &mut MySqlConnection {
         self

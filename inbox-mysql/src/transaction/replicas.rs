@@ -1,11 +1,12 @@
-//! Makes sure that a record is as durable as a commit, before the store reports a duplicate.
+//! Waits until a record is as durable as a commit before the store reports a duplicate.
 //!
-//! With semi-synchronous replication, a record can be visible although no replica has it: while its commit waits with
-//! `AFTER_COMMIT`, or after a restart of the primary. Replicas receive commits in order, so the store commits a change
-//! of its own, and the server waits for a replica as usual. Galera shows a record only after the other nodes have it.
+//! With semi-synchronous replication, a record can be visible before any replica has it: while its commit waits in
+//! `AFTER_COMMIT` mode, or after the primary restarts. We therefore commit a dummy write, the *barrier*, for which the
+//! server waits for a replica as usual. Replicas receive commits in order, so the record is then replicated too. Galera
+//! needs no barrier, because a record becomes visible only after the other nodes have it.
 //!
-//! Without a binary log, a record is visible while its commit waits for the disk. The same change waits for that, too,
-//! unless the server refuses it because of a limit of connections, or because it is read-only.
+//! Without a binary log, a record is visible while its commit is still being flushed to disk. The barrier waits for
+//! that flush too, unless the server rejects the barrier because it is read-only or at its connection limit.
 
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
@@ -22,19 +23,19 @@ use crate::connection::server::{Replication, Variables};
 use crate::error;
 use crate::schema::unused_key;
 
-/// How long the store relies on a setting that it has read. Administrators can change it at any time.
+/// How long to cache the server's durability settings, which an administrator can change at any time.
 const SETTING_TTL: Duration = Duration::from_secs(1);
 
 /// The `server_id` of the server from which a record was read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ServerId(pub(crate) i64);
 
-/// What a commit may still wait for when others can already see it.
+/// What a commit may still be waiting for after its changes have become visible to other connections.
 #[derive(Clone, Copy)]
 enum Wait {
     Nothing,
     Disk,
-    /// The disk, but the server refuses the change that would wait for it.
+    /// The disk flush, but we cannot wait for it because the server rejects the barrier write.
     DiskWithoutBarrier,
     Replica,
 }
@@ -49,12 +50,13 @@ struct Setting {
 pub(crate) struct Replicas {
     sessions: Arc<Sessions>,
     setting: Mutex<Option<Setting>>,
-    /// The statements of an [`barrier_write`].
+    /// The statements of the [`barrier_write`], a dummy write whose commit proves that earlier commits are durable.
     ///
-    /// It is always the same row. A commit waits on the server even after its connection is closed. Later changes
-    /// then end with a lock timeout, so they do not use up the server's connections.
+    /// Every barrier uses the same row. A commit keeps waiting on the server even after its connection is closed, so
+    /// later barriers hit a lock timeout on that row instead of piling up and exhausting the server's connections.
     barrier: Vec<String>,
-    /// Where and when the last confirmed change began. It is locked during a change.
+    /// The server and start time of the last barrier write that committed. The mutex is held while a barrier is in
+    /// flight.
     confirmed: tokio::sync::Mutex<Option<(ServerId, Instant)>>,
     warning: Once,
 }
@@ -70,7 +72,7 @@ impl Replicas {
         })
     }
 
-    /// Waits until what `conn` has read from `server_id` is as durable as a commit.
+    /// Waits until the data that `conn` has read from the given server is as durable as a commit.
     pub(crate) async fn confirm(&self, conn: &mut MySqlConnection, server_id: Option<ServerId>) -> Result<()> {
         let Some(server_id) = server_id else { return Ok(()) };
         match self.read_setting(conn, server_id).await? {
@@ -83,7 +85,8 @@ impl Replicas {
 
     async fn wait_for_disk(&self, conn: &mut MySqlConnection, server_id: ServerId) -> Result<()> {
         match self.wait_with_timeout(server_id, AtLimit::Fail).await {
-            // An application that only claims may lack the table or its privileges, which `check` reports.
+            // Skip the wait if the pending table, which the barrier writes to, is missing or inaccessible. An
+            // application that only claims messages may be set up that way, and `check` reports it.
             Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Schema) => {
                 self.cache_setting(server_id, Instant::now(), Wait::Nothing);
                 Ok(())
@@ -135,7 +138,7 @@ impl Replicas {
         });
     }
 
-    /// Waits until a change is confirmed that began after this call. Callers that wait together share one.
+    /// Waits until a barrier write that started after this call has committed. Concurrent callers share one barrier.
     async fn wait_for_barrier(&self, server_id: ServerId, at_limit: AtLimit) -> Result<()> {
         let called_at = Instant::now();
         let mut confirmed = self.confirmed.lock().await;
@@ -151,7 +154,7 @@ impl Replicas {
         let mut tx = self.sessions.begin_urgently_or(at_limit).await?;
         let mut barrier = self.barrier.clone();
         barrier.push("SELECT @@server_id".to_owned());
-        // After a failover, this connection may lead to a server that never got the record.
+        // After a failover, this connection may reach a different server, which may never have received the record.
         if ServerId(parse(&tx.script(barrier).await?.rows[0], 0)?) != server_id {
             return Err(unconfirmed());
         }
@@ -159,12 +162,14 @@ impl Replicas {
     }
 }
 
-/// Fails if the server has crashed since `conn` has read the record, and so may have lost it.
+/// Pings `conn` to detect whether the server has crashed since `conn` read the record, in which case the record may be
+/// lost.
 async fn check_for_crash(conn: &mut MySqlConnection) -> Result<()> {
     script::run(conn, vec!["DO 0".into()]).await.map(drop)
 }
 
-/// Returns the server's answer that it allows no change. A timeout is none, because the disk may be its cause.
+/// Returns the driver error if the server rejected the barrier write because it is read-only or at its connection
+/// limit. A timeout does not count, because a stalled disk may have caused it.
 fn rejection_cause(error: &Error) -> Option<&sqlx::Error> {
     let cause = error.downcast_ref::<sqlx::Error>();
     cause.filter(|cause| error::is_connection_limit(cause) || error::is_read_only(cause))

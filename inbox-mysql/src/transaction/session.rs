@@ -1,4 +1,4 @@
-//! The settings that a connection has during a transaction of the store.
+//! Applies and restores the session settings that a connection uses during one of the store's transactions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,22 +12,25 @@ use crate::connection::AtLimit;
 use crate::connection::server::{Features, Replication};
 use crate::schema::quoted;
 
-/// What [`Session::kill`] ends.
+/// What [`Session::kill`] terminates: only the running statement, or the whole connection.
 #[derive(Clone, Copy)]
 pub(crate) enum Kill {
     Query,
     Connection,
 }
 
-/// The use of a connection by one transaction.
+/// The per-transaction state of a connection, used to build the SQL that begins and ends the transaction.
 #[derive(Clone)]
 pub(crate) struct Session {
     pub(crate) shared: Arc<Sessions>,
     pub(crate) features: Features,
-    /// The name of a lock that the connection holds, by which others can find it. Its id would cost a round trip, and
-    /// means another connection after a restart or on another node. It also names an XA transaction, or its witnesses.
+    /// The name of a `GET_LOCK` lock held by this connection, which lets another connection find and kill it. Fetching
+    /// the connection id instead would cost a round trip, and that id would refer to a different connection after a
+    /// restart or on another node.
+    ///
+    /// Also serves as the XA transaction id, or as the id prefix of the transaction's early-commit marker rows.
     pub(crate) lock: Uuid,
-    /// Whether the connection returns to the pool's database afterwards, in case a handler has sent `USE`.
+    /// Whether to switch back to the pool's database after the transaction, in case a handler has sent `USE`.
     pub(crate) restores_database: bool,
     idle_limit: Option<Duration>,
 }
@@ -47,11 +50,12 @@ impl Session {
     pub(crate) fn begin(&self, first: Option<&str>) -> String {
         let features = self.features;
         let wait = self.shared.longest_wait.as_secs();
-        // The value 2 is an error, by which the store notices that the server has been restarted with replication.
+        // Setting autocommit to 2 is a deliberate error. It tells us that the server has been restarted with a binary
+        // log, which makes XA unsafe.
         let off = if features.uses_xa { "IF(@@log_bin, 2, 0)" } else { "0" };
-        // The isolation level applies to the next transaction only. The comments are code for one of the servers,
-        // because they have different names for it. Without autocommit, nothing is stored if the handler ignores a
-        // deadlock: the server then begins another transaction.
+        // The isolation level applies to the next transaction only. MariaDB and MySQL name the variable differently, so
+        // each gets an executable comment. We turn autocommit off so that nothing is stored if a handler ignores a
+        // deadlock: its later statements then run in a new, uncommitted transaction.
         let mut sql = format!(
             "SET /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ = 'READ-COMMITTED', \
                  @inbox_autocommit = @@autocommit, autocommit = {off}, \
@@ -68,16 +72,16 @@ impl Session {
             sql = format!("{sql}, @inbox_lock = GET_LOCK('{}', 0)", self.lock);
         }
         if features.replication == Replication::Galera {
-            // START TRANSACTION then waits until this node has applied what the others have committed.
+            // `wsrep_sync_wait` makes START TRANSACTION wait until this node has applied the other nodes' commits.
             sql += ", @inbox_sync = @@wsrep_sync_wait, wsrep_sync_wait = @@wsrep_sync_wait | 1";
         }
         if features.uses_xa {
             sql = format!("{sql}; XA START '{}'", self.lock);
         } else if features.replication == Replication::Galera || first.is_none() {
-            // Otherwise, the first statement starts the transaction.
+            // Outside Galera we can skip this if `first` is given, because that statement starts the transaction.
             sql += "; START TRANSACTION";
         }
-        // The savepoint exists as long as the transaction does.
+        // The savepoint disappears when the transaction ends, which lets commit and rollback detect an early end.
         sql + "; SAVEPOINT inbox; " + first.unwrap_or_default()
     }
 
@@ -102,7 +106,7 @@ impl Session {
         }
     }
 
-    /// Returns the statements that give the connection its own settings back.
+    /// Returns the statements that restore the connection's original session settings.
     pub(crate) fn restore(&self) -> String {
         let features = self.features;
         let mut sql = "SET autocommit = @inbox_autocommit, innodb_lock_wait_timeout = @inbox_wait, \
@@ -120,14 +124,15 @@ impl Session {
         if self.restores_database
             && let Ok(database) = self.shared.database()
         {
-            // First, while autocommit is still off: see `SendMode`.
+            // Send USE while autocommit is still off. With autocommit on, it could make Galera forget that the
+            // transaction was aborted (see `SendMode`).
             sql = format!("USE {}; {sql}", quoted(&database.name));
         }
         sql
     }
 
-    /// Stops what the server is doing for this session, through another connection. Users may kill their own
-    /// connections without a privilege.
+    /// Kills this session's running statement or its connection, using a second connection. Users need no privilege to
+    /// kill their own connections.
     pub(crate) async fn kill(&self, what: Kill) -> sqlx::Result<()> {
         let mut conn = self.shared.connections.acquire_urgently(AtLimit::WaitForPool).await?;
         let find = format!("SELECT IS_USED_LOCK('{}')", self.lock);

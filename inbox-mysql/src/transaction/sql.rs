@@ -1,7 +1,8 @@
-//! Statements of transactions, and the format of their [witnesses](super::markers).
+//! SQL for transactions, and the storage format of [witnesses](super::markers), the marker rows that detect a handler's
+//! early commit.
 //!
-//! A witness is a record in the internal group, without a fingerprint. It has the same time as the records that it
-//! lists, so a claim finds it with one look into the index `by_age`.
+//! A witness is a record in the internal consumer group that has no fingerprint. It has the same timestamp as the
+//! records that it lists, so a claim can find it with one lookup in the `by_age` index.
 
 use std::time::Duration;
 
@@ -11,17 +12,18 @@ use inbox_core::{ConsumerGroup, Key, duration_to_micros};
 use crate::schema::Schema;
 use crate::schema::fragments::{EPOCH, NOW, ReadLock, TIME, is_group, is_message, literal, time};
 
-/// The ids of a transaction's witnesses begin with this many bytes of the transaction's id.
+/// The number of leading bytes that a witness's id shares with the id of the transaction that wrote it.
 const SHARED_BYTES: usize = 12;
 
-/// Returns the id of a transaction's witness with this number.
+/// Returns the id of a transaction's witness row: a prefix of the transaction's id, followed by the sequence `number`.
 pub(crate) fn witness_id(transaction: Uuid, number: usize) -> Uuid {
     let mut id = transaction.into_bytes();
     id[SHARED_BYTES..].copy_from_slice(&(number as u128).to_be_bytes()[SHARED_BYTES..]);
     Uuid::from_bytes(id)
 }
 
-/// Returns the assignments that a transaction needs before it writes witnesses.
+/// Returns the `SET` assignments that a transaction needs before it writes witnesses (early-commit marker rows): their
+/// timestamp, their id prefix and, on MariaDB, the connection's last GTID.
 pub(crate) fn witness_variables(transaction: Uuid) -> String {
     let shared = literal(&transaction.as_bytes()[..SHARED_BYTES]);
     format!(
@@ -30,14 +32,16 @@ pub(crate) fn witness_variables(transaction: Uuid) -> String {
     )
 }
 
-/// Selects whether it is certain that the connection has committed nothing since [`witness_variables`]. Only MariaDB tells
-/// that cheaply, and only by its binary log.
+/// Selects 1 if the connection has certainly committed nothing since [`witness_variables`] saved its last GTID. Only
+/// MariaDB with a binary log can tell this cheaply, so other servers always return 0.
 pub(crate) const HAS_COMMITTED_NOTHING: &str =
     "SELECT 0 /*M! OR (@@log_bin AND @@sql_log_bin AND @inbox_commit <=> @@last_gtid) */";
 
-/// Inserts a row and deletes it again. This leaves nothing, but reaches the server's logs.
+/// Returns statements that insert a row and delete it again. This leaves no data behind, but the commit must still be
+/// flushed and replicated.
 ///
-/// The row is no record, because the transaction that waits for this one may have locked gaps between the records.
+/// The row goes in the pending table, because the transaction that is waiting for this write may hold gap locks on the
+/// records table.
 pub(super) fn barrier_write(Schema { pending, .. }: &Schema, key: &Key) -> Vec<String> {
     let id = literal(key.id().as_uuid());
     let group = literal(key.group().as_str());
@@ -48,11 +52,12 @@ pub(super) fn barrier_write(Schema { pending, .. }: &Schema, key: &Key) -> Vec<S
     ]
 }
 
-/// Where a new record gets its time from.
+/// The source of a new record's timestamp.
 #[derive(Clone, Copy)]
 pub(crate) enum Clock {
     Statement,
-    /// The beginning of the store's transaction, which its witnesses have, too.
+    /// The time at which the store's transaction began. Its witnesses (early-commit marker rows) use the same
+    /// timestamp.
     Transaction,
 }
 
@@ -65,7 +70,8 @@ impl Clock {
     }
 }
 
-/// The messages of a witness. Its column `answer` has the group, a zero byte, and the ids.
+/// The messages that a witness (early-commit marker row) covers. Stored in the row's `answer` column as the group name,
+/// a zero byte, and the message ids.
 pub(crate) struct WitnessList {
     pub(crate) group: ConsumerGroup,
     pub(crate) ids: Vec<Uuid>,
@@ -88,11 +94,14 @@ impl WitnessList {
     }
 }
 
+/// Builds the SQL for witnesses, the marker rows that detect a handler's early commit.
 pub(crate) struct WitnessSql {
     schema: Schema,
-    /// Selects the id, the time in microseconds since 1970, and `answer` if the table has this column.
+    /// The `SELECT ... FROM` prefix of witness queries. Returns the id, the time in microseconds since 1970, and then
+    /// all columns, because the table may have no `answer` column to name.
     select: String,
-    /// A transaction also sees its own witnesses, which say nothing.
+    /// A condition that matches witnesses committed by other transactions. It excludes the current transaction's own
+    /// witnesses, which are visible here without having been committed.
     is_stored: String,
 }
 
@@ -130,13 +139,13 @@ impl WitnessSql {
         format!("{} WHERE {is_witness} {}", self.select, lock.clause())
     }
 
-    /// Selects the stored witnesses with this time, in microseconds since 1970.
+    /// Selects the committed witness rows with the given timestamp, in microseconds since 1970.
     pub(crate) fn at(&self, micros: i64) -> String {
         let Self { select, is_stored, .. } = self;
         format!("{select} WHERE {is_stored} AND processed_at = {}", time(micros))
     }
 
-    /// Selects the oldest stored witnesses that have at least this age.
+    /// Selects up to `limit` committed witness rows that are at least `age` old, oldest first.
     pub(crate) fn oldest(&self, age: Duration, limit: u32) -> String {
         let Self { select, is_stored, .. } = self;
         let age = duration_to_micros(age);
@@ -146,7 +155,8 @@ impl WitnessSql {
         )
     }
 
-    /// Selects `label` and the id of each record that has this time, unless the store has taken its message over.
+    /// Selects `label` and the id of each of the group's records with the given timestamp, excluding messages stored in
+    /// the pending table. A `leased` row does not count, because the broker still owns that message.
     pub(crate) fn not_pending_at(&self, label: usize, group: &ConsumerGroup, micros: i64) -> String {
         format!(
             "SELECT {label}, event_id FROM {} r WHERE {} AND processed_at = {} AND NOT EXISTS ({} AND p.state <> 'leased')",
@@ -157,14 +167,14 @@ impl WitnessSql {
         )
     }
 
-    /// Deletes the dead letter that a transaction has left in place of a settled message.
+    /// Deletes the temporary dead letter that a transaction wrote as an early-commit marker for a pending message.
     pub(crate) fn delete_dead_letter(&self, key: &Key, token: i64) -> String {
         let table = &self.schema.pending;
         let is_key = is_message(key.group(), key.id().as_uuid());
         format!("DELETE p FROM {table} p FORCE INDEX (PRIMARY) WHERE {is_key} AND token = {token} AND state = 'dead'")
     }
 
-    /// An expression that says whether a stored witness has the time of the record `r`.
+    /// Returns a condition that is true if a committed witness row has the same timestamp as the record aliased `r`.
     pub(crate) fn exist_for_record(&self) -> String {
         let table = &self.schema.table;
         let is_stored = &self.is_stored;

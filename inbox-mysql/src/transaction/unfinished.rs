@@ -1,8 +1,9 @@
-//! Finds the messages whose records a handler has committed before they were processed.
+//! Finds messages whose records were stored by a handler's early commit before the messages were fully processed.
 //!
-//! A message is *unfinished* while a stored [witness](super::markers) lists it, its record has the witness's time, and
-//! it is not pending. So parking, forgetting and purging end this, also in older programs, and processing it later
-//! changes the time. Nobody has to change a list.
+//! A message is *unfinished* while a committed [witness](super::markers) (marker row) lists it, its record has the
+//! witness's timestamp, and it has no pending row. Parking, forgetting or purging the message ends that state, even
+//! when an older version of this library does it. Processing the message later changes the record's timestamp. A
+//! witness's list therefore never needs updating.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -16,20 +17,22 @@ use super::sql::{WitnessList, WitnessSql};
 use crate::connection::script::{self, columns, get, parse};
 use crate::schema::fragments::{ReadLock, ticks};
 
-/// The times of some records, in microseconds since 1970. They are sorted, so that locks cannot deadlock.
+/// Record timestamps, in microseconds since 1970. The set is sorted so that transactions take locks in the same order
+/// and do not deadlock.
 pub(crate) type RecordTimes = BTreeSet<i64>;
 
-/// Returns the times of those records that are unfinished.
+/// Returns the timestamps of the unfinished records among `records`.
 pub(crate) fn times<'p>(records: impl IntoIterator<Item = &'p Processed>) -> RecordTimes {
     let unfinished = records.into_iter().filter(|record| record.is_unfinished);
     unfinished.filter_map(|record| record.at.map(ticks)).collect()
 }
 
-/// A stored witness.
+/// A marker row that persisted because a handler committed early.
 pub(crate) struct Witness {
     id: Uuid,
     time: i64,
-    /// Its messages that are still unfinished. Older programs, and tables without answers, keep no list.
+    /// The listed messages that are still unfinished. `None` if the row was written by an older version of this
+    /// library, or if the table has no `answer` column to hold the list.
     pub(crate) list: Option<WitnessList>,
 }
 
@@ -46,7 +49,8 @@ impl Witness {
     }
 }
 
-/// Runs queries that select witnesses, and finds their unfinished messages.
+/// Reads the witnesses (early-commit marker rows) that `queries` select, and narrows each one's list to the messages
+/// that are still unfinished.
 pub(crate) async fn read(conn: &mut MySqlConnection, sql: &WitnessSql, queries: Vec<String>) -> Result<Vec<Witness>> {
     let rows = script::run(conn, queries).await?.rows;
     let mut witnesses: Vec<Witness> = rows.iter().map(Witness::from_row).collect::<Result<_>>()?;
@@ -66,7 +70,7 @@ pub(crate) async fn read(conn: &mut MySqlConnection, sql: &WitnessSql, queries: 
     Ok(witnesses)
 }
 
-/// Returns a group's unfinished messages whose records have these times.
+/// Returns the ids of the group's unfinished messages whose records have one of the given timestamps.
 pub(crate) async fn find(
     conn: &mut MySqlConnection,
     sql: &WitnessSql,
@@ -79,14 +83,16 @@ pub(crate) async fn find(
     Ok(of_group.flat_map(|list| list.ids).collect())
 }
 
-/// Deletes those of these witnesses that have no unfinished message.
+/// Locks the given witnesses (early-commit marker rows), and deletes those that no longer list an unfinished message.
 pub(crate) async fn prune(conn: &mut MySqlConnection, sql: &WitnessSql, witnesses: &[Uuid]) -> Result<()> {
-    // Without the locks, two transactions that park the last two messages would each leave the witness to the other.
+    // Lock the witnesses first. Otherwise two transactions that each resolve one of a witness's last two messages would
+    // both see one message remaining, and neither would delete the witness.
     let locks = witnesses.iter().map(|id| sql.find(*id, ReadLock::Exclusive));
     prune_matching(conn, sql, locks.collect()).await
 }
 
-/// Runs queries that select witnesses, and deletes those that have no unfinished message.
+/// Deletes the witnesses (early-commit marker rows) that `queries` select, except those that still list an unfinished
+/// message.
 pub(crate) async fn prune_matching(conn: &mut MySqlConnection, sql: &WitnessSql, queries: Vec<String>) -> Result<()> {
     let mut witnesses = read(conn, sql, queries).await?;
     witnesses.retain(|witness| !witness.is_needed());
@@ -94,7 +100,7 @@ pub(crate) async fn prune_matching(conn: &mut MySqlConnection, sql: &WitnessSql,
     script::run(conn, delete.collect()).await.map(drop)
 }
 
-/// [Dismisses](dismiss) the witnesses with these times.
+/// Runs [`prune`] on the witnesses that have one of the given timestamps.
 pub(crate) async fn prune_at(tx: &mut MySqlTx, sql: &WitnessSql, times: &RecordTimes) -> Result<()> {
     let find = times.iter().map(|time| sql.at(*time)).collect();
     let witnesses: Vec<Uuid> = tx.script(find).await?.ids()?;

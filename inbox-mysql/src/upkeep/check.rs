@@ -1,4 +1,4 @@
-//! Reports settings and tables with which effects can be lost or repeated.
+//! The health check, which reports settings and tables that can cause lost or repeated effects.
 
 use std::time::Duration;
 
@@ -14,16 +14,18 @@ use crate::error;
 use crate::store::MySqlInbox;
 use crate::transaction::{MySqlTx, WitnessList, unfinished};
 
-/// A day, in milliseconds. A shorter wait for a replica may end before somebody has repaired it.
+/// One day. With a shorter semi-synchronous timeout, the primary may stop waiting before anyone has repaired the
+/// replica.
 const MIN_REPLICA_TIMEOUT_MS: u64 = 86_400_000;
 
-/// How many witnesses `check` reads.
+/// The maximum number of witnesses (early-commit marker rows) that `check` reads.
 const CHECKED_WITNESSES: u32 = 1_000;
 
-/// How many messages of a group `check` names.
+/// The maximum number of message ids that `check` lists per group.
 const NAMED_MESSAGES: usize = 10;
 
-/// The trials share a transaction, which saves round trips. A refused statement does not end it.
+/// Runs the health check. All probes share one transaction to save round trips, which works because a rejected
+/// statement does not abort a MySQL transaction.
 pub(super) async fn check(store: &MySqlInbox) -> Result<Health> {
     let mut health = Health::new();
     let mut tx = store.sessions.begin_internal().await?;
@@ -39,7 +41,7 @@ async fn run_probes(store: &MySqlInbox, mut tx: MySqlTx, info: &ServerInfo, heal
     if let Some(version) = info.version {
         version.require_current()?;
     }
-    // Later, this would find the witness of the trial itself.
+    // Do this before the test claim, or we would report the early-commit marker row that the claim writes.
     report_unfinished(store, &mut tx, health).await?;
     let record = probe::probe_claims(store, &mut tx, &info.non_innodb_tables).await?;
     let queue = probe::probe_queue(store, &mut tx, info.view.as_deref()).await;
@@ -137,7 +139,8 @@ fn check_disk(health: &mut Health, settings: &Variables) {
     }
 }
 
-/// Ids are random, so claims use all pages of the table alike.
+/// Warns if the records table does not fit in the InnoDB buffer pool. Ids are random, so claims touch all of the
+/// table's pages evenly.
 fn check_buffer_pool(health: &mut Health, settings: &Variables, size_of_records: u64) {
     let pool = settings.number("innodb_buffer_pool_size");
     if (1..size_of_records).contains(&pool) {
@@ -179,7 +182,8 @@ fn check_galera(health: &mut Health, settings: &Variables, status: &Variables) {
     }
 }
 
-/// These are warnings, because the server works, and a readiness probe should not stop all consumers for them.
+/// Checks the semi-synchronous replication settings. Problems are only warnings, because the server still works and a
+/// readiness probe should not stop every consumer over them.
 fn check_semi_sync(health: &mut Health, prefix: &str, settings: &Variables, status: &Variables) {
     const RISK: &str = "a failover can lose the effects of acknowledged messages";
     if !status.is_on(&format!("{prefix}_status")) {
@@ -216,7 +220,8 @@ fn check_semi_sync(health: &mut Health, prefix: &str, settings: &Variables, stat
     }
 }
 
-/// Reports the witnesses that are left. These are warnings, because other messages can be processed.
+/// Reports messages that a handler's early commit has left unfinished. These are only warnings, because other messages
+/// can still be processed.
 async fn report_unfinished(store: &MySqlInbox, tx: &mut MySqlTx, health: &mut Health) -> Result<()> {
     let sql = &store.claims.sql.witnesses;
     let all = sql.oldest(Duration::ZERO, CHECKED_WITNESSES);

@@ -1,4 +1,4 @@
-//! Sets up and checks the whole store, and finds, counts and deletes records.
+//! Maintenance: schema setup, health checks, and finding, counting and deleting records.
 
 mod check;
 mod probe;
@@ -25,7 +25,7 @@ use crate::store::MySqlInbox;
 use crate::store::ready::read_version;
 use crate::transaction::{MySqlTx, retry_on_conflict, unfinished};
 
-/// The number of records that the server can count in much less than a second.
+/// The maximum number of records to count exactly. The server can count this many in well under a second.
 const MAX_COUNT: u64 = 200_000;
 
 impl MySqlInbox {
@@ -45,7 +45,7 @@ impl MySqlInbox {
     /// Returns the server's estimate of the number of records in a group.
     async fn estimate(&self, tx: &mut MySqlTx, group: &ConsumerGroup) -> Result<u64> {
         let plan = tx.script(vec![sql::estimate(&self.sessions.schema, group)]).await?;
-        // MySQL returns a number, and MariaDB a text.
+        // The `rows` column is a number on MySQL and a string on MariaDB.
         let rows: sqlx::Result<String> = plan.rows[0].try_get_unchecked("rows");
         Ok(rows.map_err(error::of_statement)?.parse().unwrap_or_default())
     }
@@ -53,12 +53,12 @@ impl MySqlInbox {
 
 #[async_trait]
 impl Upkeep for MySqlInbox {
-    /// Creates the tables if they do not exist, and migrates older ones. Then tries a claim, to report existing tables
-    /// that are not suitable. It is no error if only the table of checkpoints cannot be created: [`check`](Self::check)
-    /// warns of that.
+    /// Creates any missing tables and migrates older ones, then runs a test claim to detect unsuitable existing tables.
     ///
-    /// A migration changes only the table of pending messages. If other transactions keep that table in use for a
-    /// minute, it fails with [`ErrorKind::Busy`](inbox_core::ErrorKind::Busy).
+    /// Failing to create the checkpoints table is not an error: [`check`](Self::check) reports a warning instead.
+    ///
+    /// A migration changes only the pending table. If other transactions keep that table in use for a minute, the
+    /// migration fails with [`ErrorKind::Busy`](inbox_core::ErrorKind::Busy).
     async fn setup(&self) -> Result<()> {
         self.set_up(&|_| {}).await
     }
@@ -77,8 +77,8 @@ impl Upkeep for MySqlInbox {
         .await
     }
 
-    /// Tries a claim and rolls it back. Also reports settings with which a crash or a failover can lose committed data,
-    /// tables of the database that do not take part in transactions, missing privileges, and
+    /// Runs a test claim and rolls it back. Also reports settings that can lose committed data in a crash or failover,
+    /// non-transactional tables in the database, missing privileges, and
     /// [unfinished](inbox_core::Processed::is_unfinished) messages.
     async fn check(&self) -> Result<Health> {
         retry_on_conflict(|| check::check(self)).await
@@ -91,7 +91,7 @@ impl Upkeep for MySqlInbox {
     }
 
     async fn forget(&self, key: &Key) -> Result<bool> {
-        // Deleting would wait for a consumer that is processing the message.
+        // Return early if a consumer is processing the message, because the DELETE would block on its transaction.
         if self.find(key).await?.is_none() || self.pending.is_leased(key).await? {
             return Ok(false);
         }
@@ -124,13 +124,13 @@ impl Upkeep for MySqlInbox {
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
         let rows = self.sessions.read(sql::groups(&self.sessions.schema)).await?;
         let names: Vec<Vec<u8>> = rows.iter().map(|row| get(row, 0)).collect::<Result<_>>()?;
-        // Other programs may have written names that are not valid here.
+        // Skip group names that are invalid for this library. Other applications may have written them.
         let names = names.into_iter().filter_map(|name| String::from_utf8(name).ok());
         let groups = names.filter_map(|name| ConsumerGroup::new(name).ok());
         Ok(groups.filter(|group| !group.is_internal()).collect())
     }
 
-    /// Counts exactly if the group has at most 200,000 records.
+    /// The count is exact if the group has at most 200,000 records, and an estimate otherwise.
     async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
         let mut tx = self.sessions.begin_internal().await?;
         let mut counts = RecordCounts::default();
@@ -153,7 +153,7 @@ impl Upkeep for MySqlInbox {
     }
 }
 
-/// Reads the age of a record, which is zero if there is none.
+/// Reads a record's age from a column in microseconds. Returns zero for NULL, which means that there is no record.
 fn age(row: &MySqlRow, column: usize) -> Result<Duration> {
     let micros: Option<i64> = parse(row, column)?;
     Ok(Duration::from_micros(micros.unwrap_or(0).max(0).unsigned_abs()))

@@ -1,4 +1,4 @@
-//! Tries what the store will do later, in a transaction that the caller rolls back.
+//! Probes that exercise the store's statements in a transaction that the caller rolls back.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use crate::store::ready::probe_consumer_privileges;
 use crate::transaction::MySqlTx;
 use crate::{checkpoints, error};
 
-/// Claims and parks a message, and returns its key. It writes nothing to a table of another engine.
+/// Claims a test message, stores it as pending, and returns its key. Fails before writing anything if an inbox table is
+/// not InnoDB, because the write could not be rolled back.
 pub(crate) async fn probe_claims(store: &MySqlInbox, tx: &mut MySqlTx, non_innodb_tables: &[String]) -> Result<Key> {
     let schema = &store.sessions.schema;
     for table in [&schema.table, &schema.pending] {
@@ -27,7 +28,7 @@ pub(crate) async fn probe_claims(store: &MySqlInbox, tx: &mut MySqlTx, non_innod
     Ok(record)
 }
 
-/// Fails with [`ErrorKind::Schema`] if pending messages would be hidden, or get the wrong order.
+/// Fails with [`ErrorKind::Schema`] if consumers would miss pending messages or see them in the wrong order.
 pub(crate) async fn probe_queue(store: &MySqlInbox, tx: &mut MySqlTx, view: Option<&str>) -> Result<()> {
     let schema = &store.sessions.schema;
     if let Some(name) = view {
@@ -45,12 +46,13 @@ pub(crate) async fn probe_queue(store: &MySqlInbox, tx: &mut MySqlTx, view: Opti
     Ok(())
 }
 
-/// Parks a message, and looks for it as a consumer would. Tools that copy tables can drop `AUTO_INCREMENT`, or turn
-/// `blocked_key` into a plain column. A trigger can change the row.
+/// Stores a test message, and checks that a consumer's queries find it after all existing messages. This catches
+/// triggers that modify the row, and table copies that dropped `AUTO_INCREMENT` or turned `blocked_key` into a plain
+/// column.
 async fn new_message_is_last(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<bool> {
     let sql = &store.pending.sql;
     let key = unused_key()?;
-    // The trial of the privileges returns no rows, so it can share this request.
+    // The privilege probes return no rows, so they can share a request with the position query.
     let mut statements = probe_consumer_privileges(tx);
     statements.push(store.sessions.schema.last_position());
     let last = tx.script(statements).await?.rows.pop();
@@ -66,7 +68,7 @@ async fn new_message_is_last(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<boo
     Ok(store.park(tx, &message, Duration::ZERO).await? && tx.script(searches).await?.rows.len() == 2)
 }
 
-/// Fails if the user or the tables do not allow purging and listing messages.
+/// Fails if a privilege or an index needed for purging or listing messages is missing.
 pub(crate) async fn probe_upkeep(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<()> {
     let mut statements = store.sessions.schema.probe_privileges(true);
     statements.extend(store.sessions.schema.probe_indexes());

@@ -1,4 +1,4 @@
-//! Deletes old records, one page of the index `by_age` after the other.
+//! Deletes old records by paging through the `by_age` index.
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, ErrorKind, Purge, PurgeCursor, Purged, Result};
@@ -9,20 +9,21 @@ use crate::connection::script::{columns, parse};
 use crate::store::MySqlInbox;
 use crate::transaction::{MySqlTx, retry_on_conflict, unfinished};
 
-/// The time of a cursor that has not reached the records yet. Its position counts the steps.
+/// A sentinel cursor time, used while the purge is still deleting old pending rows and has not started on records. The
+/// cursor's `position` then counts the steps.
 const BEFORE_RECORDS: i64 = i64::MIN;
 
-/// The column of a page that follows the id and the time.
+/// The index of the "has no pending message" column in a page of records, after the id and the time.
 const NOT_PENDING: usize = 2;
 
 /// An old record, as it was read without a lock.
 struct OldRecord {
     cursor: PurgeCursor,
-    /// Whether it has no pending message.
+    /// Whether the record has no pending message, and so may be deleted.
     not_pending: bool,
 }
 
-/// Looks at no more than [`Purge::step`] rows of each table.
+/// Runs one step of a purge, which examines at most [`Purge::step`] rows of each table.
 pub(crate) async fn step(
     store: &MySqlInbox,
     group: &ConsumerGroup,
@@ -31,7 +32,8 @@ pub(crate) async fn step(
 ) -> Result<Purged> {
     let sql = &OldRows::new(&store.sessions.schema, group, purge);
     let after = cursor.filter(|cursor| cursor.time != BEFORE_RECORDS);
-    // These come first, because the cursor passes each record only once.
+    // Delete old discarded messages and leases first. A pending row protects its record from the purge, and the cursor
+    // visits each record only once.
     if after.is_none() && retry_on_conflict(|| delete_ended(store, sql)).await? {
         return Ok(Purged::new(0, true).continued_at(PurgeCursor {
             time: BEFORE_RECORDS,
@@ -41,7 +43,7 @@ pub(crate) async fn step(
     retry_on_conflict(|| delete_page(store, sql, purge, after)).await
 }
 
-/// Deletes discarded messages and leases that are old. Returns whether there may be more.
+/// Deletes old discarded messages and long-expired leases. Returns whether more may remain.
 async fn delete_ended(store: &MySqlInbox, sql: &OldRows<'_>) -> Result<bool> {
     let mut tx = store.sessions.begin_internal().await?;
     let ended: Vec<Uuid> = tx.script(vec![sql.lock_ended()]).await?.ids()?;
@@ -66,7 +68,8 @@ async fn delete_page(
                 return Ok(Purged::new(removed, true).continued_at(last));
             }
             Err(error) if error.kind() != ErrorKind::Busy => return Err(error),
-            // A late commit has made the range too large, or a record is locked.
+            // A record is locked, or a late commit has grown the range beyond the step limit. Fall back to deleting by
+            // id.
             Ok(_) | Err(_) => tx.roll_back().await?,
         }
         tx = store.sessions.begin_internal().await?;
@@ -77,7 +80,8 @@ async fn delete_page(
     let purged = if let Some(last) = page.get(sql.limit as usize - 1) {
         Purged::new(removed, true).continued_at(last.cursor)
     } else {
-        // Last, because a witness is needed as long as one of its records exists.
+        // Delete witnesses (early-commit marker rows) last, because each is needed as long as a record that it lists
+        // exists.
         let witnesses = &store.claims.sql.witnesses;
         let old = witnesses.oldest(purge.older_than, sql.limit);
         unfinished::prune_matching(&mut tx.conn, witnesses, vec![old]).await?;
@@ -104,7 +108,8 @@ fn cursor_of(row: &MySqlRow) -> Result<PurgeCursor> {
     Ok(PurgeCursor { time, position })
 }
 
-/// Returns the ends of a full page that has no record to keep. A range is cheaper to delete than a list of ids.
+/// Returns the first and last record of the next page, if the page is full and none of its records has a pending
+/// message. Such a page can be deleted as a range, which is cheaper than deleting by id.
 async fn read_range(
     tx: &mut MySqlTx,
     sql: &OldRows<'_>,
@@ -121,9 +126,10 @@ async fn read_range(
 async fn delete_unlocked(tx: &mut MySqlTx, sql: &OldRows<'_>, page: &[OldRecord]) -> Result<u64> {
     let free = page.iter().filter(|entry| entry.not_pending);
     let mut free: Vec<Uuid> = free.map(|entry| Uuid::from_u128(entry.cursor.position)).collect();
-    // Neighbours in the table then go together.
+    // Sort by primary key, so that each statement touches adjacent rows.
     free.sort_unstable();
-    // Another purge skips what this one has locked, so it locks only what it will delete.
+    // Lock only the records that we will delete, because a concurrent purge skips locked rows and would leave them
+    // behind.
     let locked: Vec<Uuid> = tx.script(sql.lock_records(&free)).await?.ids()?;
     delete(tx, sql.delete_records(&locked)).await
 }

@@ -1,4 +1,5 @@
-//! [`ServerInfo`]: what a check reads about the server and the tables. That is one request, because the server can be far away.
+//! Reads the server and table metadata for the health check, in a single request because latency to the server may be
+//! high.
 
 use inbox_core::{Result, SchemaVersion};
 use sqlx::mysql::MySqlRow;
@@ -10,22 +11,23 @@ use crate::schema::Schema;
 use crate::store::ready::version_of;
 use crate::transaction::MySqlTx;
 
-/// The tables of the connection's database that do not take part in transactions.
+/// Selects the quoted names of the current database's non-InnoDB tables, which do not take part in transactions.
 pub(crate) const NON_INNODB_TABLES: &str = "\
 SELECT CONCAT('`', REPLACE(table_name, '`', '``'), '`') FROM information_schema.tables
 WHERE table_schema = DATABASE() AND table_type = 'BASE TABLE' AND engine <> 'InnoDB'";
 
-/// The column in the reply to `SHOW PROCESSLIST`.
+/// The index of the `Command` column in the result of `SHOW PROCESSLIST`.
 const COMMAND: usize = 4;
 
 pub(crate) struct ServerInfo {
     pub(crate) settings: Variables,
     pub(crate) status: Variables,
-    /// MySQL has no variable for this, and shows their connections only with the privilege PROCESS.
+    /// Whether a replica is connected. MySQL has no variable for this, and lists replica connections only to users with
+    /// the `PROCESS` privilege.
     pub(crate) has_replicas: bool,
-    /// The tables of the database that do not roll back.
+    /// The database's tables that cannot roll back.
     pub(crate) non_innodb_tables: Vec<String>,
-    /// The server's estimate of the bytes in the table of records and its indexes.
+    /// The server's estimate of the size of the records table and its indexes, in bytes.
     pub(crate) size_of_records: u64,
     pub(crate) version: Option<SchemaVersion>,
     /// A view that has the name of one of the inbox's tables.
@@ -33,12 +35,13 @@ pub(crate) struct ServerInfo {
 }
 
 impl ServerInfo {
-    /// Also works without the tables.
+    /// Reads the metadata. Succeeds even if the inbox's tables do not exist.
     pub(crate) async fn read(tx: &mut MySqlTx, schema: &Schema) -> Result<Self> {
         let queries = [
             SETTINGS,
             STATUS,
-            // MySQL 9 fails to read `information_schema.processlist` while any statement has a binary argument.
+            // Use SHOW because on MySQL 9, reading `information_schema.processlist` fails while any running statement
+            // has a binary argument.
             "SHOW PROCESSLIST",
             NON_INNODB_TABLES,
             &schema.size_of_records(),

@@ -1,4 +1,4 @@
-//! Creates and migrates the tables, and tries whether they can be used.
+//! Creates and migrates the tables, and verifies that they are usable.
 
 use std::time::Duration;
 
@@ -14,18 +14,18 @@ use crate::store::ready::begin_on_current_version;
 use crate::transaction::retry_on_conflict;
 use crate::{checkpoints, error};
 
-/// How long each attempt of a migration waits for transactions that use pending messages, in seconds. New ones wait
-/// behind it, so the first attempts give up soon.
+/// The lock timeout in seconds for each attempt to migrate the pending table. New transactions queue behind a waiting
+/// `ALTER TABLE`, so the first attempts give up quickly.
 const MIGRATION_LOCK_TIMEOUTS: [u64; 8] = [1, 1, 2, 2, 4, 8, 16, 32];
 
-/// The time between these attempts, in which consumers catch up.
+/// The delay between migration attempts, which lets blocked consumers catch up.
 const MIGRATION_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 type Progress<'p> = &'p (dyn Fn(SetupProgress) + Send + Sync);
 
 impl MySqlInbox {
-    /// Returns SQL that does what [`Upkeep::setup`] does: it creates the tables, or migrates older ones. You can run it
-    /// more than once.
+    /// Returns the SQL equivalent of [`Upkeep::setup`], which creates the tables or migrates older ones. It is safe to
+    /// run more than once.
     ///
     /// Use it if the application's user may not create or alter tables: run it as a privileged user, then grant the
     /// application's user SELECT, INSERT, UPDATE and DELETE on the new tables.
@@ -40,7 +40,8 @@ impl MySqlInbox {
         let schema = &self.sessions.schema;
         let probe = checkpoints::sql::probe_privileges(schema);
         if self.with_timeline(&probe).await.is_err() {
-            // Consumers work without this table, so the user need not be able to create it. `check` reports it.
+            // Ignore errors: consumers work without the checkpoints table, so the user need not have the privilege to
+            // create it. `check` reports a missing table.
             let create = || self.change_schema(checkpoints::sql::create(schema), self.sessions.longest_wait.as_secs());
             let _ = retry_on_conflict(create).await;
         }
@@ -67,7 +68,7 @@ impl MySqlInbox {
             created.map_err(|error| error::of_setup(error, &self.setup_sql()))
         })
         .await?;
-        // An older program may have created the tables first.
+        // An older version of this library may have created the tables concurrently, with schema version 2.
         if self.schema_version().await? == Some(SchemaVersion::V2) {
             self.migrate(progress).await?;
         }
@@ -80,7 +81,7 @@ impl MySqlInbox {
             let Err(error) = self.change_schema(self.sessions.schema.migrate(), wait).await else {
                 return Ok(());
             };
-            // Another process may have been faster.
+            // Another process may have finished the migration in the meantime.
             if self.schema_version().await? >= Some(SchemaVersion::CURRENT) {
                 return Ok(());
             }
@@ -96,7 +97,7 @@ impl MySqlInbox {
         Err(Error::new(ErrorKind::Busy, message))
     }
 
-    /// Runs a statement that waits at most this many seconds for its locks.
+    /// Runs a DDL statement with a lock timeout of `wait` seconds.
     async fn change_schema(&self, statement: String, wait: u64) -> Result<()> {
         let mut conn = self.sessions.acquire().await?;
         conn.close_on_drop(); // so that the setting does not stay
@@ -105,7 +106,7 @@ impl MySqlInbox {
         Ok(())
     }
 
-    /// Tries to claim and to park a message, and rolls back.
+    /// Verifies the tables by claiming a test message and storing it as pending, then rolls back.
     async fn probe_tables(&self) -> Result<()> {
         retry_on_conflict(|| async {
             let mut tx = begin_on_current_version(self).await?;

@@ -10,7 +10,8 @@ use crate::schema::fragments::{
 
 const IDS_PER_DELETE: usize = 1_000;
 
-/// MariaDB turns a list of 1,000 values into a subquery, and may then read other rows.
+/// The number of ids per locking read. MariaDB rewrites an `IN` list of 1,000 values as a subquery, and may then read
+/// unrelated rows.
 const IDS_PER_LOCK: usize = 500;
 
 /// Selects the ages in microseconds of the oldest record without a pending message, and of the newest record.
@@ -27,13 +28,13 @@ pub(crate) fn ages(schema: &Schema, group: &ConsumerGroup) -> String {
     )
 }
 
-/// Selects only the second of the [`ages`], for which the server reads one entry of an index.
+/// Selects the age of the group's newest record in microseconds. Unlike [`ages`], this reads only one index entry.
 pub(crate) fn newest_age(Schema { table, .. }: &Schema, group: &ConsumerGroup) -> String {
     let is_group = is_group(group);
     format!("SELECT TIMESTAMPDIFF(MICROSECOND, MAX(processed_at), {NOW}) FROM {table} WHERE {is_group}")
 }
 
-/// Counts the records that a purge would delete. Takes their age in microseconds, twice.
+/// Counts the records that a purge would delete. The caller must bind the minimum age in microseconds twice.
 pub(crate) fn count_old(schema: &Schema, group: &ConsumerGroup) -> MySqlQuery {
     let table = &schema.table;
     let pending_row = schema.pending_row();
@@ -45,7 +46,8 @@ pub(crate) fn count_old(schema: &Schema, group: &ConsumerGroup) -> MySqlQuery {
     grouped(&shared(count), group)
 }
 
-/// Counts the newest records by their age in minutes. Takes their number.
+/// Counts the group's newest records, bucketed by age in minutes. The caller must bind the maximum number of records to
+/// count.
 pub(crate) fn count_by_minute(Schema { table, .. }: &Schema, group: &ConsumerGroup) -> MySqlQuery {
     let count = format!(
         "SELECT age, COUNT(*) FROM ( \
@@ -68,7 +70,7 @@ pub(crate) fn groups(Schema { table, pending, .. }: &Schema) -> MySqlQuery {
     )))
 }
 
-/// Selects a plan whose column `rows` estimates the number of a group's records.
+/// Returns an `EXPLAIN` statement whose `rows` column estimates the number of records in the group.
 pub(crate) fn estimate(Schema { table, .. }: &Schema, group: &ConsumerGroup) -> String {
     let is_group = is_group(group);
     format!("EXPLAIN FORMAT=TRADITIONAL SELECT 1 FROM {table} WHERE {is_group}")
@@ -78,7 +80,7 @@ pub(crate) fn estimate(Schema { table, .. }: &Schema, group: &ConsumerGroup) -> 
 pub(crate) struct OldRows<'p> {
     schema: &'p Schema,
     group: &'p ConsumerGroup,
-    /// The group's records `r`, read by their age.
+    /// A `FROM ... WHERE` fragment that reads the group's records (alias `r`) through the `by_age` index.
     by_age: String,
     not_pending: String,
     cutoff: String,
@@ -97,7 +99,8 @@ impl<'p> OldRows<'p> {
         }
     }
 
-    /// Locks discarded messages, and leases of messages that were never redelivered.
+    /// Locks old discarded messages, and long-expired leases of messages that were never redelivered. Selects their
+    /// ids.
     pub(crate) fn lock_ended(&self) -> String {
         let Self { cutoff, limit, .. } = self;
         let pending = &self.schema.pending;
@@ -117,14 +120,15 @@ impl<'p> OldRows<'p> {
         format!("SELECT {}, {not_pending} FROM {records} LIMIT {limit}", cursor())
     }
 
-    /// Selects the id and the time of the first record of a [page](Self::page), and those of the last if it is full.
+    /// Selects the id and time of the first record of a [page](Self::page), and of the last record if the page is full.
     pub(crate) fn ends_of_page(&self, after: Option<PurgeCursor>) -> Vec<String> {
         let records = self.in_order(after);
         let at = |offset: u32| format!("SELECT {} FROM {records} LIMIT 1 OFFSET {offset}", cursor());
         vec![at(0), at(self.limit - 1)]
     }
 
-    /// Every index ends with the primary key, so `by_age` has this order.
+    /// Returns the clauses that read old records sorted by time and id. InnoDB appends the primary key to every index,
+    /// so `by_age` already has this order.
     fn in_order(&self, after: Option<PurgeCursor>) -> String {
         let Self { by_age, cutoff, .. } = self;
         let is_next = after.map_or("TRUE".into(), |last| compare_by_age(">", ">", last));
@@ -143,11 +147,12 @@ impl<'p> OldRows<'p> {
         )
     }
 
-    /// Locks those of the records that are still old, and that nobody else has locked. Selects their ids.
+    /// Locks the given records and selects their ids, skipping those that are already locked or no longer older than
+    /// the cutoff.
     pub(crate) fn lock_records(&self, ids: &[Uuid]) -> Vec<String> {
         let table = &self.schema.table;
         let cutoff = &self.cutoff;
-        // No join as in `delete`, because MySQL refuses `FOR UPDATE` beside `JSON_TABLE`.
+        // Use an IN list instead of a `JSON_TABLE` join, because MySQL rejects `FOR UPDATE` combined with `JSON_TABLE`.
         let statement = |ids| {
             format!(
                 "SELECT event_id FROM {table} FORCE INDEX (PRIMARY) WHERE {} AND processed_at < {cutoff} \
@@ -162,19 +167,21 @@ impl<'p> OldRows<'p> {
         delete(&self.schema.pending, self.group, ids, "TRUE")
     }
 
-    /// Keeps a record if its message has just become pending: a redelivery would then be new.
+    /// Deletes the given records, except those whose message has become pending since we read them. Without its record,
+    /// a redelivery of such a message would be claimed as new.
     pub(crate) fn delete_records(&self, ids: &[Uuid]) -> Vec<String> {
         delete(&self.schema.table, self.group, ids, &self.not_pending)
     }
 
-    /// Like [`delete_records`](Self::delete_records), for all from `first` to `last`. On MariaDB, these statements fail at
-    /// once if they meet a lock, and so does the rest of the transaction.
+    /// Like [`delete_records`](Self::delete_records), for every record from `first` to `last`. Sets the lock wait
+    /// timeout to 0, so on MariaDB these statements and the rest of the transaction fail immediately on a locked row.
     pub(crate) fn delete_range(&self, first: PurgeCursor, last: PurgeCursor) -> Vec<String> {
         let Self {
             by_age, not_pending, ..
         } = self;
         let table = &self.schema.table;
-        // A scan also locks the record at which it stops. So the ends are deleted by their ids.
+        // A range scan also locks the record at which it stops. To avoid locking a record outside the page, scan only
+        // the interior and delete both ends by id.
         let between = format!(
             "DELETE r FROM {by_age} AND {} AND {} AND {not_pending}",
             compare_by_age(">", ">", first),
@@ -206,8 +213,8 @@ fn compare_by_age(for_time: &str, for_id: &str, record: PurgeCursor) -> String {
     format!("(processed_at {for_time} {time} OR (processed_at = {time} AND event_id {for_id} {id}))")
 }
 
-/// Unlike a list after `IN`, a join never reads other rows, and so never waits for a consumer. The server reads the ids from
-/// JSON much faster than from a union.
+/// Deletes rows by joining the table to a `JSON_TABLE` of ids. Unlike an `IN` list, the join never reads other rows, so
+/// it never blocks on a consumer's lock. The server parses the ids much faster from JSON than from a `UNION`.
 fn delete(table: &str, group: &ConsumerGroup, ids: &[Uuid], condition: &str) -> Vec<String> {
     let statement = |ids: &[Uuid]| {
         let ids: Vec<String> = ids.iter().map(|id| format!("\"{}\"", id.simple())).collect();

@@ -7,7 +7,8 @@ use super::Statements;
 use crate::schema::fragments::{EPOCH, NOW, are_messages, is_group, literal, time};
 
 impl Statements {
-    /// Selects ids and due times, without a lock. `from` is in microseconds since 1970.
+    /// Selects the ids and due times of messages postponed with `reason`, without locking. `from` is the earliest due
+    /// time to include, in microseconds since 1970.
     pub(crate) fn find_postponed(&self, group: &ConsumerGroup, reason: &str, from: i64, limit: u32) -> String {
         let table = &self.table;
         let is_group = is_group(group);
@@ -19,7 +20,7 @@ impl Statements {
         )
     }
 
-    /// Locks those that are still postponed, unless another transaction has locked them. Selects their ids.
+    /// Locks the given messages that are still postponed and selects their ids, skipping rows that are already locked.
     pub(crate) fn lock_postponed(&self, group: &ConsumerGroup, reason: &str, ids: &[Uuid]) -> String {
         let table = &self.table;
         let has_ids = are_messages(group, ids);

@@ -12,29 +12,30 @@ use sqlx::SqlStr;
 
 use crate::schema::fragments::{BYTES, EPOCH, IS_KEY, NOW, are_messages, is_group, is_message, literal, shared};
 
-/// The state that users see. A dead letter that blocks its key is stored as a [`Blocker`](inbox_core::store::Blocker), without
-/// a due time.
+/// A SQL expression for a message's user-visible state. A dead letter that blocks its ordering key is stored as waiting
+/// or running with no due time (see [`Blocker`](inbox_core::store::Blocker)), so this maps it back to `dead`.
 const STATE: &str = "IF(state IN ('waiting', 'running') AND available_at IS NULL, 'dead', state)";
 
 const IS_LEASED: &str = "state IN ('running', 'leased')";
 
 pub(crate) struct Statements {
     table: String,
-    /// The table, read by its primary key. Otherwise, in a small table, the server may read all rows, and wait for those
-    /// that other transactions have locked.
+    /// The table name with `FORCE INDEX (PRIMARY)`. Without the hint, the server may scan a small table and block on
+    /// rows that other transactions have locked.
     row: String,
     /// The columns of a message, without its headers and payload. Times are in microseconds since 1970.
     columns: String,
-    /// The beginning of all queries for the entries of queues.
+    /// The `SELECT ... FROM` prefix of every query that returns queue entries (`row::Entry`).
     entries: String,
-    /// A token that is greater than all earlier tokens of the message, even if its row was deleted in between.
+    /// A SQL expression for the next fencing token. It is based on the clock, so it exceeds the message's earlier
+    /// tokens even if the row was deleted in between.
     next_token: String,
     pub(crate) remaining: SqlStr,
     pub(crate) create_lease: SqlStr,
     pub(crate) find_any_lease: SqlStr,
     pub(crate) fail: SqlStr,
     pub(crate) block: SqlStr,
-    /// Takes the headers, the payload and the key.
+    /// Replaces a message's content. Bind the headers, the payload and the key, in that order.
     pub(crate) replace_content: SqlStr,
     pub(crate) forget_discarded: SqlStr,
     pub(crate) find: SqlStr,
@@ -98,7 +99,7 @@ impl Statements {
         }
     }
 
-    /// Inserts this many messages, whose values must be bound.
+    /// Returns an `INSERT` with placeholders for the given number of messages.
     pub(crate) fn park(&self, messages: usize) -> String {
         let values = format!(
             "(?, ?, ?, ?, {NOW} + INTERVAL ? MICROSECOND, ?, {EPOCH} + INTERVAL ? MICROSECOND, ?, \
@@ -122,8 +123,11 @@ impl Statements {
         format!("{delete} AND (state IN ('waiting', 'dead') OR token = {token} OR available_at <= {NOW})")
     }
 
-    /// Locks a message, or a placeholder that is leased, and deletes it unless it is a real lease. Selects it whole, with its
-    /// position and the time.
+    /// Returns statements that lock a message's row, select it along with its position and the server's time, and
+    /// delete it.
+    ///
+    /// If the row is missing, a placeholder (`leased`, with -1 attempts) is inserted first to avoid a gap lock. The
+    /// placeholder is deleted again, but a real `leased` row is kept.
     pub(crate) fn remove(&self, group: &ConsumerGroup, id: Uuid) -> Vec<String> {
         let Self {
             table, row, columns, ..
@@ -167,7 +171,7 @@ impl Statements {
         format!("DELETE p FROM {} WHERE {}", self.row, is_message(group, id))
     }
 
-    /// Locks a message and selects its id, if it is due, in this state, and not locked by another transaction.
+    /// Locks a message and selects its id if it is due, is in `state`, and is not locked by another transaction.
     pub(crate) fn lock_due(&self, group: &ConsumerGroup, id: Uuid, state: PendingState) -> String {
         format!(
             "SELECT event_id FROM {} WHERE {} AND state = '{}' AND available_at <= {NOW} FOR UPDATE SKIP LOCKED",
@@ -195,14 +199,15 @@ impl Statements {
         format!("SELECT {columns}, headers, payload FROM {row} WHERE {are_messages}")
     }
 
-    /// Selects the ids of messages and the bytes of their payloads, in any order.
+    /// Selects the id and payload size in bytes of each message, in any order.
     pub(crate) fn sizes(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
         let row = &self.row;
         let are_messages = are_messages(group, ids);
         format!("SELECT event_id, OCTET_LENGTH(payload) FROM {row} WHERE {are_messages}")
     }
 
-    /// Selects the ids of those messages that are running, without a lock. At SERIALIZABLE, every read would take one.
+    /// Selects the ids of the given messages that are running, without locking. Returns nothing at SERIALIZABLE, where
+    /// every read takes a lock.
     pub(crate) fn find_running(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
         format!(
             "SELECT event_id FROM {} WHERE {} AND state = 'running' \
@@ -217,7 +222,8 @@ impl Statements {
         format!("{delete} AND token = {} AND state = '{}'", lease.token, state.as_str())
     }
 
-    /// Turns a running message into a dead letter with the same token.
+    /// Turns a running message into a dead letter with the same token. The row is deleted again before the store
+    /// commits, so it persists only if a handler commits early.
     pub(crate) fn settle_as_dead(&self, group: &ConsumerGroup, lease: &Lease, error: &str) -> String {
         format!(
             "UPDATE {} SET state = 'dead', available_at = NULL, error = {} \
@@ -234,7 +240,7 @@ impl Statements {
         format!("SELECT event_id FROM {} WHERE {}", self.row, is_valid(group, lease))
     }
 
-    /// Selects the message's id if it has got another token after this lease.
+    /// Selects the message's id if its fencing token is newer than the token of the given lease.
     pub(crate) fn find_later_lease(&self, group: &ConsumerGroup, Lease { id, token, .. }: &Lease) -> String {
         let row = &self.row;
         let is_message = is_message(group, id.as_uuid());
@@ -254,7 +260,7 @@ impl Statements {
         )
     }
 
-    /// Takes back a lease that its holder has not used. `state` is the previous one.
+    /// Undoes a lease that its holder never used. `state` is the message's state before the lease.
     pub(crate) fn undo_lease(&self, group: &ConsumerGroup, lease: &Lease, state: PendingState) -> String {
         format!(
             "UPDATE {} SET attempts = attempts - 1, available_at = {NOW}, token = 0, state = '{}' WHERE {}",
@@ -264,7 +270,7 @@ impl Statements {
         )
     }
 
-    /// Makes a lease invalid. No holder has the token 0.
+    /// Invalidates a message's lease by setting its fencing token to 0, which no holder has.
     pub(crate) fn revoke(&self, group: &ConsumerGroup, id: Uuid) -> String {
         format!("UPDATE {} SET token = 0 WHERE {}", self.row, is_message(group, id))
     }

@@ -1,4 +1,4 @@
-//! The statements with which operators read and change many pending messages.
+//! SQL for operator actions on pending messages.
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, PendingChange, PendingState, ScanPage};
@@ -15,9 +15,10 @@ impl Statements {
         format!("SELECT 1 FROM {table} FORCE INDEX (by_due_time) WHERE {filter} LIMIT 1 OFFSET {limit}")
     }
 
-    /// Selects messages, whether they are whole, and their positions.
+    /// Selects a page of messages, each with its position and a flag for whether its headers and payload are included.
     ///
-    /// No index has a group's messages in order. So a few are sorted, and many are picked from those of all groups.
+    /// No index orders a single group's messages by position. If the result fits on one page, we filter with
+    /// `by_due_time` and sort. Otherwise we walk `by_position` across all groups and filter.
     pub(crate) fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>, is_multi_page: bool) -> String {
         let Self { table, columns, .. } = self;
         let filter = filter(group, page);
@@ -25,7 +26,7 @@ impl Statements {
         let index = if is_multi_page { "by_position" } else { "by_due_time" };
         let after = page.after.map_or(0, |last| last.position);
         let content = match page.whole_below {
-            // To measure a payload, the server would read it.
+            // No content was requested. Skip the size check, because the server reads a payload to measure it.
             0 => "'[]', x'', FALSE".to_owned(),
             bytes => {
                 let is_small = format!("OCTET_LENGTH(headers) + OCTET_LENGTH(payload) < {bytes}");
@@ -38,7 +39,7 @@ impl Statements {
         )
     }
 
-    /// Selects the ids, states and tokens of messages, and the keys that they block.
+    /// Selects each message's id, state and fencing token, and the ordering key that it blocks.
     pub(crate) fn read(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
         let table = &self.table;
         let are_messages = are_messages(group, ids);
@@ -50,7 +51,7 @@ impl Statements {
         format!("{} FOR UPDATE SKIP LOCKED", self.read(group, ids))
     }
 
-    /// Like [`read`](Self::read), but waits for the lock of one message.
+    /// Like [`read`](Self::read), but locks a single message, and waits if another transaction holds the lock.
     pub(crate) fn lock_one(&self, group: &ConsumerGroup, id: Uuid) -> String {
         format!("{} FOR UPDATE", self.read(group, &[id]))
     }
@@ -66,7 +67,7 @@ impl Statements {
         format!("UPDATE {table} FORCE INDEX (PRIMARY) SET {values} WHERE {are_messages}")
     }
 
-    /// Selects the first id and the length of the longest queues.
+    /// Selects the longest ordering-key queues, each as the id of its first message and its length.
     pub(crate) fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> String {
         let table = &self.table;
         let is_group = is_group(group);

@@ -1,4 +1,4 @@
-//! Statements that find out which pending messages are next. Each reads a limited range of one index.
+//! SQL for choosing the next messages to dequeue. Each statement reads a bounded range of one index.
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, PendingState};
@@ -7,7 +7,7 @@ use super::Statements;
 use crate::pending::bounds::Bounds;
 use crate::schema::fragments::{EPOCH, NOW, are_messages, is_group, is_message, literal, literals, time};
 
-/// A position among the due messages.
+/// A keyset pagination cursor over due messages.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Cursor {
     /// In microseconds since 1970.
@@ -16,7 +16,8 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    /// Returns where a search begins among the interrupted and among the waiting messages.
+    /// Returns the starting cursors of a search: one for running messages whose lease has expired, and one for waiting
+    /// messages.
     pub(crate) fn at(bounds: Option<Bounds>) -> [Self; 2] {
         let times = bounds.map_or([0; 2], |bounds| [bounds.running, bounds.waiting]);
         times.map(|available_at| Self {
@@ -26,7 +27,7 @@ impl Cursor {
     }
 }
 
-/// What a lock does about a row that another transaction has locked.
+/// How a locking read treats a row that another transaction has locked.
 #[derive(Clone, Copy)]
 pub(crate) enum IfLocked {
     Skip,
@@ -38,8 +39,8 @@ impl Statements {
         format!("{} WHERE {}", self.entries, is_message(group, id))
     }
 
-    /// Selects the time, and then the first due message of each kind that exists: interrupted, waiting, and marked. Within
-    /// bounds, it leaves out the marked one.
+    /// Selects the server's time, then the first due message of each kind: expired lease, waiting, and marked with
+    /// `is_behind`. The query for marked messages is omitted if `bounds` is given.
     pub(crate) fn any_due(&self, group: &ConsumerGroup, bounds: Option<Bounds>) -> Vec<String> {
         let select = &self.entries;
         let is_group = is_group(group);
@@ -58,7 +59,7 @@ impl Statements {
         queries
     }
 
-    /// Locks and selects those of these messages that are waiting, or whose lease has expired.
+    /// Locks and selects the given messages that are waiting or whose lease has expired.
     pub(crate) fn lock(&self, group: &ConsumerGroup, ids: &[Uuid], if_locked: IfLocked) -> String {
         let skip = match if_locked {
             IfLocked::Skip => "SKIP LOCKED",
@@ -72,7 +73,7 @@ impl Statements {
         )
     }
 
-    /// Selects due messages that are not known to be behind another one, the oldest first.
+    /// Selects due messages that are not marked with `is_behind`, oldest first, starting after the cursor.
     pub(crate) fn due(&self, group: &ConsumerGroup, state: PendingState, after: Cursor, limit: usize) -> String {
         let time = time(after.available_at);
         format!(
@@ -86,7 +87,8 @@ impl Statements {
         )
     }
 
-    /// Selects the running messages that have an ordering key and a valid lease.
+    /// Selects the running messages that have an ordering key and whose lease has not been revoked. The lease may have
+    /// expired.
     pub(crate) fn leased(&self, group: &ConsumerGroup) -> String {
         format!(
             "{} FORCE INDEX (by_turn) WHERE {} AND state = 'running' AND ordering_key IS NOT NULL AND token <> 0",
@@ -118,7 +120,8 @@ impl Statements {
         )
     }
 
-    /// Selects waiting or running messages in the order of their keys.
+    /// Selects waiting or running messages sorted by ordering key and position, starting with the first key after
+    /// `after`.
     pub(crate) fn of_next_keys(&self, group: &ConsumerGroup, after: Option<&[u8]>, limit: usize) -> String {
         let select = self.by_ordering_key(group);
         let is_next = after.map_or("IS NOT NULL".to_owned(), |key| format!("> {}", literal(key)));
