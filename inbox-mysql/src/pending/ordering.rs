@@ -18,11 +18,14 @@
 //! that it locks and unmarks is either the marked message itself or that message's new predecessor, to which the same
 //! argument applies. Each rule is applied within one transaction, so a crash cannot leave it half done.
 //!
-//! Rule 2 needs a fresh read, and runs only in the store's transactions, at READ COMMITTED. An enqueue in an
-//! application's transaction only inserts, and never marks a message based on another transaction's rows. Its
-//! REPEATABLE READ snapshot and its commit time therefore do not matter, and it holds no lock that a dequeue needs. A
-//! handler's transaction deletes a running message, which is never a predecessor, so it locks no other message. The
-//! exception is `replace`, which can run under the application's snapshot and then relies on the sweep.
+//! Rule 2 needs a fresh read, which the store's transactions get from READ COMMITTED. Only `replace` also applies the
+//! rule in an application's transaction. If that transaction's snapshot hides the next message, the sweep unmarks the
+//! message later.
+//!
+//! An enqueue in an application's transaction only inserts, and never marks a message based on another transaction's
+//! rows. Its REPEATABLE READ snapshot and its commit time therefore do not matter, and it holds no lock that a dequeue
+//! needs. A handler's transaction deletes a running message, which is never a predecessor, so the delete locks no other
+//! message.
 //!
 //! Galera nodes do not see each other's locks, but of two transactions that write the same row, only one commits. On
 //! Galera, we therefore also write each predecessor that we lock. Older versions of this library do not follow these

@@ -148,8 +148,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Returns how to send writes in a transaction that may belong to the application. Autocommit is on in such a
-    /// transaction, which makes pipelining unsafe on Galera.
+    /// Returns how to send writes in a transaction that may belong to the application. Unlike the store, an application
+    /// usually leaves autocommit on, which makes pipelining unsafe on Galera.
     pub(crate) async fn send_mode_for_caller(&self, conn: &mut MySqlConnection) -> Result<SendMode> {
         let known = *self.features.lock();
         let features = match known {

@@ -104,8 +104,9 @@ impl MySqlTx {
 
     /// Lets the connection return to the pool. Call this only after the server has ended the transaction.
     async fn set_ended(&mut self) {
-        // sqlx still believes that a transaction is open. An empty `begin_with` resets its depth counter and queues a
-        // ROLLBACK, which the pool sends when it tests the returned connection. That ROLLBACK is a no-op.
+        // sqlx still believes that a transaction is open. `begin_with` fails in that state, which makes sqlx lower its
+        // transaction depth by one and queue a ROLLBACK. The pool sends that ROLLBACK when it tests the returned
+        // connection, and the server treats it as a no-op.
         drop(self.conn.begin_with("").await);
         if !self.conn.is_in_transaction() {
             self.state = State::Ended;

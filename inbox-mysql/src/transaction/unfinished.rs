@@ -1,9 +1,9 @@
 //! Finds messages whose records were stored by a handler's early commit before the messages were fully processed.
 //!
 //! A message is *unfinished* while a committed [witness](super::markers) (marker row) lists it, its record has the
-//! witness's timestamp, and it has no pending row. Parking, forgetting or purging the message ends that state, even
-//! when an older version of this library does it. Processing the message later changes the record's timestamp. A
-//! witness's list therefore never needs updating.
+//! witness's timestamp, and it has no pending row other than a `leased` one. Parking, forgetting or purging the message
+//! ends that state, even when an older version of this library does it. Processing the message later changes the
+//! record's timestamp. A witness's list therefore never needs updating.
 
 use std::collections::{BTreeSet, HashSet};
 
