@@ -13,10 +13,10 @@ use mongodb::options::ReadConcern;
 use serde::Deserialize;
 
 use crate::connection::{PRIMARY, read};
-use crate::error::{During, Meaning, OUTSIDE_STABLE_API, cause_of, code_of, convert};
+use crate::error::{During, ErrorClass, OUTSIDE_STABLE_API, cause_of, code_of, convert};
 use crate::schema::{BY_ID, Topology, record};
 use crate::store::MongoInbox;
-use crate::transaction::Work;
+use crate::transaction::TxOps;
 
 #[derive(Deserialize)]
 struct Row {
@@ -44,8 +44,8 @@ impl Checkpoints for MongoInbox {
     }
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
-        let mut tx = self.0.begin_own().await?;
-        let is_written = tx.run(&self.0, |work| Box::pin(write(work, group, swap))).await?;
+        let mut tx = self.0.begin_internal().await?;
+        let is_written = tx.run(&self.0, |ops| Box::pin(write(ops, group, swap))).await?;
         // A transaction survives no change of the timeline. So if it commits, this is the timeline of its write.
         if self.timeline().await?.0 == swap.timeline && is_written {
             return self.commit(tx).await.map(|()| true);
@@ -54,7 +54,7 @@ impl Checkpoints for MongoInbox {
     }
 
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
-        let mut filter = record::one(key);
+        let mut filter = record::id_filter(key);
         filter.insert("at", DateTime::from_system_time(expected));
         let change = doc! { "$set": { "at": DateTime::from_system_time(new) } };
         let result = self.0.records.update_one(filter, change).await;
@@ -63,13 +63,13 @@ impl Checkpoints for MongoInbox {
 
     async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
         self.0.require_setup().await?;
-        Ok(self.0.oldest_without_message(group).await?.is_some())
+        Ok(self.0.oldest_non_pending(group).await?.is_some())
     }
 }
 
-async fn write(work: &mut Work<'_, '_>, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
-    let rows = &work.conn.checkpoints;
-    let session = &mut *work.session;
+async fn write(ops: &mut TxOps<'_, '_>, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+    let rows = &ops.conn.checkpoints;
+    let session = &mut *ops.session;
     let mut filter = doc! { "_id": key(group, swap.name) };
     filter.extend(swap.expected.map(|text| ("text".to_owned(), text.into())));
     let is_written = match (swap.expected, swap.new) {
@@ -116,7 +116,9 @@ impl MongoInbox {
                 .iter()
                 .find(|found| found.get_str("name").is_ok_and(|own| own == name));
             let uuid = collection.and_then(|found| found.get_document("info").ok()?.get("uuid"));
-            uuid.ok_or_else(|| Meaning::Missing.error("use checkpoints", format_args!("there is no collection {name}")))
+            uuid.ok_or_else(|| {
+                ErrorClass::Missing.error("use checkpoints", format_args!("there is no collection {name}"))
+            })
         });
         Ok(match checkpoints.and(records)? {
             Bson::Binary(uuid) => uuid::Uuid::from_slice(&uuid.bytes).unwrap_or_default().to_string(),
@@ -137,7 +139,7 @@ impl MongoInbox {
         let read = self.0.records.aggregate(pipeline).read_concern(ReadConcern::local());
         let primaries: Vec<Document> = match read.await {
             Ok(cursor) => cursor.try_collect().await.during(ACTION)?,
-            Err(error) if Meaning::of(&error) == Meaning::Privilege => {
+            Err(error) if ErrorClass::of(&error) == ErrorClass::Privilege => {
                 let message = format!(
                     "the user lacks indexStats on {}, which checkpoints need in a cluster; grant it",
                     self.0.records.namespace()

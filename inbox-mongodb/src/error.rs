@@ -10,7 +10,7 @@ pub(crate) const NO_SUCH_TRANSACTION: i32 = 251;
 /// The client has asked for the strict Stable API, and the command is not a part of it.
 pub(crate) const OUTSIDE_STABLE_API: i32 = 323;
 pub(crate) const DUPLICATE_KEY: i32 = 11_000;
-pub(crate) const TIME_LIMIT_EXPIRED: i32 = 50;
+pub(crate) const MAX_TIME_MS_EXPIRED: i32 = 50;
 const UNAUTHORIZED: i32 = 13;
 const AUTHENTICATION_FAILED: i32 = 18;
 const LOCK_TIMEOUT: i32 = 24;
@@ -23,7 +23,7 @@ const UNREACHABLE: &[i32] = &[6, 7, 89, 91, 9_001, 11_600];
 /// A server is no primary, or has no majority.
 const NO_PRIMARY: &[i32] = &[64, 133, 134, 189, 10_058, 10_107, 11_602, 13_435, 13_436];
 /// The operation was interrupted, or ran out of time or cache.
-const INTERRUPTED: &[i32] = &[43, TIME_LIMIT_EXPIRED, 175, 202, 237, 262, 365, 11_601];
+const INTERRUPTED: &[i32] = &[43, MAX_TIME_MS_EXPIRED, 175, 202, 237, 262, 365, 11_601];
 /// The transaction or a document.
 const TOO_LARGE: &[i32] = &[257, 388, 10_334, 17_419, 17_420];
 
@@ -36,7 +36,7 @@ pub(crate) fn code_of(error: &DriverError) -> Option<i32> {
 pub(crate) fn is_out_of_space(cause: &(dyn std::error::Error + 'static)) -> bool {
     let of_handler = cause.downcast_ref().and_then(code_of);
     let code = of_handler.or_else(|| cause.downcast_ref().and_then(code_of_cause));
-    code.map(Meaning::of_code) == Some(Meaning::OutOfSpace)
+    code.map(ErrorClass::of_code) == Some(ErrorClass::OutOfSpace)
 }
 
 fn code_of_cause(cause: &Cause) -> Option<i32> {
@@ -54,11 +54,11 @@ fn code_of_cause(cause: &Cause) -> Option<i32> {
 
 /// What an error of the driver means for the inbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Meaning {
+pub(crate) enum ErrorClass {
     Conflict,
     /// The server no longer has the transaction.
     Aborted,
-    NoAnswer,
+    NoResponse,
     OutOfSpace,
     Login,
     Privilege,
@@ -68,22 +68,22 @@ pub(crate) enum Meaning {
     Other,
 }
 
-impl Meaning {
+impl ErrorClass {
     pub(crate) fn of(error: &DriverError) -> Self {
-        let meaning = match &*error.kind {
+        let class = match &*error.kind {
             Cause::Io(_)
             | Cause::ServerSelection { .. }
             | Cause::ConnectionPoolCleared { .. }
-            | Cause::DnsResolve { .. } => Self::NoAnswer,
+            | Cause::DnsResolve { .. } => Self::NoResponse,
             Cause::Authentication { .. } => Self::Login,
             Cause::InvalidArgument { .. } | Cause::InvalidTlsConfig { .. } => Self::Invalid,
             _ => code_of(error).map_or(Self::Other, Self::of_code),
         };
         // Such as a chunk that has moved.
-        if meaning == Self::Other && error.contains_label(TRANSIENT_TRANSACTION_ERROR) {
+        if class == Self::Other && error.contains_label(TRANSIENT_TRANSACTION_ERROR) {
             return Self::Conflict;
         }
-        meaning
+        class
     }
 
     pub(crate) fn of_code(code: i32) -> Self {
@@ -94,7 +94,7 @@ impl Meaning {
             AUTHENTICATION_FAILED => Self::Login,
             UNAUTHORIZED => Self::Privilege,
             NAMESPACE_NOT_FOUND => Self::Missing,
-            _ if [UNREACHABLE, NO_PRIMARY, INTERRUPTED].concat().contains(&code) => Self::NoAnswer,
+            _ if [UNREACHABLE, NO_PRIMARY, INTERRUPTED].concat().contains(&code) => Self::NoResponse,
             _ if TOO_LARGE.contains(&code) => Self::TooLarge,
             _ => Self::Other,
         }
@@ -103,7 +103,7 @@ impl Meaning {
     pub(crate) const fn kind(self) -> ErrorKind {
         match self {
             Self::Conflict => ErrorKind::Conflict,
-            Self::Aborted | Self::NoAnswer | Self::OutOfSpace => ErrorKind::Unavailable,
+            Self::Aborted | Self::NoResponse | Self::OutOfSpace => ErrorKind::Unavailable,
             Self::Login | Self::Privilege => ErrorKind::Denied,
             Self::TooLarge | Self::Invalid => ErrorKind::InvalidInput,
             Self::Missing => ErrorKind::Schema,
@@ -121,7 +121,7 @@ impl Meaning {
                 "the server has aborted the transaction, so run it again; if this repeats, look for a handler that \
                  ignores a failed write, or that takes longer than the server's transactionLifetimeLimitSeconds"
             }
-            Self::NoAnswer => "check the hosts in the URL, and that a majority of each replica set is running",
+            Self::NoResponse => "check the hosts in the URL, and that a majority of each replica set is running",
             Self::OutOfSpace => "free some space on the server's disk",
             Self::Login => "check the user, the password and `authSource` in the URL",
             Self::Privilege => {
@@ -141,7 +141,7 @@ impl Meaning {
 }
 
 pub(crate) fn convert(action: &str, error: &DriverError) -> Error {
-    let converted = Meaning::of(error).error(action, &error.kind);
+    let converted = ErrorClass::of(error).error(action, &error.kind);
     if error.contains_label(TRANSIENT_TRANSACTION_ERROR) {
         converted.with_source(Transient(error.clone()))
     } else {
@@ -200,7 +200,7 @@ pub fn driver_error(error: Error) -> DriverError {
 }
 
 /// Gives an error of the store the type of a handler's other errors. The transaction remembers what it means.
-pub(crate) fn for_the_handler(error: &Error) -> DriverError {
+pub(crate) fn to_handler_error(error: &Error) -> DriverError {
     DriverError::custom(error.to_string())
 }
 
@@ -209,7 +209,7 @@ pub(crate) fn cause_of(error: &DriverError) -> Cause {
 }
 
 /// Returns whether an error is from the driver, so that its transaction cannot continue.
-pub(crate) fn is_from_the_driver(error: &Error) -> bool {
+pub(crate) fn is_driver_error(error: &Error) -> bool {
     error.downcast_ref::<Cause>().is_some()
 }
 

@@ -7,7 +7,7 @@ use mongodb::Client;
 use mongodb::options::{ClientOptions, ConnectionString};
 
 use crate::connection::require_majority;
-use crate::error::{During, Meaning, convert};
+use crate::error::{During, ErrorClass, convert};
 use crate::store::MongoInbox;
 
 const URL_ADVICE: &str = "write it as mongodb://USER:PASSWORD@HOST:27017,HOST:27017/DATABASE?OPTION=VALUE, and \
@@ -37,9 +37,9 @@ impl MongoInbox {
             return Err(invalid_url("it has characters that are not ASCII"));
         }
         let options = ClientOptions::parse(url).await;
-        options.map_err(|error| match Meaning::of(&error) {
-            Meaning::NoAnswer => convert("look up the servers of the URL", &error),
-            _ => invalid_url(&wrong_option(url).unwrap_or_else(|| "it cannot be read".into())),
+        options.map_err(|error| match ErrorClass::of(&error) {
+            ErrorClass::NoResponse => convert("look up the servers of the URL", &error),
+            _ => invalid_url(&option_error(url).unwrap_or_else(|| "it cannot be read".into())),
         })
     }
 
@@ -72,7 +72,7 @@ fn invalid_url(why: &str) -> Error {
 }
 
 /// Returns what the driver says about the options alone, unless they may be a part of the password.
-fn wrong_option(url: &str) -> Option<String> {
+fn option_error(url: &str) -> Option<String> {
     let (_, options) = url.rsplit_once('?').filter(|(_, options)| !options.contains('@'))?;
     let error = ConnectionString::parse(format!("mongodb://localhost/?{options}")).err()?;
     Some(error.kind.to_string())

@@ -8,8 +8,8 @@ use serde::Deserialize;
 
 use crate::connection::{Connection, read};
 use crate::error::During;
-use crate::schema::record::{IDS_PER_COMMAND, Id, some};
-use crate::schema::row::Brief;
+use crate::schema::record::{IDS_PER_COMMAND, Id, ids_filter};
+use crate::schema::row::RowMetadata;
 use crate::schema::{BY_AGE, BY_ID};
 
 /// An entry of the index of records by their age.
@@ -46,7 +46,7 @@ pub(crate) fn page(group: &ConsumerGroup, cutoff: DateTime, after: Option<PurgeC
 
 impl Connection {
     /// Returns the time of the oldest record that has no pending message.
-    pub(crate) async fn oldest_without_message(&self, group: &ConsumerGroup) -> Result<Option<DateTime>> {
+    pub(crate) async fn oldest_non_pending(&self, group: &ConsumerGroup) -> Result<Option<DateTime>> {
         const ACTION: &str = "find the oldest record";
         let mut after = None;
         let mut limit = 8;
@@ -54,12 +54,12 @@ impl Connection {
             let oldest = read(&self.records, BY_AGE, page(group, DateTime::MAX, after, limit));
             let oldest: Vec<Entry> = oldest.await.during(ACTION)?;
             let ids: Vec<MessageId> = oldest.iter().map(|entry| entry.id.0).collect();
-            let pending = Brief::matching(some(group, &ids));
-            let pending: Vec<Brief> = read(&self.pending, BY_ID, pending).await.during(ACTION)?;
-            let pending: HashSet<MessageId> = pending.iter().map(Brief::id).collect();
-            let free = oldest.iter().find(|entry| !pending.contains(&entry.id.0));
-            if free.is_some() || oldest.len() < limit {
-                return Ok(free.map(|entry| entry.at));
+            let pending = RowMetadata::matching(ids_filter(group, &ids));
+            let pending: Vec<RowMetadata> = read(&self.pending, BY_ID, pending).await.during(ACTION)?;
+            let pending: HashSet<MessageId> = pending.iter().map(RowMetadata::id).collect();
+            let non_pending = oldest.iter().find(|entry| !pending.contains(&entry.id.0));
+            if non_pending.is_some() || oldest.len() < limit {
+                return Ok(non_pending.map(|entry| entry.at));
             }
             after = oldest.last().map(|last| last.cursor());
             limit = IDS_PER_COMMAND.min(limit * 8);

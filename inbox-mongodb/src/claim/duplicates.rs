@@ -16,14 +16,14 @@ use parking_lot::Mutex;
 use crate::connection::{Connection, read};
 use crate::error::During;
 use crate::schema::BY_ID;
-use crate::schema::record::{StoredRecord, some_records};
-use crate::transaction::Work;
+use crate::schema::record::{StoredRecord, records_filter};
+use crate::transaction::TxOps;
 
 const ACTION: &str = "read the record of a duplicate";
 
 fn records_of(group: &ConsumerGroup, ids: &[MessageId]) -> Vec<Document> {
     vec![
-        doc! { "$match": some_records(group, ids) },
+        doc! { "$match": records_filter(group, ids) },
         doc! { "$project": StoredRecord::fields() },
     ]
 }
@@ -41,7 +41,7 @@ impl Connection {
         let read_on = async |server: SelectionCriteria| {
             let records = self.records.clone_with_type::<StoredRecord>();
             let find = records
-                .find(some_records(group, ids))
+                .find(records_filter(group, ids))
                 .projection(StoredRecord::fields());
             let found = find
                 .read_concern(ReadConcern::local())
@@ -76,9 +76,9 @@ impl Connection {
     }
 }
 
-impl Work<'_, '_> {
+impl TxOps<'_, '_> {
     /// Returns the answers for messages whose records this transaction sees.
-    pub(crate) async fn confirm(
+    pub(crate) async fn confirm_duplicates(
         &mut self,
         group: &ConsumerGroup,
         ids: &[MessageId],
@@ -88,17 +88,17 @@ impl Work<'_, '_> {
         }
         let duplicate = |record: StoredRecord| (record.id(), Claim::Duplicate(record.processed()));
         let durable = self.conn.durable_records(group, ids).await?;
-        let mut answers: HashMap<MessageId, Claim> = durable.into_iter().map(duplicate).collect();
-        let doubtful: Vec<MessageId> = ids.iter().copied().filter(|id| !answers.contains_key(id)).collect();
-        if !doubtful.is_empty() {
-            answers.extend(doubtful.iter().map(|id| (*id, Claim::InFlight(InFlight::new()))));
-            for mut own in self.own_records(group, &doubtful).await? {
+        let mut claims: HashMap<MessageId, Claim> = durable.into_iter().map(duplicate).collect();
+        let unconfirmed: Vec<MessageId> = ids.iter().copied().filter(|id| !claims.contains_key(id)).collect();
+        if !unconfirmed.is_empty() {
+            claims.extend(unconfirmed.iter().map(|id| (*id, Claim::InFlight(InFlight::new()))));
+            for mut own in self.own_records(group, &unconfirmed).await? {
                 // Its own marks mean nothing to a transaction.
                 own.unfinished = false;
-                answers.extend([duplicate(own)]);
+                claims.extend([duplicate(own)]);
             }
         }
-        Ok(answers)
+        Ok(claims)
     }
 
     pub(crate) async fn records(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<StoredRecord>> {
@@ -107,7 +107,7 @@ impl Work<'_, '_> {
     }
 
     async fn own_records(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<StoredRecord>> {
-        if let Some(stamp) = self.traces.as_ref().map(|traces| traces.stamp) {
+        if let Some(stamp) = self.markers.as_ref().map(|markers| markers.stamp) {
             let mut records = self.records(group, ids).await?;
             records.retain(|record| record.by == Some(stamp));
             return Ok(records);

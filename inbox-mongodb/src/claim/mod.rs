@@ -17,7 +17,7 @@ use serde::Deserialize;
 use crate::error::During;
 use crate::schema::BY_ID;
 use crate::schema::record::{self, IDS_PER_COMMAND, StoredKey, StoredRecord, binary};
-use crate::transaction::Work;
+use crate::transaction::TxOps;
 
 const ACTION: &str = "claim a message";
 
@@ -27,21 +27,21 @@ struct Existing {
     records: Vec<StoredRecord>,
 }
 
-impl Work<'_, '_> {
+impl TxOps<'_, '_> {
     /// Claims distinct messages.
     pub(crate) async fn claim(&mut self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
         let mut claims = Vec::with_capacity(deliveries.len());
-        for part in deliveries.chunks(IDS_PER_COMMAND) {
-            let existing = match *part {
+        for chunk in deliveries.chunks(IDS_PER_COMMAND) {
+            let existing = match *chunk {
                 [delivery] => self.upsert(group, delivery).await?,
-                _ => self.insert_missing(group, part).await?,
+                _ => self.insert_missing(group, chunk).await?,
             };
-            let mut answers = self.confirm(group, &existing).await?;
-            for delivery in part {
-                let claim = answers.remove(&delivery.id()).unwrap_or(Claim::New);
+            let mut duplicates = self.confirm_duplicates(group, &existing).await?;
+            for delivery in chunk {
+                let claim = duplicates.remove(&delivery.id()).unwrap_or(Claim::New);
                 if claim.is_new() {
-                    self.has_written(group, delivery.id());
-                    self.has_claimed(group, delivery.id());
+                    self.track_written(group, delivery.id());
+                    self.track_claimed(group, delivery.id());
                 }
                 claims.push(claim);
             }
@@ -57,7 +57,7 @@ impl Work<'_, '_> {
         }
         // `$setOnInsert` cannot use the server's time.
         let pipeline = vec![doc! { "$replaceWith": { "$cond": ["$at", "$$ROOT", new] } }];
-        let filter = record::one(&Key::new(group.clone(), delivery.id()));
+        let filter = record::id_filter(&Key::new(group.clone(), delivery.id()));
         let upsert = self.conn.records.update_one(filter, pipeline).upsert(true);
         let result = upsert.session(&mut *self.session).await.during(ACTION)?;
         Ok(Vec::from_iter(result.upserted_id.is_none().then_some(delivery.id())))
@@ -69,7 +69,7 @@ impl Work<'_, '_> {
         let records = &self.conn.records;
         let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
         let pipeline = vec![
-            doc! { "$match": record::some_records(group, &ids) },
+            doc! { "$match": record::records_filter(group, &ids) },
             // This makes one document even of none.
             doc! { "$facet": { "records": [{ "$project": { "_id": 1 } }] } },
             doc! { "$set": { "now": "$$NOW" } },
@@ -99,7 +99,7 @@ impl Work<'_, '_> {
 
     pub(crate) async fn write_answer(&mut self, key: &Key, answer: &[u8]) -> Result<()> {
         let change = doc! { "$set": { "answer": binary(answer) } };
-        let update = self.conn.records.update_one(record::one(key), change);
+        let update = self.conn.records.update_one(record::id_filter(key), change);
         update.session(&mut *self.session).await.during("store the answer")?;
         Ok(())
     }

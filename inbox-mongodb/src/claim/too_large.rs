@@ -44,9 +44,9 @@ impl MongoTx {
 impl Connection {
     /// Claims messages in small transactions, and rolls each back.
     async fn try_claims(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
-        for part in deliveries.chunks(IDS_PER_COMMAND) {
-            let mut tx = self.begin_own().await?;
-            let claims = tx.work(self).await?.claim(group, part).await;
+        for chunk in deliveries.chunks(IDS_PER_COMMAND) {
+            let mut tx = self.begin_internal().await?;
+            let claims = tx.ops(self).await?.claim(group, chunk).await;
             tx.leave(claims.as_ref().err().cloned());
             claims.and(tx.roll_back().await)?;
         }

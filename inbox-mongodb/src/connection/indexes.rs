@@ -10,7 +10,7 @@ use mongodb::bson::{Document, doc};
 
 use super::{Connection, PRIMARY};
 use crate::error::{During, NAMESPACE_NOT_FOUND, code_of, convert};
-use crate::schema::{Part, Topology, version_in};
+use crate::schema::{CollectionKind, Topology, version_in};
 
 /// The server creates a missing collection by itself, without an error and without its indexes. So the store looks
 /// again after this time.
@@ -20,7 +20,7 @@ const IS_A_VIEW: i32 = 166;
 
 /// The indexes that a collection has, as `listIndexes` describes them.
 pub(crate) struct Indexes {
-    part: Part,
+    kind: CollectionKind,
     pub(crate) namespace: String,
     found: Vec<Document>,
 }
@@ -32,13 +32,13 @@ impl Indexes {
     }
 
     pub(crate) fn missing(&self, topology: Topology) -> Vec<Document> {
-        let mut needed = self.part.indexes(topology);
-        needed.retain(|needed| !self.found.iter().any(|found| is_the_same(found, needed)));
+        let mut needed = self.kind.indexes(topology);
+        needed.retain(|needed| !self.found.iter().any(|found| is_same_index(found, needed)));
         needed
     }
 
     /// Fails for what `setup` cannot repair.
-    pub(crate) fn require_harmless(&self) -> Result<()> {
+    pub(crate) fn require_repairable(&self) -> Result<()> {
         self.version().map_or(Ok(()), SchemaVersion::require_known)?;
         for index in &self.found {
             let name = index.get_str("name").unwrap_or_default();
@@ -58,7 +58,7 @@ impl Indexes {
     }
 
     pub(crate) fn require_suitable(&self, topology: Topology) -> Result<()> {
-        self.require_harmless()?;
+        self.require_repairable()?;
         let namespace = &self.namespace;
         let missing = self.missing(topology);
         let Some(index) = missing.first() else { return Ok(()) };
@@ -70,13 +70,13 @@ impl Indexes {
         };
         message.push_str("; call `setup` or run `inbox setup`");
         if topology == Topology::Cluster && !self.found.is_empty() {
-            let _ = write!(message, "; before that, {}", self.part.sharding());
+            let _ = write!(message, "; before that, {}", self.kind.sharding());
         }
         Err(Error::new(ErrorKind::Schema, message))
     }
 }
 
-fn is_the_same(found: &Document, needed: &Document) -> bool {
+fn is_same_index(found: &Document, needed: &Document) -> bool {
     // The numbers in a key can have any type.
     let fields = |index: &Document| Some(index.get_document("key").ok()?.keys().cloned().collect::<Vec<_>>());
     let options = ["name", "unique", "partialFilterExpression", "collation", "hidden"];
@@ -89,8 +89,8 @@ pub(crate) fn unsuitable(namespace: &str, why: &str) -> Error {
 }
 
 impl Connection {
-    pub(crate) async fn indexes(&self, part: Part) -> Result<Indexes> {
-        let collection = self.collection(part);
+    pub(crate) async fn indexes(&self, kind: CollectionKind) -> Result<Indexes> {
+        let collection = self.collection(kind);
         let namespace = collection.namespace().to_string();
         let list = doc! { "listIndexes": collection.name() };
         let list = self.database.run_cursor_command(list);
@@ -103,7 +103,7 @@ impl Connection {
                 _ => return Err(convert(&action, &error)),
             },
         };
-        Ok(Indexes { part, namespace, found })
+        Ok(Indexes { kind, namespace, found })
     }
 
     /// Fails unless the server and the collections were suitable a moment ago.
@@ -117,7 +117,7 @@ impl Connection {
 
     pub(crate) async fn verify(&self) -> Result<()> {
         let verified = async {
-            let indexes = try_join_all(Part::REQUIRED.map(|part| self.indexes(part)));
+            let indexes = try_join_all(CollectionKind::REQUIRED.map(|kind| self.indexes(kind)));
             let (topology, indexes) = try_join(async { self.hello().await?.topology() }, indexes).await?;
             indexes.iter().try_for_each(|found| found.require_suitable(topology))?;
             match topology {

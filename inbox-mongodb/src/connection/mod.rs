@@ -19,12 +19,12 @@ use serde::de::DeserializeOwned;
 pub(crate) use self::indexes::unsuitable;
 pub(crate) use self::privileges::Privileges;
 pub(crate) use self::server::require_majority;
-use crate::schema::{DEFAULT_COLLECTION, Index, Part};
+use crate::schema::{CollectionKind, DEFAULT_COLLECTION, Index};
 
 pub(crate) const PRIMARY: SelectionCriteria = SelectionCriteria::ReadPreference(ReadPreference::Primary);
 
 /// So that a cursor needs no second round trip. The server still limits the bytes of an answer.
-const WHOLE_RESULT: u32 = 1_000_000;
+const CURSOR_BATCH_SIZE: u32 = 1_000_000;
 
 /// The store's access to its database. Cheap to clone.
 #[derive(Clone)]
@@ -62,11 +62,11 @@ impl Connection {
         }
     }
 
-    pub(crate) const fn collection(&self, part: Part) -> &Collection<Document> {
-        match part {
-            Part::Records => &self.records,
-            Part::Pending => &self.pending,
-            Part::Checkpoints => &self.checkpoints,
+    pub(crate) const fn collection(&self, kind: CollectionKind) -> &Collection<Document> {
+        match kind {
+            CollectionKind::Records => &self.records,
+            CollectionKind::Pending => &self.pending,
+            CollectionKind::Checkpoints => &self.checkpoints,
         }
     }
 }
@@ -85,7 +85,7 @@ impl fmt::Debug for Connection {
 /// collection was empty.
 pub(crate) fn aggregate(collection: &Collection<Document>, index: Index, pipeline: Vec<Document>) -> Aggregate<'_> {
     let aggregate = collection.aggregate(pipeline);
-    aggregate.hint(index.hint()).batch_size(WHOLE_RESULT)
+    aggregate.hint(index.hint()).batch_size(CURSOR_BATCH_SIZE)
 }
 
 /// Runs a pipeline outside a transaction. Sees only what a majority has.

@@ -6,7 +6,7 @@ use mongodb::bson::{Bson, Document, doc};
 
 use super::Connection;
 use crate::error::{During, OUTSIDE_STABLE_API, code_of};
-use crate::schema::Part;
+use crate::schema::CollectionKind;
 
 const ACTIONS: [&str; 5] = ["find", "insert", "update", "remove", "listIndexes"];
 
@@ -45,8 +45,8 @@ fn covers(resource: &Document, namespace: &Namespace) -> bool {
 
 impl Connection {
     pub(crate) async fn privileges(&self) -> Result<Privileges> {
-        let ask = doc! { "connectionStatus": 1, "showPrivileges": true };
-        let status = match self.database.run_command(ask).await {
+        let command = doc! { "connectionStatus": 1, "showPrivileges": true };
+        let status = match self.database.run_command(command).await {
             Err(error) if code_of(&error) == Some(OUTSIDE_STABLE_API) => return Ok(Privileges(None)),
             status => status.during("read the user's privileges")?,
         };
@@ -58,7 +58,7 @@ impl Connection {
 
     pub(crate) async fn require_privileges(&self) -> Result<()> {
         let privileges = self.privileges().await?;
-        let mut parts = Part::REQUIRED.into_iter();
-        parts.try_for_each(|part| privileges.require(&self.collection(part).namespace()))
+        let mut kinds = CollectionKind::REQUIRED.into_iter();
+        kinds.try_for_each(|kind| privileges.require(&self.collection(kind).namespace()))
     }
 }

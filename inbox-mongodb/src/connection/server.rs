@@ -43,8 +43,8 @@ impl Hello {
 
 impl Connection {
     pub(crate) async fn hello(&self) -> Result<Hello> {
-        let answer = self.database.run_command(doc! { "hello": 1 }).await;
-        answer.during("reach MongoDB").map(Hello)
+        let response = self.database.run_command(doc! { "hello": 1 }).await;
+        response.during("reach MongoDB").map(Hello)
     }
 
     pub(crate) async fn now(&self) -> Result<DateTime> {

@@ -10,8 +10,8 @@ use super::READ;
 use crate::connection::{Connection, read};
 use crate::error::During;
 use crate::schema::BY_TIME;
-use crate::schema::row::{Brief, Stage, stored_error};
-use crate::transaction::Work;
+use crate::schema::row::{RowMetadata, Stage, stored_error};
+use crate::transaction::TxOps;
 
 impl Connection {
     /// The search can pass over many other messages, so it runs outside the transaction.
@@ -36,24 +36,24 @@ impl Connection {
             } },
             doc! { "$sort": { "available_at": 1 } },
             doc! { "$limit": i64::from(limit) },
-            doc! { "$project": Brief::fields() },
+            doc! { "$project": RowMetadata::fields() },
         ];
-        let found: Vec<Brief> = read(&self.pending, BY_TIME, pipeline).await.during(READ)?;
+        let found: Vec<RowMetadata> = read(&self.pending, BY_TIME, pipeline).await.during(READ)?;
         if !found.is_empty() {
             let found = &found[..];
-            self.transact(|work| Box::pin(work.make_due(group, found))).await?;
+            self.transact(|ops| Box::pin(ops.make_due(group, found))).await?;
         }
         let times = found.iter().filter_map(|row| row.available_at);
         Ok(times.map(DateTime::to_system_time).collect())
     }
 }
 
-impl Work<'_, '_> {
-    async fn make_due(&mut self, group: &ConsumerGroup, found: &[Brief]) -> Result<()> {
+impl TxOps<'_, '_> {
+    async fn make_due(&mut self, group: &ConsumerGroup, found: &[RowMetadata]) -> Result<()> {
         let tokens: HashMap<MessageId, i64> = found.iter().map(|row| (row.id(), row.token)).collect();
-        let mut rows = self.rows(group, &Brief::ids(found)).await?;
+        let mut rows = self.rows(group, &RowMetadata::ids(found)).await?;
         rows.retain(|row| row.state == Stage::Waiting && tokens.get(&row.id()) == Some(&row.token));
         let due_now = doc! { "available_at": "$$NOW" };
-        self.set(group, &Brief::ids(&rows), &due_now).await
+        self.set(group, &RowMetadata::ids(&rows), &due_now).await
     }
 }

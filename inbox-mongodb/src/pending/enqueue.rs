@@ -6,9 +6,9 @@ use inbox_core::{Claim, Delivery, Enqueued, Error, Key, MessageId, PendingMessag
 
 use super::park::rows_of;
 use crate::schema::row::Stage;
-use crate::transaction::Work;
+use crate::transaction::TxOps;
 
-impl Work<'_, '_> {
+impl TxOps<'_, '_> {
     /// A handler may ignore an error and commit. So no error leaves a record without its message, unless it ends the
     /// transaction.
     pub(crate) async fn enqueue(&mut self, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<Result<Enqueued>>> {
@@ -18,8 +18,8 @@ impl Work<'_, '_> {
         let rows = rows_of(messages)?;
         let deliveries: Vec<Delivery> = messages.iter().map(|(message, _)| message.delivery()).collect();
         let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
-        let before = self.look(group, &ids).await?;
-        let mut held = ids.iter().filter_map(|id| before.held(*id));
+        let existing = self.read_existing(group, &ids).await?;
+        let mut held = ids.iter().filter_map(|id| existing.held(*id));
         if let Some(leased) = held.find(|row| row.state == Stage::Leased) {
             return Err(Error::not_enqueued(&Key::new(group.clone(), leased.id())));
         }
@@ -29,14 +29,14 @@ impl Work<'_, '_> {
         let new = rows.into_iter().zip(&claims).filter(|(_, claim)| claim.is_new());
         let new: Vec<_> = new.map(|(row, _)| row).collect();
         let parked = new.iter().map(|(row, _)| row.id()).collect();
-        self.insert(group, new, &before).await?;
-        self.has_parked(group, parked).await?;
+        self.insert(group, new, &existing).await?;
+        self.track_parked(group, parked).await?;
 
-        let answer = |(&(message, _), claim): (&(&PendingMessage, Duration), Claim)| match claim {
+        let to_result = |(&(message, _), claim): (&(&PendingMessage, Duration), Claim)| match claim {
             Claim::New => Ok(Ok(Enqueued::New)),
             Claim::Duplicate(record) => Ok(Enqueued::duplicate_of(message, record)),
             Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
         };
-        messages.iter().zip(claims).map(answer).collect()
+        messages.iter().zip(claims).map(to_result).collect()
     }
 }

@@ -12,26 +12,26 @@ use super::WRITE;
 use crate::connection::Connection;
 use crate::error::During;
 use crate::schema::BY_ID;
-use crate::schema::record::{self, IDS_PER_COMMAND, some_records};
-use crate::schema::row::{Brief, Row, Stage, stored_error};
+use crate::schema::record::{self, IDS_PER_COMMAND, records_filter};
+use crate::schema::row::{Row, RowMetadata, Stage, stored_error};
 use crate::schema::time::{age, from_now, to_micros};
-use crate::transaction::{MongoTx, Work};
+use crate::transaction::{MongoTx, TxOps};
 
 /// How a lease ends without its message being processed.
 #[derive(Clone, Copy)]
-pub(crate) enum Ending<'a> {
+pub(crate) enum LeaseOutcome<'a> {
     Failed { error: &'a str, delay: Duration },
     Dead { error: &'a str },
     Blocking { error: &'a str },
-    GivenBack { reason: Option<&'a str>, delay: Duration },
+    Released { reason: Option<&'a str>, delay: Duration },
 }
 
-impl Ending<'_> {
+impl LeaseOutcome<'_> {
     fn fields(self) -> Document {
         let blocking = || bson!({ "$cond": ["$queue", Stage::Blocking, Stage::Dead] });
         let (state, available_at, error) = match self {
             Self::Failed { error, delay } => (Stage::Waiting.into(), from_now(delay), Some(error)),
-            Self::GivenBack { reason, delay } => (Stage::Waiting.into(), from_now(delay), reason),
+            Self::Released { reason, delay } => (Stage::Waiting.into(), from_now(delay), reason),
             Self::Dead { error } => (Stage::Dead.into(), Bson::Null, Some(error)),
             Self::Blocking { error } => (blocking(), Bson::Null, Some(error)),
         };
@@ -45,7 +45,7 @@ impl Ending<'_> {
         if let Some(error) = error {
             fields.insert("error", doc! { "$literal": stored_error(error) });
         }
-        if matches!(self, Self::GivenBack { .. }) {
+        if matches!(self, Self::Released { .. }) {
             fields.insert("attempts", doc! { "$max": [0_i64, { "$subtract": ["$attempts", 1] }] });
         }
         fields
@@ -57,15 +57,15 @@ pub(super) fn revocation() -> Document {
     doc! { "token": { "$add": ["$token", 1] }, "holds": "$$REMOVE" }
 }
 
-impl Work<'_, '_> {
+impl TxOps<'_, '_> {
     /// Returns the stage of each message whose lease is valid.
-    async fn valid(&mut self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<Option<Stage>>> {
+    async fn valid_stages(&mut self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<Option<Stage>>> {
         let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
         let rows = self.rows(group, &ids).await?;
-        let rows: HashMap<MessageId, &Brief> = rows.iter().map(|row| (row.id(), row)).collect();
+        let rows: HashMap<MessageId, &RowMetadata> = rows.iter().map(|row| (row.id(), row)).collect();
         let stage = |lease: &Lease| {
             rows.get(&lease.id)
-                .filter(|row| row.is_under(lease))
+                .filter(|row| row.matches_lease(lease))
                 .map(|row| row.state)
         };
         Ok(leases.iter().map(stage).collect())
@@ -76,22 +76,22 @@ impl Work<'_, '_> {
         group: &ConsumerGroup,
         leases: &[Lease],
     ) -> Result<Vec<Option<PendingState>>> {
-        let stages = self.valid(group, leases).await?;
+        let stages = self.valid_stages(group, leases).await?;
         self.delete_rows(group, &ids_where(leases, &stages, Stage::has_lease))
             .await?;
         for (lease, stage) in leases.iter().zip(&stages) {
             if *stage == Some(Stage::Running) {
-                self.has_settled(group, lease.id, lease.token);
+                self.track_settled(group, lease.id, lease.token);
             }
         }
         let running = ids_where(leases, &stages, |stage| stage == Stage::Running);
         for ids in running.chunks(IDS_PER_COMMAND) {
             let change = doc! { "$currentDate": { "at": true }, "$set": { "by": self.stamp().0 } };
-            let update = self.conn.records.update_many(some_records(group, ids), change);
+            let update = self.conn.records.update_many(records_filter(group, ids), change);
             let updated = update.hint(BY_ID.hint()).session(&mut *self.session).await;
             // Somebody may have deleted a record by hand.
             if updated.during("update the record of a retry")?.matched_count == ids.len() as u64 {
-                self.has_written(group, ids[0]);
+                self.track_written(group, ids[0]);
             }
         }
         Ok(stages.into_iter().map(|stage| stage.map(Stage::state)).collect())
@@ -103,14 +103,14 @@ impl Work<'_, '_> {
         leases: &[Lease],
         fields: &Document,
     ) -> Result<Vec<bool>> {
-        let stages = self.valid(group, leases).await?;
+        let stages = self.valid_stages(group, leases).await?;
         self.set(group, &ids_where(leases, &stages, Stage::has_lease), fields)
             .await?;
         Ok(stages.iter().map(Option::is_some).collect())
     }
 
     async fn undo_leases(&mut self, group: &ConsumerGroup, granted: &[(Lease, PendingState)]) -> Result<()> {
-        let mut fields = Ending::GivenBack {
+        let mut fields = LeaseOutcome::Released {
             reason: None,
             delay: Duration::ZERO,
         }
@@ -130,17 +130,17 @@ impl Work<'_, '_> {
         let id = key.id();
         // In this order, because the record can be on another shard. If the last lease is gone, its record is there. If
         // it goes later, the write below conflicts.
-        let before = self.look(group, &[id]).await?;
+        let existing = self.read_existing(group, &[id]).await?;
         if !self.records(group, &[id]).await?.is_empty() {
             return Ok(None);
         }
-        let last = before.rows.get(&id);
-        if let Some(row) = last.filter(|row| row.state != Stage::Leased || !row.is_due(before.now)) {
-            let rest = age(before.now, row.available_at.unwrap_or(before.now));
+        let last = existing.rows.get(&id);
+        if let Some(row) = last.filter(|row| row.state != Stage::Leased || !row.is_due(existing.now)) {
+            let rest = age(existing.now, row.available_at.unwrap_or(existing.now));
             return Ok(Some(Acquired::InFlight(InFlight::new().retry_after(rest))));
         }
         let mut message = Message::new(id, []);
-        message.token = to_micros(before.now.into()).max(last.map_or(0, |row| row.token + 1));
+        message.token = to_micros(existing.now.into()).max(last.map_or(0, |row| row.token + 1));
         message.attempt = u32::try_from(last.map_or(0, |row| row.attempts) + 1).unwrap_or(u32::MAX);
         let lease = message.lease();
         if last.is_some() {
@@ -152,32 +152,32 @@ impl Work<'_, '_> {
             self.set(group, &[id], &fields).await?;
         } else {
             let row = Row::new(&PendingMessage::new(group.clone(), message, PendingState::Leased))?;
-            self.insert(group, vec![(row, duration)], &before).await?;
+            self.insert(group, vec![(row, duration)], &existing).await?;
         }
         Ok(Some(Acquired::Leased(lease)))
     }
 }
 
-fn ids_where(leases: &[Lease], stages: &[Option<Stage>], is_meant: impl Fn(Stage) -> bool) -> Vec<MessageId> {
-    let meant = leases
+fn ids_where(leases: &[Lease], stages: &[Option<Stage>], is_selected: impl Fn(Stage) -> bool) -> Vec<MessageId> {
+    let selected = leases
         .iter()
         .zip(stages)
-        .filter(|(_, stage)| stage.is_some_and(&is_meant));
-    meant.map(|(lease, _)| lease.id).collect()
+        .filter(|(_, stage)| stage.is_some_and(&is_selected));
+    selected.map(|(lease, _)| lease.id).collect()
 }
 
 impl Connection {
     pub(crate) async fn lease(&self, key: &Key, duration: Duration) -> Result<Acquired> {
         // The commit waits for a majority even if nothing was written, so a record is durable by then.
-        let mut tx = self.begin_own().await?;
-        let answer = tx.run_once(self, |work| Box::pin(work.lease(key, duration))).await;
-        let granted = match answer {
+        let mut tx = self.begin_internal().await?;
+        let result = tx.run_once(self, |ops| Box::pin(ops.lease(key, duration))).await;
+        let granted = match result {
             Ok(Some(Acquired::Leased(lease))) => vec![(lease, PendingState::Leased)],
             _ => Vec::new(),
         };
         let in_flight = Acquired::InFlight(InFlight::new());
-        match self.end_granting(tx, answer, key.group(), &granted).await {
-            Ok(Some(answer)) => Ok(answer),
+        match self.end_with_leases(tx, result, key.group(), &granted).await {
+            Ok(Some(result)) => Ok(result),
             Ok(None) => {
                 let record = self.durable_records(key.group(), &[key.id()]).await?.pop();
                 Ok(record.map_or(in_flight, |record| Acquired::Duplicate(record.processed())))
@@ -190,7 +190,7 @@ impl Connection {
     /// Ends a transaction that has `granted` leases on messages in these states.
     ///
     /// The primary keeps a commit that no majority confirms. Its leases are given back, so that they cost no attempt.
-    pub(super) async fn end_granting<T>(
+    pub(super) async fn end_with_leases<T>(
         &self,
         tx: MongoTx,
         result: Result<T>,
@@ -200,7 +200,7 @@ impl Connection {
         let result = tx.end(result).await;
         if !granted.is_empty() && matches!(&result, Err(error) if error.kind() == ErrorKind::OutcomeUnknown) {
             // This commit is probably not confirmed either, but it stays as well.
-            let _ = Box::pin(self.transact(|work| Box::pin(work.undo_leases(group, granted)))).await;
+            let _ = Box::pin(self.transact(|ops| Box::pin(ops.undo_leases(group, granted)))).await;
         }
         result
     }
@@ -213,7 +213,7 @@ impl Connection {
         duration: Duration,
     ) -> Result<Option<Vec<bool>>> {
         let fields = &doc! { "available_at": from_now(duration) };
-        self.try_transact(|work| Box::pin(work.set_where_valid(group, leases, fields)))
+        self.try_transact(|ops| Box::pin(ops.set_where_valid(group, leases, fields)))
             .await
     }
 
@@ -221,10 +221,10 @@ impl Connection {
         &self,
         group: &ConsumerGroup,
         leases: &[Lease],
-        ending: Ending<'_>,
+        outcome: LeaseOutcome<'_>,
     ) -> Result<Vec<bool>> {
-        let fields = &ending.fields();
-        self.transact(|work| Box::pin(work.set_where_valid(group, leases, fields)))
+        let fields = &outcome.fields();
+        self.transact(|ops| Box::pin(ops.set_where_valid(group, leases, fields)))
             .await
     }
 
@@ -237,7 +237,7 @@ impl Connection {
         }
         for (token, ids) in by_token {
             for ids in ids.chunks(IDS_PER_COMMAND) {
-                let mut filter = record::some(group, ids);
+                let mut filter = record::ids_filter(group, ids);
                 filter.extend(doc! { "token": token, "state": Stage::any_of(&[Stage::Running, Stage::Leased]) });
                 self.pending
                     .delete_many(filter)

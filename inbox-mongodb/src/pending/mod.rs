@@ -17,20 +17,20 @@ use mongodb::bson::{Document, doc};
 
 use crate::error::During;
 use crate::schema::BY_ID;
-use crate::schema::record::{IDS_PER_COMMAND, some};
-use crate::schema::row::Brief;
-use crate::transaction::Work;
+use crate::schema::record::{IDS_PER_COMMAND, ids_filter};
+use crate::schema::row::RowMetadata;
+use crate::transaction::TxOps;
 
 pub(crate) const READ: &str = "read pending messages";
 const WRITE: &str = "change pending messages";
 
-impl Work<'_, '_> {
+impl TxOps<'_, '_> {
     /// Returns those of some messages that are pending, in any order.
-    pub(crate) async fn rows(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<Brief>> {
+    pub(crate) async fn rows(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<RowMetadata>> {
         let mut rows = Vec::new();
         for ids in ids.chunks(IDS_PER_COMMAND) {
-            let pipeline = Brief::matching(some(group, ids));
-            let found: Vec<Brief> = self.read(&self.conn.pending, BY_ID, pipeline).await.during(READ)?;
+            let pipeline = RowMetadata::matching(ids_filter(group, ids));
+            let found: Vec<RowMetadata> = self.read(&self.conn.pending, BY_ID, pipeline).await.during(READ)?;
             rows.extend(found);
         }
         Ok(rows)
@@ -40,7 +40,7 @@ impl Work<'_, '_> {
     async fn set(&mut self, group: &ConsumerGroup, ids: &[MessageId], fields: &Document) -> Result<()> {
         for ids in ids.chunks(IDS_PER_COMMAND) {
             let pending = &self.conn.pending;
-            let update = pending.update_many(some(group, ids), vec![doc! { "$set": fields }]);
+            let update = pending.update_many(ids_filter(group, ids), vec![doc! { "$set": fields }]);
             update
                 .hint(BY_ID.hint())
                 .session(&mut *self.session)
@@ -52,7 +52,7 @@ impl Work<'_, '_> {
 
     pub(crate) async fn delete_rows(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<()> {
         for ids in ids.chunks(IDS_PER_COMMAND) {
-            let delete = self.conn.pending.delete_many(some(group, ids));
+            let delete = self.conn.pending.delete_many(ids_filter(group, ids));
             delete
                 .hint(BY_ID.hint())
                 .session(&mut *self.session)

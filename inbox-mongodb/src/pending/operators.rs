@@ -13,10 +13,10 @@ use super::READ;
 use crate::connection::{Connection, read};
 use crate::error::During;
 use crate::schema::record::Id;
-use crate::schema::row::{self, Brief, Row, Stage, queue_of};
+use crate::schema::row::{self, Row, RowMetadata, Stage, queue_of};
 use crate::schema::time::from_micros;
 use crate::schema::{BY_POSITION, BY_QUEUE};
-use crate::transaction::Work;
+use crate::transaction::TxOps;
 
 fn fields_of(change: PendingChange) -> Document {
     match change {
@@ -28,7 +28,7 @@ fn fields_of(change: PendingChange) -> Document {
     }
 }
 
-impl Work<'_, '_> {
+impl TxOps<'_, '_> {
     pub(crate) async fn change(
         &mut self,
         group: &ConsumerGroup,
@@ -37,16 +37,16 @@ impl Work<'_, '_> {
     ) -> Result<Vec<bool>> {
         let ids: Vec<MessageId> = seen.iter().map(|seen| seen.id).collect();
         let rows = self.rows(group, &ids).await?;
-        let rows: HashMap<MessageId, &Brief> = rows.iter().map(|row| (row.id(), row)).collect();
+        let rows: HashMap<MessageId, &RowMetadata> = rows.iter().map(|row| (row.id(), row)).collect();
         let unchanged = |seen: &Revision| {
             let row = rows.get(&seen.id).copied();
             row.filter(|row| change.starts_from(seen.state) && seen.matches(row.state.state(), row.token))
         };
-        let changed: Vec<&Brief> = seen.iter().filter_map(unchanged).collect();
+        let changed: Vec<&RowMetadata> = seen.iter().filter_map(unchanged).collect();
         let ids: Vec<MessageId> = changed.iter().map(|row| row.id()).collect();
         self.set(group, &ids, &fields_of(change)).await?;
         if change == PendingChange::Discard {
-            self.hand_over(group, &changed).await?;
+            self.promote_next(group, &changed).await?;
         }
         Ok(seen.iter().map(|seen| unchanged(seen).is_some()).collect())
     }
@@ -55,7 +55,8 @@ impl Work<'_, '_> {
         let new = Row::new(repaired)?;
         let group = &repaired.group;
         let ids = [repaired.message.id];
-        let is_unchanged = |row: &Brief| (row.state.state(), row.token) == (repaired.state, repaired.message.token);
+        let is_unchanged =
+            |row: &RowMetadata| (row.state.state(), row.token) == (repaired.state, repaired.message.token);
         if !PendingChange::Retry.applies_to(repaired) || !self.rows(group, &ids).await?.iter().any(is_unchanged) {
             return Ok(false);
         }

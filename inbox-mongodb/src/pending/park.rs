@@ -11,23 +11,23 @@ use serde::Deserialize;
 use super::{READ, WRITE};
 use crate::error::During;
 use crate::schema::BY_ID;
-use crate::schema::record::{IDS_PER_COMMAND, some};
-use crate::schema::row::{Brief, Row, Stage};
+use crate::schema::record::{IDS_PER_COMMAND, ids_filter};
+use crate::schema::row::{Row, RowMetadata, Stage};
 use crate::schema::time::{later, to_micros};
-use crate::transaction::Work;
+use crate::transaction::TxOps;
 
 /// What the store has of some messages before it writes them.
-pub(super) struct Before {
+pub(super) struct ExistingRows {
     pub(super) now: DateTime,
-    pub(super) rows: HashMap<MessageId, Brief>,
+    pub(super) rows: HashMap<MessageId, RowMetadata>,
     /// The time orders transactions that do not see each other. The last position keeps the order if the clock goes
     /// back.
     next_position: i64,
 }
 
-impl Before {
+impl ExistingRows {
     /// Returns the row of a message if its lease lasts.
-    pub(super) fn held(&self, id: MessageId) -> Option<&Brief> {
+    pub(super) fn held(&self, id: MessageId) -> Option<&RowMetadata> {
         self.rows.get(&id).filter(|row| row.is_held(self.now))
     }
 }
@@ -35,7 +35,7 @@ impl Before {
 #[derive(Deserialize)]
 struct Found {
     now: DateTime,
-    rows: Vec<Brief>,
+    rows: Vec<RowMetadata>,
     last_position: Option<i64>,
 }
 
@@ -45,22 +45,22 @@ pub(super) fn rows_of(messages: &[(&PendingMessage, Duration)]) -> Result<Vec<(R
     messages.iter().map(row).collect()
 }
 
-impl Work<'_, '_> {
+impl TxOps<'_, '_> {
     pub(crate) async fn park(&mut self, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
         let Some(&(PendingMessage { group, .. }, _)) = messages.first() else {
             return Ok(Vec::new());
         };
         let mut rows = rows_of(messages)?;
         let ids: Vec<MessageId> = rows.iter().map(|(row, _)| row.id()).collect();
-        let before = self.look(group, &ids).await?;
-        rows.retain(|(row, _)| before.held(row.id()).is_none());
+        let existing = self.read_existing(group, &ids).await?;
+        rows.retain(|(row, _)| existing.held(row.id()).is_none());
         let parked = rows.iter().map(|(row, _)| row.id()).collect();
-        self.insert(group, rows, &before).await?;
-        self.has_parked(group, parked).await?;
-        Ok(ids.iter().map(|id| before.held(*id).is_none()).collect())
+        self.insert(group, rows, &existing).await?;
+        self.track_parked(group, parked).await?;
+        Ok(ids.iter().map(|id| existing.held(*id).is_none()).collect())
     }
 
-    pub(super) async fn look(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Before> {
+    pub(super) async fn read_existing(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<ExistingRows> {
         let (first, rest) = ids.split_at(ids.len().min(IDS_PER_COMMAND));
         let pending = &self.conn.pending;
         let last = [
@@ -70,14 +70,14 @@ impl Work<'_, '_> {
             doc! { "$project": { "_id": 0, "position": 1 } },
         ];
         let pipeline = vec![
-            doc! { "$match": some(group, first) },
-            doc! { "$facet": { "rows": [{ "$project": Brief::fields() }] } },
+            doc! { "$match": ids_filter(group, first) },
+            doc! { "$facet": { "rows": [{ "$project": RowMetadata::fields() }] } },
             doc! { "$lookup": { "from": pending.name(), "pipeline": last.as_slice(), "as": "last" } },
             doc! { "$project": { "now": "$$NOW", "rows": 1, "last_position": { "$first": "$last.position" } } },
         ];
         let found: Found = only(self.read(pending, BY_ID, pipeline).await.during(READ)?)?;
         let rows = found.rows.into_iter().chain(self.rows(group, rest).await?);
-        Ok(Before {
+        Ok(ExistingRows {
             now: found.now,
             rows: rows.map(|row| (row.id(), row)).collect(),
             next_position: to_micros(found.now.into()).max(found.last_position.unwrap_or(0) + 1),
@@ -89,27 +89,33 @@ impl Work<'_, '_> {
         &mut self,
         group: &ConsumerGroup,
         rows: Vec<(Row, Duration)>,
-        before: &Before,
+        existing: &ExistingRows,
     ) -> Result<()> {
-        let replaced: Vec<&Brief> = rows.iter().filter_map(|(row, _)| before.rows.get(&row.id())).collect();
-        self.delete_rows(group, &Brief::ids(replaced.iter().copied())).await?;
-        self.hand_over(group, &replaced).await?;
+        let replaced: Vec<&RowMetadata> = rows
+            .iter()
+            .filter_map(|(row, _)| existing.rows.get(&row.id()))
+            .collect();
+        self.delete_rows(group, &RowMetadata::ids(replaced.iter().copied()))
+            .await?;
+        self.promote_next(group, &replaced).await?;
 
-        let mut lines = HashSet::new();
-        let mut placed = Vec::with_capacity(rows.len());
-        for ((mut row, delay), position) in rows.into_iter().zip(before.next_position..) {
+        let mut backlogs = HashSet::new();
+        let mut new_rows = Vec::with_capacity(rows.len());
+        for ((mut row, delay), position) in rows.into_iter().zip(existing.next_position..) {
             row.position = position;
-            row.available_at = (row.state.state() != PendingState::Dead).then(|| later(before.now, delay));
-            row.token = row.token.max(before.rows.get(&row.id()).map_or(0, |old| old.token + 1));
-            let line = row.queue.clone().filter(|_| row.state.is_in_line());
-            if line.is_some_and(|line| !lines.insert(line)) && row.state == Stage::Waiting {
+            row.available_at = (row.state.state() != PendingState::Dead).then(|| later(existing.now, delay));
+            row.token = row
+                .token
+                .max(existing.rows.get(&row.id()).map_or(0, |old| old.token + 1));
+            let backlog = row.queue.clone().filter(|_| row.state.is_in_backlog());
+            if backlog.is_some_and(|backlog| !backlogs.insert(backlog)) && row.state == Stage::Waiting {
                 row.state = Stage::Behind;
             }
-            placed.push(row);
+            new_rows.push(row);
         }
-        if !placed.is_empty() {
+        if !new_rows.is_empty() {
             let pending = self.conn.pending.clone_with_type::<Row>();
-            let insert = pending.insert_many(placed);
+            let insert = pending.insert_many(new_rows);
             insert.session(&mut *self.session).await.during(WRITE)?;
         }
         Ok(())

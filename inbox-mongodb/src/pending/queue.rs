@@ -20,8 +20,8 @@ use serde::Deserialize;
 use super::READ;
 use crate::error::During;
 use crate::schema::BY_QUEUE;
-use crate::schema::row::{Brief, Stage, queue_of};
-use crate::transaction::Work;
+use crate::schema::row::{RowMetadata, Stage, queue_of};
+use crate::transaction::TxOps;
 
 /// The name of a queue has up to 2,256 bytes.
 const QUEUES_PER_COMMAND: usize = 1_000;
@@ -31,24 +31,24 @@ const QUEUES_PER_COMMAND: usize = 1_000;
 pub(super) struct Front {
     pub(super) queue: String,
     /// In no order.
-    pub(super) rows: Vec<Brief>,
+    pub(super) rows: Vec<RowMetadata>,
 }
 
 /// Returns the fields that make a message the first in its line. The counter makes it a write in any case.
-pub(super) fn as_first() -> Document {
+pub(super) fn promotion() -> Document {
     doc! {
         "state": { "$cond": [{ "$eq": ["$state", Stage::Behind] }, Stage::Waiting, "$state"] },
         "turns": { "$add": [{ "$ifNull": ["$turns", 0_i64] }, 1] },
     }
 }
 
-impl Work<'_, '_> {
+impl TxOps<'_, '_> {
     /// Returns the first `depth` messages in some stages of each queue. Leaves out some or all empty queues.
     ///
     /// The server plans a query for each queue, which costs as much as reading 50 messages.
     pub(super) async fn fronts(&mut self, queues: &[&str], depth: u32, stages: &[Stage]) -> Result<Vec<Front>> {
         let pending = &self.conn.pending;
-        let mut fields = Brief::fields();
+        let mut fields = RowMetadata::fields();
         fields.remove("queue");
         let first = [
             doc! { "$match": { "state": Stage::any_of(stages) } },
@@ -76,11 +76,11 @@ impl Work<'_, '_> {
     }
 
     /// Returns all running messages of some queues, in no order.
-    pub(super) async fn running(&mut self, queues: &[&str]) -> Result<Vec<Brief>> {
+    pub(super) async fn running(&mut self, queues: &[&str]) -> Result<Vec<RowMetadata>> {
         let mut rows = Vec::new();
         for queues in queues.chunks(QUEUES_PER_COMMAND) {
-            let pipeline = Brief::matching(doc! { "queue": { "$in": queues }, "state": Stage::Running });
-            let found: Vec<Brief> = self.read(&self.conn.pending, BY_QUEUE, pipeline).await.during(READ)?;
+            let pipeline = RowMetadata::matching(doc! { "queue": { "$in": queues }, "state": Stage::Running });
+            let found: Vec<RowMetadata> = self.read(&self.conn.pending, BY_QUEUE, pipeline).await.during(READ)?;
             rows.extend(found);
         }
         Ok(rows)
@@ -97,11 +97,15 @@ impl Work<'_, '_> {
     }
 
     /// Keeps the rule after this transaction has removed messages, given as they were before.
-    pub(super) async fn hand_over(&mut self, group: &ConsumerGroup, removed: &[&Brief]) -> Result<()> {
-        let in_line = removed.iter().filter(|row| row.state.is_in_line());
-        let queues: HashSet<&str> = in_line.filter_map(|row| row.queue.as_deref()).collect();
-        let fronts = self.fronts(&Vec::from_iter(queues), 1, &Stage::IN_LINE).await?;
-        let firsts: Vec<MessageId> = fronts.iter().flat_map(|front| &front.rows).map(Brief::id).collect();
-        self.set(group, &firsts, &as_first()).await
+    pub(super) async fn promote_next(&mut self, group: &ConsumerGroup, removed: &[&RowMetadata]) -> Result<()> {
+        let in_backlog = removed.iter().filter(|row| row.state.is_in_backlog());
+        let queues: HashSet<&str> = in_backlog.filter_map(|row| row.queue.as_deref()).collect();
+        let fronts = self.fronts(&Vec::from_iter(queues), 1, &Stage::BACKLOG).await?;
+        let firsts: Vec<MessageId> = fronts
+            .iter()
+            .flat_map(|front| &front.rows)
+            .map(RowMetadata::id)
+            .collect();
+        self.set(group, &firsts, &promotion()).await
     }
 }

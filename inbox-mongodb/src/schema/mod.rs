@@ -46,13 +46,13 @@ pub(crate) fn version_in(name: &str) -> Option<SchemaVersion> {
 
 /// One of the store's collections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum CollectionKind {
     Records,
     Pending,
     Checkpoints,
 }
 
-impl Part {
+impl CollectionKind {
     pub(crate) const ALL: [Self; 3] = [Self::Records, Self::Pending, Self::Checkpoints];
     /// Consumers can work without checkpoints.
     pub(crate) const REQUIRED: [Self; 2] = [Self::Records, Self::Pending];

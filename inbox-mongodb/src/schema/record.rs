@@ -54,19 +54,19 @@ fn key_of(group: &ConsumerGroup, id: MessageId) -> Bson {
 }
 
 /// Returns the filter for one message.
-pub(crate) fn one(key: &Key) -> Document {
+pub(crate) fn id_filter(key: &Key) -> Document {
     doc! { "_id": key_of(key.group(), key.id()) }
 }
 
 /// Returns the filter for some messages.
-pub(crate) fn some(group: &ConsumerGroup, ids: &[MessageId]) -> Document {
+pub(crate) fn ids_filter(group: &ConsumerGroup, ids: &[MessageId]) -> Document {
     let keys: Vec<Bson> = ids.iter().map(|id| key_of(group, *id)).collect();
     doc! { "_id": { "$in": keys } }
 }
 
-/// Like [`some`], for records. A router needs the shard key in the filter, or it asks every shard.
-pub(crate) fn some_records(group: &ConsumerGroup, ids: &[MessageId]) -> Document {
-    let mut filter = some(group, ids);
+/// Like [`ids_filter`], for records. A router needs the shard key in the filter, or it asks every shard.
+pub(crate) fn records_filter(group: &ConsumerGroup, ids: &[MessageId]) -> Document {
+    let mut filter = ids_filter(group, ids);
     let ids: Vec<Bson> = ids.iter().map(|id| Id(*id).into()).collect();
     filter.insert("_id.id", doc! { "$in": ids });
     filter
@@ -101,7 +101,7 @@ pub(crate) struct StoredRecord {
     pub(crate) by: Option<Stamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fingerprint: Option<Binary>,
-    /// See `transaction::traces`.
+    /// See `transaction::markers`.
     #[serde(default, skip_serializing)]
     pub(crate) unfinished: bool,
 }

@@ -34,7 +34,7 @@ pub(crate) enum Stage {
 
 impl Stage {
     /// The messages of a queue that have no lease.
-    pub(crate) const IN_LINE: [Self; 3] = [Self::Waiting, Self::Behind, Self::Blocking];
+    pub(crate) const BACKLOG: [Self; 3] = [Self::Waiting, Self::Behind, Self::Blocking];
     /// The messages that hold later ones back.
     pub(crate) const QUEUED: [Self; 4] = [Self::Waiting, Self::Behind, Self::Blocking, Self::Running];
     pub(crate) const ALL: [Self; 7] = [
@@ -72,15 +72,15 @@ impl Stage {
     /// Returns the condition for a state, or for all. A list lets the server merge the ranges of an index in their
     /// order.
     pub(crate) fn matching(state: Option<PendingState>) -> Bson {
-        let is_meant = |stage: &Self| state.is_none_or(|state| state == stage.state());
-        Self::any_of(&Self::ALL.into_iter().filter(is_meant).collect::<Vec<_>>())
+        let is_selected = |stage: &Self| state.is_none_or(|state| state == stage.state());
+        Self::any_of(&Self::ALL.into_iter().filter(is_selected).collect::<Vec<_>>())
     }
 
     pub(crate) fn any_of(stages: &[Self]) -> Bson {
         bson!({ "$in": stages })
     }
 
-    pub(crate) const fn is_in_line(self) -> bool {
+    pub(crate) const fn is_in_backlog(self) -> bool {
         matches!(self, Self::Waiting | Self::Behind | Self::Blocking)
     }
 
@@ -179,7 +179,7 @@ impl Row {
     }
 
     /// Makes a dead letter of a message that has a lease.
-    pub(crate) fn give_up(&mut self, error: &str) {
+    pub(crate) fn make_dead_letter(&mut self, error: &str) {
         self.state = Stage::Dead;
         self.available_at = None;
         self.token += 1;
@@ -208,7 +208,7 @@ impl Row {
 
 /// What decides whether a message can be leased or changed.
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct Brief {
+pub(crate) struct RowMetadata {
     #[serde(rename = "_id")]
     key: StoredKey,
     pub(crate) state: Stage,
@@ -221,7 +221,7 @@ pub(crate) struct Brief {
     pub(crate) bytes: usize,
 }
 
-impl Brief {
+impl RowMetadata {
     /// Returns the pipeline that reads the messages that match `filter`.
     pub(crate) fn matching(filter: Document) -> Vec<Document> {
         vec![doc! { "$match": filter }, doc! { "$project": Self::fields() }]
@@ -243,7 +243,7 @@ impl Brief {
     }
 
     /// The order in a queue. Transactions that overlap can choose the same position.
-    pub(crate) const fn place(&self) -> (i64, MessageId) {
+    pub(crate) const fn sort_key(&self) -> (i64, MessageId) {
         (self.position, self.id())
     }
 
@@ -256,7 +256,7 @@ impl Brief {
         self.state.has_lease() && !self.is_due(now)
     }
 
-    pub(crate) const fn is_under(&self, lease: &Lease) -> bool {
+    pub(crate) const fn matches_lease(&self, lease: &Lease) -> bool {
         self.state.has_lease() && self.token == lease.token
     }
 }

@@ -16,7 +16,7 @@ use mongodb::Database;
 use mongodb::options::ReadConcernLevel;
 
 use crate::connection::Connection;
-use crate::error::{During, Meaning, is_out_of_space};
+use crate::error::{During, ErrorClass, is_out_of_space};
 use crate::schema::record;
 use crate::transaction::MongoTx;
 
@@ -59,7 +59,7 @@ impl InboxStore for MongoInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        let claims = tx.run(&self.0, |work| Box::pin(work.claim(group, deliveries)));
+        let claims = tx.run(&self.0, |ops| Box::pin(ops.claim(group, deliveries)));
         match claims.await {
             Err(error) => Err(Box::pin(tx.explain_large_batch(error, group, deliveries, 0)).await),
             claims => claims,
@@ -67,12 +67,12 @@ impl InboxStore for MongoInbox {
     }
 
     async fn write_answer(&self, tx: &mut MongoTx, key: &Key, answer: &[u8]) -> Result<()> {
-        tx.run(&self.0, |work| Box::pin(work.write_answer(key, answer))).await
+        tx.run(&self.0, |ops| Box::pin(ops.write_answer(key, answer))).await
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         self.0.require_setup().await?;
-        let record = self.0.records.find_one(record::one(key)).await;
+        let record = self.0.records.find_one(record::id_filter(key)).await;
         let record = record.during("read the answer")?;
         Ok(record.and_then(|record| record.get_binary_generic("answer").ok().cloned()))
     }
@@ -107,7 +107,7 @@ impl Transactions for MongoInbox {
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
-        error.downcast_ref().map(|error| Meaning::of(error).kind())
+        error.downcast_ref().map(|error| ErrorClass::of(error).kind())
     }
 
     fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
@@ -135,14 +135,14 @@ impl Transactions for MongoInbox {
         tx: &mut MongoTx,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        let answers = tx.run(&self.0, |work| Box::pin(work.enqueue(messages)));
-        match (answers.await, messages.first()) {
+        let results = tx.run(&self.0, |ops| Box::pin(ops.enqueue(messages)));
+        match (results.await, messages.first()) {
             (Err(error), Some((first, _))) => {
-                let deliveries: Vec<Delivery> = messages.iter().map(|(one, _)| one.delivery()).collect();
-                let bytes = messages.iter().map(|(one, _)| one.message.payload.len()).sum();
+                let deliveries: Vec<Delivery> = messages.iter().map(|(pending, _)| pending.delivery()).collect();
+                let bytes = messages.iter().map(|(pending, _)| pending.message.payload.len()).sum();
                 Err(Box::pin(tx.explain_large_batch(error, &first.group, &deliveries, bytes)).await)
             }
-            (answers, _) => answers,
+            (results, _) => results,
         }
     }
 }

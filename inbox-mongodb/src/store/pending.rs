@@ -12,7 +12,7 @@ use inbox_core::{
 
 use super::MongoInbox;
 use crate::error::During;
-use crate::pending::lease::Ending;
+use crate::pending::lease::LeaseOutcome;
 use crate::pending::{READ, take};
 use crate::schema::record;
 use crate::schema::row::Row;
@@ -23,13 +23,13 @@ with_single_forms!(
     MongoTx,
     impl Pending for MongoInbox {
         async fn park_batch(&self, tx: &mut MongoTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-            tx.run(&self.0, |work| Box::pin(work.park(messages)))
+            tx.run(&self.0, |ops| Box::pin(ops.park(messages)))
                 .await
         }
 
         async fn blocked_keys(&self, tx: &mut MongoTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-            tx.run(&self.0, |work| {
-                Box::pin(work.blocked_keys(group, keys))
+            tx.run(&self.0, |ops| {
+                Box::pin(ops.blocked_keys(group, keys))
             })
             .await
         }
@@ -48,8 +48,8 @@ with_single_forms!(
             group: &ConsumerGroup,
             leases: &[Lease],
         ) -> Result<Vec<Option<PendingState>>> {
-            tx.run(&self.0, |work| {
-                Box::pin(work.settle(group, leases))
+            tx.run(&self.0, |ops| {
+                Box::pin(ops.settle(group, leases))
             })
             .await
         }
@@ -61,15 +61,15 @@ with_single_forms!(
             let mut renewed = Vec::with_capacity(leases.len());
             for lease in leases {
                 // Only a valid lease is written. So after a conflict, an open transaction has settled its message.
-                let answer = self.0.try_renew(group, slice::from_ref(lease), duration).await?;
-                renewed.push(answer.is_none_or(|valid| valid == [true]));
+                let result = self.0.try_renew(group, slice::from_ref(lease), duration).await?;
+                renewed.push(result.is_none_or(|valid| valid == [true]));
             }
             Ok(renewed)
         }
 
         async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-            let ending = retry_after.map_or(Ending::Dead { error }, |delay| Ending::Failed { error, delay });
-            self.end_lease(key, token, ending).await
+            let outcome = retry_after.map_or(LeaseOutcome::Dead { error }, |delay| LeaseOutcome::Failed { error, delay });
+            self.end_lease(key, token, outcome).await
         }
 
         async fn bring_forward(
@@ -88,12 +88,12 @@ with_single_forms!(
             key: &Key,
             new: Option<(&PendingMessage, Due)>,
         ) -> Result<Option<PendingMessage>> {
-            tx.run(&self.0, |work| Box::pin(work.replace(key, new)))
+            tx.run(&self.0, |ops| Box::pin(ops.replace(key, new)))
                 .await
         }
 
         async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-            self.end_lease(key, token, Ending::Blocking { error }).await
+            self.end_lease(key, token, LeaseOutcome::Blocking { error }).await
         }
 
         async fn change_batch(
@@ -102,19 +102,19 @@ with_single_forms!(
             change: PendingChange,
             messages: &[Revision],
         ) -> Result<Vec<bool>> {
-            self.0.transact(|work| Box::pin(work.change(group, change, messages)))
+            self.0.transact(|ops| Box::pin(ops.change(group, change, messages)))
                 .await
         }
 
         async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-            self.0.transact(|work| Box::pin(work.repair(repaired)))
+            self.0.transact(|ops| Box::pin(ops.repair(repaired)))
                 .await
         }
 
         async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
             self.0.require_setup().await?;
             let rows = self.0.pending.clone_with_type::<Row>();
-            let row = rows.find_one(record::one(key)).await.during(READ)?;
+            let row = rows.find_one(record::id_filter(key)).await.during(READ)?;
             row.map(|row| row.into_message(key.group())).transpose()
         }
 
@@ -154,12 +154,12 @@ impl MongoInbox {
         reason: Option<&str>,
         delay: Duration,
     ) -> Result<Vec<bool>> {
-        let ending = Ending::GivenBack { reason, delay };
-        self.0.end_leases(group, leases, ending).await
+        let outcome = LeaseOutcome::Released { reason, delay };
+        self.0.end_leases(group, leases, outcome).await
     }
 
-    async fn end_lease(&self, key: &Key, token: i64, ending: Ending<'_>) -> Result<bool> {
+    async fn end_lease(&self, key: &Key, token: i64, outcome: LeaseOutcome<'_>) -> Result<bool> {
         let leases = [lease_of(key, token)];
-        only(self.0.end_leases(key.group(), &leases, ending).await?)
+        only(self.0.end_leases(key.group(), &leases, outcome).await?)
     }
 }

@@ -15,7 +15,7 @@ use crate::transaction::CommitGuard;
 #[async_trait]
 impl ClaimIn<ClientSession> for MongoInbox {
     async fn claim_in(&self, session: &mut ClientSession, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        only(self.0.work_in(session).await?.claim(group, &[delivery]).await?)
+        only(self.0.ops_in(session).await?.claim(group, &[delivery]).await?)
     }
 
     async fn claim_batch_in(
@@ -24,7 +24,7 @@ impl ClaimIn<ClientSession> for MongoInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        self.0.work_in(session).await?.claim(group, deliveries).await
+        self.0.ops_in(session).await?.claim(group, deliveries).await
     }
 }
 
@@ -50,11 +50,11 @@ impl EnqueueIn<ClientSession> for MongoInbox {
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
         let Some((first, _)) = messages.first() else {
-            return self.0.work_in(session).await.map(|_| Vec::new());
+            return self.0.ops_in(session).await.map(|_| Vec::new());
         };
         let guard = CommitGuard::new(&self.0, session, &first.group);
-        let answers = async { self.0.work_in(guard.session).await?.enqueue(messages).await }.await;
-        guard.end(answers).await
+        let results = async { self.0.ops_in(guard.session).await?.enqueue(messages).await }.await;
+        guard.end(results).await
     }
 
     async fn replace_in(
@@ -64,7 +64,7 @@ impl EnqueueIn<ClientSession> for MongoInbox {
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
         let guard = CommitGuard::new(&self.0, session, key.group());
-        let previous = async { self.0.work_in(guard.session).await?.replace(key, new).await }.await;
+        let previous = async { self.0.ops_in(guard.session).await?.replace(key, new).await }.await;
         guard.end(previous).await
     }
 }

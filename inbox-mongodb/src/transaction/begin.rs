@@ -9,7 +9,7 @@ use mongodb::options::{ReadConcern, TransactionOptions};
 use super::MongoTx;
 use super::early_end::is_in_transaction;
 use super::guard::{is_blocked, session_is_blocked};
-use super::work::{Operation, Work};
+use super::ops::{Operation, TxOps};
 use crate::connection::{Connection, PRIMARY, require_majority};
 
 impl Connection {
@@ -22,21 +22,21 @@ impl Connection {
     }
 
     /// Begins a transaction without a handler. It reads the latest data of each shard when it first gets there.
-    pub(crate) async fn begin_own(&self) -> Result<MongoTx> {
+    pub(crate) async fn begin_internal(&self) -> Result<MongoTx> {
         self.require_setup().await?;
         MongoTx::begin(self, self.transaction_options()).await
     }
 
     /// Runs an operation in a transaction of its own, and waits for others that are in its way.
     pub(crate) async fn transact<'a, T: Send>(&self, operation: impl Operation<'a, T>) -> Result<T> {
-        let mut tx = self.begin_own().await?;
+        let mut tx = self.begin_internal().await?;
         let result = tx.run(self, operation).await;
         tx.end(result).await
     }
 
     /// Like [`transact`](Self::transact), but returns `None` instead of waiting.
     pub(crate) async fn try_transact<'a, T: Send>(&self, operation: impl Operation<'a, T>) -> Result<Option<T>> {
-        let mut tx = self.begin_own().await?;
+        let mut tx = self.begin_internal().await?;
         let result = tx.run_once(self, operation).await;
         match tx.end(result).await {
             Err(error) if error.kind() == ErrorKind::Conflict => Ok(None),
@@ -45,7 +45,7 @@ impl Connection {
     }
 
     /// Begins an operation in the caller's transaction.
-    pub(crate) async fn work_in<'t>(&'t self, session: &'t mut ClientSession) -> Result<Work<'t, 't>> {
+    pub(crate) async fn ops_in<'t>(&'t self, session: &'t mut ClientSession) -> Result<TxOps<'t, 't>> {
         require_majority(session.client().write_concern())?;
         if is_blocked(session) {
             return Err(session_is_blocked());
@@ -56,10 +56,10 @@ impl Connection {
             return Err(Error::new(ErrorKind::TransactionEnded, message));
         }
         self.require_setup().await?;
-        Ok(Work {
+        Ok(TxOps {
             conn: self,
             session,
-            traces: None,
+            markers: None,
             borrows: PhantomData,
         })
     }

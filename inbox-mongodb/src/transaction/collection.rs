@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::MongoTx;
-use crate::error::{Meaning, code_of, convert, for_the_handler};
+use crate::error::{ErrorClass, code_of, convert, to_handler_error};
 
 /// A collection whose operations all run in one [`MongoTx`], so that you cannot forget the session.
 ///
@@ -40,13 +40,13 @@ impl<'t, T: Send + Sync> TxCollection<'t, T> {
 
     async fn enter(&mut self) -> Result<(&Collection<T>, &mut ClientSession)> {
         let entered = self.tx.enter().await;
-        entered.map_err(|ended| for_the_handler(&ended))?;
+        entered.map_err(|ended| to_handler_error(&ended))?;
         Ok((&self.collection, self.tx.session.get()))
     }
 
     /// Remembers an error that ends the transaction, in case the handler ignores or hides it.
     fn leave<R>(&mut self, result: Result<R>) -> Result<R> {
-        let is_final = |error: &&Error| code_of(error).is_some() || Meaning::of(error) == Meaning::NoAnswer;
+        let is_final = |error: &&Error| code_of(error).is_some() || ErrorClass::of(error) == ErrorClass::NoResponse;
         let failure = result.as_ref().err().filter(is_final);
         let name = self.collection.name();
         self.tx

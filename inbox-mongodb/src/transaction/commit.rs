@@ -21,9 +21,9 @@ impl MongoTx {
     pub(crate) async fn commit(mut self) -> Result<()> {
         self.note_cancellation();
         self.require_intact().await?;
-        if self.usage == Usage::Lent {
-            let erased = self.require(|work| Box::pin(work.erase_traces()));
-            if let Err(error) = erased.await {
+        if self.usage == Usage::SessionExposed {
+            let removed = self.run_required(|ops| Box::pin(ops.remove_markers()));
+            if let Err(error) = removed.await {
                 self.failure.get_or_insert(error);
             }
         }
@@ -53,7 +53,7 @@ impl MongoTx {
             }
             // That check finds an aborted transaction after any failed write. The handler's error then says more, unless
             // the transaction was too old.
-            (None, Some(failure)) => self.too_old(&failure).await.map_or(Ok(()), Err),
+            (None, Some(failure)) => self.lifetime_error(&failure).await.map_or(Ok(()), Err),
             _ => Ok(()),
         }
     }
@@ -74,8 +74,8 @@ impl MongoTx {
         self.session.abort().await?;
         // The driver sends no abort after a cancelled first operation. After an outage, it may send it to another
         // router.
-        let is_unsure = self.traces.witness.is_none() || is_blocked(self.session.get());
-        let may_be_cancelled = self.is_in_operation || (self.usage == Usage::Lent && is_unsure);
+        let is_unsure = self.markers.sentinel.is_none() || is_blocked(self.session.get());
+        let may_be_cancelled = self.is_in_operation || (self.usage == Usage::SessionExposed && is_unsure);
         if !may_be_cancelled && self.failure.as_ref().map(Error::kind) != Some(ErrorKind::Unavailable) {
             self.session.close();
         }
@@ -85,7 +85,7 @@ impl MongoTx {
     /// Returns the error of a transaction that cannot continue after `failure`. It is retryable only if another attempt
     /// can end differently.
     pub(crate) async fn explain(&mut self, failure: Error) -> Error {
-        match self.too_old(&failure).await {
+        match self.lifetime_error(&failure).await {
             Some(error) => error,
             None if failure.is_retryable() => failure,
             None => {
@@ -97,13 +97,13 @@ impl MongoTx {
     }
 
     /// Returns an error if the transaction has failed because of its age.
-    async fn too_old(&mut self, failure: &Error) -> Option<Error> {
-        let lasted = self.began.elapsed();
-        let limit = self.conn.exceeded_lifetime(failure, lasted).await?;
+    async fn lifetime_error(&mut self, failure: &Error) -> Option<Error> {
+        let elapsed = self.began.elapsed();
+        let limit = self.conn.exceeded_lifetime(failure, elapsed).await?;
         let message = format!(
             "the transaction was open for {:.1} seconds, and the server's transactionLifetimeLimitSeconds is {}, so \
              nothing is stored; do slow work before the transaction, or use smaller batches",
-            lasted.as_secs_f64(),
+            elapsed.as_secs_f64(),
             limit.as_secs()
         );
         Some(rolled_back(message, failure.clone()))

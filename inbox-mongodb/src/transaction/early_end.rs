@@ -13,16 +13,16 @@ use crate::schema::record::{self, Stamp, StoredRecord};
 const ACTION: &str = "check that the handler has not ended the transaction";
 
 /// The first record that a transaction has written. While that is open, only it can see its stamp there.
-pub(crate) struct Witness {
+pub(crate) struct Sentinel {
     records: Collection<Document>,
     /// Finds the record if it has the stamp.
     filter: Document,
 }
 
-impl Witness {
+impl Sentinel {
     pub(super) fn new(records: &Collection<Document>, key: &Key, stamp: Stamp) -> Self {
         let records = records.clone();
-        let mut filter = record::one(key);
+        let mut filter = record::id_filter(key);
         filter.insert("by", stamp.0);
         Self { records, filter }
     }
@@ -34,7 +34,7 @@ impl Witness {
     }
 
     /// Returns what is stored of a transaction that has ended, if that is certain.
-    async fn remains(&self) -> Result<Option<EarlyEnd>> {
+    async fn outcome(&self) -> Result<Option<EarlyEnd>> {
         // "Partly", because nobody knows what has become of the handler's later writes.
         if !self.is_committed(ReadConcern::local()).await? {
             return Ok(Some(EarlyEnd::PartlyRolledBack));
@@ -44,7 +44,7 @@ impl Witness {
     }
 }
 
-pub(crate) fn has_ended() -> Error {
+pub(crate) fn ended_by_handler() -> Error {
     let message = "the handler has committed or aborted the transaction, so some of its changes may be stored; remove \
                    its calls of `commit_transaction` and `abort_transaction`, and check its effects";
     Error::new(ErrorKind::TransactionEnded, message)
@@ -53,29 +53,31 @@ pub(crate) fn has_ended() -> Error {
 impl MongoTx {
     /// Fails if the session no longer has the transaction that the store has begun.
     pub(crate) async fn require_intact(&mut self) -> Result<()> {
-        if self.usage != Usage::Lent || (is_in_transaction(self.session.get()).await && self.is_the_same().await) {
+        if self.usage != Usage::SessionExposed
+            || (is_in_transaction(self.session.get()).await && self.is_same_transaction().await)
+        {
             return Ok(());
         }
-        let error = has_ended().with_possible_effects();
-        let Some(witness) = &self.traces.witness else {
+        let error = ended_by_handler().with_possible_effects();
+        let Some(sentinel) = &self.markers.sentinel else {
             return Err(error);
         };
-        Err(match witness.remains().await {
+        Err(match sentinel.outcome().await {
             Ok(Some(end)) => error.with_early_end(end).with_traces(),
             Ok(None) => error,
-            Err(unanswered) => error.with_source(unanswered),
+            Err(lookup_error) => error.with_source(lookup_error),
         })
     }
 
     /// Returns `false` if the handler has begun another transaction. If that cannot be seen, the transaction has
     /// failed.
-    async fn is_the_same(&mut self) -> bool {
-        let Some(witness) = &self.traces.witness else {
+    async fn is_same_transaction(&mut self) -> bool {
+        let Some(sentinel) = &self.markers.sentinel else {
             return true;
         };
-        let inside = witness.records.find_one(witness.filter.clone());
+        let inside = sentinel.records.find_one(sentinel.filter.clone());
         let inside = inside.projection(StoredRecord::fields()).session(self.session.get());
-        let outside = witness.is_committed(ReadConcern::local());
+        let outside = sentinel.is_committed(ReadConcern::local());
         let (inside, is_committed) = futures_util::future::join(inside.into_future(), outside).await;
         match (inside.during("continue the transaction"), is_committed) {
             (Ok(None), _) | (_, Ok(true)) => false,
@@ -94,6 +96,6 @@ impl MongoTx {
 pub(crate) async fn is_in_transaction(session: &mut ClientSession) -> bool {
     let admin = session.client().database("admin");
     let ping = admin.run_command(doc! { "ping": 1, "readConcern": {} });
-    let answer = ping.session(session).await;
-    answer.is_err_and(|error| matches!(*error.kind, Cause::InvalidArgument { .. }))
+    let response = ping.session(session).await;
+    response.is_err_and(|error| matches!(*error.kind, Cause::InvalidArgument { .. }))
 }

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::commit::kill;
 use crate::connection::Connection;
-use crate::error::{NO_SUCH_TRANSACTION, code_of, is_from_the_driver};
+use crate::error::{NO_SUCH_TRANSACTION, code_of, is_driver_error};
 use crate::schema::Topology;
 
 /// The server refuses an abort that is the first command of a transaction, and the next may meet a former primary.
@@ -43,7 +43,7 @@ impl<'g> CommitGuard<'g> {
     pub(crate) async fn end<T>(mut self, result: Result<T>) -> Result<T> {
         match result {
             // The server aborts a transaction at a conflict, but knows nothing of a command that has not reached it.
-            Err(error) if is_from_the_driver(&error) && error.kind() != ErrorKind::Conflict => {
+            Err(error) if is_driver_error(&error) && error.kind() != ErrorKind::Conflict => {
                 Err(Box::pin(self.abort(error)).await)
             }
             result => {
@@ -108,7 +108,7 @@ impl Drop for CommitGuard<'_> {
 }
 
 /// A time that no cluster reaches, without the signature that a server needs to read it.
-fn unreadable_time() -> Option<ClusterTime> {
+fn invalid_cluster_time() -> Option<ClusterTime> {
     let end = Timestamp {
         time: u32::MAX,
         increment: u32::MAX,
@@ -123,7 +123,7 @@ fn unreadable_time() -> Option<ClusterTime> {
 /// A drop cannot wait for an abort, so a commit could overtake that. But each command carries the session's cluster time,
 /// which is all of a session that changes without an await. The driver never passes it on to the client.
 fn block(session: &mut ClientSession, longest_wait: Duration) {
-    if let Some(time) = unreadable_time() {
+    if let Some(time) = invalid_cluster_time() {
         session.advance_cluster_time(&time);
     }
     let client = session.client();
@@ -136,7 +136,7 @@ fn block(session: &mut ClientSession, longest_wait: Duration) {
 
 pub(crate) fn is_blocked(session: &ClientSession) -> bool {
     let time = session.cluster_time();
-    time.is_some() && time == unreadable_time().as_ref()
+    time.is_some() && time == invalid_cluster_time().as_ref()
 }
 
 pub(crate) fn session_is_blocked() -> Error {

@@ -9,7 +9,7 @@ use mongodb::error::ErrorKind as Cause;
 use tokio::time::timeout;
 
 use crate::connection::{Connection, PRIMARY};
-use crate::error::Meaning;
+use crate::error::ErrorClass;
 use crate::schema::time::age;
 
 /// The default of the server's `transactionLifetimeLimitSeconds`, and its minimum.
@@ -20,25 +20,25 @@ const MIN_LIFETIME: Duration = Duration::from_secs(1);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Connection {
-    /// Returns the server's limit if a transaction that has failed after the time `lasted` has exceeded it.
+    /// Returns the server's limit if a transaction that has failed after the time `elapsed` has exceeded it.
     ///
     /// The error alone does not tell, because the server gives the same answer after a failover.
-    pub(crate) async fn exceeded_lifetime(&self, failure: &Error, lasted: Duration) -> Option<Duration> {
-        if failure.kind() != ErrorKind::Unavailable || lasted < MIN_LIFETIME {
+    pub(crate) async fn exceeded_lifetime(&self, failure: &Error, elapsed: Duration) -> Option<Duration> {
+        if failure.kind() != ErrorKind::Unavailable || elapsed < MIN_LIFETIME {
             return None;
         }
         let mut limit = self.transaction_lifetime;
         // After other errors, there may be no server to ask.
-        let is_aborted = |cause: &Cause| Meaning::of(&cause.clone().into()) == Meaning::Aborted;
+        let is_aborted = |cause: &Cause| ErrorClass::of(&cause.clone().into()) == ErrorClass::Aborted;
         if limit.is_none() && failure.downcast_ref().is_some_and(is_aborted) {
-            let ask = timeout(LOOKUP_TIMEOUT, Box::pin(self.ask_for_lifetime()));
-            limit = ask.await.unwrap_or_default();
+            let lookup = timeout(LOOKUP_TIMEOUT, Box::pin(self.query_lifetime()));
+            limit = lookup.await.unwrap_or_default();
         }
-        Some(limit.unwrap_or(DEFAULT_LIFETIME)).filter(|limit| lasted >= *limit)
+        Some(limit.unwrap_or(DEFAULT_LIFETIME)).filter(|limit| elapsed >= *limit)
     }
 
     /// Few users may read the setting. But in a replica set, each may see when its own transactions expire.
-    async fn ask_for_lifetime(&self) -> Option<Duration> {
+    async fn query_lifetime(&self) -> Option<Duration> {
         let client = self.database.client();
         let mut session = client.start_session().await.ok()?;
         let start = session.start_transaction().with_options(self.transaction_options());

@@ -1,14 +1,14 @@
 //! [`MongoTx`].
 
+mod backoff;
 mod begin;
 mod collection;
 mod commit;
 mod early_end;
 mod guard;
 mod lifetime;
-mod pauses;
-mod traces;
-mod work;
+mod markers;
+mod ops;
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -18,20 +18,20 @@ use inbox_core::{Error, ErrorKind, Result};
 use mongodb::ClientSession;
 use mongodb::options::TransactionOptions;
 
+pub(crate) use self::backoff::Backoff;
 pub use self::collection::TxCollection;
 use self::commit::Session;
-use self::early_end::{has_ended, is_in_transaction};
+use self::early_end::{ended_by_handler, is_in_transaction};
 pub(crate) use self::guard::CommitGuard;
 use self::guard::is_blocked;
-pub(crate) use self::pauses::Pauses;
-use self::traces::Traces;
-use self::work::Operation;
-pub(crate) use self::work::Work;
+use self::markers::EarlyCommitMarkers;
+use self::ops::Operation;
+pub(crate) use self::ops::TxOps;
 use crate::connection::Connection;
-use crate::error::{During, for_the_handler, is_from_the_driver};
+use crate::error::{During, is_driver_error, to_handler_error};
 
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
 /// An open transaction of a [`MongoInbox`](crate::MongoInbox). Dropping it rolls it back in the background.
 ///
@@ -43,7 +43,7 @@ pub struct MongoTx {
     options: TransactionOptions,
     began: Instant,
     usage: Usage,
-    traces: Traces,
+    markers: EarlyCommitMarkers,
     /// The first error after which the transaction must not be committed.
     pub(crate) failure: Option<Error>,
     /// Stays set if the future of an operation is dropped.
@@ -57,7 +57,7 @@ pub(crate) enum Usage {
     Unused,
     Used,
     /// A handler has had the session, and may have ended the transaction.
-    Lent,
+    SessionExposed,
 }
 
 impl MongoTx {
@@ -87,9 +87,9 @@ impl MongoTx {
     ///
     /// If you drop the future, the transaction can only be rolled back.
     pub async fn session(&mut self) -> mongodb::error::Result<&mut ClientSession> {
-        let written = self.require(|work| Box::pin(work.write_traces()));
-        written.await.map_err(|error| for_the_handler(&error))?;
-        self.usage = Usage::Lent;
+        let written = self.run_required(|ops| Box::pin(ops.write_markers()));
+        written.await.map_err(|error| to_handler_error(&error))?;
+        self.usage = Usage::SessionExposed;
         Ok(self.session.get())
     }
 
@@ -102,7 +102,7 @@ impl MongoTx {
             options,
             began: Instant::now(),
             usage: Usage::Unused,
-            traces: Traces::default(),
+            markers: EarlyCommitMarkers::default(),
             failure: None,
             is_in_operation: false,
         };
@@ -123,8 +123,8 @@ impl MongoTx {
             self.usage = Usage::Used;
             self.began = Instant::now();
         }
-        if self.usage == Usage::Lent && !is_in_transaction(self.session.get()).await {
-            return Err(has_ended());
+        if self.usage == Usage::SessionExposed && !is_in_transaction(self.session.get()).await {
+            return Err(ended_by_handler());
         }
         self.is_in_operation = true;
         Ok(())
@@ -138,7 +138,7 @@ impl MongoTx {
 
     /// A cancelled operation may be half done, such as an enqueue that has written only the record.
     pub(crate) fn note_cancellation(&mut self) {
-        if self.is_in_operation || (self.usage == Usage::Lent && is_blocked(self.session.get())) {
+        if self.is_in_operation || (self.usage == Usage::SessionExposed && is_blocked(self.session.get())) {
             let message = "an operation was cancelled, so its transaction cannot be committed; run it again";
             self.failure.get_or_insert(Error::new(ErrorKind::TimedOut, message));
         }
@@ -150,50 +150,50 @@ impl MongoTx {
     /// beginning again.
     pub(crate) async fn run<'a, T>(&mut self, conn: &Connection, operation: impl Operation<'a, T>) -> Result<T> {
         let is_first = self.usage == Usage::Unused;
-        let end = Instant::now() + conn.longest_wait;
-        let mut pauses = Pauses::between(FIRST_PAUSE, LONGEST_PAUSE);
+        let deadline = Instant::now() + conn.longest_wait;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         loop {
             let conflict = match self.run_once(conn, &operation).await {
                 Err(error) if is_first && error.kind() == ErrorKind::Conflict => error,
                 result => return result,
             };
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return Err(self.failure.insert(busy(conn.longest_wait, conflict)).clone());
             }
             self.session.abort().await?;
-            pauses.next().await;
+            backoff.wait().await;
             self.start().await?;
             self.usage = Usage::Unused;
             self.failure = None;
-            self.traces = Traces::default();
+            self.markers = EarlyCommitMarkers::default();
         }
     }
 
     pub(crate) async fn run_once<'a, T>(&mut self, conn: &Connection, operation: impl Operation<'a, T>) -> Result<T> {
-        let result = operation(&mut self.work(conn).await?).await;
-        self.leave(result.as_ref().err().filter(|error| is_from_the_driver(error)).cloned());
+        let result = operation(&mut self.ops(conn).await?).await;
+        self.leave(result.as_ref().err().filter(|error| is_driver_error(error)).cloned());
         result
     }
 
     /// Runs an operation without which the transaction must not be committed.
-    pub(crate) async fn require<'a>(&mut self, operation: impl Operation<'a, ()>) -> Result<()> {
+    pub(crate) async fn run_required<'a>(&mut self, operation: impl Operation<'a, ()>) -> Result<()> {
         let conn = self.conn.clone();
-        let result = operation(&mut self.work(&conn).await?).await;
+        let result = operation(&mut self.ops(&conn).await?).await;
         self.leave(result.clone().err());
         result
     }
 
     /// Begins an operation of the store. [`leave`](Self::leave) or [`end`](Self::end) must follow.
-    pub(crate) async fn work<'t, 'a: 't>(&'t mut self, conn: &'t Connection) -> Result<Work<'t, 'a>> {
+    pub(crate) async fn ops<'t, 'a: 't>(&'t mut self, conn: &'t Connection) -> Result<TxOps<'t, 'a>> {
         self.note_cancellation();
         if let Some(failure) = self.failure.clone() {
             return Err(self.explain(failure).await);
         }
         self.enter().await?;
-        Ok(Work {
+        Ok(TxOps {
             conn,
             session: self.session.get(),
-            traces: Some(&mut self.traces),
+            markers: Some(&mut self.markers),
             borrows: PhantomData,
         })
     }

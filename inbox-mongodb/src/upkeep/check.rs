@@ -5,7 +5,7 @@ use inbox_core::{Checkpoints, ConsumerGroup, Health, Result};
 use mongodb::bson::{Bson, Document, doc};
 
 use crate::connection::{Privileges, require_majority};
-use crate::schema::{Part, Topology};
+use crate::schema::{CollectionKind, Topology};
 use crate::store::MongoInbox;
 
 impl MongoInbox {
@@ -19,8 +19,8 @@ impl MongoInbox {
             }
         };
         let privileges = self.0.privileges().await?;
-        for part in Part::REQUIRED {
-            Consequence::NoClaims.unless(self.check_part(part, topology, &privileges).await, &mut health)?;
+        for kind in CollectionKind::REQUIRED {
+            Consequence::NoClaims.unless(self.check_collection(kind, topology, &privileges).await, &mut health)?;
         }
         if health.is_healthy() {
             Consequence::NoClaims.unless(self.try_collections().await, &mut health)?;
@@ -34,14 +34,14 @@ impl MongoInbox {
         Ok(health)
     }
 
-    async fn check_part(&self, part: Part, topology: Topology, privileges: &Privileges) -> Result<()> {
-        privileges.require(&self.0.collection(part).namespace())?;
-        self.0.indexes(part).await?.require_suitable(topology)
+    async fn check_collection(&self, kind: CollectionKind, topology: Topology, privileges: &Privileges) -> Result<()> {
+        privileges.require(&self.0.collection(kind).namespace())?;
+        self.0.indexes(kind).await?.require_suitable(topology)
     }
 
     /// Finds what indexes do not show, such as a validator or a capped collection.
     async fn try_collections(&self) -> Result<()> {
-        let mut tx = self.0.begin_own().await?;
+        let mut tx = self.0.begin_internal().await?;
         let written = write_test_message(self, &mut tx).await;
         let rolled_back = tx.roll_back().await;
         let record = written?;
@@ -50,7 +50,8 @@ impl MongoInbox {
     }
 
     async fn check_checkpoints(&self, topology: Topology, privileges: &Privileges) -> Result<()> {
-        self.check_part(Part::Checkpoints, topology, privileges).await?;
+        self.check_collection(CollectionKind::Checkpoints, topology, privileges)
+            .await?;
         self.read_checkpoints(&ConsumerGroup::internal(), "").await.map(drop)
     }
 
@@ -91,7 +92,7 @@ impl MongoInbox {
 
     /// Returns `None` if the user may not read the setting, or if a router does not know it.
     async fn setting(&self, command: Document, section: &str, name: &str) -> Option<Bson> {
-        let answer = self.database().client().database("admin").run_command(command).await;
-        answer.ok()?.get_document(section).ok()?.get(name).cloned()
+        let response = self.database().client().database("admin").run_command(command).await;
+        response.ok()?.get_document(section).ok()?.get(name).cloned()
     }
 }

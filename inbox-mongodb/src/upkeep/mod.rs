@@ -15,14 +15,14 @@ use mongodb::bson::{DateTime, Document, doc};
 use serde::Deserialize;
 
 use crate::connection::read;
-use crate::error::{During, TIME_LIMIT_EXPIRED, code_of, convert};
+use crate::error::{During, MAX_TIME_MS_EXPIRED, code_of, convert};
 use crate::schema::time::age;
-use crate::schema::{BY_AGE, BY_POSITION, Part};
+use crate::schema::{BY_AGE, BY_POSITION, CollectionKind};
 use crate::store::MongoInbox;
 
 const COUNT: &str = "count the records";
 /// The server reads this many entries of an index in less than a second.
-const COUNTED_BY_MINUTE: u32 = 200_000;
+const MAX_COUNTED: u32 = 200_000;
 
 #[derive(Deserialize)]
 struct Minute {
@@ -50,7 +50,7 @@ impl Upkeep for MongoInbox {
     }
 
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
-        Ok(self.0.indexes(Part::Pending).await?.version())
+        Ok(self.0.indexes(CollectionKind::Pending).await?.version())
     }
 
     async fn check(&self) -> Result<Health> {
@@ -66,7 +66,7 @@ impl Upkeep for MongoInbox {
     }
 
     async fn forget(&self, key: &Key) -> Result<bool> {
-        self.0.transact(|work| Box::pin(work.forget(key))).await
+        self.0.transact(|ops| Box::pin(ops.forget(key))).await
     }
 
     async fn purge(&self, purge: &Purge) -> Result<Purged> {
@@ -79,7 +79,7 @@ impl Upkeep for MongoInbox {
 
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
         self.0.require_setup().await?;
-        let oldest = self.0.oldest_without_message(group).await?;
+        let oldest = self.0.oldest_non_pending(group).await?;
         let newest = self.time_of(End::Newest, group).await?;
         let now = self.0.now().await?;
         let [oldest, newest] = [oldest, newest].map(|time| age(time.unwrap_or(now), now));
@@ -117,7 +117,7 @@ impl Upkeep for MongoInbox {
         let pipeline = vec![
             doc! { "$match": { "_id.group": group.as_str(), "at": { "$gte": DateTime::MIN } } },
             doc! { "$sort": { "at": -1 } },
-            doc! { "$limit": COUNTED_BY_MINUTE },
+            doc! { "$limit": MAX_COUNTED },
             doc! { "$group": {
                 "_id": { "$toLong": { "$max": [0, { "$min": [60, minutes] }] } },
                 "records": { "$sum": 1 },
@@ -131,7 +131,7 @@ impl Upkeep for MongoInbox {
             counts.add_minute(minute.age.unsigned_abs(), minute.records);
         }
         let mut oldest = minutes.iter().map(|minute| minute.oldest).min();
-        if let Some(last_counted) = oldest.filter(|_| counts.total == u64::from(COUNTED_BY_MINUTE)) {
+        if let Some(last_counted) = oldest.filter(|_| counts.total == u64::from(MAX_COUNTED)) {
             oldest = self.time_of(End::Oldest, group).await?;
             let [counted, all] = [last_counted, oldest.unwrap_or(last_counted)].map(|time| age(time, now));
             let estimate = u128::from(counts.total) * all.as_millis() / counted.as_millis().max(1);
@@ -164,7 +164,7 @@ impl MongoInbox {
         let count = self.0.records.count_documents(doc! { "_id.group": group.as_str() });
         match count.hint(BY_AGE.hint()).max_time(Duration::from_secs(1)).await {
             Ok(count) => Ok(Some(count)),
-            Err(error) if code_of(&error) == Some(TIME_LIMIT_EXPIRED) => Ok(None),
+            Err(error) if code_of(&error) == Some(MAX_TIME_MS_EXPIRED) => Ok(None),
             Err(error) => Err(convert(COUNT, &error)),
         }
     }

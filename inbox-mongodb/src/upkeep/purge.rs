@@ -14,47 +14,47 @@ use serde::Deserialize;
 use crate::claim::by_age::{Entry, page};
 use crate::connection::read;
 use crate::error::During;
-use crate::schema::record::{IDS_PER_COMMAND, some_records};
-use crate::schema::row::{Brief, Stage};
+use crate::schema::record::{IDS_PER_COMMAND, records_filter};
+use crate::schema::row::{RowMetadata, Stage};
 use crate::schema::time::{earlier, later};
 use crate::schema::{BY_AGE, BY_ID, BY_TIME};
 use crate::store::MongoInbox;
-use crate::transaction::Work;
+use crate::transaction::TxOps;
 
 const ACTION: &str = "delete records";
 
 /// Returns whether a message no longer needs its record.
-fn has_ended(row: &Brief, cutoff: DateTime) -> bool {
+fn is_purgeable(row: &RowMetadata, cutoff: DateTime) -> bool {
     matches!(row.state, Stage::Discarded | Stage::Leased) && row.available_at.is_some_and(|at| at < cutoff)
 }
 
-impl Work<'_, '_> {
+impl TxOps<'_, '_> {
     pub(crate) async fn forget(&mut self, key: &Key) -> Result<bool> {
         let ids = [key.id()];
         if self.records(key.group(), &ids).await?.is_empty() {
             return Ok(false);
         }
-        let is_discarded = |row: &Brief| row.state == Stage::Discarded;
+        let is_discarded = |row: &RowMetadata| row.state == Stage::Discarded;
         Ok(self.delete(key.group(), &ids, is_discarded).await? == 1)
     }
 
-    /// Deletes records together with their pending messages, but only if these `may_go`.
+    /// Deletes records together with their pending messages, but only if these `is_deletable`.
     async fn delete(
         &mut self,
         group: &ConsumerGroup,
         ids: &[MessageId],
-        may_go: impl Fn(&Brief) -> bool,
+        is_deletable: impl Fn(&RowMetadata) -> bool,
     ) -> Result<u64> {
         let rows = self.rows(group, ids).await?;
-        let (ended, kept): (Vec<&Brief>, Vec<&Brief>) = rows.iter().partition(|row| may_go(row));
-        self.delete_rows(group, &Brief::ids(ended)).await?;
+        let (ended, kept): (Vec<&RowMetadata>, Vec<&RowMetadata>) = rows.iter().partition(|row| is_deletable(row));
+        self.delete_rows(group, &RowMetadata::ids(ended)).await?;
 
-        let kept: HashSet<MessageId> = kept.into_iter().map(Brief::id).collect();
-        let free: Vec<MessageId> = ids.iter().copied().filter(|id| !kept.contains(id)).collect();
-        if free.is_empty() {
+        let kept: HashSet<MessageId> = kept.into_iter().map(RowMetadata::id).collect();
+        let deletable: Vec<MessageId> = ids.iter().copied().filter(|id| !kept.contains(id)).collect();
+        if deletable.is_empty() {
             return Ok(0);
         }
-        let delete = self.conn.records.delete_many(some_records(group, &free));
+        let delete = self.conn.records.delete_many(records_filter(group, &deletable));
         let deleted = delete.hint(BY_ID.hint()).session(&mut *self.session).await;
         Ok(deleted.during(ACTION)?.deleted_count)
     }
@@ -69,13 +69,13 @@ impl Work<'_, '_> {
         let old = self.read(&self.conn.records, BY_AGE, page(group, cutoff, after, limit));
         let old: Vec<Entry> = old.await.during(ACTION)?;
         let ids: Vec<MessageId> = old.iter().map(|entry| entry.id.0).collect();
-        let removed = self.delete(group, &ids, |row| has_ended(row, cutoff)).await?;
-        Ok(step_over(&old, limit, removed))
+        let removed = self.delete(group, &ids, |row| is_purgeable(row, cutoff)).await?;
+        Ok(page_result(&old, limit, removed))
     }
 }
 
 /// Returns the result of a step that has looked at a page.
-fn step_over(page: &[Entry], limit: usize, removed: u64) -> Purged {
+fn page_result(page: &[Entry], limit: usize, removed: u64) -> Purged {
     match page.get(limit - 1) {
         Some(last) => Purged::new(removed, true).continued_at(last.cursor()),
         None => Purged::new(removed, false),
@@ -117,14 +117,14 @@ impl MongoInbox {
         }
         let step = self
             .0
-            .transact(|work| Box::pin(work.purge_page(group, cutoff, after, limit)));
+            .transact(|ops| Box::pin(ops.purge_page(group, cutoff, after, limit)));
         match step.await {
             // Another purge keeps winning, or a crashed one still has its locks. As in the other stores, locked
             // records are left to their holder or to the next purge.
             Err(error) if error.kind() == ErrorKind::Busy => {
                 tracing::debug!(%group, %error, "passing over old records");
                 let old = read(&self.0.records, BY_AGE, page(group, cutoff, after, limit));
-                Ok(step_over(&old.await.during(ACTION)?, limit, 0))
+                Ok(page_result(&old.await.during(ACTION)?, limit, 0))
             }
             purged => purged,
         }
@@ -135,10 +135,10 @@ impl MongoInbox {
         let cutoff = self.cutoff(older_than).await?;
         let old = doc! { "_id.group": group.as_str(), "at": { "$lt": cutoff } };
         let old = self.0.records.count_documents(old).hint(BY_AGE.hint()).await;
-        let has_ended =
+        let is_purgeable =
             doc! { "state": { "$in": [Stage::Discarded, Stage::Leased] }, "available_at": { "$lt": cutoff } };
         let kept = vec![
-            doc! { "$match": { "_id.group": group.as_str(), "$nor": [has_ended] } },
+            doc! { "$match": { "_id.group": group.as_str(), "$nor": [is_purgeable] } },
             doc! { "$project": { "_id": 1 } },
             doc! { "$lookup": {
                 "from": self.0.records.name(), "localField": "_id", "foreignField": "_id", "as": "record",

@@ -7,8 +7,8 @@ use inbox_core::{ConsumerGroup, Error, ErrorKind, Result};
 use mongodb::bson::{Bson, doc};
 
 use crate::connection::unsuitable;
-use crate::error::{Meaning, cause_of, code_of, convert};
-use crate::schema::{Part, Topology};
+use crate::error::{ErrorClass, cause_of, code_of, convert};
+use crate::schema::{CollectionKind, Topology};
 use crate::store::MongoInbox;
 
 const CANNOT_CREATE_INDEX: i32 = 67;
@@ -20,10 +20,10 @@ impl MongoInbox {
     pub fn setup_script(&self) -> String {
         let quoted = |name: &str| format!("{name:?}");
         let mut script = format!("const inbox = db.getSiblingDB({});\n", quoted(self.database().name()));
-        for part in Part::ALL {
-            let name = quoted(self.0.collection(part).name());
-            let everywhere = part.indexes(Topology::ReplicaSet);
-            for mut index in part.indexes(Topology::Cluster) {
+        for kind in CollectionKind::ALL {
+            let name = quoted(self.0.collection(kind).name());
+            let everywhere = kind.indexes(Topology::ReplicaSet);
+            for mut index in kind.indexes(Topology::Cluster) {
                 if !everywhere.contains(&index) {
                     script.push_str("if (db.hello().msg === \"isdbgrid\") ");
                 }
@@ -37,10 +37,10 @@ impl MongoInbox {
     pub(crate) async fn set_up(&self) -> Result<()> {
         let topology = self.0.hello().await?.topology()?;
         // The version comes first, so that nothing is added to the data of a newer one.
-        for part in [Part::Pending, Part::Records] {
-            self.create(part, topology).await?;
+        for kind in [CollectionKind::Pending, CollectionKind::Records] {
+            self.create(kind, topology).await?;
         }
-        match self.create(Part::Checkpoints, topology).await {
+        match self.create(CollectionKind::Checkpoints, topology).await {
             Err(error) if error.kind() == ErrorKind::Denied => tracing::debug!(%error, "there are no checkpoints"),
             created => created?,
         }
@@ -52,16 +52,16 @@ impl MongoInbox {
         }
     }
 
-    async fn create(&self, part: Part, topology: Topology) -> Result<()> {
-        let indexes = self.0.indexes(part).await?;
-        indexes.require_harmless()?;
+    async fn create(&self, kind: CollectionKind, topology: Topology) -> Result<()> {
+        let indexes = self.0.indexes(kind).await?;
+        indexes.require_repairable()?;
         let namespace = &indexes.namespace;
         let missing = indexes.missing(topology);
         if missing.is_empty() {
             return Ok(());
         }
         let create = doc! {
-            "createIndexes": self.0.collection(part).name(),
+            "createIndexes": self.0.collection(kind).name(),
             "indexes": missing,
             "commitQuorum": "majority",
             "writeConcern": { "w": "majority" },
@@ -69,13 +69,13 @@ impl MongoInbox {
         let Err(error) = self.database().run_command(create).await else {
             return Ok(());
         };
-        let refusal = match code_of(&error) {
-            Some(CANNOT_CREATE_INDEX) if topology == Topology::Cluster => unsuitable(namespace, part.sharding()),
+        let rejection = match code_of(&error) {
+            Some(CANNOT_CREATE_INDEX) if topology == Topology::Cluster => unsuitable(namespace, kind.sharding()),
             Some(code) if INDEX_CONFLICTS.contains(&code) => unsuitable(
                 namespace,
                 "another index has the name or the fields of one that the inbox needs; drop it",
             ),
-            _ if Meaning::of(&error) == Meaning::Privilege => {
+            _ if ErrorClass::of(&error) == ErrorClass::Privilege => {
                 let message = format!(
                     "the user lacks createIndex on {namespace}; grant it, or run this in mongosh as a privileged \
                      user:\n{}",
@@ -85,6 +85,6 @@ impl MongoInbox {
             }
             _ => return Err(convert(&format!("create the indexes of {namespace}"), &error)),
         };
-        Err(refusal.with_source(cause_of(&error)))
+        Err(rejection.with_source(cause_of(&error)))
     }
 }

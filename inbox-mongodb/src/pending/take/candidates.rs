@@ -6,7 +6,7 @@ use mongodb::bson::{DateTime, doc};
 use serde::Deserialize;
 
 use super::Search;
-use super::plan::Name;
+use super::plan::QueueName;
 use crate::connection::{Connection, read};
 use crate::error::During;
 use crate::pending::READ;
@@ -21,8 +21,10 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    pub(super) fn name(&self) -> Name {
-        self.queue.clone().map_or(Name::Alone(self.id.0), Name::Queue)
+    pub(super) fn name(&self) -> QueueName {
+        self.queue
+            .clone()
+            .map_or(QueueName::Unkeyed(self.id.0), QueueName::Queue)
     }
 }
 
@@ -32,7 +34,7 @@ pub(super) struct Candidates {
     /// Those with an expired lease, and then the others, each in the order in which they became due.
     pub(super) all: Vec<Candidate>,
     /// Whether there may be more.
-    pub(super) fill_the_window: bool,
+    pub(super) is_window_full: bool,
 }
 
 #[derive(Deserialize)]
@@ -59,12 +61,12 @@ impl Candidates {
     pub(super) async fn find(conn: &Connection, group: &ConsumerGroup, search: &Search, now: DateTime) -> Result<Self> {
         let due = |stage| due(conn, group, search, stage, now);
         let (mut all, waiting) = try_join(due(Stage::Running), due(Stage::Waiting)).await?;
-        let fill_the_window = all.len().max(waiting.len()) >= search.window as usize;
+        let is_window_full = all.len().max(waiting.len()) >= search.window as usize;
         all.extend(waiting);
         Ok(Self {
             now,
             all,
-            fill_the_window,
+            is_window_full,
         })
     }
 
@@ -84,9 +86,9 @@ async fn due(
         return Ok(Vec::new());
     }
     let mut filter = doc! { "_id.group": group.as_str(), "state": stage, "available_at": { "$lte": now } };
-    if !search.passed.is_empty() {
-        let queues: Vec<&str> = search.passed.iter().filter_map(Name::queue).collect();
-        let ids: Vec<Id> = search.passed.iter().filter_map(Name::alone).map(Id).collect();
+    if !search.skipped.is_empty() {
+        let queues: Vec<&str> = search.skipped.iter().filter_map(QueueName::queue).collect();
+        let ids: Vec<Id> = search.skipped.iter().filter_map(QueueName::unkeyed).map(Id).collect();
         filter.extend(doc! { "queue": { "$nin": queues }, "_id.id": { "$nin": ids } });
     }
     let pipeline = vec![

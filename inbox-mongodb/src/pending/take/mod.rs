@@ -8,8 +8,8 @@
 //! which it leases what it has found.
 
 mod candidates;
+mod lock;
 mod plan;
-mod turn;
 mod write;
 
 use std::collections::HashSet;
@@ -19,8 +19,8 @@ use inbox_core::{ConsumerGroup, ErrorKind, PendingMessage, Result, Take};
 use mongodb::bson::DateTime;
 
 use self::candidates::Candidates;
-use self::plan::{Name, Plan};
-use self::turn::Turn;
+use self::lock::TakeLock;
+use self::plan::{Plan, QueueName};
 use crate::connection::Connection;
 
 /// The most messages in one take, and the most candidates that one round marks.
@@ -34,7 +34,7 @@ const ROUNDS_FOR_MORE_QUEUES: u32 = 4;
 const CONFLICTS_FOR_EXPIRED: u32 = 4;
 const MAX_CONFLICTS: u32 = 32;
 /// The budget is this part of the store's `longest_wait`. Writing what was read in that time takes a few times as long.
-const BUDGETS_PER_WAIT: u32 = 5;
+const BUDGET_DIVISOR: u32 = 5;
 
 /// What one take has learned in its rounds so far.
 struct Search {
@@ -50,7 +50,7 @@ struct Search {
     rounds: u32,
     conflicts: u32,
     /// The queues of the rounds that had a conflict.
-    passed: HashSet<Name>,
+    skipped: HashSet<QueueName>,
 }
 
 impl Search {
@@ -65,16 +65,16 @@ impl Search {
             is_narrow: false,
             rounds: 0,
             conflicts: 0,
-            passed: HashSet::new(),
+            skipped: HashSet::new(),
         }
     }
 
-    fn is_late(&self) -> bool {
+    fn is_over_budget(&self) -> bool {
         self.began.elapsed() >= self.budget
     }
 
     fn wants_more_queues(&self) -> bool {
-        self.rounds < ROUNDS_FOR_MORE_QUEUES && !self.is_late()
+        self.rounds < ROUNDS_FOR_MORE_QUEUES && !self.is_over_budget()
     }
 
     const fn takes_expired(&self) -> bool {
@@ -83,19 +83,19 @@ impl Search {
 
     /// The server does not say which message is locked. Usually, one transaction has them all. But large messages
     /// that exceed its cache look the same.
-    fn pass_over(&mut self, queues: Vec<Name>) {
+    fn skip(&mut self, queues: Vec<QueueName>) {
         self.conflicts += 1;
-        self.passed.extend(queues);
+        self.skipped.extend(queues);
     }
 
     /// Returns to the queues that were passed over, for one message at a time. Returns `false` if that is pointless.
     fn narrow(&mut self) -> bool {
-        if self.is_narrow || self.passed.is_empty() {
+        if self.is_narrow || self.skipped.is_empty() {
             return false;
         }
         self.is_narrow = true;
         self.take.limit = 1;
-        self.passed = HashSet::new();
+        self.skipped = HashSet::new();
         true
     }
 
@@ -114,12 +114,12 @@ pub(crate) async fn take(conn: &Connection, group: &ConsumerGroup, take: Take) -
     if take.limit == 0 {
         return Ok(Vec::new());
     }
-    let Some(turn) = Box::pin(Turn::wait(conn, group)).await? else {
+    let Some(lock) = Box::pin(TakeLock::acquire(conn, group)).await? else {
         return Ok(Vec::new());
     };
-    let search = Search::new(take, conn.longest_wait / BUDGETS_PER_WAIT);
-    let rounds = Box::pin(rounds(conn, group, search, turn.began));
-    Box::pin(turn.run(rounds)).await
+    let search = Search::new(take, conn.longest_wait / BUDGET_DIVISOR);
+    let rounds = Box::pin(rounds(conn, group, search, lock.server_time));
+    Box::pin(lock.run(rounds)).await
 }
 
 async fn rounds(
@@ -134,13 +134,15 @@ async fn rounds(
         let mut plan = Plan::default();
         match round(conn, group, &search, &candidates, &mut plan).await {
             Ok(taken) if !taken.is_empty() => return Ok(taken),
-            Ok(_) if plan.leaves_more => search.widen(candidates.len().saturating_sub(plan.marked()), began.elapsed()),
+            Ok(_) if plan.may_have_more => {
+                search.widen(candidates.len().saturating_sub(plan.marked()), began.elapsed());
+            }
             Ok(_) if search.narrow() => {}
             Ok(_) => break,
-            Err(error) if error.kind() == ErrorKind::Conflict => search.pass_over(plan.into_names()),
+            Err(error) if error.kind() == ErrorKind::Conflict => search.skip(plan.into_names()),
             // The transaction is too large.
             Err(error) if error.kind() == ErrorKind::InvalidInput && !search.is_narrow => {
-                search.pass_over(plan.into_names());
+                search.skip(plan.into_names());
             }
             Err(error) => return Err(error),
         }
@@ -156,14 +158,14 @@ async fn round(
     candidates: &Candidates,
     plan: &mut Plan,
 ) -> Result<Vec<PendingMessage>> {
-    let mut tx = conn.begin_own().await?;
+    let mut tx = conn.begin_internal().await?;
     let taken = async {
-        let mut work = tx.work(conn).await?;
-        *plan = Plan::make(&mut work, group, search, candidates).await?;
-        write::write(&mut work, group, plan, search.take.lease).await
+        let mut ops = tx.ops(conn).await?;
+        *plan = Plan::make(&mut ops, group, search, candidates).await?;
+        write::write(&mut ops, group, plan, search.take.lease).await
     };
     let taken = taken.await;
     let with_state = |pending: &PendingMessage| (pending.message.lease(), pending.state);
     let granted: Vec<_> = taken.iter().flatten().map(with_state).collect();
-    conn.end_granting(tx, taken, group, &granted).await
+    conn.end_with_leases(tx, taken, group, &granted).await
 }

@@ -6,41 +6,41 @@ use std::time::Duration;
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Result};
 use mongodb::bson::{Bson, Document, doc};
 
-use super::plan::{Name, Plan, Queue};
-use crate::error::{DUPLICATE_KEY, During, Meaning};
+use super::plan::{Plan, Queue, QueueName};
+use crate::error::{DUPLICATE_KEY, During, ErrorClass};
 use crate::pending::lease::revocation;
-use crate::pending::queue::as_first;
+use crate::pending::queue::promotion;
 use crate::schema::BY_ID;
-use crate::schema::record::some;
-use crate::schema::row::{Brief, Row, Stage};
+use crate::schema::record::ids_filter;
+use crate::schema::row::{Row, RowMetadata, Stage};
 use crate::schema::time::from_now;
-use crate::transaction::Work;
+use crate::transaction::TxOps;
 
 const ACTION: &str = "take pending messages";
 
 /// Returns the leased messages, each with its previous state.
 pub(super) async fn write(
-    work: &mut Work<'_, '_>,
+    ops: &mut TxOps<'_, '_>,
     group: &ConsumerGroup,
     plan: &Plan,
     lease: Duration,
 ) -> Result<Vec<PendingMessage>> {
-    let marks = marks(work, group, plan).await?;
+    let marks = marks(ops, group, plan).await?;
     let updates = updates(group, plan, marks, lease);
-    let pending = &work.conn.pending;
+    let pending = &ops.conn.pending;
     if updates.is_empty() {
         return Ok(Vec::new());
     }
     let update = doc! { "update": pending.name(), "updates": updates };
-    let update = work.conn.database.run_command(update);
-    require_written(&update.session(&mut *work.session).await.during(ACTION)?)?;
+    let update = ops.conn.database.run_command(update);
+    require_written(&update.session(&mut *ops.session).await.during(ACTION)?)?;
 
-    let leased: Vec<&Brief> = plan.queues.iter().flat_map(Queue::leased).collect();
+    let leased: Vec<&RowMetadata> = plan.queues.iter().flat_map(Queue::leased).collect();
     if leased.is_empty() {
         return Ok(Vec::new());
     }
     let ids: Vec<MessageId> = leased.iter().map(|row| row.id()).collect();
-    let rows = work.read(pending, BY_ID, vec![doc! { "$match": some(group, &ids) }]);
+    let rows = ops.read(pending, BY_ID, vec![doc! { "$match": ids_filter(group, &ids) }]);
     let rows: Vec<Row> = rows.await.during(ACTION)?;
     let mut rows: HashMap<MessageId, Row> = rows.into_iter().map(|row| (row.id(), row)).collect();
     let taken = leased.into_iter().filter_map(|before| {
@@ -53,22 +53,22 @@ pub(super) async fn write(
 
 fn updates(group: &ConsumerGroup, plan: &Plan, marks: Vec<MessageId>, lease: Duration) -> Vec<Document> {
     let queues = || plan.queues.iter();
-    let revoked = Brief::ids(queues().flat_map(Queue::revoked));
-    let heads = Brief::ids(queues().filter_map(|queue| queue.leased().first()));
-    let followers = Brief::ids(queues().flat_map(|queue| queue.leased().iter().skip(1)));
-    let next = Brief::ids(queues().filter_map(Queue::next));
+    let revoked = RowMetadata::ids(queues().flat_map(Queue::revoked));
+    let heads = RowMetadata::ids(queues().filter_map(|queue| queue.leased().first()));
+    let followers = RowMetadata::ids(queues().flat_map(|queue| queue.leased().iter().skip(1)));
+    let next = RowMetadata::ids(queues().filter_map(Queue::next));
     // Two takes with different snapshots can choose different messages of one queue. The unique index of `holds` lets
     // only one of them commit. It also needs the old holder to go first.
     let changes = [
         (revoked, revocation()),
         (followers, leasing(lease, "$$REMOVE")),
         (heads, leasing(lease, "$queue")),
-        (next, as_first()),
+        (next, promotion()),
         (marks, doc! { "state": Stage::Behind }),
     ];
     let changes = changes.into_iter().filter(|(ids, _)| !ids.is_empty());
     let statement = |(ids, fields): (Vec<MessageId>, Document)| {
-        doc! { "q": some(group, &ids), "u": [{ "$set": fields }], "multi": true, "hint": "_id_" }
+        doc! { "q": ids_filter(group, &ids), "u": [{ "$set": fields }], "multi": true, "hint": "_id_" }
     };
     changes.map(statement).collect()
 }
@@ -85,28 +85,31 @@ fn leasing(lease: Duration, holds: &str) -> Document {
 
 /// Returns the candidates that wait behind the next message of their queue. They may have changed before the transaction, so
 /// it reads them again. That costs less than a conditional update for each queue.
-async fn marks(work: &mut Work<'_, '_>, group: &ConsumerGroup, plan: &Plan) -> Result<Vec<MessageId>> {
+async fn marks(ops: &mut TxOps<'_, '_>, group: &ConsumerGroup, plan: &Plan) -> Result<Vec<MessageId>> {
     let ids: Vec<MessageId> = plan.queues.iter().flat_map(Queue::marks).collect();
-    let rows = work.rows(group, &ids).await?;
+    let rows = ops.rows(group, &ids).await?;
     let next = plan
         .queues
         .iter()
         .filter_map(|queue| Some((&queue.name, queue.next()?)));
-    let next: HashMap<&Name, &Brief> = next.collect();
-    let follows = |row: &Brief| next.get(&Name::of(row)).is_some_and(|next| next.place() < row.place());
+    let next: HashMap<&QueueName, &RowMetadata> = next.collect();
+    let follows = |row: &RowMetadata| {
+        next.get(&QueueName::of(row))
+            .is_some_and(|next| next.sort_key() < row.sort_key())
+    };
     let marks = rows.iter().filter(|row| row.state == Stage::Waiting && follows(row));
-    Ok(marks.map(Brief::id).collect())
+    Ok(marks.map(RowMetadata::id).collect())
 }
 
 /// The driver does not look for failed statements in the answer to a raw command.
-fn require_written(answer: &Document) -> Result<()> {
-    let errors = answer.get_array("writeErrors").ok();
+fn require_written(response: &Document) -> Result<()> {
+    let errors = response.get_array("writeErrors").ok();
     let Some(error) = errors.and_then(|errors| errors.first()).and_then(Bson::as_document) else {
         return Ok(());
     };
-    let meaning = match error.get_i32("code").unwrap_or_default() {
-        DUPLICATE_KEY => Meaning::Conflict,
-        code => Meaning::of_code(code),
+    let class = match error.get_i32("code").unwrap_or_default() {
+        DUPLICATE_KEY => ErrorClass::Conflict,
+        code => ErrorClass::of_code(code),
     };
-    Err(meaning.error(ACTION, error.get_str("errmsg").unwrap_or_default()))
+    Err(class.error(ACTION, error.get_str("errmsg").unwrap_or_default()))
 }

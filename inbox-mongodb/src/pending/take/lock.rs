@@ -21,24 +21,24 @@ use super::candidates::now_if_due;
 use crate::connection::Connection;
 use crate::error::During;
 use crate::schema::time::later;
-use crate::transaction::{MongoTx, Pauses};
+use crate::transaction::{Backoff, MongoTx};
 
 const SLOT_MILLIS: i64 = 2_000;
 const SLOT: Duration = Duration::from_millis(SLOT_MILLIS.unsigned_abs());
 /// Longer than the turn of a crashed process lasts.
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 /// About the time of a small take.
-const FIRST_PAUSE: Duration = Duration::from_millis(40);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(40);
 /// While the turn is rarely free, more takes get no more messages, and their tries only cost the server time.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// On a slow server, a pause also lasts this many times as long as the try. That leaves the server to the take whose turn it is.
-const PAUSE_PER_TRY: u32 = 2;
+const BACKOFF_LATENCY_FACTOR: u32 = 2;
 
-pub(super) struct Turn<'g> {
+pub(super) struct TakeLock<'g> {
     group: &'g ConsumerGroup,
     tx: MongoTx,
     /// The server's time just before the turn, when a message was due.
-    pub(super) began: DateTime,
+    pub(super) server_time: DateTime,
     /// When that time was read.
     read_at: Instant,
     /// The first slot that it does not have.
@@ -49,55 +49,59 @@ const fn slot_of(time: DateTime) -> i64 {
     time.timestamp_millis() / SLOT_MILLIS
 }
 
-impl<'g> Turn<'g> {
+impl<'g> TakeLock<'g> {
     /// Returns `None` if no message is due, or if other takes have been faster all the time.
-    pub(super) async fn wait(conn: &Connection, group: &'g ConsumerGroup) -> Result<Option<Self>> {
-        let end = Instant::now() + LONGEST_WAIT;
-        let mut pauses = Pauses::between(FIRST_PAUSE, LONGEST_PAUSE);
+    pub(super) async fn acquire(conn: &Connection, group: &'g ConsumerGroup) -> Result<Option<Self>> {
+        let deadline = Instant::now() + ACQUIRE_TIMEOUT;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut options = conn.transaction_options();
         options.read_concern = Some(ReadConcern::local());
         options.write_concern = Some(WriteConcern::nodes(1));
-        while let Some(began) = now_if_due(conn, group).await? {
+        while let Some(server_time) = now_if_due(conn, group).await? {
             let read_at = Instant::now();
-            let mut turn = Self {
+            let mut lock = Self {
                 group,
                 read_at,
                 tx: MongoTx::begin(conn, options.clone()).await?,
-                began,
-                next_slot: slot_of(began),
+                server_time,
+                next_slot: slot_of(server_time),
             };
-            let Err(error) = turn.extend(began).await else {
-                return Ok(Some(turn));
+            let Err(error) = lock.extend(server_time).await else {
+                return Ok(Some(lock));
             };
-            turn.end().await;
+            lock.release().await;
             if error.kind() != ErrorKind::Conflict {
                 return Err(error);
             }
-            let left = end.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 break;
             }
-            let rest = left.min(read_at.elapsed() * PAUSE_PER_TRY);
-            join(pauses.next(), sleep(rest)).await;
+            let min_delay = remaining.min(read_at.elapsed() * BACKOFF_LATENCY_FACTOR);
+            join(backoff.wait(), sleep(min_delay)).await;
         }
         Ok(None)
     }
 
     /// Keeps the turn until `take` has ended.
     pub(super) async fn run<T>(mut self, take: impl Future<Output = T>) -> T {
-        let keep = async {
+        let renew = async {
             loop {
                 sleep(SLOT / 4).await;
-                if self.extend(later(self.began, self.read_at.elapsed())).await.is_err() {
+                if self
+                    .extend(later(self.server_time, self.read_at.elapsed()))
+                    .await
+                    .is_err()
+                {
                     // Without its turn, a take only risks a conflict.
                     return pending().await;
                 }
             }
         };
-        let taken = match select(pin!(take), pin!(keep)).await {
+        let taken = match select(pin!(take), pin!(renew)).await {
             Either::Left((taken, _)) | Either::Right((taken, _)) => taken,
         };
-        self.end().await;
+        self.release().await;
         taken
     }
 
@@ -108,17 +112,17 @@ impl<'g> Turn<'g> {
             return Ok(());
         }
         self.next_slot = slots.end;
-        let lock = |slot| doc! { "_id": { "turn": self.group.as_str(), "slot": slot } };
-        let locks = slots.map(lock);
+        let slot_document = |slot| doc! { "_id": { "turn": self.group.as_str(), "slot": slot } };
+        let documents = slots.map(slot_document);
         let conn = self.tx.conn.clone();
-        let work = self.tx.work(&conn).await?;
-        let inserted = conn.pending.insert_many(locks).session(work.session).await;
+        let ops = self.tx.ops(&conn).await?;
+        let inserted = conn.pending.insert_many(documents).session(ops.session).await;
         let inserted = inserted.during("take pending messages").map(drop);
         self.tx.leave(inserted.clone().err());
         inserted
     }
 
-    async fn end(self) {
+    async fn release(self) {
         // If this fails, the turn ends with its slots.
         let _ = self.tx.roll_back().await;
     }

@@ -1,4 +1,4 @@
-//! [`Traces`]: what a transaction writes only for the case that a handler commits it.
+//! [`EarlyCommitMarkers`]: what a transaction writes only for the case that a handler commits it.
 //!
 //! A handler needs the session for that. So the store writes the traces whenever it lends the session, and erases them
 //! just before its own commit. If they are stored, they tell what has happened, even if the process has died.
@@ -12,21 +12,21 @@ use std::mem;
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
 use mongodb::bson::{Document, doc};
 
-use super::early_end::Witness;
-use super::work::Work;
+use super::early_end::Sentinel;
+use super::ops::TxOps;
 use crate::connection::read;
 use crate::error::During;
 use crate::schema::BY_ID;
-use crate::schema::record::{IDS_PER_COMMAND, Stamp, some, some_records};
+use crate::schema::record::{IDS_PER_COMMAND, Stamp, ids_filter, records_filter};
 use crate::schema::row::{Row, Stage};
 
 const ACTION: &str = "guard the messages against a handler's commit";
 
 /// The messages that a transaction counts as processed once it is committed.
 #[derive(Default)]
-pub(crate) struct Traces {
+pub(crate) struct EarlyCommitMarkers {
     pub(crate) stamp: Stamp,
-    pub(super) witness: Option<Witness>,
+    pub(super) sentinel: Option<Sentinel>,
     /// Their records have no mark yet.
     claimed: HashSet<Key>,
     marked: HashSet<Key>,
@@ -47,56 +47,58 @@ fn unmark() -> Document {
     doc! { "$unset": { "unfinished": true } }
 }
 
-fn lost() -> Error {
+fn lost_message() -> Error {
     let message = "the transaction has lost a message that it has taken from the store; run it again";
     Error::new(ErrorKind::Conflict, message)
 }
 
-fn committed_early() -> String {
+fn early_commit_text() -> String {
     let message = "a handler has committed the transaction of this message too early, so all, some or none of its \
                    effects are stored; remove the handler's call of `commit_transaction`";
     let error = Error::new(ErrorKind::TransactionEnded, message);
     error.with_possible_effects().stored_text()
 }
 
-impl Work<'_, '_> {
+impl TxOps<'_, '_> {
     pub(crate) fn stamp(&self) -> Stamp {
-        self.traces.as_ref().map_or_else(Stamp::default, |traces| traces.stamp)
+        self.markers
+            .as_ref()
+            .map_or_else(Stamp::default, |markers| markers.stamp)
     }
 
     /// Notes that the record of a message now has this transaction's stamp.
-    pub(crate) fn has_written(&mut self, group: &ConsumerGroup, id: MessageId) {
-        if let Some(Traces { stamp, witness, .. }) = self.traces {
-            witness.get_or_insert_with(|| Witness::new(&self.conn.records, &Key::new(group.clone(), id), *stamp));
+    pub(crate) fn track_written(&mut self, group: &ConsumerGroup, id: MessageId) {
+        if let Some(EarlyCommitMarkers { stamp, sentinel, .. }) = self.markers {
+            sentinel.get_or_insert_with(|| Sentinel::new(&self.conn.records, &Key::new(group.clone(), id), *stamp));
         }
     }
 
-    pub(crate) fn has_claimed(&mut self, group: &ConsumerGroup, id: MessageId) {
-        if let Some(traces) = &mut self.traces {
-            traces.claimed.insert(Key::new(group.clone(), id));
+    pub(crate) fn track_claimed(&mut self, group: &ConsumerGroup, id: MessageId) {
+        if let Some(markers) = &mut self.markers {
+            markers.claimed.insert(Key::new(group.clone(), id));
         }
     }
 
-    pub(crate) fn has_settled(&mut self, group: &ConsumerGroup, id: MessageId, token: i64) {
-        if let Some(traces) = &mut self.traces {
-            traces.settled.insert(Key::new(group.clone(), id), token);
+    pub(crate) fn track_settled(&mut self, group: &ConsumerGroup, id: MessageId, token: i64) {
+        if let Some(markers) = &mut self.markers {
+            markers.settled.insert(Key::new(group.clone(), id), token);
         }
     }
 
     /// Returns whether the row of a message is only a trace, because the transaction has settled it.
-    pub(crate) fn is_trace(&self, key: &Key) -> bool {
-        matches!(&self.traces, Some(traces) if traces.dead_letters.contains(key))
+    pub(crate) fn is_marker(&self, key: &Key) -> bool {
+        matches!(&self.markers, Some(markers) if markers.dead_letters.contains(key))
     }
 
     /// Notes that messages are pending now, so that they cannot be lost. This ends the mark of whoever has left one.
-    pub(crate) async fn has_parked(&mut self, group: &ConsumerGroup, mut ids: Vec<MessageId>) -> Result<()> {
-        if let Some(traces) = &mut self.traces {
+    pub(crate) async fn track_parked(&mut self, group: &ConsumerGroup, mut ids: Vec<MessageId>) -> Result<()> {
+        if let Some(markers) = &mut self.markers {
             // Usually the transaction has just written the record, and knows that it has no mark.
             ids.retain(|id| {
                 let key = Key::new(group.clone(), *id);
-                traces.dead_letters.remove(&key);
-                let was_settled = traces.settled.remove(&key).is_some();
-                !(traces.claimed.remove(&key) || was_settled)
+                markers.dead_letters.remove(&key);
+                let was_settled = markers.settled.remove(&key).is_some();
+                !(markers.claimed.remove(&key) || was_settled)
             });
             self.change_records(group, &ids, &unmark()).await?;
         }
@@ -104,12 +106,14 @@ impl Work<'_, '_> {
     }
 
     /// Writes the traces that are still missing. After an error, the transaction must not be committed.
-    pub(crate) async fn write_traces(&mut self) -> Result<()> {
-        let Some(traces) = &mut self.traces else { return Ok(()) };
-        let claimed = mem::take(&mut traces.claimed);
-        let settled = mem::take(&mut traces.settled);
-        traces.marked.extend(claimed.iter().cloned());
-        traces.dead_letters.extend(settled.keys().cloned());
+    pub(crate) async fn write_markers(&mut self) -> Result<()> {
+        let Some(markers) = &mut self.markers else {
+            return Ok(());
+        };
+        let claimed = mem::take(&mut markers.claimed);
+        let settled = mem::take(&mut markers.settled);
+        markers.marked.extend(claimed.iter().cloned());
+        markers.dead_letters.extend(settled.keys().cloned());
         let mark = doc! { "$set": { "unfinished": true } };
         for (group, ids) in by_group(&claimed) {
             self.change_records(&group, &ids, &mark).await?;
@@ -122,21 +126,23 @@ impl Work<'_, '_> {
         Ok(())
     }
 
-    pub(crate) async fn erase_traces(&mut self) -> Result<()> {
-        let Some(traces) = &mut self.traces else { return Ok(()) };
-        let dead_letters = by_group(&traces.dead_letters);
-        for (group, ids) in by_group(&traces.marked) {
+    pub(crate) async fn remove_markers(&mut self) -> Result<()> {
+        let Some(markers) = &mut self.markers else {
+            return Ok(());
+        };
+        let dead_letters = by_group(&markers.dead_letters);
+        for (group, ids) in by_group(&markers.marked) {
             self.change_records(&group, &ids, &unmark()).await?;
         }
         for (group, ids) in dead_letters {
             for ids in ids.chunks(IDS_PER_COMMAND) {
-                let mut filter = some(&group, ids);
+                let mut filter = ids_filter(&group, ids);
                 filter.insert("state", Stage::Dead);
                 let delete = self.conn.pending.delete_many(filter).hint(BY_ID.hint());
                 let deleted = delete.session(&mut *self.session).await.during(ACTION)?;
                 // Without a witness, only this shows that a handler has aborted and begun again.
                 if deleted.deleted_count < ids.len() as u64 {
-                    return Err(lost());
+                    return Err(lost_message());
                 }
             }
         }
@@ -145,7 +151,10 @@ impl Work<'_, '_> {
 
     async fn change_records(&mut self, group: &ConsumerGroup, ids: &[MessageId], change: &Document) -> Result<()> {
         for ids in ids.chunks(IDS_PER_COMMAND) {
-            let update = self.conn.records.update_many(some_records(group, ids), change.clone());
+            let update = self
+                .conn
+                .records
+                .update_many(records_filter(group, ids), change.clone());
             update
                 .hint(BY_ID.hint())
                 .session(&mut *self.session)
@@ -163,15 +172,15 @@ impl Work<'_, '_> {
         tokens: &HashMap<Key, i64>,
     ) -> Result<()> {
         let pending = &self.conn.pending;
-        let rows = read(pending, BY_ID, vec![doc! { "$match": some(group, ids) }]);
+        let rows = read(pending, BY_ID, vec![doc! { "$match": ids_filter(group, ids) }]);
         let mut rows: Vec<Row> = rows.await.during(ACTION)?;
         rows.retain(|row| tokens.get(&Key::new(group.clone(), row.id())) == Some(&row.token));
         if rows.len() < ids.len() {
-            return Err(lost());
+            return Err(lost_message());
         }
-        let error = committed_early();
+        let error = early_commit_text();
         for row in &mut rows {
-            row.give_up(&error);
+            row.make_dead_letter(&error);
         }
         let pending = pending.clone_with_type::<Row>();
         let insert = pending.insert_many(rows);

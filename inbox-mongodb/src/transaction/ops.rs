@@ -1,4 +1,4 @@
-//! [`Work`], the store's operations in an open transaction.
+//! [`TxOps`], the store's operations in an open transaction.
 
 use std::marker::PhantomData;
 
@@ -9,30 +9,32 @@ use mongodb::bson::Document;
 use mongodb::{ClientSession, Collection};
 use serde::de::DeserializeOwned;
 
-use super::traces::Traces;
+use super::markers::EarlyCommitMarkers;
 use crate::connection::{Connection, aggregate};
 use crate::schema::Index;
 
 /// An open transaction, for the time `'t` of one operation. The operation may borrow what lives for `'a`.
-pub(crate) struct Work<'t, 'a> {
+pub(crate) struct TxOps<'t, 'a> {
     pub(crate) conn: &'t Connection,
     pub(crate) session: &'t mut ClientSession,
     /// `None` in the caller's transaction. Its commit is never too early, and the driver does not tell it from the
     /// session's next one.
-    pub(crate) traces: Option<&'t mut Traces>,
+    pub(crate) markers: Option<&'t mut EarlyCommitMarkers>,
     pub(crate) borrows: PhantomData<&'t &'a ()>,
 }
 
 /// An operation that can run again in a new transaction.
 pub(crate) trait Operation<'a, T>:
-    for<'t> Fn(&'t mut Work<'t, 'a>) -> BoxFuture<'t, Result<T>> + Send + Sync
+    for<'t> Fn(&'t mut TxOps<'t, 'a>) -> BoxFuture<'t, Result<T>> + Send + Sync
 {
 }
 
-impl<'a, T, F> Operation<'a, T> for F where F: for<'t> Fn(&'t mut Work<'t, 'a>) -> BoxFuture<'t, Result<T>> + Send + Sync
-{}
+impl<'a, T, F> Operation<'a, T> for F where
+    F: for<'t> Fn(&'t mut TxOps<'t, 'a>) -> BoxFuture<'t, Result<T>> + Send + Sync
+{
+}
 
-impl Work<'_, '_> {
+impl TxOps<'_, '_> {
     /// Runs a pipeline in the transaction.
     pub(crate) async fn read<T: DeserializeOwned + Send + Sync + Unpin>(
         &mut self,
