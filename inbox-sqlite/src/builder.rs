@@ -11,9 +11,9 @@ use rusqlite::limits::Limit;
 use tokio::sync::Mutex;
 
 use crate::connection::files::Files;
-use crate::connection::{log, query_value, recovery, url};
+use crate::connection::{query_value, recovery, url, wal};
 use crate::schema::DEFAULT_NAME;
-use crate::transaction::{Gaps, Hooks, Renewals, Session};
+use crate::transaction::{Hooks, LockYielder, Renewals, Session};
 use crate::{SqliteInbox, SqliteTable, error};
 
 /// The handlers' statements share the cache with those of the store.
@@ -101,7 +101,7 @@ impl Builder {
     /// invalid.
     pub async fn open(self, path: impl AsRef<Path>) -> Result<SqliteInbox> {
         let path = path.as_ref().to_owned();
-        url::warn_of(&path);
+        url::warn_if_url(&path);
         blocking(move || {
             let table = SqliteTable::new(self.table.clone())?;
             let hooks = Hooks::default();
@@ -127,12 +127,17 @@ impl Builder {
         let files = Arc::new(Files::of(&writer));
         let renewals = Arc::new(Renewals::new(table.sql.pending.renew.clone()));
         let session = |connection, hooks| {
-            let gaps = if files.is_in_memory() {
-                Gaps::default()
+            let yielder = if files.is_in_memory() {
+                LockYielder::default()
             } else {
-                Gaps::within(self.busy_timeout)
+                LockYielder::new(self.busy_timeout)
             };
-            Arc::new(Mutex::new(Session::new(connection, hooks, Arc::clone(&renewals), gaps)))
+            Arc::new(Mutex::new(Session::new(
+                connection,
+                hooks,
+                Arc::clone(&renewals),
+                yielder,
+            )))
         };
         let writer = session(writer, hooks);
         SqliteInbox {
@@ -163,7 +168,7 @@ impl Builder {
             connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON")?;
             let mode = self.set_wal_mode(&connection)?;
             connection.execute_batch("PRAGMA schema_version")?; // the first read creates the write-ahead log
-            log::set_sizes(&connection)?;
+            wal::set_sizes(&connection)?;
             Ok(mode)
         };
         let mode = configure().map_err(error::could_not(what))?;

@@ -2,9 +2,9 @@
 
 pub(crate) mod attached;
 pub(crate) mod files;
-pub(crate) mod log;
 pub(crate) mod recovery;
 pub(crate) mod url;
+pub(crate) mod wal;
 
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, Params, Result, Row};

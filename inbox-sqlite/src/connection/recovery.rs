@@ -25,7 +25,7 @@ const MARKER: &str = "SELECT 'the inbox has synced the log'";
 
 /// The files that a warning has named. An application may open a connection for each request.
 static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-const MOST_WARNINGS: usize = 100;
+const MAX_WARNINGS: usize = 100;
 
 /// Makes all commits durable that the connection can see. It must have read from its database.
 pub(crate) fn sync_log_once(connection: &Connection) -> Result<()> {
@@ -41,7 +41,7 @@ fn sync_log(connection: &Connection) -> Result<()> {
     let database = match connection.path() {
         // It is in memory, or temporary.
         Some("") => return Ok(()),
-        Some(database) if !has_another_journal(connection) => database,
+        Some(database) if !is_non_wal(connection) => database,
         path => {
             warn_once(path.unwrap_or_default());
             return Ok(());
@@ -65,7 +65,7 @@ fn sync_log(connection: &Connection) -> Result<()> {
 fn warn_once(path: &str) {
     let is_first = {
         let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
-        warned.len() < MOST_WARNINGS && warned.insert(path.to_owned())
+        warned.len() < MAX_WARNINGS && warned.insert(path.to_owned())
     };
     if is_first {
         tracing::warn!(
@@ -77,7 +77,7 @@ fn warn_once(path: &str) {
 }
 
 /// The application's authorizer may forbid pragmas, which must not fail its claims.
-fn has_another_journal(connection: &Connection) -> bool {
+fn is_non_wal(connection: &Connection) -> bool {
     let mode = connection.query_row("PRAGMA journal_mode", [], |row| row.get::<_, String>(0));
     mode.is_ok_and(|mode| mode != "wal")
 }

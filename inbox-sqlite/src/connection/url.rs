@@ -14,7 +14,7 @@ fn is_url(path: &Path) -> bool {
     path.iter().any(|part| part.as_encoded_bytes().starts_with(b"sqlite:"))
 }
 
-pub(crate) fn warn_of(path: &Path) {
+pub(crate) fn warn_if_url(path: &Path) {
     if is_url(path) {
         tracing::warn!(path = %path.display(), "{PROBLEM}; {REMEDY}");
     }

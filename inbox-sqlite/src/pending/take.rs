@@ -15,14 +15,14 @@ struct Head {
     state: PendingState,
     ordering_key: Option<String>,
     /// The positions of the key's other messages that have a valid but expired lease.
-    rivals: Vec<i64>,
+    expired_leases: Vec<i64>,
 }
 
 /// A running message with a valid lease.
 struct Leased {
     position: i64,
     /// Whether the lease has not expired.
-    lasts: bool,
+    is_active: bool,
 }
 
 impl Messages<'_> {
@@ -32,7 +32,7 @@ impl Messages<'_> {
     }
 
     pub(crate) fn take(self, take: Take) -> Result<Vec<PendingMessage>> {
-        let taking = Taking {
+        let dequeuer = Dequeuer {
             sql: &self.sql.take,
             tx: self.connection,
             group: self.group,
@@ -40,12 +40,12 @@ impl Messages<'_> {
             taken: Vec::new(),
             bytes: 0,
         };
-        taking.run()
+        dequeuer.run()
     }
 }
 
 /// One take, in a transaction that has the write lock.
-struct Taking<'a> {
+struct Dequeuer<'a> {
     sql: &'a sql::Take,
     tx: &'a Connection,
     group: &'a ConsumerGroup,
@@ -55,33 +55,33 @@ struct Taking<'a> {
     bytes: usize,
 }
 
-impl Taking<'_> {
+impl Dequeuer<'_> {
     fn run(mut self) -> Result<Vec<PendingMessage>> {
         let leases = self.leases_by_key()?;
         let wanted = if self.take.isolates_interrupted {
-            self.room().min(1)
+            self.capacity().min(1)
         } else {
-            self.room()
+            self.capacity()
         };
         let mut heads = self.due_heads(PendingState::Running, wanted, &leases)?;
         if self.take.isolates_interrupted && !heads.is_empty() {
             self.take.limit = 1;
         }
-        heads.extend(self.due_heads(PendingState::Waiting, self.room() - heads.len(), &leases)?);
+        heads.extend(self.due_heads(PendingState::Waiting, self.capacity() - heads.len(), &leases)?);
 
         for head in &heads {
-            if self.room() == 0 {
+            if self.capacity() == 0 {
                 break;
             }
-            for rival in &head.rivals {
-                execute(self.tx, &self.sql.revoke, [rival])?;
+            for expired in &head.expired_leases {
+                execute(self.tx, &self.sql.revoke, [expired])?;
             }
             self.lease(head.position, head.state)?;
         }
         // Followers only get the room that is left, because different keys can run in parallel.
         for head in &heads {
             for (position, state) in self.due_followers(head)? {
-                if self.room() > 0 {
+                if self.capacity() > 0 {
                     self.lease(position, state)?;
                 }
             }
@@ -90,7 +90,7 @@ impl Taking<'_> {
     }
 
     /// Returns how many more messages may be taken.
-    fn room(&self) -> usize {
+    fn capacity(&self) -> usize {
         if self.bytes < self.take.bytes {
             self.take.limit as usize - self.taken.len()
         } else {
@@ -113,8 +113,8 @@ impl Taking<'_> {
     fn leases_by_key(&self) -> Result<HashMap<String, Vec<Leased>>> {
         let mut leases: HashMap<_, Vec<_>> = HashMap::new();
         let read = |row: &Row<'_>| row.try_into();
-        for (key, position, lasts) in query(self.tx, &self.sql.leases, [self.group.as_str()], read)? {
-            leases.entry(key).or_default().push(Leased { position, lasts });
+        for (key, position, is_active) in query(self.tx, &self.sql.leases, [self.group.as_str()], read)? {
+            leases.entry(key).or_default().push(Leased { position, is_active });
         }
         Ok(leases)
     }
@@ -128,13 +128,13 @@ impl Taking<'_> {
             let Some(row) = rows.next()? else { break };
             let (position, ordering_key): (i64, Option<String>) = row.try_into()?;
             let of_key = ordering_key.as_ref().and_then(|key| leases.get(key));
-            let rivals = of_key.into_iter().flatten().filter(|rival| rival.position != position);
-            if !rivals.clone().any(|rival| rival.lasts) {
+            let others = of_key.into_iter().flatten().filter(|other| other.position != position);
+            if !others.clone().any(|other| other.is_active) {
                 heads.push(Head {
                     position,
                     state,
                     ordering_key,
-                    rivals: rivals.map(|rival| rival.position).collect(),
+                    expired_leases: others.map(|other| other.position).collect(),
                 });
             }
         }
@@ -143,7 +143,7 @@ impl Taking<'_> {
 
     /// Returns the positions and states of the due messages that follow a head without a gap.
     fn due_followers(&self, head: &Head) -> Result<Vec<(i64, PendingState)>> {
-        let limit = self.room().min(self.take.per_key.saturating_sub(1) as usize);
+        let limit = self.capacity().min(self.take.per_key.saturating_sub(1) as usize);
         let mut followers = Vec::new();
         if limit == 0 || head.ordering_key.is_none() {
             return Ok(followers);

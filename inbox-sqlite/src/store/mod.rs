@@ -58,9 +58,9 @@ pub struct SqliteInbox {
 
 impl SqliteInbox {
     /// Waits for a connection or a lock, but no longer than the busy timeout.
-    async fn wait<T>(&self, turn: impl Future<Output = T>) -> Result<T> {
-        let turn = tokio::time::timeout(self.busy_timeout, turn).await;
-        turn.map_err(|_| {
+    async fn wait<T>(&self, acquire: impl Future<Output = T>) -> Result<T> {
+        let result = tokio::time::timeout(self.busy_timeout, acquire).await;
+        result.map_err(|_| {
             let message = format!(
                 "the database was busy for {:?}, because other tasks or processes are writing; keep handlers short, \
                  and do not use the inbox inside a handler",

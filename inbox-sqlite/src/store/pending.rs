@@ -15,7 +15,7 @@ use crate::error;
 use crate::pending::Messages;
 use crate::pending::row::millis;
 use crate::schema::MILLISECOND;
-use crate::transaction::{Held, SqliteTx};
+use crate::transaction::{HeldLease, SqliteTx};
 
 // These complete the message "could not ..".
 const TAKE: &str = "take due messages";
@@ -52,7 +52,7 @@ with_single_forms!(
         /// Waits for the transactions of other processes, but not for those of this store.
         async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
             let millis = millis(duration);
-            let held: Vec<Held> = leases.iter().map(|lease| held(group, lease)).collect();
+            let held: Vec<HeldLease> = leases.iter().map(|lease| held(group, lease)).collect();
             let tx = tokio::select! {
                 biased;
                 Some(valid) = self.defer_renewals(&held, millis) => return Ok(valid),
@@ -204,13 +204,16 @@ impl SqliteInbox {
 
     /// Waits until a handler's transaction is open, and leaves the renewals to it. Returns which leases are valid, or
     /// `None` if that cannot be read.
-    async fn defer_renewals(&self, leases: &[Held], millis: i64) -> Option<Vec<bool>> {
+    async fn defer_renewals(&self, leases: &[HeldLease], millis: i64) -> Option<Vec<bool>> {
         loop {
             let (transaction, valid) = if self.has_reader() {
-                let open = self.renewals.transaction(&[]).await?;
+                let open = self.renewals.wait_for_transaction(&[]).await?;
                 (open, self.are_held(leases.to_vec()).await.ok()?)
             } else {
-                (self.renewals.transaction(leases).await?, vec![true; leases.len()])
+                (
+                    self.renewals.wait_for_transaction(leases).await?,
+                    vec![true; leases.len()],
+                )
             };
             if self.renewals.defer(transaction, leases, millis) {
                 return Some(valid);
@@ -218,9 +221,9 @@ impl SqliteInbox {
         }
     }
 
-    async fn are_held(&self, leases: Vec<Held>) -> Result<Vec<bool>> {
+    async fn are_held(&self, leases: Vec<HeldLease>) -> Result<Vec<bool>> {
         self.read(RENEW, move |sql, connection| {
-            let is_held = |(key, token): &Held| sql.messages(connection, key.group()).is_held(key.id(), *token);
+            let is_held = |(key, token): &HeldLease| sql.messages(connection, key.group()).is_held(key.id(), *token);
             leases.iter().map(is_held).collect()
         })
         .await
@@ -236,6 +239,6 @@ where
     move |sql, connection| work(sql.messages(connection, &group))
 }
 
-fn held(group: &ConsumerGroup, lease: &Lease) -> Held {
+fn held(group: &ConsumerGroup, lease: &Lease) -> HeldLease {
     (Key::new(group.clone(), lease.id), lease.token)
 }

@@ -100,7 +100,7 @@ async fn check_files(store: &SqliteInbox, tx: &mut SqliteConnection) -> Result<(
 fn ensure_same_file(store: &SqliteInbox, file: &str) -> Result<()> {
     let of_tx = (!file.is_empty()).then(|| Path::new(file));
     let of_store = store.files.database();
-    if of_tx.zip(of_store).is_some_and(|(one, other)| is_same(one, other)) {
+    if of_tx.zip(of_store).is_some_and(|(a, b)| is_same(a, b)) {
         return Ok(());
     }
     let [of_tx, of_store] = [of_tx, of_store].map(|file| file.map_or("memory".into(), Path::to_string_lossy));
@@ -111,8 +111,8 @@ fn ensure_same_file(store: &SqliteInbox, file: &str) -> Result<()> {
     Err(Error::new(ErrorKind::Schema, message))
 }
 
-fn is_same(one: &Path, other: &Path) -> bool {
-    one == other || matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
+fn is_same(a: &Path, b: &Path) -> bool {
+    a == b || matches!((a.canonicalize(), b.canonicalize()), (Ok(a), Ok(b)) if a == b)
 }
 
 /// Without an open transaction, the record would be committed before the effects.

@@ -155,11 +155,11 @@ impl SqliteTable {
 
     fn enqueue(&self, tx: &Connection, new: &Enqueuing) -> Result<Enqueued> {
         let stored = self.messages(tx, &new.pending.group).enqueue(&new.pending, new.delay);
-        let answer = new.finish(stored)?;
-        if answer != Enqueued::New {
+        let outcome = new.finish(stored)?;
+        if outcome != Enqueued::New {
             sync_log_once(tx)?;
         }
-        Ok(answer)
+        Ok(outcome)
     }
 
     /// Sets a timer of `group` in `tx`, like [`Inbox::set_timer`](inbox_core::Inbox::set_timer).
@@ -209,7 +209,7 @@ impl SqliteTable {
             sync_log_once(tx)?;
         }
         match change.next(previous.as_ref())? {
-            Rest::Nothing(answer) => Ok(answer),
+            Rest::Nothing(outcome) => Ok(outcome),
             Rest::Delete(key) => self.cancel_in(tx, key.group(), key.id()),
         }
     }

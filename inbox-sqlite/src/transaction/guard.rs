@@ -17,25 +17,25 @@ pub(crate) enum State {
     Open,
     RolledBack,
     /// The handler tried to commit, which would have separated effects from records. SQLite rolled back instead.
-    CommitRefused,
+    CommitRejected,
 }
 
 /// What a connection's hooks and its transactions tell each other. Clones share it.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Hooks(Arc<Mutex<Watched>>);
+pub(crate) struct Hooks(Arc<Mutex<HookState>>);
 
 #[derive(Debug, Default)]
-struct Watched {
+struct HookState {
     state: State,
     deadline: Option<Instant>,
 }
 
 // Some versions of rusqlite need `&mut` to set a hook. That only fails on connections that rusqlite did not open.
 impl Hooks {
-    pub(crate) fn watch_ends(&self, connection: &mut Connection) {
+    pub(crate) fn watch_transaction_end(&self, connection: &mut Connection) {
         let commits = self.clone();
         let rollbacks = self.clone();
-        let _ = connection.commit_hook(Some(move || commits.refuse_commit()));
+        let _ = connection.commit_hook(Some(move || commits.reject_commit()));
         let _ = connection.rollback_hook(Some(move || rollbacks.note_rollback()));
     }
 
@@ -55,7 +55,7 @@ impl Hooks {
 
     /// Allows commits again, and removes the deadline.
     pub(crate) fn close(&self) {
-        *self.lock() = Watched::default();
+        *self.lock() = HookState::default();
     }
 
     pub(crate) fn set_deadline(&self, deadline: Option<Instant>) {
@@ -63,12 +63,12 @@ impl Hooks {
     }
 
     /// Returns whether SQLite must roll back instead.
-    fn refuse_commit(&self) -> bool {
+    fn reject_commit(&self) -> bool {
         let state = &mut self.lock().state;
         if *state != State::Closed {
-            *state = State::CommitRefused;
+            *state = State::CommitRejected;
         }
-        *state == State::CommitRefused
+        *state == State::CommitRejected
     }
 
     fn note_rollback(&self) {
@@ -78,7 +78,7 @@ impl Hooks {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Watched> {
+    fn lock(&self) -> MutexGuard<'_, HookState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

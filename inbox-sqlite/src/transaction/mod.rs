@@ -1,7 +1,7 @@
 //! [`SqliteTx`], an open transaction.
 
-mod gaps;
 mod guard;
+mod lock_yielder;
 mod renewals;
 
 use std::ops::Deref;
@@ -12,16 +12,16 @@ use inbox_core::{ErrorKind, Result, blocking};
 use rusqlite::Connection;
 use tokio::sync::OwnedMutexGuard;
 
-pub(crate) use self::gaps::{Gaps, Locked};
 pub(crate) use self::guard::{Hooks, State};
-pub(crate) use self::renewals::{Deferred, Held, Renewals};
+pub(crate) use self::lock_yielder::{LockYielder, Locked};
+pub(crate) use self::renewals::{Deferred, HeldLease, Renewals};
 use crate::error;
 
 const BEGIN: &str = "begin a transaction";
 
 /// The pauses between two tries to get the write lock from another connection.
-const FIRST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_millis(10);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
+const MAX_BACKOFF: Duration = Duration::from_millis(10);
 
 /// After a commit that took this long, the next one runs on another thread.
 const SLOW_COMMIT: Duration = Duration::from_millis(5);
@@ -35,19 +35,19 @@ pub(crate) struct Session {
     /// The renewals of the transaction that is ending, until they are committed.
     unwritten: Deferred,
     last_commit: Duration,
-    gaps: Gaps,
+    yielder: LockYielder,
 }
 
 impl Session {
-    pub(crate) fn new(mut connection: Connection, hooks: Hooks, renewals: Arc<Renewals>, gaps: Gaps) -> Self {
-        hooks.watch_ends(&mut connection);
+    pub(crate) fn new(mut connection: Connection, hooks: Hooks, renewals: Arc<Renewals>, yielder: LockYielder) -> Self {
+        hooks.watch_transaction_end(&mut connection);
         Self {
             connection,
             hooks,
             renewals,
             unwritten: Deferred::new(),
             last_commit: Duration::MAX,
-            gaps,
+            yielder,
         }
     }
 }
@@ -71,7 +71,7 @@ impl SqliteTx {
     pub(crate) async fn begin_on(session: OwnedMutexGuard<Session>) -> Result<Self> {
         let mut tx = Self(session);
         loop {
-            if let Some(gap) = tx.0.gaps.ask(Instant::now()) {
+            if let Some(gap) = tx.0.yielder.request(Instant::now()) {
                 tokio::time::sleep(gap).await;
             }
             // A gap begins with the lock, because only then is it certain that no other store has it.
@@ -86,22 +86,24 @@ impl SqliteTx {
 
     async fn wait_for_lock(&mut self) -> Result<Locked> {
         let mut locked = Locked::AtOnce;
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         while let Err(error) = self.begin() {
             if error::kind_of(&error) != ErrorKind::Busy {
                 return Err(error::of_statement(BEGIN, error));
             }
             locked = Locked::AfterWaiting;
-            tokio::time::sleep(pause).await;
-            pause = (2 * pause).min(LONGEST_PAUSE);
+            tokio::time::sleep(backoff).await;
+            backoff = (2 * backoff).min(MAX_BACKOFF);
         }
         Ok(locked)
     }
 
     fn may_keep_lock(&mut self, locked: Locked) -> bool {
-        let Session { connection, gaps, .. } = &mut *self.0;
+        let Session {
+            connection, yielder, ..
+        } = &mut *self.0;
         let data_version = || connection.query_row("PRAGMA data_version", [], |row| row.get(0)).ok();
-        gaps.may_keep(locked, Instant::now(), SystemTime::now(), data_version)
+        yielder.may_keep(locked, Instant::now(), SystemTime::now(), data_version)
     }
 
     /// Begins the transaction. Fails immediately if another connection holds the write lock.
@@ -124,13 +126,13 @@ impl SqliteTx {
         self.ensure_not_ended()?;
         self.0.hooks.close();
         if self.0.last_commit < SLOW_COMMIT {
-            self.commit_here()
+            self.commit_sync()
         } else {
-            blocking(|| self.commit_here()).await
+            blocking(|| self.commit_sync()).await
         }
     }
 
-    fn commit_here(mut self) -> Result<()> {
+    fn commit_sync(mut self) -> Result<()> {
         self.0.unwritten = self.0.renewals.close();
         self.write_renewals().map_err(error::could_not("renew leases"))?;
         let start = Instant::now();
@@ -201,6 +203,6 @@ impl Drop for SqliteTx {
             // If this fails, the next `begin` tries again.
             let _ = self.execute_batch("ROLLBACK");
         }
-        self.0.gaps.finish(Instant::now());
+        self.0.yielder.finish(Instant::now());
     }
 }

@@ -10,10 +10,10 @@ use rusqlite::Connection;
 use tokio::sync::watch;
 
 /// A message, and the token of a lease on it.
-pub(crate) type Held = (Key, i64);
+pub(crate) type HeldLease = (Key, i64);
 
 /// Leases, and their new durations in milliseconds.
-pub(crate) type Deferred = HashMap<Held, i64>;
+pub(crate) type Deferred = HashMap<HeldLease, i64>;
 
 /// The renewals that the store's open transaction has to write.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(crate) struct Renewals {
 struct Transaction {
     number: u64,
     is_open: bool,
-    settled: HashSet<Held>,
+    settled: HashSet<HeldLease>,
     deferred: Deferred,
 }
 
@@ -47,19 +47,19 @@ impl Renewals {
     }
 
     /// Announces that the open transaction has settled a lease, which is therefore valid.
-    pub(crate) fn settled(&self, lease: Held) {
+    pub(crate) fn settled(&self, lease: HeldLease) {
         self.latest.send_if_modified(|tx| tx.settled.insert(lease));
     }
 
     /// Waits for an open transaction that has settled these leases, and returns its number.
-    pub(crate) async fn transaction(&self, settled: &[Held]) -> Option<u64> {
+    pub(crate) async fn wait_for_transaction(&self, settled: &[HeldLease]) -> Option<u64> {
         let mut latest = self.latest.subscribe();
         let found = latest.wait_for(|tx| tx.is_open && settled.iter().all(|lease| tx.settled.contains(lease)));
         found.await.ok().map(|tx| tx.number)
     }
 
     /// Leaves renewals to the transaction with this number. Returns `false` if it has ended.
-    pub(crate) fn defer(&self, number: u64, leases: &[Held], millis: i64) -> bool {
+    pub(crate) fn defer(&self, number: u64, leases: &[HeldLease], millis: i64) -> bool {
         self.latest.send_if_modified(|tx| {
             let is_open = tx.is_open && tx.number == number;
             if is_open {
@@ -82,7 +82,7 @@ impl Renewals {
     }
 
     /// Renews a lease in `tx`. Returns whether it is still valid.
-    pub(crate) fn write(&self, tx: &Connection, (key, token): &Held, millis: i64) -> rusqlite::Result<bool> {
+    pub(crate) fn write(&self, tx: &Connection, (key, token): &HeldLease, millis: i64) -> rusqlite::Result<bool> {
         let params = (*key.id().as_bytes(), key.group().as_str(), token, millis);
         Ok(tx.prepare_cached(&self.statement)?.execute(params)? == 1)
     }

@@ -8,7 +8,7 @@ use inbox_core::store::try_rollback;
 use inbox_core::{ConsumerGroup, ErrorKind, Health, Result, Transactions, blocking, try_tables};
 
 use super::setup;
-use crate::connection::{log, url};
+use crate::connection::{url, wal};
 use crate::{SqliteInbox, checkpoints};
 
 /// How long a check waits for the write lock. If somebody holds it for longer, the database is evidently writable.
@@ -20,7 +20,7 @@ const MAX_COMPARED: u32 = 10_000;
 impl SqliteInbox {
     pub(super) async fn health(&self) -> Result<Health> {
         let mut health = Health::new();
-        Consequence::NoClaims.unless(self.examine(&mut health).await, &mut health)?;
+        Consequence::NoClaims.unless(self.check_tables(&mut health).await, &mut health)?;
         if let Some(path) = self.files.database() {
             url::check(path, &mut health);
         }
@@ -31,7 +31,7 @@ impl SqliteInbox {
                 "the database is in memory, so its records are lost when the program ends",
                 "use a database file in production",
             ),
-            Some(size) if size > log::ALARMING_SIZE => health.warning(
+            Some(size) if size > wal::WARNING_SIZE => health.warning(
                 format!(
                     "the write-ahead log has grown to {} MiB, because a connection has kept a read transaction open",
                     size >> 20
@@ -43,7 +43,7 @@ impl SqliteInbox {
         Ok(health)
     }
 
-    async fn examine(&self, health: &mut Health) -> Result<()> {
+    async fn check_tables(&self, health: &mut Health) -> Result<()> {
         const WHAT: &str = "use the inbox's tables";
         // This comes first, because SQLite only notices changed tables when it runs a statement.
         self.ready().await?;

@@ -19,7 +19,7 @@ use crate::checkpoints;
 use crate::store::{SqliteInbox, Statements};
 
 /// Other processes try to get the write lock every 10 ms.
-const PAUSE_BETWEEN_STEPS: Duration = Duration::from_millis(15);
+const DELAY_BETWEEN_STEPS: Duration = Duration::from_millis(15);
 
 #[async_trait]
 impl Upkeep for SqliteInbox {
@@ -35,7 +35,7 @@ impl Upkeep for SqliteInbox {
                 Step::Moved(dead_letters) => {
                     moved += dead_letters;
                     progress(SetupProgress::new("moving dead letters", moved));
-                    tokio::time::sleep(PAUSE_BETWEEN_STEPS).await;
+                    tokio::time::sleep(DELAY_BETWEEN_STEPS).await;
                 }
                 Step::Indexed(messages) => progress(SetupProgress::new("indexing pending messages", messages)),
                 Step::Reached(version) => return version.require_current(),

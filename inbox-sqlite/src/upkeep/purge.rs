@@ -15,12 +15,12 @@ type RowKey = (Value, Value);
 
 pub(super) async fn step(store: &SqliteInbox, purge: &Purge) -> Result<Purged> {
     const WHAT: &str = "purge old records";
-    let asked = purge.clone();
+    let request = purge.clone();
     // With a cursor, the search is short. Under the write lock, purges that run at once then never find the same records.
     let found = if is_continued(purge) {
         None
     } else {
-        let search = store.read(WHAT, move |sql, connection| find_old(connection, &sql.names, &asked));
+        let search = store.read(WHAT, move |sql, connection| find_old(connection, &sql.names, &request));
         Some(search.await?)
     };
     let purge = purge.clone();
@@ -29,7 +29,7 @@ pub(super) async fn step(store: &SqliteInbox, purge: &Purge) -> Result<Purged> {
             let found = found.map_or_else(|| find_old(tx, &sql.names, &purge), Ok)?;
             let (mut keys, cursors): (Vec<RowKey>, Vec<_>) = found.into_iter().unzip();
             // In the order of the table, neighbours go together, and no page leaves the cache before its last change.
-            keys.sort_unstable_by(|one, other| id_of(one).cmp(id_of(other)));
+            keys.sort_unstable_by(|a, b| id_of(a).cmp(id_of(b)));
             let removed = delete_old(tx, &sql.names, &purge, &keys)?;
             let step = purge.step.get();
             let mut purged = Purged::new(removed.into(), cursors.len() == step as usize || removed == step);

@@ -81,10 +81,10 @@ pub(super) fn step(sql: &Statements, tx: &Connection) -> rusqlite::Result<Step> 
         ensure_usable(sql, tx)?;
     }
     if version == Some(SchemaVersion::V1) {
-        let letters = count(tx, &names.dead_letters, DEAD_LETTERS_PER_STEP)?;
-        if letters > 0 {
+        let dead_letters = count(tx, &names.dead_letters, DEAD_LETTERS_PER_STEP)?;
+        if dead_letters > 0 {
             tx.execute_batch(&migrations::move_dead_letters(names, Some(DEAD_LETTERS_PER_STEP)))?;
-            return Ok(Step::Moved(letters.into()));
+            return Ok(Step::Moved(dead_letters.into()));
         }
         let has_answers = tx.prepare(&sql.claims.find_answer).is_ok();
         if !has_answers && count(tx, &names.table, LARGE_TABLE)? < LARGE_TABLE {

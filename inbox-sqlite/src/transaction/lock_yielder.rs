@@ -1,4 +1,4 @@
-//! [`Gaps`]: when a busy store leaves the write lock to other connections.
+//! [`LockYielder`]: when a busy store leaves the write lock to other connections.
 //!
 //! SQLite has no queue for the lock, and does not say whether anybody waits. A waiting connection tries every 100 ms, so it
 //! hardly ever finds the moment between two of our transactions. A busy store therefore leaves a gap in each period. Periods
@@ -16,19 +16,19 @@ const GAP: Duration = Duration::from_millis(125);
 const GAP_AFTER_WAITING: Duration = Duration::from_millis(105);
 
 /// Waiting connections also get in each other's way. So a gap in which somebody has written is followed by another.
-const MOST_IN_A_ROW: u32 = 5;
+const MAX_CONSECUTIVE_GAPS: u32 = 5;
 
 /// The store's own tasks wait during the gaps, for at most their busy timeout divided by this.
 const TIMEOUT_DIVISOR: u32 = 4;
 
 /// A store with this load is busy. With less, other connections find the lock free often enough.
 const BUSY_LOAD: Duration = Duration::from_millis(500);
-const HIGHEST_LOAD: Duration = Duration::from_secs(1);
+const MAX_LOAD: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(crate) struct Gaps {
+pub(crate) struct LockYielder {
     /// With the default of 0, there are no gaps.
-    most_in_a_row: u32,
+    max_consecutive_gaps: u32,
     /// The time with the lock, less the time without a need for it. Waiting does not change it.
     load: Duration,
     activity: Activity,
@@ -60,17 +60,17 @@ pub(crate) enum Locked {
     AfterWaiting,
 }
 
-impl Gaps {
-    pub(crate) fn within(busy_timeout: Duration) -> Self {
+impl LockYielder {
+    pub(crate) fn new(busy_timeout: Duration) -> Self {
         let fits = |count: &u32| *count * GAP <= busy_timeout / TIMEOUT_DIVISOR;
         Self {
-            most_in_a_row: (1..=MOST_IN_A_ROW).rfind(fits).unwrap_or(0),
+            max_consecutive_gaps: (1..=MAX_CONSECUTIVE_GAPS).rfind(fits).unwrap_or(0),
             ..Self::default()
         }
     }
 
     /// Notes that a task wants the lock. Returns the rest of the current gap, for which it must wait first.
-    pub(crate) fn ask(&mut self, now: Instant) -> Option<Duration> {
+    pub(crate) fn request(&mut self, now: Instant) -> Option<Duration> {
         self.switch_to(Activity::Waiting, now);
         let gap = self.current.as_ref()?;
         gap.length.checked_sub(now - gap.start)
@@ -89,9 +89,9 @@ impl Gaps {
         let period = wall_clock.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / PERIOD.as_secs();
         let is_new_period = std::mem::replace(&mut self.period, period) != period;
         self.current = match self.current.take() {
-            _ if self.most_in_a_row == 0 || self.load < BUSY_LOAD => None,
+            _ if self.max_consecutive_gaps == 0 || self.load < BUSY_LOAD => None,
             _ if is_new_period => Some(Gap::first(locked, now, data_version())),
-            Some(last) if last.number < self.most_in_a_row => last.again_if_used(now, data_version()),
+            Some(last) if last.number < self.max_consecutive_gaps => last.repeat_if_used(now, data_version()),
             _ => None,
         };
         if self.current.is_some() {
@@ -109,7 +109,7 @@ impl Gaps {
     fn switch_to(&mut self, activity: Activity, now: Instant) {
         self.load = match std::mem::replace(&mut self.activity, activity) {
             Activity::Waiting => self.load,
-            Activity::WritingSince(start) => (self.load + (now - start)).min(HIGHEST_LOAD),
+            Activity::WritingSince(start) => (self.load + (now - start)).min(MAX_LOAD),
             Activity::IdleSince(start) => self.load.saturating_sub(now - start),
         };
     }
@@ -129,7 +129,7 @@ impl Gap {
         }
     }
 
-    fn again_if_used(&self, start: Instant, data_version: Option<i64>) -> Option<Self> {
+    fn repeat_if_used(&self, start: Instant, data_version: Option<i64>) -> Option<Self> {
         (data_version != self.data_version).then_some(Self {
             start,
             length: self.length,
@@ -149,7 +149,7 @@ mod tests {
 
     /// A store on a simulated clock.
     struct Store {
-        gaps: Gaps,
+        yielder: LockYielder,
         start: Instant,
         time: Duration,
         data_version: i64,
@@ -159,7 +159,7 @@ mod tests {
     impl Store {
         fn new(busy_timeout: Duration) -> Self {
             Self {
-                gaps: Gaps::within(busy_timeout),
+                yielder: LockYielder::new(busy_timeout),
                 start: Instant::now(),
                 time: Duration::ZERO,
                 data_version: 0,
@@ -172,24 +172,24 @@ mod tests {
         }
 
         fn may_keep(&mut self, locked: Locked) -> bool {
-            self.gaps
+            self.yielder
                 .may_keep(locked, self.now(), UNIX_EPOCH + self.time, || Some(self.data_version))
         }
 
         /// Runs transactions of 10 ms with this pause, and returns the length of the gaps per period.
-        fn work(&mut self, pause: Duration) -> Duration {
+        fn work(&mut self, idle: Duration) -> Duration {
             let end = self.time + PERIODS * PERIOD + PERIOD / 2;
             let mut total = Duration::ZERO;
             while self.time < end {
-                if let Some(gap) = self.gaps.ask(self.now()) {
+                if let Some(gap) = self.yielder.request(self.now()) {
                     self.time += gap;
                     total += gap;
                     self.data_version += i64::from(self.others_write);
                 }
                 if self.may_keep(Locked::AtOnce) {
                     self.time += 10 * MILLISECOND;
-                    self.gaps.finish(self.now());
-                    self.time += pause;
+                    self.yielder.finish(self.now());
+                    self.time += idle;
                 }
             }
             total / PERIODS
@@ -200,7 +200,7 @@ mod tests {
     fn only_a_busy_store_leaves_gaps() {
         let mut store = Store::new(BUSY_TIMEOUT);
         assert_eq!(store.work(MILLISECOND), GAP);
-        store.time += HIGHEST_LOAD;
+        store.time += MAX_LOAD;
         assert_eq!(store.work(10 * MILLISECOND), Duration::ZERO);
     }
 
@@ -217,10 +217,10 @@ mod tests {
     fn busy_store_does_not_fill_the_gap_of_another_even_if_a_task_is_cancelled() {
         let mut store = Store::new(BUSY_TIMEOUT);
         store.work(Duration::ZERO);
-        assert_eq!(store.gaps.ask(store.now()), None);
+        assert_eq!(store.yielder.request(store.now()), None);
         store.time += PERIOD;
         assert!(!store.may_keep(Locked::AfterWaiting));
-        store.gaps.finish(store.now());
-        assert_eq!(store.gaps.ask(store.now()), Some(GAP_AFTER_WAITING));
+        store.yielder.finish(store.now());
+        assert_eq!(store.yielder.request(store.now()), Some(GAP_AFTER_WAITING));
     }
 }

@@ -7,10 +7,10 @@ use rusqlite::{Connection, Result};
 const CHECKPOINT_SIZE: u32 = 40 << 20;
 
 /// After a checkpoint, SQLite truncates the log to this size. Commits are faster if the file does not have to grow.
-const KEPT_SIZE: u32 = 48 << 20;
+const JOURNAL_SIZE_LIMIT: u32 = 48 << 20;
 
 /// A larger log means that something prevents checkpoints.
-pub(crate) const ALARMING_SIZE: u64 = 64 << 20;
+pub(crate) const WARNING_SIZE: u64 = 64 << 20;
 
 const DEFAULT_CHECKPOINT_PAGES: u32 = 1_000;
 const DEFAULT_PAGE_SIZE: u32 = 4_096;
@@ -23,5 +23,5 @@ pub(crate) fn set_sizes(connection: &Connection) -> Result<()> {
         let page_size = read("page_size").unwrap_or(DEFAULT_PAGE_SIZE);
         connection.pragma_update(None, "wal_autocheckpoint", CHECKPOINT_SIZE / page_size)?;
     }
-    connection.pragma_update(None, "journal_size_limit", KEPT_SIZE)
+    connection.pragma_update(None, "journal_size_limit", JOURNAL_SIZE_LIMIT)
 }
