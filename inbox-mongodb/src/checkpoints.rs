@@ -1,4 +1,4 @@
-//! Reads and swaps checkpoints.
+//! Reads checkpoints and updates them by compare-and-swap.
 
 use std::time::SystemTime;
 
@@ -46,7 +46,8 @@ impl Checkpoints for MongoInbox {
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
         let mut tx = self.0.begin_internal().await?;
         let is_written = tx.run(&self.0, |ops| Box::pin(write(ops, group, swap))).await?;
-        // A transaction survives no change of the timeline. So if it commits, this is the timeline of its write.
+        // Anything that changes the timeline (a failover, restart or restore) also aborts open transactions. If the
+        // commit succeeds, the write above therefore happened on the timeline that we read here.
         if self.timeline().await?.0 == swap.timeline && is_written {
             return self.commit(tx).await.map(|()| true);
         }
@@ -91,10 +92,11 @@ async fn write(ops: &mut TxOps<'_, '_>, group: &ConsumerGroup, swap: CheckpointS
 }
 
 impl MongoInbox {
-    /// Returns the timeline and the time.
+    /// Returns the timeline (a string that changes whenever the database may have lost commits) and the server's time.
     ///
-    /// No failover loses what a majority has, but a restore or a forced reconfiguration can. Each of these restarts a
-    /// primary, elects one, or creates the collection of records again.
+    /// A normal failover never loses majority-committed writes, but a restore or a forced reconfiguration can. Both
+    /// restart a primary, elect a new one or recreate the records collection, so the timeline combines the collection's
+    /// UUID with the identity of each primary.
     async fn timeline(&self) -> Result<(String, DateTime)> {
         let (hello, records) = try_join(self.0.hello(), self.identity_of_records()).await?;
         let primaries = match hello.topology()? {
@@ -104,7 +106,7 @@ impl MongoInbox {
         Ok((format!("{records} {}", primaries.join(" ")), hello.now()?))
     }
 
-    /// Returns the UUID of the collection of records. Fails if that of checkpoints is missing.
+    /// Returns the UUID of the records collection. Fails if the records or checkpoints collection does not exist.
     async fn identity_of_records(&self) -> Result<String> {
         const ACTION: &str = "use listCollections, which checkpoints need";
         let names = [self.0.records.name(), self.0.checkpoints.name()];
@@ -126,8 +128,8 @@ impl MongoInbox {
         })
     }
 
-    /// Returns the primary of each shard with records, and the time of its start. Only the statistics of an index show
-    /// these through a router.
+    /// Returns the host and start time of the primary of each shard that holds records. Uses `$indexStats`, the only
+    /// way to get this information through `mongos`.
     async fn primaries_of_shards(&self) -> Result<Vec<String>> {
         const ACTION: &str = "read the timeline of the shards";
         let pipeline = [

@@ -1,4 +1,4 @@
-//! Converts the errors of the driver.
+//! Converts driver errors to inbox errors.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use mongodb::error::{Error as DriverError, ErrorKind as Cause, TRANSIENT_TRANSAC
 
 pub(crate) const NAMESPACE_NOT_FOUND: i32 = 26;
 pub(crate) const NO_SUCH_TRANSACTION: i32 = 251;
-/// The client has asked for the strict Stable API, and the command is not a part of it.
+/// The client uses the strict Stable API, which does not include the command.
 pub(crate) const OUTSIDE_STABLE_API: i32 = 323;
 pub(crate) const DUPLICATE_KEY: i32 = 11_000;
 pub(crate) const MAX_TIME_MS_EXPIRED: i32 = 50;
@@ -18,21 +18,22 @@ const WRITE_CONFLICT: i32 = 112;
 const TRANSACTION_TOO_OLD: i32 = 225;
 const LIFETIME_EXCEEDED: i32 = 290;
 const OUT_OF_DISK_SPACE: i32 = 14_031;
-/// A server or shard is unreachable or shuts down.
+/// A server or shard is unreachable or shutting down.
 const UNREACHABLE: &[i32] = &[6, 7, 89, 91, 9_001, 11_600];
-/// A server is no primary, or has no majority.
+/// The server is not the primary, or cannot reach a majority of its replica set.
 const NO_PRIMARY: &[i32] = &[64, 133, 134, 189, 10_058, 10_107, 11_602, 13_435, 13_436];
 /// The operation was interrupted, or ran out of time or cache.
 const INTERRUPTED: &[i32] = &[43, MAX_TIME_MS_EXPIRED, 175, 202, 237, 262, 365, 11_601];
-/// The transaction or a document.
+/// The transaction or a document exceeds a size limit.
 const TOO_LARGE: &[i32] = &[257, 388, 10_334, 17_419, 17_420];
 
-/// Returns the server's code of an error.
+/// Returns the server error code, if there is one.
 pub(crate) fn code_of(error: &DriverError) -> Option<i32> {
     code_of_cause(&error.kind)
 }
 
-/// Accepts the driver's error from a handler, and the cause of one of ours.
+/// Returns whether `cause` says that the server's disk is full. Accepts both a driver `Error`, which handlers return,
+/// and a driver `ErrorKind`, which our own errors have as their source.
 pub(crate) fn is_out_of_space(cause: &(dyn std::error::Error + 'static)) -> bool {
     let of_handler = cause.downcast_ref().and_then(code_of);
     let code = of_handler.or_else(|| cause.downcast_ref().and_then(code_of_cause));
@@ -52,11 +53,11 @@ fn code_of_cause(cause: &Cause) -> Option<i32> {
     }
 }
 
-/// What an error of the driver means for the inbox.
+/// The category of a driver error, which determines the inbox's [`ErrorKind`] and the advice in the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ErrorClass {
     Conflict,
-    /// The server no longer has the transaction.
+    /// The server has aborted the transaction or does not know it.
     Aborted,
     NoResponse,
     OutOfSpace,
@@ -79,7 +80,7 @@ impl ErrorClass {
             Cause::InvalidArgument { .. } | Cause::InvalidTlsConfig { .. } => Self::Invalid,
             _ => code_of(error).map_or(Self::Other, Self::of_code),
         };
-        // Such as a chunk that has moved.
+        // Treat other transient transaction errors, such as those caused by a chunk migration, as conflicts.
         if class == Self::Other && error.contains_label(TRANSIENT_TRANSACTION_ERROR) {
             return Self::Conflict;
         }
@@ -134,7 +135,7 @@ impl ErrorClass {
         }
     }
 
-    /// Creates the error that `action` has failed because of `cause`.
+    /// Creates an error with the message "cannot {action}: {cause}; {advice}".
     pub(crate) fn error(self, action: &str, cause: impl fmt::Display) -> Error {
         Error::new(self.kind(), format!("cannot {action}: {cause}; {}", self.advice()))
     }
@@ -149,8 +150,8 @@ pub(crate) fn convert(action: &str, error: &DriverError) -> Error {
     }
 }
 
-/// Keeps an error whose label makes the driver run a transaction again. Prints only its kind, and not the server's whole
-/// answer.
+/// Wraps a driver error labeled `TransientTransactionError`, so that [`driver_error`] can return it with the label that
+/// makes the driver retry. Prints only the error kind, not the server's whole response.
 struct Transient(DriverError);
 
 impl fmt::Display for Transient {
@@ -171,11 +172,11 @@ impl std::error::Error for Transient {
     }
 }
 
-/// Converts an error of the inbox for a callback of the driver's `and_run2`, so that the driver runs the transaction again
+/// Converts an inbox error for use in a callback of the driver's `and_run2`, so that the driver retries the transaction
 /// after a conflict or a failover.
 ///
-/// If the cause has the label `TransientTransactionError`, this returns that cause. Otherwise, it returns a custom error,
-/// from which `get_custom::<inbox::Error>()` gets `error` back.
+/// If the underlying driver error has the `TransientTransactionError` label, returns that driver error. Otherwise,
+/// returns a custom error, from which `get_custom::<inbox::Error>()` recovers `error`.
 ///
 /// ```no_run
 /// use inbox_core::{Inbox, MessageId};
@@ -199,7 +200,8 @@ pub fn driver_error(error: Error) -> DriverError {
     }
 }
 
-/// Gives an error of the store the type of a handler's other errors. The transaction remembers what it means.
+/// Converts an inbox error to the driver's error type, so that a handler deals with only one error type. Only the
+/// message is kept, because `MongoTx` itself tracks why the transaction failed.
 pub(crate) fn to_handler_error(error: &Error) -> DriverError {
     DriverError::custom(error.to_string())
 }
@@ -208,14 +210,14 @@ pub(crate) fn cause_of(error: &DriverError) -> Cause {
     (*error.kind).clone()
 }
 
-/// Returns whether an error is from the driver, so that its transaction cannot continue.
+/// Returns whether `error` was caused by a driver error, after which the transaction cannot continue.
 pub(crate) fn is_driver_error(error: &Error) -> bool {
     error.downcast_ref::<Cause>().is_some()
 }
 
-/// Converts the results of the driver.
+/// Converts a driver result to an inbox result, adding context.
 pub(crate) trait During<T> {
-    /// `action` completes "cannot ...".
+    /// `action` completes the error message "cannot ...".
     fn during(self, action: &str) -> Result<T>;
 }
 

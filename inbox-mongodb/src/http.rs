@@ -1,7 +1,7 @@
-//! Lets `Inbox::enqueue`, `Outbox::send` and timers take the transaction of an HTTP request.
+//! Lets `Inbox::enqueue`, `Outbox::send` and timers accept an HTTP request's transaction (`inbox_http::Tx`).
 //!
-//! Rust dereferences it by itself only for stores that enqueue in one type of transaction. And it accepts this
-//! implementation only in the store's crate.
+//! Deref coercion handles this for stores with a single `EnqueueIn` impl, but `MongoInbox` also accepts a
+//! `ClientSession`. The orphan rule requires the extra impl to be in this crate.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The inbox pattern (idempotent consumer) on MongoDB, for replica sets and sharded clusters.
 //!
-//! [`MongoInbox`] writes a message's record in the same transaction as your handler's changes, and acknowledges only
-//! what a majority of the servers has.
+//! [`MongoInbox`] writes a message's record in the same transaction as your handler's changes. A message is
+//! acknowledged only once its record is majority-committed.
 //!
 //! ```no_run
 //! use inbox_core::{Inbox, MessageId};
@@ -20,22 +20,23 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Write through [`MongoTx::collection`]. A write through a `mongodb::Collection` without the session is stored at
-//! once, and no rollback undoes it.
+//! Write through [`MongoTx::collection`]. A write through a plain `mongodb::Collection` without the session takes
+//! effect immediately and is not rolled back with the transaction.
 //!
 //! # Overview
 //!
-//! | for | see |
+//! | to | see |
 //! | --- | --- |
-//! | creating the store | [`MongoInbox`], [`Builder`] |
-//! | handlers | [`MongoTx`], [`TxCollection`] |
-//! | your own transactions | pass a `mongodb::ClientSession` to `Inbox::try_claim` or `Inbox::enqueue` |
-//! | records on the shard of their effects | [`stored_id`], [`id_beside`] |
+//! | create the store | [`MongoInbox`], [`Builder`] |
+//! | write handlers | [`MongoTx`], [`TxCollection`] |
+//! | use your own transactions | pass a `mongodb::ClientSession` to `Inbox::try_claim` or `Inbox::enqueue` |
+//! | keep records on the same shard as their effects | [`stored_id`], [`id_beside`] |
 //!
 //! # Errors
 //!
-//! `Error::downcast_ref` finds the cause of an error as a `mongodb::error::ErrorKind`. The driver's `Error` would print the
-//! server's whole answer. Inside the driver's `and_run2`, convert errors with [`driver_error`].
+//! To get an error's cause, call `Error::downcast_ref` with `mongodb::error::ErrorKind`. The cause is not the driver's
+//! `Error`, which would print the server's whole response. Inside the driver's `and_run2`, convert errors with
+//! [`driver_error`].
 
 mod builder;
 mod checkpoints;

@@ -25,14 +25,15 @@ impl MongoInbox {
         Self::connect_with(Self::parse_url(url).await?).await
     }
 
-    /// Reads a URL, so that you can change its options. Unlike those of the driver, the errors never show a password.
+    /// Parses a URL into options that you can change before connecting. Unlike the driver's errors, the errors returned
+    /// here never contain the password.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid, and [`ErrorKind::Unavailable`] if the hosts of a
     /// `mongodb+srv://` URL cannot be looked up.
     pub async fn parse_url(url: &str) -> Result<ClientOptions> {
-        // The driver panics on some other characters after a `%`.
+        // The driver's parser can panic when a non-ASCII character follows a `%`.
         if !url.is_ascii() {
             return Err(invalid_url("it has characters that are not ASCII"));
         }
@@ -43,16 +44,16 @@ impl MongoInbox {
         })
     }
 
-    /// Like [`connect`](Self::connect), with the driver's options.
+    /// Like [`connect`](Self::connect), but takes the driver's `ClientOptions` instead of a URL.
     ///
     /// # Errors
     ///
     /// Returns:
     ///
     /// - [`ErrorKind::InvalidInput`] if there is no default database, if the write concern is not `majority`, or if the
-    ///   server is a standalone one.
-    /// - [`ErrorKind::Unavailable`] if no primary or router answers.
-    /// - [`ErrorKind::Denied`] if the login fails.
+    ///   server is standalone.
+    /// - [`ErrorKind::Unavailable`] if no primary or `mongos` router responds.
+    /// - [`ErrorKind::Denied`] if authentication fails.
     pub async fn connect_with(mut options: ClientOptions) -> Result<Self> {
         require_majority(options.write_concern.as_ref())?;
         options.server_selection_timeout.get_or_insert(Duration::from_secs(5));
@@ -71,7 +72,8 @@ fn invalid_url(why: &str) -> Error {
     )
 }
 
-/// Returns what the driver says about the options alone, unless they may be a part of the password.
+/// Parses only the URL's query string and returns the driver's error message, which therefore cannot leak credentials.
+/// Returns `None` if the text after the `?` contains an `@`, because it may be part of the password.
 fn option_error(url: &str) -> Option<String> {
     let (_, options) = url.rsplit_once('?').filter(|(_, options)| !options.contains('@'))?;
     let error = ConnectionString::parse(format!("mongodb://localhost/?{options}")).err()?;

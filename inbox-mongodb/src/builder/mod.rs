@@ -1,4 +1,4 @@
-//! [`Builder`].
+//! [`Builder`], which configures a [`MongoInbox`].
 
 mod connect;
 
@@ -27,7 +27,7 @@ impl MongoInbox {
         Self::builder(database).into_store()
     }
 
-    /// Returns a builder, to change the settings.
+    /// Returns a builder for a store with custom settings.
     pub fn builder(database: Database) -> Builder {
         Builder {
             database,
@@ -39,30 +39,36 @@ impl MongoInbox {
 }
 
 impl Builder {
-    /// Sets the name of the collection of records. The default is `inbox_events`, with `inbox_pending` and
-    /// `inbox_checkpoints` beside it. With another name, these two are `NAME_pending` and `NAME_checkpoints`.
+    /// Sets the name of the collection that holds the records.
+    ///
+    /// The default is `inbox_events`, and the other two collections are then `inbox_pending` and `inbox_checkpoints`.
+    /// With a custom name, they are `NAME_pending` and `NAME_checkpoints`.
     pub fn collection(mut self, name: impl Into<String>) -> Self {
         self.collection = name.into();
         self
     }
 
-    /// Sets how long a claim waits for another transaction with the same message, and how long a commit waits for a
-    /// majority. The default is 5 seconds, and the value is kept between a millisecond and an hour.
+    /// Sets how long a claim waits for a concurrent transaction on the same message, and how long a commit waits for
+    /// majority acknowledgment.
     ///
-    /// After that, a claim fails with [`Busy`](inbox_core::ErrorKind::Busy), and a commit with
+    /// The default is 5 seconds. The value is clamped to between 1 millisecond and 1 hour.
+    ///
+    /// On timeout, a claim fails with [`Busy`](inbox_core::ErrorKind::Busy), and a commit with
     /// [`OutcomeUnknown`](inbox_core::ErrorKind::OutcomeUnknown). Both are retryable.
     ///
-    /// A take of pending messages stops looking for more ordering keys after a fifth of this time.
+    /// When dequeuing pending messages, the store stops searching for more ordering keys after a fifth of this timeout.
     pub fn longest_wait(mut self, longest: Duration) -> Self {
         self.longest_wait = longest.clamp(Duration::from_millis(1), Duration::from_secs(3_600));
         self
     }
 
-    /// Tells the store the server's `transactionLifetimeLimitSeconds`, so that a transaction which lasts longer counts as a
-    /// failure of its handler, and not as an outage. This does not change the limit. The minimum is a second.
+    /// Tells the store the value of the server's `transactionLifetimeLimitSeconds` setting.
     ///
-    /// By default, the store asks the server. It cannot with the strict Stable API, or in a sharded cluster without the
-    /// privilege `inprog`, and then assumes 60 seconds.
+    /// A transaction that exceeds this limit counts as a handler failure rather than an outage. This method does not
+    /// change the limit on the server. The minimum is 1 second.
+    ///
+    /// By default, the store queries the server for the limit. That is not possible with the strict Stable API, or in a
+    /// sharded cluster without the `inprog` privilege. In those cases the store assumes 60 seconds.
     pub fn transaction_lifetime(mut self, limit: Duration) -> Self {
         self.transaction_lifetime = Some(limit.max(Duration::from_secs(1)));
         self

@@ -1,4 +1,4 @@
-//! Reads records in the order of their age.
+//! Pages through records from oldest to newest.
 
 use std::collections::HashSet;
 
@@ -12,7 +12,7 @@ use crate::schema::record::{IDS_PER_COMMAND, Id, ids_filter};
 use crate::schema::row::RowMetadata;
 use crate::schema::{BY_AGE, BY_ID};
 
-/// An entry of the index of records by their age.
+/// A record's timestamp and id, as read from the `by_age` index.
 #[derive(Clone, Copy, Deserialize)]
 pub(crate) struct Entry {
     at: DateTime,
@@ -45,7 +45,7 @@ pub(crate) fn page(group: &ConsumerGroup, cutoff: DateTime, after: Option<PurgeC
 }
 
 impl Connection {
-    /// Returns the time of the oldest record that has no pending message.
+    /// Returns the timestamp of the group's oldest record that has no matching document in the pending collection.
     pub(crate) async fn oldest_non_pending(&self, group: &ConsumerGroup) -> Result<Option<DateTime>> {
         const ACTION: &str = "find the oldest record";
         let mut after = None;

@@ -1,7 +1,8 @@
-//! Decides whether a record that a transaction sees makes its message a duplicate.
+//! Decides whether an existing record proves that a message is a duplicate.
 //!
-//! A transaction sees commits that only the primary has. Its own commit would wait for them, but there is none after a
-//! duplicate. So a duplicate needs a record that a majority has, or that this transaction has written.
+//! A transaction can see commits that have not been replicated yet, and that a failover could roll back. Committing
+//! would wait for their replication, but duplicates are acked without a commit. We therefore report a duplicate only if
+//! the record is majority-committed or was written by the current transaction.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -29,14 +30,15 @@ fn records_of(group: &ConsumerGroup, ids: &[MessageId]) -> Vec<Document> {
 }
 
 impl Connection {
-    /// Returns those records of some messages that a majority has.
+    /// Returns the majority-committed records for `ids`.
     pub(crate) async fn durable_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<StoredRecord>> {
         let records = read(&self.records, BY_ID, records_of(group, ids)).await;
         records.during(ACTION)
     }
 
-    /// Returns the ids whose records a primary has committed. During a failover, routers can disagree about the
-    /// primary, so this asks each of them. Returns `None` if a load balancer hides them.
+    /// Returns the ids whose records are committed on any primary, replicated or not. Queries every `mongos` router,
+    /// because routers can disagree about the primary during a failover. Returns `None` if the routers are behind a
+    /// load balancer and cannot be addressed individually.
     async fn committed_anywhere(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Option<HashSet<MessageId>>> {
         let read_on = async |server: SelectionCriteria| {
             let records = self.records.clone_with_type::<StoredRecord>();
@@ -49,7 +51,7 @@ impl Connection {
                 .await?;
             found.map_ok(|record| record.id()).try_collect::<Vec<_>>().await
         };
-        // The driver shows its servers only while it chooses one.
+        // The driver exposes its server list only during server selection, so collect it from a selection predicate.
         let servers = Arc::new(Mutex::new(HashMap::new()));
         let seen = Arc::clone(&servers);
         let any = SelectionCriteria::Predicate(Arc::new(move |server| {
@@ -77,7 +79,8 @@ impl Connection {
 }
 
 impl TxOps<'_, '_> {
-    /// Returns the answers for messages whose records this transaction sees.
+    /// Classifies messages whose records are visible to this transaction. A message is a `Duplicate` if its record is
+    /// majority-committed or was written by this transaction, and `InFlight` otherwise.
     pub(crate) async fn confirm_duplicates(
         &mut self,
         group: &ConsumerGroup,
@@ -93,7 +96,7 @@ impl TxOps<'_, '_> {
         if !unconfirmed.is_empty() {
             claims.extend(unconfirmed.iter().map(|id| (*id, Claim::InFlight(InFlight::new()))));
             for mut own in self.own_records(group, &unconfirmed).await? {
-                // Its own marks mean nothing to a transaction.
+                // The `unfinished` flag warns other transactions of an early commit. Ignore it on our own records.
                 own.unfinished = false;
                 claims.extend([duplicate(own)]);
             }
@@ -112,8 +115,9 @@ impl TxOps<'_, '_> {
             records.retain(|record| record.by == Some(stamp));
             return Ok(records);
         }
-        // A record is the caller's own if nobody else sees it on the same primary. The transaction reads after the
-        // others, which proves that there was no failover in between.
+        // The caller's transaction has no stamp that identifies its writes. Instead, a record is its own if it is
+        // visible inside the transaction but not outside it, on the same primary. We read inside the transaction last:
+        // a failover would have aborted it, so a successful read proves that the primary is unchanged.
         let Some(committed) = self.conn.committed_anywhere(group, ids).await? else {
             return Ok(Vec::new());
         };

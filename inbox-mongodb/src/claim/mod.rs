@@ -1,7 +1,8 @@
 //! Claims messages.
 //!
-//! The unique `_id` decides: if another transaction has written the same one, and this one cannot see that, the server
-//! aborts this one. A plain insert would also abort it for a duplicate.
+//! Claims rely on the unique `_id` index: if a concurrent transaction has written the same `_id`, the server aborts
+//! ours with a write conflict. We avoid a blind insert, because a duplicate key error would also abort the transaction
+//! for an ordinary duplicate.
 
 pub(crate) mod by_age;
 mod duplicates;
@@ -28,7 +29,7 @@ struct Existing {
 }
 
 impl TxOps<'_, '_> {
-    /// Claims distinct messages.
+    /// Claims a batch of messages, whose ids must be distinct.
     pub(crate) async fn claim(&mut self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
         let mut claims = Vec::with_capacity(deliveries.len());
         for chunk in deliveries.chunks(IDS_PER_COMMAND) {
@@ -49,13 +50,13 @@ impl TxOps<'_, '_> {
         Ok(claims)
     }
 
-    /// Claims one message in one round trip. Returns its id if it has a record already, which stays untouched.
+    /// Claims one message in a single round trip. If the record already exists, leaves it unchanged and returns its id.
     async fn upsert(&mut self, group: &ConsumerGroup, delivery: Delivery) -> Result<Vec<MessageId>> {
         let mut new = doc! { "_id": "$_id", "at": "$$NOW", "by": self.stamp().0 };
         if let Some(fingerprint) = delivery.fingerprint() {
             new.insert("fingerprint", binary(fingerprint.as_bytes()));
         }
-        // `$setOnInsert` cannot use the server's time.
+        // Use an update pipeline, because `$setOnInsert` cannot use the server's clock (`$$NOW`).
         let pipeline = vec![doc! { "$replaceWith": { "$cond": ["$at", "$$ROOT", new] } }];
         let filter = record::id_filter(&Key::new(group.clone(), delivery.id()));
         let upsert = self.conn.records.update_one(filter, pipeline).upsert(true);
@@ -63,14 +64,14 @@ impl TxOps<'_, '_> {
         Ok(Vec::from_iter(result.upserted_id.is_none().then_some(delivery.id())))
     }
 
-    /// Claims messages in two round trips, which cost the server much less than an upsert for each. Returns the ids
-    /// that have a record already.
+    /// Claims a batch with one read and one bulk insert, which is much cheaper for the server than an upsert per
+    /// message. Returns the ids that already have a record.
     async fn insert_missing(&mut self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<MessageId>> {
         let records = &self.conn.records;
         let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
         let pipeline = vec![
             doc! { "$match": record::records_filter(group, &ids) },
-            // This makes one document even of none.
+            // `$facet` outputs one document even if nothing matches, so we always get the server's time.
             doc! { "$facet": { "records": [{ "$project": { "_id": 1 } }] } },
             doc! { "$set": { "now": "$$NOW" } },
         ];
@@ -90,7 +91,7 @@ impl TxOps<'_, '_> {
             .collect();
         if !new.is_empty() {
             let records = records.clone_with_type::<StoredRecord>();
-            // A router sends unordered inserts to all shards at once.
+            // With `ordered(false)`, `mongos` sends the inserts to all shards in parallel.
             let insert = records.insert_many(&new).ordered(false);
             insert.session(&mut *self.session).await.during(ACTION)?;
         }

@@ -1,6 +1,6 @@
-//! Tells a batch that does not fit into the server's cache from one that meets another transaction.
+//! Distinguishes a batch that is too large for the server's cache from a batch that conflicts with another transaction.
 //!
-//! The server reports both as a conflict, with the same code.
+//! The server reports both cases as a write conflict, with the same error code.
 
 use inbox_core::{ConsumerGroup, Delivery, Error, ErrorKind, Result};
 
@@ -8,11 +8,12 @@ use crate::connection::Connection;
 use crate::schema::record::IDS_PER_COMMAND;
 use crate::transaction::MongoTx;
 
-/// A batch with fewer bytes, and the ids of one command, fits into the smallest cache.
+/// A batch below this payload size, with at most `IDS_PER_COMMAND` messages, fits even the smallest server cache.
 const LARGE_BATCH_BYTES: usize = 1 << 20;
 
 impl MongoTx {
-    /// Corrects the error of a large batch that has conflicted until its time was up, if no transaction has its messages.
+    /// Improves the `Busy` error of a large batch that kept conflicting until it timed out. If the same messages can be
+    /// claimed in small transactions, nobody else holds them, and the new error blames the server's cache size.
     pub(crate) async fn explain_large_batch(
         &mut self,
         error: Error,
@@ -42,7 +43,7 @@ impl MongoTx {
 }
 
 impl Connection {
-    /// Claims messages in small transactions, and rolls each back.
+    /// Checks that no other transaction holds these messages, by claiming them in small transactions and rolling back.
     async fn try_claims(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
         for chunk in deliveries.chunks(IDS_PER_COMMAND) {
             let mut tx = self.begin_internal().await?;

@@ -1,4 +1,4 @@
-//! Finds out whether the collections and their indexes are suitable.
+//! Verifies that the collections exist and have the required indexes.
 
 use std::fmt::Write;
 use std::time::{Duration, Instant};
@@ -12,8 +12,8 @@ use super::{Connection, PRIMARY};
 use crate::error::{During, NAMESPACE_NOT_FOUND, code_of, convert};
 use crate::schema::{CollectionKind, Topology, version_in};
 
-/// The server creates a missing collection by itself, without an error and without its indexes. So the store looks
-/// again after this time.
+/// How long a successful schema check is cached. We have to recheck periodically, because a write to a dropped
+/// collection silently recreates it without its indexes.
 const VERIFIED_FOR: Duration = Duration::from_secs(10);
 
 const IS_A_VIEW: i32 = 166;
@@ -37,7 +37,7 @@ impl Indexes {
         needed
     }
 
-    /// Fails for what `setup` cannot repair.
+    /// Fails on problems that `setup` cannot repair: an unknown schema version, a collation on `_id`, or a TTL index.
     pub(crate) fn require_repairable(&self) -> Result<()> {
         self.version().map_or(Ok(()), SchemaVersion::require_known)?;
         for index in &self.found {
@@ -77,7 +77,7 @@ impl Indexes {
 }
 
 fn is_same_index(found: &Document, needed: &Document) -> bool {
-    // The numbers in a key can have any type.
+    // Compare only the key's field names, because the sort directions can have any BSON number type.
     let fields = |index: &Document| Some(index.get_document("key").ok()?.keys().cloned().collect::<Vec<_>>());
     let options = ["name", "unique", "partialFilterExpression", "collation", "hidden"];
     fields(found) == fields(needed) && options.iter().all(|option| found.get(option) == needed.get(option))
@@ -106,7 +106,7 @@ impl Connection {
         Ok(Indexes { kind, namespace, found })
     }
 
-    /// Fails unless the server and the collections were suitable a moment ago.
+    /// Verifies the server topology and the indexes, unless that succeeded within the last `VERIFIED_FOR`.
     pub(crate) async fn require_setup(&self) -> Result<()> {
         let verified_at = *self.verified_at.lock();
         match verified_at {
@@ -130,8 +130,8 @@ impl Connection {
         verified
     }
 
-    /// For a `$lookup`, a shard must know where the pending messages are. If it first has to ask in a transaction, it
-    /// aborts that.
+    /// Runs an empty `$lookup` so that the shard caches the routing information of the pending collection. If the shard
+    /// first has to fetch that information inside a transaction, it aborts the transaction.
     async fn prepare_lookups(&self) -> Result<()> {
         let pending = &self.pending;
         let nothing = doc! { "$match": { "_id": 0 } };

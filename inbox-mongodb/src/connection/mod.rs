@@ -23,10 +23,11 @@ use crate::schema::{CollectionKind, DEFAULT_COLLECTION, Index};
 
 pub(crate) const PRIMARY: SelectionCriteria = SelectionCriteria::ReadPreference(ReadPreference::Primary);
 
-/// So that a cursor needs no second round trip. The server still limits the bytes of an answer.
+/// Large enough to return any result in the first batch, which saves a `getMore` round trip. The server still limits
+/// each response's size in bytes.
 const CURSOR_BATCH_SIZE: u32 = 1_000_000;
 
-/// The store's access to its database. Cheap to clone.
+/// The database and collection handles of a store, plus its settings. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Connection {
     pub(crate) database: Database,
@@ -35,7 +36,7 @@ pub(crate) struct Connection {
     pub(crate) checkpoints: Collection<Document>,
     pub(crate) longest_wait: Duration,
     pub(crate) transaction_lifetime: Option<Duration>,
-    /// When the collections were last found suitable.
+    /// When the last schema check succeeded.
     verified_at: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -43,7 +44,7 @@ impl Connection {
     pub(crate) fn new(database: Database, name: &str, longest_wait: Duration, lifetime: Option<Duration>) -> Self {
         let mut majority = WriteConcern::majority();
         majority.w_timeout = Some(longest_wait);
-        // Inside a transaction, its options replace these.
+        // These options apply only outside transactions. A transaction uses its own.
         let options = CollectionOptions::builder()
             .selection_criteria(PRIMARY)
             .read_concern(ReadConcern::majority())
@@ -71,7 +72,7 @@ impl Connection {
     }
 }
 
-/// The public types show this. It omits the client, whose options can contain secrets.
+/// Backs the `Debug` output of the public types. Omits the client, whose options can contain secrets.
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MongoInbox")
@@ -81,14 +82,14 @@ impl fmt::Debug for Connection {
     }
 }
 
-/// Prepares a pipeline. It always names its index, because the server would keep a plan that it has chosen while the
-/// collection was empty.
+/// Builds an aggregation with an index hint. Without the hint, the server would keep using a cached query plan that it
+/// chose while the collection was empty.
 pub(crate) fn aggregate(collection: &Collection<Document>, index: Index, pipeline: Vec<Document>) -> Aggregate<'_> {
     let aggregate = collection.aggregate(pipeline);
     aggregate.hint(index.hint()).batch_size(CURSOR_BATCH_SIZE)
 }
 
-/// Runs a pipeline outside a transaction. Sees only what a majority has.
+/// Runs an aggregation outside any transaction, with the `majority` read concern.
 pub(crate) async fn read<T: DeserializeOwned + Send + Sync + Unpin>(
     collection: &Collection<Document>,
     index: Index,

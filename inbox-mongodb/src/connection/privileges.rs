@@ -10,7 +10,8 @@ use crate::schema::CollectionKind;
 
 const ACTIONS: [&str; 5] = ["find", "insert", "update", "remove", "listIndexes"];
 
-/// The user's privileges, or `None` if only an attempt shows them: nobody is logged in, or the client may not ask.
+/// The current user's privileges. Holds `None` if we cannot list them, because the connection is unauthenticated or the
+/// strict Stable API forbids `connectionStatus`.
 pub(crate) struct Privileges(Option<Vec<Bson>>);
 
 impl Privileges {
@@ -37,7 +38,7 @@ impl Privileges {
     }
 }
 
-/// An empty name in a resource stands for all.
+/// Returns whether a privilege's `resource` covers `namespace`. An empty database or collection name is a wildcard.
 fn covers(resource: &Document, namespace: &Namespace) -> bool {
     let names = |field, name: &str| resource.get_str(field).is_ok_and(|own| own.is_empty() || own == name);
     resource.contains_key("anyResource") || (names("db", &namespace.db) && names("collection", &namespace.coll))

@@ -1,4 +1,4 @@
-//! What the store needs to know about the servers: their topology, their clock and the write concern.
+//! Reads the server's topology and clock, and validates the write concern.
 
 use inbox_core::{Error, ErrorKind, Result};
 use mongodb::bson::oid::ObjectId;
@@ -9,7 +9,7 @@ use super::Connection;
 use crate::error::During;
 use crate::schema::Topology;
 
-/// The answer of a primary or a router to `hello`.
+/// The response of a primary or `mongos` router to the `hello` command.
 pub(crate) struct Hello(Document);
 
 impl Hello {
@@ -32,7 +32,7 @@ impl Hello {
         now.map_err(|_| Error::new(ErrorKind::Store, "the server does not tell its time; is it MongoDB?"))
     }
 
-    /// Identifies one run of one server, and its election.
+    /// Returns the server's process id and election id, which change on a restart and on an election, respectively.
     pub(crate) fn term(&self) -> Vec<String> {
         let version = self.0.get_document("topologyVersion");
         let process = version.and_then(|version| version.get_object_id("processId"));
@@ -52,7 +52,7 @@ impl Connection {
     }
 }
 
-/// Refuses a write concern with which a commit can be lost. Without one, the server's default applies.
+/// Rejects a write concern under which a commit can be lost. `None` is accepted, and means the server's default.
 pub(crate) fn require_majority(concern: Option<&WriteConcern>) -> Result<()> {
     let weak = match concern.map(|concern| (&concern.w, concern.journal)) {
         None | Some((None, None) | (Some(Acknowledgment::Majority), None | Some(true))) => return Ok(()),

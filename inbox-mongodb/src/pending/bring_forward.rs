@@ -1,4 +1,5 @@
-//! Makes postponed messages due. They keep their stage, so their [queues](super::queue) stay as they are.
+//! Makes postponed messages due immediately. Only `available_at` changes, so the [queue invariant](super::queue) is not
+//! affected.
 
 use std::collections::HashMap;
 use std::time::SystemTime;
@@ -14,7 +15,8 @@ use crate::schema::row::{RowMetadata, Stage, stored_error};
 use crate::transaction::TxOps;
 
 impl Connection {
-    /// The search can pass over many other messages, so it runs outside the transaction.
+    /// Makes up to `limit` messages that were postponed for `reason` due now, and returns their previous due times. The
+    /// search runs outside the transaction, because it may scan many unrelated messages.
     pub(crate) async fn make_due(
         &self,
         group: &ConsumerGroup,

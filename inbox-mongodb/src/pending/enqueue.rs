@@ -1,4 +1,4 @@
-//! Claims and parks new messages.
+//! Enqueues new messages by writing both their record and their pending row.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::schema::row::Stage;
 use crate::transaction::TxOps;
 
 impl TxOps<'_, '_> {
-    /// A handler may ignore an error and commit. So no error leaves a record without its message, unless it ends the
-    /// transaction.
+    /// Enqueues a batch of messages. A handler may ignore our error and commit anyway, so an error must either end the
+    /// transaction or leave no record without its pending row.
     pub(crate) async fn enqueue(&mut self, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<Result<Enqueued>>> {
         let Some(&(PendingMessage { group, .. }, _)) = messages.first() else {
             return Ok(Vec::new());
@@ -24,7 +24,7 @@ impl TxOps<'_, '_> {
             return Err(Error::not_enqueued(&Key::new(group.clone(), leased.id())));
         }
 
-        // Nothing waits for a lock, so the order of the ids cannot cause a deadlock.
+        // The ids need no sorting to avoid deadlocks, because MongoDB aborts on a conflict instead of waiting.
         let claims = self.claim(group, &deliveries).await?;
         let new = rows.into_iter().zip(&claims).filter(|(_, claim)| claim.is_new());
         let new: Vec<_> = new.map(|(row, _)| row).collect();

@@ -17,7 +17,7 @@ use crate::schema::row::{Row, RowMetadata, Stage, stored_error};
 use crate::schema::time::{age, from_now, to_micros};
 use crate::transaction::{MongoTx, TxOps};
 
-/// How a lease ends without its message being processed.
+/// What happens to a message whose lease ends without the message being processed.
 #[derive(Clone, Copy)]
 pub(crate) enum LeaseOutcome<'a> {
     Failed { error: &'a str, delay: Duration },
@@ -35,7 +35,8 @@ impl LeaseOutcome<'_> {
             Self::Dead { error } => (Stage::Dead.into(), Bson::Null, Some(error)),
             Self::Blocking { error } => (blocking(), Bson::Null, Some(error)),
         };
-        // A message that the broker still has keeps its state, and must become due again.
+        // A `Leased` row only tracks a lease, while the broker still owns the message. It stays `Leased` and always
+        // gets a due time, so that a redelivery can acquire it again.
         let is_leased = bson!({ "$eq": ["$state", Stage::Leased] });
         let mut fields = revocation();
         fields.extend(doc! {
@@ -52,13 +53,13 @@ impl LeaseOutcome<'_> {
     }
 }
 
-/// Returns the fields that make a lease invalid.
+/// Returns the `$set` fields that revoke a lease: they bump the fencing token and release the ordering key (`holds`).
 pub(super) fn revocation() -> Document {
     doc! { "token": { "$add": ["$token", 1] }, "holds": "$$REMOVE" }
 }
 
 impl TxOps<'_, '_> {
-    /// Returns the stage of each message whose lease is valid.
+    /// Returns, for each lease, the stage of its message, or `None` if the lease is no longer valid.
     async fn valid_stages(&mut self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<Option<Stage>>> {
         let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
         let rows = self.rows(group, &ids).await?;
@@ -89,7 +90,8 @@ impl TxOps<'_, '_> {
             let change = doc! { "$currentDate": { "at": true }, "$set": { "by": self.stamp().0 } };
             let update = self.conn.records.update_many(records_filter(group, ids), change);
             let updated = update.hint(BY_ID.hint()).session(&mut *self.session).await;
-            // Somebody may have deleted a record by hand.
+            // Only a record that we really updated can serve as the sentinel for detecting an early commit. A record
+            // may be missing if someone deleted it manually.
             if updated.during("update the record of a retry")?.matched_count == ids.len() as u64 {
                 self.track_written(group, ids[0]);
             }
@@ -124,12 +126,13 @@ impl TxOps<'_, '_> {
         Ok(())
     }
 
-    /// Returns `None` if the message has a record.
+    /// Tries to lease a message that the broker still owns. Returns `None` if the message already has a record.
     async fn lease(&mut self, key: &Key, duration: Duration) -> Result<Option<Acquired>> {
         let group = key.group();
         let id = key.id();
-        // In this order, because the record can be on another shard. If the last lease is gone, its record is there. If
-        // it goes later, the write below conflicts.
+        // Read the pending row before the record, because they can be on different shards with different snapshots. If
+        // the previous holder has already finished and deleted the row, the second read sees its record. If it finishes
+        // later, our write below conflicts.
         let existing = self.read_existing(group, &[id]).await?;
         if !self.records(group, &[id]).await?.is_empty() {
             return Ok(None);
@@ -168,7 +171,8 @@ fn ids_where(leases: &[Lease], stages: &[Option<Stage>], is_selected: impl Fn(St
 
 impl Connection {
     pub(crate) async fn lease(&self, key: &Key, duration: Duration) -> Result<Acquired> {
-        // The commit waits for a majority even if nothing was written, so a record is durable by then.
+        // Even a read-only transaction waits for a majority when it commits, so any record that it saw is durable by
+        // the time we read it again below.
         let mut tx = self.begin_internal().await?;
         let result = tx.run_once(self, |ops| Box::pin(ops.lease(key, duration))).await;
         let granted = match result {
@@ -187,9 +191,11 @@ impl Connection {
         }
     }
 
-    /// Ends a transaction that has `granted` leases on messages in these states.
+    /// Commits or rolls back a transaction that granted leases. `granted` pairs each lease with the state to restore if
+    /// the lease has to be undone.
     ///
-    /// The primary keeps a commit that no majority confirms. Its leases are given back, so that they cost no attempt.
+    /// If no majority confirms the commit, the primary still keeps it, but the caller gets an error and never runs the
+    /// messages. We release the leases in that case, so that they do not count as attempts.
     pub(super) async fn end_with_leases<T>(
         &self,
         tx: MongoTx,
@@ -199,13 +205,14 @@ impl Connection {
     ) -> Result<T> {
         let result = tx.end(result).await;
         if !granted.is_empty() && matches!(&result, Err(error) if error.kind() == ErrorKind::OutcomeUnknown) {
-            // This commit is probably not confirmed either, but it stays as well.
+            // The undo probably gets no majority either, but the primary keeps it too, so ignore the error.
             let _ = Box::pin(self.transact(|ops| Box::pin(ops.undo_leases(group, granted)))).await;
         }
         result
     }
 
-    /// Returns `None` if another transaction has written one of the messages.
+    /// Renews leases and returns which of them are still valid. Returns `None` on a write conflict with another
+    /// transaction.
     pub(crate) async fn try_renew(
         &self,
         group: &ConsumerGroup,
@@ -228,9 +235,10 @@ impl Connection {
             .await
     }
 
-    /// Deletes messages without a transaction. No handler has them, and no line changes.
+    /// Deletes leased messages that the caller has finished outside the store. This needs no transaction: no handler
+    /// has the rows locked, and removing a leased message does not change any ordering key's backlog.
     pub(crate) async fn finish(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
-        // The messages of one take usually have the same token.
+        // Messages that were dequeued together usually share a token, so grouping by token saves round trips.
         let mut by_token: HashMap<i64, Vec<MessageId>> = HashMap::new();
         for lease in leases {
             by_token.entry(lease.token).or_default().push(lease.id);

@@ -1,7 +1,7 @@
 //! Stores pending messages: retries, dead letters and leases.
 //!
-//! Each change reads its messages, decides, and writes them in one transaction. Outside a transaction, a write would
-//! wait for a handler that has settled its message. Inside, it conflicts at once.
+//! Changes are read-modify-write transactions. A non-transactional write would block while a handler's open transaction
+//! has settled (deleted) the same row. A transactional write fails immediately with a conflict instead.
 
 mod bring_forward;
 mod enqueue;
@@ -25,7 +25,7 @@ pub(crate) const READ: &str = "read pending messages";
 const WRITE: &str = "change pending messages";
 
 impl TxOps<'_, '_> {
-    /// Returns those of some messages that are pending, in any order.
+    /// Returns the metadata of the pending rows that exist for `ids`, in no particular order.
     pub(crate) async fn rows(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<RowMetadata>> {
         let mut rows = Vec::new();
         for ids in ids.chunks(IDS_PER_COMMAND) {
@@ -36,7 +36,8 @@ impl TxOps<'_, '_> {
         Ok(rows)
     }
 
-    /// Sets fields to the values of expressions. A text in them must be in `$literal`.
+    /// Applies a `$set` pipeline stage to the rows with `ids`. The values in `fields` are aggregation expressions, so
+    /// arbitrary strings must be wrapped in `$literal`.
     async fn set(&mut self, group: &ConsumerGroup, ids: &[MessageId], fields: &Document) -> Result<()> {
         for ids in ids.chunks(IDS_PER_COMMAND) {
             let pending = &self.conn.pending;

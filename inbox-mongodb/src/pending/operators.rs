@@ -144,7 +144,8 @@ impl Connection {
         if limit == 0 {
             return Ok(Vec::new());
         }
-        // The next character after the line break ends the range.
+        // Queue names start with the group and `\n`. `\u{b}` is the next character, so this range covers exactly the
+        // group's queues.
         let all = || doc! { "$gte": queue_of(group, ""), "$lt": format!("{group}\u{b}") };
         let queue = key.map_or_else(all, |key| doc! { "$eq": queue_of(group, key) });
         let pipeline = vec![

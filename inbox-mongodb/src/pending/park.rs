@@ -1,4 +1,4 @@
-//! Stores pending messages.
+//! Parks messages, that is, inserts them into the pending collection.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -16,17 +16,18 @@ use crate::schema::row::{Row, RowMetadata, Stage};
 use crate::schema::time::{later, to_micros};
 use crate::transaction::TxOps;
 
-/// What the store has of some messages before it writes them.
+/// The current pending rows of the messages that we are about to write, and the server's time.
 pub(super) struct ExistingRows {
     pub(super) now: DateTime,
     pub(super) rows: HashMap<MessageId, RowMetadata>,
-    /// The time orders transactions that do not see each other. The last position keeps the order if the clock goes
-    /// back.
+    /// The queue position for the next inserted message: the current time in microseconds, or the group's highest
+    /// position plus one if that is greater. The time orders concurrent transactions, and the highest position
+    /// preserves the order if the clock goes backward.
     next_position: i64,
 }
 
 impl ExistingRows {
-    /// Returns the row of a message if its lease lasts.
+    /// Returns the message's row if it has an unexpired lease.
     pub(super) fn held(&self, id: MessageId) -> Option<&RowMetadata> {
         self.rows.get(&id).filter(|row| row.is_held(self.now))
     }
@@ -39,7 +40,7 @@ struct Found {
     last_position: Option<i64>,
 }
 
-/// Converts messages, and fails if one is too large.
+/// Converts messages to rows. Fails if any message is too large for a document.
 pub(super) fn rows_of(messages: &[(&PendingMessage, Duration)]) -> Result<Vec<(Row, Duration)>> {
     let row = |&(message, delay): &(&PendingMessage, Duration)| Ok((Row::new(message)?, delay));
     messages.iter().map(row).collect()
@@ -84,7 +85,7 @@ impl TxOps<'_, '_> {
         })
     }
 
-    /// Stores messages in this order, in place of the rows that they had before.
+    /// Inserts `rows` with consecutive queue positions, replacing any existing rows for the same messages.
     pub(super) async fn insert(
         &mut self,
         group: &ConsumerGroup,

@@ -1,15 +1,18 @@
-//! The queues of ordering keys.
+//! Maintains a FIFO queue of pending messages for each ordering key.
 //!
-//! The messages of a queue that have no lease are its *line*. A take finds a queue through its messages that are
-//! `waiting`, and marks those that follow another one as `behind`, so that nobody reads them again. One rule keeps this
-//! exact:
+//! A queue's *backlog* is its messages that have no lease. Dequeuing finds a queue through its `waiting` messages, and
+//! marks those that are not first in the backlog as `behind`, so that later dequeues do not scan them again. A queue
+//! stays discoverable because of one invariant:
 //!
-//! **The first message in a line is never `behind`.**
+//! **The first message in a backlog is never `behind`.**
 //!
-//! A message joins a line as `waiting`, or behind one of its own batch. Settling touches no line. So the transactions
-//! of handlers and enqueues have nothing to hand over, and never conflict with each other. Whoever marks a message, or
-//! removes one from a line, also writes the first that remains. Two such transactions cannot both commit if one relies
-//! on a message that the other takes away.
+//! A new message enters the backlog as `waiting`, or as `behind` if it follows a message of its own batch. Settling
+//! deletes only leased messages, which are not in the backlog. Handler and enqueue transactions therefore never have to
+//! promote a message, and do not conflict with each other.
+//!
+//! Any transaction that marks a message as `behind`, or removes one from a backlog, also writes the first remaining
+//! message. This prevents write skew: if one transaction relies on a message that another removes, both write that
+//! message, and only one can commit.
 
 use std::collections::HashSet;
 
@@ -23,18 +26,19 @@ use crate::schema::BY_QUEUE;
 use crate::schema::row::{RowMetadata, Stage, queue_of};
 use crate::transaction::TxOps;
 
-/// The name of a queue has up to 2,256 bytes.
+/// The maximum number of queues per command. This bounds the command's size, as a queue name can be 2,256 bytes long.
 const QUEUES_PER_COMMAND: usize = 1_000;
 
-/// The front of a queue.
+/// The first few messages of a queue.
 #[derive(Deserialize)]
 pub(super) struct Front {
     pub(super) queue: String,
-    /// In no order.
+    /// Not sorted.
     pub(super) rows: Vec<RowMetadata>,
 }
 
-/// Returns the fields that make a message the first in its line. The counter makes it a write in any case.
+/// Returns the `$set` fields that promote a message to the head of its backlog, from `behind` to `waiting`.
+/// Incrementing `turns` forces a real write even if the state is unchanged, so that concurrent transactions conflict.
 pub(super) fn promotion() -> Document {
     doc! {
         "state": { "$cond": [{ "$eq": ["$state", Stage::Behind] }, Stage::Waiting, "$state"] },
@@ -43,9 +47,9 @@ pub(super) fn promotion() -> Document {
 }
 
 impl TxOps<'_, '_> {
-    /// Returns the first `depth` messages in some stages of each queue. Leaves out some or all empty queues.
+    /// Returns the first `depth` messages of each queue that are in one of `stages`. Empty queues may be omitted.
     ///
-    /// The server plans a query for each queue, which costs as much as reading 50 messages.
+    /// The server plans a separate query per queue, which costs about as much as reading 50 messages.
     pub(super) async fn fronts(&mut self, queues: &[&str], depth: u32, stages: &[Stage]) -> Result<Vec<Front>> {
         let pending = &self.conn.pending;
         let mut fields = RowMetadata::fields();
@@ -58,7 +62,8 @@ impl TxOps<'_, '_> {
         ];
         let mut fronts = Vec::new();
         for queues in queues.chunks(QUEUES_PER_COMMAND) {
-            // Any one message is replaced by the names of the queues.
+            // `$lookup` needs one input document per queue. To generate them, match any single message, replace it with
+            // the list of queue names, and unwind that list.
             let pipeline = vec![
                 doc! { "$match": { "queue": { "$in": queues }, "state": Stage::any_of(&Stage::QUEUED) } },
                 doc! { "$limit": 1 },
@@ -75,7 +80,7 @@ impl TxOps<'_, '_> {
         Ok(fronts)
     }
 
-    /// Returns all running messages of some queues, in no order.
+    /// Returns all running messages in `queues`, in no particular order.
     pub(super) async fn running(&mut self, queues: &[&str]) -> Result<Vec<RowMetadata>> {
         let mut rows = Vec::new();
         for queues in queues.chunks(QUEUES_PER_COMMAND) {
@@ -96,7 +101,8 @@ impl TxOps<'_, '_> {
         Ok(keys.map(|(key, _)| key.clone()).collect())
     }
 
-    /// Keeps the rule after this transaction has removed messages, given as they were before.
+    /// Promotes the new first message of each backlog that this transaction removed messages from, so that it is not
+    /// left marked as `behind`. `removed` holds the rows as they were before their removal.
     pub(super) async fn promote_next(&mut self, group: &ConsumerGroup, removed: &[&RowMetadata]) -> Result<()> {
         let in_backlog = removed.iter().filter(|row| row.state.is_in_backlog());
         let queues: HashSet<&str> = in_backlog.filter_map(|row| row.queue.as_deref()).collect();

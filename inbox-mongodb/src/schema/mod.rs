@@ -18,8 +18,8 @@ pub(crate) const BY_AGE: Index = Index("by_age");
 pub(crate) const BY_TIME: Index = Index("by_time");
 /// Pending messages by queue, state, position and id.
 pub(crate) const BY_QUEUE: Index = Index("by_queue");
-/// Pending messages by group, state, position and id. The name ends with the schema version, which so needs no
-/// collection or privilege of its own.
+/// Pending messages by group, state, position and id. The index name ends with the schema version, so that storing the
+/// version needs no extra collection or privilege.
 pub(crate) const BY_POSITION: Index = Index("by_position_v3");
 const VERSION_PREFIX: &str = "by_position_v";
 
@@ -39,7 +39,7 @@ pub(crate) enum Topology {
     Cluster,
 }
 
-/// Returns the version that the name of an index states.
+/// Parses the schema version from an index name such as `by_position_v3`.
 pub(crate) fn version_in(name: &str) -> Option<SchemaVersion> {
     name.strip_prefix(VERSION_PREFIX)?.parse().ok().map(SchemaVersion::new)
 }
@@ -57,10 +57,10 @@ impl CollectionKind {
     /// Consumers can work without checkpoints.
     pub(crate) const REQUIRED: [Self; 2] = [Self::Records, Self::Pending];
 
-    /// Returns the indexes as `createIndexes` takes them.
+    /// Returns the collection's index definitions, in the format of the `createIndexes` command.
     ///
-    /// An `_id` is unique only within a shard. But a cluster refuses every shard key with which it cannot keep the
-    /// other unique indexes. So each collection has one there.
+    /// In a sharded cluster, `_id` is unique only within each shard. Every collection therefore has another unique
+    /// index there, which makes MongoDB reject any shard key that would break uniqueness across shards.
     pub(crate) fn indexes(self, topology: Topology) -> Vec<Document> {
         let unique = |key: Document| doc! { "name": "unique_key", "key": key, "unique": true };
         match (self, topology) {
@@ -88,7 +88,7 @@ impl CollectionKind {
         }
     }
 
-    /// Says how the collection may be sharded.
+    /// Returns error message text that explains the collection's sharding restrictions.
     pub(crate) const fn sharding(self) -> &'static str {
         match self {
             Self::Records => {

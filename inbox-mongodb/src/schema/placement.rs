@@ -1,6 +1,7 @@
-//! Puts records on the shard of their effects.
+//! Helpers for keeping a message's record on the same shard as its effects.
 //!
-//! The shard of a record depends on nothing but its id. Otherwise, two deliveries could be claimed on different shards.
+//! A record's shard must depend only on the message id. Otherwise, two deliveries of one message could both be claimed,
+//! on different shards.
 
 use inbox_core::MessageId;
 use mongodb::bson::Bson;
@@ -8,18 +9,20 @@ use uuid::Uuid;
 
 use super::record::Id;
 
-/// Returns an id as records store it in their shard key `_id.id`: a BSON UUID.
+/// Converts a message id to the BSON UUID that records store in their shard key, `_id.id`.
 ///
-/// If your effects have this value in their shard key, the same zones put them on the shard of their record.
+/// If your own documents use this value as their shard key, with the same zone ranges as the records collection, they
+/// end up on the same shard as the message's record.
 pub fn stored_id(id: MessageId) -> Bson {
     Id(id).into()
 }
 
-/// Returns an id for the message `id` of `owner`, such as a tenant, that begins with the same two bytes as `owner`.
+/// Derives a message id from `id` and `owner`, such as a tenant's id. The result starts with the same two bytes as
+/// `owner`.
 ///
-/// Shard the owner's documents by [`stored_id(owner)`](stored_id), in zones whose bounds differ only in these two
-/// bytes. The record of the message is then on the same shard. Every delivery of a message must name the same owner.
-/// The result stays the same in future versions.
+/// Use it to keep a message's record on the same shard as its owner's documents: shard those documents by
+/// [`stored_id(owner)`](stored_id), with zone boundaries that differ only in the first two bytes. Every delivery of a
+/// message must pass the same owner. The result is stable across versions of this crate.
 ///
 /// ```
 /// use inbox_core::MessageId;
@@ -33,6 +36,6 @@ pub fn stored_id(id: MessageId) -> Bson {
 pub fn id_beside(owner: MessageId, id: MessageId) -> MessageId {
     let mut bytes = Uuid::new_v5(&owner.as_uuid(), id.as_bytes()).into_bytes();
     bytes[..2].copy_from_slice(&owner.as_bytes()[..2]);
-    // The version in the seventh byte keeps it from being nil.
+    // The fallback is unreachable: the UUID version bits in the seventh byte ensure that the id is never nil.
     MessageId::from_uuid(Uuid::from_bytes(bytes)).unwrap_or(id)
 }

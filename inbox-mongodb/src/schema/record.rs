@@ -1,14 +1,14 @@
-//! The stored form of records, and of the key that they share with pending messages.
+//! The document format of records, and the `_id` format that they share with pending messages.
 
 use inbox_core::{ConsumerGroup, Fingerprint, Key, MessageId, Processed, Result};
 use mongodb::bson::spec::BinarySubtype;
 use mongodb::bson::{self, Binary, Bson, DateTime, Document, bson, doc};
 use serde::{Deserialize, Serialize};
 
-/// The most ids in one command, which keeps it far below the size of a document.
+/// The maximum number of ids per command. Keeps commands far below the BSON document size limit.
 pub(crate) const IDS_PER_COMMAND: usize = 2_000;
 
-/// A [`MessageId`] as a BSON UUID, which has the same order.
+/// A [`MessageId`] that is stored as a BSON UUID. Both types sort in the same order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "bson::Uuid", into = "bson::Uuid")]
 pub(crate) struct Id(pub(crate) MessageId);
@@ -33,7 +33,8 @@ impl From<Id> for Bson {
     }
 }
 
-/// The `_id` of a record or a pending message. The server compares the fields in this order.
+/// The `_id` of a record or a pending message. Do not reorder the fields: MongoDB compares embedded documents field by
+/// field, in order.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct StoredKey {
     pub(crate) id: Id,
@@ -53,18 +54,18 @@ fn key_of(group: &ConsumerGroup, id: MessageId) -> Bson {
     bson!({ "id": Id(id), "group": group.as_str() })
 }
 
-/// Returns the filter for one message.
+/// Returns a filter that matches one message by `_id`.
 pub(crate) fn id_filter(key: &Key) -> Document {
     doc! { "_id": key_of(key.group(), key.id()) }
 }
 
-/// Returns the filter for some messages.
+/// Returns a filter that matches several messages by `_id`.
 pub(crate) fn ids_filter(group: &ConsumerGroup, ids: &[MessageId]) -> Document {
     let keys: Vec<Bson> = ids.iter().map(|id| key_of(group, *id)).collect();
     doc! { "_id": { "$in": keys } }
 }
 
-/// Like [`ids_filter`], for records. A router needs the shard key in the filter, or it asks every shard.
+/// Like [`ids_filter`], but adds the shard key of the records collection. Without it, `mongos` queries every shard.
 pub(crate) fn records_filter(group: &ConsumerGroup, ids: &[MessageId]) -> Document {
     let mut filter = ids_filter(group, ids);
     let ids: Vec<Bson> = ids.iter().map(|id| Id(*id).into()).collect();
@@ -79,12 +80,12 @@ pub(crate) fn binary(bytes: impl Into<Vec<u8>>) -> Binary {
     }
 }
 
-/// A random number that tells which transaction has written a record.
+/// A random transaction id, stored in a record's `by` field to identify the transaction that wrote the record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Stamp(pub(crate) i64);
 
-/// Draws a new number.
+/// Generates a new random stamp.
 impl Default for Stamp {
     fn default() -> Self {
         let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
@@ -92,7 +93,7 @@ impl Default for Stamp {
     }
 }
 
-/// A record without its answer.
+/// A record document, without the `answer` field that holds the handler's result.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StoredRecord {
     #[serde(rename = "_id")]
@@ -101,7 +102,7 @@ pub(crate) struct StoredRecord {
     pub(crate) by: Option<Stamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fingerprint: Option<Binary>,
-    /// See `transaction::markers`.
+    /// Only ever committed as `true` if a handler committed the transaction itself. See `transaction::markers`.
     #[serde(default, skip_serializing)]
     pub(crate) unfinished: bool,
 }

@@ -1,4 +1,4 @@
-//! The stored form of pending messages.
+//! The document format of pending messages.
 
 use std::time::SystemTime;
 
@@ -13,29 +13,29 @@ use serde::{Deserialize, Serialize};
 use super::record::{Id, StoredKey, binary};
 use super::time::{from_micros, to_micros};
 
-/// A document has at most 16 MiB. The rest is for the error of a later attempt, and for the other fields.
+/// MongoDB limits a document to 16 MiB. We reserve 1 MiB for the other fields, including the error of a later attempt.
 const MAX_MESSAGE_BYTES: usize = 15 << 20;
 const MAX_ERROR_BYTES: usize = 256 << 10;
 
-/// The field `state`. It tells more cases apart than [`PendingState`], so that each is a range of an index.
+/// The stored `state` field. It is finer-grained than [`PendingState`], so that each case is a separate index range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Stage {
     Waiting,
-    /// Waiting for an earlier message with the same key, so that a take need not look at it.
+    /// Waiting behind an earlier message with the same ordering key. The search for due messages skips these rows.
     Behind,
     Running,
     Dead,
-    /// A dead letter that keeps its place in its queue.
+    /// A dead letter that stays in its queue and blocks later messages with the same ordering key.
     Blocking,
     Discarded,
     Leased,
 }
 
 impl Stage {
-    /// The messages of a queue that have no lease.
+    /// The stages of a queue's backlog: messages that are queued but not leased.
     pub(crate) const BACKLOG: [Self; 3] = [Self::Waiting, Self::Behind, Self::Blocking];
-    /// The messages that hold later ones back.
+    /// The stages in which a message blocks later messages with the same ordering key.
     pub(crate) const QUEUED: [Self; 4] = [Self::Waiting, Self::Behind, Self::Blocking, Self::Running];
     pub(crate) const ALL: [Self; 7] = [
         Self::Waiting,
@@ -47,7 +47,7 @@ impl Stage {
         Self::Leased,
     ];
 
-    /// Returns the stage in which a message is parked.
+    /// Returns the stage in which to store `message`.
     fn of(message: &PendingMessage) -> Self {
         match message.state {
             PendingState::Waiting => Self::Waiting,
@@ -69,8 +69,8 @@ impl Stage {
         }
     }
 
-    /// Returns the condition for a state, or for all. A list lets the server merge the ranges of an index in their
-    /// order.
+    /// Returns a filter on the `state` field that matches the stages of `state`, or all stages for `None`. Listing the
+    /// stages explicitly lets the server merge their index ranges in sorted order.
     pub(crate) fn matching(state: Option<PendingState>) -> Bson {
         let is_selected = |stage: &Self| state.is_none_or(|state| state == stage.state());
         Self::any_of(&Self::ALL.into_iter().filter(is_selected).collect::<Vec<_>>())
@@ -99,7 +99,8 @@ impl From<Stage> for Bson {
     }
 }
 
-/// Returns the name of the queue of an ordering key. No group has a line break.
+/// Returns the queue name for an ordering key. The `\n` separator is unambiguous, because group names cannot contain
+/// it.
 pub(crate) fn queue_of(group: &ConsumerGroup, ordering_key: &str) -> String {
     format!("{group}\n{}", stored_ordering_key(ordering_key))
 }
@@ -111,14 +112,15 @@ pub(crate) fn stored_error(error: &str) -> String {
     error.to_owned()
 }
 
-/// A whole pending message. While it is the first of those that a take has leased from a queue, it also has the field
-/// `holds`.
+/// A complete pending message document. The first message leased from a queue also has a `holds` field, not mapped
+/// here, whose unique index allows only one lease holder per ordering key.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Row {
     #[serde(rename = "_id")]
     pub(crate) key: StoredKey,
     pub(crate) state: Stage,
-    /// When it was parked, in microseconds since 1970, but after all messages of the group that its transaction saw.
+    /// The sort position: the time of parking in microseconds since the Unix epoch, raised if necessary to come after
+    /// every message of the group that the parking transaction could see.
     pub(crate) position: i64,
     pub(crate) available_at: Option<DateTime>,
     pub(crate) token: i64,
@@ -130,16 +132,16 @@ pub(crate) struct Row {
     message_id: String,
     subject: String,
     origin: String,
-    /// In microseconds since 1970.
+    /// In microseconds since the Unix epoch.
     published_at: Option<i64>,
     error: String,
-    /// The headers and the payload are missing if a read has left them out.
+    /// `headers` and `payload` are `None` if the query's projection omitted them.
     pub(crate) headers: Option<String>,
     pub(crate) payload: Option<Binary>,
 }
 
 impl Row {
-    /// Converts a message, which has no position and no time yet.
+    /// Converts a message to a row. The caller must still set `position` and `available_at`.
     pub(crate) fn new(pending: &PendingMessage) -> Result<Self> {
         let group = &pending.group;
         let message = &pending.message;
@@ -178,7 +180,7 @@ impl Row {
         self.key.id.0
     }
 
-    /// Makes a dead letter of a message that has a lease.
+    /// Turns a leased message into a dead letter, and revokes its lease.
     pub(crate) fn make_dead_letter(&mut self, error: &str) {
         self.state = Stage::Dead;
         self.available_at = None;
@@ -206,7 +208,7 @@ impl Row {
     }
 }
 
-/// What decides whether a message can be leased or changed.
+/// The fields of a [`Row`] that we need to decide whether a message can be leased or changed.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct RowMetadata {
     #[serde(rename = "_id")]
@@ -217,12 +219,12 @@ pub(crate) struct RowMetadata {
     pub(crate) token: i64,
     pub(crate) attempts: i64,
     pub(crate) queue: Option<String>,
-    /// The size of the payload.
+    /// The payload size in bytes.
     pub(crate) bytes: usize,
 }
 
 impl RowMetadata {
-    /// Returns the pipeline that reads the messages that match `filter`.
+    /// Returns a pipeline that reads the metadata of the rows that match `filter`.
     pub(crate) fn matching(filter: Document) -> Vec<Document> {
         vec![doc! { "$match": filter }, doc! { "$project": Self::fields() }]
     }
@@ -242,7 +244,8 @@ impl RowMetadata {
         rows.into_iter().map(Self::id).collect()
     }
 
-    /// The order in a queue. Transactions that overlap can choose the same position.
+    /// Returns the key that orders messages in a queue. The id breaks ties, because concurrent transactions can assign
+    /// the same position.
     pub(crate) const fn sort_key(&self) -> (i64, MessageId) {
         (self.position, self.id())
     }
@@ -251,7 +254,7 @@ impl RowMetadata {
         self.available_at.is_some_and(|at| at <= now)
     }
 
-    /// Returns whether a lease on this message lasts.
+    /// Returns whether the message has an unexpired lease.
     pub(crate) fn is_held(&self, now: DateTime) -> bool {
         self.state.has_lease() && !self.is_due(now)
     }
@@ -261,7 +264,7 @@ impl RowMetadata {
     }
 }
 
-/// Returns the condition for the messages after a place.
+/// Returns a filter for the messages that sort after the given position and id.
 pub(crate) fn after((position, id): (i64, MessageId)) -> Document {
     let later = [
         doc! { "position": { "$gt": position } },

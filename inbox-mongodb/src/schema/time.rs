@@ -1,4 +1,4 @@
-//! Converts times. MongoDB's dates have whole milliseconds.
+//! Time conversions. BSON dates have millisecond precision.
 
 use std::time::{Duration, SystemTime};
 
@@ -24,7 +24,7 @@ pub(crate) fn age(time: DateTime, now: DateTime) -> Duration {
     age.unwrap_or_default()
 }
 
-/// Returns the expression for the time `delay` from now, by the server's clock.
+/// Returns an aggregation expression for the server's current time plus `delay`.
 pub(crate) fn from_now(delay: Duration) -> Bson {
     bson!({ "$add": ["$$NOW", millis(delay)] })
 }

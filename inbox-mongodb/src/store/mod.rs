@@ -1,4 +1,4 @@
-//! [`MongoInbox`]: the public type, which implements the traits by calling its parts.
+//! [`MongoInbox`], the public store type. Its trait implementations delegate to the other modules.
 
 mod pending;
 mod session;
@@ -20,20 +20,20 @@ use crate::error::{During, ErrorClass, is_out_of_space};
 use crate::schema::record;
 use crate::transaction::MongoTx;
 
-/// The store for MongoDB. Cheap to clone.
+/// An inbox store backed by MongoDB. Cheap to clone.
 ///
-/// It needs a replica set or a sharded cluster, and [`setup`](inbox_core::Upkeep::setup). Whatever the client's
-/// settings are, the store reads from primaries, and its commits wait for a majority.
+/// The store requires a replica set or a sharded cluster, and a call to [`setup`](inbox_core::Upkeep::setup).
+/// Regardless of the client's settings, it reads from the primary and commits with the `majority` write concern.
 ///
-/// [`Inbox::try_claim`](inbox_core::Inbox::try_claim) and [`Inbox::enqueue`](inbox_core::Inbox::enqueue) also take a
-/// `mongodb::ClientSession` of the store's client. They refuse one without a running transaction, and a client whose
-/// write concern is weaker than `majority`. The driver hides the write concern of a transaction, so do not set a weaker
-/// one there.
+/// [`Inbox::try_claim`](inbox_core::Inbox::try_claim) and [`Inbox::enqueue`](inbox_core::Inbox::enqueue) also accept a
+/// `mongodb::ClientSession` from the store's client. They reject a session that has no open transaction, or whose
+/// client has a write concern weaker than `majority`. Do not set a weaker write concern on the transaction itself: the
+/// driver does not expose that setting, so the store cannot check it.
 #[derive(Clone)]
 pub struct MongoInbox(pub(crate) Connection);
 
 impl MongoInbox {
-    /// Returns the database. What you write through it is not a part of any transaction.
+    /// Returns the database handle. Writes through it are not part of any transaction.
     pub fn database(&self) -> &Database {
         &self.0.database
     }

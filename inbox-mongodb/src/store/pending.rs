@@ -60,7 +60,9 @@ with_single_forms!(
             }
             let mut renewed = Vec::with_capacity(leases.len());
             for lease in leases {
-                // Only a valid lease is written. So after a conflict, an open transaction has settled its message.
+                // The batch had a write conflict, so renew each lease separately. We only write rows whose lease is
+                // valid, so a conflict (`None`) means that an open transaction has settled the message, which keeps the
+                // lease valid.
                 let result = self.0.try_renew(group, slice::from_ref(lease), duration).await?;
                 renewed.push(result.is_none_or(|valid| valid == [true]));
             }
@@ -146,7 +148,7 @@ with_single_forms!(
 );
 
 impl MongoInbox {
-    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    /// Releases leases without counting them as attempts. If `reason` is `None`, each message keeps its previous error.
     async fn give_back(
         &self,
         group: &ConsumerGroup,

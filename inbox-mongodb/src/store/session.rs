@@ -1,4 +1,4 @@
-//! Claims and enqueues in a transaction that the caller has begun.
+//! Claims and enqueues messages in a transaction that the application started on its own `ClientSession`.
 
 use std::time::Duration;
 
@@ -28,11 +28,12 @@ impl ClaimIn<ClientSession> for MongoInbox {
     }
 }
 
-/// After an error of the driver, the server has aborted the transaction, so a commit fails.
+/// If a call fails with a driver error, the transaction is aborted on the server, so a later commit fails.
 ///
-/// After a call that is cancelled, or if the server does not confirm that abort, it refuses all commands of the session.
-/// Start a new one. If the cancelled call was the transaction's only operation, the driver may confirm a commit without
-/// asking the server. Nothing is stored then, and the store logs a warning.
+/// If a call is cancelled, or if the server does not confirm the abort, the server rejects all further commands on the
+/// session, and you must start a new session. If the cancelled call was the transaction's only operation, the driver
+/// may report a successful commit without contacting the server. Nothing is stored in that case, and the store logs a
+/// warning.
 #[async_trait]
 impl EnqueueIn<ClientSession> for MongoInbox {
     async fn enqueue_in(

@@ -1,8 +1,8 @@
-//! [`Backoff`], by which a transaction waits for another one. The server never lets it wait, but aborts it.
+//! [`Backoff`] for retrying after a write conflict. MongoDB aborts a conflicting transaction instead of blocking it.
 
 use std::time::Duration;
 
-/// Pauses that double.
+/// Exponential backoff with jitter.
 pub(crate) struct Backoff {
     next: Duration,
     max: Duration,
@@ -13,7 +13,8 @@ impl Backoff {
         Self { next: initial, max }
     }
 
-    /// Waits for a random part of the next pause, which separates transactions that have aborted each other.
+    /// Sleeps for 50% to 100% of the current delay, then doubles the delay up to `max`. The jitter keeps transactions
+    /// that aborted each other from retrying in lockstep.
     pub(crate) async fn wait(&mut self) {
         let random = u32::from(uuid::Uuid::new_v4().as_bytes()[0]);
         tokio::time::sleep(self.next / 2 + self.next * random / 512).await;

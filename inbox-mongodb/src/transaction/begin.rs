@@ -1,4 +1,4 @@
-//! Begins the store's transactions, and joins those of callers.
+//! Begins the store's own transactions, and joins transactions that the application started.
 
 use std::marker::PhantomData;
 
@@ -21,20 +21,21 @@ impl Connection {
             .build()
     }
 
-    /// Begins a transaction without a handler. It reads the latest data of each shard when it first gets there.
+    /// Begins a transaction for the store's own use, which no handler sees. With the `local` read concern, each shard
+    /// takes its snapshot when the transaction first reaches that shard.
     pub(crate) async fn begin_internal(&self) -> Result<MongoTx> {
         self.require_setup().await?;
         MongoTx::begin(self, self.transaction_options()).await
     }
 
-    /// Runs an operation in a transaction of its own, and waits for others that are in its way.
+    /// Runs `operation` in a new transaction and commits. Retries write conflicts for up to `longest_wait`.
     pub(crate) async fn transact<'a, T: Send>(&self, operation: impl Operation<'a, T>) -> Result<T> {
         let mut tx = self.begin_internal().await?;
         let result = tx.run(self, operation).await;
         tx.end(result).await
     }
 
-    /// Like [`transact`](Self::transact), but returns `None` instead of waiting.
+    /// Like [`transact`](Self::transact), but returns `None` on a write conflict instead of retrying.
     pub(crate) async fn try_transact<'a, T: Send>(&self, operation: impl Operation<'a, T>) -> Result<Option<T>> {
         let mut tx = self.begin_internal().await?;
         let result = tx.run_once(self, operation).await;
@@ -44,7 +45,7 @@ impl Connection {
         }
     }
 
-    /// Begins an operation in the caller's transaction.
+    /// Validates the application's session and returns a handle for running store operations in its open transaction.
     pub(crate) async fn ops_in<'t>(&'t self, session: &'t mut ClientSession) -> Result<TxOps<'t, 't>> {
         require_majority(session.client().write_concern())?;
         if is_blocked(session) {

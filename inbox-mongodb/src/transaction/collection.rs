@@ -1,4 +1,4 @@
-//! [`TxCollection`].
+//! [`TxCollection`], a collection handle that is bound to a transaction.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -15,14 +15,14 @@ use serde::de::DeserializeOwned;
 use super::MongoTx;
 use crate::error::{ErrorClass, code_of, convert, to_handler_error};
 
-/// A collection whose operations all run in one [`MongoTx`], so that you cannot forget the session.
+/// A collection whose operations all run in one [`MongoTx`], so that you cannot forget to pass the session.
 ///
-/// The methods are those of `mongodb::Collection`. For other options, use [`MongoTx::session`].
+/// The methods mirror those of `mongodb::Collection`. To set other options, use [`MongoTx::session`].
 ///
 /// # Errors
 ///
-/// All methods return the driver's errors. After an error of the server or the network, the transaction cannot be
-/// committed. Return the error from your handler, and the inbox runs it again if the cause is temporary.
+/// All methods return the driver's errors. After a server or network error, the transaction cannot be committed. Return
+/// the error from your handler, and the inbox retries the handler if the cause is transient.
 ///
 /// # Cancel safety
 ///
@@ -44,7 +44,8 @@ impl<'t, T: Send + Sync> TxCollection<'t, T> {
         Ok((&self.collection, self.tx.session.get()))
     }
 
-    /// Remembers an error that ends the transaction, in case the handler ignores or hides it.
+    /// Ends the operation. Stores a server or network error in the transaction, so that the commit fails even if the
+    /// handler ignores the error.
     fn leave<R>(&mut self, result: Result<R>) -> Result<R> {
         let is_final = |error: &&Error| code_of(error).is_some() || ErrorClass::of(error) == ErrorClass::NoResponse;
         let failure = result.as_ref().err().filter(is_final);
@@ -54,7 +55,7 @@ impl<'t, T: Send + Sync> TxCollection<'t, T> {
         result
     }
 
-    /// Changes the first document that matches `filter`.
+    /// Updates the first document that matches `filter`.
     pub async fn update_one(
         &mut self,
         filter: Document,
@@ -65,7 +66,7 @@ impl<'t, T: Send + Sync> TxCollection<'t, T> {
         self.leave(result)
     }
 
-    /// Changes the first document that matches `filter`, or inserts one.
+    /// Updates the first document that matches `filter`, or inserts one if none matches.
     pub async fn upsert_one(
         &mut self,
         filter: Document,
@@ -80,7 +81,7 @@ impl<'t, T: Send + Sync> TxCollection<'t, T> {
         self.leave(result)
     }
 
-    /// Changes all documents that match `filter`.
+    /// Updates all documents that match `filter`.
     pub async fn update_many(
         &mut self,
         filter: Document,
@@ -169,7 +170,8 @@ impl<T: DeserializeOwned + Send + Sync> TxCollection<'_, T> {
         self.leave(result)
     }
 
-    /// Changes the first document that matches `filter`, and returns it as it was **before**, like the driver.
+    /// Updates the first document that matches `filter`. Like the driver, returns the document as it was **before** the
+    /// update.
     pub async fn find_one_and_update(
         &mut self,
         filter: Document,

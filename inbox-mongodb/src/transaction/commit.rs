@@ -1,4 +1,4 @@
-//! Commits and rolls back, and frees the locks of a transaction that was left open.
+//! Commits and rolls back transactions, and releases the locks of abandoned ones.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use super::{MongoTx, Usage};
 use crate::connection::Connection;
 use crate::error::{During, OUTSIDE_STABLE_API, cause_of, code_of, convert};
 
-/// An abort takes longer if an operation of the session is still running, or if there is no majority.
+/// How long to wait for an abort before killing the session. An abort can hang while the session still has a running
+/// operation, or while the replica set has no majority.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl MongoTx {
@@ -51,14 +52,14 @@ impl MongoTx {
             (Some(failure), _) if matches!(failure.kind(), ErrorKind::Conflict | ErrorKind::Unavailable) => {
                 Err(self.explain(failure).await)
             }
-            // That check finds an aborted transaction after any failed write. The handler's error then says more, unless
-            // the transaction was too old.
+            // `require_intact` found the transaction aborted, which happens after any failed write. The handler's own
+            // error is more informative, so we only report an exceeded transaction lifetime.
             (None, Some(failure)) => self.lifetime_error(&failure).await.map_or(Ok(()), Err),
             _ => Ok(()),
         }
     }
 
-    /// Ends an operation and the transaction: commits if `result` is `Ok`, and otherwise rolls back.
+    /// Ends the current operation, then commits if `result` is `Ok` and rolls back otherwise.
     pub(crate) async fn end<T>(mut self, result: Result<T>) -> Result<T> {
         self.leave(result.as_ref().err().cloned());
         match result {
@@ -72,8 +73,9 @@ impl MongoTx {
 
     async fn abort(&mut self) -> Result<()> {
         self.session.abort().await?;
-        // The driver sends no abort after a cancelled first operation. After an outage, it may send it to another
-        // router.
+        // The abort may not have reached the transaction: the driver sends none if the first operation was cancelled,
+        // and after an outage it may pick a different `mongos`. In those cases we skip `close`, so that dropping the
+        // `Session` kills it on the server.
         let is_unsure = self.markers.sentinel.is_none() || is_blocked(self.session.get());
         let may_be_cancelled = self.is_in_operation || (self.usage == Usage::SessionExposed && is_unsure);
         if !may_be_cancelled && self.failure.as_ref().map(Error::kind) != Some(ErrorKind::Unavailable) {
@@ -82,8 +84,8 @@ impl MongoTx {
         Ok(())
     }
 
-    /// Returns the error of a transaction that cannot continue after `failure`. It is retryable only if another attempt
-    /// can end differently.
+    /// Returns the error to report for a transaction that cannot continue after `failure`. The error is retryable only
+    /// if a retry could succeed.
     pub(crate) async fn explain(&mut self, failure: Error) -> Error {
         match self.lifetime_error(&failure).await {
             Some(error) => error,
@@ -96,7 +98,7 @@ impl MongoTx {
         }
     }
 
-    /// Returns an error if the transaction has failed because of its age.
+    /// Returns an error if `failure` happened because the transaction exceeded the server's lifetime limit.
     async fn lifetime_error(&mut self, failure: &Error) -> Option<Error> {
         let elapsed = self.began.elapsed();
         let limit = self.conn.exceeded_lifetime(failure, elapsed).await?;
@@ -124,13 +126,14 @@ fn unknown_outcome(error: &DriverError) -> Error {
     Error::new(ErrorKind::OutcomeUnknown, message).with_source(cause_of(error))
 }
 
-/// A session whose transaction is aborted in the background, unless it is known to have ended.
+/// A driver session that aborts its transaction in the background when dropped, unless we know that it has ended.
 ///
-/// The driver does that only in some states: not during the first operation, and not during a commit.
+/// The driver's own abort on drop is not enough: it does nothing during the first operation or during a commit.
 pub(crate) struct Session {
-    /// `None` only while this is dropped.
+    /// Only `None` during `drop`.
     driver: Option<ClientSession>,
-    /// The collection of records, for as long as the transaction may have locks.
+    /// The records collection, which `drop` needs for its cleanup. `None` once the transaction is known to hold no
+    /// locks.
     open_on: Option<Collection<Document>>,
 }
 
@@ -155,7 +158,8 @@ impl Session {
             return Ok(());
         }
         match kill(&session.client(), session.id()).await {
-            // The server aborts the transaction when the next one with its session begins.
+            // The strict Stable API has no `killSessions`. The server still aborts the transaction when the session
+            // starts its next one.
             Err(error) if code_of(&error) == Some(OUTSIDE_STABLE_API) => Ok(()),
             killed => killed.during("roll back"),
         }
@@ -175,8 +179,9 @@ impl Drop for Session {
         };
         runtime.spawn(async move {
             let abort = async {
-                // The first operation may still be on its way. After this one, the driver sends an abort, and the
-                // server knows the transaction, so that it refuses to begin it later.
+                // The transaction's first operation may still be in flight. This dummy read makes the driver really
+                // send the abort, and registers the transaction on the server, so that the late operation cannot start
+                // it again.
                 let _ = records.find_one(doc! { "_id": 0 }).session(&mut session).await;
                 let _ = session.abort_transaction().await;
             };
@@ -188,7 +193,8 @@ impl Drop for Session {
     }
 }
 
-/// Stops the session's operation, and aborts its transaction on all shards. Users may do this to their own sessions.
+/// Interrupts the session's running operation and aborts its transaction on all shards. Users need no privilege to kill
+/// their own sessions.
 pub(crate) async fn kill(client: &Client, session: &Document) -> mongodb::error::Result<()> {
     let admin = client.database("admin");
     admin.run_command(doc! { "killSessions": [session] }).await.map(drop)

@@ -1,4 +1,4 @@
-//! Notices that a handler has committed or aborted the session's transaction.
+//! Detects that a handler has committed or aborted the store's transaction through the session.
 
 use inbox_core::{EarlyEnd, Error, ErrorKind, Key, Result};
 use mongodb::bson::{Document, doc};
@@ -12,10 +12,11 @@ use crate::schema::record::{self, Stamp, StoredRecord};
 
 const ACTION: &str = "check that the handler has not ended the transaction";
 
-/// The first record that a transaction has written. While that is open, only it can see its stamp there.
+/// The first record that a transaction wrote, stamped with the transaction's id. While the transaction is open, the
+/// stamp is visible inside it but not outside, so reading the record reveals an early commit or abort.
 pub(crate) struct Sentinel {
     records: Collection<Document>,
-    /// Finds the record if it has the stamp.
+    /// Matches the record only if it has the transaction's stamp.
     filter: Document,
 }
 
@@ -33,9 +34,11 @@ impl Sentinel {
         Ok(found.during(ACTION)?.is_some())
     }
 
-    /// Returns what is stored of a transaction that has ended, if that is certain.
+    /// Returns whether the ended transaction was committed or rolled back, or `None` if it is committed on the primary
+    /// but not yet on a majority.
     async fn outcome(&self) -> Result<Option<EarlyEnd>> {
-        // "Partly", because nobody knows what has become of the handler's later writes.
+        // Both outcomes are "partly", because we cannot tell what happened to writes that the handler made after ending
+        // the transaction.
         if !self.is_committed(ReadConcern::local()).await? {
             return Ok(Some(EarlyEnd::PartlyRolledBack));
         }
@@ -51,7 +54,7 @@ pub(crate) fn ended_by_handler() -> Error {
 }
 
 impl MongoTx {
-    /// Fails if the session no longer has the transaction that the store has begun.
+    /// Fails if the handler has committed or aborted the transaction that the store began.
     pub(crate) async fn require_intact(&mut self) -> Result<()> {
         if self.usage != Usage::SessionExposed
             || (is_in_transaction(self.session.get()).await && self.is_same_transaction().await)
@@ -69,8 +72,8 @@ impl MongoTx {
         })
     }
 
-    /// Returns `false` if the handler has begun another transaction. If that cannot be seen, the transaction has
-    /// failed.
+    /// Returns `false` if the handler ended our transaction and started another one on the same session. If the check
+    /// itself fails, marks the transaction as failed and returns `true`.
     async fn is_same_transaction(&mut self) -> bool {
         let Some(sentinel) = &self.markers.sentinel else {
             return true;
@@ -90,9 +93,10 @@ impl MongoTx {
     }
 }
 
-/// Returns whether the session has a running transaction. If so, nothing is sent.
+/// Returns whether the session has an open transaction. Needs no round trip if it does.
 ///
-/// The driver has no method for this. But in a transaction, every driver must refuse a command with a read concern.
+/// The driver has no API for this. However, every driver must reject a command with a read concern inside a
+/// transaction, so we try such a command and check for that client-side error.
 pub(crate) async fn is_in_transaction(session: &mut ClientSession) -> bool {
     let admin = session.client().database("admin");
     let ping = admin.run_command(doc! { "ping": 1, "readConcern": {} });

@@ -1,7 +1,8 @@
-//! [`CommitGuard`]: keeps the owner of a session from committing after an enqueue that has not finished.
+//! [`CommitGuard`], which prevents the application from committing its own transaction after a partial enqueue.
 //!
-//! The driver must go on believing that the transaction runs. Otherwise, it sends further writes outside any transaction,
-//! and its `and_run2` returns `Ok` without a commit. So only the server may refuse.
+//! We cannot simply call the driver's `abort_transaction`. The driver would then run later writes outside any
+//! transaction, and its `and_run2` would return `Ok` without committing. The driver has to keep treating the
+//! transaction as open, so the rejection must come from the server.
 
 use std::time::Duration;
 
@@ -18,10 +19,12 @@ use crate::connection::Connection;
 use crate::error::{NO_SUCH_TRANSACTION, code_of, is_driver_error};
 use crate::schema::Topology;
 
-/// The server refuses an abort that is the first command of a transaction, and the next may meet a former primary.
+/// An abort can take three attempts: the server rejects it if it is the transaction's first command, and the second
+/// attempt may reach a former primary.
 const ABORT_TRIES: u32 = 3;
 
-/// [Blocks](block) the session when it is dropped, unless the enqueue has finished or the server has confirmed an abort.
+/// Guards an enqueue in the application's session. Dropping the guard [blocks](block) the session, unless the enqueue
+/// finished or the server confirmed that the transaction is aborted.
 pub(crate) struct CommitGuard<'g> {
     pub(crate) session: &'g mut ClientSession,
     conn: &'g Connection,
@@ -39,10 +42,12 @@ impl<'g> CommitGuard<'g> {
         }
     }
 
-    /// Returns the result of the guarded call, and lets the transaction commit unless that may be half done.
+    /// Passes through the result of the guarded call. Aborts the transaction first if the call may have left partial
+    /// writes.
     pub(crate) async fn end<T>(mut self, result: Result<T>) -> Result<T> {
         match result {
-            // The server aborts a transaction at a conflict, but knows nothing of a command that has not reached it.
+            // After a write conflict, the server has already aborted the transaction. After other driver errors it may
+            // not have, for example if the command never reached it.
             Err(error) if is_driver_error(&error) && error.kind() != ErrorKind::Conflict => {
                 Err(Box::pin(self.abort(error)).await)
             }
@@ -53,7 +58,7 @@ impl<'g> CommitGuard<'g> {
         }
     }
 
-    /// Aborts the transaction after an error of the driver, and returns the error for the caller.
+    /// Aborts the transaction after a driver error, and returns the error to report to the caller.
     async fn abort(mut self, error: Error) -> Error {
         if self.abort_on_server().await {
             self.is_armed = false;
@@ -62,25 +67,28 @@ impl<'g> CommitGuard<'g> {
         }
         let message = format!("{error}; the transaction cannot be committed, so run it again in a new session");
         let blocked = Error::new(error.kind(), message);
-        // Without the labels, because the driver would try again in this session.
+        // Keep only the error kind. The `TransientTransactionError` label would make the driver retry on this session,
+        // which is about to be blocked.
         match error.downcast_ref::<Cause>() {
             Some(cause) => blocked.with_source(cause.clone()),
             None => blocked,
         }
     }
 
-    /// Returns whether the server no longer has the transaction. The driver takes this abort for any other command.
+    /// Sends `abortTransaction` as a raw command, so that the driver still considers the transaction open. Returns
+    /// whether the transaction is now gone from the server.
     async fn abort_on_server(&mut self) -> bool {
         let client = self.session.client();
         let admin = client.database("admin");
         for _ in 0..ABORT_TRIES {
-            // A failover cannot undo an abort, so it needs no majority.
+            // `w: 1` is enough, because a failover cannot undo an abort.
             let abort = admin.run_command(doc! { "abortTransaction": 1, "writeConcern": { "w": 1 } });
             let Err(error) = abort.session(&mut *self.session).await else {
                 return true;
             };
             if code_of(&error) == Some(NO_SUCH_TRANSACTION) {
-                // After an error, the driver may choose another router, which does not know the transaction.
+                // In a sharded cluster, `NoSuchTransaction` proves nothing: after an error, the driver may have
+                // switched to a `mongos` that never saw the transaction. Kill the session to be sure.
                 let topology = self.conn.hello().await.and_then(|hello| hello.topology());
                 return matches!(topology, Ok(Topology::ReplicaSet)) || kill(&client, self.session.id()).await.is_ok();
             }
@@ -98,7 +106,8 @@ impl Drop for CommitGuard<'_> {
             return;
         }
         block(self.session, self.conn.longest_wait);
-        // The driver confirms a commit by itself if no operation of the transaction has ended.
+        // This warning may be the only sign of the failure: if none of the transaction's operations completed, the
+        // driver reports a successful commit without contacting the server.
         tracing::warn!(
             group = %self.group,
             "an enqueue was cancelled or has failed, so nothing of its transaction is stored, and the server refuses \
@@ -107,21 +116,23 @@ impl Drop for CommitGuard<'_> {
     }
 }
 
-/// A time that no cluster reaches, without the signature that a server needs to read it.
+/// Returns a cluster time that the server rejects because its signature is empty. The timestamp is the maximum, so that
+/// no real cluster time ever replaces it in the session.
 fn invalid_cluster_time() -> Option<ClusterTime> {
     let end = Timestamp {
         time: u32::MAX,
         increment: u32::MAX,
     };
     let time = doc! { "clusterTime": end, "signature": {} };
-    // The function for this has different names in bson 2 and 3.
+    // Use the deserializer directly, because the helper function has different names in bson 2 and 3.
     ClusterTime::deserialize(bson::Deserializer::new(time.into())).ok()
 }
 
-/// Makes the server refuse every further command of a session, and frees the locks of its transaction.
+/// Makes the server reject all further commands on `session`, and releases its transaction's locks in the background.
 ///
-/// A drop cannot wait for an abort, so a commit could overtake that. But each command carries the session's cluster time,
-/// which is all of a session that changes without an await. The driver never passes it on to the client.
+/// `Drop` cannot await an abort, so the application's commit could arrive first. Instead, we poison the session's
+/// cluster time, which is sent with every command and is the only session state that we can change synchronously. The
+/// driver never copies it to the client, so other sessions are unaffected.
 fn block(session: &mut ClientSession, longest_wait: Duration) {
     if let Some(time) = invalid_cluster_time() {
         session.advance_cluster_time(&time);
@@ -129,7 +140,8 @@ fn block(session: &mut ClientSession, longest_wait: Duration) {
     let client = session.client();
     let id = session.id().clone();
     if let Ok(runtime) = Handle::try_current() {
-        // The server refuses the driver's abort too. A late kill could hit the next user of the session's id.
+        // The server now rejects the driver's abort too, so kill the session. The timeout matters because session ids
+        // are reused, and a late kill could hit the next user of this id.
         runtime.spawn(async move { timeout(longest_wait, kill(&client, &id)).await });
     }
 }

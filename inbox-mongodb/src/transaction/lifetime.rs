@@ -1,4 +1,4 @@
-//! Finds out after what time the server aborts a transaction.
+//! Determines the server's transaction lifetime limit, after which it aborts a transaction.
 
 use std::time::Duration;
 
@@ -12,23 +12,24 @@ use crate::connection::{Connection, PRIMARY};
 use crate::error::ErrorClass;
 use crate::schema::time::age;
 
-/// The default of the server's `transactionLifetimeLimitSeconds`, and its minimum.
+/// The default and minimum values of the server's `transactionLifetimeLimitSeconds` setting.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
 const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
-/// A rollback has five seconds in all.
+/// The lookup can run as part of a rollback, so it must fit within the core's five-second rollback timeout.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Connection {
-    /// Returns the server's limit if a transaction that has failed after the time `elapsed` has exceeded it.
+    /// Returns the server's transaction lifetime limit, if a transaction that failed after `elapsed` exceeded it.
     ///
-    /// The error alone does not tell, because the server gives the same answer after a failover.
+    /// We have to compare durations, because the server returns the same error for an expired transaction as after a
+    /// failover.
     pub(crate) async fn exceeded_lifetime(&self, failure: &Error, elapsed: Duration) -> Option<Duration> {
         if failure.kind() != ErrorKind::Unavailable || elapsed < MIN_LIFETIME {
             return None;
         }
         let mut limit = self.transaction_lifetime;
-        // After other errors, there may be no server to ask.
+        // Query the server only if it reported the abort itself. After other errors, it may be unreachable.
         let is_aborted = |cause: &Cause| ErrorClass::of(&cause.clone().into()) == ErrorClass::Aborted;
         if limit.is_none() && failure.downcast_ref().is_some_and(is_aborted) {
             let lookup = timeout(LOOKUP_TIMEOUT, Box::pin(self.query_lifetime()));
@@ -37,13 +38,14 @@ impl Connection {
         Some(limit.unwrap_or(DEFAULT_LIFETIME)).filter(|limit| elapsed >= *limit)
     }
 
-    /// Few users may read the setting. But in a replica set, each may see when its own transactions expire.
+    /// Infers `transactionLifetimeLimitSeconds` by opening a transaction and reading its expiry time from `$currentOp`.
+    /// Few users may read the setting directly, but in a replica set every user can see their own transactions.
     async fn query_lifetime(&self) -> Option<Duration> {
         let client = self.database.client();
         let mut session = client.start_session().await.ok()?;
         let start = session.start_transaction().with_options(self.transaction_options());
         start.await.ok()?;
-        // Dropping the session aborts the transaction.
+        // This read starts the transaction on the server. Dropping the session aborts it.
         let first = self.pending.find_one(doc! { "_id": 0 });
         first.session(&mut session).await.ok()?;
         let pipeline = [
@@ -58,7 +60,8 @@ impl Connection {
         let mut found = admin.aggregate(pipeline).selection_criteria(PRIMARY).await.ok()?;
         let times = found.try_next().await.ok()??;
         let time = |name| -> Option<DateTime> { times.get_datetime(name).ok().copied() };
-        // The setting is in whole seconds, but the server reads its clock twice.
+        // Round to whole seconds, the unit of the setting. The server reads its clock separately for the two
+        // timestamps, so their difference is not exact.
         let limit = age(time("start")?, time("end")?) + Duration::from_millis(500);
         Some(Duration::from_secs(limit.as_secs()))
     }

@@ -1,10 +1,11 @@
-//! [`EarlyCommitMarkers`]: what a transaction writes only for the case that a handler commits it.
+//! [`EarlyCommitMarkers`]: temporary writes that persist only if a handler commits the store's transaction itself.
 //!
-//! A handler needs the session for that. So the store writes the traces whenever it lends the session, and erases them
-//! just before its own commit. If they are stored, they tell what has happened, even if the process has died.
+//! A handler can only commit through the session. The store therefore writes the markers whenever it hands out the
+//! session, and removes them just before its own commit. A committed marker is evidence of an early commit, even if the
+//! process crashed afterward. There are two kinds:
 //!
-//! - The record of a claimed message is marked as *unfinished*, until the message is parked.
-//! - A message that was taken from the store is kept as a dead letter, because no broker delivers it again.
+//! - The record of a claimed message gets the `unfinished` flag, which stays until the message is parked.
+//! - A message that was dequeued from the store is reinserted as a dead letter, because no broker will redeliver it.
 
 use std::collections::{HashMap, HashSet};
 use std::mem;
@@ -22,15 +23,15 @@ use crate::schema::row::{Row, Stage};
 
 const ACTION: &str = "guard the messages against a handler's commit";
 
-/// The messages that a transaction counts as processed once it is committed.
+/// Tracks the messages that a commit would count as processed, and which of them already have an early-commit marker.
 #[derive(Default)]
 pub(crate) struct EarlyCommitMarkers {
     pub(crate) stamp: Stamp,
     pub(super) sentinel: Option<Sentinel>,
-    /// Their records have no mark yet.
+    /// Claimed messages whose records do not have the `unfinished` flag yet.
     claimed: HashSet<Key>,
     marked: HashSet<Key>,
-    /// Their rows are deleted, and had these tokens.
+    /// Messages whose pending rows this transaction deleted, with the fencing token of each row.
     settled: HashMap<Key, i64>,
     dead_letters: HashSet<Key>,
 }
@@ -66,7 +67,7 @@ impl TxOps<'_, '_> {
             .map_or_else(Stamp::default, |markers| markers.stamp)
     }
 
-    /// Notes that the record of a message now has this transaction's stamp.
+    /// Notes that this transaction has stamped a message's record. The first such record becomes the [`Sentinel`].
     pub(crate) fn track_written(&mut self, group: &ConsumerGroup, id: MessageId) {
         if let Some(EarlyCommitMarkers { stamp, sentinel, .. }) = self.markers {
             sentinel.get_or_insert_with(|| Sentinel::new(&self.conn.records, &Key::new(group.clone(), id), *stamp));
@@ -85,15 +86,17 @@ impl TxOps<'_, '_> {
         }
     }
 
-    /// Returns whether the row of a message is only a trace, because the transaction has settled it.
+    /// Returns whether a message's pending row is only an early-commit marker, written in place of the row that this
+    /// transaction deleted.
     pub(crate) fn is_marker(&self, key: &Key) -> bool {
         matches!(&self.markers, Some(markers) if markers.dead_letters.contains(key))
     }
 
-    /// Notes that messages are pending now, so that they cannot be lost. This ends the mark of whoever has left one.
+    /// Stops tracking messages that this transaction has parked, because their pending rows keep them from being lost.
+    /// Also clears the `unfinished` flag on their records, whichever transaction set it.
     pub(crate) async fn track_parked(&mut self, group: &ConsumerGroup, mut ids: Vec<MessageId>) -> Result<()> {
         if let Some(markers) = &mut self.markers {
-            // Usually the transaction has just written the record, and knows that it has no mark.
+            // Skip the update in the common case: this transaction just wrote the record and has not flagged it.
             ids.retain(|id| {
                 let key = Key::new(group.clone(), *id);
                 markers.dead_letters.remove(&key);
@@ -105,7 +108,8 @@ impl TxOps<'_, '_> {
         Ok(())
     }
 
-    /// Writes the traces that are still missing. After an error, the transaction must not be committed.
+    /// Writes markers for the tracked messages that have none yet. If this fails, the transaction must not be
+    /// committed.
     pub(crate) async fn write_markers(&mut self) -> Result<()> {
         let Some(markers) = &mut self.markers else {
             return Ok(());
@@ -140,7 +144,8 @@ impl TxOps<'_, '_> {
                 filter.insert("state", Stage::Dead);
                 let delete = self.conn.pending.delete_many(filter).hint(BY_ID.hint());
                 let deleted = delete.session(&mut *self.session).await.during(ACTION)?;
-                // Without a witness, only this shows that a handler has aborted and begun again.
+                // A missing marker means that the handler aborted our transaction and started another. If there is no
+                // sentinel record, this is the only way to detect that.
                 if deleted.deleted_count < ids.len() as u64 {
                     return Err(lost_message());
                 }
@@ -164,7 +169,8 @@ impl TxOps<'_, '_> {
         Ok(())
     }
 
-    /// Outside the transaction, the deleted rows still exist, and nobody can change them while it is open.
+    /// Reinserts the rows that this transaction deleted, as dead letters. We read their contents outside the
+    /// transaction, where they still exist and where our uncommitted delete keeps anyone else from changing them.
     async fn restore_as_dead_letters(
         &mut self,
         group: &ConsumerGroup,

@@ -1,4 +1,4 @@
-//! [`MongoTx`].
+//! [`MongoTx`], the store's transaction type.
 
 mod backoff;
 mod begin;
@@ -35,8 +35,8 @@ const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
 /// An open transaction of a [`MongoInbox`](crate::MongoInbox). Dropping it rolls it back in the background.
 ///
-/// By default, the server aborts a transaction after 60 seconds. It also does so after any failed write, so return such
-/// an error from your handler.
+/// By default, the server aborts a transaction after 60 seconds. It also aborts the transaction after any failed write,
+/// so your handler should return write errors rather than ignore them.
 pub struct MongoTx {
     pub(crate) conn: Connection,
     pub(crate) session: Session,
@@ -44,44 +44,48 @@ pub struct MongoTx {
     began: Instant,
     usage: Usage,
     markers: EarlyCommitMarkers,
-    /// The first error after which the transaction must not be committed.
+    /// The first fatal error. Once this is set, the transaction must not be committed.
     pub(crate) failure: Option<Error>,
-    /// Stays set if the future of an operation is dropped.
+    /// Set while an operation runs. It stays set if the operation's future is dropped, which is how we detect
+    /// cancellation.
     is_in_operation: bool,
 }
 
-/// How far a transaction has been used.
+/// How a transaction has been used so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Usage {
-    /// Nobody notices if it begins again.
+    /// No operation has run yet, so the transaction can be restarted transparently.
     Unused,
     Used,
-    /// A handler has had the session, and may have ended the transaction.
+    /// A handler has had access to the session, and may have committed or aborted the transaction.
     SessionExposed,
 }
 
 impl MongoTx {
-    /// Returns a collection of the store's database. All its operations run in this transaction.
+    /// Returns a handle to a collection in the store's database. All operations on the handle run in this transaction.
     pub fn collection<T: Send + Sync>(&mut self, name: &str) -> TxCollection<'_, T> {
         let collection = self.conn.database.collection(name);
         self.with(&collection)
     }
 
-    /// Like [`collection`](Self::collection), for any collection of the store's client, also in another database.
+    /// Like [`collection`](Self::collection), but wraps an existing collection. The collection must come from the
+    /// store's client, and may be in another database.
     pub fn with<T: Send + Sync>(&mut self, collection: &mongodb::Collection<T>) -> TxCollection<'_, T> {
         TxCollection::new(self, collection.clone())
     }
 
-    /// Returns the session, for what [`TxCollection`] cannot do. **Pass it to every operation** with `.session(..)`.
+    /// Returns the driver's session, for operations that [`TxCollection`] does not support. **Pass it to every
+    /// operation** with `.session(..)`.
     ///
-    /// Do not commit or abort its transaction. The message then fails with [`ErrorKind::TransactionEnded`], and may have
-    /// effects. A commit is noticed even after a crash, because the first call marks the transaction's messages as
-    /// unfinished until the store commits. All this takes three or four more round trips per transaction.
+    /// Do not commit or abort the session's transaction. If you do, the message fails with
+    /// [`ErrorKind::TransactionEnded`], and some of its effects may be stored. The store detects a commit even after a
+    /// crash, because the first call to this method flags the transaction's messages as unfinished until the store
+    /// commits. These checks add three or four round trips per transaction.
     ///
     /// # Errors
     ///
-    /// Fails if the transaction has failed or ended. Return the error from your handler, and the inbox runs it again if
-    /// the cause is temporary.
+    /// Fails if the transaction has already failed or ended. Return the error from your handler, and the inbox retries
+    /// the handler if the cause is transient.
     ///
     /// # Cancel safety
     ///
@@ -93,7 +97,7 @@ impl MongoTx {
         Ok(self.session.get())
     }
 
-    /// Sends nothing: the first operation begins the transaction on the server.
+    /// Begins a transaction on the client only. The server starts it when the first operation arrives.
     pub(crate) async fn begin(conn: &Connection, options: TransactionOptions) -> Result<Self> {
         let session = conn.database.client().start_session().await;
         let mut tx = Self {
@@ -116,7 +120,8 @@ impl MongoTx {
         started.during("begin a transaction")
     }
 
-    /// Notes that an operation begins. Fails if it would run outside the transaction.
+    /// Marks the start of an operation. Fails if the handler has ended the transaction, because the operation would
+    /// then run outside any transaction.
     pub(crate) async fn enter(&mut self) -> Result<()> {
         self.note_cancellation();
         if self.usage == Usage::Unused {
@@ -130,13 +135,14 @@ impl MongoTx {
         Ok(())
     }
 
-    /// Notes that an operation has ended, and the error with which it has ended the transaction.
+    /// Marks the end of an operation. Pass `failure` if the operation failed in a way that rules out a commit.
     pub(crate) fn leave(&mut self, failure: Option<Error>) {
         self.is_in_operation = false;
         self.failure = self.failure.take().or(failure);
     }
 
-    /// A cancelled operation may be half done, such as an enqueue that has written only the record.
+    /// Marks the transaction as failed if an earlier operation was cancelled. That operation may be half done: for
+    /// example, an enqueue may have written the record but not the pending row.
     pub(crate) fn note_cancellation(&mut self) {
         if self.is_in_operation || (self.usage == Usage::SessionExposed && is_blocked(self.session.get())) {
             let message = "an operation was cancelled, so its transaction cannot be committed; run it again";
@@ -144,10 +150,10 @@ impl MongoTx {
         }
     }
 
-    /// Runs an operation of the store.
+    /// Runs a store operation in this transaction.
     ///
-    /// The server never lets a transaction wait for another one, but aborts it. So the first operation waits by
-    /// beginning again.
+    /// On a write conflict, MongoDB aborts the transaction instead of blocking. If this is the transaction's first
+    /// operation, no earlier work is lost, so we restart the transaction with backoff for up to `longest_wait`.
     pub(crate) async fn run<'a, T>(&mut self, conn: &Connection, operation: impl Operation<'a, T>) -> Result<T> {
         let is_first = self.usage == Usage::Unused;
         let deadline = Instant::now() + conn.longest_wait;
@@ -175,7 +181,7 @@ impl MongoTx {
         result
     }
 
-    /// Runs an operation without which the transaction must not be committed.
+    /// Runs an operation that must succeed: any error marks the transaction as failed, so that it cannot be committed.
     pub(crate) async fn run_required<'a>(&mut self, operation: impl Operation<'a, ()>) -> Result<()> {
         let conn = self.conn.clone();
         let result = operation(&mut self.ops(&conn).await?).await;
@@ -183,7 +189,8 @@ impl MongoTx {
         result
     }
 
-    /// Begins an operation of the store. [`leave`](Self::leave) or [`end`](Self::end) must follow.
+    /// Starts a store operation and returns the handle to run it with. The caller must call [`leave`](Self::leave) or
+    /// [`end`](Self::end) afterward.
     pub(crate) async fn ops<'t, 'a: 't>(&'t mut self, conn: &'t Connection) -> Result<TxOps<'t, 'a>> {
         self.note_cancellation();
         if let Some(failure) = self.failure.clone() {

@@ -1,4 +1,4 @@
-//! [`TxOps`], the store's operations in an open transaction.
+//! [`TxOps`], the handle through which the store reads and writes in an open transaction.
 
 use std::marker::PhantomData;
 
@@ -13,17 +13,18 @@ use super::markers::EarlyCommitMarkers;
 use crate::connection::{Connection, aggregate};
 use crate::schema::Index;
 
-/// An open transaction, for the time `'t` of one operation. The operation may borrow what lives for `'a`.
+/// An open transaction, borrowed for one store operation. `'t` is the duration of the operation, and `'a` is the
+/// lifetime of the data that the operation captures.
 pub(crate) struct TxOps<'t, 'a> {
     pub(crate) conn: &'t Connection,
     pub(crate) session: &'t mut ClientSession,
-    /// `None` in the caller's transaction. Its commit is never too early, and the driver does not tell it from the
-    /// session's next one.
+    /// `None` in a transaction that the application started. The application owns that commit, so it is never early. We
+    /// could not track state there anyway, because the driver cannot distinguish successive transactions on a session.
     pub(crate) markers: Option<&'t mut EarlyCommitMarkers>,
     pub(crate) borrows: PhantomData<&'t &'a ()>,
 }
 
-/// An operation that can run again in a new transaction.
+/// A store operation. It is `Fn` so that it can be retried in a new transaction after a write conflict.
 pub(crate) trait Operation<'a, T>:
     for<'t> Fn(&'t mut TxOps<'t, 'a>) -> BoxFuture<'t, Result<T>> + Send + Sync
 {

@@ -39,7 +39,8 @@ impl MongoInbox {
         self.0.indexes(kind).await?.require_suitable(topology)
     }
 
-    /// Finds what indexes do not show, such as a validator or a capped collection.
+    /// Writes a test message and rolls it back. This catches problems that the index check misses, such as a schema
+    /// validator or a capped collection.
     async fn try_collections(&self) -> Result<()> {
         let mut tx = self.0.begin_internal().await?;
         let written = write_test_message(self, &mut tx).await;
@@ -90,7 +91,8 @@ impl MongoInbox {
         health.note("transactions that you begin yourself commit with the write concern `majority`");
     }
 
-    /// Returns `None` if the user may not read the setting, or if a router does not know it.
+    /// Reads a server setting through an admin command. Returns `None` if the user may not read the setting, or if
+    /// `mongos` does not know it.
     async fn setting(&self, command: Document, section: &str, name: &str) -> Option<Bson> {
         let response = self.database().client().database("admin").run_command(command).await;
         response.ok()?.get_document(section).ok()?.get(name).cloned()

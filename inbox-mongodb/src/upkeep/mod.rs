@@ -21,7 +21,8 @@ use crate::schema::{BY_AGE, BY_POSITION, CollectionKind};
 use crate::store::MongoInbox;
 
 const COUNT: &str = "count the records";
-/// The server reads this many entries of an index in less than a second.
+/// The maximum number of records to include in the per-minute counts. The server scans this many index entries in under
+/// a second.
 const MAX_COUNTED: u32 = 200_000;
 
 #[derive(Deserialize)]
@@ -97,7 +98,8 @@ impl Upkeep for MongoInbox {
         self.0.require_setup().await?;
         let mut groups = BTreeSet::new();
         for (collection, index) in [(&self.0.records, BY_AGE), (&self.0.pending, BY_POSITION)] {
-            // Like `distinct`, which the Stable API lacks, this reads one entry of the index for each group.
+            // The Stable API has no `distinct` command. This pipeline is just as cheap: it reads one index entry per
+            // group.
             let pipeline = vec![
                 doc! { "$sort": { "_id.group": 1 } },
                 doc! { "$group": { "_id": "$_id.group" } },
@@ -159,7 +161,7 @@ impl MongoInbox {
         Ok(found.first().map(|record| record.at))
     }
 
-    /// Returns `None` if there are too many records.
+    /// Counts the group's records exactly. Returns `None` if that takes longer than a second.
     async fn count_quickly(&self, group: &ConsumerGroup) -> Result<Option<u64>> {
         let count = self.0.records.count_documents(doc! { "_id.group": group.as_str() });
         match count.hint(BY_AGE.hint()).max_time(Duration::from_secs(1)).await {

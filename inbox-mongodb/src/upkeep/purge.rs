@@ -1,7 +1,8 @@
-//! Deletes records, except those of pending messages.
+//! Deletes records, except those of messages that are still pending.
 //!
-//! A transaction reads the records before the pending messages. So even on two shards, it sees each message that was
-//! parked with one of these records. If a consumer settles one meanwhile, both write its record, and conflict.
+//! A purge transaction reads the records before the pending rows. Even if the two are on different shards, it therefore
+//! sees every row that was committed together with one of those records. If a consumer settles such a message
+//! concurrently, both transactions write the record, and one of them fails with a write conflict.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -23,7 +24,8 @@ use crate::transaction::TxOps;
 
 const ACTION: &str = "delete records";
 
-/// Returns whether a message no longer needs its record.
+/// Returns whether a pending row can be purged: the message was discarded, or its `Leased` row expired, before
+/// `cutoff`.
 fn is_purgeable(row: &RowMetadata, cutoff: DateTime) -> bool {
     matches!(row.state, Stage::Discarded | Stage::Leased) && row.available_at.is_some_and(|at| at < cutoff)
 }
@@ -38,7 +40,8 @@ impl TxOps<'_, '_> {
         Ok(self.delete(key.group(), &ids, is_discarded).await? == 1)
     }
 
-    /// Deletes records together with their pending messages, but only if these `is_deletable`.
+    /// Deletes the records for `ids` together with their pending rows, and returns the number of deleted records. Skips
+    /// messages that have a pending row for which `is_deletable` is false.
     async fn delete(
         &mut self,
         group: &ConsumerGroup,
@@ -74,7 +77,7 @@ impl TxOps<'_, '_> {
     }
 }
 
-/// Returns the result of a step that has looked at a page.
+/// Builds the result of a purge step. A full page means that more records may follow, so the result gets a cursor.
 fn page_result(page: &[Entry], limit: usize, removed: u64) -> Purged {
     match page.get(limit - 1) {
         Some(last) => Purged::new(removed, true).continued_at(last.cursor()),
@@ -95,7 +98,7 @@ impl MongoInbox {
     async fn cutoff(&self, older_than: Duration) -> Result<DateTime> {
         self.0.require_setup().await?;
         let now = self.0.now().await?;
-        // Everything includes the current millisecond.
+        // An age of zero means "purge everything", including records written in the current millisecond.
         Ok(if older_than.is_zero() {
             later(now, Duration::from_millis(1))
         } else {
@@ -119,8 +122,8 @@ impl MongoInbox {
             .0
             .transact(|ops| Box::pin(ops.purge_page(group, cutoff, after, limit)));
         match step.await {
-            // Another purge keeps winning, or a crashed one still has its locks. As in the other stores, locked
-            // records are left to their holder or to the next purge.
+            // The page stayed locked, either by a concurrent purge or by the open transaction of a crashed one. Like
+            // the other stores, we skip locked records and leave them to the lock holder or the next purge.
             Err(error) if error.kind() == ErrorKind::Busy => {
                 tracing::debug!(%group, %error, "passing over old records");
                 let old = read(&self.0.records, BY_AGE, page(group, cutoff, after, limit));

@@ -15,8 +15,8 @@ const CANNOT_CREATE_INDEX: i32 = 67;
 const INDEX_CONFLICTS: [i32; 2] = [85, 86];
 
 impl MongoInbox {
-    /// Returns the commands for `mongosh` that do what [`setup`](inbox_core::Upkeep::setup) does, for a privileged
-    /// user.
+    /// Returns a `mongosh` script that is equivalent to [`setup`](inbox_core::Upkeep::setup), for a privileged user to
+    /// run.
     pub fn setup_script(&self) -> String {
         let quoted = |name: &str| format!("{name:?}");
         let mut script = format!("const inbox = db.getSiblingDB({});\n", quoted(self.database().name()));
@@ -36,7 +36,8 @@ impl MongoInbox {
 
     pub(crate) async fn set_up(&self) -> Result<()> {
         let topology = self.0.hello().await?.topology()?;
-        // The version comes first, so that nothing is added to the data of a newer one.
+        // Start with the pending collection, whose indexes hold the schema version, so that we fail before changing a
+        // database that has a newer schema.
         for kind in [CollectionKind::Pending, CollectionKind::Records] {
             self.create(kind, topology).await?;
         }
@@ -46,7 +47,7 @@ impl MongoInbox {
         }
         self.0.verify().await?;
         match try_rollback(self, &ConsumerGroup::internal()).await {
-            // An administrator may be allowed to create indexes, but not to write.
+            // The user running setup may be allowed to create indexes but not to write documents.
             Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
             tried => tried,
         }

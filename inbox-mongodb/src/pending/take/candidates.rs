@@ -1,4 +1,4 @@
-//! Finds the due messages that are not marked as behind another one.
+//! Finds candidates for dequeuing: due messages that are not marked as `behind` an earlier message with the same key.
 
 use futures_util::future::try_join;
 use inbox_core::{ConsumerGroup, Result};
@@ -28,12 +28,13 @@ impl Candidate {
     }
 }
 
-/// Only a hint where to look, because they are read outside a transaction.
+/// Due messages that we may be able to lease. They are read outside a transaction and can be stale, so they only tell
+/// us which queues to inspect.
 pub(super) struct Candidates {
     pub(super) now: DateTime,
-    /// Those with an expired lease, and then the others, each in the order in which they became due.
+    /// Messages with an expired lease, followed by waiting messages. Each part is sorted by due time.
     pub(super) all: Vec<Candidate>,
-    /// Whether there may be more.
+    /// Whether a query reached its limit, so that more messages may be due.
     pub(super) is_window_full: bool,
 }
 
@@ -43,7 +44,7 @@ struct Earliest {
     available_at: DateTime,
 }
 
-/// Returns the server's time if a message is due, after one look at an index.
+/// Returns the server's time if any message of the group is due. Costs a single index lookup.
 pub(super) async fn now_if_due(conn: &Connection, group: &ConsumerGroup) -> Result<Option<DateTime>> {
     let stages = Stage::any_of(&[Stage::Waiting, Stage::Running]);
     let pipeline = vec![

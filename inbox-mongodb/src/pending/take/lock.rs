@@ -1,11 +1,11 @@
-//! Lets the takes of a group take turns. No guarantee depends on this.
+//! A per-group lock that serializes dequeues. It is only an optimization: correctness does not depend on it.
 //!
-//! The server cannot skip what another transaction has written. So takes that run at once would choose the same messages,
-//! and learn that only after all their work. Instead, each first gets the group's lock: it inserts a document in a
-//! transaction that it never commits. The others conflict with that, and pause without having read any message.
+//! MongoDB has no equivalent of `SKIP LOCKED`, so concurrent dequeues would choose the same messages and only notice
+//! the conflict after doing all the work. Instead, a dequeue first inserts a lock document in a transaction that it
+//! never commits. Other dequeues get a write conflict on that document, and back off before reading any messages.
 //!
-//! The transaction of a crashed process stays open for a minute. So there is one document for each *slot* of time, and a
-//! take has those of the current slot and the next.
+//! A crashed process leaves its transaction open for a minute. To make the lock expire sooner, time is divided into
+//! *slots* with one lock document each, and the holder inserts the documents for the current and the next slot.
 
 use std::future::pending;
 use std::pin::pin;
@@ -25,23 +25,25 @@ use crate::transaction::{Backoff, MongoTx};
 
 const SLOT_MILLIS: i64 = 2_000;
 const SLOT: Duration = Duration::from_millis(SLOT_MILLIS.unsigned_abs());
-/// Longer than the turn of a crashed process lasts.
+/// How long to wait for the lock. Longer than the two slots for which a crashed process can hold it.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
-/// About the time of a small take.
+/// Roughly the duration of a small dequeue.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(40);
-/// While the turn is rarely free, more takes get no more messages, and their tries only cost the server time.
+/// The backoff can grow this long because, under heavy lock contention, retrying sooner does not dequeue more messages
+/// and only adds server load.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
-/// On a slow server, a pause also lasts this many times as long as the try. That leaves the server to the take whose turn it is.
+/// Back off for at least this multiple of the failed attempt's latency, so that a slow server can spend its time on the
+/// lock holder.
 const BACKOFF_LATENCY_FACTOR: u32 = 2;
 
 pub(super) struct TakeLock<'g> {
     group: &'g ConsumerGroup,
     tx: MongoTx,
-    /// The server's time just before the turn, when a message was due.
+    /// The server's time at the check for due messages, just before we acquired the lock.
     pub(super) server_time: DateTime,
-    /// When that time was read.
+    /// The local time at which `server_time` was read.
     read_at: Instant,
-    /// The first slot that it does not have.
+    /// The first time slot that we have not locked yet.
     next_slot: i64,
 }
 
@@ -50,7 +52,8 @@ const fn slot_of(time: DateTime) -> i64 {
 }
 
 impl<'g> TakeLock<'g> {
-    /// Returns `None` if no message is due, or if other takes have been faster all the time.
+    /// Acquires the group's lock, retrying with backoff. Returns `None` if no message is due, or if the lock is still
+    /// contended after `ACQUIRE_TIMEOUT`.
     pub(super) async fn acquire(conn: &Connection, group: &'g ConsumerGroup) -> Result<Option<Self>> {
         let deadline = Instant::now() + ACQUIRE_TIMEOUT;
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
@@ -83,7 +86,7 @@ impl<'g> TakeLock<'g> {
         Ok(None)
     }
 
-    /// Keeps the turn until `take` has ended.
+    /// Runs `take` while periodically renewing the lock, then releases the lock.
     pub(super) async fn run<T>(mut self, take: impl Future<Output = T>) -> T {
         let renew = async {
             loop {
@@ -93,7 +96,7 @@ impl<'g> TakeLock<'g> {
                     .await
                     .is_err()
                 {
-                    // Without its turn, a take only risks a conflict.
+                    // Stop renewing but let the dequeue continue. Without the lock, it only risks a write conflict.
                     return pending().await;
                 }
             }
@@ -105,7 +108,7 @@ impl<'g> TakeLock<'g> {
         taken
     }
 
-    /// Gets the slot of `now` and the next.
+    /// Extends the lock to cover the time slot that contains `now` and the following slot.
     async fn extend(&mut self, now: DateTime) -> Result<()> {
         let slots = self.next_slot..slot_of(now) + 2;
         if slots.is_empty() {
@@ -123,7 +126,7 @@ impl<'g> TakeLock<'g> {
     }
 
     async fn release(self) {
-        // If this fails, the turn ends with its slots.
+        // If the rollback fails, the lock still expires once its time slots have passed.
         let _ = self.tx.roll_back().await;
     }
 }

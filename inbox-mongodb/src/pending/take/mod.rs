@@ -1,11 +1,11 @@
-//! Leases due messages.
+//! Dequeues ("takes") due messages by leasing them.
 //!
-//! A take waits for its *turn*, and then works in rounds. Each finds *candidates* without a transaction, and then
-//! reads the front of their queues, chooses and writes in one. It needs another round if it has met a lock, or if marks let
-//! it look further.
+//! A dequeue acquires the group's lock and then runs in *rounds*. Each round finds *candidates* (due messages) outside
+//! a transaction. Then, in one transaction, it reads the front of their queues, chooses messages and leases them.
+//! Another round follows after a write conflict, or if the round leased nothing but more candidates may exist.
 //!
-//! The caller cancels a take that lasts too long, and the others wait meanwhile. So a take has a *budget* of time, after
-//! which it leases what it has found.
+//! The caller cancels a dequeue that runs too long, and other consumers wait for the lock in the meantime. Each dequeue
+//! therefore has a time *budget*, after which it stops searching and leases what it has found.
 
 mod candidates;
 mod lock;
@@ -23,33 +23,34 @@ use self::lock::TakeLock;
 use self::plan::{Plan, QueueName};
 use crate::connection::Connection;
 
-/// The most messages in one take, and the most candidates that one round marks.
+/// The maximum number of messages per dequeue, and of new candidates that one round marks as `behind`.
 const MAX_MESSAGES: u32 = 1_000;
-/// Most takes find some candidates that they cannot lease.
+/// How many extra candidates to read, because some usually cannot be leased.
 const SPARE_CANDIDATES: u32 = 16;
-/// After this many rounds, a take is content with the queues that it has found.
+/// After this many rounds, stop searching for more ordering keys and lease from those already found.
 const ROUNDS_FOR_MORE_QUEUES: u32 = 4;
-/// After this many conflicts, a take leaves expired leases alone, because a slow transaction may have a whole batch of
-/// them.
+/// After this many write conflicts, stop trying to take over expired leases. A slow handler's transaction may have a
+/// whole batch of those rows locked.
 const CONFLICTS_FOR_EXPIRED: u32 = 4;
 const MAX_CONFLICTS: u32 = 32;
-/// The budget is this part of the store's `longest_wait`. Writing what was read in that time takes a few times as long.
+/// A dequeue's search budget is the store's `longest_wait` divided by this. The rest is headroom, because leasing the
+/// messages takes a few times longer than reading them.
 const BUDGET_DIVISOR: u32 = 5;
 
-/// What one take has learned in its rounds so far.
+/// The state of one dequeue, carried from round to round.
 struct Search {
     take: Take,
-    /// How many candidates to read.
+    /// How many candidates the next round reads.
     window: u32,
-    /// How many of them no earlier round has read.
+    /// How many candidates in `window` are new, that is, not read by an earlier round.
     step: u32,
     began: Instant,
     budget: Duration,
-    /// Whether a round leases only one message, or marks in only one queue.
+    /// Whether we have fallen back to minimal transactions, which lease one message or update one queue per round.
     is_narrow: bool,
     rounds: u32,
     conflicts: u32,
-    /// The queues of the rounds that had a conflict.
+    /// Queues to exclude from later rounds, because a round that wrote to them failed.
     skipped: HashSet<QueueName>,
 }
 
@@ -81,14 +82,16 @@ impl Search {
         self.conflicts < CONFLICTS_FOR_EXPIRED
     }
 
-    /// The server does not say which message is locked. Usually, one transaction has them all. But large messages
-    /// that exceed its cache look the same.
+    /// Counts a write conflict and excludes all queues of the failed round. The server does not say which message is
+    /// locked, but usually one transaction holds them all. The cause can also be messages that are too large for the
+    /// server's cache, which [`narrow`](Self::narrow) handles.
     fn skip(&mut self, queues: Vec<QueueName>) {
         self.conflicts += 1;
         self.skipped.extend(queues);
     }
 
-    /// Returns to the queues that were passed over, for one message at a time. Returns `false` if that is pointless.
+    /// Switches to retrying the skipped queues, one message at a time. Returns `false` if we already did that or if no
+    /// queue was skipped.
     fn narrow(&mut self) -> bool {
         if self.is_narrow || self.skipped.is_empty() {
             return false;
@@ -99,7 +102,8 @@ impl Search {
         true
     }
 
-    /// Makes the next round read past the candidates that this one has left as they were. Only quick rounds grow.
+    /// Enlarges the window so that the next round reads past the `unchanged` candidates, which it will see again. The
+    /// number of new candidates grows only if this round stayed within the time budget.
     fn widen(&mut self, unchanged: u32, took: Duration) {
         self.rounds += 1;
         if took < self.budget {
@@ -140,7 +144,7 @@ async fn rounds(
             Ok(_) if search.narrow() => {}
             Ok(_) => break,
             Err(error) if error.kind() == ErrorKind::Conflict => search.skip(plan.into_names()),
-            // The transaction is too large.
+            // The server rejected the transaction as too large. Skip its queues, and retry them one by one later.
             Err(error) if error.kind() == ErrorKind::InvalidInput && !search.is_narrow => {
                 search.skip(plan.into_names());
             }
@@ -150,7 +154,8 @@ async fn rounds(
     Ok(Vec::new())
 }
 
-/// Leaves its decisions in `plan`, even if it fails.
+/// Plans and leases messages in one transaction. Fills in `plan` even if the write fails, so that the caller knows
+/// which queues to skip.
 async fn round(
     conn: &Connection,
     group: &ConsumerGroup,

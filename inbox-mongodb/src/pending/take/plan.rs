@@ -1,4 +1,4 @@
-//! Chooses the messages that a round leases and marks.
+//! Chooses which messages a dequeue round leases, and which it marks as `behind`.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,10 +10,10 @@ use super::candidates::Candidates;
 use crate::schema::row::{RowMetadata, Stage};
 use crate::transaction::TxOps;
 
-/// How many queues a round reads before it asks whether they are enough. Each further read has as many as all before it.
+/// How many queues a round reads before checking whether it has enough messages. Each further read doubles the total.
 const INITIAL_QUEUE_BATCH: u32 = 32;
 
-/// A message without an ordering key is a queue of its own.
+/// Identifies a queue. A message without an ordering key is treated as a single-message queue.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum QueueName {
     Queue(String),
@@ -40,13 +40,13 @@ impl QueueName {
     }
 }
 
-/// The front of a queue, and what a round does with it.
+/// The first messages of a queue, and how many of them this round leases.
 pub(super) struct Queue {
     pub(super) name: QueueName,
-    /// All running messages and the beginning of the line, in order.
+    /// The queue's running messages and its first unleased messages, in queue order.
     rows: Vec<RowMetadata>,
     candidates: Vec<MessageId>,
-    /// How many of the rows to lease.
+    /// How many of `rows` to lease, counted from the front.
     leases: usize,
 }
 
@@ -55,19 +55,19 @@ impl Queue {
         &self.rows[..self.leases]
     }
 
-    /// Returns the messages whose expired leases become invalid. Writing them conflicts with a transaction that settles
-    /// them.
+    /// Returns the running messages that we do not lease, and whose expired leases we must revoke because we take over
+    /// their queue. The write conflicts with any transaction that is still settling those messages.
     pub(super) fn revoked(&self) -> impl Iterator<Item = &RowMetadata> {
         let rest = self.rows[self.leases..].iter();
         rest.filter(|row| self.leases > 0 && row.state == Stage::Running)
     }
 
-    /// Returns the message that is first in the line afterwards.
+    /// Returns the queue's first unleased message after this round.
     pub(super) fn next(&self) -> Option<&RowMetadata> {
         self.rows[self.leases..].iter().find(|row| row.state.is_in_backlog())
     }
 
-    /// Returns the candidates that may follow the next message.
+    /// Returns the candidates that may come after [`next`](Self::next) in the queue, and so may be marked as `behind`.
     pub(super) fn marks(&self) -> Vec<MessageId> {
         let Some(next) = self.next() else { return Vec::new() };
         let stays = |row: &&RowMetadata| row.state == Stage::Running || row.sort_key() <= next.sort_key();
@@ -80,7 +80,7 @@ impl Queue {
     }
 
     fn is_busy(&self, search: &Search, now: DateTime) -> bool {
-        // A message that was parked as running has no holder, and no token.
+        // Token 0 means that the message was parked in the running state, so nobody holds a lease on it.
         let is_busy = |row: &RowMetadata| {
             (row.is_held(now) && row.token != 0) || (row.state.has_lease() && !search.takes_expired())
         };
@@ -94,9 +94,9 @@ impl Queue {
 
 #[derive(Default)]
 pub(super) struct Plan {
-    /// Only those that the round writes.
+    /// The queues that this round changes.
     pub(super) queues: Vec<Queue>,
-    /// Whether another round can find more.
+    /// Whether more candidates may exist beyond this round's window.
     pub(super) may_have_more: bool,
 }
 
@@ -117,7 +117,8 @@ impl Plan {
             .filter(|queue| queue.can_be_taken(search, now))
             .collect();
         let wanted = take.limit as usize;
-        // The messages of one busy key can fill the window, and must not hold the other keys up.
+        // One hot ordering key can fill the whole candidate window. To avoid starving other keys, lease nothing in this
+        // round and let the next round scan further.
         let scans_further =
             candidates.is_window_full && available.len() < wanted && !fronts.has_enough && search.wants_more_queues();
 
@@ -164,7 +165,7 @@ impl Plan {
     }
 }
 
-/// What is left of the limits of a take.
+/// How many more messages and payload bytes this dequeue may lease.
 struct Capacity {
     messages: u32,
     bytes: usize,
@@ -181,16 +182,16 @@ impl Capacity {
     }
 }
 
-/// The queues that a round may write, the free ones first and in their order.
+/// The queues that a round may change: first those without an active lease, in candidate order, then the busy ones.
 struct Fronts {
     queues: Vec<Queue>,
-    /// How many messages of each may be leased.
+    /// The maximum number of messages to lease per queue.
     depth: u32,
-    /// Whether further queues are not worth reading.
+    /// Whether these queues have enough due messages that we can stop reading more.
     has_enough: bool,
 }
 
-/// Reads the queues of the candidates, until they are enough.
+/// Reads the first messages of the candidates' queues, in growing batches, until there are enough to lease.
 async fn read_fronts(
     ops: &mut TxOps<'_, '_>,
     group: &ConsumerGroup,
@@ -201,12 +202,12 @@ async fn read_fronts(
     let queues = read_running(ops, candidates).await?.into_iter();
     let (mut busy, mut queues): (Vec<Queue>, Vec<Queue>) = queues.partition(|queue| queue.is_busy(search, now));
     let keyed = queues.iter().filter_map(|queue| queue.name.queue()).count();
-    // Enough to fill the take if half of the queues are short.
+    // Read twice each queue's even share of the limit, so that we reach the limit even if half the queues are short.
     let share = (2 * search.take.limit).div_ceil(u32::try_from(keyed.max(1)).unwrap_or(u32::MAX));
-    // Long queues fill it from the first read.
+    // If the queues are long, the first batch of queues alone should be enough to reach the limit.
     let share = share.max(search.take.limit.div_ceil(INITIAL_QUEUE_BATCH));
     let depth = search.take.per_key.min(search.take.limit).min(share).max(1);
-    // Messages without a key are cheap to read.
+    // Messages without an ordering key are cheap to read, so read them in one batch if there are no others.
     let first = if keyed == 0 {
         queues.len()
     } else {
@@ -221,7 +222,8 @@ async fn read_fronts(
         has_enough = has_enough_queues(&queues[..done], depth, search, now);
     }
     queues.truncate(done);
-    // A busy queue is worth marking only if its followers may hide other queues.
+    // We cannot lease from a busy queue. Marking its messages as `behind` only pays off if they may be crowding other
+    // queues out of the candidate window.
     busy.retain(|queue| !has_enough && candidates.is_window_full && queue.candidates.len() > 1);
     read_backlogs(ops, group, &mut busy, 1).await?;
     queues.extend(busy);
@@ -232,7 +234,9 @@ async fn read_fronts(
     })
 }
 
-/// A queue costs the server as much as several messages. So a take is content with some that fill it, or with any if it is late.
+/// Returns whether to stop reading more queues, each of which costs the server as much as several messages. We stop
+/// once `INITIAL_QUEUE_BATCH` or more available queues together reach the message limit. If the time budget is used up,
+/// one available queue is enough.
 fn has_enough_queues(queues: &[Queue], depth: u32, search: &Search, now: DateTime) -> bool {
     let available: Vec<&Queue> = queues.iter().filter(|queue| queue.can_be_taken(search, now)).collect();
     if search.is_over_budget() {
@@ -246,7 +250,7 @@ fn has_enough_queues(queues: &[Queue], depth: u32, search: &Search, now: DateTim
     available.len() >= INITIAL_QUEUE_BATCH as usize && messages >= search.take.limit as usize
 }
 
-/// Returns the queues of the candidates, in their order. Those of ordering keys have their running messages.
+/// Groups the candidates by queue, preserving their order, and loads the running messages of each ordering key.
 async fn read_running(ops: &mut TxOps<'_, '_>, candidates: &Candidates) -> Result<Vec<Queue>> {
     let mut queues: Vec<Queue> = Vec::new();
     let mut indexes = HashMap::new();
@@ -271,7 +275,7 @@ async fn read_running(ops: &mut TxOps<'_, '_>, candidates: &Candidates) -> Resul
     Ok(queues)
 }
 
-/// Adds the first `depth` messages of each line.
+/// Loads the first `depth` unleased messages of each queue into its `rows`.
 async fn read_backlogs(ops: &mut TxOps<'_, '_>, group: &ConsumerGroup, queues: &mut [Queue], depth: u32) -> Result<()> {
     let keyed: Vec<&str> = queues.iter().filter_map(|queue| queue.name.queue()).collect();
     let unkeyed: Vec<MessageId> = queues.iter().filter_map(|queue| queue.name.unkeyed()).collect();

@@ -1,4 +1,4 @@
-//! Writes what a round has chosen, in one command.
+//! Applies a dequeue round's plan with a single `update` command.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::transaction::TxOps;
 
 const ACTION: &str = "take pending messages";
 
-/// Returns the leased messages, each with its previous state.
+/// Applies `plan` and returns the leased messages, each with the state that it had before the lease.
 pub(super) async fn write(
     ops: &mut TxOps<'_, '_>,
     group: &ConsumerGroup,
@@ -57,8 +57,9 @@ fn updates(group: &ConsumerGroup, plan: &Plan, marks: Vec<MessageId>, lease: Dur
     let heads = RowMetadata::ids(queues().filter_map(|queue| queue.leased().first()));
     let followers = RowMetadata::ids(queues().flat_map(|queue| queue.leased().iter().skip(1)));
     let next = RowMetadata::ids(queues().filter_map(Queue::next));
-    // Two takes with different snapshots can choose different messages of one queue. The unique index of `holds` lets
-    // only one of them commit. It also needs the old holder to go first.
+    // Two dequeues with different snapshots can choose different messages from one queue. Each sets `holds` to the
+    // queue name on its first message, and the unique index on `holds` lets only one of them commit. Because of that
+    // index, the updates that clear the previous holder's `holds` must come first.
     let changes = [
         (revoked, revocation()),
         (followers, leasing(lease, "$$REMOVE")),
@@ -83,8 +84,9 @@ fn leasing(lease: Duration, holds: &str) -> Document {
     }
 }
 
-/// Returns the candidates that wait behind the next message of their queue. They may have changed before the transaction, so
-/// it reads them again. That costs less than a conditional update for each queue.
+/// Returns the candidates to mark as `behind`: waiting messages that are not first in their queue's backlog. Candidates
+/// were read before the transaction and may be stale, so we read them again here. That is cheaper than a conditional
+/// update per queue.
 async fn marks(ops: &mut TxOps<'_, '_>, group: &ConsumerGroup, plan: &Plan) -> Result<Vec<MessageId>> {
     let ids: Vec<MessageId> = plan.queues.iter().flat_map(Queue::marks).collect();
     let rows = ops.rows(group, &ids).await?;
@@ -101,7 +103,7 @@ async fn marks(ops: &mut TxOps<'_, '_>, group: &ConsumerGroup, plan: &Plan) -> R
     Ok(marks.map(RowMetadata::id).collect())
 }
 
-/// The driver does not look for failed statements in the answer to a raw command.
+/// Fails if the response contains `writeErrors`, which the driver does not check for raw commands.
 fn require_written(response: &Document) -> Result<()> {
     let errors = response.get_array("writeErrors").ok();
     let Some(error) = errors.and_then(|errors| errors.first()).and_then(Bson::as_document) else {
