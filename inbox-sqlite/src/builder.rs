@@ -16,13 +16,13 @@ use crate::schema::DEFAULT_NAME;
 use crate::transaction::{Hooks, LockYielder, Renewals, Session};
 use crate::{SqliteInbox, SqliteTable, error};
 
-/// The handlers' statements share the cache with those of the store.
+/// The capacity of the prepared statement cache, which the store shares with the handlers.
 const CACHED_STATEMENTS: usize = 64;
 
 impl SqliteInbox {
-    /// Opens a database file, and creates it if it does not exist. For tests, `:memory:` opens a database in memory.
+    /// Opens a database file, creating it if it does not exist. For tests, `:memory:` opens an in-memory database.
     ///
-    /// Pass a path, not a URL: `sqlite:app.db` opens a file with that whole name, and logs a warning.
+    /// Pass a path, not a URL. `sqlite:app.db` opens a file with that literal name, and logs a warning.
     ///
     /// # Errors
     ///
@@ -33,7 +33,7 @@ impl SqliteInbox {
         Self::builder().open(path).await
     }
 
-    /// Returns a builder, which has more options.
+    /// Returns a builder for a store with custom settings.
     pub fn builder() -> Builder {
         Builder {
             table: DEFAULT_NAME.into(),
@@ -74,10 +74,11 @@ impl Builder {
         self
     }
 
-    /// Sets how long to wait for other transactions, in this process or in others. After that, a call fails with
+    /// Sets how long a call waits for other transactions, in this or another process, before it fails with
     /// [`ErrorKind::Busy`]. The default is 5 seconds.
     ///
-    /// A busy store pauses for other connections for at most a quarter of this time, and not at all if it is below 500 ms.
+    /// Under heavy load, the store periodically yields the write lock to other connections. It yields for at most a
+    /// quarter of this timeout, and not at all if the timeout is below 500 ms.
     pub fn busy_timeout(mut self, timeout: Duration) -> Self {
         self.busy_timeout = timeout;
         self
@@ -86,8 +87,8 @@ impl Builder {
     /// Calls `run` on each new connection before the store uses it. Use this to set `PRAGMA foreign_keys`, to add
     /// functions, or to set an encryption key.
     ///
-    /// `ATTACH` fails on the store's connections, because SQLite does not commit several files together. After a crash,
-    /// a message's record could exist without the effects.
+    /// `ATTACH` is disabled on the store's connections, because in WAL mode SQLite does not commit multiple files
+    /// atomically. After a crash, a message's record could exist without its effects.
     pub fn on_connect(mut self, run: impl Fn(&Connection) -> rusqlite::Result<()> + Send + Sync + 'static) -> Self {
         self.on_connect = Box::new(run);
         self
@@ -116,7 +117,7 @@ impl Builder {
         .await
     }
 
-    /// Creates the store. Without a `reader`, it reads on the connection for writing.
+    /// Creates the store. If `reader` is `None`, reads use the `writer` connection.
     pub(crate) fn build(
         &self,
         table: SqliteTable,
@@ -161,10 +162,11 @@ impl Builder {
         self.make_durable(connection, &what)
     }
 
-    /// Sets what a commit needs to survive a power failure. `what` completes the message "could not ..".
+    /// Configures the connection so that commits survive a power failure. `what` completes the error message "could not
+    /// ...".
     pub(crate) fn make_durable(&self, connection: Connection, what: &str) -> Result<Connection> {
         let configure = || {
-            // Without `fullfsync`, macOS leaves commits in the disk's cache. Other systems ignore it.
+            // Without `fullfsync`, macOS does not flush the drive's write cache. Other systems ignore the pragma.
             connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON")?;
             let mode = self.set_wal_mode(&connection)?;
             connection.execute_batch("PRAGMA schema_version")?; // the first read creates the write-ahead log
@@ -183,8 +185,8 @@ impl Builder {
         Ok(connection)
     }
 
-    /// Sets WAL mode, and returns the resulting journal mode. Waits for locks itself, because SQLite does not do this
-    /// here.
+    /// Enables WAL mode and returns the resulting journal mode. Retries while the database is locked, because SQLite
+    /// does not apply the busy timeout to this pragma.
     fn set_wal_mode(&self, connection: &Connection) -> rusqlite::Result<String> {
         let start = Instant::now();
         loop {

@@ -1,4 +1,4 @@
-//! Keeps checkpoints in a table beside the records. In the statements, `?1` is the group.
+//! Stores consumer checkpoints in their own table. In all statements here, `?1` is the consumer group.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -8,7 +8,7 @@ use rusqlite::{Connection, Result};
 use crate::connection::{execute, query, query_value};
 use crate::schema::{MILLISECOND, NOW, Names, is_not_pending};
 
-/// A [`CheckpointSwap`](inbox_core::CheckpointSwap) that can move to another thread.
+/// An owned copy of [`CheckpointSwap`](inbox_core::CheckpointSwap), which can be sent to a blocking thread.
 pub(crate) struct Swap {
     pub(crate) group: ConsumerGroup,
     pub(crate) name: String,
@@ -36,14 +36,14 @@ fn write_sql(Names { checkpoints, .. }: &Names) -> String {
     )
 }
 
-/// Returns whether the table exists, and has the right columns and key.
+/// Returns whether the checkpoints table exists and has the expected columns and primary key.
 pub(crate) fn has_table(connection: &Connection, names: &Names) -> bool {
     connection.prepare(&write_sql(names)).is_ok()
 }
 
 pub(crate) fn read(connection: &Connection, names: &Names, group: &str, prefix: &str) -> Result<CheckpointRows> {
     let table = &names.checkpoints;
-    // `~` comes after all characters of names.
+    // `~` sorts after every character used in checkpoint names, so this range is a prefix match.
     let sql = format!("SELECT name, value FROM {table} WHERE consumer_group = ?1 AND name >= ?2 AND name < ?2 || '~'");
     let rows: Vec<(String, String)> = query(connection, &sql, (group, prefix), |row| row.try_into())?;
     let now = query_value(connection, &format!("SELECT {NOW}"), [])?;
@@ -51,7 +51,8 @@ pub(crate) fn read(connection: &Connection, names: &Names, group: &str, prefix: 
     Ok(CheckpointRows::new(rows, now, timeline(connection)?))
 }
 
-/// `tx` has the write lock, so the row cannot change after the comparison.
+/// Performs a compare-and-swap on a checkpoint row. `tx` holds the write lock, so the row cannot change between the
+/// comparison and the write.
 pub(crate) fn swap(tx: &Connection, names: &Names, swap: &Swap) -> Result<bool> {
     let group = swap.group.as_str();
     let from_row = format!("FROM {} WHERE consumer_group = ?1 AND name = ?2", names.checkpoints);
@@ -67,7 +68,7 @@ pub(crate) fn swap(tx: &Connection, names: &Names, swap: &Swap) -> Result<bool> 
     Ok(true)
 }
 
-/// Changes the time of a record, if it is still `from`.
+/// Sets a record's `processed_at` to `to`, if it still equals `from`.
 pub(crate) fn redate(tx: &Connection, names: &Names, key: &Key, from: SystemTime, to: SystemTime) -> Result<bool> {
     let table = &names.table;
     let sql = format!(
@@ -84,8 +85,8 @@ pub(crate) fn has_processed_messages(connection: &Connection, names: &Names, gro
     query_value(connection, &sql, [group.as_str()])
 }
 
-/// An open database loses commits only if a backup or a dump is restored into it. Both change SQLite's own counter of
-/// schema changes.
+/// Returns a value that changes whenever the database may have lost commits. An open database only loses commits when a
+/// backup or dump is restored into it, and both change `PRAGMA schema_version`.
 fn timeline(connection: &Connection) -> Result<String> {
     query_value(connection, "PRAGMA schema_version", []).map(|changes: i64| changes.to_string())
 }

@@ -7,7 +7,7 @@ use crate::connection::{execute, query};
 use crate::error;
 use crate::schema::{MILLISECOND, Names};
 
-/// The statements for records.
+/// The SQL statements for the records table.
 pub(crate) struct Claims {
     pub(crate) insert: String,
     pub(crate) find: String,
@@ -18,7 +18,7 @@ pub(crate) struct Claims {
 impl Claims {
     pub(crate) fn new(Names { table, .. }: &Names) -> Self {
         Self {
-            // With the conflict target, a violation of another constraint is an error and not a duplicate.
+            // The explicit conflict target makes a violation of any other constraint an error, not a false duplicate.
             insert: format!(
                 "INSERT INTO {table} (event_id, consumer_group, fingerprint) VALUES (?1, ?2, ?3)
                  ON CONFLICT (event_id, consumer_group) DO NOTHING"

@@ -1,4 +1,4 @@
-//! Items that only exist so that older programs still compile.
+//! Deprecated items, kept so that existing applications still compile.
 
 #![allow(deprecated, reason = "these items call each other")]
 

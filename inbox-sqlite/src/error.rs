@@ -7,20 +7,21 @@ use rusqlite::{Connection, ErrorCode, ffi};
 
 /// Returns the kind of a driver error.
 pub(crate) fn kind_of(error: &rusqlite::Error) -> ErrorKind {
-    // The other variants mean that a statement does not fit the table.
+    // An error without a SQLite result code means that a statement does not match the table's schema.
     error
         .sqlite_error()
         .map_or(ErrorKind::Schema, |failure| kind_of_failure(*failure))
 }
 
-/// Returns the kind of one of the causes of a handler's error. If the handler wraps the driver's error transparently,
-/// only the source of that error is among them.
+/// Classifies one error from the source chain of a handler's error. Also accepts the underlying `ffi::Error`, because
+/// with `#[error(transparent)]` the chain contains only that, not the `rusqlite::Error`.
 pub(crate) fn kind_of_cause(cause: &(dyn StdError + 'static)) -> Option<ErrorKind> {
     let of_source = || cause.downcast_ref().copied().map(kind_of_failure);
     cause.downcast_ref().map(kind_of).or_else(of_source)
 }
 
-/// The driver's error has this one as its source.
+/// Returns whether `cause` is `SQLITE_FULL`. Checking for `ffi::Error` is enough, because it is the source of a
+/// `rusqlite::Error` and so appears in the same chain.
 pub(crate) fn is_out_of_space(cause: &(dyn StdError + 'static)) -> bool {
     let failure = cause.downcast_ref::<ffi::Error>();
     failure.is_some_and(|failure| failure.code == ErrorCode::DiskFull)
@@ -42,7 +43,7 @@ const fn kind_of_failure(failure: ffi::Error) -> ErrorKind {
     }
 }
 
-/// Converts the error of one of the store's statements. `what` completes the message "could not ..".
+/// Converts the error of one of the store's statements. `what` completes the error message "could not ...".
 pub(crate) fn of_statement(what: &str, error: rusqlite::Error) -> Error {
     let kind = match error.sqlite_error_code() {
         Some(ErrorCode::TooBig) => ErrorKind::InvalidInput,
@@ -65,12 +66,13 @@ pub(crate) fn of_statement(what: &str, error: rusqlite::Error) -> Error {
     Error::new(kind, format!("could not {what}: {error}{remedy}")).with_source(error)
 }
 
-/// Returns [`of_statement`] as an argument for `map_err`.
+/// Returns a closure that calls [`of_statement`], for use with `map_err`.
 pub(crate) fn could_not(what: &str) -> impl FnOnce(rusqlite::Error) -> Error {
     move |error| of_statement(what, error)
 }
 
-/// Converts the error of a statement that writes or reads an answer. The table may have no column for answers.
+/// Converts the error of a statement that reads or writes a stored answer (a handler's saved result). Older tables may
+/// lack the `answer` column, so a schema error explains how to add it.
 pub(crate) fn of_answer(error: rusqlite::Error, table: &str) -> Error {
     if kind_of(&error) != ErrorKind::Schema {
         return of_statement("store or read an answer", error);
@@ -84,12 +86,14 @@ pub(crate) fn of_answer(error: rusqlite::Error, table: &str) -> Error {
 /// Converts the error of a `COMMIT`.
 pub(crate) fn of_commit(error: rusqlite::Error) -> Error {
     let (kind, message) = match error.sqlite_error_code() {
-        // SQLite only checks deferred foreign keys at the commit, and the inbox's tables have none.
+        // The only constraints that SQLite checks at commit time are deferred foreign keys. The inbox's tables have
+        // none, so the handler caused this violation.
         Some(ErrorCode::ConstraintViolation) => (
             ErrorKind::Handler,
             format!("the handler's changes violate a deferred foreign key: {error}; nothing was stored"),
         ),
-        // These happen before the commit is in the log. Others, such as an interruption, can also happen after that.
+        // These errors occur before the commit reaches the WAL, so nothing was stored. Others, such as an interrupt,
+        // can also occur afterward, which leaves the outcome unknown.
         Some(ErrorCode::DatabaseBusy | ErrorCode::DiskFull | ErrorCode::ReadOnly) => {
             return of_statement("commit", error);
         }
@@ -104,7 +108,8 @@ pub(crate) fn of_commit(error: rusqlite::Error) -> Error {
     Error::new(kind, message).with_source(error)
 }
 
-/// Fails if no transaction is open. Otherwise, a statement would be committed by itself, before the handler's changes.
+/// Fails if no transaction is open. In autocommit mode, our statement would commit separately from the handler's
+/// changes.
 pub(crate) fn ensure_open(tx: &Connection) -> Result<()> {
     if tx.is_autocommit() { Err(ended()) } else { Ok(()) }
 }
@@ -119,7 +124,8 @@ fn ended() -> Error {
     )
 }
 
-/// Creates the error for a transaction of the store that ended early. Its hooks have refused every commit.
+/// Creates the error for a `SqliteTx` that ended early. Nothing was stored, because our commit hook rejects every
+/// commit that the store did not issue.
 pub(crate) fn rolled_back_early() -> Error {
     let message = "SQLite has rolled back, and nothing is stored: the handler sent COMMIT or ROLLBACK, or it ignored an \
                    error; leave both statements to the inbox, and return errors from the handler";

@@ -25,11 +25,13 @@
 //! | --- | --- |
 //! | is async | [`SqliteInbox`] in an [`Inbox`](inbox_core::Inbox). Handlers receive a [`SqliteTx`] |
 //! | is synchronous, or begins its own [`rusqlite::Transaction`] | [`SqliteTable`] |
-//! | begins its own transaction with sqlx 0.9 | [`Inbox::is_duplicate`](inbox_core::Inbox::is_duplicate), with the feature `sqlx` (`sqlite-sqlx` in `inbox-pattern`) |
+//! | uses sqlx 0.9 transactions | [`Inbox::is_duplicate`](inbox_core::Inbox::is_duplicate), with the `sqlx` feature |
+//!
+//! In the `inbox-pattern` crate, the `sqlx` feature is called `sqlite-sqlx`.
 //!
 //! # How it works
 //!
-//! To claim a message, the store inserts a row into the table `inbox_events`, in the same transaction as your handler's
+//! To claim a message, the store inserts a row into the `inbox_events` table, in the same transaction as your handler's
 //! changes:
 //!
 //! ```sql
@@ -41,7 +43,7 @@
 //!
 //! # Requirements
 //!
-//! SQLite 3.37 or later, and rusqlite 0.32 to 0.43. [`SqliteInbox`] also needs a tokio runtime. The feature `bundled`
+//! SQLite 3.37 or later, and rusqlite 0.32 to 0.43. [`SqliteInbox`] also needs a tokio runtime. The `bundled` feature
 //! builds its own copy of SQLite.
 
 mod builder;

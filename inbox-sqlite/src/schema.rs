@@ -1,4 +1,4 @@
-//! The names of the tables, their version, and the unit of their times.
+//! Table names, schema version detection, and the unit of stored timestamps.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use rusqlite::Connection;
 
 pub(crate) const DEFAULT_NAME: &str = "inbox_events";
 
-/// The unit of times in the database.
+/// The unit of timestamps in the database.
 pub(crate) const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// The current time in milliseconds since 1970 (UTC). The simpler `unixepoch('subsec')` needs SQLite 3.42.
@@ -15,7 +15,7 @@ pub(crate) const NOW: &str = "CAST(round((julianday('now') - 2440587.5) * 864000
 
 /// The names of an inbox's tables. All but `plain` are quoted.
 pub(crate) struct Names {
-    /// The name that the user chose.
+    /// The unquoted name of the records table, as the user configured it.
     pub(crate) plain: String,
     pub(crate) table: String,
     pub(crate) pending: String,
@@ -43,12 +43,13 @@ impl Names {
         }
     }
 
-    /// Returns the name of an index or a trigger for pending messages.
+    /// Returns the quoted name of an index or trigger for pending messages.
     pub(crate) fn of_pending(&self, suffix: &str) -> String {
         quote(&format!("{}_{suffix}", sibling(&self.plain, "pending")))
     }
 
-    /// Returns the schema version. Versions 1 and 2 did not store it, and are recognised by their tables.
+    /// Returns the schema version. Versions 1 and 2 did not store a version number, so we infer them from which tables
+    /// exist.
     pub(crate) fn version(&self, connection: &Connection) -> rusqlite::Result<Option<SchemaVersion>> {
         let stored: Option<u32> = if exists(connection, &self.versions)? {
             let newest = format!("SELECT max(version) FROM {}", self.versions);
@@ -58,7 +59,8 @@ impl Names {
         };
         Ok(match stored.map(SchemaVersion::new) {
             Some(newer) if newer > SchemaVersion::CURRENT => Some(newer),
-            // A program for version 1 creates this table again if it starts after the migration.
+            // Check for version 1's dead letter table even if a version is stored. An old release recreates the table
+            // if it starts after the migration.
             _ if exists(connection, &self.dead_letters)? => Some(SchemaVersion::V1),
             None if exists(connection, &self.table)? => Some(SchemaVersion::V2),
             stored => stored,
@@ -72,7 +74,7 @@ fn exists(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
     connection.prepare_cached(EXISTS)?.exists([table])
 }
 
-/// Returns the name of a table that is named after that of the records.
+/// Derives a table name from the name of the records table: for example, `inbox_pending` from `inbox_events`.
 fn sibling(table: &str, suffix: &str) -> String {
     format!("{}_{suffix}", table.strip_suffix("_events").unwrap_or(table))
 }
@@ -81,7 +83,7 @@ pub(crate) fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Returns a condition on the row `record`.
+/// Returns an SQL condition that is true if the row aliased as `record` has no pending message.
 pub(crate) fn is_not_pending(Names { pending, .. }: &Names) -> String {
     format!(
         "NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = record.event_id AND consumer_group = record.consumer_group)"

@@ -1,15 +1,17 @@
-//! [`AttachedFiles`], which warns if the application's own connection has more than one file.
+//! [`AttachedFiles`], which warns once if the application's connection has an attached database file.
 //!
-//! In WAL mode, each file commits by itself. But an attached file may only be read, so this is no error. Only a hook could tell,
-//! and that would replace the application's own.
+//! In WAL mode, each file commits separately, so effects in an attached file are not atomic with the record. We only
+//! warn, because the application may just read from that file. Detecting writes would take a hook, which would replace
+//! any hook that the application has installed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rusqlite::Connection;
 
-/// Returns the number, name and file of each database. `main` comes first.
+/// Lists the index, name and file of each database on the connection, starting with `main`.
 ///
-/// A SELECT would begin to read, and a deferred transaction could then no longer wait for the write lock.
+/// We use the pragma because a `SELECT` would start a read transaction, after which a deferred transaction can no
+/// longer wait for the write lock.
 pub(crate) const LIST_DATABASES: &str = "PRAGMA database_list";
 
 #[derive(Debug, Default)]
@@ -27,7 +29,7 @@ impl AttachedFiles {
             }
             Ok(())
         };
-        // The application's authorizer may forbid pragmas, which must not fail its claims.
+        // Ignore errors. The application's authorizer callback may forbid pragmas, and that must not make claims fail.
         let _ = check();
     }
 

@@ -1,4 +1,4 @@
-//! [`Files`], which notices if the database is deleted or replaced.
+//! [`Files`], which detects that the database file was deleted or replaced.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,8 +8,8 @@ use rusqlite::Connection;
 #[cfg(target_os = "linux")]
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 
-/// The database's files, by which the store notices if somebody deletes or replaces them. SQLite would otherwise
-/// continue to write to files that nobody can find. Empty for a database in memory.
+/// The paths and inodes of the database file and its WAL, used to detect that they were deleted or replaced. SQLite
+/// itself would keep writing to the unlinked files. Empty for an in-memory database.
 #[derive(Debug)]
 pub(crate) struct Files(Vec<(PathBuf, FileId)>);
 
@@ -33,7 +33,7 @@ impl Files {
         )
     }
 
-    /// Returns the path of the database, unless it is in memory.
+    /// Returns the path of the database file, or `None` for an in-memory database.
     pub(crate) fn database(&self) -> Option<&Path> {
         self.0.first().map(|(path, _)| path.as_path())
     }
@@ -41,7 +41,8 @@ impl Files {
     pub(crate) fn ensure_in_place(&self) -> Result<()> {
         self.0.iter().try_for_each(|(path, id)| match file_id(path) {
             Ok(found) if found == *id => Ok(()),
-            // This does not mean that the file is gone, so a consumer waits.
+            // Other I/O errors do not prove that the file is gone. Avoid the fatal `Schema` error, so that a consumer
+            // waits instead of stopping.
             Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 let kind = match error.kind() {
                     io::ErrorKind::PermissionDenied => ErrorKind::Denied,
@@ -63,7 +64,7 @@ impl Files {
         })
     }
 
-    /// Returns the size of the write-ahead log, or `None` for a database in memory.
+    /// Returns the size of the write-ahead log in bytes, or `None` for an in-memory database.
     pub(crate) fn log_size(&self) -> Option<u64> {
         let (log, _) = self.0.get(1)?;
         Some(std::fs::metadata(log).map_or(0, |log| log.len()))
@@ -73,8 +74,8 @@ impl Files {
 #[cfg(unix)]
 fn file_id(path: &Path) -> io::Result<FileId> {
     use std::os::unix::fs::MetadataExt;
-    // `metadata` also reads the file's times. Since Linux 6.13, this makes the next write store a precise time, and so
-    // each commit would also have to write the inode.
+    // Request only the inode. `metadata` also reads the timestamps, and since Linux 6.13 that makes the next write
+    // store a fine-grained timestamp, which would add an inode write to every commit.
     #[cfg(target_os = "linux")]
     if let Ok(file) = statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
         return Ok((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino));
@@ -82,7 +83,7 @@ fn file_id(path: &Path) -> io::Result<FileId> {
     std::fs::metadata(path).map(|file| (file.dev(), file.ino()))
 }
 
-/// Other systems do not allow anybody to delete an open file.
+/// Non-Unix systems do not allow deleting an open file, so checking that the path exists is enough.
 #[cfg(not(unix))]
 fn file_id(path: &Path) -> io::Result<FileId> {
     std::fs::metadata(path).map(|_| (0, 0))

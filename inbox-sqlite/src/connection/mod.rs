@@ -1,4 +1,4 @@
-//! Runs statements on a connection, and watches its files.
+//! Helpers for running statements on a connection and for monitoring its files.
 
 pub(crate) mod attached;
 pub(crate) mod files;
@@ -9,7 +9,7 @@ pub(crate) mod wal;
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, Params, Result, Row};
 
-/// Runs a statement to its end, and converts its rows.
+/// Runs a statement to completion, and maps each row with `read`.
 pub(crate) fn query<T>(
     connection: &Connection,
     sql: &str,
@@ -19,7 +19,8 @@ pub(crate) fn query<T>(
     connection.prepare_cached(sql)?.query_map(params, read)?.collect()
 }
 
-/// Runs a statement that returns one value. It does not push the handlers' statements out of the cache.
+/// Runs a statement that returns a single value. Bypasses the statement cache, so that it does not evict the handlers'
+/// statements.
 pub(crate) fn query_value<T: FromSql>(connection: &Connection, sql: &str, params: impl Params) -> Result<T> {
     connection.query_row(sql, params, |row| row.get(0))
 }

@@ -1,11 +1,11 @@
-//! Makes the commits durable that SQLite recovers from its write-ahead log.
+//! Ensures that commits which SQLite recovers from the write-ahead log (WAL) are durable.
 //!
-//! A process can be killed between writing a commit to the log and syncing it. Connections that are open at that time
-//! never see this commit. But if there are none, the next connection recovers it without a sync. Its message would be
-//! acknowledged as a duplicate, and a power failure could still undo the effects.
+//! A process can be killed after writing a commit to the WAL but before the fsync. Connections that are open at that
+//! time never see the commit. If there are none, however, the next connection recovers the commit without syncing it.
+//! We would then ack the redelivered message as a duplicate, although a power failure could still undo its effects.
 //!
-//! So one sync per connection is enough, after its first read. A checkpoint would not do, because other connections can
-//! prevent it.
+//! Syncing the WAL once per connection, after its first read, closes this window. A WAL checkpoint would not be
+//! reliable, because other connections can block it.
 
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -19,15 +19,16 @@ use crate::error;
 
 const WHAT: &str = "sync the write-ahead log";
 
-/// Runs after each sync. An application's connection has no other place for our state than its cache of statements. If
-/// the cache drops this one, the log is merely synced again.
+/// A dummy statement whose run count records that this connection's WAL was synced. The statement cache is the only
+/// place where we can keep state on an application's connection. If the statement is evicted, we just sync again.
 const MARKER: &str = "SELECT 'the inbox has synced the log'";
 
-/// The files that a warning has named. An application may open a connection for each request.
+/// The paths that we have already warned about. This is global because an application may open a connection per
+/// request.
 static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 const MAX_WARNINGS: usize = 100;
 
-/// Makes all commits durable that the connection can see. It must have read from its database.
+/// Makes all commits that are visible to `connection` durable. The connection must already have read from the database.
 pub(crate) fn sync_log_once(connection: &Connection) -> Result<()> {
     let mut marker = connection.prepare_cached(MARKER).map_err(error::could_not(WHAT))?;
     if marker.get_status(StatementStatus::Run) == 0 {
@@ -39,7 +40,7 @@ pub(crate) fn sync_log_once(connection: &Connection) -> Result<()> {
 
 fn sync_log(connection: &Connection) -> Result<()> {
     let database = match connection.path() {
-        // It is in memory, or temporary.
+        // An in-memory or temporary database has nothing to sync.
         Some("") => return Ok(()),
         Some(database) if !is_non_wal(connection) => database,
         path => {
@@ -48,12 +49,12 @@ fn sync_log(connection: &Connection) -> Result<()> {
         }
     };
     let path = format!("{database}-wal");
-    // Closing a file releases the locks of the whole process on it, but SQLite never locks the log. Windows only syncs a
-    // file that is open for writing.
+    // Closing a file releases all of the process's POSIX locks on it. That is safe here, because SQLite never locks the
+    // WAL file. Windows can only sync a file that is open for writing.
     let log = OpenOptions::new().read(true).write(cfg!(windows)).open(&path);
     match log.and_then(|log| log.sync_data()) {
         Ok(()) => Ok(()),
-        // There is no log, or its file system has nothing to sync.
+        // The WAL file does not exist, or its file system does not need or support syncing.
         Err(error) if matches!(error.kind(), NotFound | InvalidInput | ReadOnlyFilesystem | Unsupported) => Ok(()),
         Err(error) => {
             let message = format!("could not {WHAT} {path}: {error}; check the disk, and the permissions of the file");
@@ -76,7 +77,8 @@ fn warn_once(path: &str) {
     }
 }
 
-/// The application's authorizer may forbid pragmas, which must not fail its claims.
+/// Returns whether the journal mode is known not to be WAL. Ignores errors, because the application's authorizer
+/// callback may forbid pragmas, and that must not make claims fail.
 fn is_non_wal(connection: &Connection) -> bool {
     let mode = connection.query_row("PRAGMA journal_mode", [], |row| row.get::<_, String>(0));
     mode.is_ok_and(|mode| mode != "wal")

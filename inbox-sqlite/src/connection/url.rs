@@ -1,6 +1,6 @@
-//! Notices a URL, such as sqlx's `sqlite:app.db`, in the place of a path.
+//! Warns when the database path looks like a URL, such as sqlx's `sqlite:app.db`.
 //!
-//! The store still opens a file of that name, because it may have records by now.
+//! The store still opens a file with that literal name, because an existing deployment may already have records in it.
 
 use std::path::Path;
 

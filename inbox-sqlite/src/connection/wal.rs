@@ -1,21 +1,23 @@
-//! The size of the write-ahead log.
+//! Size settings for the write-ahead log (WAL).
 
 use rusqlite::{Connection, Result};
 
-/// At this size, SQLite copies the log into the database. Ids are random, so each message changes other pages. With the
-/// default of 4 MB, few pages change twice between two checkpoints, and nearly every change is written a second time.
+/// The WAL size at which SQLite checkpoints, copying the WAL into the database file. Message ids are random, so each
+/// message dirties different pages. With the default of 4 MB, few pages change twice between checkpoints, and nearly
+/// every change is written twice: to the WAL and to the database.
 const CHECKPOINT_SIZE: u32 = 40 << 20;
 
-/// After a checkpoint, SQLite truncates the log to this size. Commits are faster if the file does not have to grow.
+/// The size to which SQLite truncates the WAL after a checkpoint. Commits are faster if the file does not have to grow.
 const JOURNAL_SIZE_LIMIT: u32 = 48 << 20;
 
-/// A larger log means that something prevents checkpoints.
+/// The health check warns above this WAL size, which indicates that something is blocking WAL checkpoints.
 pub(crate) const WARNING_SIZE: u64 = 64 << 20;
 
 const DEFAULT_CHECKPOINT_PAGES: u32 = 1_000;
 const DEFAULT_PAGE_SIZE: u32 = 4_096;
 
-/// Sets the sizes. Keeps the application's own checkpoint setting, which backup tools may rely on.
+/// Sets the WAL checkpoint threshold and size limit. Keeps a non-default `wal_autocheckpoint`, because backup tools may
+/// rely on the application's setting.
 pub(crate) fn set_sizes(connection: &Connection) -> Result<()> {
     let read = |name| connection.pragma_query_value(None, name, |row| row.get::<_, u32>(0));
     if read("wal_autocheckpoint")? == DEFAULT_CHECKPOINT_PAGES {

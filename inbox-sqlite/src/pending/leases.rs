@@ -1,4 +1,4 @@
-//! Begins and ends leases, and makes postponed messages due.
+//! Acquires and ends leases, and makes postponed messages due.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,7 +19,7 @@ pub(crate) struct Postponed {
 
 impl Messages<'_> {
     pub(crate) fn acquire(self, id: MessageId, lease: Duration) -> Result<Acquired> {
-        // No other consumer can write a record until this transaction ends.
+        // We hold the write lock, so no other consumer can insert a record between this check and our commit.
         if let Some(processed) = self.claims.record(self.connection, self.group, id).optional()? {
             return Ok(Acquired::Duplicate(processed));
         }
@@ -44,7 +44,7 @@ impl Messages<'_> {
         let group = self.group.as_str();
         let state = query(self.connection, &self.sql.settle, (id, group, lease.token), read_state)?.pop();
         if state == Some(PendingState::Running) {
-            // The message has a record since it was parked.
+            // The record was inserted when the message was parked. Update its timestamp to the time of processing.
             execute(self.connection, &self.sql.set_time, (id, group))?;
         }
         Ok(state)

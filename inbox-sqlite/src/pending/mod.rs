@@ -12,7 +12,7 @@ use rusqlite::Connection;
 
 use crate::claim::Claims;
 
-/// The pending messages of one group, on one connection. To change them, the connection must be in a transaction.
+/// Access to one group's pending messages through a connection. Methods that write require an open transaction.
 #[derive(Clone, Copy)]
 pub(crate) struct Messages<'a> {
     pub(crate) connection: &'a Connection,

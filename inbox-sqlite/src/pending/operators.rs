@@ -10,7 +10,7 @@ use super::row::{read, read_id, read_state, read_with_content};
 use crate::connection::{execute, query};
 use crate::schema::MILLISECOND;
 
-/// The creation time and the id of the message after which a list continues, unless it begins.
+/// A pagination cursor: the creation time and id of the previous page's last message, or `None` for the first page.
 type After = Option<(i64, [u8; 16])>;
 
 impl Messages<'_> {

@@ -1,4 +1,4 @@
-//! Inserts pending messages: those that are taken over from a broker, those that are enqueued, and timers.
+//! Inserts pending messages: parked broker messages, enqueued messages and timers.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,12 +15,13 @@ use crate::schema::MILLISECOND;
 impl Messages<'_> {
     pub(crate) fn enqueue(self, pending: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         error::ensure_open(self.connection)?;
-        // Looking first is safe, because a transaction cannot write if another one has written since it read.
+        // This check-then-insert cannot race: SQLite rejects our write if another transaction has committed since we
+        // read.
         let record = self.claims.record(self.connection, self.group, pending.message.id);
         if let Some(record) = record.optional().map_err(error::could_not("look up the record"))? {
             return Enqueued::duplicate_of(pending, record);
         }
-        // The record comes last, so that a message that is refused leaves none.
+        // Insert the pending row before the record, so that a rejected message does not leave a record behind.
         if !self.park(pending, delay)? {
             return Err(Error::not_enqueued(&pending.key()));
         }
@@ -61,13 +62,14 @@ impl Messages<'_> {
         let deleted = query(self.connection, &self.sql.remove, params, read);
         let previous = deleted.map_err(error::could_not("delete the message"))?.pop();
         if let Some((message, due)) = new {
-            // SQLite runs in this process, so this is its clock.
+            // SQLite runs in this process, so the system clock is also the database's clock.
             self.park(message, due.delay(SystemTime::now()))?;
         }
         Ok(previous)
     }
 
-    /// Returns the ordering keys behind which new messages must be parked.
+    /// Returns those `keys` that already have queued messages. New messages with these ordering keys must be parked
+    /// behind them.
     pub(crate) fn blocked_keys(self, keys: &[String]) -> rusqlite::Result<Vec<String>> {
         let mut is_blocked = self.connection.prepare_cached(&self.sql.is_blocked)?;
         let mut blocked = Vec::new();

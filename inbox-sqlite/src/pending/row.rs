@@ -13,12 +13,13 @@ use rusqlite::types::Type;
 use super::sql::NEVER;
 use crate::schema::MILLISECOND;
 
-/// Returns a duration in milliseconds, at most 100 years, so that it can be added to the current time.
+/// Converts a duration to milliseconds, clamped to 100 years so that adding it to the current time cannot overflow.
 pub(crate) fn millis(duration: Duration) -> i64 {
     duration_to_ticks(duration, MILLISECOND)
 }
 
-/// Returns a token that is greater than those of all deleted rows. SQLite's own clock is not precise enough.
+/// Returns a new fencing token: the current time in microseconds, which exceeds the token of any deleted row. SQLite's
+/// own clock is not precise enough for this.
 pub(crate) fn new_token() -> i64 {
     to_ticks(SystemTime::now(), Duration::from_micros(1))
 }
@@ -65,7 +66,7 @@ pub(crate) fn read_with_content(row: &Row<'_>, group: &ConsumerGroup) -> rusqlit
     Ok(pending)
 }
 
-/// Creates the error for a row with invalid values, which another program must have written.
+/// Creates the error for a row with invalid values, which another application must have written.
 fn unreadable(error: impl Into<BoxError>) -> rusqlite::Error {
     rusqlite::Error::FromSqlConversionFailure(0, Type::Text, error.into())
 }

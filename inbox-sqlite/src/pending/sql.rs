@@ -1,40 +1,41 @@
-//! The statements for pending messages.
+//! The SQL statements for pending messages.
 
 use crate::schema::{NOW, Names};
 
-/// A dead letter that blocks its key is stored as a [`Blocker`](inbox_core::store::Blocker) that is due at this time, in the
-/// year 9999. Earlier versions fail on a queue with a NULL.
+/// The `available_at` value, in the year 9999, of a dead letter that blocks its ordering key (see
+/// [`Blocker`](inbox_core::store::Blocker)). We cannot use NULL, because older releases fail on a NULL in a key's
+/// queue.
 pub(crate) const NEVER: i64 = 253_370_764_800_000;
 
-/// Selects a message by its id and group, if the token is that of its current lease.
+/// Matches a message by id (`?1`) and group (`?2`), but only if `?3` is the fencing token of its current lease.
 const IS_HELD: &str = "event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND state IN ('running', 'leased')";
 
-/// The columns of a message without its content. SQLite reads each selected column, even if nobody asks for its value.
+/// The columns of a message, without headers and payload. SQLite loads every selected column, even if we never read it.
 const SUMMARY: &str = "event_id, message_id, state, attempts, error, available_at, created_at, published_at, subject,
     origin, ordering_key, token";
 
-/// Returns an expression for the state that callers see.
+/// Returns an SQL expression for the state that we report to callers, in which rows due at [`NEVER`] count as dead.
 fn state() -> String {
     format!("iif(available_at = {NEVER}, 'dead', state)")
 }
 
-/// Changes and reads pending messages.
+/// The statements that read and change pending messages.
 pub(crate) struct Pending {
     pub(crate) park: String,
     pub(crate) acquire: String,
     pub(crate) remaining: String,
     pub(crate) settle: String,
-    /// Deletes a message unless it is leased, and returns it.
+    /// Deletes a message unless its state is `leased`, and returns the deleted row.
     pub(crate) remove: String,
     pub(crate) set_time: String,
     pub(crate) renew: String,
     pub(crate) fail: String,
     pub(crate) block: String,
-    /// Also takes the delay, and the error or NULL.
+    /// Parameters: id, group, token, delay, and the new error (NULL keeps the current one).
     pub(crate) release: String,
-    /// Takes the group, the error, the earliest due time and the limit. Returns positions, tokens and due times.
+    /// Parameters: group, error, earliest due time, limit. Returns each row's position, token and due time.
     pub(crate) find_postponed: String,
-    /// Takes the position and the token.
+    /// Parameters: position, token.
     pub(crate) bring_forward: String,
     pub(crate) is_blocked: String,
     pub(crate) find: String,
@@ -117,7 +118,8 @@ impl Pending {
                  WHERE consumer_group = ?1 AND (?2 IS NULL OR {state} = ?2) AND (created_at, event_id) > (?3, ?4)
                  ORDER BY created_at, event_id LIMIT ?5"
             ),
-            // Grouping by an expression would sort all messages.
+            // Count blocking dead letters in a separate subquery. Grouping by the computed state instead would make
+            // SQLite sort all of the group's messages.
             count: format!(
                 "SELECT state, sum(count) AS count, min(oldest) AS oldest FROM (
                      SELECT state, count(*) AS count, min(created_at) AS oldest FROM {pending}
@@ -133,7 +135,7 @@ impl Pending {
     }
 }
 
-/// Finds due messages and leases them.
+/// The statements that find due messages and lease them.
 pub(crate) struct Take {
     pub(crate) is_due: String,
     pub(crate) due_heads: String,
@@ -177,15 +179,16 @@ impl Take {
     }
 }
 
-/// Reads and changes many messages, for operators. `?1` is the group.
+/// The statements for operator tools, which read and change many messages. `?1` is always the group.
 pub(crate) struct Operators {
-    /// Takes the state, the last position, the limit, and the size below which messages are whole.
+    /// Parameters from `?2`: state, the previous page's last position, limit, and the size in bytes below which headers
+    /// and payload are included.
     pub(crate) scan: String,
-    /// Takes the id, the state and token to compare, and the new state.
+    /// Parameters from `?2`: id, expected state, expected token, new state.
     pub(crate) change: String,
-    /// Takes the id, the state and token to compare, the headers and the payload.
+    /// Parameters from `?2`: id, expected state, expected token, headers, payload.
     pub(crate) repair: String,
-    /// Takes the ordering key or NULL, and the limit.
+    /// Parameters from `?2`: ordering key (NULL for all keys), limit.
     pub(crate) queues: String,
 }
 
@@ -195,7 +198,7 @@ impl Operators {
         let state = state();
         let is_same = format!("consumer_group = ?1 AND event_id = ?2 AND {state} = ?3 AND token = coalesce(?4, token)");
         Self {
-            // With an index, each page would sort the whole group.
+            // `NOT INDEXED` scans the table in `position` order. With an index, each page would sort the whole group.
             scan: format!(
                 "SELECT {SUMMARY}, position, {is_small} AS is_whole,
                      iif({is_small}, headers, '[]') AS headers, iif({is_small}, payload, x'') AS payload

@@ -1,4 +1,4 @@
-//! Chooses due messages and leases them, without reading those that have to wait.
+//! Dequeues ("takes") due messages by leasing them, without scanning messages that are blocked by their ordering key.
 
 use std::collections::HashMap;
 
@@ -9,19 +9,19 @@ use super::row::{millis, new_token, read_state, read_with_content};
 use super::{Messages, sql};
 use crate::connection::{execute, query};
 
-/// A due message that no earlier one blocks, and whose key is free.
+/// A due message that is first in its ordering key's queue (or has no key), and whose key has no other active lease.
 struct Head {
     position: i64,
     state: PendingState,
     ordering_key: Option<String>,
-    /// The positions of the key's other messages that have a valid but expired lease.
+    /// The positions of other messages with this ordering key whose leases have expired but are not revoked yet.
     expired_leases: Vec<i64>,
 }
 
-/// A running message with a valid lease.
+/// A running message whose lease has not been revoked, although it may have expired.
 struct Leased {
     position: i64,
-    /// Whether the lease has not expired.
+    /// `false` if the lease has expired.
     is_active: bool,
 }
 
@@ -44,14 +44,14 @@ impl Messages<'_> {
     }
 }
 
-/// One take, in a transaction that has the write lock.
+/// The state of a single dequeue, which runs in a transaction that holds the write lock.
 struct Dequeuer<'a> {
     sql: &'a sql::Take,
     tx: &'a Connection,
     group: &'a ConsumerGroup,
     take: Take,
     taken: Vec<PendingMessage>,
-    /// The size of the payloads in `taken`.
+    /// The total payload size of `taken`, in bytes.
     bytes: usize,
 }
 
@@ -78,7 +78,7 @@ impl Dequeuer<'_> {
             }
             self.lease(head.position, head.state)?;
         }
-        // Followers only get the room that is left, because different keys can run in parallel.
+        // Later messages of each key only get the capacity left after all heads: different keys can run in parallel.
         for head in &heads {
             for (position, state) in self.due_followers(head)? {
                 if self.capacity() > 0 {
@@ -89,7 +89,7 @@ impl Dequeuer<'_> {
         Ok(self.taken)
     }
 
-    /// Returns how many more messages may be taken.
+    /// Returns how many more messages this dequeue may lease, or 0 once it has reached its byte limit.
     fn capacity(&self) -> usize {
         if self.bytes < self.take.bytes {
             self.take.limit as usize - self.taken.len()
@@ -98,7 +98,7 @@ impl Dequeuer<'_> {
         }
     }
 
-    /// Leases a message, and adds it to the result with the state that it had.
+    /// Leases a message and adds it to `taken`, with the `state` that it had before the lease.
     fn lease(&mut self, position: i64, state: PendingState) -> Result<()> {
         let params = (position, new_token(), millis(self.take.lease));
         let read = |row: &Row<'_>| read_with_content(row, self.group);
@@ -119,7 +119,9 @@ impl Dequeuer<'_> {
         Ok(leases)
     }
 
-    /// Passes over heads whose key somebody has: a retry can put a head in front of running messages.
+    /// Returns up to `limit` due heads in `state`, skipping ordering keys on which another message has an active lease.
+    /// That can happen when an operator retries a dead letter, which puts it ahead of messages that are already
+    /// running.
     fn due_heads(&self, state: PendingState, limit: usize, leases: &HashMap<String, Vec<Leased>>) -> Result<Vec<Head>> {
         let mut statement = self.tx.prepare_cached(&self.sql.due_heads)?;
         let mut rows = statement.query([self.group.as_str(), state.as_str()])?;
@@ -141,7 +143,7 @@ impl Dequeuer<'_> {
         Ok(heads)
     }
 
-    /// Returns the positions and states of the due messages that follow a head without a gap.
+    /// Returns the position and state of the messages queued behind `head`, up to the first one that is not due.
     fn due_followers(&self, head: &Head) -> Result<Vec<(i64, PendingState)>> {
         let limit = self.capacity().min(self.take.per_key.saturating_sub(1) as usize);
         let mut followers = Vec::new();

@@ -16,12 +16,14 @@ impl Checkpoints for SqliteInbox {
             checkpoints::read(connection, &sql.names, group.as_str(), &prefix)
         });
         let read = read.await?;
-        // A message that these rows cover is acknowledged without a commit, which would check this.
+        // Check that the database file was not deleted or replaced. Commits do this too, but messages covered by a
+        // checkpoint are acked without a commit.
         self.files.ensure_in_place()?;
         Ok(read)
     }
 
-    /// Waits in the same queue as the store's transactions, so a busy consumer cannot starve it.
+    /// Waits for the writer connection in the same FIFO queue as handlers, so a busy consumer cannot starve checkpoint
+    /// writes.
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
         let swap = Swap {
             group: group.clone(),

@@ -1,4 +1,4 @@
-//! [`SqliteInbox`], which runs the synchronous code of the other modules on its two connections.
+//! [`SqliteInbox`], the async store. It runs the other modules' synchronous code on a writer and a reader connection.
 
 mod checkpoints;
 mod pending;
@@ -23,19 +23,19 @@ use crate::connection::files::Files;
 use crate::error;
 use crate::transaction::{Renewals, Session, SqliteTx};
 
-/// Statements that run on one of the store's connections, on a thread that may block.
+/// A closure that runs statements on one of the store's connections, on a blocking thread.
 pub(crate) trait Work<T>: FnOnce(&Statements, &Connection) -> rusqlite::Result<T> + Send + 'static {}
 
 impl<T, W: FnOnce(&Statements, &Connection) -> rusqlite::Result<T> + Send + 'static> Work<T> for W {}
 
-/// A store that keeps its records in a SQLite database. See the [crate's page](crate) for an example.
+/// An inbox store backed by a SQLite database. See the [crate documentation](crate) for an example.
 ///
-/// SQLite allows one writer at a time. All clones of a store share one connection for writing. Tasks wait for this
-/// connection in the order in which they ask for it, without blocking a thread of the async runtime. Statements run on
-/// the thread that calls them. If the disk is slow, commits run on a separate thread.
+/// SQLite allows one writer at a time, so all clones of a store share one writer connection. Tasks wait for it in FIFO
+/// order, without blocking the async runtime. Statements run on the calling thread. If the disk is slow, commits move
+/// to a separate thread.
 ///
-/// A store that holds the write lock most of the time leaves it to other connections every two seconds: for 125 ms, and
-/// up to five times as long while they write.
+/// If the store holds the write lock most of the time, it yields the lock to other connections every two seconds. It
+/// yields for 125 ms, or up to five times as long if those connections keep writing.
 ///
 /// A [lease](inbox_core::Lease) cannot be renewed while another process writes. If several processes share the file,
 /// make leases several seconds longer than your longest transaction.
@@ -48,8 +48,8 @@ impl<T, W: FnOnce(&Statements, &Connection) -> rusqlite::Result<T> + Send + 'sta
 pub struct SqliteInbox {
     pub(crate) table: Arc<SqliteTable>,
     pub(crate) writer: Arc<Mutex<Session>>,
-    /// Used to look up records while a handler runs. If the database is in memory, this is the same connection as
-    /// `writer`.
+    /// A separate connection for reads, so that they can run while a handler holds the writer. For an in-memory
+    /// database, this is the same connection as `writer`.
     pub(crate) reader: Arc<Mutex<Session>>,
     pub(crate) renewals: Arc<Renewals>,
     pub(crate) files: Arc<Files>,
@@ -57,7 +57,7 @@ pub struct SqliteInbox {
 }
 
 impl SqliteInbox {
-    /// Waits for a connection or a lock, but no longer than the busy timeout.
+    /// Waits for a connection or lock. Fails with `Busy` after the busy timeout.
     async fn wait<T>(&self, acquire: impl Future<Output = T>) -> Result<T> {
         let result = tokio::time::timeout(self.busy_timeout, acquire).await;
         result.map_err(|_| {
@@ -77,20 +77,20 @@ impl SqliteInbox {
 
     /// Begins a transaction, which takes the write lock.
     pub(crate) async fn lock(&self) -> Result<SqliteTx> {
-        // On a fast disk, a transaction has no other point at which it lets other tasks run.
+        // On a fast disk, a transaction may never hit a pending `.await`, so yield here to let other tasks run.
         tokio::task::yield_now().await;
         let begin = async { SqliteTx::begin_on(Arc::clone(&self.writer).lock_owned().await).await };
         self.wait(begin).await?
     }
 
-    /// Runs `work` on the connection for reading. `what` completes the message "could not ..".
+    /// Runs `work` on the reader connection. `what` completes the error message "could not ...".
     pub(crate) async fn read<T: Send + 'static>(&self, what: &'static str, work: impl Work<T>) -> Result<T> {
         let table = Arc::clone(&self.table);
         let session = self.wait(Arc::clone(&self.reader).lock_owned()).await?;
         blocking(move || work(&table.sql, &session.connection).map_err(error::could_not(what))).await
     }
 
-    /// Runs `work` in a separate transaction. `what` completes the message "could not ..".
+    /// Runs `work` in its own transaction and commits. `what` completes the error message "could not ...".
     pub(crate) async fn write<T: Send + 'static>(&self, what: &'static str, work: impl Work<T>) -> Result<T> {
         self.write_in(self.lock().await?, what, work).await
     }
@@ -123,7 +123,8 @@ impl InboxStore for SqliteInbox {
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
         let claims = self.table.sql.claims.claim(tx, group, deliveries)?;
-        // A commit also checks this, but a duplicate is acknowledged without a commit.
+        // Check that the database file was not deleted or replaced. Commits do this too, but a duplicate is acked
+        // without a commit.
         if claims.iter().any(Claim::is_duplicate) {
             self.files.ensure_in_place()?;
         }
@@ -172,7 +173,7 @@ impl Transactions for SqliteInbox {
     }
 
     async fn ready(&self) -> Result<()> {
-        // A file system can hang.
+        // Check the files on a blocking thread, because file system calls can hang.
         let files = Arc::clone(&self.files);
         blocking(move || files.ensure_in_place()).await?;
         let version = self.read("read the schema version", Statements::version).await?;

@@ -1,4 +1,5 @@
-//! Implements [`Pending`]: chooses the connection of each call, and copies its arguments for another thread.
+//! Implements [`Pending`]. Each method picks a connection, and clones its arguments if they must move to a blocking
+//! thread.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -17,7 +18,7 @@ use crate::pending::row::millis;
 use crate::schema::MILLISECOND;
 use crate::transaction::{HeldLease, SqliteTx};
 
-// These complete the message "could not ..".
+// Each constant completes the error message "could not ...".
 const TAKE: &str = "take due messages";
 const RENEW: &str = "renew the lease";
 const FAIL: &str = "record that the message failed";
@@ -31,7 +32,8 @@ with_single_forms!(
         }
 
         async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-            // Check first, because writing may have to wait for another consumer's handler.
+            // Check for due messages on the reader first, so that an idle poll does not wait for the write lock, which
+            // another consumer's handler may hold.
             let is_due = on_messages(group, |messages: Messages<'_>| messages.is_due());
             if !self.read(TAKE, is_due).await? {
                 return Ok(Vec::new());
@@ -49,7 +51,8 @@ with_single_forms!(
             leases.iter().map(|lease| self.settle_one(tx, group, lease)).collect()
         }
 
-        /// Waits for the transactions of other processes, but not for those of this store.
+        /// Renews leases. Waits if another process holds the write lock. If one of this store's handlers holds it, the
+        /// renewals are deferred to that handler's transaction instead.
         async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
             let millis = millis(duration);
             let held: Vec<HeldLease> = leases.iter().map(|lease| held(group, lease)).collect();
@@ -121,7 +124,7 @@ with_single_forms!(
             limit: u32,
         ) -> Result<Vec<SystemTime>> {
             let reason = reason.to_owned();
-            // The search can pass over many other messages, so it runs without the write lock.
+            // The search may scan many unrelated messages, so run it without the write lock.
             let search = on_messages(group, move |messages| messages.find_postponed(&reason, from, limit));
             let found = self.read("look for postponed messages", search).await?;
             let times = found.iter().filter_map(|postponed| postponed.due).collect();
@@ -164,7 +167,8 @@ with_single_forms!(
 );
 
 impl SqliteInbox {
-    /// Like [`read`](Self::read), but fails if dead letters of version 1 would be missing from the result.
+    /// Like [`read`](Self::read), but fails on schema version 1. That version keeps dead letters in a separate table,
+    /// so they would be missing from the result.
     async fn inspect<T: Send + 'static>(&self, what: &'static str, work: impl Work<T>) -> Result<T> {
         let read = self.read(what, |sql, connection| {
             Ok((sql.version(connection)?, work(sql, connection)?))
@@ -185,7 +189,7 @@ impl SqliteInbox {
         Ok(state)
     }
 
-    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    /// Releases leases without counting them as attempts. If `reason` is `None`, each message keeps its previous error.
     async fn give_back(
         &self,
         group: &ConsumerGroup,
@@ -202,8 +206,8 @@ impl SqliteInbox {
         self.write("release the leases", release_all).await
     }
 
-    /// Waits until a handler's transaction is open, and leaves the renewals to it. Returns which leases are valid, or
-    /// `None` if that cannot be read.
+    /// Waits until a handler's transaction is open, and queues the renewals for that transaction to write when it ends.
+    /// Returns which leases are still valid, or `None` if we could not check that.
     async fn defer_renewals(&self, leases: &[HeldLease], millis: i64) -> Option<Vec<bool>> {
         loop {
             let (transaction, valid) = if self.has_reader() {
@@ -230,7 +234,7 @@ impl SqliteInbox {
     }
 }
 
-/// Lets `work` use the pending messages of a group.
+/// Adapts a closure over a group's pending messages to the [`Work`] that `read` and `write` accept.
 fn on_messages<T, W>(group: &ConsumerGroup, work: W) -> impl Work<T> + use<T, W>
 where
     W: FnOnce(Messages<'_>) -> rusqlite::Result<T> + Send + 'static,

@@ -1,4 +1,4 @@
-//! Claims messages in the application's own transaction of sqlx.
+//! Claims messages in the application's own sqlx transaction.
 
 use std::path::Path;
 
@@ -15,20 +15,23 @@ use crate::claim::record_of;
 use crate::connection::attached::LIST_DATABASES;
 use crate::{SqliteInbox, error};
 
-/// Claims messages in a transaction of sqlx 0.9, whose pool has opened **the same file** as the store.
+/// Claims messages in a sqlx 0.9 transaction. The pool must use **the same database file** as the store.
 ///
-/// Claim before you read, or begin with `BEGIN IMMEDIATE`. A transaction that has read cannot wait for another writer, so
-/// its claim then fails with a retryable error. Keep `synchronous` at `FULL`, and on macOS turn `fullfsync` on.
+/// Claim before you read, or begin with `BEGIN IMMEDIATE`. Once a transaction has read, it cannot wait for another
+/// writer, so its claim fails with a retryable error instead. Keep `synchronous` at `FULL`, and on macOS enable
+/// `fullfsync`.
 ///
-/// Write the effects to that file too. An attached file commits separately, so the store logs one warning if it finds one.
+/// Write your effects to that file too, because an attached database commits separately. The store logs a warning,
+/// once, if it finds an attached file.
 ///
-/// After some errors, SQLite rolls back the **whole** transaction, and commits each later statement by itself. So if a claim
-/// or one of your statements fails, do not continue: run the transaction again.
+/// After some errors, SQLite rolls back the **whole** transaction and runs later statements in autocommit mode. If a
+/// claim or one of your statements fails, do not continue: retry the whole transaction.
 ///
 /// # Errors
 ///
-/// A claim also returns [`ErrorKind::TransactionEnded`] after such a rollback, and [`ErrorKind::Schema`] if the transaction
-/// is on another file or in memory. It has written nothing then.
+/// In addition to the usual errors, a claim returns [`ErrorKind::TransactionEnded`] if SQLite has rolled back the
+/// transaction, and [`ErrorKind::Schema`] if the transaction uses another file or an in-memory database. In both cases,
+/// the claim writes nothing.
 #[async_trait]
 impl<'c> ClaimIn<Transaction<'c, Sqlite>> for SqliteInbox {
     async fn claim_in(
@@ -52,7 +55,8 @@ impl<'c> ClaimIn<Transaction<'c, Sqlite>> for SqliteInbox {
         for delivery in deliveries {
             claims.push(claim(self, tx, group, delivery).await.map_err(of_claim)?);
         }
-        // The store does not see the commit, so this is its last chance.
+        // The application commits this transaction, so this is our last chance to detect a deleted or replaced database
+        // file.
         self.files.ensure_in_place()?;
         Ok(claims)
     }
@@ -84,7 +88,7 @@ async fn claim(
 }
 
 async fn check_files(store: &SqliteInbox, tx: &mut SqliteConnection) -> Result<()> {
-    // Names and paths need not be UTF-8.
+    // Read database names and paths as bytes, because they may not be valid UTF-8.
     let databases: Vec<(i64, Vec<u8>, Vec<u8>)> = query_as(LIST_DATABASES).fetch_all(tx).await.map_err(of_claim)?;
     for (_, name, file) in &databases {
         store
@@ -96,7 +100,8 @@ async fn check_files(store: &SqliteInbox, tx: &mut SqliteConnection) -> Result<(
     ensure_same_file(store, &main_file.unwrap_or_default())
 }
 
-/// In another database, the store's own claims, look-ups and purges would miss the record.
+/// Fails unless `file` is the store's database file. A record written to another database would be invisible to the
+/// store's own claims, lookups and purges.
 fn ensure_same_file(store: &SqliteInbox, file: &str) -> Result<()> {
     let of_tx = (!file.is_empty()).then(|| Path::new(file));
     let of_store = store.files.database();
@@ -115,9 +120,10 @@ fn is_same(a: &Path, b: &Path) -> bool {
     a == b || matches!((a.canonicalize(), b.canonicalize()), (Ok(a), Ok(b)) if a == b)
 }
 
-/// Without an open transaction, the record would be committed before the effects.
+/// Fails if the transaction has already ended. In autocommit mode, the record would be committed before the effects.
 async fn ensure_open(tx: &mut SqliteConnection) -> Result<()> {
-    // sqlx only counts its own calls. But SQLite refuses a BEGIN inside a transaction, which changes nothing.
+    // sqlx tracks only its own begin and commit calls, so it misses a rollback by SQLite. To get the real state, try a
+    // `BEGIN`, which fails harmlessly inside a transaction.
     if tx.is_in_transaction() {
         match query("BEGIN; ROLLBACK").execute(tx).await {
             Err(error) if code_of(&error) == Some(ffi::SQLITE_ERROR) => return Ok(()),
@@ -137,7 +143,7 @@ fn code_of(error: &sqlx_core::Error) -> Option<i32> {
     error.as_database_error()?.code()?.parse().ok()
 }
 
-/// Gives the error the same kind and advice as with rusqlite.
+/// Converts a sqlx error from a claim, with the same kind and advice as the equivalent rusqlite error.
 fn of_claim(error: sqlx_core::Error) -> Error {
     const WHAT: &str = "claim the message";
     let converted = if let Some(code) = code_of(&error) {

@@ -1,4 +1,4 @@
-//! [`SqliteTable`], which works in the application's own transactions.
+//! [`SqliteTable`], the synchronous API for use in the application's own transactions.
 
 use std::fmt;
 
@@ -49,11 +49,11 @@ const MAX_NAME_BYTES: usize = 63;
 ///
 /// - Begin transactions with [`Immediate`](rusqlite::TransactionBehavior::Immediate). If another connection writes
 ///   after a deferred transaction has read, the claim fails with
-///   [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict), whatever busy timeout you have set.
-/// - Set WAL mode, and keep `synchronous` at `FULL`, the default. Otherwise, a power failure can undo the commit of an
-///   acknowledged message. On macOS, also turn `fullfsync` on.
-/// - Write your changes to the same database file that contains the inbox. SQLite does not commit several attached
-///   files together. The table logs one warning if it finds an attached file.
+///   [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict), regardless of the busy timeout.
+/// - Enable WAL mode, and keep `synchronous` at its default, `FULL`. Otherwise, a power failure can undo the commit of
+///   an acknowledged message. On macOS, also enable `fullfsync`.
+/// - Write your changes to the database file that contains the inbox, because SQLite does not commit attached files
+///   atomically in WAL mode. `SqliteTable` logs a warning, once, if it finds an attached file.
 #[derive(Debug)]
 pub struct SqliteTable {
     pub(crate) sql: Statements,
@@ -61,8 +61,7 @@ pub struct SqliteTable {
 }
 
 impl SqliteTable {
-    /// Creates an inbox that uses the table with this name. The name used by `SqliteTable::default()` is
-    /// `inbox_events`.
+    /// Creates an inbox that stores its records in the table `name`. `SqliteTable::default()` uses `inbox_events`.
     ///
     /// # Errors
     ///
@@ -104,7 +103,8 @@ impl SqliteTable {
     pub(crate) fn claim(&self, tx: &Connection, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
         self.attached.check_connection(tx);
         let claims = self.sql.claims.claim(tx, group, deliveries)?;
-        // A transaction that writes nothing does not sync at its commit.
+        // A duplicate writes nothing, so its commit does not fsync. Sync the WAL ourselves, so that the existing record
+        // is durable before the message is acked.
         if claims.iter().any(Claim::is_duplicate) {
             sync_log_once(tx)?;
         }
@@ -134,8 +134,8 @@ impl SqliteTable {
         self.enqueue(tx, &Enqueuing::new(message, group.clone(), OnConflict::Fail))
     }
 
-    /// Enqueues messages for `group` in `tx`, like [`Inbox::enqueue_batch`](inbox_core::Inbox::enqueue_batch). Returns one
-    /// answer per message.
+    /// Enqueues messages for `group` in `tx`, like [`Inbox::enqueue_batch`](inbox_core::Inbox::enqueue_batch). Returns
+    /// one result per message.
     ///
     /// Messages with the same ordering key keep their order. If an id occurs twice, the second is a duplicate.
     ///
@@ -171,7 +171,7 @@ impl SqliteTable {
         self.change_timer(tx, &TimerChange::set(group, timer)?).map(drop)
     }
 
-    /// Asks for one more run of a job of `group` in `tx`, like [`Inbox::request_run`](inbox_core::Inbox::request_run).
+    /// Requests one more run of a job for `group` in `tx`, like [`Inbox::request_run`](inbox_core::Inbox::request_run).
     ///
     /// # Errors
     ///
@@ -226,7 +226,8 @@ impl Default for SqliteTable {
     }
 }
 
-/// The statements that run for each message. The others are built from the names when they are needed.
+/// Prebuilt SQL for the statements that run for every message. Less frequent statements are built on demand from
+/// `names`.
 pub(crate) struct Statements {
     pub(crate) names: Names,
     pub(crate) claims: Claims,

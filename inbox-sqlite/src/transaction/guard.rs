@@ -1,26 +1,27 @@
-//! The hooks with which SQLite refuses a handler's `COMMIT`, and stops a statement that takes too long.
+//! SQLite hooks that reject a handler's `COMMIT` and interrupt statements that run past a deadline.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use rusqlite::Connection;
 
-/// How many instructions of a statement run between two looks at the clock: less than a millisecond's work.
+/// How many SQLite VM instructions run between two deadline checks. This many take less than a millisecond.
 const INSTRUCTIONS_PER_CHECK: i32 = 10_000;
 
-/// What has happened to a connection's transaction.
+/// The state of a connection's transaction, as observed by the commit and rollback hooks.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
-    /// Only the store uses the connection, so commits are allowed.
+    /// No handler has access to the connection, so commits are allowed.
     #[default]
     Closed,
     Open,
     RolledBack,
-    /// The handler tried to commit, which would have separated effects from records. SQLite rolled back instead.
+    /// The handler tried to commit, which would have broken the atomicity of records and effects. The commit hook made
+    /// SQLite roll back instead.
     CommitRejected,
 }
 
-/// What a connection's hooks and its transactions tell each other. Clones share it.
+/// State shared between a connection's SQLite hooks and its transactions. Clones refer to the same state.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Hooks(Arc<Mutex<HookState>>);
 
@@ -30,7 +31,8 @@ struct HookState {
     deadline: Option<Instant>,
 }
 
-// Some versions of rusqlite need `&mut` to set a hook. That only fails on connections that rusqlite did not open.
+// Some rusqlite versions need `&mut Connection` to set a hook. We ignore the results, because setting a hook only fails
+// on connections that rusqlite did not open.
 impl Hooks {
     pub(crate) fn watch_transaction_end(&self, connection: &mut Connection) {
         let commits = self.clone();
@@ -62,7 +64,7 @@ impl Hooks {
         self.lock().deadline = deadline;
     }
 
-    /// Returns whether SQLite must roll back instead.
+    /// The commit hook. Returns `true` to make SQLite turn the commit into a rollback.
     fn reject_commit(&self) -> bool {
         let state = &mut self.lock().state;
         if *state != State::Closed {

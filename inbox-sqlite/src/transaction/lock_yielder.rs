@@ -1,39 +1,45 @@
-//! [`LockYielder`]: when a busy store leaves the write lock to other connections.
+//! [`LockYielder`], which makes a busy store periodically yield the write lock to other connections.
 //!
-//! SQLite has no queue for the lock, and does not say whether anybody waits. A waiting connection tries every 100 ms, so it
-//! hardly ever finds the moment between two of our transactions. A busy store therefore leaves a gap in each period. Periods
-//! follow the wall clock, because two stores on one file would otherwise fill each other's gaps.
+//! SQLite does not queue waiters for the write lock, and does not report whether there are any. A waiting connection
+//! polls every 100 ms, so it rarely hits the moment between two of our transactions, and would starve. A busy store
+//! therefore leaves a *gap* once per period, during which it does not take the lock. Periods are aligned to the wall
+//! clock, because two stores on one file would otherwise fill each other's gaps.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Two gaps fit into the five seconds for which sqlx and rusqlite wait by default.
+/// How often a busy store yields the lock. Two periods fit into the default five-second busy timeout of sqlx and
+/// rusqlite.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// Each waiting connection tries at least once in this time.
+/// How long the store yields the lock. Longer than SQLite's 100 ms polling interval, so every waiter gets an attempt.
 const GAP: Duration = Duration::from_millis(125);
 
-/// A store that has waited for the lock returns before the one that had it, so that they take turns.
+/// A shorter gap for a store that had to wait for the lock. It resumes before the store that held the lock, so that the
+/// two alternate.
 const GAP_AFTER_WAITING: Duration = Duration::from_millis(105);
 
-/// Waiting connections also get in each other's way. So a gap in which somebody has written is followed by another.
+/// The maximum number of back-to-back gaps. Waiters also compete with each other, so we yield the lock again whenever
+/// another connection wrote during the last gap.
 const MAX_CONSECUTIVE_GAPS: u32 = 5;
 
-/// The store's own tasks wait during the gaps, for at most their busy timeout divided by this.
+/// Limits back-to-back gaps to this fraction (1/n) of the busy timeout, because our own tasks also wait during a gap.
 const TIMEOUT_DIVISOR: u32 = 4;
 
-/// A store with this load is busy. With less, other connections find the lock free often enough.
+/// The `load` at which a store starts to yield the lock. Below it, other connections find the lock free often enough.
 const BUSY_LOAD: Duration = Duration::from_millis(500);
 const MAX_LOAD: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct LockYielder {
-    /// With the default of 0, there are no gaps.
+    /// 0, the default, disables yielding.
     max_consecutive_gaps: u32,
-    /// The time with the lock, less the time without a need for it. Waiting does not change it.
+    /// Time spent holding the write lock minus time spent idle, clamped to between zero and `MAX_LOAD`. Time spent
+    /// waiting for the lock counts as neither.
     load: Duration,
     activity: Activity,
     period: u64,
-    /// It is kept here, so that the next task continues the gap of one that is cancelled.
+    /// The current gap. It is stored here rather than in the waiting task, so that the next task finishes the gap if
+    /// that task is cancelled.
     current: Option<Gap>,
 }
 
@@ -53,7 +59,7 @@ struct Gap {
     data_version: Option<i64>,
 }
 
-/// How the store has got the lock.
+/// Whether the store had to wait for the write lock.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Locked {
     AtOnce,
@@ -69,16 +75,17 @@ impl LockYielder {
         }
     }
 
-    /// Notes that a task wants the lock. Returns the rest of the current gap, for which it must wait first.
+    /// Notes that a task wants the write lock. If a gap is in progress, returns how long the task must sleep first.
     pub(crate) fn request(&mut self, now: Instant) -> Option<Duration> {
         self.switch_to(Activity::Waiting, now);
         let gap = self.current.as_ref()?;
         gap.length.checked_sub(now - gap.start)
     }
 
-    /// Returns whether the store may keep the lock that it has just got. Otherwise, a gap begins.
+    /// Returns whether the store may keep the write lock that it just acquired. If not, a gap starts, and the caller
+    /// must release the lock.
     ///
-    /// `data_version` reads a number that changes when another connection commits.
+    /// `data_version` reads `PRAGMA data_version`, which changes when another connection commits.
     pub(crate) fn may_keep(
         &mut self,
         locked: Locked,
@@ -176,7 +183,7 @@ mod tests {
                 .may_keep(locked, self.now(), UNIX_EPOCH + self.time, || Some(self.data_version))
         }
 
-        /// Runs transactions of 10 ms with this pause, and returns the length of the gaps per period.
+        /// Simulates 10 ms transactions separated by `idle`, and returns the average gap time per period.
         fn work(&mut self, idle: Duration) -> Duration {
             let end = self.time + PERIODS * PERIOD + PERIOD / 2;
             let mut total = Duration::ZERO;

@@ -19,20 +19,21 @@ use crate::error;
 
 const BEGIN: &str = "begin a transaction";
 
-/// The pauses between two tries to get the write lock from another connection.
+/// Bounds of the exponential backoff while another connection holds the write lock.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_BACKOFF: Duration = Duration::from_millis(10);
 
-/// After a commit that took this long, the next one runs on another thread.
+/// If a commit takes at least this long, the next commit runs on a blocking thread.
 const SLOW_COMMIT: Duration = Duration::from_millis(5);
 
-/// A connection, and what SQLite's hooks have reported since the current transaction began.
+/// A connection, together with the state that the store keeps for its transactions.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) connection: Connection,
     hooks: Hooks,
     renewals: Arc<Renewals>,
-    /// The renewals of the transaction that is ending, until they are committed.
+    /// Deferred lease renewals that the ending transaction has not committed yet. If its commit fails, `drop` writes
+    /// them separately.
     unwritten: Deferred,
     last_commit: Duration,
     yielder: LockYielder,
@@ -55,8 +56,8 @@ impl Session {
 /// An open transaction of a [`SqliteInbox`](crate::SqliteInbox). Dropping it rolls it back.
 ///
 /// The transaction dereferences to a [`rusqlite::Connection`], through which handlers write their changes. Handlers may
-/// run `SAVEPOINT` statements, but not `COMMIT` or `ROLLBACK`. If a handler runs one of these, nothing is stored,
-/// and the inbox returns an error.
+/// run `SAVEPOINT` statements, but not `COMMIT` or `ROLLBACK`. If a handler runs either, nothing is stored and the
+/// inbox returns an error.
 ///
 /// The transaction holds the database's only write lock, so do slow work, such as calling another service, before it
 /// begins.
@@ -67,14 +68,15 @@ impl Session {
 pub struct SqliteTx(OwnedMutexGuard<Session>);
 
 impl SqliteTx {
-    /// Begins a transaction on this connection. Waits for the write lock without a time limit.
+    /// Begins a transaction on `session`. Waits for the write lock with no timeout.
     pub(crate) async fn begin_on(session: OwnedMutexGuard<Session>) -> Result<Self> {
         let mut tx = Self(session);
         loop {
             if let Some(gap) = tx.0.yielder.request(Instant::now()) {
                 tokio::time::sleep(gap).await;
             }
-            // A gap begins with the lock, because only then is it certain that no other store has it.
+            // Acquire the lock before deciding whether to yield it. Only then do we know that no other store holds it,
+            // so that it is really free during the gap.
             let locked = tx.wait_for_lock().await?;
             if tx.may_keep_lock(locked) {
                 return Ok(tx);
@@ -111,17 +113,18 @@ impl SqliteTx {
         if !self.is_autocommit() {
             self.execute_batch("ROLLBACK")?; // the rollback of the previous transaction failed
         }
-        // A handler may have changed the timeout. SQLite must not wait itself, because that would block the async
-        // runtime.
+        // Disable SQLite's own busy wait, which would block the async runtime. We do this every time, because a handler
+        // may have changed the timeout.
         self.busy_timeout(Duration::ZERO)?;
-        // In a deferred transaction, writing fails if another connection has written in the meantime.
+        // Take the write lock up front. A deferred transaction fails on its first write if another connection has
+        // written since it started reading.
         self.prepare_cached("BEGIN IMMEDIATE")?.execute([])?;
         self.0.hooks.open();
         Ok(())
     }
 
-    /// Commits the transaction. Does this on the current thread if the disk is fast, because switching threads takes up
-    /// to half a millisecond.
+    /// Commits the transaction. If the previous commit was fast, commits on the current thread, because switching to a
+    /// blocking thread can add half a millisecond.
     pub(crate) async fn commit(self) -> Result<()> {
         self.ensure_not_ended()?;
         self.0.hooks.close();
@@ -144,11 +147,11 @@ impl SqliteTx {
         Ok(())
     }
 
-    /// Rolls back the transaction by dropping it. Fails if the handler tried to commit, because SQLite's error does not
-    /// explain the refusal.
+    /// Rolls back the transaction by dropping it. Returns an error if the handler tried to commit, because the error
+    /// that the handler got from SQLite does not say why the commit was rejected.
     pub(crate) fn rollback(self) -> Result<()> {
         match self.0.hooks.state() {
-            // After some errors, SQLite rolls back by itself. That is an ordinary failure.
+            // SQLite rolls back automatically after some errors. Treat that as an ordinary handler failure.
             State::RolledBack => Ok(()),
             _ => self.ensure_not_ended(),
         }
@@ -172,7 +175,7 @@ impl SqliteTx {
         Ok(())
     }
 
-    /// Rolls back, and then commits only the renewals.
+    /// Rolls back any open transaction, then writes the deferred lease renewals in a new transaction and commits it.
     fn commit_renewals(&self) -> rusqlite::Result<()> {
         self.begin()?;
         self.0.hooks.close();
@@ -195,7 +198,8 @@ impl Drop for SqliteTx {
         let deferred = self.0.renewals.close();
         self.0.unwritten.extend(deferred);
         if !self.0.unwritten.is_empty() {
-            // If this fails, the leases may be lost. Their holders then cannot settle the messages.
+            // If this fails, the leases may expire and be taken over. That is safe, because their former holders then
+            // cannot settle the messages.
             let _ = self.commit_renewals();
             self.0.unwritten.clear();
         }

@@ -1,7 +1,7 @@
 //! Renews leases while a handler holds the only write lock.
 //!
-//! Nobody can take a message while that transaction is open. So a renewal does not have to wait for the lock: it is
-//! enough that the transaction writes it when it ends.
+//! While a handler's transaction is open, nobody can dequeue a message, so an expired lease cannot be taken over. A
+//! renewal therefore does not wait for the lock. We queue it, and the open transaction writes it when it ends.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,13 +9,13 @@ use inbox_core::Key;
 use rusqlite::Connection;
 use tokio::sync::watch;
 
-/// A message, and the token of a lease on it.
+/// Identifies a lease by its message's key and its fencing token.
 pub(crate) type HeldLease = (Key, i64);
 
-/// Leases, and their new durations in milliseconds.
+/// Deferred renewals: maps each lease to its new duration in milliseconds.
 pub(crate) type Deferred = HashMap<HeldLease, i64>;
 
-/// The renewals that the store's open transaction has to write.
+/// Collects the lease renewals that the currently open transaction must write when it ends.
 #[derive(Debug)]
 pub(crate) struct Renewals {
     statement: String,
@@ -38,7 +38,7 @@ impl Renewals {
         }
     }
 
-    /// Announces that a transaction for handlers has begun.
+    /// Signals that a handler's transaction has begun, so that renewals can be deferred to it.
     pub(crate) fn open(&self) {
         self.latest.send_modify(|tx| {
             tx.number += 1;
@@ -46,19 +46,21 @@ impl Renewals {
         });
     }
 
-    /// Announces that the open transaction has settled a lease, which is therefore valid.
+    /// Signals that the open transaction has settled (deleted) a leased message, which proves that the lease is valid.
     pub(crate) fn settled(&self, lease: HeldLease) {
         self.latest.send_if_modified(|tx| tx.settled.insert(lease));
     }
 
-    /// Waits for an open transaction that has settled these leases, and returns its number.
+    /// Waits until a handler's transaction is open and has settled all leases in `settled`. Returns the transaction's
+    /// sequence number.
     pub(crate) async fn wait_for_transaction(&self, settled: &[HeldLease]) -> Option<u64> {
         let mut latest = self.latest.subscribe();
         let found = latest.wait_for(|tx| tx.is_open && settled.iter().all(|lease| tx.settled.contains(lease)));
         found.await.ok().map(|tx| tx.number)
     }
 
-    /// Leaves renewals to the transaction with this number. Returns `false` if it has ended.
+    /// Queues renewals for the transaction with sequence number `number`. Returns `false` if that transaction has
+    /// ended.
     pub(crate) fn defer(&self, number: u64, leases: &[HeldLease], millis: i64) -> bool {
         self.latest.send_if_modified(|tx| {
             let is_open = tx.is_open && tx.number == number;
@@ -69,7 +71,7 @@ impl Renewals {
         })
     }
 
-    /// Announces that the transaction is about to end, and returns what it has to write.
+    /// Stops accepting renewals for the open transaction, and returns those that it must write.
     pub(crate) fn close(&self) -> Deferred {
         let mut deferred = Deferred::new();
         self.latest.send_if_modified(|tx| {

@@ -1,4 +1,4 @@
-//! Looks for files and tables with which messages cannot be processed.
+//! The health check, which finds problems with the files and tables that would prevent message processing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +11,11 @@ use super::setup;
 use crate::connection::{url, wal};
 use crate::{SqliteInbox, checkpoints};
 
-/// How long a check waits for the write lock. If somebody holds it for longer, the database is evidently writable.
+/// How long the health check waits for the write lock. If another transaction holds it for longer, the database is
+/// evidently writable, and we skip the write test.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How many pending messages a check compares with their heads. It has to be fast.
+/// The maximum number of pending messages to compare with the heads table, which keeps the health check fast.
 const MAX_COMPARED: u32 = 10_000;
 
 impl SqliteInbox {
@@ -24,7 +25,7 @@ impl SqliteInbox {
         if let Some(path) = self.files.database() {
             url::check(path, &mut health);
         }
-        // A file system can hang.
+        // Read the file size on a blocking thread, because file system calls can hang.
         let files = Arc::clone(&self.files);
         match blocking(move || Ok(files.log_size())).await? {
             None => health.warning(
@@ -45,7 +46,8 @@ impl SqliteInbox {
 
     async fn check_tables(&self, health: &mut Health) -> Result<()> {
         const WHAT: &str = "use the inbox's tables";
-        // This comes first, because SQLite only notices changed tables when it runs a statement.
+        // Run a real query first. `ensure_usable` only prepares statements, and SQLite does not notice schema changes
+        // until it runs one.
         self.ready().await?;
         self.read(WHAT, setup::ensure_usable).await?;
         let has_wrong_heads = self.read(WHAT, |sql, connection| {
@@ -84,7 +86,8 @@ impl SqliteInbox {
         .await
     }
 
-    /// Gives up if somebody else is writing. A consumer's start waits for its turn instead.
+    /// Tests that a rollback undoes a claim, but skips the test if another transaction holds the write lock. A starting
+    /// consumer runs the same test and does wait for the lock.
     pub(super) async fn try_rollback_unless_busy(&self) -> Result<()> {
         match tokio::time::timeout(LOCK_TIMEOUT, try_rollback(self, &ConsumerGroup::internal())).await {
             Ok(Err(error)) if error.kind() != ErrorKind::Busy => Err(error),

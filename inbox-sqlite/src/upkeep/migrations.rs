@@ -1,4 +1,4 @@
-//! The statements that create and migrate the tables. Each script can run repeatedly.
+//! The SQL that creates and migrates the tables. Every script is idempotent.
 
 use inbox_core::SchemaVersion;
 
@@ -7,7 +7,7 @@ use crate::schema::{NOW, Names, quote};
 /// The suffixes of the triggers' names.
 pub(crate) const TRIGGERS: [&str; 4] = ["inserted", "updated", "deleted", "replaced"];
 
-/// Creates everything that is missing.
+/// Returns a script that creates any missing tables, indexes and triggers.
 pub(crate) fn create(names: &Names) -> String {
     [tables(names), heads(names)].join("\n")
 }
@@ -18,7 +18,7 @@ fn tables(names: &Names) -> String {
     } = names;
     let by_age = quote(&format!("{}_by_age", names.plain));
     let [due, list] = ["due", "list"].map(|suffix| names.of_pending(suffix));
-    // With WITHOUT ROWID, a claim does not have to write to a second B-tree.
+    // `WITHOUT ROWID` stores records in the primary key's B-tree, which saves each claim a write to a second B-tree.
     format!(
         "CREATE TABLE IF NOT EXISTS {table} (
     event_id       BLOB    NOT NULL,
@@ -57,14 +57,16 @@ CREATE INDEX IF NOT EXISTS {by_key} ON {pending} (consumer_group, ordering_key, 
     )
 }
 
-/// Creates the table of *heads*: the waiting and running messages that no earlier message blocks. With it, `take` never
-/// reads blocked messages. Triggers maintain it, so it is also right if a program for schema version 2 writes.
+/// Returns a script that creates and fills the *heads* table: the waiting and running messages that are not blocked by
+/// an earlier message with the same ordering key. Dequeuing reads this table, so it never scans blocked messages.
+/// Triggers maintain it, so it stays correct even when a release for schema version 2 writes to the database.
 fn heads(names: &Names) -> String {
     let Names { pending, heads, .. } = names;
     let due = names.of_pending("heads_due");
     let [inserted, updated, deleted, replaced] = TRIGGERS.map(|suffix| names.of_pending(suffix));
-    // A change of one row can only make or unmake two heads: that row, and the next one with its key. Finding them by
-    // position saves an index on the key, in which each change of a large backlog would write another page.
+    // Changing a row can only affect whether two rows are heads: that row, and the next one with the same ordering key.
+    // We look both up by position, so the heads table needs no index on the key. With a large backlog, such an index
+    // would cost an extra page write per change.
     let [refresh_new, refresh_old] = ["NEW", "OLD"].map(|row| {
         format!(
             "DELETE FROM {heads} WHERE position = {row}.position;
@@ -115,13 +117,14 @@ fn first_with_key_of(Names { pending, by_key, .. }: &Names, row: &str) -> String
     )
 }
 
-/// Returns an expression for the position of the head that blocks `row`, or that is `row` itself.
+/// Returns an SQL expression for the position of the first message in `row`'s queue, which may be `row` itself.
 fn head_of(names: &Names, row: &str) -> String {
     let first = first_with_key_of(names, row);
     format!("CASE WHEN {row}.ordering_key IS NULL THEN {row}.position ELSE (\n        {first}) END")
 }
 
-/// Returns a query for whether one of the first `?1` messages or heads differs from what the triggers would write.
+/// Returns a query that checks whether the heads table is out of sync with the pending table. It examines at most `?1`
+/// rows of each.
 pub(crate) fn has_wrong_heads(names: &Names) -> String {
     let Names { pending, heads, .. } = names;
     let is_head = format!(
@@ -142,7 +145,8 @@ pub(crate) fn has_wrong_heads(names: &Names) -> String {
     )
 }
 
-/// Moves at most `limit` dead letters of schema version 1 to the pending messages, or all of them.
+/// Returns a script that moves up to `limit` dead letters (all if `None`) from the version 1 table to the pending
+/// table.
 pub(crate) fn move_dead_letters(names: &Names, limit: Option<u32>) -> String {
     let Names {
         table,
@@ -181,7 +185,8 @@ DELETE FROM {dead_letters} WHERE rowid IN ({step});
     )
 }
 
-/// Ends the migration, after all dead letters were moved.
+/// Returns a script that drops the version 1 dead letter table and stores the schema version. Run it only after all
+/// dead letters have been moved.
 pub(crate) fn finish(names: &Names) -> String {
     let Names {
         dead_letters, versions, ..

@@ -18,7 +18,7 @@ use self::setup::{SETUP, Step};
 use crate::checkpoints;
 use crate::store::{SqliteInbox, Statements};
 
-/// Other processes try to get the write lock every 10 ms.
+/// The delay between migration steps. Other processes retry the write lock every 10 ms, so this lets them get it.
 const DELAY_BETWEEN_STEPS: Duration = Duration::from_millis(15);
 
 #[async_trait]
@@ -29,7 +29,8 @@ impl Upkeep for SqliteInbox {
 
     async fn setup_with_progress(&self, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
         let mut moved = 0;
-        // Read first, because writing may have to wait for another consumer's handler.
+        // Check on the reader first, so that an up-to-date schema does not need the write lock, which another
+        // consumer's handler may hold.
         while !self.read(SETUP, setup::is_set_up).await? {
             match self.write(SETUP, setup::step).await? {
                 Step::Moved(dead_letters) => {
@@ -44,13 +45,14 @@ impl Upkeep for SqliteInbox {
         if !self.has_checkpoints().await? {
             let create = self.write(SETUP, |sql, tx| tx.execute_batch(&checkpoints::create_sql(&sql.names)));
             match create.await {
-                // Messages can be processed without this table.
+                // The checkpoints table is optional: messages can be processed without it.
                 Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Busy) => {}
                 created => created?,
             }
         }
         match self.try_rollback_unless_busy().await {
-            // A program that only reads may call `setup`, too. `check` reports why a claim fails.
+            // Ignore SQLite errors, because an application with read-only access may also call `setup`. `check` reports
+            // why claims would fail.
             Err(error) if error.downcast_ref::<rusqlite::Error>().is_some() => Ok(()),
             tried => tried,
         }
@@ -60,7 +62,7 @@ impl Upkeep for SqliteInbox {
         self.read("read the schema version", Statements::version).await
     }
 
-    /// Tries a claim and rolls it back, unless another transaction is writing.
+    /// Includes a test claim that is rolled back. The test is skipped if another transaction holds the write lock.
     async fn check(&self) -> Result<Health> {
         self.health().await
     }
@@ -117,7 +119,7 @@ impl Upkeep for SqliteInbox {
         .await
     }
 
-    /// Counts up to 500,000 records, and otherwise estimates their number from the records of short periods.
+    /// Counts exactly up to 500,000 records. Above that, estimates the total by sampling short time slices.
     async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
         let group = group.clone();
         self.read("count the records", move |sql, connection| {

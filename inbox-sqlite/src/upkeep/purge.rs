@@ -1,4 +1,4 @@
-//! One step of a purge.
+//! Deletes old records, one batch (step) at a time.
 
 use std::time::Duration;
 
@@ -10,13 +10,14 @@ use crate::SqliteInbox;
 use crate::connection::{query, query_value};
 use crate::schema::{NOW, Names, is_not_pending};
 
-/// The id and the group of a record. Other programs may have written values that are not valid here.
+/// A record's id and group, as raw SQL values, because other applications may have written values that we cannot parse.
 type RowKey = (Value, Value);
 
 pub(super) async fn step(store: &SqliteInbox, purge: &Purge) -> Result<Purged> {
     const WHAT: &str = "purge old records";
     let request = purge.clone();
-    // With a cursor, the search is short. Under the write lock, purges that run at once then never find the same records.
+    // With a cursor, the search is short, so we run it under the write lock, where concurrent purges never pick the
+    // same records. Without a cursor it can be long, so we run it on the reader.
     let found = if is_continued(purge) {
         None
     } else {
@@ -28,7 +29,8 @@ pub(super) async fn step(store: &SqliteInbox, purge: &Purge) -> Result<Purged> {
         .write(WHAT, move |sql, tx| {
             let found = found.map_or_else(|| find_old(tx, &sql.names, &purge), Ok)?;
             let (mut keys, cursors): (Vec<RowKey>, Vec<_>) = found.into_iter().unzip();
-            // In the order of the table, neighbours go together, and no page leaves the cache before its last change.
+            // Delete in primary key order, so that rows on the same page are deleted together and no page is evicted
+            // from the cache before its last change.
             keys.sort_unstable_by(|a, b| id_of(a).cmp(id_of(b)));
             let removed = delete_old(tx, &sql.names, &purge, &keys)?;
             let step = purge.step.get();
@@ -39,12 +41,13 @@ pub(super) async fn step(store: &SqliteInbox, purge: &Purge) -> Result<Purged> {
         .await
 }
 
-/// Returns whether the next step begins where this one ends. Otherwise, this one must read past all records that are kept.
+/// Returns whether the next purge step will resume from this step's cursor. If not, this step must scan past all
+/// records that have to be kept, or the purge would never make progress.
 const fn is_continued(purge: &Purge) -> bool {
     purge.group.is_some() && purge.follows_cursors
 }
 
-/// Returns the next old records, each with the cursor that continues after it.
+/// Returns the next batch of expired records, each with the cursor that resumes after it.
 fn find_old(tx: &Connection, names: &Names, purge: &Purge) -> rusqlite::Result<Vec<(RowKey, Option<PurgeCursor>)>> {
     let group = purge.group.as_ref().map(ConsumerGroup::as_str);
     let after = group.and(purge.cursor);
@@ -61,7 +64,8 @@ fn find_old(tx: &Connection, names: &Names, purge: &Purge) -> rusqlite::Result<V
     query(tx, &sql, params, |row| Ok((key_of(row)?, cursor_of(row))))
 }
 
-/// Deletes the records that can be deleted, fills the step with discarded messages, and returns the number of records.
+/// Deletes the records in `keys` that are still expired and not pending. Uses the rest of the step's limit for old
+/// discarded messages and abandoned leases. Returns the number of deleted records.
 fn delete_old(tx: &Connection, names: &Names, purge: &Purge, keys: &[RowKey]) -> rusqlite::Result<u32> {
     let Names { table, pending, .. } = names;
     let delete_old = format!(
@@ -77,26 +81,28 @@ fn delete_old(tx: &Connection, names: &Names, purge: &Purge, keys: &[RowKey]) ->
     let removed = delete(keys)?;
     let group = purge.group.as_ref().map(ConsumerGroup::as_str);
     let params = (group, age, purge.step.get() - removed);
-    // Their records go with them, because the cursor may have passed those.
+    // Delete the records of these pending rows right away, because the cursor may already be past them.
     let ended = query(tx, &delete_ended_sql(names, purge), params, key_of)?;
     Ok(removed + delete(&ended)?)
 }
 
-/// Takes the group, the age, the limit, the time and the id of a cursor, and whether to include records that must stay.
+/// Returns the query that finds expired records. Parameters: group, minimum age, limit, the cursor's time and id, and
+/// whether to include records that must be kept because their message is pending.
 fn find_old_sql(names: &Names, purge: &Purge) -> String {
     let table = &names.table;
     let is_not_pending = is_not_pending(names);
-    // There are two statements, because SQLite uses the index only if the condition always compares the group.
+    // Purging all groups needs a separate statement, because SQLite only uses the index if the group comparison is
+    // unconditional.
     if purge.group.is_none() {
-        // A cursor has no room for a group.
+        // This query returns no cursor, because `PurgeCursor` cannot store which group to resume in.
         return format!(
             "SELECT event_id, consumer_group, NULL AS processed_at FROM {table} record
              WHERE coalesce(?1, ?4, ?5) IS NULL AND processed_at < {NOW} - ?2 AND (?6 OR {is_not_pending})
              LIMIT ?3"
         );
     }
-    // The index ends with the id, because that is the primary key. The rest of the cursor's millisecond is a query
-    // of its own, so that both begin with a seek, however many records have the same time.
+    // The index implicitly ends with `event_id`, as that is part of the primary key. We query the rest of the cursor's
+    // millisecond separately, so that both halves start with an index seek, however many records share a timestamp.
     format!(
         "SELECT event_id, consumer_group, processed_at FROM {table}
          WHERE consumer_group = ?1 AND processed_at = ?4 AND event_id > ?5
@@ -108,7 +114,8 @@ fn find_old_sql(names: &Names, purge: &Purge) -> String {
     )
 }
 
-/// Deletes discarded messages, and then leases of messages that were never redelivered. Takes the group, age and limit.
+/// Returns a statement that deletes old discarded messages, then the expired leases of messages that were never
+/// redelivered. Parameters: group, minimum age, limit.
 fn delete_ended_sql(Names { pending, .. }: &Names, purge: &Purge) -> String {
     let of_group = purge.group.as_ref().map_or("?1 IS NULL", |_| "consumer_group = ?1");
     format!(

@@ -36,7 +36,8 @@ pub(super) fn ages(connection: &Connection, names: &Names, group: &ConsumerGroup
     Ok(RecordAges::new(age(oldest), age(newest)))
 }
 
-/// Unlike [`ages`], this does not read past the records of all pending messages. A consumer's start waits for it.
+/// Returns the age of the group's newest record. This is cheaper than [`ages`], which may scan the records of all
+/// pending messages. That matters because consumer startup waits for this query.
 pub(super) fn newest_age(connection: &Connection, table: &str, group: &ConsumerGroup) -> Result<Duration> {
     let newest = format!("SELECT {NOW} - (SELECT max(processed_at) FROM {table} WHERE consumer_group = ?1)");
     query_value(connection, &newest, [group.as_str()]).map(age)
@@ -47,7 +48,8 @@ fn age(millis: Option<i64>) -> Duration {
 }
 
 pub(super) fn groups(connection: &Connection, Names { table, pending, .. }: &Names) -> Result<Vec<ConsumerGroup>> {
-    // Jumps from each group to the next one in the indexes of both tables.
+    // Emulates a loose index scan: seeks from one group to the next in both tables' indexes, instead of reading every
+    // row.
     let groups = format!(
         "WITH RECURSIVE groups(name) AS (
              SELECT ''
@@ -60,7 +62,7 @@ pub(super) fn groups(connection: &Connection, Names { table, pending, .. }: &Nam
          SELECT name FROM groups WHERE name <> ''"
     );
     let names: Vec<String> = query(connection, &groups, [], |row| row.get("name"))?;
-    // Other programs may have written names that are not valid here.
+    // Skip invalid group names, which other applications may have written.
     let valid = names.into_iter().filter_map(|name| ConsumerGroup::new(name).ok());
     Ok(valid.filter(|group| !group.is_internal()).collect())
 }
@@ -94,7 +96,8 @@ pub(super) fn count(connection: &Connection, table: &str, group: &str) -> Result
 }
 
 fn estimate(connection: &Connection, table: &str, group: &str, oldest: Option<i64>) -> Result<i64> {
-    // Counts the records in a thousand slices, which are a fiftieth of the time since the oldest record (?2).
+    // Samples 1,000 evenly spaced time slices that together cover 1/50 of the time since the oldest record (`?2`), and
+    // multiplies their record count by 50.
     let estimate = format!(
         "WITH RECURSIVE slice(start, length) AS (
              SELECT ?2 + 25 * length, length FROM (SELECT ({NOW} - ?2) / 50000 + 1 AS length)

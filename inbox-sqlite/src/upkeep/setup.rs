@@ -8,31 +8,31 @@ use crate::connection::query_value;
 use crate::store::{SqliteTable, Statements};
 use crate::{checkpoints, error};
 
-/// Completes the message "could not .." if `setup` fails.
+/// Completes the error message "could not ..." if `setup` fails.
 pub(super) const SETUP: &str = "set up the inbox's tables";
 
 const DEAD_LETTERS_PER_STEP: u32 = 500;
 
-/// SQLite reads a whole table when it adds a column, and holds the write lock meanwhile. So `setup` does not do that
-/// to a table with this many records.
+/// `setup` does not add the `answer` column to a table with at least this many records. SQLite scans the whole table
+/// when adding a column, and holds the write lock while it does.
 const LARGE_TABLE: u32 = 100_000;
 
 /// What one transaction of `setup` did.
 pub(super) enum Step {
-    /// Moved this many dead letters of version 1.
+    /// Moved this many dead letters from the schema version 1 table.
     Moved(u64),
-    /// Migrated this many pending messages of version 2.
+    /// Migrated this many pending messages from schema version 2.
     Indexed(u64),
     /// Nothing is left to do.
     Reached(SchemaVersion),
 }
 
 impl SqliteTable {
-    /// Returns the SQL that creates the tables, or migrates those of an older [`SchemaVersion`]. Use it if another tool
-    /// manages your database schema. Run it in one transaction. It can run repeatedly.
+    /// Returns the SQL that creates the tables or migrates them from an older [`SchemaVersion`]. Use it if another tool
+    /// manages your database schema. The script is idempotent. Run it in one transaction.
     ///
-    /// It does not add the column for answers to a table of version 1. If you store an answer, the error has the
-    /// statement for that.
+    /// The script does not add the `answer` column to a version 1 table. If you later store an answer (a handler's
+    /// result), the error message contains the statement that adds the column.
     pub fn setup_sql(&self) -> String {
         let names = &self.sql.names;
         [
@@ -44,15 +44,15 @@ impl SqliteTable {
         .join("\n")
     }
 
-    /// Creates the inbox's tables if they do not exist, and migrates those of an older [`SchemaVersion`]. You can call
-    /// this at every start, even from several processes at the same time.
+    /// Creates the inbox's tables, or migrates them from an older [`SchemaVersion`]. It is safe to call this on every
+    /// startup, even from several processes at once.
     ///
     /// # Errors
     ///
     /// Returns [`Schema`](inbox_core::ErrorKind::Schema) if a table is incompatible or too new, and
     /// [`Busy`](inbox_core::ErrorKind::Busy) if another connection is writing for longer than the busy timeout.
     pub fn setup(&self, connection: &mut Connection) -> Result<()> {
-        // This reads all pending messages, so it must not hold the write lock.
+        // `is_set_up` scans all pending messages, so run it before taking the write lock.
         let is_set_up = is_set_up(&self.sql, connection).map_err(error::could_not(SETUP))?;
         if is_set_up && checkpoints::has_table(connection, &self.sql.names) {
             return Ok(());
@@ -108,13 +108,14 @@ pub(super) fn is_set_up(sql: &Statements, connection: &Connection) -> rusqlite::
         && !has_wrong_heads(sql, connection, None)?)
 }
 
-/// Returns whether rows were written without the triggers. Looks at no more than `limit` messages and heads.
+/// Returns whether the heads table is out of sync with the pending table, which happens if rows were written without
+/// the triggers. Examines at most `limit` rows of each table.
 pub(super) fn has_wrong_heads(sql: &Statements, connection: &Connection, limit: Option<u32>) -> rusqlite::Result<bool> {
     let limit = limit.map_or(-1, i64::from);
     query_value(connection, &migrations::has_wrong_heads(&sql.names), [limit])
 }
 
-/// Fails if a table, its unique key or a column is missing, because SQLite then cannot prepare the statements.
+/// Fails if a table, unique key or column is missing. We detect this by preparing the statements that need them.
 pub(super) fn ensure_usable(sql: &Statements, connection: &Connection) -> rusqlite::Result<()> {
     for statement in [
         &sql.claims.insert,
@@ -124,7 +125,8 @@ pub(super) fn ensure_usable(sql: &Statements, connection: &Connection) -> rusqli
     ] {
         connection.prepare(statement)?;
     }
-    // Without its triggers, `take` would overlook messages. Preparing this statement only looks for the trigger.
+    // Without the triggers that maintain the heads table, dequeuing would miss messages. Preparing
+    // `EXPLAIN DROP TRIGGER` only checks that the trigger exists.
     for trigger in migrations::TRIGGERS {
         connection.prepare(&format!("EXPLAIN DROP TRIGGER {}", sql.names.of_pending(trigger)))?;
     }
