@@ -44,25 +44,25 @@ pub(crate) fn is_routine(error: &KafkaError) -> bool {
         )
 }
 
-pub(crate) fn lacks_permission(error: &KafkaError) -> bool {
+pub(crate) fn is_permission_denied(error: &KafkaError) -> bool {
     matches!(
         code_of(error),
         Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed
     )
 }
 
-const fn is_refused_login(code: Code) -> bool {
+const fn is_login_failure(code: Code) -> bool {
     matches!(code, Code::Authentication | Code::SaslAuthenticationFailed | Code::SSL)
 }
 
-pub(crate) fn concerns_one_topic(error: &KafkaError) -> bool {
+pub(crate) fn is_topic_specific(error: &KafkaError) -> bool {
     matches!(
         error.rdkafka_error_code(),
         Some(Code::UnknownTopicOrPartition | Code::TopicAuthorizationFailed)
     )
 }
 
-pub(crate) fn of_settings(error: KafkaError) -> Error {
+pub(crate) fn from_settings(error: KafkaError) -> Error {
     let problem = match error {
         // The error's own text includes the value, which may be a password.
         KafkaError::ClientConfig(_, problem, name, _) if name.starts_with("sasl.oauthbearer.") => {
@@ -83,7 +83,7 @@ pub(crate) fn of_settings(error: KafkaError) -> Error {
 }
 
 /// Only the kind [`Broker`](ErrorKind::Broker) stops the broker.
-pub(crate) fn of_consumer(error: &KafkaError, reason: &str) -> Failure {
+pub(crate) fn from_consumer(error: &KafkaError, reason: &str) -> Failure {
     let describe = |kind, remedy| {
         Error::new(kind, format!("cannot consume from Kafka: {reason}; {remedy}")).with_source(error.clone())
     };
@@ -105,8 +105,8 @@ pub(crate) fn of_consumer(error: &KafkaError, reason: &str) -> Failure {
             ErrorKind::Broker,
             "set the group's offsets, or remove `auto.offset.reset`",
         ),
-        code if is_refused_login(code) => (ErrorKind::Denied, "check the credentials and certificates"),
-        _ if lacks_permission(error) => (
+        code if is_login_failure(code) => (ErrorKind::Denied, "check the credentials and certificates"),
+        _ if is_permission_denied(error) => (
             ErrorKind::Denied,
             "give the user the permission `Read` on the topics and the group",
         ),
@@ -127,8 +127,8 @@ pub(crate) fn of_consumer(error: &KafkaError, reason: &str) -> Failure {
     Failure::Cause(describe(kind, remedy))
 }
 
-pub(crate) fn of_commit(error: KafkaError) -> Error {
-    let remedy = if lacks_permission(&error) {
+pub(crate) fn from_commit(error: KafkaError) -> Error {
+    let remedy = if is_permission_denied(&error) {
         "give the user the permission `Read` on the topics and the group"
     } else {
         "if this lasts, check the group's coordinator"
@@ -142,9 +142,9 @@ pub(crate) fn of_commit(error: KafkaError) -> Error {
 
 /// Never [`Denied`](ErrorKind::Denied), which would end the checkpoints for good. Reading needs only the permissions of
 /// the consumer, which waits for their repair too.
-pub(crate) fn of_reader(error: KafkaError, partition: &str, reason: Option<String>) -> Error {
+pub(crate) fn from_reader(error: KafkaError, partition: &str, reason: Option<String>) -> Error {
     let remedy = match code_of(&error) {
-        _ if lacks_permission(&error) => "give the user the permission `Read` on the topics and the group",
+        _ if is_permission_denied(&error) => "give the user the permission `Read` on the topics and the group",
         Code::BadCompression | Code::BadMessage | Code::NotImplemented => {
             "repair the partition, or run `inbox checkpoints reset`"
         }
@@ -156,14 +156,14 @@ pub(crate) fn of_reader(error: KafkaError, partition: &str, reason: Option<Strin
 }
 
 /// Returns whether an error [of the reader](of_reader) says that its partition does not exist.
-pub(crate) fn lacks_partition(error: &Error) -> bool {
+pub(crate) fn is_unknown_partition(error: &Error) -> bool {
     error
         .downcast_ref()
         .is_some_and(|cause| code_of(cause) == Code::UnknownTopicOrPartition)
 }
 
-/// `earlier` is the last error of the client, which explains a message that has no error of its own.
-pub(crate) fn of_producer(error: &KafkaError, topic: &str, earlier: Option<ClientError>) -> Error {
+/// `last_error` is the last error of the client, which explains a message that has no error of its own.
+pub(crate) fn from_producer(error: &KafkaError, topic: &str, last_error: Option<ClientError>) -> Error {
     let describe = |kind, remedy: &str| {
         Error::new(kind, format!("cannot publish to the Kafka topic {topic}: {remedy}")).with_source(error.clone())
     };
@@ -184,8 +184,8 @@ pub(crate) fn of_producer(error: &KafkaError, topic: &str, earlier: Option<Clien
         }
         _ => {
             const REMEDY: &str = "there is no confirmation; if this lasts, check the cluster and the client's settings";
-            return match earlier {
-                Some(ClientError { code, reason }) if is_refused_login(code) => describe(
+            return match last_error {
+                Some(ClientError { code, reason }) if is_login_failure(code) => describe(
                     ErrorKind::Denied,
                     &format!("{reason}; check the credentials and certificates"),
                 ),

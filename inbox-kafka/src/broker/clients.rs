@@ -6,40 +6,40 @@ use std::time::Duration;
 use inbox_core::{Error, ErrorKind, Result};
 use rdkafka::consumer::BaseConsumer;
 
-use crate::connection::oauth::Tokens;
+use crate::connection::oauth::TokenProvider;
 use crate::error::{self, Failure};
-use crate::fetch::client_stalls::ClientStalls;
+use crate::fetch::client_stalls::ClientStallDetector;
 use crate::fetch::fault_monitor::FaultMonitor;
-use crate::fetch::member::Member;
-use crate::fetch::poller::{End, Poller};
+use crate::fetch::member::MemberContext;
+use crate::fetch::poller::{ClientExit, Poller};
 use crate::fetch::state::{ConsumerState, Phase};
 use crate::log::reader::Reader;
 use crate::settings::subscription::Subscription;
 use crate::settings::{self, ConsumerSettings};
 
 /// The time between the end of a client and the start of the next one.
-const REPLACEMENT_PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Clients {
     pub(crate) settings: ConsumerSettings,
     pub(crate) subscription: Subscription,
-    pub(crate) tokens: Tokens,
+    pub(crate) tokens: TokenProvider,
     pub(crate) state: Arc<ConsumerState>,
 }
 
 impl Clients {
-    pub(crate) fn member(&self) -> Result<BaseConsumer<Member>> {
-        let member = Member::new(Arc::clone(&self.state), self.tokens.clone());
-        let member = member.leaving_out(self.subscription.left_out());
+    pub(crate) fn member(&self) -> Result<BaseConsumer<MemberContext>> {
+        let member = MemberContext::new(Arc::clone(&self.state), self.tokens.clone());
+        let member = member.with_excluded_topics(self.subscription.excluded_topics());
         let client = self.settings.config.create_with_context(member);
-        client.map_err(error::of_settings)
+        client.map_err(error::from_settings)
     }
 
     pub(crate) fn monitor(&self) -> Result<FaultMonitor> {
         let config = settings::for_non_member(&self.settings.config);
-        let client = config.create_with_context(Member::new(Arc::default(), self.tokens.clone()));
+        let client = config.create_with_context(MemberContext::new(Arc::default(), self.tokens.clone()));
         Ok(FaultMonitor {
-            client: client.map_err(error::of_settings)?,
+            client: client.map_err(error::from_settings)?,
             state: Arc::clone(&self.state),
             topics: self.subscription.names(),
             offset_reset: self.settings.offset_reset,
@@ -52,16 +52,16 @@ impl Clients {
     }
 
     /// Runs one client after another, until the broker is closed or dropped, or cannot continue.
-    pub(crate) fn run(self, first: BaseConsumer<Member>, monitor: &Weak<FaultMonitor>) -> Result<()> {
+    pub(crate) fn run(self, first: BaseConsumer<MemberContext>, monitor: &Weak<FaultMonitor>) -> Result<()> {
         self.state.block_while_unused();
         let topics = self.subscription.for_client(self.settings.protocol);
         let mut next = Some(first);
-        let mut stalls = ClientStalls::default();
+        let mut stalls = ClientStallDetector::default();
         while let Some(client) = next {
             let poller = Poller::new(client, Weak::clone(monitor), self.settings.commit_interval);
             next = match poller.run(&topics, &mut stalls) {
-                End::ClientIsDead => self.replacement(),
-                End::Stopped(result) => {
+                ClientExit::ClientIsDead => self.recreate_client(),
+                ClientExit::Stopped(result) => {
                     self.state.advance_to(Phase::Closed);
                     return result;
                 }
@@ -71,8 +71,8 @@ impl Clients {
     }
 
     /// Tries to create a new client until that works. Returns `None` if the broker stops meanwhile.
-    fn replacement(&self) -> Option<BaseConsumer<Member>> {
-        while self.state.keeps_running_for(REPLACEMENT_PAUSE) {
+    fn recreate_client(&self) -> Option<BaseConsumer<MemberContext>> {
+        while self.state.keeps_running_for(RESTART_DELAY) {
             match self.member() {
                 Ok(client) => return Some(client),
                 // The settings have worked before, so this is an outage. Perhaps a certificate is being replaced.

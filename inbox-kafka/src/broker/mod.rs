@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use self::clients::Clients;
-use crate::connection::oauth::{Token, Tokens};
+use crate::connection::oauth::{Token, TokenProvider};
 use crate::connection::openssl::init_openssl;
 use crate::delivery::assignment::{Assignment, Receipt};
 use crate::delivery::partition::Partition;
@@ -74,7 +74,7 @@ impl Kafka {
     /// `enable.auto.commit=true`, `enable.auto.offset.store=true`, `auto.offset.reset=latest` or
     /// `isolation.level=read_uncommitted`.
     pub fn new(config: &ClientConfig, topics: &[&str]) -> Result<Self> {
-        Self::start(config, topics, Tokens::default())
+        Self::start(config, topics, TokenProvider::default())
     }
 
     /// Like [`new`](Self::new), but logs in with OAuth tokens (SASL `OAUTHBEARER`). Needs the feature `tls`.
@@ -95,10 +95,14 @@ impl Kafka {
     where
         F: Future<Output = Result<Token, BoxError>> + Send + 'static,
     {
-        Self::start(&settings::with_oauth(config)?, topics, Tokens::from_function(tokens)?)
+        Self::start(
+            &settings::with_oauth(config)?,
+            topics,
+            TokenProvider::from_function(tokens)?,
+        )
     }
 
-    fn start(config: &ClientConfig, topics: &[&str], tokens: Tokens) -> Result<Self> {
+    fn start(config: &ClientConfig, topics: &[&str], tokens: TokenProvider) -> Result<Self> {
         init_openssl();
         let clients = Clients {
             subscription: Subscription::new(topics)?,
@@ -144,12 +148,12 @@ impl Kafka {
             self.state.is_running_low.notify_one();
         }
         drop(assignment);
-        let fetched = deliveries.into_iter().map(|(tenure, in_log, delivery)| {
+        let fetched = deliveries.into_iter().map(|(tenure, log_position, delivery)| {
             let position = delivery.position;
             let mut fetched = delivery.received.identify(&self.ids, Receipt { tenure, position });
             fetched.deliveries = delivery.count;
             fetched.is_suspect = delivery.is_suspect;
-            fetched.position = in_log;
+            fetched.position = log_position;
             fetched
         });
         fetched.collect()
@@ -226,7 +230,7 @@ impl Broker for Kafka {
 
     /// Keeps the message in memory until it is due. If its partition moves, the new owner delivers it at once.
     async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
-        if let Some(partition) = self.state.assignment.lock().during(delivery.tenure) {
+        if let Some(partition) = self.state.assignment.lock().by_tenure(delivery.tenure) {
             partition.nack(delivery.position, Instant::now() + delay.min(YEAR));
         }
         self.state.has_messages.notify_one();
@@ -259,7 +263,7 @@ impl Broker for Kafka {
     }
 
     fn is_current(&self, delivery: &Receipt) -> bool {
-        self.state.assignment.lock().during(delivery.tenure).is_some()
+        self.state.assignment.lock().by_tenure(delivery.tenure).is_some()
     }
 
     fn log(&self) -> Option<Arc<dyn Log>> {
@@ -295,7 +299,7 @@ impl fmt::Debug for Kafka {
 fn ack(assignment: &mut Assignment, delivery: &Committed<Receipt>) -> Result<()> {
     let receipt = delivery.receipt();
     let database = assignment.database;
-    let Some(partition) = assignment.during(receipt.tenure) else {
+    let Some(partition) = assignment.by_tenure(receipt.tenure) else {
         let text = "Kafka has revoked the partition; its next owner will skip the message as a duplicate";
         return Err(Error::new(ErrorKind::Unavailable, text));
     };

@@ -9,7 +9,7 @@ use rdkafka::client::OAuthToken;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-const TIME_LIMIT: Duration = Duration::from_secs(10);
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An OAuth bearer token, for [`Kafka::with_oauth`](crate::Kafka::with_oauth) and
 /// [`KafkaPublisher::with_oauth`](crate::KafkaPublisher::with_oauth). Its `Debug` output omits the value.
@@ -28,14 +28,14 @@ impl Token {
 
     fn for_client(self) -> OAuthToken {
         // The client converts the time to microseconds.
-        const LATEST: i64 = i64::MAX / 2_000;
+        const MAX_MILLIS: i64 = i64::MAX / 2_000;
         let since_epoch = self.expires_at.duration_since(SystemTime::UNIX_EPOCH);
         let millis = i64::try_from(since_epoch.unwrap_or_default().as_millis());
         OAuthToken {
             token: self.value,
             // Only for the client's logs. Kafka reads the user from the token.
             principal_name: "inbox".into(),
-            lifetime_ms: millis.unwrap_or(LATEST).min(LATEST),
+            lifetime_ms: millis.unwrap_or(MAX_MILLIS).min(MAX_MILLIS),
         }
     }
 }
@@ -50,9 +50,9 @@ impl fmt::Debug for Token {
 
 /// Where clients get their tokens. By default, there are none.
 #[derive(Clone, Default)]
-pub(crate) struct Tokens(Option<Arc<dyn Fn() -> Result<Token, BoxError> + Send + Sync>>);
+pub(crate) struct TokenProvider(Option<Arc<dyn Fn() -> Result<Token, BoxError> + Send + Sync>>);
 
-impl Tokens {
+impl TokenProvider {
     /// Runs `function` on the current runtime whenever a client needs a token.
     pub(crate) fn from_function<F>(function: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
     where
@@ -64,19 +64,20 @@ impl Tokens {
         let function = Arc::new(function);
         Ok(Self(Some(Arc::new(move || {
             let function = Arc::clone(&function);
-            let (answer, answered) = mpsc::channel();
+            let (sender, receiver) = mpsc::channel();
             runtime.spawn(async move {
-                if let Ok(token) = timeout(TIME_LIMIT, function()).await {
-                    answer.send(token).ok();
+                if let Ok(token) = timeout(TOKEN_TIMEOUT, function()).await {
+                    sender.send(token).ok();
                 }
             });
-            let silence = |_| format!("the token function has panicked, or has not returned within {TIME_LIMIT:?}");
-            answered.recv_timeout(TIME_LIMIT).map_err(silence)?
+            let no_response =
+                |_| format!("the token function has panicked, or has not returned within {TOKEN_TIMEOUT:?}");
+            receiver.recv_timeout(TOKEN_TIMEOUT).map_err(no_response)?
         }))))
     }
 
     /// Blocks until there is a token.
-    pub(crate) fn next(&self) -> Result<OAuthToken, Box<dyn error::Error>> {
+    pub(crate) fn fetch(&self) -> Result<OAuthToken, Box<dyn error::Error>> {
         let function = self.0.as_ref();
         let token = function.ok_or("there is no token function; use `with_oauth` instead of `new`")?();
         // The client shows only the outermost error.

@@ -10,8 +10,8 @@ use inbox_consumer::FetchLimit;
 use inbox_consumer::broker::{LogPosition, LogProgress};
 
 use super::commit::Commit;
+use super::database_tag::DatabaseName;
 use super::partition::{Delivery, Partition, Position, Progress};
-use super::signature::Database;
 use crate::message::check_topic;
 
 /// How much memory the messages may use that wait for a fetch. Beyond that, a partition only gets its share of this.
@@ -63,7 +63,7 @@ impl PartitionName {
 
 /// What remains of a partition that was revoked.
 #[derive(Debug)]
-struct Former {
+struct RevokedPartition {
     progress: Progress,
     /// `false` while its last commit is on its way.
     is_over: bool,
@@ -73,11 +73,11 @@ struct Former {
 pub(crate) struct Assignment {
     partitions: BTreeMap<Tenure, (PartitionName, Partition)>,
     tenures: BTreeMap<String, BTreeMap<i32, Tenure>>,
-    former: BTreeMap<Arc<str>, Former>,
+    revoked: BTreeMap<Arc<str>, RevokedPartition>,
     /// Where the next fetch begins, so that a busy partition does not starve the others.
-    turn: Tenure,
+    round_robin_start: Tenure,
     /// The database for which this member acknowledges, if that is known.
-    pub(crate) database: Option<Database>,
+    pub(crate) database: Option<DatabaseName>,
 }
 
 impl Assignment {
@@ -93,7 +93,7 @@ impl Assignment {
     pub(crate) fn revoke(&mut self, topic: &str, number: i32) -> Option<(PartitionName, Commit)> {
         let tenure = self.tenures.get_mut(topic)?.remove(&number)?;
         let (name, partition) = self.partitions.remove(&tenure)?;
-        let commit = partition.parting_commit();
+        let commit = partition.final_commit();
         self.retire(&name, partition);
         Some((name, commit?))
     }
@@ -107,41 +107,41 @@ impl Assignment {
     }
 
     fn retire(&mut self, name: &PartitionName, partition: Partition) {
-        let former = Former {
+        let revoked = RevokedPartition {
             progress: partition.progress,
             is_over: false,
         };
-        self.former.insert(Arc::clone(&name.text), former);
+        self.revoked.insert(Arc::clone(&name.text), revoked);
     }
 
     /// Ends the progress of the revoked partitions, with those of their last commits that Kafka has confirmed.
     pub(crate) fn finish_revocation(&mut self, confirmed: &[(PartitionName, Commit)]) {
         for (name, commit) in confirmed {
-            if let Some(former) = self.former.get_mut(&name.text) {
-                former.progress.confirm(*commit);
+            if let Some(revoked) = self.revoked.get_mut(&name.text) {
+                revoked.progress.confirm(*commit);
             }
         }
-        self.former.values_mut().for_each(|former| former.is_over = true);
+        self.revoked.values_mut().for_each(|revoked| revoked.is_over = true);
     }
 
     /// Returns the latest progress of each partition that this member has, or had.
     pub(crate) fn progress(&self) -> Vec<LogProgress> {
-        let former = self.former.iter().filter_map(|(name, former)| {
-            let mut report = former.progress.report(name, self.database)?;
-            report.is_over = former.is_over;
+        let revoked = self.revoked.iter().filter_map(|(name, revoked)| {
+            let mut report = revoked.progress.report(name, self.database)?;
+            report.is_over = revoked.is_over;
             Some(report)
         });
         let current = (self.partitions.values())
             .filter_map(|(name, partition)| partition.progress.report(&name.text, self.database));
         let mut latest = BTreeMap::new();
-        for report in former.chain(current) {
+        for report in revoked.chain(current) {
             latest.insert(Arc::clone(&report.partition), report);
         }
         latest.into_values().collect()
     }
 
-    pub(crate) fn named(&mut self, topic: &str, number: i32) -> Option<&mut Partition> {
-        self.during(self.tenure(topic, number)?)
+    pub(crate) fn by_name(&mut self, topic: &str, number: i32) -> Option<&mut Partition> {
+        self.by_tenure(self.tenure(topic, number)?)
     }
 
     pub(crate) fn tenure(&self, topic: &str, number: i32) -> Option<Tenure> {
@@ -149,7 +149,7 @@ impl Assignment {
     }
 
     /// Returns the partition of a tenure, unless that has ended.
-    pub(crate) fn during(&mut self, tenure: Tenure) -> Option<&mut Partition> {
+    pub(crate) fn by_tenure(&mut self, tenure: Tenure) -> Option<&mut Partition> {
         self.partitions.get_mut(&tenure).map(|(_, partition)| partition)
     }
 
@@ -170,23 +170,23 @@ impl Assignment {
     }
 
     /// Returns how many more bytes may be buffered.
-    pub(crate) fn room(&self) -> usize {
+    pub(crate) fn free_bytes(&self) -> usize {
         BUFFER_BYTES.saturating_sub(self.partitions().map(Partition::buffered_bytes).sum())
     }
 
     /// Returns how many bytes each partition may buffer, whatever the others have.
-    pub(crate) fn share(&self) -> usize {
+    pub(crate) fn fair_share(&self) -> usize {
         BUFFER_BYTES / self.partitions.len().max(1)
     }
 
     /// Returns whether it is worth reading more.
     pub(crate) fn is_running_low(&self) -> bool {
-        self.room() > BUFFER_BYTES / 2 || self.has_run_out()
+        self.free_bytes() > BUFFER_BYTES / 2 || self.is_exhausted()
     }
 
     /// Returns whether the consumer has got all new messages, and there is room for more.
-    pub(crate) fn has_run_out(&self) -> bool {
-        self.room() > 0 && !self.partitions().any(Partition::has_fresh)
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.free_bytes() > 0 && !self.partitions().any(Partition::has_undelivered)
     }
 
     /// Takes equally many messages from each partition, as far as it has them.
@@ -197,30 +197,33 @@ impl Assignment {
     ) -> Vec<(Tenure, Option<LogPosition>, Delivery)> {
         let mut deliveries = Vec::with_capacity(limit.messages.min(self.partitions().map(Partition::buffered).sum()));
         // The first partition whose message did not fit. It must begin the next fetch, or it might never fit.
-        let mut left_out = None;
+        let mut first_skipped = None;
         while deliveries.len() < limit.messages {
             let before = deliveries.len();
             let ready = self
                 .partitions()
                 .filter(|partition| partition.next(now).is_some())
                 .count();
-            let each = (limit.messages - before).div_ceil(ready.max(1));
-            for range in [self.turn..Tenure(u64::MAX), Tenure(0)..self.turn] {
+            let per_partition = (limit.messages - before).div_ceil(ready.max(1));
+            for range in [
+                self.round_robin_start..Tenure(u64::MAX),
+                Tenure(0)..self.round_robin_start,
+            ] {
                 for (&tenure, (name, partition)) in self.partitions.range_mut(range) {
-                    for taken in 0..each.min(limit.messages - deliveries.len()) {
+                    for taken in 0..per_partition.min(limit.messages - deliveries.len()) {
                         let max_size = if deliveries.is_empty() { usize::MAX } else { limit.bytes };
                         let Some(delivery) = partition.deliver(now, max_size) else {
                             if before + taken == 0 && partition.next(now).is_some() {
-                                left_out.get_or_insert(tenure);
+                                first_skipped.get_or_insert(tenure);
                             }
                             break;
                         };
                         limit.bytes = limit.bytes.saturating_sub(delivery.received.size());
-                        let in_log = delivery.offset.map(|position| LogPosition {
+                        let log_position = delivery.offset.map(|position| LogPosition {
                             partition: Arc::clone(&name.text),
                             position,
                         });
-                        deliveries.push((tenure, in_log, delivery));
+                        deliveries.push((tenure, log_position, delivery));
                     }
                 }
             }
@@ -229,7 +232,7 @@ impl Assignment {
             }
         }
         if let Some((Tenure(last), ..)) = deliveries.last() {
-            self.turn = left_out.unwrap_or(Tenure(last + 1));
+            self.round_robin_start = first_skipped.unwrap_or(Tenure(last + 1));
         }
         deliveries
     }

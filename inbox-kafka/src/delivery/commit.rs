@@ -1,9 +1,9 @@
 //! [`Commit`]: an offset of the group, and what its metadata says.
 
-use super::crashes::Note;
-use super::signature::Signature;
+use super::crashes::CrashMarker;
+use super::database_tag::DatabaseTag;
 
-const MARK: &str = "inbox-since:";
+const SINCE_PREFIX: &str = "inbox-since:";
 
 /// What Kafka keeps for the next owner of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,32 +12,32 @@ pub(crate) struct Commit {
     pub(crate) offset: i64,
     /// From here up to `offset`, only acknowledgements have moved the group.
     pub(crate) since: i64,
-    pub(crate) signature: Option<Signature>,
-    pub(crate) note: Option<Note>,
+    pub(crate) tag: Option<DatabaseTag>,
+    pub(crate) marker: Option<CrashMarker>,
 }
 
 impl Commit {
     /// An offset without a mark is that of a tool or an older version, and says nothing about the messages before it.
     pub(crate) fn parse(offset: i64, metadata: &str) -> Self {
         let since = |word: &str| {
-            let (since, end) = word.strip_prefix(MARK)?.split_once("..")?;
+            let (since, end) = word.strip_prefix(SINCE_PREFIX)?.split_once("..")?;
             // Some tools keep the metadata when they change the offset.
             (since.parse().ok()).filter(|since| end.parse() == Ok(offset) && (0..=offset).contains(since))
         };
         let since = metadata.split(' ').find_map(since);
-        let fits = |signature: &Signature| since.is_some_and(|since| signature.within(since, offset) == *signature);
+        let fits = |tag: &DatabaseTag| since.is_some_and(|since| tag.clamped(since, offset) == *tag);
         Self {
             offset,
             since: since.unwrap_or(offset),
-            signature: metadata.split(' ').find_map(Signature::parse).filter(fits),
-            note: metadata.split(' ').find_map(Note::parse),
+            tag: metadata.split(' ').find_map(DatabaseTag::parse).filter(fits),
+            marker: metadata.split(' ').find_map(CrashMarker::parse),
         }
     }
 
     /// Older versions take this for the metadata of another program, or ignore the words that they do not know.
     pub(crate) fn metadata(&self) -> String {
-        let note = self.note.map(|note| format!(" {note}")).unwrap_or_default();
-        let signature = self.signature.map(|word| format!(" {word}")).unwrap_or_default();
-        format!("{MARK}{}..{}{note}{signature}", self.since, self.offset)
+        let marker = self.marker.map(|marker| format!(" {marker}")).unwrap_or_default();
+        let tag = self.tag.map(|word| format!(" {word}")).unwrap_or_default();
+        format!("{SINCE_PREFIX}{}..{}{marker}{tag}", self.since, self.offset)
     }
 }

@@ -5,5 +5,5 @@
 pub(crate) mod assignment;
 pub(crate) mod commit;
 mod crashes;
+pub(crate) mod database_tag;
 pub(crate) mod partition;
-pub(crate) mod signature;

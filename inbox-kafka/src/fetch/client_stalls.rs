@@ -1,4 +1,4 @@
-//! [`ClientStalls`]: notices that the client no longer reads one of its partitions. It does no I/O.
+//! [`ClientStallDetector`]: notices that the client no longer reads one of its partitions. It does no I/O.
 //!
 //! The client gives a partition up for good if its request for the group's offset fails in certain ways, such as a
 //! crash of the coordinator while the assignment changes. It stays in the group, and Kafka accepts its commits. So the
@@ -13,41 +13,41 @@ use crate::delivery::assignment::PartitionName;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A partition is stalled after so many looks. They are counted, because a busy client is not looked at.
-const LOOKS_UNTIL_STALL: u32 = 15;
+const CHECKS_UNTIL_STALL: u32 = 15;
 
 /// Outlives the clients of a broker, so that a new client does not forget earlier stalls.
 #[derive(Debug, Default)]
-pub(crate) struct ClientStalls {
-    looked_at: Option<Instant>,
+pub(crate) struct ClientStallDetector {
+    checked_at: Option<Instant>,
     /// The offset at which each partition waits, and for how many looks it has done so.
-    waiting: BTreeMap<PartitionName, (i64, u32)>,
+    lagging: BTreeMap<PartitionName, (i64, u32)>,
     /// The offset and the number of looks at each partition's last stall. A slow network or a compacted end can look
     /// like one, so each repetition takes twice as long.
-    earlier: BTreeMap<PartitionName, (i64, u32)>,
+    last_stalls: BTreeMap<PartitionName, (i64, u32)>,
 }
 
-impl ClientStalls {
+impl ClientStallDetector {
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.looked_at.is_none_or(|time| now >= time + INTERVAL)
+        self.checked_at.is_none_or(|time| now >= time + INTERVAL)
     }
 
     /// Takes the next offsets of the partitions from which the client should have had messages. Returns a stalled one.
-    pub(crate) fn look(&mut self, now: Instant, unread: Vec<(PartitionName, i64)>) -> Option<PartitionName> {
-        let looks_at = |known: &BTreeMap<_, (i64, u32)>, name: &PartitionName, offset| {
+    pub(crate) fn check(&mut self, now: Instant, offsets: Vec<(PartitionName, i64)>) -> Option<PartitionName> {
+        let checks_at = |known: &BTreeMap<_, (i64, u32)>, name: &PartitionName, offset| {
             let same = known.get(name).filter(|(known, _)| *known == offset);
-            same.map_or(0, |(_, looks)| *looks)
+            same.map_or(0, |(_, checks)| *checks)
         };
-        let counted = unread.into_iter().map(|(name, offset)| {
-            let looks = looks_at(&self.waiting, &name, offset) + 1;
-            (name, (offset, looks))
+        let counted = offsets.into_iter().map(|(name, offset)| {
+            let checks = checks_at(&self.lagging, &name, offset) + 1;
+            (name, (offset, checks))
         });
-        self.looked_at = Some(now);
-        self.waiting = counted.collect();
-        let (stalled, _) = self.waiting.iter().find(|(name, (offset, looks))| {
-            *looks >= LOOKS_UNTIL_STALL.max(looks_at(&self.earlier, name, *offset).saturating_mul(2))
+        self.checked_at = Some(now);
+        self.lagging = counted.collect();
+        let (stalled, _) = self.lagging.iter().find(|(name, (offset, checks))| {
+            *checks >= CHECKS_UNTIL_STALL.max(checks_at(&self.last_stalls, name, *offset).saturating_mul(2))
         })?;
         let stalled = stalled.clone();
-        self.earlier.append(&mut self.waiting);
+        self.last_stalls.append(&mut self.lagging);
         Some(stalled)
     }
 }
@@ -58,10 +58,10 @@ mod tests {
 
     #[test]
     fn stall_needs_one_offset_for_long_and_twice_as_long_when_it_repeats() {
-        let (mut stalls, name) = (ClientStalls::default(), PartitionName::new("orders", 0));
-        let mut is_stalled = |offset| stalls.look(Instant::now(), vec![(name.clone(), offset)]).is_some();
+        let (mut stalls, name) = (ClientStallDetector::default(), PartitionName::new("orders", 0));
+        let mut is_stalled = |offset| stalls.check(Instant::now(), vec![(name.clone(), offset)]).is_some();
         assert!(!(0..100).any(&mut is_stalled));
-        let looks = [7, 7, 7, 8].map(|offset| (1..1_000).find(|_| is_stalled(offset)));
-        assert_eq!(looks, [15, 30, 60, 15].map(Some));
+        let checks = [7, 7, 7, 8].map(|offset| (1..1_000).find(|_| is_stalled(offset)));
+        assert_eq!(checks, [15, 30, 60, 15].map(Some));
     }
 }

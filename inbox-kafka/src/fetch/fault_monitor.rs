@@ -13,8 +13,8 @@ use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::metadata::MetadataTopic;
 use rdkafka::{Offset, TopicPartitionList};
 
-use super::group_stalls::GroupStalls;
-use super::member::Member;
+use super::group_stalls::GroupStallDetector;
+use super::member::MemberContext;
 use super::offsets;
 use super::state::{ConsumerState, Phase};
 use crate::delivery::assignment::PartitionName;
@@ -34,12 +34,12 @@ const TICK: Duration = Duration::from_millis(100);
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct FaultMonitor {
-    pub(crate) client: BaseConsumer<Member>,
+    pub(crate) client: BaseConsumer<MemberContext>,
     pub(crate) state: Arc<ConsumerState>,
     /// The topics that the subscription names, without its patterns.
     pub(crate) topics: Vec<String>,
     pub(crate) offset_reset: OffsetReset,
-    /// How long the group's offset may stand still before [`GroupStalls`] reports it.
+    /// How long the group's offset may stand still before [`GroupStallDetector`] reports it.
     pub(crate) max_poll_interval: Duration,
 }
 
@@ -53,29 +53,29 @@ impl FaultMonitor {
         let mut ended_at = None::<Instant>;
         let mut inspected = OwnedPartitions::new();
         let mut has_failed = false;
-        let mut group_stalls = GroupStalls::new(self.max_poll_interval);
+        let mut group_stalls = GroupStallDetector::new(self.max_poll_interval);
         while self.state.phase() == Phase::Running {
             // Gets OAuth tokens. The consumer's client reports the same errors as this one.
             self.client.poll(TICK);
-            let is_well = !has_failed && self.state.health.lock().is_working();
-            let interval = if is_well { INTERVAL } else { SHORT_INTERVAL };
-            let gap = |partition: &Partition| (!partition.needs_note()).then(|| partition.gap());
+            let is_healthy = !has_failed && self.state.health.lock().is_working();
+            let interval = if is_healthy { INTERVAL } else { SHORT_INTERVAL };
+            let gap = |partition: &Partition| (!partition.needs_committed_offset()).then(|| partition.gap());
             let owned = self.state.assignment.lock().select(gap);
             let is_same = (owned.iter().map(|(name, _)| name)).eq(inspected.iter().map(|(name, _)| name));
             if is_same && ended_at.is_some_and(|time| time.elapsed() < interval) {
                 continue;
             }
             let began = Instant::now();
-            let result = self.inspect(&owned, is_well).and_then(|()| {
+            let result = self.inspect(&owned, is_healthy).and_then(|()| {
                 let fetched_at = *self.state.fetched_at.lock();
                 let outage = group_stalls.check(&self.client, &self.topics, &owned, fetched_at);
                 outage.map_or(Ok(()), |error| Err(Failure::Cause(error)))
             });
             has_failed = result.is_err();
             match result {
-                Ok(()) => self.state.health.lock().inspection_has_passed(began),
+                Ok(()) => self.state.health.lock().record_passed_inspection(began),
                 // Ignore one vague error of a consumer that works, because a leader may just have moved.
-                Err(Failure::Symptom(_)) if is_well => {}
+                Err(Failure::Symptom(_)) if is_healthy => {}
                 Err(failure) => self.state.fail(failure),
             }
             ended_at = Some(Instant::now());
@@ -83,49 +83,59 @@ impl FaultMonitor {
         }
     }
 
-    fn inspect(&self, owned: &OwnedPartitions, is_well: bool) -> Result<(), Failure> {
-        let failure = |what: &str, error: KafkaError| error::of_consumer(&error, &format!("{what}: {error}"));
+    fn inspect(&self, owned: &OwnedPartitions, is_healthy: bool) -> Result<(), Failure> {
+        let failure = |what: &str, error: KafkaError| error::from_consumer(&error, &format!("{what}: {error}"));
         let owned_topics: BTreeSet<&String> = owned.iter().map(|(name, _)| &name.topic).collect();
         let named_topics: BTreeSet<&String> = self.topics.iter().collect();
         // An assigned topic exists. But after a failure, the client must learn who leads its partitions now.
-        let unknown = if is_well {
+        let unknown = if is_healthy {
             &named_topics - &owned_topics
         } else {
             &named_topics | &owned_topics
         };
         for topic in unknown {
-            self.find(topic)
+            self.check_topic_exists(topic)
                 .map_err(|error| failure(&format!("cannot look up the topic {topic}"), error))?;
         }
-        self.pass_deleted_messages(owned, TIMEOUT)
-            .and_then(|()| self.find_ends(owned))
+        self.skip_deleted_messages(owned, TIMEOUT)
+            .and_then(|()| self.update_log_ends(owned))
             .map_err(|error| failure("cannot reach all assigned partitions", error))?;
         offsets::find_coordinator(&self.client, TIMEOUT)
             .map_err(|error| failure("cannot reach the group's coordinator", error))
     }
 
-    fn find(&self, topic: &str) -> KafkaResult<()> {
+    fn check_topic_exists(&self, topic: &str) -> KafkaResult<()> {
         let metadata = self.client.fetch_metadata(Some(topic), TIMEOUT)?;
         let error = metadata.topics().iter().find_map(MetadataTopic::error);
         error.map_or(Ok(()), |code| Err(KafkaError::MetadataFetch(code.into())))
     }
 
     /// Asks each partition's leader for the beginning or the end of its log.
-    fn ask_leaders(&self, owned: &OwnedPartitions, side: Offset, timeout: Duration) -> KafkaResult<TopicPartitionList> {
+    fn list_offsets(
+        &self,
+        owned: &OwnedPartitions,
+        boundary: Offset,
+        timeout: Duration,
+    ) -> KafkaResult<TopicPartitionList> {
         let mut request = TopicPartitionList::new();
         if owned.is_empty() {
             return Ok(request);
         }
         for (name, _) in owned {
-            request.add_partition_offset(&name.topic, name.number, side)?;
+            request.add_partition_offset(&name.topic, name.number, boundary)?;
         }
         self.client.offsets_for_times(request, timeout)
     }
 
     /// Tells the partitions where their logs end, so that [stalls](crate::fetch::client_stalls) show.
-    fn find_ends(&self, owned: &OwnedPartitions) -> KafkaResult<()> {
-        for element in self.ask_leaders(owned, Offset::End, TIMEOUT)?.elements() {
-            if let Some(partition) = self.state.assignment.lock().named(element.topic(), element.partition()) {
+    fn update_log_ends(&self, owned: &OwnedPartitions) -> KafkaResult<()> {
+        for element in self.list_offsets(owned, Offset::End, TIMEOUT)?.elements() {
+            if let Some(partition) = self
+                .state
+                .assignment
+                .lock()
+                .by_name(element.topic(), element.partition())
+            {
                 partition.log_end = element.error().ok().and(element.offset().to_raw());
             }
         }
@@ -133,16 +143,16 @@ impl FaultMonitor {
     }
 
     /// Tells the partitions where their logs start.
-    pub(crate) fn pass_deleted_messages(&self, owned: &OwnedPartitions, timeout: Duration) -> KafkaResult<()> {
-        let starts = self.ask_leaders(owned, Offset::Beginning, timeout)?;
+    pub(crate) fn skip_deleted_messages(&self, owned: &OwnedPartitions, timeout: Duration) -> KafkaResult<()> {
+        let starts = self.list_offsets(owned, Offset::Beginning, timeout)?;
         for ((PartitionName { topic, number, .. }, gap), element) in owned.iter().zip(starts.elements()) {
             element.error()?;
             let (Offset::Offset(start), OffsetReset::Earliest) = (element.offset(), self.offset_reset) else {
                 continue;
             };
             let mut assignment = self.state.assignment.lock();
-            let partition = assignment.named(topic, *number);
-            let lost = partition.map_or(0, |partition| partition.pass_deleted(start, *gap));
+            let partition = assignment.by_name(topic, *number);
+            let lost = partition.map_or(0, |partition| partition.skip_deleted(start, *gap));
             drop(assignment);
             if lost > 0 {
                 tracing::warn!(

@@ -20,7 +20,7 @@ const ERROR_FREE_TIME_WITHOUT_PARTITIONS: Duration = Duration::from_secs(30);
 
 /// How long a refusal must last before it can stop a starting consumer. The client also reports a connection that
 /// breaks during the login as a refusal.
-const REFUSAL_GRACE: Duration = Duration::from_secs(5);
+const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The time between two warnings about one outage.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,7 +29,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct Health {
     state: State,
     /// The time of the latest error or new client. `None` while the consumer works.
-    in_doubt_since: Option<Instant>,
+    quiet_since: Option<Instant>,
     /// When the latest inspection began that found nothing wrong.
     inspected_at: Option<Instant>,
     /// Whether Kafka has ever accepted this consumer.
@@ -66,22 +66,22 @@ impl Health {
             return None;
         };
         // Once the consumer has worked, its settings are known to be right. A node that refuses it may be restarting.
-        if error.is_retryable() || (!self.has_worked && now >= *began_at + REFUSAL_GRACE) {
+        if error.is_retryable() || (!self.has_worked && now >= *began_at + REJECTION_GRACE_PERIOD) {
             return Some(error.clone());
         }
         Some(Error::new(ErrorKind::Unavailable, error.to_string()))
     }
 
     /// Makes the end of an outage wait, as if an error had just come.
-    pub(crate) fn doubt(&mut self, now: Instant) {
-        self.in_doubt_since = Some(now);
+    pub(crate) fn restart_quiet_period(&mut self, now: Instant) {
+        self.quiet_since = Some(now);
     }
 
-    pub(crate) const fn member_has_joined(&mut self) {
+    pub(crate) const fn record_join(&mut self) {
         self.has_worked = true;
     }
 
-    pub(crate) fn inspection_has_passed(&mut self, began: Instant) {
+    pub(crate) fn record_passed_inspection(&mut self, began: Instant) {
         self.inspected_at = Some(began);
     }
 
@@ -109,11 +109,11 @@ impl Health {
             began_at,
             warned_at,
         };
-        self.in_doubt_since = Some(now);
+        self.quiet_since = Some(now);
     }
 
     /// Returns whether only a commit is missing to show that the consumer works.
-    pub(crate) fn awaits_proof(&self, now: Instant, has_partitions: bool) -> bool {
+    pub(crate) fn needs_probe(&self, now: Instant, has_partitions: bool) -> bool {
         let quiet = if has_partitions || self.is_starting() {
             ERROR_FREE_TIME
         } else {
@@ -121,14 +121,14 @@ impl Health {
         };
         let has_joined_at_once = self.is_starting() && self.has_worked;
         let is_quiet = |since| self.inspected_at > Some(since) && now >= since + quiet;
-        has_joined_at_once || self.in_doubt_since.is_some_and(is_quiet)
+        has_joined_at_once || self.quiet_since.is_some_and(is_quiet)
     }
 
     /// Call this when Kafka has accepted a commit of all partitions.
-    pub(crate) fn prove(&mut self, now: Instant, has_partitions: bool) {
-        if self.awaits_proof(now, has_partitions) {
+    pub(crate) fn record_successful_probe(&mut self, now: Instant, has_partitions: bool) {
+        if self.needs_probe(now, has_partitions) {
             self.state = State::Working;
-            self.in_doubt_since = None;
+            self.quiet_since = None;
             self.has_worked = true;
         }
     }

@@ -1,4 +1,4 @@
-//! [`Member`]: the callbacks of a consumer's clients, for rebalances, tokens, errors and logs. They run on the thread
+//! [`MemberContext`]: the callbacks of a consumer's clients, for rebalances, tokens, errors and logs. They run on the thread
 //! that polls.
 
 use std::error::Error;
@@ -14,47 +14,50 @@ use rdkafka::{ClientContext, TopicPartitionList};
 use super::offsets;
 use super::state::{ConsumerState, Phase};
 use crate::connection::logs::log;
-use crate::connection::oauth::Tokens;
+use crate::connection::oauth::TokenProvider;
 
 /// The callbacks of a member of a consumer group.
-pub(crate) struct Member {
+pub(crate) struct MemberContext {
     pub(crate) state: Arc<ConsumerState>,
-    tokens: Tokens,
+    tokens: TokenProvider,
     /// Topics whose partitions stay paused, and are not part of the assignment. A pattern cannot exclude them, because
     /// with the new group protocol, the server matches it.
-    left_out: Vec<&'static str>,
+    excluded_topics: Vec<&'static str>,
     /// The explanation of the error that the current poll returns, which itself has only a code.
     pub(crate) reason: Mutex<Option<String>>,
 }
 
-impl Member {
-    pub(crate) fn new(state: Arc<ConsumerState>, tokens: Tokens) -> Self {
+impl MemberContext {
+    pub(crate) fn new(state: Arc<ConsumerState>, tokens: TokenProvider) -> Self {
         Self {
             state,
             tokens,
-            left_out: Vec::new(),
+            excluded_topics: Vec::new(),
             reason: Mutex::default(),
         }
     }
 
-    pub(crate) fn leaving_out(self, left_out: Vec<&'static str>) -> Self {
-        Self { left_out, ..self }
+    pub(crate) fn with_excluded_topics(self, excluded_topics: Vec<&'static str>) -> Self {
+        Self {
+            excluded_topics,
+            ..self
+        }
     }
 
     fn assign(&self, partitions: &TopicPartitionList) {
         tracing::info!(partitions = partitions.count(), "Kafka has assigned partitions");
-        self.state.health.lock().member_has_joined();
+        self.state.health.lock().record_join();
         let mut assignment = self.state.assignment.lock();
         for element in partitions.elements() {
-            if !self.left_out.contains(&element.topic()) {
+            if !self.excluded_topics.contains(&element.topic()) {
                 assignment.assign(element.topic(), element.partition());
             }
         }
     }
 
-    fn pause_left_out(&self, client: &BaseConsumer<Self>, partitions: &TopicPartitionList) {
+    fn pause_excluded_topics(&self, client: &BaseConsumer<Self>, partitions: &TopicPartitionList) {
         let mut unread = TopicPartitionList::new();
-        for topic in &self.left_out {
+        for topic in &self.excluded_topics {
             for element in partitions.elements_for_topic(topic) {
                 unread.add_partition(topic, element.partition());
             }
@@ -90,7 +93,7 @@ impl Member {
     }
 }
 
-impl ClientContext for Member {
+impl ClientContext for MemberContext {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
@@ -102,14 +105,14 @@ impl ClientContext for Member {
     }
 
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
-        self.tokens.next()
+        self.tokens.fetch()
     }
 }
 
-impl ConsumerContext for Member {
+impl ConsumerContext for MemberContext {
     fn post_rebalance(&self, client: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         if let Rebalance::Assign(partitions) = rebalance {
-            self.pause_left_out(client, partitions);
+            self.pause_excluded_topics(client, partitions);
         }
     }
 

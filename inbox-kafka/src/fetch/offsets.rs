@@ -16,13 +16,13 @@ use crate::delivery::commit::Commit;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Gives new partitions the offsets and notes of their previous owners.
-pub(crate) fn read_notes(
+pub(crate) fn load_committed_offsets(
     client: &BaseConsumer<impl ConsumerContext>,
     assignment: &Mutex<Assignment>,
 ) -> KafkaResult<()> {
     let new = assignment
         .lock()
-        .select(|partition| partition.needs_note().then_some(()));
+        .select(|partition| partition.needs_committed_offset().then_some(()));
     if new.is_empty() {
         return Ok(());
     }
@@ -38,7 +38,7 @@ pub(crate) fn read_notes(
             Offset::Offset(offset) => Some(Commit::parse(offset, metadata)),
             _ => None,
         };
-        if let Some(partition) = assignment.lock().named(element.topic(), element.partition()) {
+        if let Some(partition) = assignment.lock().by_name(element.topic(), element.partition()) {
             partition.inherit(found);
         }
     }
@@ -56,7 +56,7 @@ pub(crate) fn find_coordinator(client: &BaseConsumer<impl ConsumerContext>, time
 pub(crate) fn skip_markers(client: &BaseConsumer<impl ConsumerContext>, assignment: &Mutex<Assignment>) {
     for element in client.position().unwrap_or_default().elements() {
         let mut assignment = assignment.lock();
-        let partition = assignment.named(element.topic(), element.partition());
+        let partition = assignment.by_name(element.topic(), element.partition());
         if let (Some(partition), Offset::Offset(offset)) = (partition, element.offset()) {
             partition.skip_to(offset);
         }

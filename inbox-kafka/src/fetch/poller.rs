@@ -7,11 +7,11 @@ use inbox_core::{Error, ErrorKind, Result};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult};
 
-use super::client_stalls::ClientStalls;
+use super::client_stalls::ClientStallDetector;
 use super::fault_monitor::{FaultMonitor, OwnedPartitions};
-use super::intake::{BUSY_WAIT, Intake};
-use super::member::Member;
+use super::member::MemberContext;
 use super::offsets;
+use super::prefetcher::{BUSY_WAIT, Prefetcher};
 use super::state::{ConsumerState, Phase};
 use crate::delivery::assignment::PartitionName;
 use crate::delivery::commit::Commit;
@@ -28,18 +28,18 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Poller {
-    client: BaseConsumer<Member>,
+    client: BaseConsumer<MemberContext>,
     state: Arc<ConsumerState>,
     commit_interval: Duration,
     next_commit: NextCommit,
-    intake: Intake,
+    prefetcher: Prefetcher,
     monitor: Weak<FaultMonitor>,
     /// The gaps at the previous commit.
     known_gaps: OwnedPartitions,
 }
 
 /// Why a client has ended.
-pub(crate) enum End {
+pub(crate) enum ClientExit {
     /// The broker was closed or dropped, or cannot continue.
     Stopped(Result<()>),
     /// A new client may work.
@@ -54,13 +54,17 @@ enum NextCommit {
 }
 
 impl Poller {
-    pub(crate) fn new(client: BaseConsumer<Member>, monitor: Weak<FaultMonitor>, commit_interval: Duration) -> Self {
+    pub(crate) fn new(
+        client: BaseConsumer<MemberContext>,
+        monitor: Weak<FaultMonitor>,
+        commit_interval: Duration,
+    ) -> Self {
         Self {
             state: Arc::clone(&client.context().state),
             client,
             commit_interval,
             next_commit: NextCommit::By(Instant::now()),
-            intake: Intake::new(),
+            prefetcher: Prefetcher::new(),
             monitor,
             known_gaps: OwnedPartitions::new(),
         }
@@ -68,11 +72,11 @@ impl Poller {
 
     /// Runs until the client ends. Then it leaves the group by dropping the client, which can block for as long as the
     /// group's session lasts.
-    pub(crate) fn run(mut self, topics: &[String], stalls: &mut ClientStalls) -> End {
+    pub(crate) fn run(mut self, topics: &[String], stalls: &mut ClientStallDetector) -> ClientExit {
         let consumed = self.consume(topics, stalls);
         let last_commit = match self.state.phase() {
             Phase::Abandoned => Partition::running_commit,
-            _ => Partition::parting_commit,
+            _ => Partition::final_commit,
         };
         // The client discards messages while it leaves, so nothing may be committed after this.
         let mut assignment = self.state.assignment.lock();
@@ -82,36 +86,38 @@ impl Poller {
         let committed = offsets::commit_revoked(&self.client, &self.state.assignment, &commits);
         consumed
             .err()
-            .unwrap_or_else(|| End::Stopped(committed.map_err(error::of_commit)))
+            .unwrap_or_else(|| ClientExit::Stopped(committed.map_err(error::from_commit)))
     }
 
-    fn consume(&mut self, topics: &[String], stalls: &mut ClientStalls) -> Result<(), End> {
+    fn consume(&mut self, topics: &[String], stalls: &mut ClientStallDetector) -> Result<(), ClientExit> {
         if self.state.phase() == Phase::Running {
             let topics: Vec<&str> = topics.iter().map(String::as_str).collect();
             let subscribed = self.client.subscribe(&topics);
-            subscribed.map_err(|error| End::Stopped(Err(error::of_settings(error))))?;
-            self.state.health.lock().doubt(Instant::now());
+            subscribed.map_err(|error| ClientExit::Stopped(Err(error::from_settings(error))))?;
+            self.state.health.lock().restart_quiet_period(Instant::now());
         }
         while self.state.phase() == Phase::Running {
-            self.intake.read(&self.client).or_else(|error| self.report(&error))?;
-            self.serve();
-            self.look_for_stalls(stalls)?;
+            self.prefetcher
+                .read(&self.client)
+                .or_else(|error| self.handle_error(&error))?;
+            self.commit_and_notify();
+            self.check_for_stalls(stalls)?;
         }
         offsets::skip_markers(&self.client, &self.state.assignment);
         Ok(())
     }
 
     /// Ends the client if it no longer reads one of its partitions.
-    fn look_for_stalls(&self, stalls: &mut ClientStalls) -> Result<(), End> {
+    fn check_for_stalls(&self, stalls: &mut ClientStallDetector) -> Result<(), ClientExit> {
         let now = Instant::now();
-        if !self.intake.has_drained() || !stalls.is_due(now) {
+        if !self.prefetcher.has_drained() || !stalls.is_due(now) {
             return Ok(());
         }
         // An outage explains the silence, and is reported already.
         let is_working = self.state.health.lock().is_working();
-        let mut unread = self.state.assignment.lock().select(Partition::unread);
-        unread.retain(|(name, _)| is_working && !self.intake.is_paused(name));
-        let Some(PartitionName { topic, number, .. }) = stalls.look(now, unread) else {
+        let mut unread = self.state.assignment.lock().select(Partition::lagging_offset);
+        unread.retain(|(name, _)| is_working && !self.prefetcher.is_paused(name));
+        let Some(PartitionName { topic, number, .. }) = stalls.check(now, unread) else {
             return Ok(());
         };
         let text = format!(
@@ -120,12 +126,12 @@ impl Poller {
         );
         let error = Error::new(ErrorKind::Unavailable, text);
         self.state.fail(Failure::Cause(error));
-        Err(End::ClientIsDead)
+        Err(ClientExit::ClientIsDead)
     }
 
-    fn serve(&mut self) {
+    fn commit_and_notify(&mut self) {
         self.commit_if_due();
-        if self.any_partition(Partition::has_fresh) {
+        if self.any_partition(Partition::has_undelivered) {
             self.state.has_messages.notify_one();
         }
         let warning = self.state.health.lock().due_warning(Instant::now());
@@ -137,27 +143,27 @@ impl Poller {
     fn commit_if_due(&mut self) {
         let now = Instant::now();
         let has_partitions = self.has_partitions();
-        let needs_proof = self.state.health.lock().awaits_proof(now, has_partitions);
-        let is_awaited = |partition: &Partition| partition.needs_note() || partition.awaits_commit();
+        let needs_probe = self.state.health.lock().needs_probe(now, has_partitions);
+        let is_awaited = |partition: &Partition| partition.needs_committed_offset() || partition.awaits_commit();
         let is_due = match self.next_commit {
-            NextCommit::By(time) => time <= now || needs_proof || self.any_partition(is_awaited),
+            NextCommit::By(time) => time <= now || needs_probe || self.any_partition(is_awaited),
             NextCommit::NotBefore(time) => time <= now,
         };
         if !is_due {
             return;
         }
-        let result = if needs_proof {
-            self.prove_health()
+        let result = if needs_probe {
+            self.probe_health()
         } else {
             self.commit()
         };
         self.next_commit = match result {
             Ok(()) => NextCommit::By(Instant::now() + self.commit_interval),
             Err(error) => {
-                if error::lacks_permission(&error) {
-                    self.state.fail(Failure::Cause(error::of_commit(error)));
+                if error::is_permission_denied(&error) {
+                    self.state.fail(Failure::Cause(error::from_commit(error)));
                 } else if !error::is_routine(&error) {
-                    self.state.fail(Failure::Symptom(error::of_commit(error)));
+                    self.state.fail(Failure::Symptom(error::from_commit(error)));
                 }
                 NextCommit::NotBefore(Instant::now() + COMMIT_BACKOFF)
             }
@@ -166,26 +172,29 @@ impl Poller {
 
     /// Commits even the partitions that have not moved. Kafka accepts that only from a member of the group who may
     /// read their topics, so it shows what an empty fetch does not.
-    fn prove_health(&mut self) -> KafkaResult<()> {
+    fn probe_health(&mut self) -> KafkaResult<()> {
         offsets::find_coordinator(&self.client, PROBE_TIMEOUT)?;
-        (self.state.assignment.lock().partitions_mut()).for_each(Partition::commit_again);
+        (self.state.assignment.lock().partitions_mut()).for_each(Partition::force_next_commit);
         self.commit()?;
         // A new partition has nothing to commit until the start of its log is known.
         if self.any_partition(|partition| !partition.is_committed()) {
             return Ok(());
         }
         let has_partitions = self.has_partitions();
-        self.state.health.lock().prove(Instant::now(), has_partitions);
+        self.state
+            .health
+            .lock()
+            .record_successful_probe(Instant::now(), has_partitions);
         Ok(())
     }
 
     fn commit(&mut self) -> KafkaResult<()> {
-        offsets::read_notes(&self.client, &self.state.assignment)?;
+        offsets::load_committed_offsets(&self.client, &self.state.assignment)?;
         offsets::skip_markers(&self.client, &self.state.assignment);
-        self.explain_gaps();
+        self.check_new_gaps();
         let mut commits = self.state.assignment.lock().select(Partition::running_commit);
         let result = self.commit_and_confirm(&commits);
-        if !result.as_ref().is_err_and(error::concerns_one_topic) {
+        if !result.as_ref().is_err_and(error::is_topic_specific) {
             return result;
         }
         // The client reports one error for all partitions, and the other topics must not wait for this one.
@@ -197,7 +206,7 @@ impl Poller {
 
     /// Asks whether new gaps are deleted messages, which the next commit must not pass as acknowledged. It asks once
     /// per gap, so that a partition without a leader does not hold up the others.
-    fn explain_gaps(&mut self) {
+    fn check_new_gaps(&mut self) {
         let gaps = self
             .state
             .assignment
@@ -211,14 +220,14 @@ impl Poller {
         self.known_gaps = gaps;
         if let Some(monitor) = self.monitor.upgrade() {
             // Ignore a failure, because the monitor's own thread asks again, and reports it.
-            monitor.pass_deleted_messages(&new, PROBE_TIMEOUT).ok();
+            monitor.skip_deleted_messages(&new, PROBE_TIMEOUT).ok();
         }
     }
 
     fn commit_and_confirm(&self, commits: &[(PartitionName, Commit)]) -> KafkaResult<()> {
         offsets::commit(&self.client, commits)?;
         for (name, commit) in commits {
-            if let Some(partition) = self.state.assignment.lock().named(&name.topic, name.number) {
+            if let Some(partition) = self.state.assignment.lock().by_name(&name.topic, name.number) {
                 partition.confirm(*commit);
             }
         }
@@ -226,11 +235,11 @@ impl Poller {
     }
 
     /// Begins an outage, or ends the client.
-    fn report(&mut self, error: &KafkaError) -> Result<(), End> {
+    fn handle_error(&mut self, error: &KafkaError) -> Result<(), ClientExit> {
         let reason = self.client.context().reason.lock().take();
         let fatal = self.client.client().fatal_error();
         // The client never starts a partition whose offset it was not allowed to read.
-        let is_dead = fatal.is_some() || (error::lacks_permission(error) && self.cannot_read_offsets());
+        let is_dead = fatal.is_some() || (error::is_permission_denied(error) && self.cannot_read_offsets());
         let (error, reason) = match fatal {
             Some((code, reason)) => (KafkaError::MessageConsumptionFatal(code), reason),
             None => (error.clone(), reason.unwrap_or_else(|| error.to_string())),
@@ -239,25 +248,25 @@ impl Poller {
             tracing::debug!(target: "librdkafka", "{reason}");
             return Ok(());
         }
-        match error::of_consumer(&error, &reason) {
+        match error::from_consumer(&error, &reason) {
             Failure::Cause(error) if error.kind() == ErrorKind::Broker => {
                 if !is_dead {
-                    self.finish_received(&error);
+                    self.drain_received(&error);
                 }
-                return Err(End::Stopped(Err(error)));
+                return Err(ClientExit::Stopped(Err(error)));
             }
             failure => self.state.fail(failure),
         }
-        if is_dead { Err(End::ClientIsDead) } else { Ok(()) }
+        if is_dead { Err(ClientExit::ClientIsDead) } else { Ok(()) }
     }
 
     fn cannot_read_offsets(&self) -> bool {
-        offsets::read_notes(&self.client, &self.state.assignment).is_err()
+        offsets::load_committed_offsets(&self.client, &self.state.assignment).is_err()
     }
 
     /// Lets the consumer finish what it has received, so that the group's offset is that of the unreadable messages.
     /// Otherwise, an operator who skips those would skip good ones too.
-    fn finish_received(&mut self, cause: &Error) {
+    fn drain_received(&mut self, cause: &Error) {
         let waiting = Error::new(ErrorKind::Unavailable, cause.to_string());
         self.state.fail(Failure::Cause(waiting));
         let began = Instant::now();
@@ -265,8 +274,8 @@ impl Poller {
             && began.elapsed() < FINISH_TIMEOUT
             && self.state.keeps_running_for(BUSY_WAIT)
         {
-            self.state.health.lock().doubt(Instant::now());
-            self.serve();
+            self.state.health.lock().restart_quiet_period(Instant::now());
+            self.commit_and_notify();
         }
     }
 

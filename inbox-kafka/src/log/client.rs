@@ -1,4 +1,4 @@
-//! [`Client`]: reads several partitions of a topic with the same requests.
+//! [`ReadClient`]: reads several partitions of a topic with the same requests.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,11 +11,11 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::metadata::{Metadata, MetadataTopic};
 use rdkafka::{ClientConfig, Message as _, Offset, TopicPartitionList};
 
-use crate::connection::oauth::Tokens;
+use crate::connection::oauth::TokenProvider;
 use crate::delivery::assignment::PartitionName;
 use crate::error;
-use crate::fetch::member::Member;
-use crate::message::received::{Blocks, Received};
+use crate::fetch::member::MemberContext;
+use crate::message::received::{BlockAllocator, Received};
 
 pub(crate) struct Query {
     pub(crate) partition: PartitionName,
@@ -24,7 +24,7 @@ pub(crate) struct Query {
 }
 
 /// An [`Excerpt`](inbox_consumer::broker::Excerpt) whose messages have no ids yet.
-pub(crate) struct Found {
+pub(crate) struct RawExcerpt {
     pub(crate) messages: Vec<(u64, Received)>,
     pub(crate) end: u64,
     pub(crate) deleted: u64,
@@ -33,8 +33,8 @@ pub(crate) struct Found {
 
 /// Has partitions only during a read. It discards what it has fetched when it loses them, so no read sees an earlier
 /// log.
-pub(super) struct Client {
-    client: BaseConsumer<Member>,
+pub(super) struct ReadClient {
+    client: BaseConsumer<MemberContext>,
     /// Set if a read has failed. For example, the client ignores a leader whose epoch is lower than in a deleted topic.
     pub(super) may_be_stuck: bool,
 }
@@ -57,18 +57,18 @@ impl Leaders {
 }
 
 /// A query that needs more messages.
-struct Open<'f> {
-    found: &'f mut Found,
+struct PendingQuery<'f> {
+    found: &'f mut RawExcerpt,
     /// No message at or above this offset is wanted.
     until: u64,
     limit: FetchLimit,
 }
 
-impl Open<'_> {
+impl PendingQuery<'_> {
     /// Takes the partition's next message, and returns whether the excerpt is complete. The `bytes` are those of all
     /// partitions, so that reading many needs hardly more memory than reading one.
-    fn take(&mut self, offset: u64, received: Received, bytes: usize) -> bool {
-        let Found { messages, end, .. } = self.found;
+    fn push(&mut self, offset: u64, received: Received, bytes: usize) -> bool {
+        let RawExcerpt { messages, end, .. } = self.found;
         if offset >= self.until || (bytes > self.limit.bytes && !messages.is_empty()) {
             *end = offset.min(self.until);
             return true;
@@ -79,9 +79,10 @@ impl Open<'_> {
     }
 }
 
-impl Client {
-    pub(super) fn connect(config: &ClientConfig, tokens: Tokens) -> KafkaResult<Self> {
-        let client: BaseConsumer<Member> = config.create_with_context(Member::new(Arc::default(), tokens))?;
+impl ReadClient {
+    pub(super) fn connect(config: &ClientConfig, tokens: TokenProvider) -> KafkaResult<Self> {
+        let client: BaseConsumer<MemberContext> =
+            config.create_with_context(MemberContext::new(Arc::default(), tokens))?;
         // Gets the first OAuth token.
         client.poll(Duration::from_millis(1));
         Ok(Self {
@@ -95,25 +96,25 @@ impl Client {
     }
 
     /// Answers queries for different partitions of one topic, in their order. Kafka may be silent for the `timeout`.
-    pub(super) fn read(&mut self, queries: &[&Query], timeout: Duration) -> KafkaResult<Vec<Found>> {
+    pub(super) fn read(&mut self, queries: &[&Query], timeout: Duration) -> KafkaResult<Vec<RawExcerpt>> {
         let found = self.try_read(queries, timeout);
         self.may_be_stuck = found.is_err();
         found
     }
 
-    fn try_read(&self, queries: &[&Query], timeout: Duration) -> KafkaResult<Vec<Found>> {
+    fn try_read(&self, queries: &[&Query], timeout: Duration) -> KafkaResult<Vec<RawExcerpt>> {
         let starts = self.offsets(queries, Offset::Beginning, timeout)?;
         // For this client, a log ends at its first open transaction.
         let ends = self.offsets(queries, Offset::End, timeout)?;
-        let nothing = |(query, (log_start, log_end)): (&&Query, (&u64, u64))| Found {
+        let empty_excerpt = |(query, (log_start, log_end)): (&&Query, (&u64, u64))| RawExcerpt {
             messages: Vec::new(),
             end: query.offsets.end,
             deleted: query.offsets.end.min(*log_start).saturating_sub(query.offsets.start),
             log_end,
         };
-        let mut all: Vec<_> = queries.iter().zip(starts.iter().zip(ends)).map(nothing).collect();
+        let mut all: Vec<_> = queries.iter().zip(starts.iter().zip(ends)).map(empty_excerpt).collect();
 
-        let mut open = BTreeMap::new();
+        let mut pending = BTreeMap::new();
         let mut partitions = TopicPartitionList::new();
         for ((query, found), log_start) in queries.iter().zip(&mut all).zip(starts) {
             let PartitionName { topic, number, .. } = &query.partition;
@@ -126,27 +127,30 @@ impl Client {
                     *number,
                     Offset::Offset(first.try_into().unwrap_or(i64::MAX)),
                 )?;
-                open.insert(*number, Open { found, until, limit });
+                pending.insert(*number, PendingQuery { found, until, limit });
             }
         }
-        if !open.is_empty() {
+        if !pending.is_empty() {
             self.client.assign(&partitions)?;
-            self.collect(open, timeout)?;
+            self.collect(pending, timeout)?;
             self.client.unassign()?;
         }
         Ok(all)
     }
 
     /// Returns where the log of each query begins or ends.
-    fn offsets(&self, queries: &[&Query], which: Offset, timeout: Duration) -> KafkaResult<Vec<u64>> {
-        let mut asked = TopicPartitionList::new();
+    fn offsets(&self, queries: &[&Query], boundary: Offset, timeout: Duration) -> KafkaResult<Vec<u64>> {
+        let mut request = TopicPartitionList::new();
         for Query { partition, .. } in queries {
-            asked.add_partition_offset(&partition.topic, partition.number, which)?;
+            request.add_partition_offset(&partition.topic, partition.number, boundary)?;
         }
-        let answers = self.client.offsets_for_times(asked, timeout)?;
+        let response = self.client.offsets_for_times(request, timeout)?;
         let offset = |Query { partition, .. }: &&Query| {
-            let answer = answers.find_partition(&partition.topic, partition.number);
-            match answer.map(|one| one.error().map(|()| one.offset())).transpose()? {
+            let element = response.find_partition(&partition.topic, partition.number);
+            match element
+                .map(|element| element.error().map(|()| element.offset()))
+                .transpose()?
+            {
                 Some(Offset::Offset(offset)) => Ok(offset.unsigned_abs()),
                 _ => Err(KafkaError::MetadataFetch(RDKafkaErrorCode::OffsetNotAvailable)),
             }
@@ -154,18 +158,18 @@ impl Client {
         queries.iter().map(offset).collect()
     }
 
-    fn collect(&self, mut open: BTreeMap<i32, Open<'_>>, timeout: Duration) -> KafkaResult<()> {
+    fn collect(&self, mut pending: BTreeMap<i32, PendingQuery<'_>>, timeout: Duration) -> KafkaResult<()> {
         let mut bytes = 0;
         let mut deadline = Instant::now() + timeout;
-        let mut blocks = Blocks::default();
-        while !open.is_empty() {
-            let silent = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
-            let wait = deadline.checked_duration_since(Instant::now()).ok_or(silent)?;
+        let mut blocks = BlockAllocator::default();
+        while !pending.is_empty() {
+            let timed_out = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
+            let wait = deadline.checked_duration_since(Instant::now()).ok_or(timed_out)?;
             let message = match self.client.poll(wait) {
                 Some(Ok(message)) => message,
                 // The last offsets have no messages.
                 Some(Err(KafkaError::PartitionEOF(number))) => {
-                    if let Some(Open { found, until, .. }) = open.remove(&number) {
+                    if let Some(PendingQuery { found, until, .. }) = pending.remove(&number) {
                         found.end = until;
                     }
                     continue;
@@ -173,13 +177,13 @@ impl Client {
                 Some(Err(error)) if !error::is_routine(&error) => return Err(error),
                 Some(Err(_)) | None => continue,
             };
-            let Some(query) = open.get_mut(&message.partition()) else {
+            let Some(query) = pending.get_mut(&message.partition()) else {
                 continue;
             };
             let received = Received::new(&message, &mut blocks);
             bytes += received.size();
-            if query.take(message.offset().unsigned_abs(), received, bytes) {
-                open.remove(&message.partition());
+            if query.push(message.offset().unsigned_abs(), received, bytes) {
+                pending.remove(&message.partition());
             }
             deadline = Instant::now() + timeout;
         }
@@ -187,7 +191,7 @@ impl Client {
     }
 
     /// Errors between reads, such as a closed connection, do not concern the next one.
-    pub(super) fn forget_errors(&self) {
+    pub(super) fn clear_errors(&self) {
         while self.client.poll(Duration::ZERO).is_some() {}
         self.client.context().reason.lock().take();
     }

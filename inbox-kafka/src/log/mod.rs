@@ -11,11 +11,11 @@ use inbox_consumer::broker::{Excerpt, Log, LogProgress};
 use inbox_consumer::{FetchLimit, IdSource};
 use inbox_core::{Error, ErrorKind, Result};
 
-use self::client::{Found, Query};
+use self::client::{Query, RawExcerpt};
 use self::reader::Reader;
 use crate::delivery::assignment::PartitionName;
-use crate::delivery::signature::Database;
-use crate::error::lacks_partition;
+use crate::delivery::database_tag::DatabaseName;
+use crate::error::is_unknown_partition;
 use crate::fetch::state::ConsumerState;
 
 /// The log of a consumer group, whose positions are Kafka's offsets. It also works after its broker is closed.
@@ -27,7 +27,7 @@ pub(crate) struct KafkaLog {
 }
 
 impl KafkaLog {
-    async fn query_reader(&self, partition: &str, offsets: Range<u64>, limit: FetchLimit) -> Result<Found> {
+    async fn query_reader(&self, partition: &str, offsets: Range<u64>, limit: FetchLimit) -> Result<RawExcerpt> {
         let Some(partition) = PartitionName::parse(partition) else {
             let text = format!("{partition:?} is not the name of a Kafka partition; use one such as `orders/3`");
             return Err(Error::new(ErrorKind::InvalidInput, text));
@@ -67,10 +67,10 @@ impl Log for KafkaLog {
         self.end(partition)
             .await
             .err()
-            .is_none_or(|error| lacks_partition(&error))
+            .is_none_or(|error| is_unknown_partition(&error))
     }
 
     fn work_for(&self, database: Option<&str>) {
-        self.state.assignment.lock().database = database.and_then(Database::parse);
+        self.state.assignment.lock().database = database.and_then(DatabaseName::parse);
     }
 }

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use rdkafka::ClientConfig;
 use tokio::sync::oneshot;
 
-use super::client::{Client, Found, Query};
-use crate::connection::oauth::Tokens;
+use super::client::{Query, RawExcerpt, ReadClient};
+use crate::connection::oauth::TokenProvider;
 use crate::error;
 use crate::fetch::state::spawn;
 
@@ -23,7 +23,7 @@ use crate::fetch::state::spawn;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long Kafka may be silent during a read of several partitions. After that, each is read alone.
-const SHARED_TIMEOUT: Duration = Duration::from_secs(2);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the client is kept after a read.
 const CLOSE_AFTER_IDLE: Duration = Duration::from_secs(30);
@@ -31,27 +31,27 @@ const CLOSE_AFTER_IDLE: Duration = Duration::from_secs(30);
 /// How often an idle client is polled, which renews its OAuth token.
 const TICK: Duration = Duration::from_millis(100);
 
-type Request = (Query, oneshot::Sender<Result<Found>>);
+type Request = (Query, oneshot::Sender<Result<RawExcerpt>>);
 
 /// The thread ends after this value is dropped.
 pub(crate) struct Reader {
-    login: Login,
+    worker: Worker,
     thread: Mutex<Option<mpsc::Sender<Request>>>,
 }
 
 impl Reader {
-    pub(crate) fn new(config: ClientConfig, tokens: Tokens) -> Self {
+    pub(crate) fn new(config: ClientConfig, tokens: TokenProvider) -> Self {
         Self {
-            login: Login { config, tokens },
+            worker: Worker { config, tokens },
             thread: Mutex::default(),
         }
     }
 
     /// Cancel safe.
-    pub(crate) async fn read(&self, query: Query) -> Result<Found> {
-        let (answer, answered) = oneshot::channel();
-        self.thread()?.send((query, answer)).ok();
-        answered.await.unwrap_or_else(|_| {
+    pub(crate) async fn read(&self, query: Query) -> Result<RawExcerpt> {
+        let (reply, response) = oneshot::channel();
+        self.thread()?.send((query, reply)).ok();
+        response.await.unwrap_or_else(|_| {
             *self.thread.lock() = None;
             Err(unavailable("its thread has panicked"))
         })
@@ -62,20 +62,20 @@ impl Reader {
         if let Some(running) = &*thread {
             return Ok(running.clone());
         }
-        let login = self.login.clone();
+        let worker = self.worker.clone();
         let (sender, requests) = mpsc::channel();
-        spawn("inbox-reader", move || login.serve(&requests)).map_err(unavailable)?;
+        spawn("inbox-reader", move || worker.serve(&requests)).map_err(unavailable)?;
         Ok(thread.insert(sender).clone())
     }
 }
 
 #[derive(Clone)]
-struct Login {
+struct Worker {
     config: ClientConfig,
-    tokens: Tokens,
+    tokens: TokenProvider,
 }
 
-impl Login {
+impl Worker {
     fn serve(&self, requests: &Receiver<Request>) {
         let mut client = None;
         let mut waiting = VecDeque::new();
@@ -83,45 +83,47 @@ impl Login {
             waiting.extend(requests.try_iter());
             let batch = take_batch(oldest, &mut waiting);
             // One partition can make a shared read fail, and only that one should get the error.
-            for (query, answer) in self.read_together(&mut client, batch) {
-                if !answer.is_closed() {
-                    answer.send(self.read_alone(&mut client, &query)).ok();
+            for (query, reply) in self.read_batch(&mut client, batch) {
+                if !reply.is_closed() {
+                    reply.send(self.read_single(&mut client, &query)).ok();
                 }
             }
         }
     }
 
     /// Returns the requests that it has not answered.
-    fn read_together(&self, client: &mut Option<Client>, batch: Vec<Request>) -> Vec<Request> {
+    fn read_batch(&self, client: &mut Option<ReadClient>, batch: Vec<Request>) -> Vec<Request> {
         let [(first, _), _, ..] = &batch[..] else { return batch };
-        let Ok(client) = self.ready(client) else { return batch };
-        let Ok(leaders) = client.leaders(&first.partition.topic, SHARED_TIMEOUT) else {
+        let Ok(client) = self.ensure_client(client) else {
             return batch;
         };
-        let (led, mut rest): (Vec<_>, Vec<_>) = batch.into_iter().partition(|(query, _)| leaders.find(query).is_ok());
-        let queries: Vec<_> = led.iter().map(|(query, _)| query).collect();
-        match (!queries.is_empty()).then(|| client.read(&queries, SHARED_TIMEOUT)) {
-            Some(Ok(all)) => (led.into_iter().zip(all)).for_each(|((_, answer), found)| drop(answer.send(Ok(found)))),
-            _ => rest.extend(led),
+        let Ok(leaders) = client.leaders(&first.partition.topic, BATCH_TIMEOUT) else {
+            return batch;
+        };
+        let (ready, mut rest): (Vec<_>, Vec<_>) = batch.into_iter().partition(|(query, _)| leaders.find(query).is_ok());
+        let queries: Vec<_> = ready.iter().map(|(query, _)| query).collect();
+        match (!queries.is_empty()).then(|| client.read(&queries, BATCH_TIMEOUT)) {
+            Some(Ok(all)) => (ready.into_iter().zip(all)).for_each(|((_, reply), found)| drop(reply.send(Ok(found)))),
+            _ => rest.extend(ready),
         }
         rest
     }
 
-    fn read_alone(&self, client: &mut Option<Client>, query: &Query) -> Result<Found> {
-        let client = self.ready(client)?;
+    fn read_single(&self, client: &mut Option<ReadClient>, query: &Query) -> Result<RawExcerpt> {
+        let client = self.ensure_client(client)?;
         (client.leaders(&query.partition.topic, TIMEOUT))
             .and_then(|leaders| leaders.find(query))
             .and_then(|()| Ok(client.read(&[query], TIMEOUT)?.remove(0)))
-            .map_err(|error| error::of_reader(error, query.partition.as_str(), client.last_reason()))
+            .map_err(|error| error::from_reader(error, query.partition.as_str(), client.last_reason()))
     }
 
-    fn ready<'c>(&self, client: &'c mut Option<Client>) -> Result<&'c mut Client> {
+    fn ensure_client<'c>(&self, client: &'c mut Option<ReadClient>) -> Result<&'c mut ReadClient> {
         let ready = match client.take().filter(|client| !client.may_be_stuck) {
             Some(client) => client,
-            None => Client::connect(&self.config, self.tokens.clone())
-                .map_err(|error| unavailable(error::of_settings(error)))?,
+            None => ReadClient::connect(&self.config, self.tokens.clone())
+                .map_err(|error| unavailable(error::from_settings(error)))?,
         };
-        ready.forget_errors();
+        ready.clear_errors();
         Ok(client.insert(ready))
     }
 }
@@ -132,18 +134,18 @@ fn take_batch(oldest: Request, waiting: &mut VecDeque<Request>) -> Vec<Request> 
     let topic = oldest.0.partition.topic.clone();
     let mut numbers = HashSet::new();
     let all = iter::once(oldest).chain(waiting.drain(..));
-    let (batch, later): (Vec<_>, _) = (all.filter(|(_, answer)| !answer.is_closed()))
+    let (batch, later): (Vec<_>, _) = (all.filter(|(_, reply)| !reply.is_closed()))
         .partition(|(query, _)| query.partition.topic == topic && numbers.insert(query.partition.number));
     *waiting = later.into();
     batch
 }
 
 /// Looks after the client while it waits. Returns `None` once the reader is dropped.
-fn next_request(requests: &Receiver<Request>, client: &mut Option<Client>) -> Option<Request> {
+fn next_request(requests: &Receiver<Request>, client: &mut Option<ReadClient>) -> Option<Request> {
     let began = Instant::now();
     while let Some(idle) = client {
         match requests.recv_timeout(TICK) {
-            Err(RecvTimeoutError::Timeout) if began.elapsed() < CLOSE_AFTER_IDLE => idle.forget_errors(),
+            Err(RecvTimeoutError::Timeout) if began.elapsed() < CLOSE_AFTER_IDLE => idle.clear_errors(),
             Err(RecvTimeoutError::Timeout) => *client = None,
             request => return request.ok(),
         }

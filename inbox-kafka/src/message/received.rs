@@ -18,20 +18,20 @@ const OVERHEAD_BYTES: usize = 1024;
 const BLOCK_BYTES: usize = 4096;
 
 /// How much of the room for a large message is kept for the next one.
-const KEPT_BYTES: usize = 1 << 20;
+const MAX_SCRATCH_BYTES: usize = 1 << 20;
 
 /// The memory for received messages.
 ///
 /// One thread writes them, another reads them, and a third frees them. With an allocation each, all three would mostly
 /// wait for the processor's cache.
 #[derive(Default)]
-pub(crate) struct Blocks {
+pub(crate) struct BlockAllocator {
     /// The message that is being written.
     fields: Vec<u8>,
     unused: BytesMut,
 }
 
-impl Blocks {
+impl BlockAllocator {
     fn add(&mut self, field: &[u8]) {
         self.fields.extend_from_slice(&field.len().to_ne_bytes());
         self.fields.extend_from_slice(field);
@@ -49,7 +49,7 @@ impl Blocks {
             self.unused.split().freeze()
         };
         self.fields.clear();
-        self.fields.shrink_to(KEPT_BYTES);
+        self.fields.shrink_to(MAX_SCRATCH_BYTES);
         fields
     }
 }
@@ -67,7 +67,7 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    pub(crate) fn new(original: &BorrowedMessage<'_>, blocks: &mut Blocks) -> Self {
+    pub(crate) fn new(original: &BorrowedMessage<'_>, blocks: &mut BlockAllocator) -> Self {
         let mut size = original.payload_len();
         blocks.add(original.topic().as_bytes());
         blocks.add(original.payload().unwrap_or_default());
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn messages_keep_their_fields_whichever_block_they_are_in() {
         let payloads: Vec<Vec<u8>> = (0..=u8::MAX).map(|n| vec![n; usize::from(n) * 37 % 5_000]).collect();
-        let mut blocks = Blocks::default();
+        let mut blocks = BlockAllocator::default();
         let pack = |payload: &Vec<u8>| {
             blocks.add(b"orders");
             blocks.add(payload);

@@ -10,19 +10,19 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::KafkaError;
 
 use crate::connection::logs::log;
-use crate::connection::oauth::Tokens;
+use crate::connection::oauth::TokenProvider;
 use crate::error::ClientError;
 
 /// The callbacks of a publisher's clients.
 #[derive(Clone)]
 pub(crate) struct PublisherContext {
-    tokens: Tokens,
+    tokens: TokenProvider,
     /// Explains why messages time out. A confirmation removes it.
     pub(crate) last_error: Arc<Mutex<Option<ClientError>>>,
 }
 
 impl PublisherContext {
-    pub(crate) fn new(tokens: Tokens) -> Self {
+    pub(crate) fn new(tokens: TokenProvider) -> Self {
         let last_error = Arc::default();
         Self { tokens, last_error }
     }
@@ -43,6 +43,6 @@ impl ClientContext for PublisherContext {
     }
 
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
-        self.tokens.next()
+        self.tokens.fetch()
     }
 }

@@ -18,13 +18,13 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
 use self::context::PublisherContext;
-use crate::connection::oauth::{Token, Tokens};
+use crate::connection::oauth::{Token, TokenProvider};
 use crate::connection::openssl::init_openssl;
 use crate::message::outgoing;
 use crate::{error, settings};
 
 /// The time limit of one call.
-const TIME_LIMIT: Duration = Duration::from_secs(14);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(14);
 
 type Producer = FutureProducer<PublisherContext>;
 
@@ -59,7 +59,7 @@ impl UnbatchedProducer {
 
 impl Drop for UnbatchedProducer {
     fn drop(&mut self) {
-        discard(self.0.take());
+        drop_in_background(self.0.take());
     }
 }
 
@@ -73,7 +73,7 @@ impl KafkaPublisher {
     /// Returns [`ErrorKind::InvalidInput`] if a setting is missing, invalid or unsafe: `acks` other than `all`,
     /// `delivery.report.only.error=true`, a `transactional.id`, or a `message.timeout.ms` outside 1 to 10,000.
     pub fn new(config: &ClientConfig) -> Result<Self> {
-        Self::start(config, Tokens::default())
+        Self::start(config, TokenProvider::default())
     }
 
     /// Like [`new`](Self::new), but logs in with OAuth tokens, as [`Kafka::with_oauth`](crate::Kafka::with_oauth) does.
@@ -86,16 +86,16 @@ impl KafkaPublisher {
     where
         F: Future<Output = Result<Token, BoxError>> + Send + 'static,
     {
-        Self::start(&settings::with_oauth(config)?, Tokens::from_function(tokens)?)
+        Self::start(&settings::with_oauth(config)?, TokenProvider::from_function(tokens)?)
     }
 
-    fn start(config: &ClientConfig, tokens: Tokens) -> Result<Self> {
+    fn start(config: &ClientConfig, tokens: TokenProvider) -> Result<Self> {
         init_openssl();
         let config = settings::for_producer(config)?;
         let context = PublisherContext::new(tokens);
         let producer = config
             .create_with_context(context.clone())
-            .map_err(error::of_settings)?;
+            .map_err(error::from_settings)?;
         Ok(Self {
             config,
             context,
@@ -108,7 +108,7 @@ impl KafkaPublisher {
     fn producer(&self) -> Result<Producer> {
         let mut producer = self.producer.lock();
         if producer.client().fatal_error().is_some() {
-            discard(mem::replace(&mut *producer, self.another_producer(&self.config)?));
+            drop_in_background(mem::replace(&mut *producer, self.create_producer(&self.config)?));
         }
         Ok(producer.clone())
     }
@@ -124,7 +124,7 @@ impl KafkaPublisher {
                 // An idempotent producer would start over after each rejection.
                 config.set("batch.num.messages", "1").set("enable.idempotence", "false");
                 config.remove("enable.gapless.guarantee");
-                let unbatched = Arc::new(UnbatchedProducer(Some(self.another_producer(&config)?)));
+                let unbatched = Arc::new(UnbatchedProducer(Some(self.create_producer(&config)?)));
                 *latest = Arc::downgrade(&unbatched);
                 *seen = HashSet::new();
                 unbatched
@@ -161,13 +161,14 @@ impl KafkaPublisher {
     }
 
     fn explain(&self, error: &KafkaError, topic: &str) -> Error {
-        error::of_producer(error, topic, self.context.last_error.lock().clone())
+        error::from_producer(error, topic, self.context.last_error.lock().clone())
     }
 
     /// The settings have worked before, so a failure is an outage and must not make dead letters.
-    fn another_producer(&self, config: &ClientConfig) -> Result<Producer> {
+    fn create_producer(&self, config: &ClientConfig) -> Result<Producer> {
         config.create_with_context(self.context.clone()).map_err(|error| {
-            Error::new(ErrorKind::Unavailable, "cannot create a Kafka producer").with_source(error::of_settings(error))
+            Error::new(ErrorKind::Unavailable, "cannot create a Kafka producer")
+                .with_source(error::from_settings(error))
         })
     }
 }
@@ -175,7 +176,7 @@ impl KafkaPublisher {
 #[async_trait]
 impl Publisher for KafkaPublisher {
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
-        let deadline = Instant::now() + TIME_LIMIT;
+        let deadline = Instant::now() + PUBLISH_TIMEOUT;
         let mut results = match self.producer() {
             Ok(producer) => self.send(&producer, messages, deadline).await,
             Err(error) => return vec![Err(error); messages.len()],
@@ -186,12 +187,12 @@ impl Publisher for KafkaPublisher {
             .filter(|(result, _)| matches!(result, Err(error) if error.kind() == ErrorKind::InvalidInput))
             .unzip();
         if !rejected.is_empty() {
-            let verdicts = match self.unbatched(&rejected) {
+            let retry_results = match self.unbatched(&rejected) {
                 Ok(unbatched) => self.send(unbatched.producer(), &rejected, deadline).await,
                 Err(error) => vec![Err(error); rejected.len()],
             };
-            for (result, verdict) in rejections.into_iter().zip(verdicts) {
-                *result = verdict;
+            for (result, retry_result) in rejections.into_iter().zip(retry_results) {
+                *result = retry_result;
             }
         }
         results
@@ -206,7 +207,7 @@ impl fmt::Debug for KafkaPublisher {
 }
 
 /// Drops a producer on a blocking thread, because the drop waits for the producer's own threads.
-fn discard(producer: impl Send + 'static) {
+fn drop_in_background(producer: impl Send + 'static) {
     if let Ok(runtime) = Handle::try_current() {
         runtime.spawn_blocking(|| drop(producer));
     }

@@ -37,10 +37,10 @@ pub(crate) enum OffsetReset {
 /// Returns the settings for logging in with tokens.
 pub(crate) fn with_oauth(config: &ClientConfig) -> Result<ClientConfig> {
     let mut settings = Settings(config.clone());
-    let harm = "does not use the function for OAuth tokens";
-    settings.restrict("security.protocol", &["sasl_ssl", "sasl_plaintext"], harm)?;
-    settings.restrict("sasl.mechanism", &["OAUTHBEARER"], harm)?;
-    settings.check("sasl.oauthbearer.method", |value| value == "default", harm)?;
+    let consequence = "does not use the function for OAuth tokens";
+    settings.restrict("security.protocol", &["sasl_ssl", "sasl_plaintext"], consequence)?;
+    settings.restrict("sasl.mechanism", &["OAUTHBEARER"], consequence)?;
+    settings.check("sasl.oauthbearer.method", |value| value == "default", consequence)?;
     settings.check(
         "sasl.oauthbearer.extensions",
         |_| false,
@@ -68,15 +68,15 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
          `kafka-consumer-groups.sh --reset-offsets --to-latest`)",
     )?;
     // By default, the client delivers a message that was damaged on a disk or on its way.
-    settings.suggest("check.crcs", "true");
+    settings.set_default("check.crcs", "true");
     if settings.is("check.crcs", &["false", "f", "0"]) {
         tracing::warn!("the Kafka setting `check.crcs=false` lets damaged messages reach the handler; remove it");
     }
     // By default, the client prefetches 100,000 messages, and then rests for a second even if they are used up.
-    settings.suggest("queued.min.messages", "10000");
-    settings.suggest("fetch.queue.backoff.ms", "10");
+    settings.set_default("queued.min.messages", "10000");
+    settings.set_default("fetch.queue.backoff.ms", "10");
     // A node answers one fetch at a time. By default, one for quiet partitions keeps the others waiting for 500 ms.
-    settings.suggest("fetch.wait.max.ms", "100");
+    settings.set_default("fetch.wait.max.ms", "100");
 
     let interval = config.get("auto.commit.interval.ms").unwrap_or("500").parse();
     let interval = interval.map_err(|_| invalid("set `auto.commit.interval.ms` to a number of milliseconds".into()))?;
@@ -145,18 +145,18 @@ pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
         |value| matches!(value.parse(), Ok(1..=MESSAGE_TIMEOUT_MS)),
         "piles up copies during an outage, because the outbox itself tries again after 10 seconds",
     )?;
-    settings.suggest("message.timeout.ms", &MESSAGE_TIMEOUT_MS.to_string());
-    settings.suggest("enable.idempotence", "true");
+    settings.set_default("message.timeout.ms", &MESSAGE_TIMEOUT_MS.to_string());
+    settings.set_default("enable.idempotence", "true");
     // By default, a misspelled name creates a topic that nobody reads.
-    settings.suggest("allow.auto.create.topics", "false");
+    settings.set_default("allow.auto.create.topics", "false");
     // Puts a key in the same partition as Java's producer does.
-    settings.suggest("partitioner", "murmur2_random");
+    settings.set_default("partitioner", "murmur2_random");
     // Give up on a missing topic before the message's timeout. Otherwise, that topic would look like an outage.
     let timeout = settings
         .entries("message.timeout.ms")
         .find_map(|(_, value)| value.parse().ok());
     let propagation = timeout.unwrap_or(MESSAGE_TIMEOUT_MS) / 5;
-    settings.suggest("topic.metadata.propagation.max.ms", &propagation.to_string());
+    settings.set_default("topic.metadata.propagation.max.ms", &propagation.to_string());
     // Remove the group's settings, so that a publisher can use those of a consumer without a warning.
     for name in ["group.id", "group.instance.id", "group.protocol"] {
         settings.0.remove(name);
@@ -174,7 +174,7 @@ impl Settings {
             "the addresses of the cluster, such as `localhost:9092`",
         )?;
         // By default, new topics and partitions go unnoticed for five minutes.
-        settings.suggest("topic.metadata.refresh.interval.ms", "30000");
+        settings.set_default("topic.metadata.refresh.interval.ms", "30000");
         // The default without a logger for the crate `log`. It would hide that retention has deleted unread messages.
         if matches!(config.log_level, RDKafkaLogLevel::Error) {
             settings.0.set_log_level(RDKafkaLogLevel::Warning);
@@ -189,11 +189,11 @@ impl Settings {
     }
 
     fn is(&self, name: &str, values: &[&str]) -> bool {
-        let is_one = |value: &str| values.iter().any(|one| one.eq_ignore_ascii_case(value));
-        self.entries(name).any(|(_, value)| is_one(value))
+        let is_listed = |value: &str| values.iter().any(|candidate| candidate.eq_ignore_ascii_case(value));
+        self.entries(name).any(|(_, value)| is_listed(value))
     }
 
-    fn suggest(&mut self, name: &str, default: &str) {
+    fn set_default(&mut self, name: &str, default: &str) {
         if self.entries(name).next().is_none() {
             self.0.set(name, default);
         }
@@ -216,20 +216,22 @@ impl Settings {
         )))
     }
 
-    fn check(&self, name: &str, is_safe: impl Fn(&str) -> bool, harm: &str) -> Result<()> {
+    fn check(&self, name: &str, is_safe: impl Fn(&str) -> bool, consequence: &str) -> Result<()> {
         match self.entries(name).find(|(_, value)| !is_safe(value)) {
-            Some((name, value)) => Err(invalid(format!("the Kafka setting `{name}={value}` {harm}; remove it"))),
+            Some((name, value)) => Err(invalid(format!(
+                "the Kafka setting `{name}={value}` {consequence}; remove it"
+            ))),
             None => Ok(()),
         }
     }
 
     /// Allows only the `safe` values. The first one is the default.
-    fn restrict(&mut self, name: &str, safe: &[&str], harm: &str) -> Result<()> {
-        self.suggest(name, safe[0]);
+    fn restrict(&mut self, name: &str, safe: &[&str], consequence: &str) -> Result<()> {
+        self.set_default(name, safe[0]);
         self.check(
             name,
             |value| safe.iter().any(|safe| safe.eq_ignore_ascii_case(value)),
-            harm,
+            consequence,
         )
     }
 }

@@ -35,7 +35,7 @@ impl Subscription {
     }
 
     /// Returns the topics that are not read even if a pattern matches them: the internal ones, unless they are named.
-    pub(crate) fn left_out(&self) -> Vec<&'static str> {
+    pub(crate) fn excluded_topics(&self) -> Vec<&'static str> {
         let is_unnamed = |internal: &&str| !self.0.iter().any(|topic| topic == internal);
         INTERNAL_TOPICS.into_iter().filter(is_unnamed).collect()
     }

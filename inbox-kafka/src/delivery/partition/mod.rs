@@ -11,8 +11,8 @@ use slab::Slab;
 
 pub(crate) use self::progress::Progress;
 use super::commit::Commit;
-use super::crashes::{CrashWatch, STEP};
-use super::signature::Database;
+use super::crashes::{CrashDetector, WINDOW_SIZE};
+use super::database_tag::DatabaseName;
 use crate::message::received::Received;
 
 /// Identifies a message in its partition. The offset is not enough, because it repeats if Kafka truncates the log.
@@ -47,10 +47,10 @@ pub(crate) struct Partition {
     /// Each message from its arrival until its ack. Kafka has no nack, so redeliveries come from here.
     unfinished: Slab<Unfinished>,
     /// The messages that were never delivered, in the order of their arrival.
-    fresh: VecDeque<Position>,
+    undelivered: VecDeque<Position>,
     /// The messages that wait after a nack, by the time at which they are due.
-    returned: BTreeSet<(Instant, Position)>,
-    /// The memory of the messages in `fresh` and `returned`. The consumer limits the others.
+    nacked: BTreeSet<(Instant, Position)>,
+    /// The memory of the messages in `undelivered` and `nacked`. The consumer limits the others.
     buffered_bytes: usize,
     arrivals: u64,
     /// The offset that the client reads next.
@@ -62,7 +62,7 @@ pub(crate) struct Partition {
     /// The widest gap that has not been compared with the start of the log yet.
     gap: Option<Gap>,
     /// `None` until the previous owner's note is known.
-    watch: Option<CrashWatch>,
+    crash_detector: Option<CrashDetector>,
     confirmed: Option<Commit>,
     pub(crate) progress: Progress,
 }
@@ -72,27 +72,27 @@ struct Unfinished {
     position: Position,
     received: Received,
     deliveries: u32,
-    /// Set while the message is in `returned`.
+    /// Set while the message is in `nacked`.
     due: Option<Instant>,
     /// Whether the client has gone back to this offset, or below it, since the message has arrived.
     is_replaced: bool,
 }
 
 impl Partition {
-    pub(crate) const fn needs_note(&self) -> bool {
-        self.watch.is_none()
+    pub(crate) const fn needs_committed_offset(&self) -> bool {
+        self.crash_detector.is_none()
     }
 
     /// Takes what the group has committed. Nothing is delivered before this.
     pub(crate) fn inherit(&mut self, found: Option<Commit>) {
-        self.watch = Some(CrashWatch::new(found.and_then(|found| found.note)));
+        self.crash_detector = Some(CrashDetector::new(found.and_then(|found| found.marker)));
         let Some(found @ Commit { offset, .. }) = found else {
             return;
         };
         self.progress.inherit(found);
-        match self.fresh.front() {
+        match self.undelivered.front() {
             Some(first) if first.offset < offset => self.progress.rewind(first.offset),
-            Some(first) => self.note_gap(offset, first.offset),
+            Some(first) => self.record_gap(offset, first.offset),
             None => self.read_up_to = self.read_up_to.or(Some(offset)),
         }
     }
@@ -117,7 +117,7 @@ impl Partition {
             due: None,
             is_replaced: false,
         });
-        self.fresh.push_back(position);
+        self.undelivered.push_back(position);
         self.read_up_to = Some(offset + 1);
     }
 
@@ -126,7 +126,7 @@ impl Partition {
         if self.read_up_to > Some(offset) {
             self.rewind(offset);
         }
-        self.note_gap(self.first_unread().unwrap_or(offset), offset);
+        self.record_gap(self.first_unread().unwrap_or(offset), offset);
         self.read_up_to = Some(offset);
     }
 
@@ -138,7 +138,7 @@ impl Partition {
         }
     }
 
-    fn note_gap(&mut self, from: i64, to: i64) {
+    fn record_gap(&mut self, from: i64, to: i64) {
         if to - from > self.gap.map_or(0, |gap| gap.to - gap.from) {
             self.gap = Some(Gap { from, to });
         }
@@ -151,21 +151,21 @@ impl Partition {
     /// Passes the offsets below the start of the log, and returns how many of them were never read.
     ///
     /// `earlier` is the [gap](Self::gap) from before Kafka was asked. A later deletion may explain a later gap.
-    pub(crate) fn pass_deleted(&mut self, log_start: i64, earlier: Option<Gap>) -> i64 {
+    pub(crate) fn skip_deleted(&mut self, log_start: i64, earlier: Option<Gap>) -> i64 {
         let gap = self.gap.take_if(|gap| gap.from < log_start || Some(*gap) == earlier);
         let behind = gap.map(|gap| gap.from..gap.to.min(log_start));
         let ahead = self.first_unread().map(|unread| unread..log_start);
         self.log_start = Some(log_start);
         let mut lost = 0;
         for unread in behind.into_iter().chain(ahead).filter(|unread| !unread.is_empty()) {
-            self.progress.note_deletion(unread.end);
+            self.progress.record_deletion(unread.end);
             lost += unread.end - unread.start;
         }
         lost
     }
 
     /// Returns the offset that the client reads next, if Kafka has messages there.
-    pub(crate) fn unread(&self) -> Option<i64> {
+    pub(crate) fn lagging_offset(&self) -> Option<i64> {
         self.first_unread().filter(|next| Some(*next) < self.log_end)
     }
 
@@ -175,9 +175,9 @@ impl Partition {
 
     /// Returns the position of the next message that may be delivered.
     pub(crate) fn next(&self, now: Instant) -> Option<Position> {
-        match self.returned.first() {
+        match self.nacked.first() {
             Some(&(due, position)) if due <= now => Some(position),
-            _ => self.fresh.front().copied().filter(|next| self.may_deliver(next)),
+            _ => self.undelivered.front().copied().filter(|next| self.may_deliver(next)),
         }
     }
 
@@ -189,14 +189,14 @@ impl Partition {
             return None;
         }
         if message.due.take().is_some() {
-            self.returned.pop_first();
+            self.nacked.pop_first();
         } else {
-            self.fresh.pop_front();
+            self.undelivered.pop_front();
         }
         self.buffered_bytes -= message.received.memory();
         message.deliveries = message.deliveries.saturating_add(1);
         if !message.is_replaced {
-            self.progress.note_delivery(position.offset);
+            self.progress.record_delivery(position.offset);
         }
         Some(Delivery {
             position,
@@ -204,22 +204,22 @@ impl Partition {
             received: message.received.clone(),
             count: message.deliveries,
             is_suspect: self
-                .watch
+                .crash_detector
                 .as_ref()
-                .is_some_and(|watch| watch.is_suspect(position.offset)),
+                .is_some_and(|crash_detector| crash_detector.is_suspect(position.offset)),
         })
     }
 
-    pub(crate) fn ack(&mut self, position: Position, database: Option<Database>) {
+    pub(crate) fn ack(&mut self, position: Position, database: Option<DatabaseName>) {
         if self.find(position).is_none() {
             return;
         }
         let message = self.unfinished.remove(position.slot);
         if !message.is_replaced {
-            self.progress.note_ack(position.offset, database);
+            self.progress.record_ack(position.offset, database);
         }
         if let Some(due) = message.due {
-            self.returned.remove(&(due, position));
+            self.nacked.remove(&(due, position));
             self.buffered_bytes -= message.received.memory();
         }
     }
@@ -228,7 +228,7 @@ impl Partition {
         if let Some(message @ Unfinished { due: None, .. }) = self.find(position) {
             message.due = Some(due);
             self.buffered_bytes += message.received.memory();
-            self.returned.insert((due, position));
+            self.nacked.insert((due, position));
         }
     }
 
@@ -239,47 +239,52 @@ impl Partition {
     }
 
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        self.returned.first().map(|(due, _)| *due)
+        self.nacked.first().map(|(due, _)| *due)
     }
 
     pub(crate) fn buffered(&self) -> usize {
-        self.fresh.len() + self.returned.len()
+        self.undelivered.len() + self.nacked.len()
     }
 
     pub(crate) const fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
     }
 
-    pub(crate) fn has_fresh(&self) -> bool {
-        !self.fresh.is_empty()
+    pub(crate) fn has_undelivered(&self) -> bool {
+        !self.undelivered.is_empty()
     }
 
     /// Returns whether the next message has to wait for a commit.
     pub(crate) fn awaits_commit(&self) -> bool {
-        self.fresh.front().is_some_and(|next| !self.may_deliver(next))
+        self.undelivered.front().is_some_and(|next| !self.may_deliver(next))
     }
 
     fn may_deliver(&self, position: &Position) -> bool {
-        self.watch
+        self.crash_detector
             .as_ref()
-            .is_some_and(|watch| watch.may_deliver(position.offset))
+            .is_some_and(|crash_detector| crash_detector.may_deliver(position.offset))
     }
 
     /// Returns what a running owner commits, unless Kafka has that already.
     pub(crate) fn running_commit(&self) -> Option<Commit> {
-        let step = if self.awaits_commit() { STEP } else { 0 };
-        let wanted = self.fresh.iter().take(step).map(|position| position.offset).max();
-        let note = self.watch.as_ref()?.note(wanted);
-        let commit = self.progress.commit(self.safe_offset()?, Some(note));
+        let window = if self.awaits_commit() { WINDOW_SIZE } else { 0 };
+        let wanted = self
+            .undelivered
+            .iter()
+            .take(window)
+            .map(|position| position.offset)
+            .max();
+        let marker = self.crash_detector.as_ref()?.marker(wanted);
+        let commit = self.progress.commit(self.safe_offset()?, Some(marker));
         (self.confirmed != Some(commit)).then_some(commit)
     }
 
     /// Makes the next [commit](Self::running_commit) repeat what Kafka has already.
-    pub(crate) const fn commit_again(&mut self) {
+    pub(crate) const fn force_next_commit(&mut self) {
         self.confirmed = None;
     }
 
-    /// Returns whether Kafka has confirmed a commit of this owner, after the last [`commit_again`](Self::commit_again).
+    /// Returns whether Kafka has confirmed a commit of this owner, after the last [`force_next_commit`](Self::commit_again).
     pub(crate) const fn is_committed(&self) -> bool {
         self.confirmed.is_some()
     }
@@ -289,9 +294,12 @@ impl Partition {
     }
 
     /// Returns what an owner commits when it stops cleanly.
-    pub(crate) fn parting_commit(&self) -> Option<Commit> {
+    pub(crate) fn final_commit(&self) -> Option<Commit> {
         let offset = self.safe_offset()?;
-        Some(self.progress.commit(offset, self.watch.as_ref()?.parting_note(offset)))
+        Some(
+            self.progress
+                .commit(offset, self.crash_detector.as_ref()?.final_marker(offset)),
+        )
     }
 
     /// Call this when Kafka has confirmed a commit.
@@ -302,8 +310,8 @@ impl Partition {
         }
         self.confirmed = Some(commit);
         self.progress.confirm(commit);
-        if let (Some(watch), Some(note)) = (&mut self.watch, commit.note) {
-            watch.confirm(commit.offset, note);
+        if let (Some(crash_detector), Some(marker)) = (&mut self.crash_detector, commit.marker) {
+            crash_detector.confirm(commit.offset, marker);
         }
     }
 

@@ -32,7 +32,7 @@ enum Event {
     WorkFor(Option<&'static str>),
     Second,
     Commit,
-    CommitWithoutAnswer,
+    CommitWithoutResponse,
     Stop,
     Crash,
 }
@@ -47,7 +47,7 @@ fn event() -> impl Strategy<Value = Event> {
         2 => select(&[None, Some("blue"), Some("green")][..]).prop_map(Event::WorkFor),
         2 => Just(Event::Second),
         6 => Just(Event::Commit),
-        1 => Just(Event::CommitWithoutAnswer),
+        1 => Just(Event::CommitWithoutResponse),
         1 => Just(Event::Stop),
         1 => Just(Event::Crash),
     ]
@@ -60,9 +60,9 @@ struct World {
     end: i64,
     committed: Commit,
     acked: BTreeSet<i64>,
-    database: Option<Database>,
+    database: Option<DatabaseName>,
     /// Each acknowledgement, with its database.
-    acks: Vec<(i64, Option<Database>)>,
+    acks: Vec<(i64, Option<DatabaseName>)>,
     now: Instant,
     owner: Partition,
     cursor: i64,
@@ -108,7 +108,7 @@ impl World {
                 let due = self.now + Duration::from_secs(*delay);
                 self.owner.nack(*index.get(&self.receipts), due);
             }
-            Event::WorkFor(name) => self.database = name.and_then(Database::parse),
+            Event::WorkFor(name) => self.database = name.and_then(DatabaseName::parse),
             Event::Second => self.now += Duration::from_secs(1),
             Event::Commit => {
                 if let Some(commit) = self.owner.running_commit() {
@@ -116,9 +116,9 @@ impl World {
                     self.owner.confirm(commit);
                 }
             }
-            Event::CommitWithoutAnswer => self.store(self.owner.running_commit()),
+            Event::CommitWithoutResponse => self.store(self.owner.running_commit()),
             Event::Stop => {
-                self.store(self.owner.parting_commit());
+                self.store(self.owner.final_commit());
                 self.change_owner();
             }
             Event::Crash => self.change_owner(),
@@ -270,7 +270,7 @@ fn killer_is_a_suspect_after_two_crashes_with_few_neighbours() {
             let killer = *log.iter().nth(index.index(log.len())).unwrap();
             let (crashes, suspects) = World::new(log).survive(killer);
             assert_eq!(crashes, 2);
-            assert!(suspects <= STEP);
+            assert!(suspects <= WINDOW_SIZE);
         },
     );
 }
@@ -313,7 +313,7 @@ fn commit_frees_the_room_of_a_finished_backlog() {
 }
 
 #[test]
-fn signature_counts_only_with_a_mark_that_it_fits() {
+fn tag_counts_only_with_a_since_range_that_it_fits() {
     for (metadata, counts) in [
         ("inbox-since:2..9 inbox-database:blue:5:3", true),
         ("inbox-since:2..9 inbox-running:0 inbox-database:blue:2:0", true),
@@ -326,12 +326,12 @@ fn signature_counts_only_with_a_mark_that_it_fits() {
         ("inbox-since:2..9 inbox-database::5:3", false),
     ] {
         let commit = Commit::parse(9, metadata);
-        assert_eq!(commit.signature.is_some(), counts, "{metadata}");
+        assert_eq!(commit.tag.is_some(), counts, "{metadata}");
         assert_eq!(commit.metadata() == metadata, counts, "{metadata}");
     }
     let longest = "a".repeat(32);
-    assert_eq!(Database::parse(&longest).unwrap().to_string(), longest);
-    assert_eq!([&*"a".repeat(33), "a b", "a:b"].map(Database::parse), [None; 3]);
+    assert_eq!(DatabaseName::parse(&longest).unwrap().to_string(), longest);
+    assert_eq!([&*"a".repeat(33), "a b", "a:b"].map(DatabaseName::parse), [None; 3]);
 }
 
 #[test]
@@ -354,7 +354,7 @@ fn next_owner_knows_whose_acks_have_moved_the_group() {
 }
 
 #[test]
-fn owner_that_acknowledges_nothing_passes_the_signature_on() {
+fn owner_that_acknowledges_nothing_passes_the_tag_on() {
     let mut world = World::new((0..100).collect());
     world.finish(10, Some("blue"));
     for database in [None, Some("green")] {
@@ -368,7 +368,7 @@ fn owner_that_acknowledges_nothing_passes_the_signature_on() {
 }
 
 #[test]
-fn late_name_does_not_sign_earlier_acks() {
+fn late_name_does_not_tag_earlier_acks() {
     let mut world = World::new((0..100).collect());
     let early = world.next().unwrap();
     world.ack(early.position);
@@ -377,7 +377,7 @@ fn late_name_does_not_sign_earlier_acks() {
 }
 
 #[test]
-fn signature_stays_within_the_log_and_the_mark() {
+fn tag_stays_within_the_log_and_the_since_range() {
     let mut world = World::new((0..100).collect());
     world.finish(10, Some("green"));
     world.finish(10, Some("blue"));

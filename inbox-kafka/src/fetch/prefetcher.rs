@@ -1,4 +1,4 @@
-//! [`Intake`]: moves messages from the client to their partitions, so that one partition's lag does not hold up the
+//! [`Prefetcher`]: moves messages from the client to their partitions, so that one partition's lag does not hold up the
 //! others.
 //!
 //! The client keeps what it has fetched from all partitions in one queue. A fast consumer soon gets through that queue,
@@ -17,11 +17,11 @@ use rdkafka::error::KafkaResult;
 use rdkafka::message::BorrowedMessage;
 use rdkafka::{Message as _, TopicPartitionList};
 
-use super::member::Member;
+use super::member::MemberContext;
 use super::state::ConsumerState;
 use crate::delivery::assignment::{PartitionName, Tenure};
 use crate::delivery::partition::Partition;
-use crate::message::received::{Blocks, Received};
+use crate::message::received::{BlockAllocator, Received};
 
 /// How long the thread waits for Kafka before it looks for other work.
 const IDLE_WAIT: Duration = Duration::from_millis(50);
@@ -39,51 +39,51 @@ const SLOW_AFTER: Duration = Duration::from_secs(1);
 const RESUME_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How many messages are read before a waiting fetch is woken.
-const CHUNK: usize = 500;
+const MAX_MESSAGES_PER_READ: usize = 500;
 
-pub(crate) struct Intake {
+pub(crate) struct Prefetcher {
     /// When the buffer became full, unless it has run low since.
     filled_at: Option<Instant>,
     /// The paused partitions, the oldest pause first. Includes revoked partitions, because the client keeps them paused
     /// when they come back.
     paused: VecDeque<(String, i32)>,
     resumed_at: Instant,
-    blocks: Blocks,
+    blocks: BlockAllocator,
     /// Whether the last read has emptied the client's queue.
     has_drained: bool,
 }
 
 /// Messages that the client has returned in a row from one partition. They are passed on together, under one lock.
-struct Run {
+struct PartitionBatch {
     topic: String,
     number: i32,
     /// `None` if the partition is not assigned.
     tenure: Option<Tenure>,
     /// How many more bytes the partition may buffer, even if the buffer is full.
-    rest_of_share: usize,
+    remaining_share: usize,
     messages: Vec<(i64, Received)>,
 }
 
-impl Run {
+impl PartitionBatch {
     fn begin(state: &ConsumerState, first: &BorrowedMessage<'_>) -> Self {
         let topic = first.topic();
         let number = first.partition();
         let mut assignment = state.assignment.lock();
         let buffered = assignment
-            .named(topic, number)
+            .by_name(topic, number)
             .map_or(0, |partition| partition.buffered_bytes());
         Self {
             topic: topic.into(),
             number,
             tenure: assignment.tenure(topic, number),
-            rest_of_share: assignment.share().saturating_sub(buffered),
+            remaining_share: assignment.fair_share().saturating_sub(buffered),
             messages: Vec::new(),
         }
     }
 
     fn end(self, state: &ConsumerState) {
         let mut assignment = state.assignment.lock();
-        if let Some(partition) = self.tenure.and_then(|tenure| assignment.during(tenure)) {
+        if let Some(partition) = self.tenure.and_then(|tenure| assignment.by_tenure(tenure)) {
             for (offset, received) in self.messages {
                 partition.receive(offset, received);
             }
@@ -91,43 +91,43 @@ impl Run {
     }
 }
 
-impl Intake {
+impl Prefetcher {
     pub(crate) fn new() -> Self {
         Self {
             filled_at: None,
             paused: VecDeque::new(),
             resumed_at: Instant::now(),
-            blocks: Blocks::default(),
+            blocks: BlockAllocator::default(),
             has_drained: false,
         }
     }
 
     /// Reads some messages, and runs the client's callbacks. Afterwards, even after an error, the assignment has each
     /// message that the client has returned.
-    pub(crate) fn read(&mut self, client: &BaseConsumer<Member>) -> KafkaResult<()> {
+    pub(crate) fn read(&mut self, client: &BaseConsumer<MemberContext>) -> KafkaResult<()> {
         let state = &client.context().state;
         self.has_drained = false;
         self.resume(client)?;
 
         let mut assignment = state.assignment.lock();
-        let room = assignment.room();
+        let free_bytes = assignment.free_bytes();
         if assignment.is_running_low() {
             self.filled_at = None;
-        } else if room == 0 {
+        } else if free_bytes == 0 {
             self.filled_at.get_or_insert_with(Instant::now);
         }
         if self.filled_at.is_some_and(|time| time.elapsed() < SLOW_AFTER) {
             state.is_running_low.wait_for(&mut assignment, BUSY_WAIT);
             return Ok(());
         }
-        let is_busy = assignment.partitions().any(Partition::has_fresh);
+        let is_busy = assignment.partitions().any(Partition::has_undelivered);
         drop(assignment);
 
-        let mut run = None;
+        let mut batch = None;
         let wait = if is_busy { BUSY_WAIT } else { IDLE_WAIT };
-        let result = self.poll(client, &mut run, room, wait);
-        if let Some(run) = run {
-            run.end(state);
+        let result = self.poll(client, &mut batch, free_bytes, wait);
+        if let Some(batch) = batch {
+            batch.end(state);
         }
         result
     }
@@ -142,33 +142,35 @@ impl Intake {
 
     fn poll(
         &mut self,
-        client: &BaseConsumer<Member>,
-        last: &mut Option<Run>,
-        mut room: usize,
+        client: &BaseConsumer<MemberContext>,
+        last: &mut Option<PartitionBatch>,
+        mut free_bytes: usize,
         mut wait: Duration,
     ) -> KafkaResult<()> {
         let state = &client.context().state;
         let is_slow = self.filled_at.is_some();
-        for _ in 0..CHUNK {
+        for _ in 0..MAX_MESSAGES_PER_READ {
             let Some(message) = client.poll(mem::take(&mut wait)).transpose()? else {
                 self.has_drained = true;
                 break;
             };
-            if let Some(run) = last.take_if(|run| run.number != message.partition() || run.topic != message.topic()) {
-                run.end(state);
+            if let Some(batch) =
+                last.take_if(|batch| batch.number != message.partition() || batch.topic != message.topic())
+            {
+                batch.end(state);
             }
-            let run = last.get_or_insert_with(|| Run::begin(state, &message));
+            let batch = last.get_or_insert_with(|| PartitionBatch::begin(state, &message));
             let received = Received::new(&message, &mut self.blocks);
-            room = room.saturating_sub(received.memory());
-            run.rest_of_share = run.rest_of_share.saturating_sub(received.memory());
-            run.messages.push((message.offset(), received));
-            if room == 0 && !is_slow {
+            free_bytes = free_bytes.saturating_sub(received.memory());
+            batch.remaining_share = batch.remaining_share.saturating_sub(received.memory());
+            batch.messages.push((message.offset(), received));
+            if free_bytes == 0 && !is_slow {
                 self.filled_at = Some(Instant::now());
                 break;
             }
             // Only a member that polls stays in the group, so a consumer that fetches nothing also gets here.
-            if room == 0 && run.rest_of_share == 0 {
-                let name = (run.topic.clone(), run.number);
+            if free_bytes == 0 && batch.remaining_share == 0 {
+                let name = (batch.topic.clone(), batch.number);
                 client.pause(&list([&name]))?;
                 self.paused.push_back(name);
             }
@@ -177,18 +179,18 @@ impl Intake {
     }
 
     /// Resumes the partition that has waited longest for room, or all if the consumer has run out of messages.
-    fn resume(&mut self, client: &BaseConsumer<Member>) -> KafkaResult<()> {
+    fn resume(&mut self, client: &BaseConsumer<MemberContext>) -> KafkaResult<()> {
         if self.paused.is_empty() {
             return Ok(());
         }
         let mut assignment = client.context().state.assignment.lock();
-        let due = if assignment.has_run_out() {
+        let due = if assignment.is_exhausted() {
             Some(0..self.paused.len())
         } else if self.resumed_at.elapsed() >= RESUME_INTERVAL {
             let is_low = assignment.is_running_low();
-            let half_share = assignment.share() / 2;
+            let half_share = assignment.fair_share() / 2;
             let next = self.paused.iter().position(|(topic, number)| {
-                let partition = assignment.named(topic, *number);
+                let partition = assignment.by_name(topic, *number);
                 is_low || partition.is_none_or(|partition| partition.buffered_bytes() <= half_share)
             });
             next.map(|next| next..next + 1)
