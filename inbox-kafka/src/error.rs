@@ -1,18 +1,18 @@
-//! The meaning of the client's errors, by code.
+//! Classifies librdkafka errors by code, and converts them to inbox errors.
 
 use inbox_core::{Error, ErrorKind};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
-/// An error of a consumer.
+/// A consumer error, classified by whether it identifies the root cause.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// Says what to repair.
+    /// A specific error that tells the operator what to fix.
     Cause(Error),
-    /// Says only that something does not work, such as a timeout. It must not hide a cause.
+    /// A generic error, such as a timeout. Reporting it must not hide an earlier `Cause`.
     Symptom(Error),
 }
 
-/// An error of a producer that belongs to no message.
+/// A client-level producer error, such as a failed connection, that is not tied to a particular message.
 #[derive(Debug, Clone)]
 pub(crate) struct ClientError {
     code: Code,
@@ -20,7 +20,8 @@ pub(crate) struct ClientError {
 }
 
 impl ClientError {
-    /// Returns `None` for the summary that follows the errors of all nodes.
+    /// Returns `None` for `AllBrokersDown`, which only summarizes the more specific errors already reported for each
+    /// node.
     pub(crate) fn new(error: &KafkaError, reason: &str) -> Option<Self> {
         let code = code_of(error);
         let reason = reason.into();
@@ -64,7 +65,7 @@ pub(crate) fn is_topic_specific(error: &KafkaError) -> bool {
 
 pub(crate) fn from_settings(error: KafkaError) -> Error {
     let problem = match error {
-        // The error's own text includes the value, which may be a password.
+        // Do not use the error's `Display` output. It includes the setting's value, which may be a password.
         KafkaError::ClientConfig(_, problem, name, _) if name.starts_with("sasl.oauthbearer.") => {
             format!("`{name}`: {problem} (the client's own OIDC needs the feature `curl` of the crate rdkafka)")
         }
@@ -82,7 +83,8 @@ pub(crate) fn from_settings(error: KafkaError) -> Error {
     )
 }
 
-/// Only the kind [`Broker`](ErrorKind::Broker) stops the broker.
+/// Classifies an error from the consuming client. Only errors of kind [`ErrorKind::Broker`] stop the broker; all others
+/// are reported as an outage.
 pub(crate) fn from_consumer(error: &KafkaError, reason: &str) -> Failure {
     let describe = |kind, remedy| {
         Error::new(kind, format!("cannot consume from Kafka: {reason}; {remedy}")).with_source(error.clone())
@@ -96,7 +98,7 @@ pub(crate) fn from_consumer(error: &KafkaError, reason: &str) -> Failure {
             ErrorKind::Unavailable,
             "the consumer waits until the other process with its `group.instance.id` stops or its session ends",
         ),
-        // The client would continue after these messages, and the next commit would lose them.
+        // librdkafka would skip the unreadable messages, and our next commit would lose them, so we must stop.
         Code::BadCompression | Code::BadMessage | Code::NotImplemented | Code::CriticalSystemResource => (
             ErrorKind::Broker,
             "repair the partition, or move the group's offset past the unreadable messages",
@@ -140,8 +142,10 @@ pub(crate) fn from_commit(error: KafkaError) -> Error {
     .with_source(error)
 }
 
-/// Never [`Denied`](ErrorKind::Denied), which would end the checkpoints for good. Reading needs only the permissions of
-/// the consumer, which waits for their repair too.
+/// Converts an error from reading the log for checkpoints.
+///
+/// The result is never [`ErrorKind::Denied`], because that would disable checkpoints permanently. Reading the log needs
+/// the same permissions as consuming, so both resume once the permission is granted.
 pub(crate) fn from_reader(error: KafkaError, partition: &str, reason: Option<String>) -> Error {
     let remedy = match code_of(&error) {
         _ if is_permission_denied(&error) => "give the user the permission `Read` on the topics and the group",
@@ -155,14 +159,15 @@ pub(crate) fn from_reader(error: KafkaError, partition: &str, reason: Option<Str
     Error::new(ErrorKind::Unavailable, text).with_source(error)
 }
 
-/// Returns whether an error [of the reader](of_reader) says that its partition does not exist.
+/// Returns whether an error produced by [`from_reader`] means that the partition does not exist.
 pub(crate) fn is_unknown_partition(error: &Error) -> bool {
     error
         .downcast_ref()
         .is_some_and(|cause| code_of(cause) == Code::UnknownTopicOrPartition)
 }
 
-/// `last_error` is the last error of the client, which explains a message that has no error of its own.
+/// Converts the error from publishing one message. If that error is unspecific, such as a timeout, the producer's most
+/// recent client-level error (`last_error`) supplies the likely cause.
 pub(crate) fn from_producer(error: &KafkaError, topic: &str, last_error: Option<ClientError>) -> Error {
     let describe = |kind, remedy: &str| {
         Error::new(kind, format!("cannot publish to the Kafka topic {topic}: {remedy}")).with_source(error.clone())

@@ -1,5 +1,5 @@
-//! Consumes messages from **Apache Kafka** with the [consumer of the inbox pattern](inbox_consumer::Consumer), and
-//! [publishes](KafkaPublisher) those of an outbox.
+//! Consumes messages from **Apache Kafka** with the [inbox consumer](inbox_consumer::Consumer), and
+//! [publishes](KafkaPublisher) outbox messages to Kafka.
 //!
 //! ```no_run
 //! use inbox_consumer::Consumer;
@@ -25,8 +25,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The settings are those of librdkafka. TLS, SCRAM and OAuth need the feature `tls`. The Kafka user needs the
-//! permission `Read` on the topics and the group, and `Write` on the topics to which it publishes.
+//! Clients are configured with librdkafka's settings. TLS, SCRAM and OAuth require the `tls` feature. The Kafka user
+//! needs `Read` permission on the topics and the group, and `Write` permission on the topics that it publishes to.
 
 mod broker;
 mod connection;

@@ -1,4 +1,5 @@
-//! [`Clients`]: creates the client of a consumer, and replaces it after a fatal error or a stall.
+//! [`Clients`] creates a broker's librdkafka clients, and recreates the consuming client after a fatal error or a
+//! stall.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::log::reader::Reader;
 use crate::settings::subscription::Subscription;
 use crate::settings::{self, ConsumerSettings};
 
-/// The time between the end of a client and the start of the next one.
+/// Delay before each attempt to recreate the consuming client.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Clients {
@@ -51,7 +52,8 @@ impl Clients {
         Reader::new(settings::for_reader(&self.settings.config), self.tokens.clone())
     }
 
-    /// Runs one client after another, until the broker is closed or dropped, or cannot continue.
+    /// Body of the polling thread. Polls the consuming client and recreates it whenever it dies, until the broker is
+    /// closed or dropped, or hits an unrecoverable error.
     pub(crate) fn run(self, first: BaseConsumer<MemberContext>, monitor: &Weak<FaultMonitor>) -> Result<()> {
         self.state.block_while_unused();
         let topics = self.subscription.for_client(self.settings.protocol);
@@ -70,12 +72,13 @@ impl Clients {
         Ok(())
     }
 
-    /// Tries to create a new client until that works. Returns `None` if the broker stops meanwhile.
+    /// Creates a new consuming client, retrying until that succeeds. Returns `None` if the broker stops first.
     fn recreate_client(&self) -> Option<BaseConsumer<MemberContext>> {
         while self.state.keeps_running_for(RESTART_DELAY) {
             match self.member() {
                 Ok(client) => return Some(client),
-                // The settings have worked before, so this is an outage. Perhaps a certificate is being replaced.
+                // These settings already produced a working client, so treat the error as transient. For example, a
+                // certificate file may be in the middle of a rotation.
                 Err(error) => {
                     let text = format!("cannot create a new Kafka client: {error}");
                     let error = Error::new(ErrorKind::Unavailable, text);

@@ -29,25 +29,27 @@ use crate::settings::subscription::Subscription;
 /// How long a fetch waits for the first message.
 const FETCH_WAIT: Duration = Duration::from_millis(250);
 
-/// How long a fetch waits until Kafka has accepted or refused the consumer. An empty answer would claim that Kafka
-/// works.
+/// How long a fetch waits at startup for Kafka to accept or reject the consumer. The fetch must not return an empty
+/// batch before then, because callers take that as proof that Kafka is reachable.
 const FIRST_FETCH_WAIT: Duration = Duration::from_secs(10);
 
-/// Used instead of longer delays, because `Duration::MAX` cannot be added to the current time.
+/// Upper bound on a nack delay. Adding `Duration::MAX` to an `Instant` would overflow.
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Connects a Kafka consumer group to a [`Consumer`](inbox_consumer::Consumer).
 ///
-/// It commits each partition up to its first unacknowledged message: every `auto.commit.interval.ms` (500 by default),
-/// before a rebalance, and when it is closed. A thread of its own keeps it in the group, however long a handler or an
-/// outage of the store takes. Its partitions take turns, so the lag of one does not hold up the others.
+/// Each partition's offset is committed up to its first unacknowledged message. Commits happen every
+/// `auto.commit.interval.ms` (500 by default), before a rebalance, and on close. A background thread keeps polling, so
+/// slow handlers and store outages do not cost the consumer its group membership. Partitions are served round-robin, so
+/// a lagging partition does not delay the others.
 ///
-/// After an error, each fetch without messages fails until Kafka has accepted a commit again, and all topics and
-/// partitions can be reached. A client is replaced if it has a fatal error, or no longer reads a partition. The broker
-/// itself stops only if another process has taken its `group.instance.id`, or if continuing would skip messages.
+/// After an error, fetches that have no messages to return keep failing until Kafka accepts a commit again and all
+/// topics and partitions are reachable. The underlying client is recreated if it hits a fatal error or stops reading a
+/// partition. The broker itself stops only if another process takes over its `group.instance.id`, or if continuing
+/// would skip messages.
 ///
-/// It has a [log](Broker::log), so the consumer keeps [checkpoints](inbox_consumer::Consumer::checkpoints). They need
-/// no further permission.
+/// This broker provides a [log](Broker::log), so the consumer keeps
+/// [checkpoints](inbox_consumer::Consumer::checkpoints). They need no extra Kafka permissions.
 ///
 /// Fetching is cancel safe, and dropping the broker does not block.
 pub struct Kafka {
@@ -56,17 +58,18 @@ pub struct Kafka {
     group: String,
     source: String,
     reader: Arc<Reader>,
-    /// The result of the thread, once it has ended.
+    /// The polling thread's result, or `None` while the thread is running.
     outcome: watch::Receiver<Option<Result<()>>>,
 }
 
 impl Kafka {
-    /// Creates a broker for `topics`. A name that begins with `^` is a regular expression, which need not match
-    /// to the end of a name, and leaves out Kafka's internal topics. It reads message ids from the header
-    /// [`id`](ID_HEADER).
+    /// Creates a broker that consumes `topics` and reads message ids from the [`id`](ID_HEADER) header.
     ///
-    /// `config` needs `bootstrap.servers` and `group.id`. Other settings, such as those for TLS and SASL, are passed to
-    /// the client. This function does not wait for Kafka: the broker joins its group at the first fetch.
+    /// A topic name that begins with `^` is a regular expression. Patterns are not anchored at the end, and never
+    /// select Kafka's internal topics.
+    ///
+    /// `config` must set `bootstrap.servers` and `group.id`. Other settings, such as those for TLS and SASL, are passed
+    /// to librdkafka. This function does not wait for Kafka: the broker joins its group on the first fetch.
     ///
     /// # Errors
     ///
@@ -77,16 +80,16 @@ impl Kafka {
         Self::start(config, topics, TokenProvider::default())
     }
 
-    /// Like [`new`](Self::new), but logs in with OAuth tokens (SASL `OAUTHBEARER`). Needs the feature `tls`.
-    /// `security.protocol` is `sasl_ssl` by default.
+    /// Like [`new`](Self::new), but authenticates with OAuth tokens (SASL `OAUTHBEARER`). Requires the `tls` feature.
+    /// `security.protocol` defaults to `sasl_ssl`.
     ///
-    /// `tokens` runs on the current runtime whenever a client needs a token, and has 10 seconds. If it fails, it is
-    /// called again after 10 seconds. That counts as a refused login.
+    /// `tokens` is called on the current runtime whenever a client needs a token, with a 10-second timeout. A failed
+    /// call counts as an authentication failure and is retried after 10 seconds.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`new`](Self::new). Also returns [`ErrorKind::InvalidInput`] outside a tokio runtime, or
-    /// if `config` chooses another way to log in.
+    /// Returns the same errors as [`new`](Self::new). Also returns [`ErrorKind::InvalidInput`] if called outside a
+    /// tokio runtime, or if `config` selects another authentication method.
     pub fn with_oauth<F>(
         config: &ClientConfig,
         topics: &[&str],
@@ -114,7 +117,8 @@ impl Kafka {
         let monitor = Arc::new(clients.monitor()?);
         let group = config.get("group.id").unwrap_or_default();
         let (ended, outcome) = watch::channel(None);
-        // Create the broker first, so that its drop ends one thread if the other cannot start.
+        // Create the broker before spawning the two threads. If the second spawn fails, dropping the broker stops the
+        // first thread.
         let broker = Self {
             state: Arc::clone(&clients.state),
             ids: IdSource::header(ID_HEADER),
@@ -123,13 +127,13 @@ impl Kafka {
             reader: Arc::new(clients.reader()),
             outcome,
         };
-        // The polling thread gets only a weak reference, so that closing does not wait for the end of the monitor's
-        // client.
+        // Give the polling thread only a weak reference to the fault monitor. Otherwise the polling thread might be the
+        // one to drop the monitor's client, and `close` would have to wait for that.
         let weak_monitor = Arc::downgrade(&monitor);
         spawn("inbox-kafka", move || {
             ended.send_replace(Some(clients.run(member, &weak_monitor)));
         })?;
-        // The fault monitor's thread keeps the name that operators know.
+        // The fault monitor runs under the thread name "inbox-inspector", which operators already know.
         spawn("inbox-inspector", move || monitor.run())?;
         Ok(broker)
     }
@@ -159,7 +163,7 @@ impl Kafka {
         fetched.collect()
     }
 
-    /// Waits until the thread has ended, and returns its result.
+    /// Waits for the polling thread to exit, and returns its result.
     async fn ended(&self) -> Result<()> {
         let mut outcome = self.outcome.clone();
         let result = outcome
@@ -228,7 +232,8 @@ impl Broker for Kafka {
             .collect()
     }
 
-    /// Keeps the message in memory until it is due. If its partition moves, the new owner delivers it at once.
+    /// Kafka has no nack, so the message stays in memory and is redelivered after `delay`. If the partition is
+    /// reassigned first, its new owner delivers the message immediately.
     async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
         if let Some(partition) = self.state.assignment.lock().by_tenure(delivery.tenure) {
             partition.nack(delivery.position, Instant::now() + delay.min(YEAR));
@@ -245,7 +250,8 @@ impl Broker for Kafka {
         None
     }
 
-    /// Sends no request, because the threads watch Kafka from the first fetch on.
+    /// Returns the cached health status without sending a request. The background threads monitor Kafka from the first
+    /// fetch onward.
     async fn ping(&self) -> Result<()> {
         self.state.health.lock().error(Instant::now()).map_or(Ok(()), Err)
     }
@@ -275,7 +281,7 @@ impl Broker for Kafka {
         }))
     }
 
-    /// Commits and leaves the group. If the future is dropped, that continues in the background.
+    /// Commits offsets and leaves the group. If the future is dropped, the shutdown continues in the background.
     async fn close(&self) -> Result<()> {
         self.state.advance_to(Phase::Closed);
         self.ended().await

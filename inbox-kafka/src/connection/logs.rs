@@ -1,8 +1,8 @@
-//! Passes the logs of librdkafka to `tracing`.
+//! Forwards librdkafka's log output to `tracing`.
 
 use rdkafka::config::RDKafkaLogLevel;
 
-/// Logs one line of a client, with the target `librdkafka`.
+/// Emits a librdkafka log line under the `librdkafka` target.
 pub(crate) fn log(level: RDKafkaLogLevel, facility: &str, text: &str) {
     match level {
         RDKafkaLogLevel::Debug => tracing::debug!(target: "librdkafka", facility, "{text}"),

@@ -1,4 +1,4 @@
-//! What all clients need to connect, whether they consume or publish.
+//! Connection support shared by consumers and producers: logging, OAuth and OpenSSL initialization.
 
 pub(crate) mod logs;
 pub(crate) mod oauth;

@@ -1,4 +1,4 @@
-//! OAuth: [`Token`], and the bridge from the client's threads to the user's async function.
+//! OAuth support: [`Token`], and the bridge from librdkafka's blocking callback to the user's async token function.
 
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
@@ -20,20 +20,20 @@ pub struct Token {
 }
 
 impl Token {
-    /// Creates a token. The client asks for the next one after four fifths of the time until `expires_at`.
+    /// Creates a token. The client requests a new token once 80% of the time until `expires_at` has passed.
     pub fn new(value: impl Into<String>, expires_at: SystemTime) -> Self {
         let value = value.into();
         Self { value, expires_at }
     }
 
     fn for_client(self) -> OAuthToken {
-        // The client converts the time to microseconds.
+        // librdkafka converts the expiry time to microseconds, which must not overflow an `i64`.
         const MAX_MILLIS: i64 = i64::MAX / 2_000;
         let since_epoch = self.expires_at.duration_since(SystemTime::UNIX_EPOCH);
         let millis = i64::try_from(since_epoch.unwrap_or_default().as_millis());
         OAuthToken {
             token: self.value,
-            // Only for the client's logs. Kafka reads the user from the token.
+            // The principal name appears only in librdkafka's logs. Kafka identifies the user from the token.
             principal_name: "inbox".into(),
             lifetime_ms: millis.unwrap_or(MAX_MILLIS).min(MAX_MILLIS),
         }
@@ -48,12 +48,12 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Where clients get their tokens. By default, there are none.
+/// Supplies OAuth tokens to librdkafka clients. The default has no token function, so every token request fails.
 #[derive(Clone, Default)]
 pub(crate) struct TokenProvider(Option<Arc<dyn Fn() -> Result<Token, BoxError> + Send + Sync>>);
 
 impl TokenProvider {
-    /// Runs `function` on the current runtime whenever a client needs a token.
+    /// Creates a provider that runs `function` on the current tokio runtime whenever a client needs a token.
     pub(crate) fn from_function<F>(function: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
     where
         F: Future<Output = Result<Token, BoxError>> + Send + 'static,
@@ -76,11 +76,11 @@ impl TokenProvider {
         }))))
     }
 
-    /// Blocks until there is a token.
+    /// Calls the token function, and blocks until it returns or times out.
     pub(crate) fn fetch(&self) -> Result<OAuthToken, Box<dyn error::Error>> {
         let function = self.0.as_ref();
         let token = function.ok_or("there is no token function; use `with_oauth` instead of `new`")?();
-        // The client shows only the outermost error.
+        // rdkafka reports only the outermost error, so flatten the source chain into one message.
         let with_causes = |error: BoxError| {
             let causes = iter::successors(Some(&*error as &dyn error::Error), |error| error.source());
             causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")

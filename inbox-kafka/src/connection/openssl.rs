@@ -1,12 +1,12 @@
-//! Keeps OpenSSL usable until the process has ended.
+//! Keeps OpenSSL usable while the process exits.
 
-/// Initializes OpenSSL so that it does not free its state when the process exits. Does nothing without the feature
-/// `tls`.
+/// Initializes OpenSSL so that it does not free its state at process exit. Does nothing without the `tls` feature.
 ///
-/// Otherwise, a client that is still leaving its group can crash the exiting process, even if it does not use TLS.
+/// Without this call, a client that is still leaving its group can crash the exiting process, even if that client does
+/// not use TLS.
 ///
-/// This crate calls the function before it creates a client. But only the first use of OpenSSL counts, so call it
-/// yourself if you create another rdkafka client before that, such as an admin client.
+/// This crate calls `init_openssl` before it creates a client. However, only the first initialization of OpenSSL takes
+/// effect, so call it yourself if you create another rdkafka client earlier, such as an admin client.
 pub fn init_openssl() {
     #[cfg(feature = "tls")]
     openssl_sys::init();

@@ -1,4 +1,4 @@
-//! [`Assignment`]: the partitions that this member of the group owns.
+//! [`Assignment`] tracks the partitions currently assigned to this group member.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -14,17 +14,19 @@ use super::database_tag::DatabaseName;
 use super::partition::{Delivery, Partition, Position, Progress};
 use crate::message::check_topic;
 
-/// How much memory the messages may use that wait for a fetch. Beyond that, a partition only gets its share of this.
+/// Memory budget for messages buffered across all partitions. Once it is used up, a partition may keep buffering only
+/// up to its fair share (this budget divided by the number of partitions).
 const BUFFER_BYTES: usize = 8 << 20;
 
-/// Identifies a delivery from Kafka. It expires when its partition is revoked, even if the partition comes back.
+/// Identifies a delivery from Kafka. A receipt becomes invalid when its partition is revoked, even if the partition is
+/// later assigned to this consumer again.
 #[derive(Debug, Clone)]
 pub struct Receipt {
     pub(crate) tenure: Tenure,
     pub(crate) position: Position,
 }
 
-/// The ownership of one partition, from its assignment until it is revoked. Unique in this process.
+/// Identifies one period of owning a partition, from assignment to revocation. Unique within this process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Tenure(u64);
 
@@ -39,7 +41,7 @@ impl Tenure {
 pub(crate) struct PartitionName {
     pub(crate) topic: String,
     pub(crate) number: i32,
-    /// The topic and the number as one text, by which checkpoints name the partition.
+    /// `topic/number`, the name that checkpoints use for the partition.
     text: Arc<str>,
 }
 
@@ -61,11 +63,11 @@ impl PartitionName {
     }
 }
 
-/// What remains of a partition that was revoked.
+/// The last known progress of a revoked partition, kept so that we can still report it for checkpoints.
 #[derive(Debug)]
 struct RevokedPartition {
     progress: Progress,
-    /// `false` while its last commit is on its way.
+    /// `false` while the partition's final offset commit is in flight.
     is_over: bool,
 }
 
@@ -74,9 +76,9 @@ pub(crate) struct Assignment {
     partitions: BTreeMap<Tenure, (PartitionName, Partition)>,
     tenures: BTreeMap<String, BTreeMap<i32, Tenure>>,
     revoked: BTreeMap<Arc<str>, RevokedPartition>,
-    /// Where the next fetch begins, so that a busy partition does not starve the others.
+    /// The partition that the next fetch starts with. Rotating it keeps a busy partition from starving the others.
     round_robin_start: Tenure,
-    /// The database for which this member acknowledges, if that is known.
+    /// The application database that this member's acks belong to, if known. Set by `Log::work_for`.
     pub(crate) database: Option<DatabaseName>,
 }
 
@@ -88,8 +90,8 @@ impl Assignment {
         self.partitions.entry(tenure).or_insert(new);
     }
 
-    /// Forgets a partition and its messages. Returns what remains to be committed. Then call
-    /// [`finish_revocation`](Self::finish_revocation).
+    /// Removes a partition and drops its buffered messages. Returns the final offset commit to send, if any. The caller
+    /// must then call [`finish_revocation`](Self::finish_revocation).
     pub(crate) fn revoke(&mut self, topic: &str, number: i32) -> Option<(PartitionName, Commit)> {
         let tenure = self.tenures.get_mut(topic)?.remove(&number)?;
         let (name, partition) = self.partitions.remove(&tenure)?;
@@ -98,7 +100,8 @@ impl Assignment {
         Some((name, commit?))
     }
 
-    /// Forgets all partitions and their messages. Then call [`finish_revocation`](Self::finish_revocation).
+    /// Removes all partitions and drops their buffered messages. The caller must then call
+    /// [`finish_revocation`](Self::finish_revocation).
     pub(crate) fn revoke_all(&mut self) {
         self.tenures.clear();
         for (name, partition) in mem::take(&mut self.partitions).into_values() {
@@ -114,7 +117,7 @@ impl Assignment {
         self.revoked.insert(Arc::clone(&name.text), revoked);
     }
 
-    /// Ends the progress of the revoked partitions, with those of their last commits that Kafka has confirmed.
+    /// Applies the final commits that Kafka `confirmed`, then marks the progress of every revoked partition as final.
     pub(crate) fn finish_revocation(&mut self, confirmed: &[(PartitionName, Commit)]) {
         for (name, commit) in confirmed {
             if let Some(revoked) = self.revoked.get_mut(&name.text) {
@@ -124,7 +127,7 @@ impl Assignment {
         self.revoked.values_mut().for_each(|revoked| revoked.is_over = true);
     }
 
-    /// Returns the latest progress of each partition that this member has, or had.
+    /// Returns the latest progress of every partition that this member owns or has owned.
     pub(crate) fn progress(&self) -> Vec<LogProgress> {
         let revoked = self.revoked.iter().filter_map(|(name, revoked)| {
             let mut report = revoked.progress.report(name, self.database)?;
@@ -148,7 +151,7 @@ impl Assignment {
         self.tenures.get(topic)?.get(&number).copied()
     }
 
-    /// Returns the partition of a tenure, unless that has ended.
+    /// Returns the partition owned under `tenure`, or `None` if it has been revoked since.
     pub(crate) fn by_tenure(&mut self, tenure: Tenure) -> Option<&mut Partition> {
         self.partitions.get_mut(&tenure).map(|(_, partition)| partition)
     }
@@ -161,7 +164,7 @@ impl Assignment {
         self.partitions.values_mut().map(|(_, partition)| partition)
     }
 
-    /// Returns the values that `select` finds, with the names of their partitions.
+    /// Calls `select` on every assigned partition, and returns each `Some` value along with the partition's name.
     pub(crate) fn select<T>(&self, select: impl Fn(&Partition) -> Option<T>) -> Vec<(PartitionName, T)> {
         self.partitions
             .values()
@@ -174,29 +177,32 @@ impl Assignment {
         BUFFER_BYTES.saturating_sub(self.partitions().map(Partition::buffered_bytes).sum())
     }
 
-    /// Returns how many bytes each partition may buffer, whatever the others have.
+    /// Returns the number of bytes that each partition may always buffer, even when the overall buffer is full.
     pub(crate) fn fair_share(&self) -> usize {
         BUFFER_BYTES / self.partitions.len().max(1)
     }
 
-    /// Returns whether it is worth reading more.
+    /// Returns whether the buffer should be refilled: it is less than half full, or has free space and no new messages
+    /// left.
     pub(crate) fn is_running_low(&self) -> bool {
         self.free_bytes() > BUFFER_BYTES / 2 || self.is_exhausted()
     }
 
-    /// Returns whether the consumer has got all new messages, and there is room for more.
+    /// Returns whether every buffered message has been delivered at least once, and the buffer has space for more.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.free_bytes() > 0 && !self.partitions().any(Partition::has_undelivered)
     }
 
-    /// Takes equally many messages from each partition, as far as it has them.
+    /// Returns up to `limit` buffered messages, drawn as evenly as possible from the partitions that have messages
+    /// ready.
     pub(crate) fn deliver(
         &mut self,
         now: Instant,
         mut limit: FetchLimit,
     ) -> Vec<(Tenure, Option<LogPosition>, Delivery)> {
         let mut deliveries = Vec::with_capacity(limit.messages.min(self.partitions().map(Partition::buffered).sum()));
-        // The first partition whose message did not fit. It must begin the next fetch, or it might never fit.
+        // The first partition whose next message exceeded the byte limit. The next fetch must start with this
+        // partition, because only a fetch's first message may exceed the limit. Otherwise a large message could starve.
         let mut first_skipped = None;
         while deliveries.len() < limit.messages {
             let before = deliveries.len();

@@ -1,33 +1,37 @@
-//! Finds messages that crash their process, although Kafka does not count deliveries.
+//! Detects messages that crash the process. Kafka has no delivery count, so we cannot use that.
 //!
-//! The owners of a partition leave each other a [`CrashMarker`] in the metadata of the committed offset:
+//! Instead, successive owners of a partition pass along a [`CrashMarker`] in the committed offset's metadata:
 //!
-//! 1. An owner commits a note before its first delivery, and removes it when it stops cleanly.
-//! 2. An owner that finds a note follows a crash. For a while, it notes how far it will deliver *before* it does so.
-//! 3. If it crashes too, the next owner reports the unfinished messages up to there as suspects. The store then takes
-//!    them over and counts their attempts.
+//! 1. An owner commits a marker before its first delivery, and removes it on a clean stop.
+//! 2. An owner that finds a marker knows that its predecessor crashed. For a while it delivers in small windows, and
+//!    commits the end of each window in the marker *before* delivering any of its messages.
+//! 3. If that owner crashes too, the next one flags the unfinished messages below the window's end as suspects. The
+//!    consumer moves suspects into the store, which counts their attempts.
 //!
-//! A wrong or lost note costs time, but no message.
+//! A wrong or lost marker can slow processing down, but never loses a message.
 
 use std::fmt;
 
-/// How many messages one commit announces after a crash. This limits the innocent suspects, which run one by one.
+/// Number of messages that each marker commit releases for delivery after a crash. If the process crashes again, the
+/// whole window becomes suspect and runs one message at a time, so the window is small.
 pub(crate) const WINDOW_SIZE: usize = 100;
 
-/// How many steps an owner announces after a crash. If the cause lies further ahead, the next owner continues.
+/// Number of windows that an owner delivers after a crash before it returns to full speed. If the message that causes
+/// the crash lies further ahead, the next owner resumes the search.
 const MAX_WINDOWS: u32 = 200;
 
 const PREFIX: &str = "inbox-running:";
 
-/// Says that the owner of a partition has not stopped cleanly.
+/// Stays in the commit metadata while a partition's owner is running. If the next owner finds it, the previous owner
+/// did not stop cleanly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CrashMarker {
-    /// The next owner suspects the messages below this offset.
+    /// The next owner treats unfinished messages below this offset as possible causes of the crash.
     pub(crate) horizon: i64,
 }
 
 impl CrashMarker {
-    /// Returns `None` for the metadata of other programs.
+    /// Parses one field of the commit metadata. Returns `None` if the field is not a crash marker.
     pub(crate) fn parse(metadata: &str) -> Option<Self> {
         let horizon = metadata.strip_prefix(PREFIX)?.parse().ok()?;
         Some(Self { horizon })
@@ -40,21 +44,23 @@ impl fmt::Display for CrashMarker {
     }
 }
 
-/// Decides which messages of a partition may be delivered, and which are suspects.
+/// Tracks a partition's crash marker to decide which messages may be delivered, and which are suspected of having
+/// crashed the previous owner.
 #[derive(Debug)]
 pub(crate) struct CrashDetector {
     stage: Stage,
-    /// The horizon of the previous owner.
+    /// The horizon in the previous owner's marker. Messages below this offset are crash suspects.
     inherited: i64,
-    /// The horizon that Kafka has confirmed.
+    /// The horizon in the latest marker that Kafka has confirmed. While recovering from a crash, we deliver only
+    /// messages below this offset.
     horizon: i64,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Stage {
-    /// Kafka has no note, so a crash would go unnoticed.
+    /// No crash marker is committed yet. Nothing may be delivered, because a crash would go unnoticed.
     Unmarked,
-    /// Only messages below the horizon are delivered.
+    /// The previous owner crashed, so we deliver only messages below the committed marker's horizon.
     Recovering {
         windows_left: u32,
     },
@@ -85,7 +91,8 @@ impl CrashDetector {
         offset < self.inherited
     }
 
-    /// Returns the note of a running owner, which also allows it to deliver up to the offset `wanted`.
+    /// Returns the crash marker to commit while running. During crash recovery, the marker extends the delivery window
+    /// to include the offset `wanted`.
     pub(crate) fn marker(&self, wanted: Option<i64>) -> CrashMarker {
         match (self.stage, wanted) {
             (Stage::Recovering { .. }, Some(offset)) => CrashMarker { horizon: offset + 1 },
@@ -93,13 +100,14 @@ impl CrashDetector {
         }
     }
 
-    /// Returns the note of an owner that stops cleanly at `offset`. Unfinished suspects remain suspects.
+    /// Returns the crash marker to commit on a clean stop at `offset`. There is none unless crash suspects are still
+    /// unfinished, in which case the next owner must keep suspecting them.
     pub(crate) fn final_marker(&self, offset: i64) -> Option<CrashMarker> {
         let horizon = self.inherited;
         self.is_suspect(offset).then_some(CrashMarker { horizon })
     }
 
-    /// Call this when Kafka has confirmed a commit.
+    /// Records that Kafka confirmed a commit of `offset` with `marker`.
     pub(crate) fn confirm(&mut self, offset: i64, marker: CrashMarker) {
         self.stage = match self.stage {
             Stage::Recovering { .. } if marker.horizon <= self.horizon => self.stage,
@@ -108,7 +116,8 @@ impl CrashDetector {
             } => Stage::Recovering { windows_left: left - 1 },
             _ => Stage::Normal,
         };
-        // Forget what lies behind, because a topic that is created again repeats its offsets.
+        // Clear any horizon that the committed offset has reached. A recreated topic reuses offsets, so a stale horizon
+        // would apply to unrelated messages.
         let if_ahead = |horizon| if horizon > offset { horizon } else { 0 };
         self.horizon = if_ahead(marker.horizon);
         self.inherited = if_ahead(self.inherited);

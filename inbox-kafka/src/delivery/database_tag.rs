@@ -1,15 +1,17 @@
-//! [`DatabaseTag`]: for which database the acknowledgements below an offset were made.
+//! [`DatabaseTag`] records in the commit metadata which application database a partition's acks belong to.
+//!
+//! Checkpoints use the tag to tell messages that another database processed from messages that their own database lost.
 
 use std::fmt::{self, Write};
 
 const PREFIX: &str = "inbox-database:";
 
-/// The name of a database. It is kept in place, so that commits stay `Copy`.
+/// The name of an application database, stored inline and zero-padded so that `Commit` can be `Copy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DatabaseName([u8; 32]);
 
 impl DatabaseName {
-    /// Returns `None` unless `name` is a word of at most 32 letters and digits.
+    /// Returns `None` unless `name` consists of 1 to 32 ASCII letters and digits.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let mut bytes = [0; 32];
         bytes.get_mut(..name.len())?.copy_from_slice(name.as_bytes());
@@ -25,18 +27,18 @@ impl fmt::Display for DatabaseName {
     }
 }
 
-/// Names the database of a partition's latest acknowledgements.
+/// Identifies the application database that a partition's most recent acks belong to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DatabaseTag {
     pub(crate) database: DatabaseName,
-    /// From here on, all acknowledgements were for this database.
+    /// All acks at or above this offset belong to `database`.
     pub(crate) own_since: i64,
-    /// Acknowledgements for another database have moved the group to here. Zero if none are known.
+    /// The offset at which acks belonging to a different database end, or zero if we know of none.
     pub(crate) foreign_until: i64,
 }
 
 impl DatabaseTag {
-    /// Returns `None` for other words of the metadata.
+    /// Parses one field of the commit metadata. Returns `None` if the field is not a database tag.
     pub(crate) fn parse(word: &str) -> Option<Self> {
         let mut parts = word.strip_prefix(PREFIX)?.splitn(3, ':');
         Some(Self {
@@ -46,7 +48,8 @@ impl DatabaseTag {
         })
     }
 
-    /// Returns the signature of a database that continues after the `earlier` acknowledgements, which end at `offset`.
+    /// Returns the tag to use when `database` starts acking at `offset`. The `earlier` tag stays unchanged if it
+    /// already names that database.
     pub(crate) fn after(earlier: Option<Self>, offset: i64, database: DatabaseName) -> Self {
         match earlier {
             Some(same) if same.database == database => same,
@@ -58,7 +61,8 @@ impl DatabaseTag {
         }
     }
 
-    /// Returns what this says if the group is at `offset`, and only acknowledgements have moved it from `since` on.
+    /// Clamps the tag to a commit whose fully acknowledged range is `since..offset`. `own_since` ends up in
+    /// `since..=offset`, and `foreign_until` in `0..=own_since`.
     pub(crate) fn clamped(self, since: i64, offset: i64) -> Self {
         let own_since = self.own_since.max(since).min(offset);
         Self {

@@ -1,6 +1,6 @@
-//! Keeps each message until its ack, and finds the offsets that are safe to commit. It does no I/O.
+//! Buffers each message until it is acked, and computes the offsets that are safe to commit. Does no I/O.
 //!
-//! Begin with [`partition`]. An [`assignment`] has all partitions of this member of the group.
+//! Start reading at [`partition`]. An [`assignment`] holds all the partitions that this group member owns.
 
 pub(crate) mod assignment;
 pub(crate) mod commit;

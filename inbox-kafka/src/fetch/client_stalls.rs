@@ -1,28 +1,30 @@
-//! [`ClientStallDetector`]: notices that the client no longer reads one of its partitions. It does no I/O.
+//! [`ClientStallDetector`] detects when our client has silently stopped reading an assigned partition. Does no I/O.
 //!
-//! The client gives a partition up for good if its request for the group's offset fails in certain ways, such as a
-//! crash of the coordinator while the assignment changes. It stays in the group, and Kafka accepts its commits. So the
-//! only sign is that messages wait at Kafka while the client has none.
+//! librdkafka abandons a partition permanently after certain failures to fetch its committed offset, such as a
+//! coordinator crash during a rebalance. The client stays in the group and its commits still succeed. The only symptom
+//! is that the partition has lag while the client returns no messages for it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::delivery::assignment::PartitionName;
 
-/// The shortest time between two looks.
+/// Minimum interval between stall checks.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A partition is stalled after so many looks. They are counted, because a busy client is not looked at.
+/// A lagging partition is stalled after this many consecutive checks at the same offset. We count checks instead of
+/// elapsed time, because checks are skipped while the client is busy.
 const CHECKS_UNTIL_STALL: u32 = 15;
 
-/// Outlives the clients of a broker, so that a new client does not forget earlier stalls.
+/// Detects assigned partitions that have lag but make no progress. One detector outlives all of a broker's clients, so
+/// the stall history survives when a client is recreated.
 #[derive(Debug, Default)]
 pub(crate) struct ClientStallDetector {
     checked_at: Option<Instant>,
-    /// The offset at which each partition waits, and for how many looks it has done so.
+    /// For each lagging partition, the next offset to read and the number of consecutive checks that found it there.
     lagging: BTreeMap<PartitionName, (i64, u32)>,
-    /// The offset and the number of looks at each partition's last stall. A slow network or a compacted end can look
-    /// like one, so each repetition takes twice as long.
+    /// For each partition, the offset and check count at its last stall. A slow network or a compacted log tail can
+    /// cause false positives, so each further stall at the same offset needs twice as many checks.
     last_stalls: BTreeMap<PartitionName, (i64, u32)>,
 }
 
@@ -31,7 +33,8 @@ impl ClientStallDetector {
         self.checked_at.is_none_or(|time| now >= time + INTERVAL)
     }
 
-    /// Takes the next offsets of the partitions from which the client should have had messages. Returns a stalled one.
+    /// Runs one check and returns a stalled partition, if any. `offsets` holds the next offset to read for each
+    /// partition that has lag and should be returning messages.
     pub(crate) fn check(&mut self, now: Instant, offsets: Vec<(PartitionName, i64)>) -> Option<PartitionName> {
         let checks_at = |known: &BTreeMap<_, (i64, u32)>, name: &PartitionName, offset| {
             let same = known.get(name).filter(|(known, _)| *known == offset);

@@ -1,8 +1,9 @@
-//! [`FaultMonitor`]: a thread that asks Kafka for what the consumer's client does not report.
+//! [`FaultMonitor`] runs on its own thread, and polls Kafka for problems that the consuming client does not report.
 //!
-//! It finds missing topics, partitions without a leader, a group without a coordinator, messages that were deleted
-//! unread, and messages that nobody reads. It has a client of its own, which never joins the group. On the consumer's
-//! connections, its requests would wait behind fetches, and their timeouts would break those.
+//! It detects missing topics, leaderless partitions, a missing group coordinator, messages deleted before they were
+//! read, and partitions that nobody is consuming. It uses a separate client that never joins the group. On the
+//! consuming client's connections, its requests would queue behind fetches, and a request timeout would break those
+//! fetches too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,13 +23,13 @@ use crate::delivery::partition::{Gap, Partition};
 use crate::error::{self, Failure};
 use crate::settings::OffsetReset;
 
-/// The time between two inspections while the consumer works.
+/// Interval between inspections while the consumer is healthy.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time between two inspections while something is wrong.
+/// Interval between inspections while the consumer is starting or failing.
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often the thread looks for new partitions.
+/// How often the monitor checks whether the partition assignment has changed.
 const TICK: Duration = Duration::from_millis(100);
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,14 +37,14 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct FaultMonitor {
     pub(crate) client: BaseConsumer<MemberContext>,
     pub(crate) state: Arc<ConsumerState>,
-    /// The topics that the subscription names, without its patterns.
+    /// The subscribed topic names, excluding regex patterns.
     pub(crate) topics: Vec<String>,
     pub(crate) offset_reset: OffsetReset,
-    /// How long the group's offset may stand still before [`GroupStallDetector`] reports it.
+    /// How long a lagging partition's committed offset may stay unchanged before [`GroupStallDetector`] reports it.
     pub(crate) max_poll_interval: Duration,
 }
 
-/// The partitions of this member, each with its gap from before the inspection.
+/// This member's partitions, each with its pending offset [`Gap`] as of just before we query Kafka.
 pub(crate) type OwnedPartitions = Vec<(PartitionName, Option<Gap>)>;
 
 impl FaultMonitor {
@@ -55,7 +56,7 @@ impl FaultMonitor {
         let mut has_failed = false;
         let mut group_stalls = GroupStallDetector::new(self.max_poll_interval);
         while self.state.phase() == Phase::Running {
-            // Gets OAuth tokens. The consumer's client reports the same errors as this one.
+            // Poll only to refresh OAuth tokens. We can ignore errors, because the consuming client reports them too.
             self.client.poll(TICK);
             let is_healthy = !has_failed && self.state.health.lock().is_working();
             let interval = if is_healthy { INTERVAL } else { SHORT_INTERVAL };
@@ -74,7 +75,7 @@ impl FaultMonitor {
             has_failed = result.is_err();
             match result {
                 Ok(()) => self.state.health.lock().record_passed_inspection(began),
-                // Ignore one vague error of a consumer that works, because a leader may just have moved.
+                // Tolerate a single generic error while healthy, because a partition leader may have just moved.
                 Err(Failure::Symptom(_)) if is_healthy => {}
                 Err(failure) => self.state.fail(failure),
             }
@@ -87,7 +88,8 @@ impl FaultMonitor {
         let failure = |what: &str, error: KafkaError| error::from_consumer(&error, &format!("{what}: {error}"));
         let owned_topics: BTreeSet<&String> = owned.iter().map(|(name, _)| &name.topic).collect();
         let named_topics: BTreeSet<&String> = self.topics.iter().collect();
-        // An assigned topic exists. But after a failure, the client must learn who leads its partitions now.
+        // While healthy, skip topics with assigned partitions, which must exist. After a failure, look those up too, to
+        // refresh the client's cached partition leaders.
         let unknown = if is_healthy {
             &named_topics - &owned_topics
         } else {
@@ -110,7 +112,7 @@ impl FaultMonitor {
         error.map_or(Ok(()), |code| Err(KafkaError::MetadataFetch(code.into())))
     }
 
-    /// Asks each partition's leader for the beginning or the end of its log.
+    /// Asks each partition's leader for its log start or log end offset, depending on `boundary`.
     fn list_offsets(
         &self,
         owned: &OwnedPartitions,
@@ -127,7 +129,8 @@ impl FaultMonitor {
         self.client.offsets_for_times(request, timeout)
     }
 
-    /// Tells the partitions where their logs end, so that [stalls](crate::fetch::client_stalls) show.
+    /// Refreshes each assigned partition's log end offset, which [stall detection](crate::fetch::client_stalls) needs
+    /// to see lag.
     fn update_log_ends(&self, owned: &OwnedPartitions) -> KafkaResult<()> {
         for element in self.list_offsets(owned, Offset::End, TIMEOUT)?.elements() {
             if let Some(partition) = self
@@ -142,7 +145,8 @@ impl FaultMonitor {
         Ok(())
     }
 
-    /// Tells the partitions where their logs start.
+    /// Fetches each partition's log start offset and skips past deleted messages, with a warning if any were never
+    /// read. Skips nothing with `auto.offset.reset=error`.
     pub(crate) fn skip_deleted_messages(&self, owned: &OwnedPartitions, timeout: Duration) -> KafkaResult<()> {
         let starts = self.list_offsets(owned, Offset::Beginning, timeout)?;
         for ((PartitionName { topic, number, .. }, gap), element) in owned.iter().zip(starts.elements()) {

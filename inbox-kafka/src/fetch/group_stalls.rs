@@ -1,7 +1,8 @@
-//! [`GroupStallDetector`]: notices partitions of the subscription on which no member works.
+//! [`GroupStallDetector`] detects subscribed partitions that no group member is consuming.
 //!
-//! A coordinator can leave a partition without an owner, or with one that does nothing. The other members get no error,
-//! and cannot take it. So they watch the group's offsets, and report what they see.
+//! The group coordinator can leave a partition unassigned, or assigned to a member that does nothing. The other members
+//! get no error and cannot take the partition over. All they can do is watch the group's committed offsets, and report
+//! those that stop advancing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,17 +17,18 @@ use super::fault_monitor::{OwnedPartitions, TIMEOUT};
 use super::member::MemberContext;
 use crate::delivery::assignment::PartitionName;
 
-/// How often the offsets are read in the time for which they may stand still.
+/// How many times we poll the committed offsets within one `stall_timeout`.
 const CHECKS_PER_TIMEOUT: u32 = 10;
 
-/// If the consumer has not fetched for this time, its whole group is probably paused, or waits for the database.
+/// Stall detection is suspended once the consumer has not fetched for this long. The whole group is then probably
+/// paused or waiting for the database, so offsets are not expected to advance.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 pub(crate) struct GroupStallDetector {
-    /// How long an offset may stand still while messages wait.
+    /// How long a lagging partition's committed offset may stay unchanged before the partition counts as stalled.
     stall_timeout: Duration,
     checked_at: Instant,
-    /// The group's offset in each partition of others in which messages wait, and since when it is there.
+    /// For each lagging partition that we do not own, its committed offset and when we first saw that offset.
     lagging: BTreeMap<PartitionName, (Offset, Instant)>,
     outage: Option<Error>,
 }
@@ -41,8 +43,10 @@ impl GroupStallDetector {
         }
     }
 
-    /// Warns of stalled partitions. Returns an outage if this member has no partitions, and all in which messages wait
-    /// are stalled. Otherwise, one blocked member would make all others report an outage.
+    /// Checks for stalled partitions that we do not own, and logs a warning if there are any.
+    ///
+    /// Returns an outage error instead only if this member has no partitions and every lagging partition is stalled.
+    /// With a looser rule, one stuck member would make all the others report an outage.
     pub(crate) fn check(
         &mut self,
         client: &BaseConsumer<MemberContext>,
@@ -55,7 +59,7 @@ impl GroupStallDetector {
             let is_fetching = fetched_at.is_some_and(|time| time.elapsed() < IDLE_AFTER);
             let found = is_fetching.then(|| lagging_unowned_partitions(client, topics, owned));
             self.checked_at = Instant::now();
-            // Ignore an error, because the monitor's inspection reports what cannot be reached.
+            // Ignore errors here. The fault monitor's own inspection reports an unreachable cluster.
             let found = found.and_then(Result::ok).unwrap_or_default();
             let stalled = self.track_lag(found);
             let is_group_stalled = owned.is_empty() && self.lagging.values().all(|entry| self.is_stalled(entry.1));
@@ -94,7 +98,7 @@ impl GroupStallDetector {
     }
 }
 
-/// Returns the group's offsets in the partitions of others in which messages wait.
+/// Returns the committed offset of each subscribed partition that has lag and is not assigned to this member.
 fn lagging_unowned_partitions(
     client: &BaseConsumer<MemberContext>,
     topics: &[String],
@@ -119,7 +123,8 @@ fn lagging_unowned_partitions(
     let lagging = committed.elements().into_iter().filter_map(|element| {
         let end = ends.find_partition(element.topic(), element.partition())?.offset();
         let next = element.offset().to_raw()?.max(0);
-        // A lag of one is no waiting message, because other clients stay before the marker that ends a transaction.
+        // A lag of one does not count, because other clients leave their offset just before a trailing transaction
+        // marker.
         let has_messages = element.error().is_ok() && end.to_raw()? > next + 1;
         has_messages.then(|| {
             (

@@ -1,8 +1,8 @@
-//! [`Health`]: whether the consumer works, and why not.
+//! [`Health`] tracks whether the consumer is working and, if not, which error to report.
 //!
-//! The client reports many errors only once, and never reports their end. So each error begins an outage, which lasts
-//! until three things hold: the [monitor](crate::fetch::fault_monitor) has found nothing wrong, Kafka has accepted a
-//! commit, and no error has come for a while.
+//! librdkafka reports many errors only once, and never signals recovery. We therefore treat every error as the start of
+//! an outage that lasts until three conditions hold: the [fault monitor](crate::fetch::fault_monitor) has found no
+//! problem, Kafka has accepted a commit, and a quiet period has passed without errors.
 
 use std::time::{Duration, Instant};
 
@@ -10,27 +10,27 @@ use inbox_core::{Error, ErrorKind};
 
 use crate::error::Failure;
 
-/// An outage ends only after this time without an error. The client repeats a refused request sooner, so a lasting
-/// error shows again.
+/// How long no error must occur before an outage can end. librdkafka retries rejected requests more often than this, so
+/// a persistent error recurs in time.
 const ERROR_FREE_TIME: Duration = Duration::from_secs(3);
 
-/// That time for a member without partitions, which has nothing to commit, and may still wait for the answer to its
-/// join.
+/// Replaces [`ERROR_FREE_TIME`] for a member without partitions. That member has no commit to prove its health with,
+/// and may still be waiting for the response to its join request.
 const ERROR_FREE_TIME_WITHOUT_PARTITIONS: Duration = Duration::from_secs(30);
 
-/// How long a refusal must last before it can stop a starting consumer. The client also reports a connection that
-/// breaks during the login as a refusal.
+/// How long a non-retryable error, such as an authentication failure, must persist before it can stop a starting
+/// consumer. librdkafka also reports a connection dropped during the handshake as an authentication failure.
 const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// The time between two warnings about one outage.
+/// Minimum interval between log warnings during one outage.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     state: State,
-    /// The time of the latest error or new client. `None` while the consumer works.
+    /// Start of the current error-free period: the latest error or client start. `None` while the consumer is healthy.
     quiet_since: Option<Instant>,
-    /// When the latest inspection began that found nothing wrong.
+    /// Start time of the fault monitor's latest successful inspection.
     inspected_at: Option<Instant>,
     /// Whether Kafka has ever accepted this consumer.
     has_worked: bool,
@@ -42,9 +42,9 @@ enum State {
     Starting,
     Working,
     Failing {
-        /// What a fetch returns.
+        /// The error that fetches return when they have no messages.
         error: Error,
-        /// The latest error that has explained the outage.
+        /// The latest [`Failure::Cause`] of this outage, kept so that later generic errors do not hide it.
         cause: Option<Error>,
         began_at: Instant,
         warned_at: Option<Instant>,
@@ -60,19 +60,21 @@ impl Health {
         matches!(self.state, State::Working)
     }
 
-    /// Returns what a fetch without messages returns.
+    /// Returns the error that an empty fetch should fail with, or `None` if there is no outage.
     pub(crate) fn error(&self, now: Instant) -> Option<Error> {
         let State::Failing { error, began_at, .. } = &self.state else {
             return None;
         };
-        // Once the consumer has worked, its settings are known to be right. A node that refuses it may be restarting.
+        // A non-retryable error can stop the consumer, so we pass it on only at startup, after the grace period. If the
+        // consumer has worked before, its settings are correct and the rejecting node may just be restarting.
         if error.is_retryable() || (!self.has_worked && now >= *began_at + REJECTION_GRACE_PERIOD) {
             return Some(error.clone());
         }
         Some(Error::new(ErrorKind::Unavailable, error.to_string()))
     }
 
-    /// Makes the end of an outage wait, as if an error had just come.
+    /// Restarts the error-free period that must pass before the consumer counts as healthy, as if an error had just
+    /// occurred.
     pub(crate) fn restart_quiet_period(&mut self, now: Instant) {
         self.quiet_since = Some(now);
     }
@@ -112,7 +114,7 @@ impl Health {
         self.quiet_since = Some(now);
     }
 
-    /// Returns whether only a commit is missing to show that the consumer works.
+    /// Returns whether a successful probe commit is the only condition still missing to mark the consumer healthy.
     pub(crate) fn needs_probe(&self, now: Instant, has_partitions: bool) -> bool {
         let quiet = if has_partitions || self.is_starting() {
             ERROR_FREE_TIME
@@ -124,7 +126,8 @@ impl Health {
         has_joined_at_once || self.quiet_since.is_some_and(is_quiet)
     }
 
-    /// Call this when Kafka has accepted a commit of all partitions.
+    /// Records that Kafka accepted a commit for all partitions. Marks the consumer healthy if the other conditions
+    /// still hold.
     pub(crate) fn record_successful_probe(&mut self, now: Instant, has_partitions: bool) {
         if self.needs_probe(now, has_partitions) {
             self.state = State::Working;
@@ -133,7 +136,8 @@ impl Health {
         }
     }
 
-    /// Returns the error if it is time to log it. Fetches do not return it while other partitions have messages.
+    /// Returns the outage's error if a warning is due. We log it ourselves, because fetches do not return the error as
+    /// long as unaffected partitions have messages.
     pub(crate) fn due_warning(&mut self, now: Instant) -> Option<Error> {
         let State::Failing { error, warned_at, .. } = &mut self.state else {
             return None;

@@ -1,5 +1,5 @@
-//! [`MemberContext`]: the callbacks of a consumer's clients, for rebalances, tokens, errors and logs. They run on the thread
-//! that polls.
+//! [`MemberContext`] implements the rdkafka consumer callbacks for rebalances, OAuth tokens, errors and logs. They run
+//! on the polling thread.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -16,14 +16,15 @@ use super::state::{ConsumerState, Phase};
 use crate::connection::logs::log;
 use crate::connection::oauth::TokenProvider;
 
-/// The callbacks of a member of a consumer group.
+/// The rdkafka callbacks of a consumer client.
 pub(crate) struct MemberContext {
     pub(crate) state: Arc<ConsumerState>,
     tokens: TokenProvider,
-    /// Topics whose partitions stay paused, and are not part of the assignment. A pattern cannot exclude them, because
-    /// with the new group protocol, the server matches it.
+    /// Topics whose partitions we keep paused and leave out of our `Assignment`. We cannot exclude them in the
+    /// subscription's regex, because the server evaluates the regex under the new group protocol.
     excluded_topics: Vec<&'static str>,
-    /// The explanation of the error that the current poll returns, which itself has only a code.
+    /// Description of the error that the current poll returns. The error itself carries only a code, and librdkafka
+    /// passes the description to the error callback.
     pub(crate) reason: Mutex<Option<String>>,
 }
 
@@ -70,7 +71,8 @@ impl MemberContext {
         }
     }
 
-    /// Does not wait for running handlers. Their claims keep the next owner from repeating or overtaking them.
+    /// Drops the revoked partitions and commits their final offsets. We need not wait for running handlers: their
+    /// claims in the database keep the next owner from repeating or overtaking those messages.
     fn revoke(&self, client: &BaseConsumer<Self>, partitions: &TopicPartitionList) {
         tracing::info!(partitions = partitions.count(), "Kafka has revoked partitions");
         let mut commits: Vec<_> = partitions
@@ -83,7 +85,8 @@ impl MemberContext {
                     .revoke(element.topic(), element.partition())
             })
             .collect();
-        // Another member may own lost partitions already, and an abandoned broker must not report a clean stop.
+        // Skip the commit if the assignment was lost, because another member may already own the partitions. Also skip
+        // it if the broker was dropped without `close`, because the commit would remove the crash marker.
         if client.assignment_lost() || self.state.phase() == Phase::Abandoned {
             commits.clear();
         }
@@ -120,7 +123,7 @@ impl ConsumerContext for MemberContext {
         match rebalance {
             Rebalance::Assign(partitions) => self.assign(partitions),
             Rebalance::Revoke(partitions) => self.revoke(client, partitions),
-            // The client gives up all partitions.
+            // After a rebalance error, the client unassigns all partitions.
             Rebalance::Error(_) => {
                 let mut assignment = self.state.assignment.lock();
                 assignment.revoke_all();

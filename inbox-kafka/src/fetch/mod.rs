@@ -1,7 +1,7 @@
-//! Gets messages from Kafka, and keeps the consumer in its group.
+//! Fetches messages from Kafka and maintains the consumer's group membership.
 //!
-//! The thread of [`poller`] owns the client, and that of [`fault_monitor`] looks for faults which the client does not
-//! report. Both share their [`state`] with the broker.
+//! The [`poller`] thread owns the consuming client. The [`fault_monitor`] thread checks for problems that the client
+//! does not report. Both threads share [`state`] with the broker.
 
 pub(crate) mod client_stalls;
 pub(crate) mod fault_monitor;

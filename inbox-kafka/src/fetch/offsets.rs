@@ -1,6 +1,6 @@
-//! Reads and writes the offsets of the group.
+//! Reads and commits the group's offsets.
 //!
-//! Only the polling thread commits, and it waits for Kafka's answer. So an older commit cannot replace a newer one.
+//! Only the polling thread commits, and it does so synchronously, so an older commit can never overwrite a newer one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::delivery::commit::Commit;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Gives new partitions the offsets and notes of their previous owners.
+/// Loads the committed offset and its metadata for each newly assigned partition.
 pub(crate) fn load_committed_offsets(
     client: &BaseConsumer<impl ConsumerContext>,
     assignment: &Mutex<Assignment>,
@@ -32,7 +32,7 @@ pub(crate) fn load_committed_offsets(
     }
     for element in client.committed_offsets(list, READ_TIMEOUT)?.elements() {
         element.error()?;
-        // rdkafka panics if another program has written metadata that is not UTF-8.
+        // rdkafka panics if another application committed metadata that is not UTF-8.
         let metadata = catch_unwind(AssertUnwindSafe(|| element.metadata())).unwrap_or_default();
         let found = match element.offset() {
             Offset::Offset(offset) => Some(Commit::parse(offset, metadata)),
@@ -50,9 +50,10 @@ pub(crate) fn find_coordinator(client: &BaseConsumer<impl ConsumerContext>, time
     client.committed_offsets(TopicPartitionList::new(), timeout).map(drop)
 }
 
-/// Passes the transaction markers and aborted messages that the client has read, which would remain as lag.
+/// Advances each partition to the client's position, past transaction markers and aborted messages that would otherwise
+/// show up as lag forever.
 ///
-/// Every message that the client has returned must be in `assignment`, or be acknowledged.
+/// Every message polled so far must already be in `assignment` or acked, or the next commit would skip it.
 pub(crate) fn skip_markers(client: &BaseConsumer<impl ConsumerContext>, assignment: &Mutex<Assignment>) {
     for element in client.position().unwrap_or_default().elements() {
         let mut assignment = assignment.lock();
@@ -79,7 +80,7 @@ pub(crate) fn commit(
     client.commit(&list, CommitMode::Sync)
 }
 
-/// Sends the last commits of revoked partitions.
+/// Sends the final commits of revoked partitions, and completes the revocation whether or not the commit succeeds.
 pub(crate) fn commit_revoked(
     client: &BaseConsumer<impl ConsumerContext>,
     assignment: &Mutex<Assignment>,

@@ -1,4 +1,5 @@
-//! [`Poller`]: the thread that owns the client. It reads ahead, commits, and stays in the group while nobody fetches.
+//! [`Poller`] drives the consuming client on a background thread. It prefetches messages, commits offsets, and keeps
+//! the group membership alive even while the application is not fetching.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -18,13 +19,13 @@ use crate::delivery::commit::Commit;
 use crate::delivery::partition::Partition;
 use crate::error::{self, Failure};
 
-/// The time between a failed commit and the next one.
+/// Delay before retrying a failed offset commit.
 const COMMIT_BACKOFF: Duration = Duration::from_millis(250);
 
-/// How long the thread waits for a sign that an outage has ended.
+/// Timeout for the polling thread's short queries: the coordinator lookup in a health probe, and log start offsets.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the consumer may work on the messages before an unreadable one.
+/// After an unreadable message, how long we let the consumer finish the earlier messages before stopping.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Poller {
@@ -34,21 +35,21 @@ pub(crate) struct Poller {
     next_commit: NextCommit,
     prefetcher: Prefetcher,
     monitor: Weak<FaultMonitor>,
-    /// The gaps at the previous commit.
+    /// The offset gaps that were pending at the previous commit, so that we query Kafka only once per gap.
     known_gaps: OwnedPartitions,
 }
 
-/// Why a client has ended.
+/// Why the poller stopped using its client.
 pub(crate) enum ClientExit {
-    /// The broker was closed or dropped, or cannot continue.
+    /// The broker was closed or dropped, or hit an unrecoverable error.
     Stopped(Result<()>),
-    /// A new client may work.
+    /// The client is unusable, but recreating it may help.
     ClientIsDead,
 }
 
 #[derive(Clone, Copy)]
 enum NextCommit {
-    /// At this time, or earlier if a message waits for the commit.
+    /// Commit at this time, or sooner if a delivery or a health probe is waiting for the commit.
     By(Instant),
     NotBefore(Instant),
 }
@@ -70,15 +71,16 @@ impl Poller {
         }
     }
 
-    /// Runs until the client ends. Then it leaves the group by dropping the client, which can block for as long as the
-    /// group's session lasts.
+    /// Polls until the broker stops or the client dies, then sends a final commit. Dropping the client on return leaves
+    /// the group, which can block for up to the session timeout.
     pub(crate) fn run(mut self, topics: &[String], stalls: &mut ClientStallDetector) -> ClientExit {
         let consumed = self.consume(topics, stalls);
         let last_commit = match self.state.phase() {
             Phase::Abandoned => Partition::running_commit,
             _ => Partition::final_commit,
         };
-        // The client discards messages while it leaves, so nothing may be committed after this.
+        // Revoke everything now, so that this is the last commit. librdkafka discards messages while leaving the group,
+        // and a later commit could skip them.
         let mut assignment = self.state.assignment.lock();
         let commits = assignment.select(last_commit);
         assignment.revoke_all();
@@ -107,13 +109,13 @@ impl Poller {
         Ok(())
     }
 
-    /// Ends the client if it no longer reads one of its partitions.
+    /// Returns [`ClientExit::ClientIsDead`] if the client has silently stopped reading one of its partitions.
     fn check_for_stalls(&self, stalls: &mut ClientStallDetector) -> Result<(), ClientExit> {
         let now = Instant::now();
         if !self.prefetcher.has_drained() || !stalls.is_due(now) {
             return Ok(());
         }
-        // An outage explains the silence, and is reported already.
+        // During an outage, partitions are expected to make no progress, and the outage is already being reported.
         let is_working = self.state.health.lock().is_working();
         let mut unread = self.state.assignment.lock().select(Partition::lagging_offset);
         unread.retain(|(name, _)| is_working && !self.prefetcher.is_paused(name));
@@ -170,13 +172,14 @@ impl Poller {
         };
     }
 
-    /// Commits even the partitions that have not moved. Kafka accepts that only from a member of the group who may
-    /// read their topics, so it shows what an empty fetch does not.
+    /// Probes the consumer's health by committing every partition, even if its offset is unchanged. Unlike an empty
+    /// fetch, a successful commit proves that we are still a group member with read access to the topics.
     fn probe_health(&mut self) -> KafkaResult<()> {
         offsets::find_coordinator(&self.client, PROBE_TIMEOUT)?;
         (self.state.assignment.lock().partitions_mut()).for_each(Partition::force_next_commit);
         self.commit()?;
-        // A new partition has nothing to commit until the start of its log is known.
+        // A newly assigned partition has nothing to commit until its log start offset is known. The probe proves
+        // nothing about that partition yet.
         if self.any_partition(|partition| !partition.is_committed()) {
             return Ok(());
         }
@@ -197,15 +200,16 @@ impl Poller {
         if !result.as_ref().is_err_and(error::is_topic_specific) {
             return result;
         }
-        // The client reports one error for all partitions, and the other topics must not wait for this one.
+        // librdkafka returns a single error for the whole commit. Retry topic by topic, so that one broken topic does
+        // not block commits for the others.
         commits.sort_by(|(a, _), (b, _)| a.topic.cmp(&b.topic));
         let topics = commits.chunk_by(|(a, _), (b, _)| a.topic == b.topic);
         let results: Vec<_> = topics.map(|topic| self.commit_and_confirm(topic)).collect();
         results.into_iter().collect()
     }
 
-    /// Asks whether new gaps are deleted messages, which the next commit must not pass as acknowledged. It asks once
-    /// per gap, so that a partition without a leader does not hold up the others.
+    /// Asks Kafka whether new offset gaps are deleted messages, which the next commit must not record as acknowledged.
+    /// We ask only once per gap, so that a leaderless partition does not delay every commit.
     fn check_new_gaps(&mut self) {
         let gaps = self
             .state
@@ -219,7 +223,7 @@ impl Poller {
             .collect();
         self.known_gaps = gaps;
         if let Some(monitor) = self.monitor.upgrade() {
-            // Ignore a failure, because the monitor's own thread asks again, and reports it.
+            // Ignore a failure. The fault monitor's thread repeats this query and reports the error.
             monitor.skip_deleted_messages(&new, PROBE_TIMEOUT).ok();
         }
     }
@@ -234,11 +238,13 @@ impl Poller {
         Ok(())
     }
 
-    /// Begins an outage, or ends the client.
+    /// Handles an error from the client. Routine errors are only logged, and others start an outage. Returns `Err` if
+    /// the client must be recreated or the broker must stop.
     fn handle_error(&mut self, error: &KafkaError) -> Result<(), ClientExit> {
         let reason = self.client.context().reason.lock().take();
         let fatal = self.client.client().fatal_error();
-        // The client never starts a partition whose offset it was not allowed to read.
+        // librdkafka never starts fetching a partition after it was denied access to the committed offset, so the
+        // client must be recreated in that case too.
         let is_dead = fatal.is_some() || (error::is_permission_denied(error) && self.cannot_read_offsets());
         let (error, reason) = match fatal {
             Some((code, reason)) => (KafkaError::MessageConsumptionFatal(code), reason),
@@ -264,8 +270,9 @@ impl Poller {
         offsets::load_committed_offsets(&self.client, &self.state.assignment).is_err()
     }
 
-    /// Lets the consumer finish what it has received, so that the group's offset is that of the unreadable messages.
-    /// Otherwise, an operator who skips those would skip good ones too.
+    /// Before stopping at an unreadable message, waits for the consumer to finish the messages already received, so
+    /// that the committed offset points at the unreadable one. Otherwise an operator who skips it would also skip good
+    /// messages.
     fn drain_received(&mut self, cause: &Error) {
         let waiting = Error::new(ErrorKind::Unavailable, cause.to_string());
         self.state.fail(Failure::Cause(waiting));

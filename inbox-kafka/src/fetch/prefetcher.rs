@@ -1,12 +1,12 @@
-//! [`Prefetcher`]: moves messages from the client to their partitions, so that one partition's lag does not hold up the
-//! others.
+//! [`Prefetcher`] moves messages from librdkafka into our per-partition buffers, without letting a lagging partition
+//! delay the others.
 //!
-//! The client keeps what it has fetched from all partitions in one queue. A fast consumer soon gets through that queue,
-//! so the intake just waits whenever the buffer is full. A slow one would need minutes. So then the intake continues to
-//! read, and pauses each partition that has its share of the buffer, which removes that partition's messages from the
-//! queue.
+//! librdkafka puts the messages of all partitions in a single queue. A fast consumer drains that queue quickly, so the
+//! prefetcher simply waits whenever our buffer is full. A slow consumer would need minutes to reach a message at the
+//! back. In that case the prefetcher keeps reading, and pauses each partition that has filled its fair share of the
+//! buffer. Pausing a partition purges its messages from librdkafka's queue.
 //!
-//! A queue for each partition would need no pauses, but its memory would grow with the number of partitions.
+//! One librdkafka queue per partition would avoid pausing, but memory use would grow with the number of partitions.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -23,37 +23,37 @@ use crate::delivery::assignment::{PartitionName, Tenure};
 use crate::delivery::partition::Partition;
 use crate::message::received::{BlockAllocator, Received};
 
-/// How long the thread waits for Kafka before it looks for other work.
+/// Poll timeout while no new messages are buffered.
 const IDLE_WAIT: Duration = Duration::from_millis(50);
 
-/// How long it waits while messages are buffered. That is shorter, because a fetch can make room or call for a commit
-/// at any time.
+/// Poll timeout while new messages are buffered. It is shorter than [`IDLE_WAIT`], because a fetch can free buffer
+/// space or require a commit at any moment.
 pub(crate) const BUSY_WAIT: Duration = Duration::from_millis(10);
 
-/// A consumer is slow if it needs longer than this for half of the buffer. That half then also lasts until a resumed
-/// partition delivers again.
+/// A consumer counts as slow if it takes longer than this to drain half of the buffer. At that rate, the remaining half
+/// lasts until a resumed partition starts returning messages again.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 
-/// The time between resuming one partition and the next. Each may fetch much more than it has room for, which its next
-/// pause discards.
+/// Delay between resuming one paused partition and the next. A resumed partition may fetch far more than fits in the
+/// buffer, and the excess is discarded when it is paused again.
 const RESUME_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How many messages are read before a waiting fetch is woken.
+/// Maximum number of messages to read from librdkafka before waking a waiting fetch.
 const MAX_MESSAGES_PER_READ: usize = 500;
 
 pub(crate) struct Prefetcher {
-    /// When the buffer became full, unless it has run low since.
+    /// When the buffer filled up. Reset to `None` once the buffer runs low.
     filled_at: Option<Instant>,
-    /// The paused partitions, the oldest pause first. Includes revoked partitions, because the client keeps them paused
-    /// when they come back.
+    /// Paused partitions, longest paused first. Revoked partitions stay in the list, because librdkafka keeps them
+    /// paused if they are assigned to us again.
     paused: VecDeque<(String, i32)>,
     resumed_at: Instant,
     blocks: BlockAllocator,
-    /// Whether the last read has emptied the client's queue.
+    /// Whether the last read emptied librdkafka's queue.
     has_drained: bool,
 }
 
-/// Messages that the client has returned in a row from one partition. They are passed on together, under one lock.
+/// Consecutive messages from one partition, collected so that they can be buffered with a single lock acquisition.
 struct PartitionBatch {
     topic: String,
     number: i32,
@@ -102,8 +102,8 @@ impl Prefetcher {
         }
     }
 
-    /// Reads some messages, and runs the client's callbacks. Afterwards, even after an error, the assignment has each
-    /// message that the client has returned.
+    /// Polls the client, which also runs its callbacks, and buffers the messages. When this returns, even with an
+    /// error, every polled message has been handed to the assignment.
     pub(crate) fn read(&mut self, client: &BaseConsumer<MemberContext>) -> KafkaResult<()> {
         let state = &client.context().state;
         self.has_drained = false;
@@ -168,7 +168,8 @@ impl Prefetcher {
                 self.filled_at = Some(Instant::now());
                 break;
             }
-            // Only a member that polls stays in the group, so a consumer that fetches nothing also gets here.
+            // Pause the partition once both the buffer and its fair share are full. This also happens when the
+            // application stops fetching altogether, because we must keep polling to stay in the group.
             if free_bytes == 0 && batch.remaining_share == 0 {
                 let name = (batch.topic.clone(), batch.number);
                 client.pause(&list([&name]))?;
@@ -178,7 +179,8 @@ impl Prefetcher {
         Ok(())
     }
 
-    /// Resumes the partition that has waited longest for room, or all if the consumer has run out of messages.
+    /// Resumes the longest-paused partition that has buffer space again, or all paused partitions if the buffer has run
+    /// out of new messages.
     fn resume(&mut self, client: &BaseConsumer<MemberContext>) -> KafkaResult<()> {
         if self.paused.is_empty() {
             return Ok(());

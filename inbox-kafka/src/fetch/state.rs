@@ -1,4 +1,5 @@
-//! [`ConsumerState`]: the partitions, the health and the phase, which the broker shares with its threads.
+//! [`ConsumerState`] holds the assignment, health and lifecycle phase that the broker shares with its background
+//! threads.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,7 +12,8 @@ use super::health::Health;
 use crate::delivery::assignment::Assignment;
 use crate::error::Failure;
 
-/// No lock is held during a call to the client, so async code never waits for Kafka when it takes one.
+/// State shared between the broker and its background threads. These locks are never held across a call to the Kafka
+/// client, so async code can take them without blocking on the network.
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerState {
     pub(crate) assignment: Mutex<Assignment>,
@@ -22,24 +24,26 @@ pub(crate) struct ConsumerState {
     pub(crate) fetched_at: Mutex<Option<Instant>>,
     /// Wakes a waiting fetch.
     pub(crate) has_messages: Notify,
-    /// Wakes the thread that waits for room in the buffer of `assignment`.
+    /// Wakes the polling thread when it is waiting for buffer space in `assignment`.
     pub(crate) is_running_low: Condvar,
 }
 
-/// What the broker wants from the threads.
+/// The broker's lifecycle phase, which tells the background threads when to start and stop.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// Nothing was fetched yet. A process that cannot reach its store must not take partitions from others.
+    /// No fetch has been made, so we have not joined the group. This keeps an instance that cannot reach its store from
+    /// taking partitions away from healthy instances.
     #[default]
     Unused,
     Running,
-    /// Dropped without being closed, for example by a panic. This counts as a crash.
+    /// The broker was dropped without `close`, for example during a panic. The next owner of its partitions sees a
+    /// crash.
     Abandoned,
     Closed,
 }
 
 impl ConsumerState {
-    /// Enters a phase, unless a later one has begun.
+    /// Moves to the `next` phase, unless the broker is already in a later one.
     pub(crate) fn advance_to(&self, next: Phase) {
         let mut phase = self.phase.lock();
         if next > *phase {
@@ -53,7 +57,7 @@ impl ConsumerState {
             .wait_while(&mut self.phase.lock(), |phase| *phase == Phase::Unused);
     }
 
-    /// Blocks for `time`, or until the broker stops. Returns whether it still runs.
+    /// Sleeps for `time`, waking early if the broker stops. Returns whether the broker is still running.
     pub(crate) fn keeps_running_for(&self, time: Duration) -> bool {
         let mut phase = self.phase.lock();
         self.has_advanced
@@ -61,7 +65,7 @@ impl ConsumerState {
         *phase == Phase::Running
     }
 
-    /// Begins or prolongs an outage.
+    /// Records a failure, which starts or extends an outage, and logs a rate-limited warning.
     pub(crate) fn fail(&self, failure: Failure) {
         let now = Instant::now();
         let mut health = self.health.lock();

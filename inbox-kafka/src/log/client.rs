@@ -1,4 +1,4 @@
-//! [`ReadClient`]: reads several partitions of a topic with the same requests.
+//! [`ReadClient`] reads offset ranges from several partitions of one topic in shared requests.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,7 +23,7 @@ pub(crate) struct Query {
     pub(crate) limit: FetchLimit,
 }
 
-/// An [`Excerpt`](inbox_consumer::broker::Excerpt) whose messages have no ids yet.
+/// The result of a [`Query`]: an [`Excerpt`](inbox_consumer::broker::Excerpt) before message ids have been extracted.
 pub(crate) struct RawExcerpt {
     pub(crate) messages: Vec<(u64, Received)>,
     pub(crate) end: u64,
@@ -31,19 +31,21 @@ pub(crate) struct RawExcerpt {
     pub(crate) log_end: u64,
 }
 
-/// Has partitions only during a read. It discards what it has fetched when it loses them, so no read sees an earlier
-/// log.
+/// A Kafka client for reading offset ranges. Partitions are assigned only for the duration of a read. Unassigning
+/// discards prefetched messages, so a read never sees stale data from a log that has since changed.
 pub(super) struct ReadClient {
     client: BaseConsumer<MemberContext>,
-    /// Set if a read has failed. For example, the client ignores a leader whose epoch is lower than in a deleted topic.
+    /// Set after a failed read, so that the client gets recreated. Some failures are permanent: for example, after a
+    /// topic is recreated, librdkafka ignores a leader whose epoch is lower than the deleted topic's.
     pub(super) may_be_stuck: bool,
 }
 
-/// What Kafka says of the leaders of a topic's partitions.
+/// Metadata for one topic, used to check which partitions have a leader.
 pub(super) struct Leaders(Metadata);
 
 impl Leaders {
-    /// Fails if a partition has no leader. A read would wait for one, and hold up the other partitions.
+    /// Fails if the queried partition is missing or has no leader. Reading it would block until a leader appears, and
+    /// delay the other partitions in the batch.
     pub(super) fn find(&self, query: &Query) -> KafkaResult<()> {
         let mut partitions = self.0.topics().iter().flat_map(MetadataTopic::partitions);
         let code = match partitions.find(|partition| partition.id() == query.partition.number) {
@@ -56,17 +58,18 @@ impl Leaders {
     }
 }
 
-/// A query that needs more messages.
+/// A query that is still collecting messages.
 struct PendingQuery<'f> {
     found: &'f mut RawExcerpt,
-    /// No message at or above this offset is wanted.
+    /// Exclusive upper bound of the offsets to collect.
     until: u64,
     limit: FetchLimit,
 }
 
 impl PendingQuery<'_> {
-    /// Takes the partition's next message, and returns whether the excerpt is complete. The `bytes` are those of all
-    /// partitions, so that reading many needs hardly more memory than reading one.
+    /// Adds the partition's next message if it is within the query's limits, and returns whether the query is complete.
+    /// `bytes` is the total read from all partitions in the batch, so a batch needs little more memory than a single
+    /// query.
     fn push(&mut self, offset: u64, received: Received, bytes: usize) -> bool {
         let RawExcerpt { messages, end, .. } = self.found;
         if offset >= self.until || (bytes > self.limit.bytes && !messages.is_empty()) {
@@ -83,7 +86,7 @@ impl ReadClient {
     pub(super) fn connect(config: &ClientConfig, tokens: TokenProvider) -> KafkaResult<Self> {
         let client: BaseConsumer<MemberContext> =
             config.create_with_context(MemberContext::new(Arc::default(), tokens))?;
-        // Gets the first OAuth token.
+        // Poll once to obtain the first OAuth token.
         client.poll(Duration::from_millis(1));
         Ok(Self {
             client,
@@ -95,7 +98,8 @@ impl ReadClient {
         self.client.fetch_metadata(Some(topic), timeout).map(Leaders)
     }
 
-    /// Answers queries for different partitions of one topic, in their order. Kafka may be silent for the `timeout`.
+    /// Runs queries for distinct partitions of one topic, and returns the results in the same order. `timeout` limits
+    /// each wait for a response or message, not the whole read.
     pub(super) fn read(&mut self, queries: &[&Query], timeout: Duration) -> KafkaResult<Vec<RawExcerpt>> {
         let found = self.try_read(queries, timeout);
         self.may_be_stuck = found.is_err();
@@ -104,7 +108,7 @@ impl ReadClient {
 
     fn try_read(&self, queries: &[&Query], timeout: Duration) -> KafkaResult<Vec<RawExcerpt>> {
         let starts = self.offsets(queries, Offset::Beginning, timeout)?;
-        // For this client, a log ends at its first open transaction.
+        // With `read_committed` isolation, the end offset is the start of the first open transaction, if there is one.
         let ends = self.offsets(queries, Offset::End, timeout)?;
         let empty_excerpt = |(query, (log_start, log_end)): (&&Query, (&u64, u64))| RawExcerpt {
             messages: Vec::new(),
@@ -138,7 +142,7 @@ impl ReadClient {
         Ok(all)
     }
 
-    /// Returns where the log of each query begins or ends.
+    /// Returns the log start or log end offset of each queried partition, depending on `boundary`.
     fn offsets(&self, queries: &[&Query], boundary: Offset, timeout: Duration) -> KafkaResult<Vec<u64>> {
         let mut request = TopicPartitionList::new();
         for Query { partition, .. } in queries {
@@ -167,7 +171,7 @@ impl ReadClient {
             let wait = deadline.checked_duration_since(Instant::now()).ok_or(timed_out)?;
             let message = match self.client.poll(wait) {
                 Some(Ok(message)) => message,
-                // The last offsets have no messages.
+                // We reached the end of the partition, so the remaining offsets in the range hold no messages.
                 Some(Err(KafkaError::PartitionEOF(number))) => {
                     if let Some(PendingQuery { found, until, .. }) = pending.remove(&number) {
                         found.end = until;
@@ -190,13 +194,15 @@ impl ReadClient {
         Ok(())
     }
 
-    /// Errors between reads, such as a closed connection, do not concern the next one.
+    /// Discards errors that occurred between reads, such as a closed connection, so that they do not fail the next
+    /// read.
     pub(super) fn clear_errors(&self) {
         while self.client.poll(Duration::ZERO).is_some() {}
         self.client.context().reason.lock().take();
     }
 
-    /// Explains an error, which itself has only a code. A timeout can be a refused login.
+    /// Returns librdkafka's description of the latest error. The error code alone can mislead: an authentication
+    /// failure may surface as a timeout.
     pub(super) fn last_reason(&self) -> Option<String> {
         let reason = || self.client.context().reason.lock().take();
         reason().or_else(|| self.client.poll(Duration::ZERO).and_then(|_| reason()))

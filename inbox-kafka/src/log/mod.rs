@@ -1,4 +1,4 @@
-//! [`KafkaLog`]: what the consumer's checkpoints see of Kafka.
+//! [`KafkaLog`] gives the consumer's checkpoints access to committed offsets and stored messages.
 
 mod client;
 pub(crate) mod reader;
@@ -18,7 +18,8 @@ use crate::delivery::database_tag::DatabaseName;
 use crate::error::is_unknown_partition;
 use crate::fetch::state::ConsumerState;
 
-/// The log of a consumer group, whose positions are Kafka's offsets. It also works after its broker is closed.
+/// The [`Log`] implementation for a consumer group. Positions are Kafka offsets. It keeps working after the broker is
+/// closed.
 pub(crate) struct KafkaLog {
     pub(crate) group: String,
     pub(crate) state: Arc<ConsumerState>,

@@ -1,8 +1,8 @@
-//! [`Reader`]: reads ranges of a partition, without any effect on the group.
+//! [`Reader`] reads offset ranges from partitions without affecting the consumer group.
 //!
-//! It has a thread and a client of its own, which never joins the group and never commits. The thread starts with the
-//! first read, and has a client only while there are reads. Those that wait are done together, because a rebalance asks
-//! for hundreds of partitions at once.
+//! It uses a dedicated thread and client, which never joins the group or commits. The thread starts on the first read,
+//! and closes the client when idle. Queued reads are batched, because a rebalance can trigger reads of hundreds of
+//! partitions at once.
 
 use std::collections::{HashSet, VecDeque};
 use std::iter;
@@ -19,21 +19,21 @@ use crate::connection::oauth::TokenProvider;
 use crate::error;
 use crate::fetch::state::spawn;
 
-/// How long Kafka may be silent during a read.
+/// Inactivity timeout for reading a single partition.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long Kafka may be silent during a read of several partitions. After that, each is read alone.
+/// Inactivity timeout for a batched read. If it expires, we retry each partition on its own.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the client is kept after a read.
+/// How long an idle client stays open after its last read.
 const CLOSE_AFTER_IDLE: Duration = Duration::from_secs(30);
 
-/// How often an idle client is polled, which renews its OAuth token.
+/// How often an idle client is polled, so that it can refresh its OAuth token.
 const TICK: Duration = Duration::from_millis(100);
 
 type Request = (Query, oneshot::Sender<Result<RawExcerpt>>);
 
-/// The thread ends after this value is dropped.
+/// Handle to the reader thread, which exits once the handle is dropped.
 pub(crate) struct Reader {
     worker: Worker,
     thread: Mutex<Option<mpsc::Sender<Request>>>,
@@ -47,7 +47,7 @@ impl Reader {
         }
     }
 
-    /// Cancel safe.
+    /// Sends the query to the reader thread and waits for the result. Cancel safe.
     pub(crate) async fn read(&self, query: Query) -> Result<RawExcerpt> {
         let (reply, response) = oneshot::channel();
         self.thread()?.send((query, reply)).ok();
@@ -82,7 +82,8 @@ impl Worker {
         while let Some(oldest) = waiting.pop_front().or_else(|| next_request(requests, &mut client)) {
             waiting.extend(requests.try_iter());
             let batch = take_batch(oldest, &mut waiting);
-            // One partition can make a shared read fail, and only that one should get the error.
+            // Retry individually whatever the batch did not complete. A single bad partition can fail the whole batch,
+            // and only that partition's request should get the error.
             for (query, reply) in self.read_batch(&mut client, batch) {
                 if !reply.is_closed() {
                     reply.send(self.read_single(&mut client, &query)).ok();
@@ -91,7 +92,7 @@ impl Worker {
         }
     }
 
-    /// Returns the requests that it has not answered.
+    /// Tries to serve all requests with one batched read. Returns the requests that still need a response.
     fn read_batch(&self, client: &mut Option<ReadClient>, batch: Vec<Request>) -> Vec<Request> {
         let [(first, _), _, ..] = &batch[..] else { return batch };
         let Ok(client) = self.ensure_client(client) else {
@@ -128,8 +129,8 @@ impl Worker {
     }
 }
 
-/// Takes the oldest request for each partition of one topic. The client does not name the topic of a partition that has
-/// ended.
+/// Removes the next batch from the queue: the oldest request for each partition of `oldest`'s topic. A batch cannot
+/// span topics, because rdkafka's end-of-partition event has only the partition number.
 fn take_batch(oldest: Request, waiting: &mut VecDeque<Request>) -> Vec<Request> {
     let topic = oldest.0.partition.topic.clone();
     let mut numbers = HashSet::new();
@@ -140,7 +141,8 @@ fn take_batch(oldest: Request, waiting: &mut VecDeque<Request>) -> Vec<Request> 
     batch
 }
 
-/// Looks after the client while it waits. Returns `None` once the reader is dropped.
+/// Waits for the next request. Meanwhile it polls the idle client, and closes it after [`CLOSE_AFTER_IDLE`]. Returns
+/// `None` once the [`Reader`] is dropped.
 fn next_request(requests: &Receiver<Request>, client: &mut Option<ReadClient>) -> Option<Request> {
     let began = Instant::now();
     while let Some(idle) = client {

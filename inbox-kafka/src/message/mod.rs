@@ -1,4 +1,4 @@
-//! How a message of the inbox looks in Kafka.
+//! Conversion between inbox messages and Kafka records.
 
 pub(crate) mod received;
 
@@ -6,11 +6,11 @@ use inbox_core::{Error, ErrorKind, Message, Result};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::FutureRecord;
 
-/// The header in which the publisher writes the message id, and where the consumer looks for it by default. Debezium's
-/// outbox uses it too.
+/// The header that carries the message id. The publisher sets it, and the consumer reads it by default. Debezium's
+/// outbox uses the same header.
 pub const ID_HEADER: &str = "id";
 
-/// Returns a message as the producer sends it.
+/// Converts an inbox message to a Kafka producer record.
 pub(crate) fn outgoing(message: &Message) -> Result<FutureRecord<'_, [u8], [u8]>> {
     check_topic(&message.subject)?;
     let headers = message
@@ -25,7 +25,7 @@ pub(crate) fn outgoing(message: &Message) -> Result<FutureRecord<'_, [u8], [u8]>
         .fold(OwnedHeaders::new(), OwnedHeaders::insert);
     let mut record = FutureRecord::to(&message.subject).headers(headers);
     record.key = message.key();
-    // A payload wins over the header, which may have been copied from an incoming message.
+    // Ignore the tombstone header if there is a payload. The header may have been copied from an incoming message.
     let is_tombstone = message.is_tombstone() && message.payload.is_empty();
     record.payload = (!is_tombstone).then_some(message.payload.as_slice());
     Ok(record)

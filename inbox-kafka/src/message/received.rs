@@ -1,4 +1,4 @@
-//! [`Received`]: a message from Kafka, as it is kept until its ack.
+//! [`Received`] is the compact form in which a Kafka message is buffered until it is acked.
 
 use std::iter;
 use std::panic::catch_unwind;
@@ -11,22 +11,24 @@ use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 
 use super::is_reserved;
 
-/// What a message counts against the buffer besides its payload and headers. This limits the number of small ones.
+/// Fixed cost charged against the buffer for each message, on top of its payload and headers. It bounds the number of
+/// small messages that can be buffered.
 const OVERHEAD_BYTES: usize = 1024;
 
-/// Small messages share blocks of this size. One unfinished message keeps its whole block, so they must not be large.
+/// Size of the memory blocks that small messages share. A single unacked message keeps its whole block alive, so blocks
+/// must be small.
 const BLOCK_BYTES: usize = 4096;
 
-/// How much of the room for a large message is kept for the next one.
+/// Maximum capacity that the scratch buffer retains after encoding a large message.
 const MAX_SCRATCH_BYTES: usize = 1 << 20;
 
-/// The memory for received messages.
+/// Packs received messages into shared memory blocks.
 ///
-/// One thread writes them, another reads them, and a third frees them. With an allocation each, all three would mostly
-/// wait for the processor's cache.
+/// Messages are written on one thread, read on a second and freed on a third. With one allocation per message, all
+/// three threads would spend most of their time on CPU cache misses.
 #[derive(Default)]
 pub(crate) struct BlockAllocator {
-    /// The message that is being written.
+    /// Scratch buffer for the message currently being encoded.
     fields: Vec<u8>,
     unused: BytesMut,
 }
@@ -54,10 +56,10 @@ impl BlockAllocator {
     }
 }
 
-/// A message that has no id yet. Cheap to clone.
+/// A buffered Kafka message whose id has not been extracted yet. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Received {
-    /// The topic, the payload, and then the name and value of each header. Each field begins with its length.
+    /// Length-prefixed fields: the topic, the payload, then each header's name and value.
     fields: Bytes,
     partition: u32,
     offset: u64,
@@ -140,7 +142,7 @@ impl Received {
     }
 }
 
-/// Joins the parts with slashes, in a fraction of the time that `format!` takes.
+/// Builds the `topic/partition/offset` origin string. This is much faster than `format!`.
 fn origin(topic: &str, numbers: [u64; 2]) -> String {
     let mut origin = String::with_capacity(topic.len() + 24);
     let mut digits = itoa::Buffer::new();
@@ -162,7 +164,8 @@ fn unpack(mut fields: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 fn published_at(original: &BorrowedMessage<'_>) -> Option<SystemTime> {
-    // Producers choose the time, and some write nanoseconds. A store could not keep such a message for a retry.
+    // Producers set the timestamp, and some send nanoseconds instead of milliseconds. Drop such far-future values, or
+    // the store could not persist the message for a retry.
     const YEAR_9999: u64 = 253_370_764_800_000;
     let millis = u64::try_from(original.timestamp().to_millis()?).ok()?;
     (millis < YEAR_9999).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(millis))

@@ -1,4 +1,4 @@
-//! [`PublisherContext`]: the callbacks of a publisher's clients, for tokens, errors and logs.
+//! [`PublisherContext`] implements the rdkafka producer callbacks for OAuth tokens, errors and logs.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::connection::logs::log;
 use crate::connection::oauth::TokenProvider;
 use crate::error::ClientError;
 
-/// The callbacks of a publisher's clients.
+/// The rdkafka callbacks shared by all of a publisher's producers.
 #[derive(Clone)]
 pub(crate) struct PublisherContext {
     tokens: TokenProvider,
-    /// Explains why messages time out. A confirmation removes it.
+    /// The latest client-level error, used to explain publish timeouts. Cleared when Kafka confirms a message.
     pub(crate) last_error: Arc<Mutex<Option<ClientError>>>,
 }
 

@@ -23,30 +23,32 @@ use crate::connection::openssl::init_openssl;
 use crate::message::outgoing;
 use crate::{error, settings};
 
-/// The time limit of one call.
+/// Overall timeout for one `publish` call.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(14);
 
 type Producer = FutureProducer<PublisherContext>;
 
-/// Publishes the messages of an outbox to Kafka, and waits until all in-sync replicas have them.
+/// Publishes outbox messages to Kafka, and waits until all in-sync replicas have stored them.
 ///
-/// A message's subject is the topic, its [key](Message::key) chooses the partition as in Java's producer, and its id
-/// goes in the header [`id`](crate::ID_HEADER). An empty [tombstone](Message::is_tombstone) is sent without a value.
+/// A message's subject is the topic, and its id goes in the [`id`](crate::ID_HEADER) header. Its [key](Message::key)
+/// selects the same partition as the Java producer would. A [tombstone](Message::is_tombstone) with an empty payload is
+/// sent with a null value.
 ///
-/// A message is rejected for good if it is too large, if its topic does not exist, or if the topic refuses it. The
-/// publisher creates no topics, unless you set `allow.auto.create.topics=true`.
+/// A message fails permanently if it is too large, if its topic does not exist, or if the topic rejects it. The
+/// publisher does not create topics unless you set `allow.auto.create.topics=true`.
 pub struct KafkaPublisher {
     config: ClientConfig,
     context: PublisherContext,
     producer: Mutex<Producer>,
-    /// The latest unbatched producer, while a call uses it, and the topics that it has seen.
+    /// The most recent [`UnbatchedProducer`], which lives only while a `publish` call is using it, and the topics that
+    /// it has been used for.
     unbatched: Mutex<(Weak<UnbatchedProducer>, HashSet<String>)>,
 }
 
-/// A client that finds out which rejected messages are to blame.
+/// A temporary producer that resends rejected messages individually, to find out which ones are really invalid.
 ///
-/// Kafka rejects a whole batch because of one message, and a client remembers that a topic was missing. So this one
-/// forms no batches, and gets each topic only once.
+/// Kafka rejects a whole batch if one message is invalid, so this producer does not batch. librdkafka also caches the
+/// fact that a topic is missing, so this producer is never reused for a topic that it has already seen.
 struct UnbatchedProducer(Option<Producer>);
 
 impl UnbatchedProducer {
@@ -76,12 +78,13 @@ impl KafkaPublisher {
         Self::start(config, TokenProvider::default())
     }
 
-    /// Like [`new`](Self::new), but logs in with OAuth tokens, as [`Kafka::with_oauth`](crate::Kafka::with_oauth) does.
+    /// Like [`new`](Self::new), but authenticates with OAuth tokens. See
+    /// [`Kafka::with_oauth`](crate::Kafka::with_oauth).
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`new`](Self::new). Also returns [`ErrorKind::InvalidInput`] outside a tokio runtime, or
-    /// if `config` chooses another way to log in.
+    /// Returns the same errors as [`new`](Self::new). Also returns [`ErrorKind::InvalidInput`] if called outside a
+    /// tokio runtime, or if `config` selects another authentication method.
     pub fn with_oauth<F>(config: &ClientConfig, tokens: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
     where
         F: Future<Output = Result<Token, BoxError>> + Send + 'static,
@@ -104,7 +107,7 @@ impl KafkaPublisher {
         })
     }
 
-    /// Returns the producer. Replaces it after a fatal error, because it would refuse all further messages.
+    /// Returns the main producer. After a fatal error a producer rejects every message, so we recreate it first.
     fn producer(&self) -> Result<Producer> {
         let mut producer = self.producer.lock();
         if producer.client().fatal_error().is_some() {
@@ -113,7 +116,8 @@ impl KafkaPublisher {
         Ok(producer.clone())
     }
 
-    /// Calls for different topics share an unbatched producer, because each has its own threads and connections.
+    /// Returns an unbatched producer that has not been used for these messages' topics. Concurrent calls for different
+    /// topics share a producer, because every producer costs threads and connections.
     fn unbatched(&self, messages: &[&Message]) -> Result<Arc<UnbatchedProducer>> {
         let (latest, seen) = &mut *self.unbatched.lock();
         let topics = messages.iter().map(|message| &message.subject);
@@ -121,7 +125,8 @@ impl KafkaPublisher {
             Some(unbatched) if !topics.clone().any(|topic| seen.contains(topic)) => unbatched,
             _ => {
                 let mut config = self.config.clone();
-                // An idempotent producer would start over after each rejection.
+                // Disable idempotence too, because an idempotent producer would start over after every rejected
+                // message.
                 config.set("batch.num.messages", "1").set("enable.idempotence", "false");
                 config.remove("enable.gapless.guarantee");
                 let unbatched = Arc::new(UnbatchedProducer(Some(self.create_producer(&config)?)));
@@ -164,7 +169,8 @@ impl KafkaPublisher {
         error::from_producer(error, topic, self.context.last_error.lock().clone())
     }
 
-    /// The settings have worked before, so a failure is an outage and must not make dead letters.
+    /// Creates an additional producer. The settings already produced a working one, so a failure is reported as an
+    /// outage and does not dead-letter any messages.
     fn create_producer(&self, config: &ClientConfig) -> Result<Producer> {
         config.create_with_context(self.context.clone()).map_err(|error| {
             Error::new(ErrorKind::Unavailable, "cannot create a Kafka producer")
@@ -199,14 +205,14 @@ impl Publisher for KafkaPublisher {
     }
 }
 
-/// Omits the settings, because they may be secret.
+/// Omits the settings, which may contain secrets.
 impl fmt::Debug for KafkaPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KafkaPublisher").finish_non_exhaustive()
     }
 }
 
-/// Drops a producer on a blocking thread, because the drop waits for the producer's own threads.
+/// Drops a producer on tokio's blocking pool, because the drop blocks until the producer's threads have exited.
 fn drop_in_background(producer: impl Send + 'static) {
     if let Ok(runtime) = Handle::try_current() {
         runtime.spawn_blocking(|| drop(producer));

@@ -1,4 +1,4 @@
-//! Checks the user's client settings, and adds defaults.
+//! Validates the user's librdkafka settings and applies our defaults.
 
 pub(crate) mod subscription;
 
@@ -8,33 +8,33 @@ use inbox_core::{Error, ErrorKind, Result};
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
-/// The longest time for which the producer tries to publish a message.
+/// Default and maximum for `message.timeout.ms`, which is how long the producer keeps trying to publish a message.
 const MESSAGE_TIMEOUT_MS: u32 = 10_000;
 
 pub(crate) struct ConsumerSettings {
     pub(crate) config: ClientConfig,
     pub(crate) commit_interval: Duration,
-    /// The setting `max.poll.interval.ms`: for how long a member may hold partitions without working on them.
+    /// The `max.poll.interval.ms` setting: how long a member may hold partitions without making progress on them.
     pub(crate) max_poll_interval: Duration,
     pub(crate) protocol: GroupProtocol,
     pub(crate) offset_reset: OffsetReset,
 }
 
-/// The setting `group.protocol`.
+/// The `group.protocol` setting.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum GroupProtocol {
     Classic,
     Consumer,
 }
 
-/// The setting `auto.offset.reset`: what happens if Kafka does not have the group's next message.
+/// The `auto.offset.reset` setting: what to do when the group has no committed offset, or its offset is out of range.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum OffsetReset {
     Earliest,
     Error,
 }
 
-/// Returns the settings for logging in with tokens.
+/// Returns a copy of `config` that authenticates with OAuth tokens, or an error if a setting conflicts with that.
 pub(crate) fn with_oauth(config: &ClientConfig) -> Result<ClientConfig> {
     let mut settings = Settings(config.clone());
     let consequence = "does not use the function for OAuth tokens";
@@ -67,20 +67,22 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
         "skips messages whenever a partition has no valid offset (to start at the end once, run \
          `kafka-consumer-groups.sh --reset-offsets --to-latest`)",
     )?;
-    // By default, the client delivers a message that was damaged on a disk or on its way.
+    // librdkafka skips checksums by default, and would deliver messages that were corrupted on disk or in transit.
     settings.set_default("check.crcs", "true");
     if settings.is("check.crcs", &["false", "f", "0"]) {
         tracing::warn!("the Kafka setting `check.crcs=false` lets damaged messages reach the handler; remove it");
     }
-    // By default, the client prefetches 100,000 messages, and then rests for a second even if they are used up.
+    // By default, librdkafka prefetches 100,000 messages, then stops fetching for a second even if its queue runs
+    // empty.
     settings.set_default("queued.min.messages", "10000");
     settings.set_default("fetch.queue.backoff.ms", "10");
-    // A node answers one fetch at a time. By default, one for quiet partitions keeps the others waiting for 500 ms.
+    // A Kafka node serves one fetch request at a time. With the default, a long poll on idle partitions would delay the
+    // busy ones by 500 ms.
     settings.set_default("fetch.wait.max.ms", "100");
 
     let interval = config.get("auto.commit.interval.ms").unwrap_or("500").parse();
     let interval = interval.map_err(|_| invalid("set `auto.commit.interval.ms` to a number of milliseconds".into()))?;
-    // The client refuses a value that is no number.
+    // A non-numeric value needs no error here, because librdkafka rejects it when the client is created.
     let max_poll_interval = config.get("max.poll.interval.ms").and_then(|text| text.parse().ok());
     let is_new_protocol = settings.is("group.protocol", &["consumer"]);
     let stops_at_gaps = settings.is("auto.offset.reset", &["error"]);
@@ -101,27 +103,28 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
     })
 }
 
-/// Changes a consumer's settings for a client that does not join the group.
+/// Derives the settings for an auxiliary client that does not join the group.
 pub(crate) fn for_non_member(consumer: &ClientConfig) -> ClientConfig {
     let mut config = consumer.clone();
-    // Its logs would repeat those of the member.
+    // Silence the auxiliary client's logs, which would duplicate the consuming client's.
     config.set_log_level(RDKafkaLogLevel::Emerg).remove("debug");
     config
 }
 
-/// Changes a consumer's settings for a client that does not join the group, and reads short ranges.
+/// Derives the settings for the log reader, which reads short offset ranges without joining the group.
 pub(crate) fn for_reader(consumer: &ClientConfig) -> ClientConfig {
     let mut settings = Settings(for_non_member(consumer));
     for (name, value) in [
-        // It reads what is asked for, from the leader, or fails.
+        // Read exactly the requested offsets from the partition leader, or fail.
         ("auto.offset.reset", "error"),
         ("allow.auto.create.topics", "false"),
         ("client.rack", ""),
-        // It never waits for messages.
+        // Stop at the end of the partition instead of waiting for new messages.
         ("enable.partition.eof", "true"),
         ("fetch.wait.max.ms", "0"),
         ("fetch.error.backoff.ms", "50"),
-        // It hardly reads ahead, because most ranges have one message. Kafka sends a larger batch all the same.
+        // Prefetch as little as possible, because most reads are for a single message. Kafka still returns a record
+        // batch that exceeds this size limit.
         ("max.partition.fetch.bytes", "65536"),
         ("queued.min.messages", "1"),
         ("fetch.queue.backoff.ms", "1"),
@@ -147,17 +150,18 @@ pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
     )?;
     settings.set_default("message.timeout.ms", &MESSAGE_TIMEOUT_MS.to_string());
     settings.set_default("enable.idempotence", "true");
-    // By default, a misspelled name creates a topic that nobody reads.
+    // With librdkafka's default, publishing to a misspelled topic would create a topic that nobody reads.
     settings.set_default("allow.auto.create.topics", "false");
-    // Puts a key in the same partition as Java's producer does.
+    // Map each key to the same partition as the Java producer does.
     settings.set_default("partitioner", "murmur2_random");
-    // Give up on a missing topic before the message's timeout. Otherwise, that topic would look like an outage.
+    // Report a missing topic well before the message times out. Otherwise we would see only the timeout, and mistake
+    // the missing topic for an outage.
     let timeout = settings
         .entries("message.timeout.ms")
         .find_map(|(_, value)| value.parse().ok());
     let propagation = timeout.unwrap_or(MESSAGE_TIMEOUT_MS) / 5;
     settings.set_default("topic.metadata.propagation.max.ms", &propagation.to_string());
-    // Remove the group's settings, so that a publisher can use those of a consumer without a warning.
+    // Remove consumer group settings, so that a consumer's config can be reused without librdkafka warning about them.
     for name in ["group.id", "group.instance.id", "group.protocol"] {
         settings.0.remove(name);
     }
@@ -175,14 +179,15 @@ impl Settings {
         )?;
         // By default, new topics and partitions go unnoticed for five minutes.
         settings.set_default("topic.metadata.refresh.interval.ms", "30000");
-        // The default without a logger for the crate `log`. It would hide that retention has deleted unread messages.
+        // rdkafka defaults to the `Error` level when the `log` crate has no logger. That would hide the warning that
+        // retention deleted unread messages.
         if matches!(config.log_level, RDKafkaLogLevel::Error) {
             settings.0.set_log_level(RDKafkaLogLevel::Warning);
         }
         Ok(settings)
     }
 
-    /// Returns the entries for a setting, under all names that the client accepts for it.
+    /// Returns the config entries for the setting `name`, including those that use one of its librdkafka aliases.
     fn entries(&self, name: &str) -> impl Iterator<Item = (&str, &str)> {
         let entries = self.0.config_map().into_iter();
         entries.filter(move |(other, _)| canonical(other) == canonical(name))
@@ -225,7 +230,7 @@ impl Settings {
         }
     }
 
-    /// Allows only the `safe` values. The first one is the default.
+    /// Rejects any value of the setting that is not in `safe`, and defaults it to `safe[0]`.
     fn restrict(&mut self, name: &str, safe: &[&str], consequence: &str) -> Result<()> {
         self.set_default(name, safe[0]);
         self.check(
@@ -243,7 +248,8 @@ fn canonical(name: &str) -> &str {
         "fetch.message.max.bytes" => "max.partition.fetch.bytes",
         "request.required.acks" => "acks",
         "delivery.timeout.ms" => "message.timeout.ms",
-        // With the prefix, this is another setting, which must not replace the default.
+        // `topic.enable.auto.commit` is a separate setting, not an alias. It must not keep us from applying our default
+        // for `enable.auto.commit`.
         "enable.auto.commit" => name,
         other => other,
     }

@@ -5,10 +5,11 @@ use inbox_core::{Error, ErrorKind, Result};
 use super::GroupProtocol;
 use crate::message::check_topic;
 
-/// Kafka's own topics. Each commit of a consumer writes to the first, so reading it would never end.
+/// Kafka's internal topics. Every offset commit writes to `__consumer_offsets`, so consuming it would create an endless
+/// feedback loop.
 const INTERNAL_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 
-/// Names and patterns, sorted.
+/// A sorted list of topic names and regex patterns.
 #[derive(Debug)]
 pub(crate) struct Subscription(Vec<String>);
 
@@ -34,16 +35,18 @@ impl Subscription {
         self.0.iter().filter(|topic| !is_pattern(topic)).cloned().collect()
     }
 
-    /// Returns the topics that are not read even if a pattern matches them: the internal ones, unless they are named.
+    /// Returns the internal topics to ignore even if a pattern matches them. Topics that are subscribed by name are not
+    /// ignored.
     pub(crate) fn excluded_topics(&self) -> Vec<&'static str> {
         let is_unnamed = |internal: &&str| !self.0.iter().any(|topic| topic == internal);
         INTERNAL_TOPICS.into_iter().filter(is_unnamed).collect()
     }
 
-    /// Returns what the client subscribes to.
+    /// Returns the topic list to pass to librdkafka's `subscribe`, with patterns adapted to the group protocol.
     pub(crate) fn for_client(&self, protocol: GroupProtocol) -> Vec<String> {
         let translate = |topic: &String| match protocol {
-            // The server matches whole names, where the client of the classic protocol searches in them.
+            // Under the new protocol, the server matches a regex against the whole topic name. Add wildcards to keep
+            // the classic protocol's behavior, where a partial match is enough.
             GroupProtocol::Consumer if is_pattern(topic) => format!("^.*({topic}).*"),
             _ => topic.clone(),
         };

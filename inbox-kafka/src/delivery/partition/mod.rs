@@ -1,4 +1,4 @@
-//! [`Partition`]: the unfinished messages of one partition, and the offset that is safe to commit.
+//! [`Partition`] tracks one partition's unacked messages and computes the offset that is safe to commit.
 
 mod progress;
 #[cfg(test)]
@@ -15,27 +15,30 @@ use super::crashes::{CrashDetector, WINDOW_SIZE};
 use super::database_tag::DatabaseName;
 use crate::message::received::Received;
 
-/// Identifies a message in its partition. The offset is not enough, because it repeats if Kafka truncates the log.
+/// Identifies a buffered message within its partition. The offset alone is ambiguous, because Kafka reuses offsets
+/// after truncating the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
     offset: i64,
     arrival: u64,
-    /// Where the message is kept. A later message gets the same slot.
+    /// The message's key in the `unfinished` slab. Keys are reused once a message is acked.
     slot: usize,
 }
 
-/// Offsets that the client has passed without a message: transaction markers, or compacted or deleted messages.
+/// A range of offsets for which the client received no messages, because they held transaction markers, or messages
+/// that were compacted or deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Gap {
     from: i64,
     to: i64,
 }
 
-/// A message on its way to the consumer.
+/// A message being handed to the consumer by a fetch.
 #[derive(Debug)]
 pub(crate) struct Delivery {
     pub(crate) position: Position,
-    /// `None` if the log has another message there by now.
+    /// The message's offset, or `None` if the log was truncated or recreated and the offset no longer refers to this
+    /// message.
     pub(crate) offset: Option<u64>,
     pub(crate) received: Received,
     pub(crate) count: u32,
@@ -44,24 +47,26 @@ pub(crate) struct Delivery {
 
 #[derive(Debug, Default)]
 pub(crate) struct Partition {
-    /// Each message from its arrival until its ack. Kafka has no nack, so redeliveries come from here.
+    /// All messages that were received but not yet acked. Kafka has no nack, so we also redeliver from this buffer.
     unfinished: Slab<Unfinished>,
-    /// The messages that were never delivered, in the order of their arrival.
+    /// Messages awaiting their first delivery, in arrival order.
     undelivered: VecDeque<Position>,
-    /// The messages that wait after a nack, by the time at which they are due.
+    /// Nacked messages, ordered by redelivery time.
     nacked: BTreeSet<(Instant, Position)>,
-    /// The memory of the messages in `undelivered` and `nacked`. The consumer limits the others.
+    /// Memory used by the messages in `undelivered` and `nacked`. Messages being processed are not counted, because the
+    /// consumer applies its own limit to those.
     buffered_bytes: usize,
     arrivals: u64,
     /// The offset that the client reads next.
     read_up_to: Option<i64>,
-    /// Kafka has deleted the messages below this offset.
+    /// The log start offset. Kafka has deleted all messages below it.
     log_start: Option<i64>,
-    /// Where the log has ended at the last inspection.
+    /// The log end offset, as of the fault monitor's last inspection.
     pub(crate) log_end: Option<i64>,
-    /// The widest gap that has not been compared with the start of the log yet.
+    /// The widest offset gap that we have not yet compared with the log start offset to see whether retention caused
+    /// it.
     gap: Option<Gap>,
-    /// `None` until the previous owner's note is known.
+    /// `None` until we have loaded the committed offset, which carries the previous owner's crash marker.
     crash_detector: Option<CrashDetector>,
     confirmed: Option<Commit>,
     pub(crate) progress: Progress,
@@ -72,9 +77,10 @@ struct Unfinished {
     position: Position,
     received: Received,
     deliveries: u32,
-    /// Set while the message is in `nacked`.
+    /// When to redeliver the message. Set only while the message is in `nacked`.
     due: Option<Instant>,
-    /// Whether the client has gone back to this offset, or below it, since the message has arrived.
+    /// Set if the client rewound to this message's offset or earlier after receiving it. The offset may now belong to a
+    /// different message.
     is_replaced: bool,
 }
 
@@ -83,7 +89,8 @@ impl Partition {
         self.crash_detector.is_none()
     }
 
-    /// Takes what the group has committed. Nothing is delivered before this.
+    /// Initializes the partition from the group's committed offset, if there is one. No message is delivered until this
+    /// has been called.
     pub(crate) fn inherit(&mut self, found: Option<Commit>) {
         self.crash_detector = Some(CrashDetector::new(found.and_then(|found| found.marker)));
         let Some(found @ Commit { offset, .. }) = found else {
@@ -98,12 +105,13 @@ impl Partition {
     }
 
     pub(crate) fn receive(&mut self, offset: i64, received: Received) {
-        // A commit can be ahead of the client, at the start of the log.
+        // The committed offset can be ahead of the client's position when we committed the log start offset. A message
+        // below the committed offset therefore also counts as a rewind.
         if self.progress.floor() > Some(offset) {
             self.rewind(offset);
         }
         self.skip_to(offset);
-        // Forget a start of the log that is after this message, because the topic was then created again.
+        // A message below the cached log start offset means that the topic was recreated, so the cached value is stale.
         self.log_start.take_if(|start| *start > offset);
         self.arrivals += 1;
         let arrival = self.arrivals;
@@ -121,7 +129,8 @@ impl Partition {
         self.read_up_to = Some(offset + 1);
     }
 
-    /// Passes offsets without messages, such as transaction markers. All messages below `offset` must be received.
+    /// Advances the read position to `offset`, past offsets that hold no message, such as transaction markers. All
+    /// messages below `offset` must already have been received.
     pub(crate) fn skip_to(&mut self, offset: i64) {
         if self.read_up_to > Some(offset) {
             self.rewind(offset);
@@ -130,7 +139,7 @@ impl Partition {
         self.read_up_to = Some(offset);
     }
 
-    /// Notes that the log was truncated, or its topic created again.
+    /// Handles the client moving back to `offset` because the log was truncated or the topic was recreated.
     fn rewind(&mut self, offset: i64) {
         self.progress.rewind(offset);
         for (_, message) in &mut self.unfinished {
@@ -148,9 +157,10 @@ impl Partition {
         self.gap
     }
 
-    /// Passes the offsets below the start of the log, and returns how many of them were never read.
+    /// Skips the offsets below `log_start`, which Kafka has deleted, and returns how many of them we never read.
     ///
-    /// `earlier` is the [gap](Self::gap) from before Kafka was asked. A later deletion may explain a later gap.
+    /// `earlier` is the value of [`gap`](Self::gap) from before `log_start` was requested. A gap that appeared since
+    /// then stays pending if `log_start` does not explain it, because a more recent deletion might.
     pub(crate) fn skip_deleted(&mut self, log_start: i64, earlier: Option<Gap>) -> i64 {
         let gap = self.gap.take_if(|gap| gap.from < log_start || Some(*gap) == earlier);
         let behind = gap.map(|gap| gap.from..gap.to.min(log_start));
@@ -164,7 +174,7 @@ impl Partition {
         lost
     }
 
-    /// Returns the offset that the client reads next, if Kafka has messages there.
+    /// Returns the offset that the client should read next, or `None` unless the log is known to extend past it.
     pub(crate) fn lagging_offset(&self) -> Option<i64> {
         self.first_unread().filter(|next| Some(*next) < self.log_end)
     }
@@ -181,7 +191,7 @@ impl Partition {
         }
     }
 
-    /// Returns the next message, unless it is larger than `max_size`.
+    /// Marks the next ready message as delivered and returns it, unless it is larger than `max_size` bytes.
     pub(crate) fn deliver(&mut self, now: Instant, max_size: usize) -> Option<Delivery> {
         let position = self.next(now)?;
         let message = self.unfinished.get_mut(position.slot)?;
@@ -232,7 +242,7 @@ impl Partition {
         }
     }
 
-    /// Returns `None` if the message is acknowledged.
+    /// Looks up a buffered message. Returns `None` if it has already been acked.
     fn find(&mut self, position: Position) -> Option<&mut Unfinished> {
         let occupant = self.unfinished.get_mut(position.slot)?;
         (occupant.position == position).then_some(occupant)
@@ -254,7 +264,7 @@ impl Partition {
         !self.undelivered.is_empty()
     }
 
-    /// Returns whether the next message has to wait for a commit.
+    /// Returns whether the next new message is blocked until a crash marker that covers it is committed.
     pub(crate) fn awaits_commit(&self) -> bool {
         self.undelivered.front().is_some_and(|next| !self.may_deliver(next))
     }
@@ -265,7 +275,8 @@ impl Partition {
             .is_some_and(|crash_detector| crash_detector.may_deliver(position.offset))
     }
 
-    /// Returns what a running owner commits, unless Kafka has that already.
+    /// Returns the offset and crash marker to commit while this owner is running, or `None` if there is nothing new to
+    /// commit.
     pub(crate) fn running_commit(&self) -> Option<Commit> {
         let window = if self.awaits_commit() { WINDOW_SIZE } else { 0 };
         let wanted = self
@@ -279,12 +290,14 @@ impl Partition {
         (self.confirmed != Some(commit)).then_some(commit)
     }
 
-    /// Makes the next [commit](Self::running_commit) repeat what Kafka has already.
+    /// Makes [`running_commit`](Self::running_commit) return a commit even if Kafka has already confirmed an identical
+    /// one.
     pub(crate) const fn force_next_commit(&mut self) {
         self.confirmed = None;
     }
 
-    /// Returns whether Kafka has confirmed a commit of this owner, after the last [`force_next_commit`](Self::commit_again).
+    /// Returns whether Kafka has confirmed a commit since the partition was assigned, or since the last
+    /// [`force_next_commit`](Self::force_next_commit) if there was one.
     pub(crate) const fn is_committed(&self) -> bool {
         self.confirmed.is_some()
     }
@@ -293,7 +306,7 @@ impl Partition {
         self.unfinished.is_empty()
     }
 
-    /// Returns what an owner commits when it stops cleanly.
+    /// Returns the offset and metadata to commit when this owner gives up the partition cleanly.
     pub(crate) fn final_commit(&self) -> Option<Commit> {
         let offset = self.safe_offset()?;
         Some(
@@ -302,9 +315,10 @@ impl Partition {
         )
     }
 
-    /// Call this when Kafka has confirmed a commit.
+    /// Records that Kafka confirmed `commit`.
     pub(crate) fn confirm(&mut self, commit: Commit) {
-        // Free unused memory. Otherwise, each partition would keep the room for its largest backlog.
+        // Shrink the slab when it is mostly empty. Otherwise each partition would keep the capacity of its largest
+        // backlog forever.
         if self.unfinished.len() < self.unfinished.capacity() / 8 {
             self.unfinished.shrink_to_fit();
         }
@@ -315,7 +329,8 @@ impl Partition {
         }
     }
 
-    /// Returns the lowest offset that is unfinished or unread. It never counts acks, because offsets have gaps.
+    /// Returns the offset that is safe to commit: the lowest one that is unacked or not yet read. Counting acks would
+    /// not work, because offsets are not contiguous.
     fn safe_offset(&self) -> Option<i64> {
         let unfinished = self.unfinished.iter().map(|(_, message)| message.position.offset);
         Some(unfinished.fold(self.first_unread()?, i64::min))

@@ -1,4 +1,5 @@
-//! [`Progress`]: what Kafka has confirmed of one partition, as the consumer's checkpoints need it.
+//! [`Progress`] tracks a partition's confirmed commits, and reports them to the consumer's checkpoints as
+//! [`LogProgress`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,23 +13,24 @@ use crate::delivery::database_tag::{DatabaseName, DatabaseTag};
 
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// `None` until Kafka has an offset. Nothing is delivered before that.
+    /// `None` until the group has a committed offset for the partition. No message is delivered before then.
     epoch: Option<Epoch>,
     delivered_until: i64,
-    /// The offsets after messages that Kafka has deleted unread. Nobody has acknowledged those, so a new stretch begins
-    /// when a commit passes them.
+    /// The end offset of each range that Kafka deleted before we read it. Those messages were never acked, so a commit
+    /// that moves past such a range starts a new [`Epoch`].
     deletion_ends: BTreeSet<i64>,
-    /// Only an acknowledgement replaces it. So an owner that has no name yet, or gets no message, passes on what it has
-    /// found.
+    /// Identifies the database that the latest acks belong to. Only an ack replaces the tag, so an owner that acks
+    /// nothing commits the tag it inherited, even if it does not know its own database's name yet.
     tag: Option<DatabaseTag>,
-    /// The offset after the acknowledgements of all owners, confirmed or not.
+    /// One past the highest offset acked by this or a previous owner, whether or not it has been committed yet.
     acked_until: i64,
 }
 
-/// A time in which only the acknowledgements of this owner move the group's offset.
+/// A period during which the committed offset advances only through this owner's acks. A rewind, or a skip over deleted
+/// messages, starts a new epoch.
 #[derive(Debug, Clone, Copy)]
 struct Epoch {
-    /// Unique among all processes.
+    /// Unique across processes. Reported as [`LogProgress::tenure`].
     id: Uuid,
     since: i64,
     began_at: i64,
@@ -64,7 +66,7 @@ impl Progress {
         self.acked_until = self.acked_until.max(offset + 1);
     }
 
-    /// Returns the signature that the next acknowledgement for this database leaves.
+    /// Returns the database tag that the partition would have after an ack on behalf of `database`.
     fn tag_for(&self, database: Option<DatabaseName>) -> Option<DatabaseTag> {
         Some(DatabaseTag::after(self.tag, self.acked_until, database?))
     }
@@ -73,7 +75,8 @@ impl Progress {
         self.deletion_ends.insert(end);
     }
 
-    /// Notes that the client reads `offset` again. What was confirmed from there on is about other messages.
+    /// Handles the client moving back to `offset`. Anything recorded at or above that offset may describe messages that
+    /// are no longer in the log, so we discard it.
     pub(super) fn rewind(&mut self, offset: i64) {
         self.delivered_until = self.delivered_until.min(offset);
         self.deletion_ends.retain(|end| *end <= offset);
@@ -84,7 +87,7 @@ impl Progress {
         }
     }
 
-    /// Returns the commit that moves the group to `offset`.
+    /// Builds the commit, including its metadata, that sets the group's offset to `offset`.
     pub(super) fn commit(&self, offset: i64, marker: Option<CrashMarker>) -> Commit {
         let since = self.since(offset);
         Commit {
@@ -103,7 +106,7 @@ impl Progress {
         passed.fold(epoch.since, i64::max)
     }
 
-    /// Call this when Kafka has confirmed a commit.
+    /// Records that Kafka confirmed a commit.
     pub(crate) fn confirm(&mut self, Commit { offset, since, .. }: Commit) {
         self.deletion_ends.retain(|end| *end > since);
         match &mut self.epoch {

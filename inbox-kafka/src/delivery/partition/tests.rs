@@ -1,4 +1,5 @@
-//! Plays random histories against a model of Kafka. The seed is fixed, so a failure repeats.
+//! Property tests that run random event sequences against a model of Kafka. The seed is fixed, so failures are
+//! reproducible.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ fn check<S: Strategy>(cases: u32, strategy: &S, test: impl Fn(S::Value)) {
 #[derive(Debug, Clone)]
 enum Event {
     Read,
-    /// The client reads messages again.
+    /// The client moves back by this many offsets.
     Rewind(i64),
     Deliver,
     Ack(Index),
@@ -53,7 +54,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A partition at Kafka, and its current owner.
+/// A model of one Kafka partition and the consumer that currently owns it.
 struct World {
     log: BTreeSet<i64>,
     /// The offset after the transaction marker that ends the log.
@@ -61,12 +62,12 @@ struct World {
     committed: Commit,
     acked: BTreeSet<i64>,
     database: Option<DatabaseName>,
-    /// Each acknowledgement, with its database.
+    /// Every acked offset, with the database that the ack belonged to.
     acks: Vec<(i64, Option<DatabaseName>)>,
     now: Instant,
     owner: Partition,
     cursor: i64,
-    /// All receipts of this owner, so that some are used twice.
+    /// Every receipt issued to the current owner. Receipts are never removed, so that some get acked or nacked twice.
     receipts: Vec<Position>,
 }
 
@@ -140,7 +141,7 @@ impl World {
         (progress.own_since, progress.foreign_until)
     }
 
-    /// Acknowledges the next messages for a database, and commits.
+    /// Acks the next `messages` messages on behalf of `database`, then commits.
     fn finish(&mut self, messages: usize, database: Option<&'static str>) {
         self.play(&Event::WorkFor(database));
         for _ in 0..messages {
@@ -190,7 +191,7 @@ impl World {
         );
     }
 
-    /// Reads the whole log, and returns the next delivery. Commits only if that is necessary.
+    /// Reads the whole log and returns the next delivery. Commits first only if the delivery is waiting for a commit.
     fn next(&mut self) -> Option<Delivery> {
         while self.cursor < self.end {
             self.read();
@@ -201,7 +202,8 @@ impl World {
         self.deliver()
     }
 
-    /// Processes everything. `killer` crashes its owner unless it is a suspect. Returns the crashes and suspects.
+    /// Processes the whole log. The message at offset `killer` crashes the owner unless it is flagged as a suspect.
+    /// Returns the number of crashes and the number of suspect deliveries.
     fn survive(&mut self, killer: i64) -> (usize, usize) {
         let (mut crashes, mut suspects) = (0, 0);
         while let Some(delivery) = self.next() {
