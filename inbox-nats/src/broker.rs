@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::delivery::receipt::Receipt;
 use crate::fetch::order::{Recovery, Sequencer};
-use crate::fetch::pull::{Puller, WAIT};
+use crate::fetch::pull::{PULL_WAIT, Puller};
 use crate::log::StreamLog;
 use crate::settings;
 
@@ -62,7 +62,7 @@ impl JetStream {
     /// counts.
     #[must_use]
     pub fn context(self, context: Context) -> Self {
-        self.puller.received.context.get_or_init(|| context);
+        self.puller.shared.context.get_or_init(|| context);
         self
     }
 
@@ -81,7 +81,7 @@ impl JetStream {
         self
     }
 
-    fn used_log(&self) -> Option<&StreamLog> {
+    fn active_log(&self) -> Option<&StreamLog> {
         self.log.get()?.as_deref()
     }
 
@@ -103,13 +103,13 @@ impl JetStream {
         let started = Instant::now();
         loop {
             let released = sequencer.lock().release(limit);
-            if !released.is_empty() || started.elapsed() >= WAIT {
+            if !released.is_empty() || started.elapsed() >= PULL_WAIT {
                 return Ok(released);
             }
-            let round = Instant::now();
+            let pull_started = Instant::now();
             let pulled = if sequencer.lock().is_full(limit) {
                 // Lost messages only return to a client that pulls. They come before new ones, so one is enough.
-                sleep(2 * WAIT).await;
+                sleep(2 * PULL_WAIT).await;
                 self.puller.pull(FetchLimit::new(1, limit.bytes)).await?
             } else {
                 self.puller.pull(limit).await?
@@ -117,13 +117,13 @@ impl JetStream {
             sequencer.lock().receive(pulled);
             if sequencer.lock().needs_info() {
                 let info = self.puller.info().await?;
-                let recovery = sequencer.lock().recover(&info, round.elapsed());
+                let recovery = sequencer.lock().recover(&info, pull_started.elapsed());
                 match recovery {
                     // A message that cannot be read would break the connection again.
-                    Recovery::Recall(lost) if !self.puller.is_one_by_one() => {
+                    Recovery::Nack(lost) if !self.puller.is_one_by_one() => {
                         Receipt::send_all(&lost.iter().collect::<Vec<_>>(), AckKind::Nak(None)).await?;
                     }
-                    Recovery::Recall(_) | Recovery::Continue => {}
+                    Recovery::Nack(_) | Recovery::Continue => {}
                 }
             }
         }
@@ -144,8 +144,8 @@ impl Broker for JetStream {
             Some(sequencer) => self.fetch_in_order(sequencer, limit).await?,
             None => self.puller.pull(limit).await?,
         };
-        if let Some(log) = self.used_log() {
-            log.locate(&mut deliveries);
+        if let Some(log) = self.active_log() {
+            log.assign_positions(&mut deliveries);
         }
         Ok(deliveries)
     }
@@ -169,7 +169,7 @@ impl Broker for JetStream {
 
     async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
         if let Some(sequencer) = self.sequencer.get() {
-            sequencer.lock().returned(delivery);
+            sequencer.lock().nacked(delivery);
         }
         delivery.send(AckKind::Nak((!delay.is_zero()).then_some(delay))).await
     }
@@ -184,7 +184,7 @@ impl Broker for JetStream {
 
     /// Asks for the consumer's state, unless a request for messages has just worked.
     async fn ping(&self) -> Result<()> {
-        if self.puller.has_just_worked() {
+        if self.puller.succeeded_recently() {
             return Ok(());
         }
         self.puller.info().await.map(drop)
@@ -207,14 +207,14 @@ impl Broker for JetStream {
     }
 
     fn log(&self) -> Option<Arc<dyn Log>> {
-        let Puller { ids, received, .. } = &self.puller;
-        let create = || StreamLog::new(self.puller.first_info(), ids.clone(), Arc::clone(received)).map(Arc::new);
+        let Puller { ids, shared, .. } = &self.puller;
+        let create = || StreamLog::new(self.puller.initial_info(), ids.clone(), Arc::clone(shared)).map(Arc::new);
         let log: Arc<StreamLog> = self.log.get_or_init(create).clone()?;
         Some(log)
     }
 
     async fn close(&self) -> Result<()> {
-        if let Some(log) = self.used_log() {
+        if let Some(log) = self.active_log() {
             log.close();
         }
         let held_back = self

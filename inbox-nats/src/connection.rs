@@ -14,7 +14,7 @@ pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long to wait before asking again whether something exists. A server that is starting answers before it has
 /// loaded its streams.
-pub(crate) const SECOND_LOOK: Duration = Duration::from_secs(1);
+pub(crate) const RECHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// The connection that a client has when a request begins.
 pub(crate) struct Connection<'a> {
@@ -47,14 +47,14 @@ impl Reconnector {
     const INTERVAL: Duration = Duration::from_secs(10);
 
     /// A request that was lost with an earlier connection says nothing about the present one.
-    pub(crate) async fn replace(&self, failed: Connection<'_>) {
-        if failed.is_open() && self.take_turn() {
+    pub(crate) async fn reconnect(&self, failed: Connection<'_>) {
+        if failed.is_open() && self.start_reconnect_if_due() {
             tracing::info!("JetStream does not answer; connecting again");
             let _ = timeout(API_TIMEOUT, failed.client.force_reconnect()).await;
         }
     }
 
-    fn take_turn(&self) -> bool {
+    fn start_reconnect_if_due(&self) -> bool {
         let mut last = self.last.lock();
         let is_due = last.is_none_or(|last| last.elapsed() >= Self::INTERVAL);
         if is_due {
@@ -65,8 +65,8 @@ impl Reconnector {
 }
 
 /// Returns whether a server says that it has no contact with the majority of its cluster. Another server may have.
-pub(crate) fn is_cut_off(answer: &jetstream::Error) -> bool {
-    answer.error_code() == ErrorCode::CLUSTER_NOT_AVAILABLE
+pub(crate) fn is_cluster_unavailable(response: &jetstream::Error) -> bool {
+    response.error_code() == ErrorCode::CLUSTER_NOT_AVAILABLE
 }
 
 /// Returns a context for the domain that a confirmation names, unless it is that of the client's server.

@@ -12,7 +12,7 @@ use inbox_core::{Headers, Message};
 /// Converts a message that was read from a stream, to the same as its delivery. Returns `None` if it cannot be
 /// delivered, because async-nats refuses its headers.
 pub(crate) fn convert_stored(stored: &RawMessage, stream: &str, ids: &IdSource) -> Option<Fetched<u64>> {
-    let mut message = located(STANDARD.decode(&stored.payload).ok()?, stream, stored.sequence);
+    let mut message = message_with_origin(STANDARD.decode(&stored.payload).ok()?, stream, stored.sequence);
     message.subject.clone_from(&stored.subject);
     if let Some(encoded) = &stored.headers {
         message.headers = headers(&parse_headers(&STANDARD.decode(encoded).ok()?)?);
@@ -22,7 +22,7 @@ pub(crate) fn convert_stored(stored: &RawMessage, stream: &str, ids: &IdSource) 
 }
 
 /// Creates a message without an id, whose origin is this position of a stream.
-pub(crate) fn located(payload: Vec<u8>, stream: &str, position: u64) -> Message {
+pub(crate) fn message_with_origin(payload: Vec<u8>, stream: &str, position: u64) -> Message {
     let mut message = IdSource::unidentified(payload);
     message.origin = [stream, "/", itoa::Buffer::new().format(position)].concat();
     message

@@ -7,7 +7,7 @@ use async_nats::{Client, jetstream};
 use inbox_consumer::{Fetched, IdSource};
 
 use super::receipt::Receipt;
-use crate::message::{headers, located};
+use crate::message::{headers, message_with_origin};
 
 /// Converts a delivery. Returns `None` if the message is not from a stream.
 pub(crate) fn convert(
@@ -22,7 +22,7 @@ pub(crate) fn convert(
         position: info.stream_sequence,
         delivery: info.consumer_sequence,
     };
-    let mut message = located(delivery.payload.to_vec(), info.stream, info.stream_sequence);
+    let mut message = message_with_origin(delivery.payload.to_vec(), info.stream, info.stream_sequence);
     message.subject = delivery.subject.as_str().into();
     message.headers = delivery.headers.as_ref().map(headers).unwrap_or_default();
     message.published_at = Some(SystemTime::from(info.published));

@@ -9,7 +9,7 @@ use inbox_core::{BoxError, Error, ErrorKind, Result};
 use tokio::time::timeout;
 
 /// The time limit for a reply from the server.
-pub(crate) const REPLY: Duration = Duration::from_secs(2);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Identifies a delivery when it is acknowledged.
 #[derive(Debug, Clone)]
@@ -42,7 +42,7 @@ impl Receipt {
 
     /// Sends an answer without asking for a confirmation.
     pub(crate) async fn send(&self, kind: AckKind) -> Result<()> {
-        self.within_time(async {
+        self.with_timeout(async {
             self.client.publish(self.reply.clone(), kind.into()).await?;
             Ok(self.client.flush().await?)
         })
@@ -54,7 +54,7 @@ impl Receipt {
         let Some((last, others)) = receipts.split_last() else {
             return Ok(());
         };
-        last.within_time(async {
+        last.with_timeout(async {
             for receipt in others {
                 // An empty payload also means ack, and the server does not have to copy it.
                 let payload = if matches!(kind, AckKind::Ack) {
@@ -76,7 +76,7 @@ impl Receipt {
     /// Fails if the server does not answer on the subject for acknowledgements. It only extends the deadline, because
     /// an old position can mean another message if the consumer was created again.
     pub(crate) async fn probe(&self) -> Result<()> {
-        self.within_time(async {
+        self.with_timeout(async {
             let request = Request::new().payload(AckKind::Progress.into());
             match self.client.send_request(self.reply.clone(), request).await {
                 // The user may publish. The next pull finds out what has happened to the consumer.
@@ -87,8 +87,10 @@ impl Receipt {
         .await
     }
 
-    async fn within_time(&self, sent: impl Future<Output = Result<(), BoxError>>) -> Result<()> {
-        let sent = timeout(REPLY, sent).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    async fn with_timeout(&self, sent: impl Future<Output = Result<(), BoxError>>) -> Result<()> {
+        let sent = timeout(REPLY_TIMEOUT, sent)
+            .await
+            .unwrap_or_else(|elapsed| Err(elapsed.into()));
         sent.map_err(|error| {
             let text = format!(
                 "the NATS server did not confirm an acknowledgement: {error}; if this repeats, check that this user's \

@@ -13,7 +13,7 @@ use inbox_consumer::{FetchLimit, Fetched};
 use crate::delivery::receipt::Receipt;
 
 /// The most positions to recall at once. Other lost messages return after `ack_wait`.
-const MAX_RECALLS: usize = 20_000;
+const MAX_NACKS: usize = 20_000;
 
 #[derive(Debug)]
 pub(crate) struct Sequencer {
@@ -25,7 +25,7 @@ pub(crate) struct Sequencer {
     /// Whether the last pull ended with a redelivery, so that more may follow.
     is_redelivering: bool,
     /// How long to wait for a lost message while the server answers.
-    patience: Duration,
+    max_wait: Duration,
     /// Messages that never came. The sequencer does not wait for them again.
     skipped: Option<Missing>,
 }
@@ -33,9 +33,9 @@ pub(crate) struct Sequencer {
 #[derive(Debug, Clone, Copy)]
 enum State {
     InOrder,
-    /// Deliveries may be lost. `is_recalled` says whether the server was asked for them since the last gap.
+    /// Deliveries may be lost. `has_nacked` says whether the server was asked for them since the last gap.
     Recovering {
-        is_recalled: bool,
+        has_nacked: bool,
         waited: Duration,
     },
 }
@@ -50,7 +50,7 @@ struct Missing {
 pub(crate) enum Recovery {
     Continue,
     /// Nack these messages, so that they return at once. The server ignores those that are acknowledged.
-    Recall(Vec<Receipt>),
+    Nack(Vec<Receipt>),
 }
 
 impl Sequencer {
@@ -61,7 +61,7 @@ impl Sequencer {
             released: BTreeSet::new(),
             held_back: BTreeMap::new(),
             is_redelivering: false,
-            patience: 2 * ack_wait + Duration::from_secs(10),
+            max_wait: 2 * ack_wait + Duration::from_secs(10),
             skipped: None,
         }
     }
@@ -71,7 +71,7 @@ impl Sequencer {
         for fetched in pulled {
             let Receipt { position, delivery, .. } = fetched.receipt;
             if self.last.as_ref().is_none_or(|last| last.delivery + 1 != delivery) {
-                self.note_gap();
+                self.record_gap();
             }
             self.last = Some(fetched.receipt.clone());
             // The receipt of an earlier delivery also acknowledges this one.
@@ -83,13 +83,13 @@ impl Sequencer {
         }
     }
 
-    fn note_gap(&mut self) {
+    fn record_gap(&mut self) {
         let waited = match self.state {
             State::InOrder => Duration::ZERO,
             State::Recovering { waited, .. } => waited,
         };
         self.state = State::Recovering {
-            is_recalled: false,
+            has_nacked: false,
             waited,
         };
     }
@@ -111,7 +111,7 @@ impl Sequencer {
 
     /// Compares this client's messages with the server's state, after a pull that took the time `took`.
     pub(crate) fn recover(&mut self, info: &Info, took: Duration) -> Recovery {
-        let (State::Recovering { is_recalled, waited }, Some(last)) = (self.state, &self.last) else {
+        let (State::Recovering { has_nacked, waited }, Some(last)) = (self.state, &self.last) else {
             return Recovery::Continue;
         };
         // A cluster without a leader can answer with an old or empty state.
@@ -119,28 +119,28 @@ impl Sequencer {
         let ack_floor = info.ack_floor.stream_sequence;
         let waited = waited + took;
         self.state = State::Recovering {
-            is_recalled: is_recalled || is_current,
+            has_nacked: has_nacked || is_current,
             waited,
         };
 
         // Recall even if the numbers agree: another client may have acknowledged a message that this one counts.
-        if is_current && !is_recalled {
+        if is_current && !has_nacked {
             let positions = ack_floor + 1..=info.delivered.stream_sequence;
             let absent = positions.filter(|at| !self.released.contains(at) && !self.held_back.contains_key(at));
-            let recalls: Vec<Receipt> = absent.take(MAX_RECALLS).map(|at| last.for_position(at)).collect();
-            if !recalls.is_empty() {
-                return Recovery::Recall(recalls);
+            let nacks: Vec<Receipt> = absent.take(MAX_NACKS).map(|at| last.for_position(at)).collect();
+            if !nacks.is_empty() {
+                return Recovery::Nack(nacks);
             }
         }
 
-        let here = self.released.range(ack_floor + 1..).count() + self.held_back.range(ack_floor + 1..).count();
+        let local_count = self.released.range(ack_floor + 1..).count() + self.held_back.range(ack_floor + 1..).count();
         let missing = Missing {
             ack_floor,
-            count: info.num_ack_pending.saturating_sub(here),
+            count: info.num_ack_pending.saturating_sub(local_count),
         };
         if is_current && (missing.count == 0 || self.skipped == Some(missing)) {
             self.state = State::InOrder;
-        } else if waited > self.patience {
+        } else if waited > self.max_wait {
             self.state = State::InOrder;
             self.skipped = Some(missing);
             if let Some(first) = self.held_back.values_mut().next() {
@@ -172,13 +172,13 @@ impl Sequencer {
         }
     }
 
-    pub(crate) fn returned(&mut self, receipt: &Receipt) {
+    pub(crate) fn nacked(&mut self, receipt: &Receipt) {
         self.released.remove(&receipt.position);
-        self.note_gap();
+        self.record_gap();
     }
 
     pub(crate) fn take_held_back(&mut self) -> Vec<Receipt> {
-        self.note_gap();
+        self.record_gap();
         std::mem::take(&mut self.held_back)
             .into_values()
             .map(|fetched| fetched.receipt)

@@ -17,17 +17,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::replies::Replies;
 use super::stall::StallWarning;
-use super::stream_end::EndCheck;
-use crate::connection::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK, is_cut_off};
+use super::stream_end::StreamEndCheck;
+use crate::connection::{API_TIMEOUT, Connection, RECHECK_DELAY, Reconnector, is_cluster_unavailable};
 use crate::delivery::convert::convert;
 use crate::delivery::numbers::DeliveryNumbers;
-use crate::delivery::receipt::{REPLY, Receipt};
+use crate::delivery::receipt::{REPLY_TIMEOUT, Receipt};
 use crate::settings;
-use crate::settings::streams::Streams;
+use crate::settings::streams::StreamMonitor;
 
 /// How long a request waits for a message. It is short, because at `max_ack_pending` the server keeps a request open
 /// that already has some messages.
-pub(crate) const WAIT: Duration = Duration::from_millis(100);
+pub(crate) const PULL_WAIT: Duration = Duration::from_millis(100);
 
 /// The most bytes in one request. The server drops a client for which it has to buffer 64 MiB.
 const MAX_BYTES: usize = 8 << 20;
@@ -36,29 +36,29 @@ const MAX_BYTES: usize = 8 << 20;
 pub(crate) struct Puller {
     consumer: PullConsumer,
     pub(crate) ids: IdSource,
-    pub(crate) received: Arc<Received>,
+    pub(crate) shared: Arc<SharedState>,
     /// Known from the first message on.
     client: OnceLock<Arc<Client>>,
     /// Stands in until then.
-    client_of_context: OnceLock<Client>,
+    context_client: OnceLock<Client>,
     reconnector: Reconnector,
-    streams: Streams,
-    end_check: EndCheck,
+    streams: StreamMonitor,
+    end_check: StreamEndCheck,
     stall: Mutex<StallWarning>,
     /// The warnings about the consumer's settings that were logged.
     warnings: Mutex<HashSet<&'static str>>,
     /// Kept only after a request that the server has ended, so that no message can arrive unnoticed.
     replies: Mutex<Option<Replies>>,
     limits: Mutex<Limits>,
-    unreadable: Mutex<Unreadable>,
+    unreadable: Mutex<UnreadableMessage>,
     last_delivery: Mutex<Option<u64>>,
     /// When a request has last worked.
-    worked_at: Mutex<Option<Instant>>,
+    succeeded_at: Mutex<Option<Instant>>,
 }
 
 /// What the log learns from the deliveries.
 #[derive(Debug, Default)]
-pub(crate) struct Received {
+pub(crate) struct SharedState {
     /// Unless the application has given it, the first message brings it. A consumer does not reveal its own.
     pub(crate) context: OnceLock<Context>,
     pub(crate) deliveries: Mutex<DeliveryNumbers>,
@@ -76,8 +76,8 @@ struct Limits {
 /// Whether the stream contains a message with a header that is not UTF-8. async-nats closes the connection at each of
 /// its deliveries, which also loses the messages after it.
 #[derive(Debug, Clone, Copy)]
-enum Unreadable {
-    NoSign,
+enum UnreadableMessage {
+    NotSuspected,
     /// A request got no answer when the consumer had this ack floor and had made this many deliveries.
     Possible {
         ack_floor: u64,
@@ -90,17 +90,17 @@ enum Unreadable {
 }
 
 /// How a request ended.
-enum End {
+enum PullOutcome {
     Complete,
     /// The server ended it with an error. It also does so if the next message exceeds the request's bytes.
-    Refused(BoxError),
-    Silent,
+    Rejected(BoxError),
+    NoResponse,
     /// The client has stopped for good.
     Closed,
 }
 
 impl Limits {
-    fn of(config: &Config) -> Self {
+    fn from_config(config: &Config) -> Self {
         let limit = |setting: i64| {
             usize::try_from(setting)
                 .ok()
@@ -113,9 +113,9 @@ impl Limits {
                 .min(i32::MAX as usize),
             bytes: limit(config.max_bytes).min(MAX_BYTES),
             wait: if config.max_expires.is_zero() {
-                WAIT
+                PULL_WAIT
             } else {
-                config.max_expires.min(WAIT)
+                config.max_expires.min(PULL_WAIT)
             },
         }
     }
@@ -123,36 +123,36 @@ impl Limits {
 
 impl Puller {
     pub(crate) fn new(consumer: PullConsumer) -> Self {
-        let limits = Mutex::new(Limits::of(&consumer.cached_info().config));
+        let limits = Mutex::new(Limits::from_config(&consumer.cached_info().config));
         let puller = Self {
             consumer,
             ids: IdSource::header("Nats-Msg-Id"),
-            received: Arc::default(),
+            shared: Arc::default(),
             client: OnceLock::new(),
-            client_of_context: OnceLock::new(),
+            context_client: OnceLock::new(),
             reconnector: Reconnector::default(),
-            streams: Streams::default(),
-            end_check: EndCheck::default(),
+            streams: StreamMonitor::default(),
+            end_check: StreamEndCheck::default(),
             stall: Mutex::default(),
             warnings: Mutex::default(),
             replies: Mutex::new(None),
             limits,
-            unreadable: Mutex::new(Unreadable::NoSign),
+            unreadable: Mutex::new(UnreadableMessage::NotSuspected),
             last_delivery: Mutex::new(None),
-            worked_at: Mutex::new(None),
+            succeeded_at: Mutex::new(None),
         };
-        puller.warn_of_settings(puller.consumer.cached_info());
+        puller.warn_about_settings(puller.consumer.cached_info());
         puller
     }
 
-    fn warn_of_settings(&self, info: &Info) {
-        for warning in settings::of_consumer(info).filter(|warning| self.warnings.lock().insert(warning)) {
+    fn warn_about_settings(&self, info: &Info) {
+        for warning in settings::consumer_warnings(info).filter(|warning| self.warnings.lock().insert(warning)) {
             tracing::warn!(stream = info.stream_name, consumer = info.name, "{warning}");
         }
     }
 
     /// Returns the consumer's state at the start.
-    pub(crate) fn first_info(&self) -> &Info {
+    pub(crate) fn initial_info(&self) -> &Info {
         self.consumer.cached_info()
     }
 
@@ -175,11 +175,13 @@ impl Puller {
     }
 
     pub(crate) fn is_one_by_one(&self) -> bool {
-        matches!(*self.unreadable.lock(), Unreadable::Likely { until } if Instant::now() < until)
+        matches!(*self.unreadable.lock(), UnreadableMessage::Likely { until } if Instant::now() < until)
     }
 
-    pub(crate) fn has_just_worked(&self) -> bool {
-        self.worked_at.lock().is_some_and(|time| time.elapsed() < REPLY)
+    pub(crate) fn succeeded_recently(&self) -> bool {
+        self.succeeded_at
+            .lock()
+            .is_some_and(|time| time.elapsed() < REPLY_TIMEOUT)
     }
 
     /// Waits briefly for a message, and returns all that are available then.
@@ -193,14 +195,17 @@ impl Puller {
         limits.bytes = limits.bytes.min(limit.bytes);
         let mut messages = Vec::with_capacity(limits.messages.min(1_000));
         let connection = self.connection();
-        let mut end = self.request(limits, &mut messages).await;
-        if messages.is_empty() && matches!(end, End::Silent) && Box::pin(self.may_have_expired(connection)).await {
-            end = Box::pin(self.confirm_silence(&mut messages)).await;
+        let mut outcome = self.request(limits, &mut messages).await;
+        if messages.is_empty()
+            && matches!(outcome, PullOutcome::NoResponse)
+            && Box::pin(self.may_have_expired(connection)).await
+        {
+            outcome = Box::pin(self.retry_without_wait(&mut messages)).await;
         }
-        if messages.is_empty() && matches!(end, End::Refused(_)) {
+        if messages.is_empty() && matches!(outcome, PullOutcome::Rejected(_)) {
             // The next message is too large for the request, or the consumer's limits have changed.
-            let wait = Limits::of(&self.info().await?.config).wait;
-            end = self
+            let wait = Limits::from_config(&self.info().await?.config).wait;
+            outcome = self
                 .request(
                     Limits {
                         messages: 1,
@@ -211,14 +216,15 @@ impl Puller {
                 )
                 .await;
         }
-        if matches!(end, End::Complete) || !messages.is_empty() {
-            self.note_success();
+        if matches!(outcome, PullOutcome::Complete) || !messages.is_empty() {
+            self.record_success();
         }
         if let Some(last) = messages.last() {
             *self.last_delivery.lock() = Some(last.receipt.delivery);
         }
-        if let Some(context) = self.received.context.get() {
-            self.streams.note(context, &self.consumer.cached_info().stream_name, "");
+        if let Some(context) = self.shared.context.get() {
+            self.streams
+                .record(context, &self.consumer.cached_info().stream_name, "");
         }
         // Somebody may have set `headers_only` since the start.
         let is_stripped =
@@ -226,32 +232,33 @@ impl Puller {
         if messages.iter().any(|fetched| is_stripped(&fetched.message)) {
             self.info().await?;
         }
-        let error = match end {
-            End::Complete => return Ok(messages),
-            End::Refused(_) if !messages.is_empty() => return Ok(messages),
-            End::Refused(error) => {
+        let error = match outcome {
+            PullOutcome::Complete => return Ok(messages),
+            PullOutcome::Rejected(_) if !messages.is_empty() => return Ok(messages),
+            PullOutcome::Rejected(error) => {
                 let text = format!(
                     "the NATS server refused a request for messages of {}: {error}",
                     self.name()
                 );
                 Error::new(ErrorKind::Unavailable, text).with_source(error)
             }
-            End::Silent => self.explain_silence().await,
+            PullOutcome::NoResponse => self.diagnose_no_response().await,
             // Only the application can create another client.
-            End::Closed => Error::new(
+            PullOutcome::Closed => Error::new(
                 ErrorKind::Broker,
                 "the NATS client is closed; do not drain it while the consumer runs, and leave \
                  `max_reconnects` unlimited",
             ),
         };
-        self.end_check.note_failure();
+        self.end_check.record_failure();
         if messages.is_empty() { Err(error) } else { Ok(messages) }
     }
 
-    fn note_success(&self) {
-        *self.worked_at.lock() = Some(Instant::now());
-        if let Some((context, connection)) = self.received.context.get().zip(self.connection()) {
-            self.end_check.note_success(connection.number, context, &self.consumer);
+    fn record_success(&self) {
+        *self.succeeded_at.lock() = Some(Instant::now());
+        if let Some((context, connection)) = self.shared.context.get().zip(self.connection()) {
+            self.end_check
+                .record_success(connection.number, context, &self.consumer);
         }
     }
 
@@ -259,11 +266,11 @@ impl Puller {
         if let Some(client) = self.client.get() {
             return Some(Connection::of(client));
         }
-        let context = self.received.context.get()?;
-        Some(Connection::of(self.client_of_context.get_or_init(|| context.client())))
+        let context = self.shared.context.get()?;
+        Some(Connection::of(self.context_client.get_or_init(|| context.client())))
     }
 
-    async fn request(&self, limits: Limits, messages: &mut Vec<Fetched<Receipt>>) -> End {
+    async fn request(&self, limits: Limits, messages: &mut Vec<Fetched<Receipt>>) -> PullOutcome {
         let request = BatchConfig {
             batch: limits.messages,
             max_bytes: if limits.messages == 1 { 0 } else { limits.bytes },
@@ -272,43 +279,43 @@ impl Puller {
             ..BatchConfig::default()
         };
         let earlier = self.replies.lock().take();
-        let mut replies = match timeout(REPLY, Replies::request(earlier, &self.consumer, request)).await {
+        let mut replies = match timeout(REPLY_TIMEOUT, Replies::request(earlier, &self.consumer, request)).await {
             Ok(Ok(replies)) => replies,
             // Subscribing needs no answer, so it fails only if the client's task has ended.
             Ok(Err(error)) if error.downcast_ref().map(BatchError::kind) == Some(BatchErrorKind::Subscribe) => {
-                return End::Closed;
+                return PullOutcome::Closed;
             }
-            Ok(Err(error)) => return End::Refused(error),
-            Err(_elapsed) => return End::Silent,
+            Ok(Err(error)) => return PullOutcome::Rejected(error),
+            Err(_elapsed) => return PullOutcome::NoResponse,
         };
         loop {
             // The timers start only if no message is ready.
             let next = tokio::select! {
                 biased;
                 next = replies.next() => next,
-                () = async { sleep(limits.wait + REPLY).await } => return End::Silent,
-                true = async { Box::pin(self.has_expired(limits.wait, messages.last())).await } => return End::Complete,
+                () = async { sleep(limits.wait + REPLY_TIMEOUT).await } => return PullOutcome::NoResponse,
+                true = async { Box::pin(self.has_expired(limits.wait, messages.last())).await } => return PullOutcome::Complete,
             };
             self.stall.lock().reset();
             match next {
                 Ok(Some(message)) => {
                     let fetched = convert(message, &self.ids, &self.client);
-                    messages.extend(fetched.inspect(|fetched| self.received.deliveries.lock().note(fetched)));
+                    messages.extend(fetched.inspect(|fetched| self.shared.deliveries.lock().record(fetched)));
                     // Last, because the log looks at the deliveries as soon as it has the context.
-                    self.received.context.get_or_init(|| message.context.clone());
+                    self.shared.context.get_or_init(|| message.context.clone());
                 }
                 Ok(None) => break,
-                Err(error) => return End::Refused(error),
+                Err(error) => return PullOutcome::Rejected(error),
             }
         }
         *self.replies.lock() = Some(replies);
-        End::Complete
+        PullOutcome::Complete
     }
 
     /// Returns whether an overdue request is gone without losing a delivery. nats-server 2.9 sends no answer if a
     /// request expires just when it has a message for it.
     async fn has_expired(&self, wait: Duration, last: Option<&Fetched<Receipt>>) -> bool {
-        sleep(wait + WAIT).await;
+        sleep(wait + PULL_WAIT).await;
         // Only once without a message, so that missing permissions are still reported.
         let Some(seen) = last
             .map(|last| last.receipt.delivery)
@@ -322,27 +329,27 @@ impl Puller {
     }
 
     /// Sends a request that does not wait, and so cannot expire.
-    async fn confirm_silence(&self, messages: &mut Vec<Fetched<Receipt>>) -> End {
+    async fn retry_without_wait(&self, messages: &mut Vec<Fetched<Receipt>>) -> PullOutcome {
         // The stream's server may have restarted, although our own connection is open.
-        self.end_check.note_failure();
-        let at_once = Limits {
+        self.end_check.record_failure();
+        let no_wait = Limits {
             messages: 1,
             bytes: 0,
             wait: Duration::ZERO,
         };
-        match self.request(at_once, messages).await {
-            End::Silent if self.waits_for_acks().await => End::Complete,
-            end => end,
+        match self.request(no_wait, messages).await {
+            PullOutcome::NoResponse if self.is_ack_window_full().await => PullOutcome::Complete,
+            outcome => outcome,
         }
     }
 
     /// Returns whether `max_ack_pending` is reached, so that the server holds back even a request that does not wait.
     /// Until a request has worked, a missing permission is the likelier cause. Warns if the window stays full without acks.
-    async fn waits_for_acks(&self) -> bool {
+    async fn is_ack_window_full(&self) -> bool {
         let is_full = |info: &Info| {
-            usize::try_from(info.config.max_ack_pending).is_ok_and(|most| most > 0 && info.num_ack_pending >= most)
+            usize::try_from(info.config.max_ack_pending).is_ok_and(|max| max > 0 && info.num_ack_pending >= max)
         };
-        if self.worked_at.lock().is_none() {
+        if self.succeeded_at.lock().is_none() {
             return false;
         }
         let Some(info) = self.info().await.ok().filter(is_full) else {
@@ -360,35 +367,35 @@ impl Puller {
         }
         // Without the client, only the consumer's state shows a message that closes the connection.
         let Ok(info) = self.info().await else { return false };
-        self.note_silence(&info);
+        self.check_for_unreadable(&info);
         !self.is_one_by_one()
     }
 
     /// Looks for signs of an [unreadable](Unreadable) message.
-    fn note_silence(&self, info: &Info) {
+    fn check_for_unreadable(&self, info: &Info) {
         let floor = info.ack_floor.stream_sequence;
-        let made = info.delivered.consumer_sequence;
+        let delivered = info.delivered.consumer_sequence;
         let mut unreadable = self.unreadable.lock();
         let is_repeated = match *unreadable {
-            Unreadable::NoSign => false,
-            Unreadable::Possible { ack_floor, deliveries } => ack_floor == floor && deliveries < made,
-            Unreadable::Likely { until } => Instant::now() < until,
+            UnreadableMessage::NotSuspected => false,
+            UnreadableMessage::Possible { ack_floor, deliveries } => ack_floor == floor && deliveries < delivered,
+            UnreadableMessage::Likely { until } => Instant::now() < until,
         };
         *unreadable = match (info.num_ack_pending, is_repeated) {
-            (0, _) => Unreadable::NoSign,
-            (_, false) => Unreadable::Possible {
+            (0, _) => UnreadableMessage::NotSuspected,
+            (_, false) => UnreadableMessage::Possible {
                 ack_floor: floor,
-                deliveries: made,
+                deliveries: delivered,
             },
-            (_, true) => Unreadable::Likely {
-                until: Instant::now() + 2 * *self.ack_waits().start() + REPLY,
+            (_, true) => UnreadableMessage::Likely {
+                until: Instant::now() + 2 * *self.ack_waits().start() + REPLY_TIMEOUT,
             },
         };
     }
 
-    async fn explain_silence(&self) -> Error {
+    async fn diagnose_no_response(&self) -> Error {
         match self.info().await {
-            Ok(info) => self.note_silence(&info),
+            Ok(info) => self.check_for_unreadable(&info),
             Err(error) => return error,
         }
         let text = format!(
@@ -401,35 +408,35 @@ impl Puller {
 
     /// Returns the consumer's current state, and adopts its limits.
     pub(crate) async fn info(&self) -> Result<Info> {
-        let info = match self.ask().await {
+        let info = match self.request_info().await {
             Err(error) if error.kind() == ErrorKind::Broker => {
-                sleep(SECOND_LOOK).await;
-                self.ask().await?
+                sleep(RECHECK_DELAY).await;
+                self.request_info().await?
             }
             info => info?,
         };
         if let Some(problem) = settings::unsuitable(&info) {
             return Err(Error::new(ErrorKind::Broker, problem));
         }
-        self.warn_of_settings(&info);
-        *self.limits.lock() = Limits::of(&info.config);
+        self.warn_about_settings(&info);
+        *self.limits.lock() = Limits::from_config(&info.config);
         Ok(info)
     }
 
-    async fn ask(&self) -> Result<Info> {
+    async fn request_info(&self) -> Result<Info> {
         let connection = self.connection();
         let error = match timeout(API_TIMEOUT, self.consumer.get_info()).await {
             Ok(Ok(info)) => return Ok(info),
             Ok(Err(error)) => error,
             Err(_elapsed) => ConsumerInfoErrorKind::TimedOut.into(),
         };
-        self.end_check.note_failure();
-        let needs_another = match error.kind() {
-            ConsumerInfoErrorKind::JetStream(answer) => is_cut_off(&answer),
+        self.end_check.record_failure();
+        let needs_reconnect = match error.kind() {
+            ConsumerInfoErrorKind::JetStream(response) => is_cluster_unavailable(&response),
             kind => kind == ConsumerInfoErrorKind::TimedOut,
         };
-        if let Some(connection) = connection.filter(|_| needs_another) {
-            self.reconnector.replace(connection).await;
+        if let Some(connection) = connection.filter(|_| needs_reconnect) {
+            self.reconnector.reconnect(connection).await;
         }
         let Info { stream_name, name, .. } = self.consumer.cached_info();
         let (kind, text) = match error.kind() {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 /// Requests take turns with this many reply subjects, because the server can send a status after a request's last
 /// message. They are few, so that the server can cache their routes.
-const SUBJECTS: u64 = 16;
+const REPLY_SUBJECTS: u64 = 16;
 
 /// After this time, async-nats ends a silent batch as if the server had no messages. Our own time limit is shorter, but
 /// a blocked thread sees both at once.
@@ -22,15 +22,15 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The answers to the latest request. Dropping this unsubscribes, and the server then forgets the request.
 pub(crate) struct Replies {
-    route: Route,
+    source: ReplySource,
     /// The last message, which is also the only way from a consumer to its client.
     last: Option<jetstream::Message>,
 }
 
-enum Route {
+enum ReplySource {
     /// Until the client is known. The request was sent at this time.
-    OneRequest(Box<Batch>, Instant),
-    Lasting(Subscription),
+    OneShot(Box<Batch>, Instant),
+    Persistent(Subscription),
 }
 
 struct Subscription {
@@ -40,7 +40,7 @@ struct Subscription {
     /// The reply subject of the latest request.
     subject: Subject,
     /// How many more messages the request can get.
-    missing: usize,
+    remaining: usize,
 }
 
 impl Replies {
@@ -51,7 +51,7 @@ impl Replies {
         request: BatchConfig,
     ) -> Result<Self, BoxError> {
         let Some(Self {
-            route,
+            source,
             last: Some(last),
         }) = earlier
         else {
@@ -62,29 +62,29 @@ impl Replies {
                 .max_bytes(request.max_bytes);
             let batch = fetch.expires(request.expires.unwrap_or_default()).messages().await?;
             return Ok(Self {
-                route: Route::OneRequest(Box::new(batch), sent),
+                source: ReplySource::OneShot(Box::new(batch), sent),
                 last: None,
             });
         };
-        let mut subscription = match route {
-            Route::Lasting(subscription) => subscription,
-            Route::OneRequest(..) => Subscription::new(&last.context).await?,
+        let mut subscription = match source {
+            ReplySource::Persistent(subscription) => subscription,
+            ReplySource::OneShot(..) => Subscription::new(&last.context).await?,
         };
         subscription.request(consumer, request).await?;
         Ok(Self {
-            route: Route::Lasting(subscription),
+            source: ReplySource::Persistent(subscription),
             last: Some(last),
         })
     }
 
     /// Returns the next message, or `None` at the end of the request. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<&jetstream::Message>, BoxError> {
-        match &mut self.route {
-            Route::OneRequest(batch, sent) => match batch.next().await.transpose()? {
+        match &mut self.source {
+            ReplySource::OneShot(batch, sent) => match batch.next().await.transpose()? {
                 None if sent.elapsed() >= BATCH_TIMEOUT => Err("the request got no answer in time".into()),
                 next => Ok(next.map(|next| &*self.last.insert(next))),
             },
-            Route::Lasting(subscription) => {
+            ReplySource::Persistent(subscription) => {
                 Ok(subscription.next().await?.zip(self.last.as_mut()).map(|(next, last)| {
                     last.message = next;
                     &*last
@@ -109,27 +109,27 @@ impl Subscription {
             subject: prefix.as_str().into(),
             prefix,
             requests: 0,
-            missing: 0,
+            remaining: 0,
         })
     }
 
     async fn request(&mut self, consumer: &PullConsumer, request: BatchConfig) -> Result<(), BoxError> {
         self.requests += 1;
-        self.subject = format!("{}.{}", self.prefix, self.requests % SUBJECTS).into();
-        self.missing = request.batch;
+        self.subject = format!("{}.{}", self.prefix, self.requests % REPLY_SUBJECTS).into();
+        self.remaining = request.batch;
         Ok(consumer.request_batch(request, self.subject.clone()).await?)
     }
 
     async fn next(&mut self) -> Result<Option<async_nats::Message>, BoxError> {
-        while self.missing > 0 {
+        while self.remaining > 0 {
             let reply = self.subscriber.next().await.ok_or("the connection is closed")?;
             match reply.status.unwrap_or(StatusCode::OK) {
                 StatusCode::OK => {
-                    self.missing -= 1;
+                    self.remaining -= 1;
                     return Ok(Some(reply));
                 }
                 _ if reply.subject != self.subject => {}
-                StatusCode::NOT_FOUND | StatusCode::TIMEOUT => self.missing = 0,
+                StatusCode::NOT_FOUND | StatusCode::TIMEOUT => self.remaining = 0,
                 status => return Err(format!("{status} {}", reply.description.unwrap_or_default()).into()),
             }
         }

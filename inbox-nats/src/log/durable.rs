@@ -1,19 +1,19 @@
-//! [`Durable`]: what the server says about a consumer. It does no I/O.
+//! [`DurableInfo`]: what the server says about a consumer. It does no I/O.
 
 use serde_json::{Value, json};
 
 /// The API level of nats-server 2.14, which can reset a consumer.
-const LEVEL_OF_RESETS: u32 = 4;
+const RESET_API_LEVEL: u32 = 4;
 
 /// The state of a consumer at one moment.
 #[derive(Debug, Clone)]
-pub(super) struct Durable {
+pub(super) struct DurableInfo {
     /// The server's JSON, because the client's types lack newer settings, such as `filter_subjects`.
     info: Value,
 }
 
 /// Returns why the ack floor of a consumer with these settings does not show which messages are finished.
-pub(super) fn obstacle(config: &Value) -> Option<&'static str> {
+pub(super) fn unsupported_setting(config: &Value) -> Option<&'static str> {
     if config["durable_name"].as_str().is_none_or(str::is_empty) {
         Some("it is ephemeral; give it a `durable_name`")
     } else if config["max_deliver"].as_i64() > Some(0) {
@@ -27,7 +27,7 @@ pub(super) fn obstacle(config: &Value) -> Option<&'static str> {
     }
 }
 
-impl Durable {
+impl DurableInfo {
     pub(super) const fn new(info: Value) -> Self {
         Self { info }
     }
@@ -72,18 +72,18 @@ impl Durable {
         }
     }
 
-    /// Returns a position below which no client has had a delivery. This client may have had the `very_first`.
-    pub(super) fn first_delivery(&self, very_first: Option<u64>) -> Option<u64> {
+    /// Returns a position below which no client has had a delivery. This client may have had the `first_ever_position`.
+    pub(super) fn first_delivery(&self, first_ever_position: Option<u64>) -> Option<u64> {
         if self.deliveries() == 0 {
             Some(self.floor())
         } else {
-            very_first
+            first_ever_position
         }
     }
 
     /// Returns where the consumer was told to begin, as a request for a message, which can also name a time. `None` if
     /// the server cannot move the consumer.
-    pub(super) fn start_before_resets(&self) -> Option<Value> {
+    pub(super) fn configured_start_query(&self) -> Option<Value> {
         let by_time = || Some(json!({"start_time": self.config()["opt_start_time"].as_str()?}));
         let by_position = self.start().map(|start| json!({"seq": start}));
         by_position.or_else(by_time).filter(|_| self.can_be_reset())
@@ -91,13 +91,13 @@ impl Durable {
 
     pub(super) fn can_be_reset(&self) -> bool {
         let level = self.config()["metadata"]["_nats.level"].as_str();
-        level.and_then(|level| level.parse().ok()) >= Some(LEVEL_OF_RESETS)
+        level.and_then(|level| level.parse().ok()) >= Some(RESET_API_LEVEL)
     }
 
     pub(super) fn filter(&self) -> Filter {
         let config = self.config();
-        let several = config["filter_subjects"].as_array().into_iter().flatten();
-        let subjects = several.chain([&config["filter_subject"]]).filter_map(Value::as_str);
+        let multiple = config["filter_subjects"].as_array().into_iter().flatten();
+        let subjects = multiple.chain([&config["filter_subject"]]).filter_map(Value::as_str);
         let mut subjects: Vec<String> = subjects
             .filter(|subject| !matches!(*subject, "" | ">"))
             .map(Into::into)
@@ -116,7 +116,7 @@ impl Durable {
     }
 
     /// Returns whether a server of the consumer has missed a heartbeat, so that the stream may be electing a leader.
-    pub(super) fn misses_a_replica(&self) -> bool {
+    pub(super) fn has_unreachable_replica(&self) -> bool {
         const HEARTBEAT_NANOS: u64 = 1_500_000_000;
         let mut replicas = self.info["cluster"]["replicas"].as_array().into_iter().flatten();
         replicas.any(|replica| replica["offline"] == true || replica["active"].as_u64() > Some(HEARTBEAT_NANOS))

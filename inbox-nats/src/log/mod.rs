@@ -19,10 +19,10 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use self::api::Api;
-use self::durable::{Durable, Filter, obstacle};
-use self::resets::Look;
+use self::durable::{DurableInfo, Filter, unsupported_setting};
+use self::resets::Observation;
 use crate::delivery::receipt::Receipt;
-use crate::fetch::pull::{Received, WAIT};
+use crate::fetch::pull::{PULL_WAIT, SharedState};
 use crate::message::convert_stored;
 
 #[derive(Debug)]
@@ -31,41 +31,41 @@ pub(crate) struct StreamLog {
     consumer: Info,
     partition: Arc<str>,
     ids: IdSource,
-    received: Arc<Received>,
+    shared: Arc<SharedState>,
     /// The last look that was reported. Shards take turns, so that looks are compared in their order.
-    last: Mutex<Option<Look>>,
+    last: Mutex<Option<Observation>>,
     /// Whether the settings or permissions allow no checkpoints. It stays set, because the floor may have passed
     /// unfinished messages meanwhile.
     is_off: AtomicBool,
     is_closed: AtomicBool,
-    hint: Once,
+    context_hint: Once,
 }
 
 impl StreamLog {
     /// Returns `None`, and logs why, if the consumer's settings allow no checkpoints.
-    pub(crate) fn new(consumer: &Info, ids: IdSource, received: Arc<Received>) -> Option<Self> {
-        if received.context.get().is_some() {
+    pub(crate) fn new(consumer: &Info, ids: IdSource, shared: Arc<SharedState>) -> Option<Self> {
+        if shared.context.get().is_some() {
             // The first look then comes before the first delivery.
-            received.deliveries.lock().end_opening();
+            shared.deliveries.lock().end_exclusive_run();
         }
         let log = Self {
             consumer: consumer.clone(),
             partition: consumer.stream_name.as_str().into(),
             ids,
-            received,
+            shared,
             last: Mutex::default(),
             is_off: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
-            hint: Once::new(),
+            context_hint: Once::new(),
         };
         log.check_settings(&serde_json::to_value(&consumer.config).ok()?);
         (!log.is_off()).then_some(log)
     }
 
     /// Gives the deliveries of a fetch their positions and numbers.
-    pub(crate) fn locate(&self, deliveries: &mut [Fetched<Receipt>]) {
-        if self.received.context.get().is_none() {
-            self.hint.call_once(|| {
+    pub(crate) fn assign_positions(&self, deliveries: &mut [Fetched<Receipt>]) {
+        if self.shared.context.get().is_none() {
+            self.context_hint.call_once(|| {
                 tracing::info!(
                     stream = self.consumer.stream_name,
                     consumer = self.consumer.name,
@@ -94,7 +94,7 @@ impl StreamLog {
     }
 
     fn check_settings(&self, config: &serde_json::Value) {
-        if let Some(reason) = obstacle(config) {
+        if let Some(reason) = unsupported_setting(config) {
             self.is_off.store(true, Ordering::Relaxed);
             tracing::warn!(
                 stream = self.consumer.stream_name,
@@ -106,7 +106,7 @@ impl StreamLog {
 
     fn api(&self) -> Option<Api<'_>> {
         let consumer = &self.consumer;
-        self.received.context.get().map(|context| Api { context, consumer })
+        self.shared.context.get().map(|context| Api { context, consumer })
     }
 
     fn reading_api(&self) -> Result<Api<'_>> {
@@ -116,7 +116,12 @@ impl StreamLog {
 
     /// Returns the filter that was last reported.
     async fn filter(&self, api: Api<'_>) -> Result<Filter> {
-        let reported = self.last.lock().await.as_ref().map(|look| look.durable.filter());
+        let reported = self
+            .last
+            .lock()
+            .await
+            .as_ref()
+            .map(|observation| observation.durable.filter());
         match reported {
             Some(filter) => Ok(filter),
             None => Ok(api.durable().await?.filter()),
@@ -124,25 +129,25 @@ impl StreamLog {
     }
 
     /// Asks the server. Returns `None` if the consumer's settings have come to allow no checkpoints.
-    async fn look(&self, api: Api<'_>, before: Option<&Look>) -> Result<Option<Look>> {
+    async fn observe(&self, api: Api<'_>, before: Option<&Observation>) -> Result<Option<Observation>> {
         if before.is_none() {
             let allowed = api.require_permission().await;
             allowed.inspect_err(|error| self.is_off.store(error.kind() == ErrorKind::Denied, Ordering::Relaxed))?;
         }
-        let setbacks = self.received.deliveries.lock().setbacks;
+        let regressions = self.shared.deliveries.lock().regressions;
         let durable = api.durable().await?;
         self.check_settings(durable.config());
         if self.is_off() {
             return Ok(None);
         }
-        let own = *self.received.deliveries.lock();
+        let own = *self.shared.deliveries.lock();
         let reset = resets::find(api, before, &durable, own).await?;
         if before.is_some_and(|before| durable.deliveries() < before.durable.deliveries()) {
-            self.received.deliveries.lock().end_opening();
+            self.shared.deliveries.lock().end_exclusive_run();
         }
-        Ok(Some(Look {
+        Ok(Some(Observation {
             durable,
-            setbacks,
+            regressions,
             reset,
         }))
     }
@@ -151,22 +156,22 @@ impl StreamLog {
     ///
     /// A client that gets its context with its first message cannot look before that. This lets its first checkpoint
     /// begin with that message all the same.
-    async fn alone_from(&self, durable: &Durable) -> Option<u64> {
-        const PAUSE: Duration = Duration::from_millis(5);
+    async fn exclusive_from(&self, durable: &DurableInfo) -> Option<u64> {
+        const POLL_INTERVAL: Duration = Duration::from_millis(5);
         // The last deliveries may be on their way.
-        for _ in 0..10 * WAIT.as_millis() / PAUSE.as_millis() {
-            let own = *self.received.deliveries.lock();
-            let from = own.alone_from()?;
+        for _ in 0..10 * PULL_WAIT.as_millis() / POLL_INTERVAL.as_millis() {
+            let own = *self.shared.deliveries.lock();
+            let from = own.exclusive_from()?;
             if own.last >= durable.deliveries() {
                 return Some(from.min(durable.delivered_until()));
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
-        self.received.deliveries.lock().end_opening();
+        self.shared.deliveries.lock().end_exclusive_run();
         None
     }
 
-    fn describe(&self, Look { durable, reset, .. }: &Look) -> LogProgress {
+    fn to_progress(&self, Observation { durable, reset, .. }: &Observation) -> LogProgress {
         let created = durable.created();
         let (tenure, since) = match reset {
             Some(reset) => (format!("{created}, reset below {}", reset.floor), reset.start),
@@ -178,7 +183,7 @@ impl StreamLog {
         progress.since = since;
         progress.filter = durable.filter().describe();
         if reset.is_none() {
-            progress.first_delivery = durable.first_delivery(self.received.deliveries.lock().very_first);
+            progress.first_delivery = durable.first_delivery(self.shared.deliveries.lock().first_ever_position);
         }
         progress.deliveries = durable.can_be_reset().then(|| durable.deliveries());
         progress.last_number = Some(durable.deliveries());
@@ -197,17 +202,17 @@ impl Log for StreamLog {
         let is_closed = self.is_closed.load(Ordering::Acquire);
         let mut last = self.last.lock().await;
         if let Some(api) = self.api().filter(|_| !self.is_off())
-            && let Some(look) = self.look(api, last.as_ref()).await?
+            && let Some(observation) = self.observe(api, last.as_ref()).await?
         {
-            *last = Some(look);
+            *last = Some(observation);
         }
-        let Some(look) = &*last else {
+        let Some(observation) = &*last else {
             return Ok(Vec::new());
         };
-        let mut progress = self.describe(look);
+        let mut progress = self.to_progress(observation);
         // With other settings, the last progress closes the checkpoint, so that purges do not wait for it.
         progress.is_over = is_closed || self.is_off();
-        if let Some(from) = self.alone_from(&look.durable).await {
+        if let Some(from) = self.exclusive_from(&observation.durable).await {
             progress.shared_until = from;
         }
         Ok(vec![progress])

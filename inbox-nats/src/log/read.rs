@@ -16,13 +16,13 @@ use super::durable::Filter;
 use crate::message::convert_stored;
 
 /// The most requests for one excerpt, so that it does not take long if the filter selects little.
-const MOST_REQUESTS: u64 = 2_048;
+const MAX_REQUESTS: u64 = 2_048;
 
 /// The most bytes that open requests may bring. The server drops a client for which it has to buffer 64 MiB, and Base64
 /// adds a third.
-const OPEN_BYTES: usize = 24 << 20;
+const MAX_IN_FLIGHT_BYTES: usize = 24 << 20;
 
-const OPEN_REQUESTS: usize = 32;
+const MAX_IN_FLIGHT_REQUESTS: usize = 32;
 
 /// After so many messages of other subjects in a row, the server searches for the next that the filter selects. It does
 /// not say what is deleted on the way, but the stream then seems to keep its messages.
@@ -38,21 +38,21 @@ pub(super) async fn read(
     let mut excerpt = Excerpt::new(Vec::new(), positions.start);
     if positions.end.saturating_sub(positions.start) > 1 {
         // A stream deletes its oldest messages by the million.
-        excerpt.end = next_of(api, &[">"], positions.clone()).await?;
+        excerpt.end = next_matching(api, &[">"], positions.clone()).await?;
         excerpt.deleted = excerpt.end - positions.start;
     }
-    let largest = api.context.client().server_info().max_payload.max(1);
-    let open = (OPEN_BYTES / largest).clamp(1, OPEN_REQUESTS);
-    let ask_from = |start| {
+    let max_payload = api.context.client().server_info().max_payload.max(1);
+    let concurrency = (MAX_IN_FLIGHT_BYTES / max_payload).clamp(1, MAX_IN_FLIGHT_REQUESTS);
+    let request_from = |start| {
         stream::iter(start..positions.end)
             .map(move |at| api.message_at(at))
-            .buffered(open)
+            .buffered(concurrency)
     };
-    let mut answers = ask_from(excerpt.end);
+    let mut responses = request_from(excerpt.end);
     let mut bytes = 0;
     let mut unselected = 0;
-    for _ in 0..MOST_REQUESTS {
-        let Some(stored) = answers.next().await.transpose()? else {
+    for _ in 0..MAX_REQUESTS {
+        let Some(stored) = responses.next().await.transpose()? else {
             break;
         };
         excerpt.deleted += u64::from(stored.is_none());
@@ -69,8 +69,8 @@ pub(super) async fn read(
         unselected = if is_unselected { unselected + 1 } else { 0 };
         if unselected == SEARCH_AFTER_UNSELECTED {
             let patterns: Vec<&str> = filter.patterns().collect();
-            excerpt.end = next_of(api, &patterns, excerpt.end..positions.end).await?;
-            answers = ask_from(excerpt.end);
+            excerpt.end = next_matching(api, &patterns, excerpt.end..positions.end).await?;
+            responses = request_from(excerpt.end);
             unselected = 0;
         }
     }
@@ -86,7 +86,7 @@ pub(super) async fn end(api: Api<'_>, filter: &Filter) -> Result<u64> {
     while low < high {
         // Doubles until it has passed the end.
         let from = low.midpoint(high).min(low.saturating_mul(2));
-        match next_of(api, &patterns, from..high).await? {
+        match next_matching(api, &patterns, from..high).await? {
             found if found < high => low = found + 1,
             _ => high = from,
         }
@@ -95,7 +95,7 @@ pub(super) async fn end(api: Api<'_>, filter: &Filter) -> Result<u64> {
 }
 
 /// Returns the first of these positions that has a message with one of the subjects, or else their end.
-async fn next_of(api: Api<'_>, subjects: &[&str], positions: Range<u64>) -> Result<u64> {
+async fn next_matching(api: Api<'_>, subjects: &[&str], positions: Range<u64>) -> Result<u64> {
     let mut first = positions.end;
     for subject in subjects {
         let found = api

@@ -11,7 +11,7 @@ use inbox_core::Result;
 use serde_json::{Value, json};
 
 use super::api::Api;
-use super::durable::Durable;
+use super::durable::DurableInfo;
 use crate::delivery::numbers::DeliveryNumbers;
 
 /// The floor has passed messages without their acks.
@@ -25,10 +25,10 @@ pub(super) struct Reset {
 
 /// One answer of the server.
 #[derive(Debug)]
-pub(super) struct Look {
-    pub(super) durable: Durable,
-    /// This client's [`DeliveryNumbers::setbacks`] before the request.
-    pub(super) setbacks: u64,
+pub(super) struct Observation {
+    pub(super) durable: DurableInfo,
+    /// This client's [`DeliveryNumbers::regressions`] before the request.
+    pub(super) regressions: u64,
     /// The last that this client knows of.
     pub(super) reset: Option<Reset>,
 }
@@ -36,23 +36,28 @@ pub(super) struct Look {
 /// Returns the last reset. `own` are this client's deliveries after the answer `now`.
 pub(super) async fn find(
     api: Api<'_>,
-    before: Option<&Look>,
-    now: &Durable,
+    before: Option<&Observation>,
+    now: &DurableInfo,
     own: DeliveryNumbers,
 ) -> Result<Option<Reset>> {
     match before {
         Some(before) if before.durable.created() == now.created() => {
-            Ok(since(api, before, now, own).await?.or(before.reset))
+            Ok(find_since(api, before, now, own).await?.or(before.reset))
         }
-        Some(_) => before_deliveries(api, now, None).await,
-        None => before_deliveries(api, now, own.very_first).await,
+        Some(_) => find_before_first_delivery(api, now, None).await,
+        None => find_before_first_delivery(api, now, own.first_ever_position).await,
     }
 }
 
-async fn since(api: Api<'_>, before: &Look, now: &Durable, own: DeliveryNumbers) -> Result<Option<Reset>> {
+async fn find_since(
+    api: Api<'_>,
+    before: &Observation,
+    now: &DurableInfo,
+    own: DeliveryNumbers,
+) -> Result<Option<Reset>> {
     let earlier = &before.durable;
-    let has_gone_back = now.deliveries() < earlier.deliveries() || own.setbacks > before.setbacks;
-    let has_passed = if has_gone_back {
+    let has_gone_back = now.deliveries() < earlier.deliveries() || own.regressions > before.regressions;
+    let has_skipped = if has_gone_back {
         // The numbers also go back if the server loses its last state. Unless the floor has risen, that is harmless.
         now.can_be_reset() && now.floor() > earlier.floor()
     } else {
@@ -61,16 +66,20 @@ async fn since(api: Api<'_>, before: &Look, now: &Durable, own: DeliveryNumbers)
         let has_jumped = now.deliveries() == earlier.deliveries() && from < end && now.filter() == earlier.filter();
         has_jumped && selects_any(api, now, json!({"seq": from}), end).await?
     };
-    Ok(has_passed.then(|| Reset {
+    Ok(has_skipped.then(|| Reset {
         start: (now.deliveries() == 0).then(|| now.floor()),
         floor: now.floor(),
     }))
 }
 
 /// A consumer was reset if it has passed one of its messages before its first delivery.
-async fn before_deliveries(api: Api<'_>, now: &Durable, very_first: Option<u64>) -> Result<Option<Reset>> {
-    let start = (now.deliveries() == 0).then(|| now.floor()).or(very_first);
-    let (Some(start), Some(configured)) = (start, now.start_before_resets()) else {
+async fn find_before_first_delivery(
+    api: Api<'_>,
+    now: &DurableInfo,
+    first_ever_position: Option<u64>,
+) -> Result<Option<Reset>> {
+    let start = (now.deliveries() == 0).then(|| now.floor()).or(first_ever_position);
+    let (Some(start), Some(configured)) = (start, now.configured_start_query()) else {
         return Ok(None);
     };
     Ok(selects_any(api, now, configured, start).await?.then_some(Reset {
@@ -80,7 +89,7 @@ async fn before_deliveries(api: Api<'_>, now: &Durable, very_first: Option<u64>)
 }
 
 /// Returns whether the stream has a message for the consumer, from a position or time to below `end`.
-async fn selects_any(api: Api<'_>, durable: &Durable, from: Value, end: u64) -> Result<bool> {
+async fn selects_any(api: Api<'_>, durable: &DurableInfo, from: Value, end: u64) -> Result<bool> {
     let filter = durable.filter();
     for subject in filter.patterns() {
         let first = api.next_position(from.clone(), subject).await?;

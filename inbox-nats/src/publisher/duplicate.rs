@@ -93,7 +93,9 @@ async fn find(context: &Context, message: &Message, ack: &PublishAck) -> Result<
         }
         Err(error) => match error.kind() {
             RawMessageErrorKind::NoMessageFound => Ok(None),
-            RawMessageErrorKind::JetStream(answer) if answer.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(None),
+            RawMessageErrorKind::JetStream(response) if response.error_code() == ErrorCode::STREAM_NOT_FOUND => {
+                Ok(None)
+            }
             _ => Err(error.into()),
         },
     }

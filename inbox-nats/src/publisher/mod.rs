@@ -26,8 +26,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::duplicate::SUBJECT_HEADER;
 use self::positions::ConfirmedPositions;
-use crate::connection::{API_TIMEOUT, Connection, Reconnector, SECOND_LOOK, is_cut_off};
-use crate::settings::streams::Streams;
+use crate::connection::{API_TIMEOUT, Connection, RECHECK_DELAY, Reconnector, is_cluster_unavailable};
+use crate::settings::streams::StreamMonitor;
 
 /// The server closes the connection if a line of the protocol exceeds 4,096 bytes.
 const MAX_SUBJECT: usize = 3_900;
@@ -75,7 +75,7 @@ pub struct JetStreamPublisher {
 #[derive(Debug, Default)]
 struct PublisherState {
     /// The streams that have confirmed a message.
-    streams: Streams,
+    streams: StreamMonitor,
     confirmations: AtomicU64,
     confirmed: ConfirmedPositions,
     reconnector: Reconnector,
@@ -84,7 +84,7 @@ struct PublisherState {
 /// Why the server has not confirmed a message.
 enum Failure {
     /// Either no stream has the subject, or the stream is unavailable.
-    Unanswered,
+    NoResponse,
     Other(Error),
 }
 
@@ -118,24 +118,24 @@ impl JetStreamPublisher {
             .publish_with_headers(message.subject.clone(), headers, message.payload.clone().into());
         let ack = sent.await?.await?;
         self.state().confirmations.fetch_add(1, Ordering::Relaxed);
-        if let Some(look) = self.state().streams.note(&self.context, &ack.stream, &ack.domain) {
-            let _ = Box::pin(timeout(FIRST_CHECK_WAIT, look)).await;
+        if let Some(check) = self.state().streams.record(&self.context, &ack.stream, &ack.domain) {
+            let _ = Box::pin(timeout(FIRST_CHECK_WAIT, check)).await;
         }
         if ack.duplicate {
             Box::pin(duplicate::check(&self.context, message, &ack))
                 .await
                 .map_err(Failure::Other)?;
         } else {
-            self.state().confirmed.note(ack, sent_at);
+            self.state().confirmed.record(ack, sent_at);
         }
         Ok(())
     }
 
-    async fn explain_silence(&self, subject: &str) -> Error {
-        let mut is_missing = self.lacks_stream(subject).await;
+    async fn diagnose_no_response(&self, subject: &str) -> Error {
+        let mut is_missing = self.is_stream_missing(subject).await;
         if is_missing {
-            sleep(SECOND_LOOK).await;
-            is_missing = self.lacks_stream(subject).await;
+            sleep(RECHECK_DELAY).await;
+            is_missing = self.is_stream_missing(subject).await;
         }
         if !is_missing {
             return unavailable(format!(
@@ -157,26 +157,26 @@ impl JetStreamPublisher {
     }
 
     /// Returns whether the JetStream of the context answers that it has no stream for the subject.
-    async fn lacks_stream(&self, subject: &str) -> bool {
+    async fn is_stream_missing(&self, subject: &str) -> bool {
         let confirmations = || self.state().confirmations.load(Ordering::Relaxed);
         let client = self.context.client();
         let before = confirmations();
         let connection = Connection::of(&client);
         let found = timeout(API_TIMEOUT, self.context.stream_by_subject(subject)).await;
-        let needs_another = |error: &GetStreamByNameError| {
+        let needs_reconnect = |error: &GetStreamByNameError| {
             let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
             causes.any(|cause| {
                 cause.downcast_ref().map(RequestError::kind) == Some(RequestErrorKind::TimedOut)
-                    || cause.downcast_ref().is_some_and(is_cut_off)
+                    || cause.downcast_ref().is_some_and(is_cluster_unavailable)
             })
         };
         match found {
             Ok(Ok(_name)) => false,
-            Ok(Err(error)) if !needs_another(&error) => error.kind() == GetStreamByNameErrorKind::NotFound,
+            Ok(Err(error)) if !needs_reconnect(&error) => error.kind() == GetStreamByNameErrorKind::NotFound,
             // The connection works, and a new one would lose the confirmations that other subjects wait for.
             _ if confirmations() != before => false,
             Ok(Err(_)) | Err(_) => {
-                self.state().reconnector.replace(connection).await;
+                self.state().reconnector.reconnect(connection).await;
                 false
             }
         }
@@ -210,15 +210,18 @@ impl Publisher for JetStreamPublisher {
         let results = join_all(messages.iter().map(|message| self.send(message, is_connected))).await;
         let mut lookups = HashMap::new();
         for (message, result) in messages.iter().zip(&results) {
-            if matches!(result, Err(Failure::Unanswered)) {
+            if matches!(result, Err(Failure::NoResponse)) {
                 let subject = &message.subject;
-                lookups.insert(subject, async move { (subject, self.explain_silence(subject).await) });
+                lookups.insert(
+                    subject,
+                    async move { (subject, self.diagnose_no_response(subject).await) },
+                );
             }
         }
         let explained: HashMap<&String, Error> = join_all(lookups.into_values()).await.into_iter().collect();
         let results = messages.iter().zip(results).map(|(message, result)| match result {
             Ok(()) => Ok(()),
-            Err(Failure::Unanswered) => Err(explained[&message.subject].clone()),
+            Err(Failure::NoResponse) => Err(explained[&message.subject].clone()),
             Err(Failure::Other(error)) => Err(error),
         });
         results.collect()
@@ -227,14 +230,14 @@ impl Publisher for JetStreamPublisher {
 
 impl From<PublishError> for Failure {
     fn from(error: PublishError) -> Self {
-        let answer = error
+        let response = error
             .source()
             .and_then(|source| source.downcast_ref::<jetstream::Error>());
         let is_rejected = match error.kind() {
             // A plain subscriber of the subject turns "no responders" into a timeout.
-            PublishErrorKind::StreamNotFound | PublishErrorKind::TimedOut => return Self::Unanswered,
+            PublishErrorKind::StreamNotFound | PublishErrorKind::TimedOut => return Self::NoResponse,
             PublishErrorKind::MaxPayloadExceeded => true,
-            _ => answer.is_some_and(|answer| REJECTIONS.contains(&answer.error_code())),
+            _ => response.is_some_and(|response| REJECTIONS.contains(&response.error_code())),
         };
         let explained = if is_rejected {
             rejected("JetStream rejects the message; correct it or the server's limits, and retry it".into())

@@ -25,7 +25,7 @@ struct Highest {
 impl ConfirmedPositions {
     /// Notes that a message was stored, which was sent at this time or later. A duplicate has the position of its first
     /// copy, so it must not be noted.
-    pub(crate) fn note(&self, ack: PublishAck, sent_at: Instant) {
+    pub(crate) fn record(&self, ack: PublishAck, sent_at: Instant) {
         let now = Instant::now();
         let mut streams = self.0.lock();
         let highest = streams.entry((ack.domain, ack.stream.clone())).or_insert(Highest {

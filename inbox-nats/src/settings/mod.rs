@@ -23,7 +23,7 @@ pub(crate) fn unsuitable(info: &Info) -> Option<String> {
 }
 
 /// Returns a warning for each setting of a consumer that can lose messages.
-pub(crate) fn of_consumer(info: &Info) -> impl Iterator<Item = &'static str> {
+pub(crate) fn consumer_warnings(info: &Info) -> impl Iterator<Item = &'static str> {
     let warnings = [
         (
             info.config.max_deliver > 0,
@@ -44,7 +44,7 @@ pub(crate) fn of_consumer(info: &Info) -> impl Iterator<Item = &'static str> {
 /// because the client's types lack newer settings.
 ///
 /// `max_age` is not among them, because a stream needs it if records are deleted.
-pub(crate) fn of_stream(info: &Value) -> impl Iterator<Item = &'static str> + use<> {
+pub(crate) fn stream_warnings(info: &Value) -> impl Iterator<Item = &'static str> + use<> {
     let config = &info["config"];
     let is_limited = |name: &str| config[name].as_i64() > Some(0);
     let discards_old = config["discard"] != "new";

@@ -1,4 +1,4 @@
-//! [`Streams`]: reads the settings of the streams in use, and warns of those that drop messages.
+//! [`StreamMonitor`]: reads the settings of the streams in use, and warns of those that drop messages.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -22,32 +22,32 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const DENIED_INTERVAL: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Streams(Arc<Mutex<HashMap<String, Stream>>>);
+pub(crate) struct StreamMonitor(Arc<Mutex<HashMap<String, Stream>>>);
 
 #[derive(Debug)]
 struct Stream {
-    next_look: Instant,
+    next_check: Instant,
     /// Whether the JetStream of the context has described it.
     is_local: bool,
     /// The warnings of the last look that succeeded.
     warnings: Option<HashSet<&'static str>>,
 }
 
-impl Streams {
+impl StreamMonitor {
     /// Notes that a stream is in use, and looks at it in a task if that is due. The user may lack the permission, and
     /// then gets no answer. Returns the task of the first look.
-    pub(crate) fn note(&self, context: &Context, name: &str, domain: &str) -> Option<JoinHandle<()>> {
+    pub(crate) fn record(&self, context: &Context, name: &str, domain: &str) -> Option<JoinHandle<()>> {
         let now = Instant::now();
         let mut streams = self.0.lock();
         let is_first = match streams.get_mut(name) {
-            Some(stream) if now < stream.next_look => return None,
+            Some(stream) if now < stream.next_check => return None,
             Some(stream) => {
-                stream.next_look = now + stream.warnings.as_ref().map_or(DENIED_INTERVAL, |_| INTERVAL);
+                stream.next_check = now + stream.warnings.as_ref().map_or(DENIED_INTERVAL, |_| INTERVAL);
                 false
             }
             None => {
                 let stream = Stream {
-                    next_look: now + INTERVAL,
+                    next_check: now + INTERVAL,
                     is_local: false,
                     warnings: None,
                 };
@@ -56,8 +56,8 @@ impl Streams {
             }
         };
         drop(streams);
-        let look = self.clone().look(context.clone(), name.into(), domain.into());
-        let task = tokio::spawn(look.in_current_span());
+        let check = self.clone().check(context.clone(), name.into(), domain.into());
+        let task = tokio::spawn(check.in_current_span());
         is_first.then_some(task)
     }
 
@@ -68,11 +68,11 @@ impl Streams {
         remote.map(|(name, _)| name.clone()).collect()
     }
 
-    async fn look(self, context: Context, name: String, domain: String) {
-        let mut info = describe(&context, &name).await;
+    async fn check(self, context: Context, name: String, domain: String) {
+        let mut info = stream_info(&context, &name).await;
         let is_local = info.is_some();
         if let (None, Some(remote)) = (&info, other_domain(&context, &domain)) {
-            info = describe(&remote, &name).await;
+            info = stream_info(&remote, &name).await;
         }
         let mut streams = self.0.lock();
         let Some(stream) = streams.get_mut(&name) else { return };
@@ -87,8 +87,8 @@ impl Streams {
             }
             return;
         };
-        let earlier = stream.warnings.replace(settings::of_stream(&info).collect());
-        for warning in settings::of_stream(&info) {
+        let earlier = stream.warnings.replace(settings::stream_warnings(&info).collect());
+        for warning in settings::stream_warnings(&info) {
             if earlier.as_ref().is_none_or(|earlier| !earlier.contains(warning)) {
                 tracing::warn!(stream = name, "{warning}");
             }
@@ -97,7 +97,7 @@ impl Streams {
     }
 }
 
-pub(crate) async fn describe(context: &Context, name: &str) -> Option<Value> {
+pub(crate) async fn stream_info(context: &Context, name: &str) -> Option<Value> {
     let subject = format!("STREAM.INFO.{name}");
     let request = json!({});
     let info: Value = timeout(API_TIMEOUT, context.request(subject, &request))
